@@ -69,4 +69,5 @@ pub(crate) use recovery::{
     InvalidTail, RecoveryChecks, RecoveryMode, RecoveryOptions, SegmentCorruption, SegmentRecovery, TailCause,
 };
 pub(crate) use roll::RollParams;
+pub(crate) use writer::DiskSpace;
 pub use writer::Segment;

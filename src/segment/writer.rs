@@ -92,6 +92,14 @@ enum LastAppend {
     Poisoned(Box<Error>),
 }
 
+/// The space that an append may take.
+#[derive(Clone, Copy)]
+pub(crate) enum DiskSpace {
+    Free,
+    /// Also the space that is set aside for recovering from a full disk.
+    Reserved,
+}
+
 impl Segment {
     /// Creates an empty segment in `directory`, without syncing the directory.
     ///
@@ -278,9 +286,14 @@ impl Segment {
     /// - [`Error::Io`] if the append failed and the segment is unchanged.
     /// - [`Error::Poisoned`] if a failed write could not be rolled back. The caller must not append to the segment
     ///   again.
+    pub(crate) fn append_unchecked(&mut self, bytes: &[u8], headers: &[BatchHeader]) -> Result<()> {
+        self.append_using(DiskSpace::Free, bytes, headers)
+    }
+
+    /// Like [`Self::append_unchecked`], with a choice of the space that the batches may take.
     #[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
     #[inline(always)]
-    pub(crate) fn append_unchecked(&mut self, bytes: &[u8], headers: &[BatchHeader]) -> Result<()> {
+    pub(crate) fn append_using(&mut self, space: DiskSpace, bytes: &[u8], headers: &[BatchHeader]) -> Result<()> {
         let position = self.size();
         let size = bytes.len() as u64;
         debug_assert_eq!(headers.iter().map(BatchHeader::size).sum::<u64>(), size);
@@ -288,7 +301,12 @@ impl Segment {
             return Err(Error::BatchTooLarge { size, limit: MAX_SEGMENT_BYTES - position.min(MAX_SEGMENT_BYTES) });
         }
         self.prepare_for_append()?;
-        if let Err(error) = self.reader.log.file().write(position, &[IoSlice::new(bytes)]) {
+        let slices = [IoSlice::new(bytes)];
+        let written = match space {
+            DiskSpace::Free => self.reader.log.file().write(position, &slices),
+            DiskSpace::Reserved => self.reader.log.file().write_reserved(position, &slices),
+        };
+        if let Err(error) = written {
             return Err(self.roll_back_write(position, size, error));
         }
         self.file_len = self.file_len.max(position + size);

@@ -292,6 +292,17 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
     /// other error, any part of the data may have been written and the file may have grown.
     fn write(&self, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()>;
 
+    /// Writes like [`write`](Self::write), but may use space that is set aside for recovering from a full disk.
+    ///
+    /// A partition calls this to end a transaction. The default calls [`write`](Self::write).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`write`](Self::write).
+    fn write_reserved(&self, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()> {
+        self.write(position, slices)
+    }
+
     /// Overwrites a few bytes at `position` with data that may be lost in a crash, even after a [`sync`](Self::sync).
     /// The caller has already called [`unshare`](Self::unshare), so the file has no other hard links.
     ///

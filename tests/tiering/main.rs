@@ -7,6 +7,7 @@ mod support;
 mod catalog;
 mod cluster;
 mod fixture;
+mod full_disk;
 mod probe;
 mod read_replicas;
 mod reads;

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, ProtocolError, Result, TransactionError};
-use crate::log::coordinator::shard_driver::check_can_commit;
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::group::coordinator::GroupCoordinator;
 use crate::log::leader::is_routing_error;
@@ -204,7 +203,11 @@ impl MarkerChannel {
         }
         let replica = topic.replica(name.partition)?;
         let epoch = topic.route(name.partition)?.state.leader_epoch;
-        check_can_commit(replica, epoch)?;
+        replica.check_leader(Some(epoch))?;
+        // A follower with a full disk may need the end of an open transaction to free space, and so to rejoin the ISR.
+        if replica.partition().open_transaction_epoch(marker.producer.id).is_none() {
+            replica.check_min_isr()?;
+        }
         let write = MarkerWrite::start(&self.groups, marker, replica, Some(epoch), now)?;
         write.request_flush();
         Ok(write)

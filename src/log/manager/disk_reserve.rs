@@ -19,6 +19,7 @@ use bytes::Bytes;
 use super::log_dir::METADATA_DIR;
 use crate::error::{Error, Result, is_out_of_space};
 use crate::log::metadata::state_machine::is_internal;
+use crate::log::transaction::state_machine::STATE_TOPIC;
 use crate::partition::journal;
 use crate::storage::directory::PROBE_FILE_NAME;
 use crate::storage::{BootId, DirEntry, FileStorage, LockMode, Storage, StorageFile, StorageLock};
@@ -38,8 +39,11 @@ const FIRST_RELEASE_BYTES: u64 = 16 << 10;
 enum Priority {
     /// The records and directories of ordinary topics, indexes, preallocation and the journal use none of it.
     Low,
-    /// Internal topics, producer snapshots and compaction output may use all but a sixteenth.
+    /// Committed offsets, producer snapshots and compaction output may use all but a sixteenth.
     Medium,
+    /// The state of transactions and the markers that end them may use all but a thirty-second, because an open
+    /// transaction keeps its segment from being compacted or evicted.
+    Transaction,
     /// The metadata log, checkpoints and directory entries may use all of it, because these writes are needed to open
     /// the log and to delete data.
     High,
@@ -67,8 +71,12 @@ impl Priority {
     fn of_partition(directory: &Path) -> Self {
         match directory.to_str() {
             Some(METADATA_DIR) => Self::High,
-            Some(name) if name.rsplit_once('-').is_some_and(|(topic, _)| is_internal(topic)) => Self::Medium,
-            _ => Self::Low,
+            Some(name) => match name.rsplit_once('-') {
+                Some((STATE_TOPIC, _)) => Self::Transaction,
+                Some((topic, _)) if is_internal(topic) => Self::Medium,
+                _ => Self::Low,
+            },
+            None => Self::Low,
         }
     }
 }
@@ -181,6 +189,7 @@ impl DiskReserve {
         match priority {
             Priority::Low => self.full_bytes,
             Priority::Medium => self.full_bytes / 16,
+            Priority::Transaction => self.full_bytes / 32,
             Priority::High => 0,
         }
     }
@@ -370,14 +379,14 @@ struct ReservingFile {
 
 impl ReservingFile {
     #[inline(never)]
-    fn write_with_reserve(&self, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()> {
-        if !self.reserve.allows_growth(self.priority) {
+    fn write_with_reserve(&self, priority: Priority, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()> {
+        if !self.reserve.allows_growth(priority) {
             let end = slices.iter().fold(position, |end, slice| end.saturating_add(slice.len() as u64));
             if end > self.inner.len()? {
-                self.reserve.prepare_growth(self.priority)?;
+                self.reserve.prepare_growth(priority)?;
             }
         }
-        self.reserve.run(self.priority, || self.inner.write(position, slices))
+        self.reserve.run(priority, || self.inner.write(position, slices))
     }
 }
 
@@ -388,8 +397,12 @@ impl StorageFile for ReservingFile {
         if self.priority == Priority::Low && self.reserve.is_complete() {
             self.inner.write(position, slices)
         } else {
-            self.write_with_reserve(position, slices)
+            self.write_with_reserve(self.priority, position, slices)
         }
+    }
+
+    fn write_reserved(&self, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()> {
+        self.write_with_reserve(Priority::Transaction, position, slices)
     }
 
     fn write_hint(&self, position: u64, bytes: &[u8]) -> io::Result<()> {

@@ -139,6 +139,15 @@ impl ProducerStateManager {
         self.index_marker(active, bytes, header)
     }
 
+    /// Returns the batches up to and including the first marker of a transaction that is open now, if there is one.
+    pub(crate) fn until_transaction_end<'a>(&self, headers: &'a [BatchHeader]) -> Option<&'a [BatchHeader]> {
+        let producers = self.producers.lock();
+        let is_open = |id| producers.open_transaction_epoch(id).is_some();
+        let index =
+            headers.iter().position(|header| header.is_control() && header.producer_id().is_some_and(is_open))?;
+        Some(&headers[..=index])
+    }
+
     /// Implements [`Self::index_abort`] for a control batch.
     #[cold]
     fn index_marker(

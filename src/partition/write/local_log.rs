@@ -24,7 +24,7 @@ use crate::partition::retention::pending_deletes::PendingDeletes;
 use crate::partition::segment_list::SegmentList;
 use crate::record::header::BatchHeader;
 use crate::segment::{
-    AbortedTransaction, ReadBounds, RollParams, Segment, SegmentConfig, SegmentFileName, SegmentReader,
+    AbortedTransaction, DiskSpace, ReadBounds, RollParams, Segment, SegmentConfig, SegmentFileName, SegmentReader,
 };
 use crate::types::{Offset, Timestamp};
 use crate::util::collections::SortedSet;
@@ -126,11 +126,12 @@ impl LocalLog {
     #[inline(always)]
     pub(crate) fn append(
         &mut self,
+        space: DiskSpace,
         bytes: &[u8],
         headers: &[BatchHeader],
         indexed_abort: Option<AbortedTransaction>,
     ) -> Result<()> {
-        if let Err(error) = self.files.active.append_unchecked(bytes, headers) {
+        if let Err(error) = self.files.active.append_using(space, bytes, headers) {
             if indexed_abort.is_some() {
                 self.files.active.remove_last_txn_entry().map_err(|error| self.health.poison(error))?;
             }

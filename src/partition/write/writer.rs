@@ -65,7 +65,7 @@ use crate::partition::replica::history::ReplicaHistory;
 use crate::partition::replica::role::{LeadershipId, Role};
 use crate::partition::settings::AtomicSettings;
 use crate::record::header::{self, BatchHeader};
-use crate::segment::{Segment, SegmentConfig, SegmentReader};
+use crate::segment::{DiskSpace, Segment, SegmentConfig, SegmentReader};
 use crate::storage::checkpoint::skip_if_disk_full;
 use crate::storage::directory::probe_directory;
 use crate::types::{LeaderEpoch, Offset};
@@ -382,16 +382,23 @@ impl Writer {
             return Err(Error::LogEndOffsetMismatch { expected: first.base_offset(), actual });
         }
         while !headers.is_empty() {
-            let (count, size) = next_chunk_size(headers, limit);
-            let (chunk, remaining) = headers.split_at(count);
-            let (chunk_bytes, remaining_bytes) = bytes.split_at(size);
-            let has_room = self.prepare_follower_append(chunk, chunk_bytes.len() as u64)?;
+            let (mut count, mut size) = next_chunk_size(headers, limit);
+            let chunk = &headers[..count];
+            let has_room = self.prepare_follower_append(chunk, size as u64)?;
             if !has_room {
                 break;
             }
-            self.write_and_publish(chunk_bytes, chunk)?;
-            *headers = remaining;
-            *bytes = remaining_bytes;
+            if let Err(error) = self.write_and_publish(&bytes[..size], chunk) {
+                // The end of an open transaction can still fit, because it may use the disk reserve.
+                (count, size) = match self.producers.until_transaction_end(chunk) {
+                    Some(leading) if error.is_disk_full() && leading.len() < count => next_chunk_size(leading, limit),
+                    _ => return Err(error),
+                };
+                self.health.check_open()?;
+                self.write_and_publish(&bytes[..size], &chunk[..count])?;
+            }
+            *headers = &headers[count..];
+            *bytes = &bytes[size..];
         }
         Ok(())
     }
@@ -471,7 +478,8 @@ impl Writer {
         } else if self.has_journal_only_records() {
             self.log.preallocate_journaled(bytes.len() as u64);
         }
-        if let Err(error) = self.log.append(bytes, headers, aborted) {
+        let space = if last.is_control() { self.space_for_marker(headers) } else { DiskSpace::Free };
+        if let Err(error) = self.log.append(space, bytes, headers, aborted) {
             self.update_quota();
             return Err(error);
         }
@@ -496,6 +504,15 @@ impl Writer {
             self.flush.start_timer();
         }
         Ok(())
+    }
+
+    /// Lets batches use the disk reserve only as far as that ends an open transaction. Other markers free nothing, and
+    /// a producer that keeps aborting its failed sends would exhaust the reserve with them.
+    fn space_for_marker(&self, headers: &[BatchHeader]) -> DiskSpace {
+        match self.producers.until_transaction_end(headers) {
+            Some(needed) if needed.len() == headers.len() => DiskSpace::Reserved,
+            _ => DiskSpace::Free,
+        }
     }
 
     /// Implements [`Partition::probe_write`](crate::Partition::probe_write).

@@ -1,0 +1,134 @@
+//! A segment can leave a full disk only once its transactions have ended, which takes space for their markers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use taffrail::admin::OffsetResetTarget;
+use taffrail::config::{DiskQuota, QuotaPolicy, TieringConfig};
+use taffrail::testkit::LogTestExt as _;
+use taffrail::{CleanupPolicy, Log, Record, Result, Retention, TopicConfig};
+
+use crate::fixture::{Fixture, TOPIC};
+use crate::support::cluster::TestCluster;
+
+const RESERVE_BYTES: u64 = 1 << 20;
+const LARGE: &[u8] = &[7; 50_000];
+
+fn send(log: &Log) -> Result<()> {
+    log.producer().open()?.send(TOPIC, Record::new(LARGE).key("key"))?.wait().map(drop)
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Ending {
+    Timeout,
+    TimeoutAfterOffsetCommits,
+    Restart,
+}
+
+/// Fills the disk during a transaction. That must end, and after `free_space`, writes must resume.
+fn assert_writes_resume(config: &TopicConfig, free_space: fn(&Log)) {
+    for ending in [Ending::Timeout, Ending::TimeoutAfterOffsetCommits, Ending::Restart] {
+        let open = |fixture: &Fixture| {
+            fixture.builder("/log").tiering(TieringConfig::new()).disk_reserve_bytes(RESERVE_BYTES).open().unwrap()
+        };
+        let mut fixture = Fixture::new();
+        let mut log = open(&fixture);
+        log.create_topic(TOPIC, config.clone()).unwrap();
+        log.reset_group_offsets("group", TOPIC, OffsetResetTarget::Earliest).unwrap();
+        for _ in 0..40 {
+            send(&log).unwrap();
+        }
+        let mut producer = log.transactional_producer("id").open().unwrap();
+        let transaction = producer.begin().unwrap();
+        let send_small = || transaction.send(TOPIC, Record::new("").key("key"))?.wait();
+        send_small().unwrap();
+        fixture.run(&log, 3);
+        fixture.storage.set_capacity(Some(fixture.storage.used_bytes()));
+        while send(&log).is_ok() {}
+        while send_small().is_ok() {}
+        // Dropping it would wait for the marker.
+        std::mem::forget(transaction);
+        match ending {
+            Ending::Timeout => {}
+            Ending::TimeoutAfterOffsetCommits => {
+                let commit = |id| log.reset_group_offsets(&format!("{id:02000}"), TOPIC, OffsetResetTarget::Earliest);
+                assert!((0..10_000).any(|id| commit(id).is_err()));
+            }
+            Ending::Restart => {
+                fixture.storage = Arc::new(fixture.storage.kill());
+                fixture.storage.set_capacity(Some(fixture.storage.used_bytes()));
+                log = open(&fixture);
+            }
+        }
+        std::mem::forget(producer);
+        fixture.run(&log, 80);
+        let partition = log.partition((TOPIC, 0)).unwrap();
+        let errors = log.background_errors();
+        assert_eq!(partition.last_stable_offset(), partition.high_watermark(), "{ending:?}: {errors:?}");
+        free_space(&log);
+        fixture.run(&log, 3);
+        send(&log).unwrap_or_else(|error| panic!("{ending:?}: {error}"));
+    }
+}
+
+#[test]
+fn transaction_ends_on_a_full_disk_and_its_segment_is_evicted() {
+    assert_writes_resume(&TopicConfig::new().remote_storage(true), |_| {});
+}
+
+#[test]
+fn transaction_ends_on_a_full_disk_without_tiering() {
+    let delete_records = |log: &Log| {
+        log.partition((TOPIC, 0)).unwrap().delete_records(None).unwrap();
+    };
+    assert_writes_resume(&TopicConfig::new(), delete_records);
+    assert_writes_resume(&TopicConfig::new().cleanup_policy(CleanupPolicy::CompactAndDelete), delete_records);
+    assert_writes_resume(&TopicConfig::new(), |log| {
+        log.set_topic_config(TOPIC, TopicConfig::new().retention(Retention::forever().bytes(0))).unwrap();
+    });
+}
+
+#[test]
+fn transactions_continue_at_the_disk_quota() {
+    let fixture = Fixture::new();
+    let quota = DiskQuota::new(1 << 20, QuotaPolicy::RejectWrites);
+    let log = fixture.builder("/log").tiering(TieringConfig::new()).disk_quota(quota).open().unwrap();
+    log.create_topic(TOPIC, TopicConfig::new().remote_storage(true)).unwrap();
+    let mut producer = log.transactional_producer("id").open().unwrap();
+    let transaction = producer.begin().unwrap();
+    let send_large = || transaction.send(TOPIC, Record::new(LARGE))?.wait();
+    while send_large().is_ok() {}
+    transaction.abort().unwrap();
+    fixture.run(&log, 5);
+    send(&log).unwrap();
+}
+
+#[test]
+fn full_followers_copy_the_rest_of_an_open_transaction() {
+    let store = Fixture::new().store;
+    let cluster = TestCluster::builder(3)
+        .customize(move |_, builder| builder.object_store(Arc::clone(&store) as _).disk_reserve_bytes(1 << 20))
+        .start();
+    cluster.create_topic(TOPIC, TopicConfig::new().remote_storage(true).replication_factor(3));
+    let log = cluster.log(0);
+    for _ in 0..40 {
+        send(&log).unwrap();
+    }
+    let mut producer = log.transactional_producer("id").open().unwrap();
+    let transaction = producer.begin().unwrap();
+    transaction.send(TOPIC, Record::new(LARGE)).unwrap().wait().unwrap();
+    let leader = cluster.leader(TOPIC, 0);
+    for node in 1..=3 {
+        let free_bytes = if node == leader { 400_000 } else { 0 };
+        cluster.storage(node).set_capacity(Some(cluster.storage(node).used_bytes() + free_bytes));
+    }
+    let _pending = transaction.send(TOPIC, Record::new(&LARGE.repeat(6))).unwrap();
+    std::mem::forget(transaction);
+    std::mem::forget(producer);
+    cluster.run_for(Duration::from_secs(80));
+    for node in cluster.followers(TOPIC, 0) {
+        let replica = cluster.log(node).raw_partition(TOPIC, 0).unwrap();
+        assert!(replica.local_log_start_offset().0 > 40, "{:?}", replica.stats());
+    }
+    send(&log).unwrap();
+}
