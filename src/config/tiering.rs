@@ -56,7 +56,8 @@ impl TieringConfig {
 
     /// Sets the number of concurrent uploads, up to 1,024 (Kafka: `remote.log.manager.copier.thread.pool.size`).
     ///
-    /// Default: 4. Threads start on demand, and as many again serve manifests and deletions.
+    /// Default: 4. Threads start on demand, and as many again serve manifests and deletions. Requests that keep failing
+    /// or take more than two seconds do not count, and can double the memory for uploads.
     #[doc(alias = "remote.log.manager.copier.thread.pool.size")]
     pub const fn copier_threads(mut self, threads: usize) -> Self {
         self.copier_threads = threads;

@@ -8,6 +8,7 @@ mod catalog;
 mod cluster;
 mod fixture;
 mod full_disk;
+mod isolation;
 mod probe;
 mod read_replicas;
 mod reads;

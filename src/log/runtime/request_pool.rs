@@ -18,12 +18,17 @@ use crate::util::sync::{Condvar, Mutex, wait_for};
 
 const MAX_IDLE_TIME: Duration = Duration::from_secs(30);
 const SPAWN_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The time without a free thread after which a pool starts a spare one.
+const SPARE_THREAD_DELAY: Duration = Duration::from_millis(250);
+const MAX_SPARE_THREADS: usize = 128;
 
 /// Runs blocking jobs in the order of their submission, on a bounded number of threads.
 pub(crate) struct RequestPool {
     this: Weak<Self>,
     scheduler: Arc<Scheduler>,
     thread_name: &'static str,
+    /// The number of threads that start without a delay.
+    regular_threads: usize,
     max_threads: usize,
     state: Mutex<State>,
     job_queued: Condvar,
@@ -34,6 +39,8 @@ struct State {
     jobs: VecDeque<BlockingJob>,
     threads: usize,
     idle_threads: usize,
+    /// The time at which a job or a thread last started.
+    last_start: MonotonicTime,
     /// Set if a thread has failed to start.
     retry_spawn_at: Option<MonotonicTime>,
     is_closed: bool,
@@ -41,10 +48,30 @@ struct State {
 
 impl RequestPool {
     pub(crate) fn new(scheduler: &Arc<Scheduler>, thread_name: &'static str, max_threads: usize) -> Arc<Self> {
+        Self::with_limits(scheduler, thread_name, max_threads, max_threads)
+    }
+
+    /// Creates a pool that slowly grows beyond `threads` while all of them are stuck, so that the requests which hang do
+    /// not stop the others.
+    pub(crate) fn with_spare_threads(
+        scheduler: &Arc<Scheduler>,
+        thread_name: &'static str,
+        threads: usize,
+    ) -> Arc<Self> {
+        Self::with_limits(scheduler, thread_name, threads, threads + MAX_SPARE_THREADS)
+    }
+
+    fn with_limits(
+        scheduler: &Arc<Scheduler>,
+        thread_name: &'static str,
+        regular_threads: usize,
+        max_threads: usize,
+    ) -> Arc<Self> {
         let pool = Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             scheduler: Arc::clone(scheduler),
             thread_name,
+            regular_threads,
             max_threads,
             state: Mutex::default(),
             job_queued: Condvar::new(),
@@ -76,7 +103,8 @@ impl RequestPool {
         if self.scheduler.has_background_threads() {
             self.job_queued.notify_one();
             self.start_thread_if_needed();
-        } else {
+        }
+        if self.deadline().is_some() {
             self.scheduler.wake();
         }
     }
@@ -89,13 +117,26 @@ impl RequestPool {
         }
     }
 
+    /// Returns the time at which another thread should start, if the queued jobs need one.
+    fn next_spawn(&self, state: &State) -> Option<MonotonicTime> {
+        if state.jobs.len() <= state.idle_threads || state.threads == self.max_threads {
+            None
+        } else if state.threads < self.regular_threads {
+            Some(MonotonicTime::default())
+        } else {
+            Some(state.last_start.after(SPARE_THREAD_DELAY))
+        }
+    }
+
     fn start_thread_if_needed(&self) {
         let Some(pool) = self.this.upgrade() else { return };
         let mut state = self.state.lock();
         state.retry_spawn_at = None;
-        if state.jobs.len() <= state.idle_threads || state.threads == self.max_threads {
+        let now = self.scheduler.executor().now();
+        if self.next_spawn(&state).is_none_or(|due| now < due) {
             return;
         }
+        state.last_start = now;
         let spawned = std::thread::Builder::new().name(self.thread_name.to_owned()).spawn(move || {
             while let Some(job) = pool.next_job() {
                 pool.scheduler.executor().catch_panic(job);
@@ -106,7 +147,7 @@ impl RequestPool {
             return;
         };
         let env = self.scheduler.env();
-        state.retry_spawn_at = Some(env.clock().monotonic().after(SPAWN_RETRY_DELAY));
+        state.retry_spawn_at = Some(now.after(SPAWN_RETRY_DELAY));
         drop(state);
         let error = Error::io("start a thread for", env.directory(), error);
         env.background_errors().report("send a request to the object store", &error);
@@ -124,6 +165,8 @@ impl RequestPool {
         let job = state.jobs.pop_front();
         if job.is_none() {
             state.threads -= 1;
+        } else {
+            state.last_start = self.scheduler.executor().now();
         }
         job
     }
@@ -134,10 +177,12 @@ impl ScheduledTask for RequestPool {
         let state = self.state.lock();
         if state.jobs.is_empty() {
             None
-        } else if self.scheduler.has_background_threads() {
+        } else if !self.scheduler.has_background_threads() {
+            Some(MonotonicTime::default())
+        } else if state.threads < self.regular_threads {
             state.retry_spawn_at
         } else {
-            Some(MonotonicTime::default())
+            state.retry_spawn_at.or(self.next_spawn(&state))
         }
     }
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::catalog_gate::CatalogGate;
-use super::upload::copier::CopyResources;
 use super::upload::led_partition::LedPartition;
+use super::upload::resources::CopyResources;
 use super::upload::uploader::Uploader;
 use crate::clock::MonotonicTime;
 use crate::config::BucketAccess;

@@ -35,7 +35,7 @@ impl Remote {
     /// Returns `None` if the node has no object store. Sends no request.
     pub(crate) fn new(scheduler: &Arc<Scheduler>, options: &TierOptions) -> Option<Arc<Self>> {
         let bucket = Bucket::new(options.store.clone()?);
-        let pool = RequestPool::new(scheduler, "taffrail-tier", options.config.copier_threads);
+        let pool = RequestPool::with_spare_threads(scheduler, "taffrail-tier", options.config.copier_threads);
         let env = scheduler.env();
         let sequences = if env.has_failover() { None } else { Some(Arc::new(SequenceFiles::new(Arc::clone(env)))) };
         Some(Arc::new(Self { scheduler: Arc::clone(scheduler), bucket, config: options.config, sequences, pool }))

@@ -3,46 +3,25 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use super::led_partition::{Activity, Backlog, LedPartition};
-use super::objects::{ClaimObjects, NewObject};
-use super::slots::{Slot, Slots};
+use super::objects::{ClaimObjects, NewObject, UploadState};
+use super::resources::CopyResources;
+use super::slots::Slot;
 use crate::error::Result;
-use crate::log::runtime::request_pool::RequestPool;
-use crate::log::tier::rate_limit::RateLimit;
-use crate::log::tier::remote::Remote;
+use crate::log::runtime::executor::race;
 use crate::partition::{Upload, UploadReader};
 use crate::tiering::bucket::StoreBackoff;
-use crate::tiering::format::ObjectEntry;
 use crate::types::Offset;
 use crate::util::sync::Mutex;
 
-/// The threads, memory and bandwidth that the copiers of a node share.
-pub(crate) struct CopyResources {
-    pool: Arc<RequestPool>,
-    slots: Arc<Slots>,
-    rate_limit: RateLimit,
-}
+/// The factor by which the first object after a failed upload is smaller than a full one.
+const SMALL_OBJECT_DIVISOR: u64 = 256;
 
-impl CopyResources {
-    pub(crate) fn new(remote: &Remote) -> Self {
-        Self {
-            pool: RequestPool::new(&remote.scheduler, "taffrail-copy", remote.config.copier_threads),
-            slots: Slots::new(remote.config.copier_threads),
-            rate_limit: RateLimit::new(remote.config.max_copy_bytes_per_second),
-        }
-    }
-
-    /// Writes a data object. Retries with the same bytes until it succeeds.
-    async fn put(&self, led: &LedPartition, entry: ObjectEntry, parts: Arc<[Bytes]>) {
-        let executor = led.remote.executor();
-        executor.sleep_until(self.rate_limit.reserve(entry.bytes, executor.now())).await;
-        let bucket = led.remote.bucket.clone();
-        let key = led.prefix.data_key(entry.id);
-        let put = move || bucket.create(&key, &parts);
-        led.retry(Activity::Upload, || self.pool.call(put.clone())).await;
-    }
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ObjectSize {
+    Regular,
+    /// The object follows a failure. No other one starts until its upload has succeeded.
+    Small,
 }
 
 /// Uploads the records of one partition under one claim.
@@ -58,6 +37,7 @@ pub(crate) struct Copier {
     /// The offsets that were last found to be too few for an object.
     too_few: Range<Offset>,
     backlog: Backlog,
+    next_size: ObjectSize,
 }
 
 impl Copier {
@@ -77,14 +57,24 @@ impl Copier {
             due_end: due.end,
             too_few: Range::default(),
             backlog: Backlog::default(),
+            next_size: ObjectSize::Regular,
         }
     }
 
     pub(crate) async fn run(mut self) {
         let changed = self.led.changed.clone();
         let mut backoff = StoreBackoff::default();
+        let objects = Arc::clone(&self.objects);
         loop {
-            let waiting = changed.until(|| self.find_work()).await;
+            let failure = async {
+                changed.until_true(|| objects.lock().count_uploads(UploadState::Failed) > 0).await;
+                None
+            };
+            let work = async { Some(changed.until(|| self.find_work()).await) };
+            let Some(waiting) = race(failure, work).await else {
+                self.rewind().await;
+                continue;
+            };
             match self.upload_if_ready(waiting).await {
                 Ok(()) => {
                     self.led.clear_failure(Activity::ReadLog);
@@ -93,6 +83,28 @@ impl Copier {
                 Err(error) => self.led.back_off(Activity::ReadLog, &error, &mut backoff).await,
             }
         }
+    }
+
+    /// Goes back to the start of the first failed upload.
+    async fn rewind(&mut self) {
+        // A running request could create its object after the sweeper has deleted it.
+        self.wait_for_uploads().await;
+        let Some(start) = self.objects.lock().abandon_failed_uploads(self.led.prefix) else { return };
+        self.due_end = self.due_end.max(self.next);
+        self.next = start;
+        self.next_size = ObjectSize::Small;
+        let wanted = self.led.wanted_offsets();
+        if start.max(wanted.start) >= wanted.end {
+            self.led.clear_failure(Activity::Upload);
+        }
+    }
+
+    async fn wait_for_uploads(&self) {
+        self.led.changed.until_true(|| self.running_uploads() == 0).await;
+    }
+
+    fn running_uploads(&self) -> usize {
+        self.objects.lock().count_uploads(UploadState::Running)
     }
 
     /// Returns the offsets that wait for their upload, if they are due or may fill an object.
@@ -106,7 +118,8 @@ impl Copier {
             self.led.clear_failure(Activity::ReadLog);
             return None;
         };
-        if !self.led.is_leading() || !self.objects.lock().has_room_for_upload() {
+        let is_busy = self.running_uploads() >= self.led.remote.config.copier_threads;
+        if is_busy || !self.led.is_leading() || !self.objects.lock().has_room_for_upload() {
             return None;
         }
         // If earlier objects are still on their way, they may be all that the partition waits for.
@@ -120,7 +133,7 @@ impl Copier {
 
     async fn upload_if_ready(&mut self, waiting: Range<Offset>) -> Result<()> {
         let start = waiting.start;
-        let config = self.led.remote.config;
+        let mut config = self.led.remote.config;
         if start >= self.due_end {
             let bytes = self.led.with_partition(move |partition| partition.stable_bytes_from(start)).await?;
             if bytes < config.object_bytes {
@@ -128,6 +141,9 @@ impl Copier {
                 self.pause().await;
                 return Ok(());
             }
+        }
+        if self.next_size == ObjectSize::Small {
+            config.object_bytes = config.object_bytes.div_ceil(SMALL_OBJECT_DIVISOR);
         }
         let slot = self.resources.slots.acquire().await;
         let reader = Arc::clone(&self.reader);
@@ -139,6 +155,10 @@ impl Copier {
             Some(upload) if self.led.is_leading() => {
                 is_full = upload.object.offsets.end < waiting.end;
                 self.start_upload(upload, slot);
+                if self.next_size == ObjectSize::Small {
+                    self.wait_for_uploads().await;
+                    self.next_size = ObjectSize::Regular;
+                }
             }
             _ => drop(slot),
         }
@@ -165,11 +185,18 @@ impl Copier {
         let led = Arc::clone(&self.led);
         let resources = Arc::clone(&self.resources);
         let owner = Arc::downgrade(&self.objects);
+        let size = self.next_size;
         let task = self.led.remote.executor().spawn(async move {
-            resources.put(&led, entry, parts.into()).await;
-            drop(slot);
+            let state = match size {
+                ObjectSize::Regular => resources.put(&led, entry, parts.into(), slot).await,
+                ObjectSize::Small => {
+                    drop(slot);
+                    resources.put_small(&led, entry, parts.into()).await;
+                    UploadState::Finished
+                }
+            };
             if let Some(objects) = owner.upgrade() {
-                objects.lock().finish_upload(id);
+                objects.lock().end_upload(id, state);
             }
             led.changed.notify();
         });

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::log::runtime::executor::Task;
-use crate::tiering::format::{Manifest, ObjectEntry, ObjectId};
+use crate::tiering::format::{Manifest, ObjectEntry, ObjectId, PartitionPrefix};
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::collections::SortedSet;
 use crate::util::mutants;
@@ -19,6 +19,8 @@ pub(crate) struct ClaimObjects {
     in_use: ObjectsInUse,
     /// In the order of their offsets.
     uploads: VecDeque<RunningUpload>,
+    /// The keys of abandoned uploads. They become garbage with the next commit, which shows that the store works.
+    abandoned: Vec<String>,
     garbage: Garbage,
 }
 
@@ -31,8 +33,16 @@ pub(crate) struct NewObject {
 
 struct RunningUpload {
     object: NewObject,
-    is_finished: bool,
+    state: UploadState,
     _task: Task<()>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum UploadState {
+    Running,
+    Finished,
+    /// The object may or may not exist, and its bytes were dropped.
+    Failed,
 }
 
 /// The objects that have left the manifest, and must be deleted.
@@ -66,7 +76,7 @@ impl ClaimObjects {
     pub(crate) fn new(manifest: Arc<Manifest>) -> Self {
         let garbage = Garbage { keys: Vec::new(), needs_sweep: manifest.claim > 1 };
         let in_use = ObjectsInUse { manifest, next_number: 0, uncommitted: SortedSet::new() };
-        Self { in_use, uploads: VecDeque::new(), garbage }
+        Self { in_use, uploads: VecDeque::new(), abandoned: Vec::new(), garbage }
     }
 
     pub(crate) fn in_use(&self) -> ObjectsInUse {
@@ -92,22 +102,38 @@ impl ClaimObjects {
 
     /// Adds an upload. `task` is cancelled if the claim ends first.
     pub(crate) fn start_upload(&mut self, object: NewObject, task: Task<()>) {
-        self.uploads.push_back(RunningUpload { object, is_finished: false, _task: task });
+        self.uploads.push_back(RunningUpload { object, state: UploadState::Running, _task: task });
     }
 
-    pub(crate) fn finish_upload(&mut self, id: ObjectId) {
+    pub(crate) fn end_upload(&mut self, id: ObjectId, state: UploadState) {
         if let Some(upload) = self.uploads.iter_mut().find(|upload| upload.object.entry.id == id) {
-            upload.is_finished = true;
+            upload.state = state;
         }
     }
 
+    pub(crate) fn count_uploads(&self, state: UploadState) -> usize {
+        self.uploads.iter().filter(|upload| upload.state == state).count()
+    }
+
+    /// Removes the first failed upload and all later ones. Returns the offset at which they started.
+    pub(crate) fn abandon_failed_uploads(&mut self, prefix: PartitionPrefix) -> Option<Offset> {
+        let first = self.uploads.iter().position(|upload| upload.state == UploadState::Failed)?;
+        let start = self.uploads[first].object.entry.id.start;
+        for upload in self.uploads.drain(first..) {
+            let id = upload.object.entry.id;
+            self.in_use.uncommitted.remove(&id.number);
+            self.abandoned.push(prefix.data_key(id));
+        }
+        Some(start)
+    }
+
     pub(crate) fn is_oldest_upload_finished(&self) -> bool {
-        self.uploads.front().is_some_and(|upload| upload.is_finished)
+        self.uploads.front().is_some_and(|upload| upload.state == UploadState::Finished)
     }
 
     /// Removes the finished uploads that follow no unfinished one.
     pub(crate) fn take_finished_uploads(&mut self) -> Vec<NewObject> {
-        let count = self.uploads.iter().take_while(|upload| upload.is_finished).count();
+        let count = self.uploads.iter().take_while(|upload| upload.state == UploadState::Finished).count();
         self.uploads.drain(..count).map(|upload| upload.object).collect()
     }
 
@@ -117,6 +143,7 @@ impl ClaimObjects {
         for id in added {
             self.in_use.uncommitted.remove(&id.number);
         }
+        self.garbage.keys.append(&mut self.abandoned);
         self.add_garbage(garbage);
     }
 

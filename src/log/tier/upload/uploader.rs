@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use super::claim::{Claimable, manifest_gone};
 use super::committer::{Committer, is_worth_replacing};
-use super::copier::{Copier, CopyResources};
+use super::copier::Copier;
 use super::led_partition::{Activity, LedPartition};
 use super::objects::ClaimObjects;
+use super::resources::CopyResources;
 use super::sweeper::Sweeper;
 use crate::error::{Error, Result, TierProblem};
 use crate::log::replica::ReplicaRole;

@@ -1,0 +1,130 @@
+//! Writes data objects, so that partitions whose requests fail or hang cannot take the resources of the others.
+//!
+//! An object needs a slot, because it is in memory during its upload. It does not keep the slot for long:
+//!
+//! - If the upload fails twice, the object is dropped. The copier starts over with one object that is small enough to
+//!   be retried without a slot.
+//! - A request that hangs cannot be cancelled, so its object moves to a separate allowance. Only while that is used up
+//!   does it keep its slot, until the store's client times out.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::led_partition::{Activity, LedPartition};
+use super::objects::UploadState;
+use super::slots::{Slot, Slots};
+use crate::error::Result;
+use crate::log::runtime::request_pool::RequestPool;
+use crate::log::tier::rate_limit::RateLimit;
+use crate::log::tier::remote::Remote;
+use crate::tiering::bucket::StoreBackoff;
+use crate::tiering::format::ObjectEntry;
+
+/// The time after which an upload is overdue, and should give up its slot.
+const SLOT_TIME: Duration = Duration::from_secs(2);
+/// The smallest allowance for overdue uploads. It is otherwise as large as the objects in all slots.
+const MIN_OVERDUE_BYTES: u64 = 16 << 20;
+
+/// The threads, memory and bandwidth that the copiers of a node share.
+pub(crate) struct CopyResources {
+    pub(super) pool: Arc<RequestPool>,
+    pub(super) slots: Arc<Slots>,
+    retry_pool: Arc<RequestPool>,
+    /// The unused part of the allowance for overdue uploads.
+    overdue_bytes: AtomicU64,
+    rate_limit: RateLimit,
+}
+
+impl CopyResources {
+    pub(crate) fn new(remote: &Remote) -> Self {
+        let threads = remote.config.copier_threads;
+        Self {
+            pool: RequestPool::with_spare_threads(&remote.scheduler, "taffrail-copy", threads),
+            slots: Slots::new(threads),
+            retry_pool: RequestPool::with_spare_threads(&remote.scheduler, "taffrail-retry", threads),
+            overdue_bytes: AtomicU64::new(MIN_OVERDUE_BYTES.max(threads as u64 * remote.config.object_bytes)),
+            rate_limit: RateLimit::new(remote.config.max_copy_bytes_per_second),
+        }
+    }
+
+    /// Makes up to two attempts to write a data object.
+    pub(super) async fn put(
+        &self,
+        led: &LedPartition,
+        entry: ObjectEntry,
+        parts: Arc<[Bytes]>,
+        slot: Slot,
+    ) -> UploadState {
+        let executor = led.remote.executor();
+        self.throttle(led, &entry).await;
+        let request = put_request(led, &entry, parts);
+        let due = executor.now().after(SLOT_TIME);
+        let mut attempts = pin!(async {
+            for _ in 0..2 {
+                let Err(error) = self.pool.call(request.clone()).await else {
+                    led.clear_failure(Activity::Upload);
+                    return UploadState::Finished;
+                };
+                led.back_off(Activity::Upload, &error, &mut StoreBackoff::default()).await;
+                if executor.now() >= due {
+                    break;
+                }
+            }
+            UploadState::Failed
+        });
+        if let Some(state) = executor.timeout_at(due, &mut attempts).await {
+            return state;
+        }
+        let allowance = Allowance::take(&self.overdue_bytes, entry.bytes);
+        if allowance.is_some() {
+            drop(slot);
+        }
+        attempts.await
+    }
+
+    /// Writes a small data object. Retries with the same bytes until it succeeds.
+    pub(super) async fn put_small(&self, led: &LedPartition, entry: ObjectEntry, parts: Arc<[Bytes]>) {
+        self.throttle(led, &entry).await;
+        let request = put_request(led, &entry, parts);
+        led.retry(Activity::Upload, || self.retry_pool.call(request.clone())).await;
+    }
+
+    async fn throttle(&self, led: &LedPartition, entry: &ObjectEntry) {
+        let executor = led.remote.executor();
+        let start = self.rate_limit.reserve(entry.bytes, executor.now());
+        executor.sleep_until(start).await;
+    }
+}
+
+fn put_request(
+    led: &LedPartition,
+    entry: &ObjectEntry,
+    parts: Arc<[Bytes]>,
+) -> impl Fn() -> Result<()> + Clone + use<> {
+    let bucket = led.remote.bucket.clone();
+    let key = led.prefix.data_key(entry.id);
+    move || bucket.create(&key, &parts)
+}
+
+/// Bytes that return to a counter when dropped.
+struct Allowance<'a> {
+    available: &'a AtomicU64,
+    bytes: u64,
+}
+
+impl<'a> Allowance<'a> {
+    fn take(available: &'a AtomicU64, bytes: u64) -> Option<Self> {
+        available.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes)).ok()?;
+        Some(Self { available, bytes })
+    }
+}
+
+impl Drop for Allowance<'_> {
+    fn drop(&mut self) {
+        self.available.fetch_add(self.bytes, Ordering::Relaxed);
+    }
+}
