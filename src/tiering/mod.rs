@@ -14,7 +14,7 @@ pub(crate) mod store;
 /// The `object_store` crate, whose stores [`CloudStore`] wraps.
 #[cfg(feature = "cloud")]
 pub use object_store;
-pub use restore::{LoweredOffset, RestoreMode, RestoreReport, RestoredPartition};
+pub use restore::{LoweredOffset, RestoreMode, RestoreReport, RestoredPartition, UnreadableObject};
 #[cfg(feature = "cloud")]
 pub use store::cloud::CloudStore;
 pub use store::directory::DirectoryStore;

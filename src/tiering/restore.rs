@@ -1,7 +1,9 @@
 //! The modes and the result of a restore from an object store.
 
+use std::fmt;
 use std::ops::Range;
 
+use crate::error::{Error, Result, TierProblem};
 use crate::types::{Offset, TopicPartition};
 
 /// How a log that [`LogBuilder::restore`](crate::LogBuilder::restore) creates uses the bucket. The log keeps its mode
@@ -12,7 +14,7 @@ pub enum RestoreMode {
     /// The new log replaces the one that wrote the bucket, and continues its uploads.
     ///
     /// This cannot be undone. If the old log is still running, it can no longer upload, and reports
-    /// [`TierProblem::Fenced`](crate::error::TierProblem::Fenced). It still accepts appends, so stop it.
+    /// [`TierProblem::Fenced`]. It still accepts appends, so stop it.
     TakeOver,
     /// Like [`Self::TakeOver`], but never writes to the bucket, so the original log can keep running.
     ///
@@ -22,7 +24,7 @@ pub enum RestoreMode {
     ///
     /// It checks each topic for new uploads at its [upload interval](crate::TopicConfig::upload_interval), but at least
     /// every 30 seconds and at most once a second. It reads all records from the store. Appends and changes to topics
-    /// fail with [`TierProblem::NotOwner`](crate::error::TierProblem::NotOwner). Its consumer groups are its own, and
+    /// fail with [`TierProblem::NotOwner`]. Its consumer groups are its own, and
     /// start without committed offsets.
     ReadReplica,
 }
@@ -39,6 +41,9 @@ pub struct RestoreReport {
     pub untiered_topics: Vec<String>,
     /// The committed offsets that pointed beyond the restored records.
     pub lowered_offsets: Vec<LoweredOffset>,
+    /// The objects that were found to be missing or corrupt. The older data objects of topics without compaction are
+    /// not downloaded, so only their existence is checked.
+    pub unreadable_objects: Vec<UnreadableObject>,
 }
 
 /// A partition in a [`RestoreReport`].
@@ -63,4 +68,47 @@ pub struct LoweredOffset {
     pub committed: Offset,
     /// The offset at which the group resumes.
     pub lowered: Offset,
+}
+
+/// A missing or corrupt object in a [`RestoreReport`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UnreadableObject {
+    /// The partition to which the object belongs.
+    pub partition: TopicPartition,
+    /// The key of the object in the store.
+    pub key: String,
+    /// Either [`TierProblem::Missing`] or [`TierProblem::Corrupt`].
+    pub problem: TierProblem,
+    /// The affected offsets, or `None` for a manifest, without which the partition is restored empty. A partition that
+    /// was created just before the restore may never have had one.
+    pub offsets: Option<Range<Offset>>,
+}
+
+impl UnreadableObject {
+    /// Describes the object whose read has failed with `error`. Returns that error unless the object is its cause.
+    pub(crate) fn from_error(
+        error: Error,
+        partition: &TopicPartition,
+        key: String,
+        offsets: Option<Range<Offset>>,
+    ) -> Result<Self> {
+        match error {
+            Error::Tier { problem: problem @ (TierProblem::Missing | TierProblem::Corrupt), .. } => {
+                Ok(Self { partition: partition.clone(), key, problem, offsets })
+            }
+            other => Err(other),
+        }
+    }
+}
+
+impl fmt::Display for UnreadableObject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { partition, key, problem, offsets } = self;
+        let state = if *problem == TierProblem::Missing { "missing" } else { "corrupt" };
+        match offsets {
+            Some(Range { start, end }) => write!(f, "{key} is {state} (offsets {start}..{end} of {partition})"),
+            None => write!(f, "{key} is {state} (all records of {partition})"),
+        }
+    }
 }

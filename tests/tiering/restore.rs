@@ -12,6 +12,7 @@ use taffrail::admin::OffsetResetTarget;
 use taffrail::error::{LogDirProblem, TierProblem};
 use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::testkit::LogTestExt;
+use taffrail::testkit::bucket::ListedPartition;
 use taffrail::tiering::RestoreMode::{ReadReplica, Rehearsal, TakeOver};
 use taffrail::tiering::{
     MemoryObjectStore, ObjectStore, PutCondition, RestoreMode, RestoreReport, StoreFault, StoreMethod,
@@ -493,6 +494,129 @@ fn damaged_bucket_is_rejected_before_it_is_changed() {
     }
 }
 
+/// Returns a bucket in which [`TOPIC`], the plain topic `history` and the committed offsets each have several objects.
+fn bucket_with_groups(config: TopicConfig) -> Fixture {
+    let (fixture, old) = uploaded(config.segment_bytes(1 << 20), 40);
+    old.create_topic("history", tiered_topic()).unwrap();
+    for _ in 0..3 {
+        old.producer().open().unwrap().send("history", Record::new("old")).unwrap().wait().unwrap();
+        old.reset_group_offsets("group", TOPIC, OffsetResetTarget::Offset(Offset(5))).unwrap();
+        old.upload(Duration::from_secs(60)).unwrap();
+    }
+    fixture
+}
+
+fn listed(fixture: &Fixture, topic: &str) -> ListedPartition {
+    let mut partitions = fixture.listing().partitions.into_iter();
+    partitions.find(|listed| listed.name.topic == topic && !listed.objects.is_empty()).unwrap()
+}
+
+#[test]
+fn takeover_downloads_everything_before_it_fences() {
+    let original = bucket_with_groups(compacted_topic());
+    for topic in ["__consumer_offsets", TOPIC] {
+        let fixture = copy_bucket(&original);
+        fixture.store.delete(&[listed(&fixture, topic).objects[0].key.clone()]).unwrap();
+        assert_eq!(problem(read_only_builder(&fixture, "/new").restore(TakeOver)), TierProblem::Missing);
+    }
+}
+
+#[test]
+fn takeover_does_not_fence_if_the_disk_is_too_small() {
+    let fixture = copy_bucket(&bucket_with_groups(compacted_topic()));
+    fixture.storage.fail_when(|operation| operation.path.starts_with("/new/events-0").then_some(Fault::NoSpace));
+    assert!(read_only_builder(&fixture, "/new").restore(TakeOver).unwrap_err().is_disk_full());
+}
+
+#[test]
+fn failed_restore_names_every_unreadable_object() {
+    let fixture = bucket_with_groups(compacted_topic());
+    let objects = listed(&fixture, TOPIC).objects;
+    let keys = [objects[0].key.clone(), objects[2].key.clone(), listed(&fixture, "history").key];
+    fixture.store.delete(&keys).unwrap();
+    let error = read_only_builder(&fixture, "/new").restore(TakeOver).unwrap_err().to_string();
+    assert!(keys.iter().all(|key| error.contains(key)), "{error}");
+    assert!(error.contains("offsets 12..18 of events-0") && error.contains("history-0"), "{error}");
+}
+
+#[test]
+fn partial_restore_lacks_only_the_records_of_the_unreadable_object() {
+    for config in [tiered_topic(), compacted_topic()] {
+        let is_compacted = config.get_cleanup_policy().compacts();
+        let original = bucket_with_groups(config);
+        let ListedPartition { key: manifest, objects, .. } = listed(&original, TOPIC);
+        let page = original.store.keys().into_iter().find(|key| key.contains(".page")).unwrap();
+        let data = |index: usize| (objects[index].key.clone(), Some(objects[index].offsets.clone()));
+        let cases = [data(0), data(4), data(6), (page, Some(Offset(0)..Offset(24))), (manifest, None)];
+        for (number, (key, offsets)) in cases.into_iter().enumerate() {
+            let fixture = copy_bucket(&original);
+            let expected = if number < 2 || is_compacted {
+                fixture.store.delete(std::slice::from_ref(&key)).unwrap();
+                TierProblem::Missing
+            } else {
+                fixture.store.put(&key, &["damaged".into()], &PutCondition::Always).unwrap();
+                TierProblem::Corrupt
+            };
+            let keys = fixture.store.keys();
+            let (log, report) = fixture.builder("/new").restore_partial(TakeOver).unwrap();
+            let [object] = &report.unreadable_objects[..] else { panic!("{key}: {report:?}") };
+            assert_eq!((&object.key, &object.offsets, object.problem), (&key, &offsets, expected));
+            assert_eq!(log.partition(("history", 0)).unwrap().high_watermark(), Offset(3));
+            let Some(lost) = offsets else {
+                fixture.run(&log, 5);
+                assert_eq!(committed(&log), Some(0));
+                assert!(keys.iter().all(|key| fixture.store.keys().contains(key)));
+                continue;
+            };
+            assert_eq!(committed(&log), Some(5));
+            let partition = log.partition((TOPIC, 0)).unwrap();
+            for offset in [0, 5, 6, 23, 24, 30, 35, 39].map(Offset) {
+                let is_readable = matches!(partition.get(offset), Ok(Some(_)));
+                assert_eq!(is_readable, !lost.contains(&offset), "{key}: offset {offset}");
+            }
+            append(&log, 40..41);
+            fixture.run(&log, 10);
+            assert_eq!(partition.tiered_offset(), Some(Offset(41)), "{key}: {:?}", log.background_errors());
+        }
+    }
+}
+
+#[test]
+fn transactions_keep_their_outcomes_if_any_object_is_lost() {
+    let (original, old) = uploaded(compacted_topic().segment_bytes(1 << 20), 0);
+    let mut producer = old.transactional_producer("id").open().unwrap();
+    for number in 0..4 {
+        // Each record fills an object, so its marker is in the next one.
+        let value = format!("{number:01100}");
+        let transaction = producer.begin().unwrap();
+        transaction.send(TOPIC, Record::new(&value).key(&value)).unwrap().wait().unwrap();
+        if number % 2 == 0 { transaction.commit().unwrap() } else { transaction.abort().unwrap() }
+    }
+    original.run(&old, 5);
+    for object in listed(&original, TOPIC).objects {
+        let fixture = copy_bucket(&original);
+        fixture.store.delete(&[object.key]).unwrap();
+        let (log, _) = read_only_builder(&fixture, "/new").restore_partial(Rehearsal).unwrap();
+        append(&log, 10..11);
+        let mut expected = vec![0, 2, 10];
+        expected.retain(|number| !object.offsets.contains(&Offset(number * 2)));
+        assert_eq!(read_all(&log), expected, "without {:?}", object.offsets);
+    }
+}
+
+#[test]
+fn faulty_download_is_not_taken_for_damage() {
+    let original = bucket_with_both_policies();
+    let is_first = AtomicBool::new(true);
+    original.store.intercept(move |request| {
+        let is_short = request.key.contains(".data") && is_first.swap(false, Ordering::Relaxed);
+        is_short.then_some(StoreFault::ShortRead)
+    });
+    let (log, report) = original.builder("/new").restore_partial(TakeOver).unwrap();
+    assert_eq!(report.unreadable_objects, []);
+    assert_complete(&original, &log);
+}
+
 #[test]
 fn topic_name_from_the_bucket_is_not_used_as_a_path() {
     let (fixture, _old) = uploaded(tiered_topic(), 1);
@@ -585,8 +709,8 @@ fn restore_can_be_repeated_after_a_store_error_at_any_step() {
 #[test]
 fn takeover_tolerates_lost_replies_and_late_writes() {
     let original = bucket_with_both_policies();
-    // A takeover writes the probe four times, and then the catalog and the two manifests.
-    for step in sample(0..7) {
+    // A takeover writes the probe five times, and then the catalog and the two manifests.
+    for step in sample(0..8) {
         for fault in [StoreFault::LoseReply, StoreFault::Delay] {
             let fixture = copy_bucket(&original);
             fail_request(&fixture, step, fault, |method| method == StoreMethod::Put);

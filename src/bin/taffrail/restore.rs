@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use taffrail::clock::{Clock as _, ManualClock, SystemClock};
-use taffrail::error::LogDirProblem;
-use taffrail::tiering::{LoweredOffset, RestoreMode, RestoreReport};
+use taffrail::error::{LogDirProblem, TierProblem};
+use taffrail::tiering::{LoweredOffset, RestoreMode, RestoreReport, UnreadableObject};
 use taffrail::tools::ReadOnlyLog;
 use taffrail::{Error, Log};
 
@@ -39,6 +39,9 @@ pub(crate) struct Arguments {
     store: Store,
     #[command(flatten)]
     mode: Mode,
+    /// Accept the loss of missing and corrupt objects, and restore the rest
+    #[arg(long, conflicts_with_all = ["from", "in_place"])]
+    partial: bool,
     /// Apply --take-over
     #[arg(long, conflicts_with_all = ["from", "in_place", "rehearse", "read_replica"])]
     write: bool,
@@ -104,7 +107,8 @@ fn restore_from_store(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         note_dry_run();
         return Ok(ExitCode::SUCCESS);
     }
-    let (log, report) = match builder.restore(mode) {
+    let result = if arguments.partial { builder.restore_partial(mode) } else { builder.restore(mode) };
+    let (log, report) = match result {
         Err(Error::InvalidLogDir { reason: LogDirProblem::InvalidRestoreTarget, .. }) => {
             return Err(not_empty(dir).into());
         }
@@ -123,6 +127,9 @@ fn print_report(topics: &[String], report: &RestoreReport, out: Output) -> Resul
     for topic in &report.untiered_topics {
         out.text(format_args!("warning: topic {topic} was not tiered, so none of its records were restored"))?;
     }
+    for object in &report.unreadable_objects {
+        out.text(format_args!("warning: {object}"))?;
+    }
     for LoweredOffset { group, partition, committed, lowered, .. } in &report.lowered_offsets {
         out.text(format_args!("moved group {group:?} back from offset {committed} to {lowered} of {partition}"))?;
     }
@@ -132,9 +139,20 @@ fn print_report(topics: &[String], report: &RestoreReport, out: Output) -> Resul
         "generation": report.generation,
         "offsets": store::offsets_to_json(&offsets),
         "untiered_topics": report.untiered_topics,
+        "unreadable_objects": report.unreadable_objects.iter().map(unreadable_object_to_json).collect::<Value>(),
         "lowered_offsets": report.lowered_offsets.iter().map(lowered_offset_to_json).collect::<Value>(),
     }))?;
     Ok(())
+}
+
+fn unreadable_object_to_json(object: &UnreadableObject) -> Value {
+    json!({
+        "key": object.key,
+        "problem": if object.problem == TierProblem::Missing { "missing" } else { "corrupt" },
+        "topic": object.partition.topic,
+        "partition": object.partition.partition,
+        "offsets": object.offsets.as_ref().map(|offsets| json!({"start": offsets.start.0, "end": offsets.end.0})),
+    })
 }
 
 fn lowered_offset_to_json(offset: &LoweredOffset) -> Value {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::restore::OnDamage;
 use crate::config::TieringConfig;
 use crate::error::{Error, Result, TierProblem};
 use crate::log::handle::{Log, LogBuilder};
@@ -39,20 +40,39 @@ impl LogBuilder {
     ///
     /// - [`Error::InvalidLogDir`] if the directory has other data.
     /// - [`Error::InvalidConfig`] if the builder has cluster options.
-    /// - [`Error::Tier`] if there is no store, the store has no log, an object is missing or
-    ///   corrupt, or a request keeps failing for 30 seconds.
+    /// - [`Error::Tier`] if there is no store, the store has no log, or a request keeps failing for 30 seconds.
+    /// - [`Error::Tier`] if objects that the restore needs are missing or corrupt. The error names them, and
+    ///   [`Self::restore_partial`] does without them.
     /// - The errors of [`Self::open`].
     ///
     /// After an error or a crash, repeat the call. The directory cannot be opened as a log unless it is complete. A
-    /// takeover checks the directory, the store and the manifests before it fences the old log.
+    /// takeover downloads and writes everything before it fences the old log.
     pub fn restore(self, mode: RestoreMode) -> Result<(Log, RestoreReport)> {
+        self.restore_and_open(mode, OnDamage::Fail)
+    }
+
+    /// Restores like [`Self::restore`], but accepts the loss of the [missing and corrupt
+    /// objects](RestoreReport::unreadable_objects). It removes nothing from the bucket.
+    ///
+    /// - A compacted topic lacks their records, so keys and committed offsets can have earlier values again.
+    /// - In any other topic, reading their offsets returns [`Error::Corrupt`].
+    /// - A partition whose manifest is unreadable starts empty, and does not upload.
+    ///
+    /// # Errors
+    ///
+    /// Returns the other errors of [`Self::restore`]. The object `metadata` must be intact.
+    pub fn restore_partial(self, mode: RestoreMode) -> Result<(Log, RestoreReport)> {
+        self.restore_and_open(mode, OnDamage::Skip)
+    }
+
+    fn restore_and_open(self, mode: RestoreMode, on_damage: OnDamage) -> Result<(Log, RestoreReport)> {
         if self.opener.is_some() {
             let reason = "a restore creates a standalone log; convert that to a cluster afterwards".to_owned();
             return Err(Error::InvalidConfig { setting: "cluster", reason });
         }
         let mut report = RestoreReport::default();
         let log = self.open_after(&mut |options| {
-            report = super::restore::restore(options, mode)?;
+            report = super::restore::restore(options, mode, on_damage)?;
             Ok(())
         })?;
         Ok((log, report))

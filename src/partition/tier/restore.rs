@@ -1,37 +1,128 @@
 //! Fills a partition of a restored log or of a read replica from a manifest.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::error::Result;
 use crate::partition::Partition;
+use crate::partition::producers::snapshot_codec;
+use crate::record::control::{EndTxnMarker, TransactionResult, marker_batch};
+use crate::record::header::{set_base_offset, set_leader_epoch};
+use crate::tiering::UnreadableObject;
 use crate::tiering::bucket::{Bucket, RestartPoint};
-use crate::tiering::format::{Manifest, PartitionPrefix};
-use crate::tiering::manifest_reader::ManifestReader;
-use crate::types::LeaderEpoch;
+use crate::tiering::format::{AbortedTransaction, Manifest, ObjectIndex, PartitionPrefix, ProducerSnapshot};
+use crate::tiering::manifest_reader::{ManifestReader, VerifiedChunk};
+use crate::types::{LeaderEpoch, Offset};
+
+/// What the bucket has at an offset.
+enum Download {
+    Chunk(Arc<VerifiedChunk>, Arc<ObjectIndex>),
+    /// The next attempt should be at the offset.
+    Unreadable(UnreadableObject, Offset),
+}
 
 impl Partition {
-    /// Replaces the log with the batches that `point` lists, one chunk at a time. After an error or a crash, the log
-    /// must not be used.
-    pub(crate) fn download_from_tier(&self, bucket: &Bucket, point: &RestartPoint) -> Result<()> {
-        let manifest = &point.manifest;
+    /// Replaces the log with the batches that `manifest` lists, one chunk at a time. Skips the objects that are missing
+    /// or corrupt, and adds them to `unreadable`. After an error or a crash, the log must not be used.
+    pub(crate) fn download_from_tier(
+        &self,
+        bucket: &Bucket,
+        prefix: PartitionPrefix,
+        manifest: Arc<Manifest>,
+        unreadable: &mut Vec<UnreadableObject>,
+    ) -> Result<RestartPoint> {
         let mut offset = manifest.log_start;
         let empty = Manifest { log_start: offset, end: offset, ..Manifest::default() };
-        self.restart_without_producers(point.prefix, Arc::new(empty))?;
+        self.restart_without_producers(prefix, Arc::new(empty))?;
 
-        let mut reader = ManifestReader::new(bucket.clone(), point.prefix, Arc::clone(manifest));
-        let mut batches = Vec::new();
+        let mut reader = ManifestReader::new(bucket.clone(), prefix, Arc::clone(&manifest));
+        let mut copied_end = offset;
+        // The aborted transactions that are open at `copied_end`.
+        let mut aborted = Vec::new();
         while offset < manifest.end {
-            let chunk = reader.chunk_at(offset)?;
-            batches.clear();
+            let (chunk, index) = match self.download_at(&mut reader, offset)? {
+                Download::Chunk(chunk, index) => (chunk, index),
+                Download::Unreadable(object, end) => {
+                    unreadable.push(object);
+                    offset = end;
+                    continue;
+                }
+            };
+            let mut batches = self.markers_for_gap(copied_end..offset, &manifest, &aborted);
             for (_, batch) in chunk.batches_from(offset) {
                 batches.extend_from_slice(batch);
             }
             let _unsynced = self.append_from_leader(&batches, LeaderEpoch(i32::MAX))?;
             offset = chunk.offsets.end;
+            copied_end = offset;
+            aborted.clone_from(&index.aborted);
+            aborted.retain(|transaction| transaction.first_offset < offset && offset <= transaction.last_offset);
         }
-        self.inner.lock_writer()?.complete_download(manifest)?;
-        self.set_manifest(point.prefix.tier, Arc::clone(manifest), None);
-        Ok(())
+        self.inner.lock_writer()?.complete_download(&manifest)?;
+        self.set_manifest(prefix.tier, Arc::clone(&manifest), None);
+
+        // A marker that was lost with the last objects will follow them instead.
+        for transaction in &mut aborted {
+            transaction.last_offset = transaction.last_offset.max(manifest.end);
+        }
+        let producers = ProducerSnapshot(snapshot_codec::encode(&self.inner.producers.lock()));
+        Ok(RestartPoint { prefix, manifest, producers: Some(producers), aborted })
+    }
+
+    fn download_at(&self, reader: &mut ManifestReader, offset: Offset) -> Result<Download> {
+        let prefix = reader.prefix;
+        let unreadable = |error, key, end| {
+            let object = UnreadableObject::from_error(error, self.name(), key, Some(offset..end))?;
+            Ok(Download::Unreadable(object, end))
+        };
+        let object = match reader.object_at(offset) {
+            Ok(object) => object,
+            Err(error) => {
+                let Some(page) = reader.manifest.pages.iter().find(|page| offset < page.end) else { return Err(error) };
+                return unreadable(error, prefix.page_key(page.id), page.end);
+            }
+        };
+        let index = match reader.index(&object) {
+            Ok(index) => index,
+            Err(error) => return unreadable(error, prefix.data_key(object.id), object.end),
+        };
+        let (_, entry) = reader.locate(offset)?;
+        match reader.chunk_at(offset) {
+            Ok(chunk) => Ok(Download::Chunk(chunk, index)),
+            Err(error) => unreadable(error, prefix.data_key(object.id), entry.offsets.end),
+        }
+    }
+
+    /// Returns batches in place of the markers that may have been in `gap`. Without its marker, an open transaction
+    /// would get the outcome of its producer's next one.
+    fn markers_for_gap(&self, gap: Range<Offset>, manifest: &Manifest, aborted: &[AbortedTransaction]) -> Vec<u8> {
+        let mut aborts = Vec::new();
+        let mut commits = Vec::new();
+        let producers = self.inner.producers.lock();
+        for (producer_id, producer) in producers.iter().filter(|(_, producer)| producer.txn_first_offset.is_some()) {
+            let marker = |result| EndTxnMarker {
+                result,
+                producer_id,
+                producer_epoch: producer.epoch,
+                coordinator_epoch: producer.coordinator_epoch.unwrap_or(0),
+                timestamp: self.inner.clock.wall(),
+            };
+            match aborted.iter().find(|transaction| transaction.producer_id == producer_id) {
+                Some(transaction) if transaction.last_offset >= gap.end => {}
+                Some(_) => aborts.push(marker(TransactionResult::Aborted)),
+                None => commits.push(marker(TransactionResult::Committed)),
+            }
+        }
+        let mut batches = Vec::new();
+        // The aborts were all in the gap, so they fit.
+        for (marker, offset) in aborts.iter().chain(&commits).zip((gap.start.0..gap.end.0).map(Offset)) {
+            let epoch = manifest.epochs.iter().rfind(|(_, start)| *start <= offset).map(|(epoch, _)| *epoch);
+            let mut batch = marker_batch(marker);
+            set_base_offset(&mut batch, offset);
+            set_leader_epoch(&mut batch, epoch.unwrap_or_default());
+            batches.extend_from_slice(&batch);
+        }
+        batches
     }
 
     /// Makes the partition of a read replica an empty log at the end of `manifest`. It has no producer state, so no

@@ -136,6 +136,18 @@ fn deletions_describe_their_effect_on_the_store() {
 }
 
 #[test]
+fn restore_names_missing_objects_and_skips_them_on_request() {
+    let workspace = tiered_orders();
+    let files = snapshot_directory(&workspace.path("bucket"));
+    for path in files.keys().filter(|path| path.extension() == Some("data".as_ref())) {
+        fs::remove_file(path).unwrap();
+    }
+    workspace.fails("restore new --store bucket --take-over --write", "is missing (offsets 0..20 of orders-0)");
+    let report = workspace.run("restore new --store bucket --take-over --write --partial --json").success().json();
+    assert_eq!((&report["generation"], &report["unreadable_objects"][0]["problem"]), (&json!(1), &json!("missing")));
+}
+
+#[test]
 fn consume_names_the_offsets_of_a_damaged_object() {
     let workspace = tiered_orders();
     let files = snapshot_directory(&workspace.path("bucket"));

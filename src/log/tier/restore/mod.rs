@@ -1,45 +1,58 @@
 //! Creates a standalone log from the objects in a bucket.
 //!
 //! 1. The directory is locked and gets the file `restore.taffrail`, which prevents it from being opened as a log.
-//! 2. The catalog and the manifests are read and checked.
-//! 3. A takeover raises the generation in the catalog, and claims every manifest. This fences the old log.
-//! 4. The metadata log is written, and each partition continues at the end of its manifest.
-//! 5. `__consumer_offsets` is restored last, because its offsets must not point beyond the other partitions.
-//! 6. Once everything is durable, `restore.taffrail` is removed.
+//! 2. The metadata log is written from the catalog, and each partition continues at the end of its manifest.
+//!    `__consumer_offsets` comes first, so that a running log cannot make it newer than the other partitions.
+//! 3. The committed offsets are lowered to the ends of their partitions.
+//! 4. Only now that all of this has worked does a takeover fence the old log: it raises the generation in the catalog,
+//!    and claims every readable manifest. If one has changed meanwhile, it repeats the steps above.
+//! 5. Once everything is durable, `restore.taffrail` is removed.
 //!
 //! No node runs meanwhile, so no background task sees an incomplete log. A repeated restore starts over.
 
 pub(crate) mod follower;
 mod groups;
+mod partition;
 mod source;
 
 use std::sync::Arc;
 
 use self::groups::RestoredManifests;
-use self::source::{Contents, Source};
+use self::partition::{Damage, Origin, PartitionRestore};
+use self::source::{MAX_ATTEMPTS, Source, Takeover};
 use crate::config::BucketAccess;
 use crate::error::{Error, LogDirProblem, Result, TierProblem};
 use crate::log::group::state_machine::OFFSETS_TOPIC;
 use crate::log::manager::log_dir::RESTORE_MARKER_FILE;
 use crate::log::manager::new_log::NewLog;
 use crate::log::metadata::state_machine::{
-    BucketIdentity, Command, MetadataImage, TopicImage, check_allowed_topic_name, check_topic_id, is_internal,
+    BucketIdentity, Command, TopicImage, check_allowed_topic_name, check_topic_id, is_internal,
 };
 use crate::log::runtime::environment::mix_seed;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::startup::{NodeOptions, validate_cluster_id};
 use crate::partition::Partition;
 use crate::tiering::bucket::{Bucket, RestartPoint};
-use crate::tiering::format::{CATALOG_KEY, Catalog, CatalogTopic, Manifest, PartitionPrefix};
-use crate::tiering::{LoweredOffset, RestoreMode, RestoreReport, RestoredPartition};
+use crate::tiering::format::{CATALOG_KEY, Catalog, CatalogTopic, PartitionPrefix};
+use crate::tiering::{RestoreMode, RestoreReport, RestoredPartition};
 use crate::types::{NodeId, TopicPartition};
 use crate::util::collections::SortedSet;
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
+/// The limit for the objects that an error names.
+const MAX_NAMED_OBJECTS: usize = 100;
+
+/// What a restore does if an object that it needs is missing or corrupt.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum OnDamage {
+    Fail,
+    Skip,
+}
+
 /// Implements [`LogBuilder::restore`](crate::LogBuilder::restore), but leaves the log closed.
-pub(super) fn restore(options: &NodeOptions, mode: RestoreMode) -> Result<RestoreReport> {
-    let NodeOptions { storage, clock, directory, .. } = options;
+pub(super) fn restore(options: &NodeOptions, mode: RestoreMode, on_damage: OnDamage) -> Result<RestoreReport> {
+    let NodeOptions { clock, directory, .. } = options;
     options.validate()?;
     if let Some(id) = &options.cluster_id {
         validate_cluster_id(id)?;
@@ -48,114 +61,165 @@ pub(super) fn restore(options: &NodeOptions, mode: RestoreMode) -> Result<Restor
         let detail = "a restore needs the store that holds the log".to_owned();
         return Err(Error::Tier { location: directory.display().to_string(), problem: TierProblem::NoStore, detail });
     };
-    let target = NewLog::begin(storage, clock, directory, RESTORE_MARKER_FILE, LogDirProblem::InvalidRestoreTarget)?;
 
     // Two restores must get different ids even if the application fixes the seed.
     let seed = mix_seed(options.seed, clock.wall().0.cast_unsigned());
     let env = options.environment(NodeId::default(), None, seed);
     let scheduler = Scheduler::new(Arc::clone(&env), options.background_threads);
     let source = Source { bucket: Bucket::new(store).retrying(), scheduler: &scheduler };
-    let contents = if mode == RestoreMode::TakeOver { source.take_over()? } else { source.read()? };
-
-    let cluster_id = options.cluster_id.clone().unwrap_or_else(|| env.new_topic_id().to_string());
-    let commands = metadata_commands(&contents.catalog, mode);
-    let image = target.write_metadata(&cluster_id, env.new_topic_id(), commands)?;
-    let restore = Restore { options, mode, source, contents, target: &target, image: &image };
-    let report = restore.restore_partitions()?;
-    target.finish()?;
+    let report = Restore { options, mode, on_damage, source }.run()?;
     trace::info(directory, || format!("restored {} partitions in mode {mode:?}", report.partitions.len()));
     Ok(report)
 }
 
-/// A restore whose metadata log has been written.
 struct Restore<'a> {
     options: &'a NodeOptions,
     mode: RestoreMode,
+    on_damage: OnDamage,
     source: Source<'a>,
-    contents: Contents,
-    target: &'a NewLog,
-    image: &'a MetadataImage,
+}
+
+/// Describes a directory that has been filled.
+#[derive(Default)]
+struct Contents {
+    report: RestoreReport,
+    points: Vec<RestartPoint>,
+    damage: Damage,
+}
+
+impl Contents {
+    fn add(&mut self, origin: Origin) {
+        self.points.extend(origin.point);
+        self.damage.needed.extend(origin.damage.needed);
+        self.damage.others.extend(origin.damage.others);
+    }
 }
 
 impl Restore<'_> {
-    fn restore_partitions(&self) -> Result<RestoreReport> {
-        let catalog = &self.contents.catalog;
-        let mut report = RestoreReport { generation: catalog.generation, ..RestoreReport::default() };
+    fn run(&self) -> Result<RestoreReport> {
+        for _ in 0..MAX_ATTEMPTS {
+            let mut target = self.empty_directory()?;
+            let catalog = self.source.new_catalog(self.mode)?;
+            let mut contents = self.fill(&target, &catalog.value)?;
+            // A deleted topic looks like damage, and a new one can have the output for the committed offsets.
+            if self.source.is_outdated(&catalog)? {
+                continue;
+            }
+            self.check_damage(&contents.damage)?;
+            if self.mode == RestoreMode::TakeOver {
+                match self.source.take_over(&catalog, &contents.points)? {
+                    Takeover::Complete => {}
+                    Takeover::CatalogChanged => continue,
+                    Takeover::ManifestsChanged => {
+                        drop(target);
+                        target = self.empty_directory()?;
+                        contents = self.fill(&target, &catalog.value)?;
+                        self.check_damage(&contents.damage)?;
+                    }
+                }
+            }
+            target.finish()?;
+            let unreadable_objects = [contents.damage.needed, contents.damage.others].concat();
+            return Ok(RestoreReport { unreadable_objects, ..contents.report });
+        }
+        Err(self.source.keeps_changing(CATALOG_KEY))
+    }
+
+    fn empty_directory(&self) -> Result<NewLog> {
+        let NodeOptions { storage, clock, directory, .. } = self.options;
+        NewLog::begin(storage, clock, directory, RESTORE_MARKER_FILE, LogDirProblem::InvalidRestoreTarget)
+    }
+
+    fn check_damage(&self, damage: &Damage) -> Result<()> {
+        let (Some(first), OnDamage::Fail) = (damage.needed.first(), self.on_damage) else { return Ok(()) };
+        let objects = damage.needed.iter().chain(&damage.others);
+        let mut names: Vec<_> = objects.take(MAX_NAMED_OBJECTS).map(ToString::to_string).collect();
+        let omitted = damage.needed.len() + damage.others.len() - names.len();
+        if omitted > 0 {
+            names.push(format!("and {omitted} more, which a partial rehearsal lists"));
+        }
+        let detail = format!(
+            "only a partial restore (`restore_partial`, or `--partial`) is possible, because {}",
+            names.join(", ")
+        );
+        Err(self.source.bucket.error(&first.key, first.problem, detail))
+    }
+
+    /// Writes the metadata log and the partitions. Does not change the bucket.
+    fn fill(&self, target: &NewLog, catalog: &Catalog) -> Result<Contents> {
+        let scheduler = self.source.scheduler;
+        let env = scheduler.env();
+        let cluster_id = self.options.cluster_id.clone().unwrap_or_else(|| env.new_topic_id().to_string());
+        let image = target.write_metadata(&cluster_id, env.new_topic_id(), metadata_commands(catalog, self.mode))?;
+        let mut contents = Contents::default();
+        contents.report.generation = catalog.generation;
         for topic in &catalog.topics {
             if topic.tier.is_none() && !is_internal(&topic.name) {
-                report.untiered_topics.push(topic.name.clone());
+                contents.report.untiered_topics.push(topic.name.clone());
             }
         }
 
-        let mut partitions = Vec::new();
-        for topic in self.image.topics().filter(|topic| topic.name != OFFSETS_TOPIC) {
-            for index in 0..topic.config.partitions {
-                partitions.push((topic, index));
-            }
-        }
-        let manifests = try_in_parallel(self.source.scheduler, &partitions, |&(topic, index)| {
-            let (partition, manifest) = self.restore_partition(topic, index)?;
+        let partitions = image.topics().flat_map(|topic| (0..topic.config.partitions).map(move |index| (topic, index)));
+        let (offsets, others): (Vec<_>, Vec<_>) = partitions.partition(|(topic, _)| topic.name == OFFSETS_TOPIC);
+        let offsets = try_in_parallel(scheduler, &offsets, |&(topic, index)| {
+            self.restore_partition(target, catalog, topic, index)
+        })?;
+        let origins = try_in_parallel(scheduler, &others, |&(topic, index)| {
+            let (partition, origin) = self.restore_partition(target, catalog, topic, index)?;
             NewLog::close_partition(&partition)?;
-            Ok(manifest)
+            Ok(origin)
         })?;
 
         let mut restored = RestoredManifests::new();
-        for ((topic, index), manifest) in partitions.into_iter().zip(manifests) {
+        for ((topic, index), origin) in others.into_iter().zip(origins) {
             let name = TopicPartition::from((topic.name.as_str(), index));
+            let manifest = origin.point.as_ref().map(|point| Arc::clone(&point.manifest)).unwrap_or_default();
             if topic.tier.is_some() {
                 let offsets = manifest.log_start..manifest.end;
-                report.partitions.push(RestoredPartition { partition: name.clone(), offsets });
+                contents.report.partitions.push(RestoredPartition { partition: name.clone(), offsets });
             }
             restored.insert(name, (topic.id, manifest));
+            contents.add(origin);
         }
-        report.lowered_offsets = self.restore_groups(&restored)?;
-        Ok(report)
-    }
-
-    fn restore_groups(&self, restored: &RestoredManifests) -> Result<Vec<LoweredOffset>> {
-        let Some(topic) = self.image.topic(OFFSETS_TOPIC) else { return Ok(Vec::new()) };
-        let indexes: Vec<u32> = (0..topic.config.partitions).collect();
-        let lowered = try_in_parallel(self.source.scheduler, &indexes, |&index| {
-            let (partition, _) = self.restore_partition(topic, index)?;
-            let lowered = groups::prepare_groups(&partition, restored, self.options.clock.wall())?;
-            NewLog::close_partition(&partition)?;
+        let lowered = try_in_parallel(scheduler, &offsets, |(partition, _)| {
+            let lowered = groups::prepare_groups(partition, &restored, self.options.clock.wall())?;
+            NewLog::close_partition(partition)?;
             Ok(lowered)
         })?;
-        Ok(lowered.concat())
+        contents.report.lowered_offsets = lowered.concat();
+        for (_, origin) in offsets {
+            contents.add(origin);
+        }
+        Ok(contents)
     }
 
-    /// Creates a partition, and returns it with the manifest that it continues. That is empty without a tier.
-    fn restore_partition(&self, topic: &TopicImage, index: u32) -> Result<(Partition, Arc<Manifest>)> {
+    /// Creates a partition, and makes it ready for appends unless the log is a read replica.
+    fn restore_partition(
+        &self,
+        target: &NewLog,
+        catalog: &Catalog,
+        topic: &TopicImage,
+        index: u32,
+    ) -> Result<(Partition, Origin)> {
         let mut config = topic.config.partition_config();
         config.tier = topic.tiering();
         if let Some(quota) = &self.options.disk_quota {
             quota.limit_segment_bytes(&mut config, topic.config.partitions);
         }
         let name = TopicPartition::from((topic.name.as_str(), index));
-        let partition = self.target.open_partition(&name, topic.id, config)?;
-        let Some(tier) = topic.tier else {
-            partition.begin_leader_epoch(self.contents.catalog.first_leader_epoch)?;
-            return Ok((partition, Arc::default()));
-        };
-        let prefix = PartitionPrefix { tier, partition: index };
-        let manifest = self.contents.manifests.get(&prefix).cloned().unwrap_or_default();
-        if self.mode == RestoreMode::ReadReplica {
-            partition.follow_manifest(prefix, &manifest)?;
-            return Ok((partition, manifest));
+        let partition = target.open_partition(&name, topic.id, config)?;
+        let mut origin = Origin::default();
+        if let Some(tier) = topic.tier {
+            let prefix = PartitionPrefix { tier, partition: index };
+            origin = PartitionRestore { source: &self.source, mode: self.mode, prefix, partition: &partition }.run()?;
         }
-        let manifest =
-            self.source.with_restart_point(prefix, manifest, &|point| self.continue_at(&partition, point))?;
-        Ok((partition, manifest))
-    }
-
-    /// Makes `partition` ready for appends at the end of `point`.
-    fn continue_at(&self, partition: &Partition, point: &RestartPoint) -> Result<()> {
-        if point.manifest.objects.is_empty() || !partition.config().cleanup_policy.compacts() {
-            partition.restart_from_tier(point)?;
-        } else {
-            partition.download_from_tier(&self.source.bucket, point)?;
+        if self.mode != RestoreMode::ReadReplica {
+            match &origin.point {
+                Some(point) => partition.end_uploaded_transactions(point, catalog.first_leader_epoch)?,
+                None => partition.begin_leader_epoch(catalog.first_leader_epoch)?,
+            }
         }
-        partition.end_uploaded_transactions(point, self.contents.catalog.first_leader_epoch)
+        Ok((partition, origin))
     }
 }
 

@@ -1,14 +1,12 @@
 //! Reads the catalog and the manifests for a restore, and takes them over. The old log may still be changing them.
 
-use std::sync::Arc;
-
 use super::{check_topics, try_in_parallel};
 use crate::error::{Error, Result, TierProblem};
 use crate::log::runtime::scheduler::Scheduler;
 use crate::tiering::bucket::{Bucket, Replacement, RestartPoint, Stored};
 use crate::tiering::format::{CATALOG_KEY, Catalog, Manifest, PartitionPrefix, Writer};
+use crate::tiering::{ObjectVersion, RestoreMode};
 use crate::types::{LeaderEpoch, ProducerId};
-use crate::util::collections::SortedMap;
 
 /// More producer ids than a log can have assigned since it last wrote the catalog.
 const SKIPPED_PRODUCER_IDS: i64 = 1 << 40;
@@ -16,7 +14,7 @@ const SKIPPED_PRODUCER_IDS: i64 = 1 << 40;
 /// detects the loss of its records only if the epoch is not used again (KIP-320).
 const SKIPPED_LEADER_EPOCHS: i32 = 100_000;
 /// The limit for repeating a step because another log has changed an object.
-const MAX_ATTEMPTS: usize = 20;
+pub(super) const MAX_ATTEMPTS: usize = 20;
 
 /// The bucket from which a log is restored.
 pub(super) struct Source<'a> {
@@ -24,56 +22,41 @@ pub(super) struct Source<'a> {
     pub(super) scheduler: &'a Scheduler,
 }
 
-/// What the new log starts from.
-pub(super) struct Contents {
-    /// Its producer id and its leader epoch are the first ones of the new log.
-    pub(super) catalog: Catalog,
-    /// The manifest of every tiered partition. One that does not exist yet is empty.
-    pub(super) manifests: SortedMap<PartitionPrefix, Arc<Manifest>>,
+/// The catalog from which the new log starts.
+pub(super) struct NewCatalog {
+    /// Its generation is that of the new log, and its producer id and its leader epoch are the first ones there.
+    pub(super) value: Catalog,
+    /// The version of the old log's catalog.
+    replaces: ObjectVersion,
+}
+
+/// The result of [`Source::take_over`].
+pub(super) enum Takeover {
+    Complete,
+    /// The old log has changed the catalog, and was not fenced.
+    CatalogChanged,
+    /// The old log was fenced, but had changed a manifest by then.
+    ManifestsChanged,
 }
 
 impl Source<'_> {
-    /// Reads the bucket without changing it.
-    pub(super) fn read(&self) -> Result<Contents> {
-        self.read_manifests(self.read_catalog()?.value)
-    }
-
-    /// Fences the old log, and returns the manifests as they were claimed.
-    pub(super) fn take_over(&self) -> Result<Contents> {
-        let Contents { catalog, manifests } = self.raise_generation()?;
-        let id = self.scheduler.env().next_seed();
-        let writer = Writer { generation: catalog.generation, leader_epoch: LeaderEpoch(0), id };
-        let checked: Vec<_> = manifests.into_iter().collect();
-        let claimed = try_in_parallel(self.scheduler, &checked, |(prefix, manifest)| {
-            Ok((*prefix, self.claim(*prefix, manifest, writer)?))
-        })?;
-        Ok(Contents { catalog, manifests: claimed.into_iter().collect() })
-    }
-
-    /// Calls `consume` with the end of `manifest`. Starts over with a newer manifest if the old log has deleted an
-    /// object meanwhile. Returns the manifest that was used.
-    pub(super) fn with_restart_point(
-        &self,
-        prefix: PartitionPrefix,
-        mut manifest: Arc<Manifest>,
-        consume: &dyn Fn(&RestartPoint) -> Result<()>,
-    ) -> Result<Arc<Manifest>> {
-        for _ in 0..MAX_ATTEMPTS {
-            let result = match self.bucket.restart_point(prefix, Arc::clone(&manifest)) {
-                Ok(point) => consume(&point),
-                Err(error) => Err(error),
-            };
-            let missing = match result {
-                Ok(()) => return Ok(manifest),
-                Err(error @ Error::Tier { problem: TierProblem::Missing, .. }) => error,
-                Err(error) => return Err(error),
-            };
-            match self.bucket.manifest(prefix)? {
-                Some(current) if current.value.sequence > manifest.sequence => manifest = Arc::new(current.value),
-                _ => return Err(missing),
-            }
+    /// Fences the old log. `restored` has the manifests that the new log continues.
+    pub(super) fn take_over(&self, catalog: &NewCatalog, restored: &[RestartPoint]) -> Result<Takeover> {
+        let env = self.scheduler.env();
+        self.bucket.probe_conditions(env.next_seed())?;
+        let replacement = self.bucket.replace(CATALOG_KEY, &catalog.value, Some(&catalog.replaces))?;
+        if let Replacement::Conflict(_) = replacement {
+            return Ok(Takeover::CatalogChanged);
         }
-        Err(self.keeps_changing(&prefix.manifest_key()))
+        let writer = Writer { generation: catalog.value.generation, leader_epoch: LeaderEpoch(0), id: env.next_seed() };
+        let replaced =
+            try_in_parallel(self.scheduler, restored, |point| self.claim(point.prefix, &point.manifest, writer))?;
+        let is_unchanged = restored.iter().map(|point| &*point.manifest).eq(&replaced);
+        Ok(if is_unchanged { Takeover::Complete } else { Takeover::ManifestsChanged })
+    }
+
+    pub(super) fn is_outdated(&self, catalog: &NewCatalog) -> Result<bool> {
+        Ok(self.read_catalog()?.version != catalog.replaces)
     }
 
     fn read_catalog(&self) -> Result<Stored<Catalog>> {
@@ -85,7 +68,9 @@ impl Source<'_> {
         Ok(catalog)
     }
 
-    fn read_manifests(&self, mut catalog: Catalog) -> Result<Contents> {
+    /// Derives the new log's catalog from the bucket, without changing that.
+    pub(super) fn new_catalog(&self, mode: RestoreMode) -> Result<NewCatalog> {
+        let Stored { value: mut catalog, version } = self.read_catalog()?;
         let mut prefixes = Vec::new();
         for topic in &catalog.topics {
             let Some(tier) = topic.tier else { continue };
@@ -93,17 +78,26 @@ impl Source<'_> {
                 prefixes.push(PartitionPrefix { tier, partition });
             }
         }
-        let stored = try_in_parallel(self.scheduler, &prefixes, |prefix| self.read_manifest(*prefix))?;
+        let stored = try_in_parallel(self.scheduler, &prefixes, |prefix| match self.bucket.manifest(*prefix) {
+            // The restore of the partition reports this.
+            Err(Error::Tier { problem: TierProblem::Corrupt, .. }) => Ok(None),
+            result => result,
+        })?;
 
-        let mut manifests = SortedMap::new();
         let mut highest_epoch = catalog.first_leader_epoch;
-        for (prefix, stored) in prefixes.into_iter().zip(stored) {
-            let manifest = stored.map(|stored| stored.value).unwrap_or_default();
+        // The manifests can be ahead of a catalog that was recovered from an earlier version.
+        let mut highest_generation = catalog.generation;
+        for Stored { value: manifest, .. } in stored.into_iter().flatten() {
+            highest_generation = highest_generation.max(manifest.writer.generation);
             highest_epoch = highest_epoch.max(manifest.writer.leader_epoch);
             if let Some((epoch, _)) = manifest.epochs.last() {
                 highest_epoch = highest_epoch.max(*epoch);
             }
-            manifests.insert(prefix, Arc::new(manifest));
+        }
+        if mode == RestoreMode::TakeOver {
+            catalog.generation = highest_generation + 1;
+            catalog.metadata_version = 0;
+            catalog.write_id = self.scheduler.env().next_seed();
         }
 
         let exhausted =
@@ -112,11 +106,11 @@ impl Source<'_> {
         let producer_id = catalog.next_producer_id.0.checked_add(SKIPPED_PRODUCER_IDS).ok_or_else(exhausted)?;
         catalog.first_leader_epoch = LeaderEpoch(epoch);
         catalog.next_producer_id = ProducerId(producer_id);
-        Ok(Contents { catalog, manifests })
+        Ok(NewCatalog { value: catalog, replaces: version })
     }
 
-    /// Returns `None` only if the partition has never uploaded anything. Its objects would otherwise be swept.
-    fn read_manifest(&self, prefix: PartitionPrefix) -> Result<Option<Stored<Manifest>>> {
+    /// Returns `None` only if the partition has no objects at all. They would otherwise be swept.
+    pub(super) fn read_manifest(&self, prefix: PartitionPrefix) -> Result<Option<Stored<Manifest>>> {
         if let Some(stored) = self.bucket.manifest(prefix)? {
             return Ok(Some(stored));
         }
@@ -131,36 +125,8 @@ impl Source<'_> {
         Err(self.bucket.error(&prefix.manifest_key(), TierProblem::Missing, detail))
     }
 
-    /// Checks that the restore can succeed, and then writes the catalog of the next generation.
-    fn raise_generation(&self) -> Result<Contents> {
-        let env = self.scheduler.env();
-        for _ in 0..MAX_ATTEMPTS {
-            let stored = self.read_catalog()?;
-            let mut contents = self.read_manifests(stored.value.clone())?;
-            let manifests: Vec<_> = contents.manifests.iter().collect();
-            try_in_parallel(self.scheduler, &manifests, |&(prefix, manifest)| {
-                self.with_restart_point(*prefix, Arc::clone(manifest), &|_| Ok(()))
-            })?;
-            self.bucket.probe_conditions(env.next_seed())?;
-
-            let catalog = &mut contents.catalog;
-            // The manifests can be ahead of a catalog that was recovered from an earlier version.
-            for manifest in contents.manifests.values() {
-                catalog.generation = catalog.generation.max(manifest.writer.generation);
-            }
-            catalog.generation += 1;
-            catalog.metadata_version = 0;
-            catalog.write_id = env.next_seed();
-            let replacement = self.bucket.replace(CATALOG_KEY, &*catalog, Some(&stored.version))?;
-            if let Replacement::Written(_) = replacement {
-                return Ok(contents);
-            }
-        }
-        Err(self.keeps_changing(CATALOG_KEY))
-    }
-
-    /// Claims or creates a manifest. `checked` is the version that was read before the generation was raised.
-    fn claim(&self, prefix: PartitionPrefix, checked: &Manifest, writer: Writer) -> Result<Arc<Manifest>> {
+    /// Claims or creates a manifest, and returns its previous version. `checked` is the one that was restored.
+    fn claim(&self, prefix: PartitionPrefix, checked: &Manifest, writer: Writer) -> Result<Manifest> {
         let key = prefix.manifest_key();
         let mut current = self.bucket.manifest(prefix)?;
         for _ in 0..MAX_ATTEMPTS {
@@ -180,14 +146,14 @@ impl Source<'_> {
             }
             let claimed = manifest.claimed_by(writer);
             match self.bucket.replace(&key, &claimed, version.as_ref())? {
-                Replacement::Written(_) => return Ok(Arc::new(claimed)),
+                Replacement::Written(_) => return Ok(manifest),
                 Replacement::Conflict(newer) => current = newer,
             }
         }
         Err(self.keeps_changing(&key))
     }
 
-    fn keeps_changing(&self, key: &str) -> Error {
+    pub(super) fn keeps_changing(&self, key: &str) -> Error {
         self.bucket.error(key, TierProblem::Unavailable, "a running log changes the object too often")
     }
 }
