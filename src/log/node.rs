@@ -236,7 +236,7 @@ impl Node {
             options.scrub,
         ));
         #[cfg(feature = "tiering")]
-        let uploads = log_manager.tier().map(|gate| UploadManager::start(gate, topics));
+        let uploads = log_manager.tier().map(|gate| UploadManager::start(gate, topics, &controller, &partitions));
         Self {
             env,
             scheduler,

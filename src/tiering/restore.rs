@@ -41,6 +41,9 @@ pub struct RestoreReport {
     pub untiered_topics: Vec<String>,
     /// The committed offsets that pointed beyond the restored records.
     pub lowered_offsets: Vec<LoweredOffset>,
+    /// Whether committed offsets were uploaded while the uploads of some partition were stuck. A group may then skip
+    /// input whose output was not restored, unless its offsets are reset.
+    pub may_skip_input: bool,
     /// The objects that were found to be missing or corrupt. The older data objects of topics without compaction are
     /// not downloaded, so only their existence is checked.
     pub unreadable_objects: Vec<UnreadableObject>,

@@ -6,6 +6,7 @@ mod support;
 
 mod catalog;
 mod cluster;
+mod committed_offsets;
 mod fixture;
 mod full_disk;
 mod isolation;

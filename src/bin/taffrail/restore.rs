@@ -130,6 +130,9 @@ fn print_report(topics: &[String], report: &RestoreReport, out: Output) -> Resul
     for object in &report.unreadable_objects {
         out.text(format_args!("warning: {object}"))?;
     }
+    if report.may_skip_input {
+        out.text(format_args!("warning: uploads were stuck, so groups may skip input whose output was not restored"))?;
+    }
     for LoweredOffset { group, partition, committed, lowered, .. } in &report.lowered_offsets {
         out.text(format_args!("moved group {group:?} back from offset {committed} to {lowered} of {partition}"))?;
     }
@@ -140,6 +143,7 @@ fn print_report(topics: &[String], report: &RestoreReport, out: Output) -> Resul
         "offsets": store::offsets_to_json(&offsets),
         "untiered_topics": report.untiered_topics,
         "unreadable_objects": report.unreadable_objects.iter().map(unreadable_object_to_json).collect::<Value>(),
+        "may_skip_input": report.may_skip_input,
         "lowered_offsets": report.lowered_offsets.iter().map(lowered_offset_to_json).collect::<Value>(),
     }))?;
     Ok(())

@@ -17,8 +17,8 @@ use crate::partition::{AbortedRange, RawFetch};
 use crate::protocol::{
     AbortedTransaction, EARLIEST_TIMESTAMP, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse,
     FetchTopic, FetchableTopicResponse, LATEST_TIMESTAMP, ListOffsetsPartition, ListOffsetsRequest,
-    ListOffsetsResponse, ListOffsetsTopic, PartitionStatsQuery, PartitionStatsRequest, PartitionStatsResponse,
-    group_by_topic,
+    ListOffsetsResponse, ListOffsetsTopic, PENDING_UPLOAD_TIMESTAMP, PartitionStatsQuery, PartitionStatsRequest,
+    PartitionStatsResponse, START_UPLOAD_TIMESTAMP, group_by_topic,
 };
 use crate::types::{IsolationLevel, NodeId, Offset, TopicId};
 
@@ -199,6 +199,8 @@ fn list_offsets_request(
         timestamp: match query.spec {
             OffsetSpec::Earliest => EARLIEST_TIMESTAMP,
             OffsetSpec::Latest => LATEST_TIMESTAMP,
+            OffsetSpec::PendingUpload => PENDING_UPLOAD_TIMESTAMP,
+            OffsetSpec::StartUpload => START_UPLOAD_TIMESTAMP,
             OffsetSpec::Time(timestamp) => timestamp.0,
         },
         is_search: matches!(query.spec, OffsetSpec::Time(_)),

@@ -81,7 +81,8 @@ impl LogBuilder {
 
 impl Log {
     /// Uploads now instead of at the next interval, and waits until the object store has the topics' settings and all
-    /// records below the current last stable offsets. This includes the committed offsets of groups.
+    /// records below the current last stable offsets. This includes the committed offsets of groups. New ones first
+    /// wait for the earlier records of all tiered topics on all nodes, and so for the transactions that are open there.
     ///
     /// In a cluster, this covers the partitions that this node leads. Closing a log uploads nothing, so call this first
     /// if its disk will be discarded. The records of topics with `remote.log.copy.disable=true` are not uploaded.

@@ -7,17 +7,21 @@ use std::time::Duration;
 
 use super::catalog_gate::CatalogGate;
 use super::upload::led_partition::LedPartition;
+use super::upload::output_barrier::RoundRunner;
 use super::upload::resources::CopyResources;
 use super::upload::uploader::Uploader;
 use crate::clock::MonotonicTime;
 use crate::config::BucketAccess;
 use crate::error::{ClusterError, Error, ErrorKind, Result, TierProblem};
+use crate::log::fetch::partition_client::PartitionClient;
 use crate::log::manager::local_topics::{LocalTopics, Route, Target, Topic};
+use crate::log::metadata::controller_client::ControllerClient;
 use crate::log::runtime::executor::{Task, race};
 use crate::tiering::bucket::StoreBackoff;
 use crate::tiering::format::{CATALOG_KEY, PartitionPrefix};
 use crate::types::Offset;
 use crate::util::collections::SortedMap;
+use crate::util::sort::sort_by_key;
 use crate::util::sync::Mutex;
 
 /// The interval at which the uploaders look for new records. Appends do not wake them, and so cost nothing extra.
@@ -37,7 +41,12 @@ struct RunningUploader {
 }
 
 impl UploadManager {
-    pub(crate) fn start(gate: &Arc<CatalogGate>, topics: &Arc<LocalTopics>) -> Arc<Self> {
+    pub(crate) fn start(
+        gate: &Arc<CatalogGate>,
+        topics: &Arc<LocalTopics>,
+        controller: &Arc<ControllerClient>,
+        leaders: &Arc<dyn PartitionClient>,
+    ) -> Arc<Self> {
         let manager = Arc::new(Self {
             gate: Arc::clone(gate),
             topics: Arc::clone(topics),
@@ -45,6 +54,15 @@ impl UploadManager {
             uploaders: Mutex::default(),
         });
         gate.remote.executor().spawn(Arc::clone(&manager).run()).detach();
+        let rounds = RoundRunner {
+            barrier: Arc::clone(&manager.resources.barrier),
+            executor: Arc::clone(gate.remote.executor()),
+            metadata: Arc::clone(&gate.metadata),
+            controller: Arc::clone(controller),
+            topics: Arc::clone(topics),
+            leaders: Arc::clone(leaders),
+        };
+        gate.remote.executor().spawn(rounds.run()).detach();
         manager
     }
 
@@ -120,6 +138,8 @@ impl UploadManager {
             let offsets = led.request_upload();
             requests.push((led, offsets));
         }
+        // The committed offsets wait for the other partitions, whose errors name the cause.
+        sort_by_key(&mut requests, |(led, _)| led.stores_group_offsets());
         for (led, offsets) in requests {
             wait_for_commit(&led, &offsets, started, deadline).await?;
         }
@@ -228,7 +248,10 @@ async fn wait_for_commit(
     } else if let Some(failure) = led.blocking_failure() {
         Err(failure.error)
     } else {
-        let detail = format!("timed out uploading {partition} up to offset {}", offsets.end);
+        let mut detail = format!("timed out uploading {partition} up to offset {}", offsets.end);
+        if led.stores_group_offsets() {
+            detail.push_str(", which waits for the uploads and the open transactions of all tiered topics");
+        }
         Err(led.remote.bucket.error(&led.prefix.manifest_key(), TierProblem::Unavailable, detail))
     }
 }

@@ -25,6 +25,8 @@ pub(crate) struct TierState {
     /// See [`TierFile::log_start`].
     pub(crate) log_start: Offset,
     pub(crate) tiered_offset: Offset,
+    /// Committed offsets wait for the upload of the records below this offset.
+    pub(crate) due_offset: Offset,
     pub(crate) manifest: Option<Arc<Manifest>>,
     pub(crate) first_page: Option<Arc<Page>>,
     /// Records would leave the disk if the tiered offset reached this offset.
@@ -153,6 +155,7 @@ impl TierTracker {
             config,
             log_start,
             tiered_offset: Offset::ZERO,
+            due_offset: Offset::ZERO,
             manifest: None,
             first_page: None,
             wanted_offset: Offset::ZERO,

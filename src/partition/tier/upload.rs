@@ -139,6 +139,20 @@ impl Partition {
         wanted > view.log_start().max(self.tiered_offset().unwrap_or_default())
     }
 
+    /// Returns the first retained offset that is not known to be uploaded. Does not block.
+    pub(crate) fn pending_upload_offset(&self) -> Offset {
+        self.log_start_offset().max(self.tiered_offset().unwrap_or_default())
+    }
+
+    /// Returns the offset below which records should not wait for the upload interval. Does not block.
+    pub(crate) fn due_offset(&self) -> Offset {
+        self.inner.dir.tier.with_state(|state| state.due_offset).unwrap_or_default()
+    }
+
+    pub(crate) fn set_due_offset(&self, offset: Offset) {
+        self.inner.dir.tier.with_state(|state| state.due_offset = offset);
+    }
+
     /// Records that the log needs the space of this partition's stable records, until the next maintenance.
     pub(crate) fn request_upload(&self) {
         if !self.inner.settings.is_compacted() {

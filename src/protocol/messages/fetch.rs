@@ -12,6 +12,10 @@ use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerId, Time
 pub(crate) const LATEST_TIMESTAMP: i64 = -1;
 /// The value of [`ListOffsetsPartition::timestamp`] that requests the log start offset.
 pub(crate) const EARLIEST_TIMESTAMP: i64 = -2;
+/// The value of [`ListOffsetsPartition::timestamp`] that requests the first offset that is not uploaded (KIP-1023).
+pub(crate) const PENDING_UPLOAD_TIMESTAMP: i64 = -6;
+/// Like [`PENDING_UPLOAD_TIMESTAMP`], but also starts the upload. Kafka has no equivalent.
+pub(crate) const START_UPLOAD_TIMESTAMP: i64 = -100;
 
 structs! {
     struct FetchRequest {

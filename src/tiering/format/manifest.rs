@@ -7,6 +7,9 @@ use super::keys::ObjectId;
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 use crate::util::field_reader::FieldReader;
 
+const HAS_CHECKSUM: u8 = 1;
+const MAY_BE_AHEAD_OF_OUTPUT: u8 = 2;
+
 /// The uploaded part of a partition. An object is in use exactly if the manifest lists it.
 ///
 /// The pages, followed by the objects, cover `log_start..end` without gaps or overlaps. The first of them can start
@@ -25,6 +28,8 @@ pub(crate) struct Manifest {
     /// The checksum of the batch that ends at `end`, unless it was not uploaded or compaction had changed it. This
     /// distinguishes two copies of a log that have received different records in the same leader epoch.
     pub(crate) last_batch_checksum: Option<u32>,
+    /// Set if these are committed offsets, and the bucket may lack records that were produced before them.
+    pub(crate) may_be_ahead_of_output: bool,
     /// The start offset of each leader epoch that starts below `end`, in ascending order.
     pub(crate) epochs: Vec<(LeaderEpoch, Offset)>,
     pub(crate) pages: Vec<PageEntry>,
@@ -129,7 +134,9 @@ impl Encoded for Manifest {
         out.put_u64(self.sequence);
         out.put_u64(self.log_start.0);
         out.put_u64(self.end.0);
-        out.put_u8(self.last_batch_checksum.is_some().into());
+        let checksum_flag = if self.last_batch_checksum.is_some() { HAS_CHECKSUM } else { 0 };
+        let output_flag = if self.may_be_ahead_of_output { MAY_BE_AHEAD_OF_OUTPUT } else { 0 };
+        out.put_u8(checksum_flag | output_flag);
         if let Some(checksum) = self.last_batch_checksum {
             out.put_u32(checksum);
         }
@@ -161,7 +168,12 @@ impl Encoded for Manifest {
             end: read_offset(reader, "the tiered offset")?,
             ..Self::default()
         };
-        if reader.flag("the checksum flag")? {
+        let flags = reader.u8("the flags")?;
+        if flags & !(HAS_CHECKSUM | MAY_BE_AHEAD_OF_OUTPUT) != 0 {
+            return Err("it has unknown flags".to_owned());
+        }
+        manifest.may_be_ahead_of_output = flags & MAY_BE_AHEAD_OF_OUTPUT != 0;
+        if flags & HAS_CHECKSUM != 0 {
             manifest.last_batch_checksum = Some(reader.u32("the checksum of the last batch")?);
         }
         for _ in 0..reader.u32("the epoch count")? {

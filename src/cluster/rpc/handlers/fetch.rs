@@ -10,7 +10,8 @@ use crate::log::runtime::environment::Environment;
 use crate::protocol::{
     EARLIEST_TIMESTAMP, FetchRequest, FetchResponse, LATEST_TIMESTAMP, ListOffsetsPartition,
     ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopicResponse,
-    PartitionStatsData, PartitionStatsRequest, PartitionStatsResponse,
+    PENDING_UPLOAD_TIMESTAMP, PartitionStatsData, PartitionStatsRequest, PartitionStatsResponse,
+    START_UPLOAD_TIMESTAMP,
 };
 use crate::types::{NodeId, Timestamp};
 
@@ -70,6 +71,8 @@ fn offset_spec(partition: &ListOffsetsPartition) -> Result<OffsetSpec> {
     match partition.timestamp {
         EARLIEST_TIMESTAMP => Ok(OffsetSpec::Earliest),
         LATEST_TIMESTAMP => Ok(OffsetSpec::Latest),
+        PENDING_UPLOAD_TIMESTAMP => Ok(OffsetSpec::PendingUpload),
+        START_UPLOAD_TIMESTAMP => Ok(OffsetSpec::StartUpload),
         other => Err(Error::invalid_request(format!("unsupported offset lookup {other}"))),
     }
 }

@@ -74,6 +74,10 @@ pub(crate) enum OffsetSpec {
     Latest,
     /// The first visible offset whose timestamp is at or after this one, or `Latest` if there is none.
     Time(Timestamp),
+    /// The first retained offset that is not in the object store.
+    PendingUpload,
+    /// Like `PendingUpload`, but the leader also uploads its committed records without waiting for its interval.
+    StartUpload,
 }
 
 /// The position to fetch from.
@@ -132,7 +136,7 @@ impl ReadService {
         isolation: IsolationLevel,
     ) -> Vec<Result<Offset>> {
         let find = move |partition: &Partition, spec| find_offset(partition, spec, isolation);
-        let depends_on_end = |spec| spec != OffsetSpec::Earliest;
+        let depends_on_end = |spec| matches!(spec, OffsetSpec::Latest | OffsetSpec::Time(_));
         let results = self.look_up(queries, depends_on_end, find).await;
         #[cfg(feature = "tiering")]
         let results = self.search_remote_offsets(queries, results).await;
@@ -270,6 +274,15 @@ fn find_offset(partition: &Partition, spec: OffsetSpec, isolation: IsolationLeve
     match spec {
         OffsetSpec::Earliest => Ok(start),
         OffsetSpec::Latest => Ok(end),
+        #[cfg(feature = "tiering")]
+        OffsetSpec::PendingUpload => Ok(partition.pending_upload_offset()),
+        #[cfg(feature = "tiering")]
+        OffsetSpec::StartUpload => {
+            partition.set_due_offset(end);
+            Ok(partition.pending_upload_offset())
+        }
+        #[cfg(not(feature = "tiering"))]
+        OffsetSpec::PendingUpload | OffsetSpec::StartUpload => Ok(start),
         OffsetSpec::Time(time) => match partition.offset_for_timestamp_with(time, isolation)? {
             Some(found) => Ok(found.offset),
             None => Ok(end),

@@ -190,6 +190,7 @@ impl Restore<'_> {
         for (_, origin) in offsets {
             contents.add(origin);
         }
+        contents.report.may_skip_input = contents.points.iter().any(|point| point.manifest.may_be_ahead_of_output);
         Ok(contents)
     }
 

@@ -8,8 +8,10 @@ use super::claim::{fenced, manifest_gone};
 use super::draft::Draft;
 use super::led_partition::{Activity, LedPartition};
 use super::objects::ClaimObjects;
+use super::output_barrier::{OutputBarrier, OutputWait};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result, TierProblem};
+use crate::log::runtime::executor::race;
 use crate::partition::Destruction;
 use crate::tiering::ObjectVersion;
 use crate::tiering::bucket::{Replacement, StoreBackoff, Stored};
@@ -25,16 +27,23 @@ const MIN_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct Committer {
     led: Arc<LedPartition>,
     objects: Arc<Mutex<ClaimObjects>>,
+    output: OutputWait,
     draft: Draft,
     version: ObjectVersion,
     next_commit: MonotonicTime,
 }
 
 impl Committer {
-    pub(crate) fn new(led: Arc<LedPartition>, objects: Arc<Mutex<ClaimObjects>>, claimed: Stored<Manifest>) -> Self {
+    pub(crate) fn new(
+        led: Arc<LedPartition>,
+        objects: Arc<Mutex<ClaimObjects>>,
+        barrier: &Arc<OutputBarrier>,
+        claimed: Stored<Manifest>,
+    ) -> Self {
+        let output = OutputWait::new(barrier, &claimed.value);
         let draft = Draft::new(led.prefix, claimed.value);
         let next_commit = led.remote.executor().now().after(MIN_COMMIT_INTERVAL);
-        Self { led, objects, draft, version: claimed.version, next_commit }
+        Self { led, objects, output, draft, version: claimed.version, next_commit }
     }
 
     /// Replaces all objects in one commit, once the copier has uploaded the offsets from `start` to `end` again.
@@ -82,13 +91,15 @@ impl Committer {
         let is_out_of_date = || partition.manifest().is_none() || partition.log_start_offset() < manifest.log_start;
         let needs_attention = || is_out_of_date() || is_worth_replacing(&self.led, manifest);
         let has_work = || self.has_changes() || (self.led.poll_count() != poll_count && needs_attention());
-        self.led.changed.until_true(has_work).await;
+        let work = self.led.changed.until_true(has_work);
+        if self.output.has_caught_up() { work.await } else { race(work, self.output.caught_up()).await }
     }
 
     fn has_changes(&self) -> bool {
         let has_expired_records = self.expired_end() > self.draft.manifest.log_start;
         let has_uploads = self.objects.lock().is_oldest_upload_finished();
-        (has_expired_records || has_uploads) && self.led.is_leading()
+        let has_obsolete_flag = self.draft.manifest.may_be_ahead_of_output && self.output.has_caught_up();
+        (has_expired_records || has_uploads || has_obsolete_flag) && self.led.is_leading()
     }
 
     /// Returns the offset below which objects may leave the manifest.
@@ -105,7 +116,8 @@ impl Committer {
         let manifest = Arc::new(self.draft.manifest.clone());
         let offsets = manifest.log_start..manifest.end;
         self.led.partition().set_manifest(self.led.prefix.tier, manifest, self.draft.first_page.clone());
-        self.led.set_committed(Some(offsets));
+        self.led.set_committed(if self.draft.manifest.may_be_ahead_of_output { None } else { Some(offsets) });
+        self.output.notify_commit();
     }
 
     /// Gives the partition an earlier leader's log start offset, and the oldest entries.
@@ -144,6 +156,10 @@ impl Committer {
 
     /// Writes the draft. Nothing else happens to it until the outcome of that write is known.
     async fn commit(&mut self) -> Result<()> {
+        if self.led.stores_group_offsets() && !self.draft.added.is_empty() {
+            self.output.wait(&self.led).await;
+        }
+        self.draft.manifest.may_be_ahead_of_output = !self.output.has_caught_up();
         mutants::inject!(
             TIER_DELETES_BEFORE_COMMIT,
             self.objects.lock().add_garbage(mem::take(&mut self.draft.garbage))

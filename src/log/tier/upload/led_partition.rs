@@ -6,6 +6,7 @@ use std::sync::Arc;
 use crate::clock::MonotonicTime;
 use crate::config::TopicTiering;
 use crate::error::{Corruption, Error, Result, TierProblem};
+use crate::log::group::state_machine::OFFSETS_TOPIC;
 use crate::log::replica::Replica;
 use crate::log::tier::remote::Remote;
 use crate::partition::{Destruction, Partition, UploadStatus};
@@ -31,7 +32,7 @@ pub(crate) struct LedPartition {
 struct Progress {
     /// The log start offset and the tiered offset that the application waits for.
     requested: Range<Offset>,
-    /// The same offsets in the manifest, while this leader holds the claim.
+    /// The same offsets in the manifest, while this leader holds the claim and the manifest is not ahead of the output.
     committed: Option<Range<Offset>>,
     backlog: Backlog,
     failures: SortedMap<Activity, Failure>,
@@ -84,6 +85,10 @@ impl LedPartition {
 
     pub(crate) fn partition(&self) -> &Partition {
         self.replica.partition()
+    }
+
+    pub(crate) fn stores_group_offsets(&self) -> bool {
+        self.partition().name().topic == OFFSETS_TOPIC
     }
 
     /// Returns `false` until the replica has become the leader, and from when it resigns.

@@ -16,6 +16,7 @@ pub(crate) mod copier;
 pub(crate) mod draft;
 pub(crate) mod led_partition;
 pub(crate) mod objects;
+pub(crate) mod output_barrier;
 pub(crate) mod resources;
 pub(crate) mod slots;
 pub(crate) mod sweeper;

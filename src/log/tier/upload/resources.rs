@@ -16,6 +16,7 @@ use bytes::Bytes;
 
 use super::led_partition::{Activity, LedPartition};
 use super::objects::UploadState;
+use super::output_barrier::OutputBarrier;
 use super::slots::{Slot, Slots};
 use crate::error::Result;
 use crate::log::runtime::request_pool::RequestPool;
@@ -29,10 +30,11 @@ const SLOT_TIME: Duration = Duration::from_secs(2);
 /// The smallest allowance for overdue uploads. It is otherwise as large as the objects in all slots.
 const MIN_OVERDUE_BYTES: u64 = 16 << 20;
 
-/// The threads, memory and bandwidth that the copiers of a node share.
+/// The threads, memory, bandwidth and barrier that the uploaders of a node share.
 pub(crate) struct CopyResources {
     pub(super) pool: Arc<RequestPool>,
     pub(super) slots: Arc<Slots>,
+    pub(crate) barrier: Arc<OutputBarrier>,
     retry_pool: Arc<RequestPool>,
     /// The unused part of the allowance for overdue uploads.
     overdue_bytes: AtomicU64,
@@ -45,6 +47,7 @@ impl CopyResources {
         Self {
             pool: RequestPool::with_spare_threads(&remote.scheduler, "taffrail-copy", threads),
             slots: Slots::new(threads),
+            barrier: Arc::default(),
             retry_pool: RequestPool::with_spare_threads(&remote.scheduler, "taffrail-retry", threads),
             overdue_bytes: AtomicU64::new(MIN_OVERDUE_BYTES.max(threads as u64 * remote.config.object_bytes)),
             rate_limit: RateLimit::new(remote.config.max_copy_bytes_per_second),

@@ -154,7 +154,7 @@ impl Uploader {
             let copier = Copier::new(Arc::clone(led), Arc::clone(&self.resources), Arc::clone(&objects), due);
             executor.spawn(copier.run())
         };
-        let mut committer = Committer::new(Arc::clone(led), Arc::clone(&objects), claimed);
+        let mut committer = Committer::new(Arc::clone(led), Arc::clone(&objects), &self.resources.barrier, claimed);
         if plan == Plan::Extend {
             let _copier = start_copier(tiered_offset..self.inherited_end);
             return committer.run().await;
