@@ -40,6 +40,8 @@ pub struct ListedPartition {
     pub sequence: u64,
     /// From the log start offset to the tiered offset.
     pub offsets: Range<Offset>,
+    /// Whether a restore from this manifest reports that it may skip input.
+    pub may_skip_input: bool,
     /// The data objects, which cover those offsets without gaps or overlaps.
     pub objects: Vec<ListedObject>,
 }
@@ -95,6 +97,7 @@ pub fn list_bucket(store: Arc<dyn ObjectStore>) -> Result<BucketListing> {
                 claim: manifest.claim,
                 sequence: manifest.sequence,
                 offsets: manifest.log_start..manifest.end,
+                may_skip_input: manifest.may_be_ahead_of_output,
                 objects,
             });
         }

@@ -271,6 +271,47 @@ impl fmt::Debug for Connection {
     }
 }
 
+/// Checks that a restore skips no input: unless it warns, it has every record that preceded its committed offsets.
+#[derive(Default)]
+pub(crate) struct OutputChecker {
+    /// For each partition of `__consumer_offsets` and each end that it has had, the output that preceded its next record.
+    history: BTreeMap<u32, BTreeMap<Offset, BTreeMap<TopicPartition, Offset>>>,
+}
+
+impl OutputChecker {
+    /// `offsets_ends` has the committed end of each partition of `__consumer_offsets`. `output` has the retained and
+    /// committed offsets of each other partition whose uploads are enabled.
+    pub(crate) fn check(
+        &mut self,
+        listing: &BucketListing,
+        offsets_ends: &[(u32, Offset)],
+        output: &BTreeMap<TopicPartition, Range<Offset>>,
+    ) {
+        for &(index, end) in offsets_ends {
+            let history = self.history.entry(index).or_default();
+            if history.keys().all(|earlier| *earlier <= end) {
+                history.insert(end, output.iter().map(|(name, offsets)| (name.clone(), offsets.end)).collect());
+            }
+        }
+        let manifest = |name: &TopicPartition| listing.partitions.iter().find(|listed| listed.name == *name);
+        for (&index, history) in &mut self.history {
+            // Forget the output that was uploaded, lost or deleted, or that should no longer be uploaded.
+            for pending in history.values_mut() {
+                pending.retain(|name, end| {
+                    let uploaded = manifest(name).map_or(Offset(0), |listed| listed.offsets.end);
+                    output.get(name).is_some_and(|offsets| offsets.start.max(uploaded) < *end && *end <= offsets.end)
+                });
+            }
+            if let Some(listed) = manifest(&("__consumer_offsets", index).into())
+                && !listed.may_skip_input
+                && let Some((_, pending)) = history.range(..listed.offsets.end).next_back()
+            {
+                assert!(pending.is_empty(), "skipped input: the bucket has {listed:?}, but not {pending:?}");
+            }
+        }
+    }
+}
+
 /// A data object that a manifest lists for the first time.
 #[derive(Debug)]
 pub(crate) struct NewObject {

@@ -9,9 +9,9 @@ use taffrail::{LogBuilder, Offset, TopicPartition};
 use super::plan::{RETENTION_BYTES, TierPlan};
 use crate::committed_log::Entry;
 use crate::history::History;
-use crate::plan::{CLEANED, PartitionId, Plan};
+use crate::plan::{CLEANED, EVENT_PARTITIONS, PartitionId, Plan};
 use crate::replicas::PartitionModel;
-use crate::support::tier_model::{BucketChecker, Connection, FaultyBucket, NewObject};
+use crate::support::tier_model::{BucketChecker, Connection, FaultyBucket, NewObject, OutputChecker};
 use crate::trace::Trace;
 
 /// An upper bound on the size of a record together with its batch header.
@@ -56,6 +56,7 @@ impl Store {
 pub(crate) struct TierModel {
     plan: Plan,
     pub(crate) store: Store,
+    output: OutputChecker,
     partitions: BTreeMap<PartitionId, PartitionOffsets>,
     /// The highest offset that was passed to `delete_records` for the [`CLEANED`] topic.
     pub(crate) deleted_below: Offset,
@@ -80,7 +81,14 @@ impl TierModel {
     pub(crate) fn new(plan: Plan) -> Option<Self> {
         let store = Store::new(plan.tier?);
         let partitions = plan.partitions().map(|id| (id, PartitionOffsets::default())).collect();
-        Some(Self { plan, store, partitions, deleted_below: Offset::ZERO, was_disabled: false })
+        Some(Self {
+            plan,
+            store,
+            output: OutputChecker::default(),
+            partitions,
+            deleted_below: Offset::ZERO,
+            was_disabled: false,
+        })
     }
 
     pub(crate) fn check(
@@ -101,6 +109,10 @@ impl TierModel {
             self.track_log_ends(id, partition, trace);
             self.check_log_starts(id, partition);
         }
+        let offsets = partitions.iter().filter(|(id, _)| id.0 == "__consumer_offsets");
+        let offsets_ends: Vec<_> = offsets.map(|(id, partition)| (id.1, partition.log.end())).collect();
+        let output = EVENT_PARTITIONS.map(|id| (id.into(), Offset::ZERO..partitions[&id].log.end()));
+        self.output.check(self.store.checker.listing(), &offsets_ends, &output.into());
     }
 
     fn track_manifest(&mut self, id: PartitionId) {

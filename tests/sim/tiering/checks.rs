@@ -9,7 +9,8 @@ use taffrail::testkit::bucket::{BucketListing, ListedPartition};
 use taffrail::types::TopicId;
 use taffrail::{Offset, Partition, TopicConfig};
 
-use super::tier_model::{BucketChecker, FaultyBucket, NewObject};
+use super::restores::OFFSETS_TOPIC;
+use super::tier_model::{BucketChecker, FaultyBucket, NewObject, OutputChecker};
 use crate::model::{Model, PartitionId};
 use crate::record::parse_serial;
 use crate::world::World;
@@ -17,6 +18,7 @@ use crate::world::World;
 /// What the simulator knows about the bucket.
 pub(super) struct BucketModel {
     pub(super) checker: BucketChecker,
+    output: OutputChecker,
     /// The batches of each data object that was ever listed, by its key.
     batches: BTreeMap<String, Batches>,
     /// The highest offset that any tier of each partition has reached.
@@ -30,6 +32,7 @@ impl BucketModel {
     pub(super) fn new(bucket: &FaultyBucket) -> Self {
         Self {
             checker: BucketChecker::new(bucket),
+            output: OutputChecker::default(),
             batches: BTreeMap::new(),
             uploaded_ends: BTreeMap::new(),
             local_starts: BTreeMap::new(),
@@ -61,10 +64,16 @@ impl World {
             return;
         }
         let mut partitions = Vec::new();
+        let mut output = BTreeMap::new();
         for name in self.topic_names() {
             let Some(topic) = self.observe_topic(name) else { continue };
+            let stops_copying = topic.config.settings().contains(&("remote.log.copy.disable", "true".to_owned()));
             for index in (0..).take(topic.partitions.len()) {
                 if let Ok(partition) = self.log().raw_partition(name, index) {
+                    if topic.config.get_remote_storage() && !stops_copying {
+                        output
+                            .insert(partition.name().clone(), partition.log_start_offset()..partition.high_watermark());
+                    }
                     partitions.push(((topic.id, index), partition));
                 }
             }
@@ -76,6 +85,10 @@ impl World {
             self.allow_loss_of_disabled_tier(*partition_id, partition);
             self.check_manifest(*partition_id, partition);
         }
+        let offsets_end = |index| Some((index, self.log().raw_partition(OFFSETS_TOPIC, index).ok()?.high_watermark()));
+        let offsets_ends: Vec<_> = (0..).map_while(offsets_end).collect();
+        let bucket = &mut self.tier().model;
+        bucket.output.check(bucket.checker.listing(), &offsets_ends, &output);
         if !self.errors_allowed {
             // Only a fault can delay the effect of a config change.
             self.tier().model.disabled.clear();

@@ -127,7 +127,8 @@ impl Copier {
         if is_awaited || now.since(since) >= settings.upload_interval {
             self.due_end = self.due_end.max(waiting.end);
         }
-        self.due_end = self.due_end.max(self.led.requested().end).max(self.led.partition().due_offset().min(waiting.end));
+        self.due_end =
+            self.due_end.max(self.led.requested().end).max(self.led.partition().due_offset().min(waiting.end));
         if waiting.start < self.due_end || waiting != self.too_few { Some(waiting) } else { None }
     }
 
