@@ -54,8 +54,8 @@ pub enum ClusterError {
         /// The topic's `min_insync_replicas`.
         required: u32,
     },
-    /// The replica is restoring corrupt or missing data from another replica.
-    #[error("a replica of {partition} is restoring corrupt data from another replica; retry")]
+    /// The replica is restoring corrupt or missing data from another replica, or from the object store.
+    #[error("a replica of {partition} is restoring corrupt data from another copy; retry")]
     #[doc(alias = "REPLICA_NOT_AVAILABLE")]
     #[non_exhaustive]
     ReplicaUnderRepair {

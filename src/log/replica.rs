@@ -146,8 +146,4 @@ pub(crate) trait ReplicaRole: Any + fmt::Debug + Send + Sync {
 
     /// During a reassignment, returns the offset up to which all target replicas have copied the leader's log.
     fn copied_offset(&self) -> Option<Offset>;
-
-    /// Returns the latest leader epoch that began with an unclean election or an accepted loss.
-    #[cfg(feature = "tiering")]
-    fn accepted_loss_epoch(&self) -> Option<LeaderEpoch>;
 }

@@ -113,6 +113,7 @@ pub(crate) use {
 
 #[cfg(feature = "tiering")]
 pub(crate) use self::tier::{
+    download::CopySource,
     remote_chunk::RemoteChunk,
     remote_read::{ChunkSource, RemoteLog, RemoteRange, RemoteReadMode},
 };
@@ -369,6 +370,8 @@ struct Components {
     disk_full_handler: OnceLock<Weak<dyn DiskFullHandler>>,
     #[cfg(feature = "tiering")]
     remote_reads: tier::remote_read::RemoteReads,
+    #[cfg(feature = "tiering")]
+    downloads: tier::download::Downloads,
 }
 
 impl Components {
@@ -402,6 +405,8 @@ impl Components {
             append_counter,
             user_metadata: Mutex::new(UserMetadata::Unknown),
             disk_full_handler: OnceLock::new(),
+            #[cfg(feature = "tiering")]
+            downloads: tier::download::Downloads::default(),
             #[cfg(feature = "tiering")]
             remote_reads: tier::remote_read::RemoteReads::default(),
         }

@@ -7,6 +7,7 @@ mod support;
 mod catalog;
 mod cluster;
 mod committed_offsets;
+mod downloads;
 mod fixture;
 mod full_disk;
 mod isolation;

@@ -463,7 +463,7 @@ fn repair_of_lost_files_keeps_the_remote_records() {
         for path in files_with(&fixture, lost) {
             fixture.storage.remove(&path).unwrap();
         }
-        let report = local_verifier(&fixture).repair(RepairMode::Write).unwrap();
+        let report = verifier(&fixture).repair(RepairMode::Write).unwrap();
         assert!(!report.repaired.is_empty() && report.remaining.is_empty(), "{lost}: {report:?}");
         let expected = (0..99).collect::<Vec<_>>();
         assert!(numbers_in(&fixture.builder("/log").open_read_only().unwrap()).starts_with(&expected), "{lost}");

@@ -8,6 +8,7 @@ use taffrail::Log;
 use taffrail::tools::verify::{LostSettings, RepairMode};
 
 use crate::output::{Output, exit_code, note, note_dry_run};
+use crate::store::Store;
 use crate::verify::{problems_to_json, verifier};
 use crate::{Result, directory, settings};
 
@@ -22,10 +23,15 @@ pub(crate) struct Arguments {
     /// Apply the repair
     #[arg(long)]
     write: bool,
+    /// Give up damaged records that may be uploaded, instead of downloading them with --store
+    #[arg(long)]
+    discard_uploaded: bool,
+    #[command(flatten)]
+    store: Store,
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
-    let Arguments { dir, write } = arguments;
+    let Arguments { dir, write, discard_uploaded, store } = arguments;
     if *write {
         directory::check_owner(dir)?;
         if is_backup(dir) {
@@ -35,7 +41,11 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         }
     }
     let mode = if *write { RepairMode::Write } else { RepairMode::DryRun };
-    let report = verifier(dir).repair(mode)?;
+    let mut verifier = verifier(dir).discard_uploaded(*discard_uploaded);
+    if let Some(store) = store.open()? {
+        verifier = verifier.object_store(store);
+    }
+    let report = verifier.repair(mode)?;
     let action = if *write { "repaired" } else { "would repair" };
     for problem in &report.repaired {
         out.text(format_args!("{action}: {problem}"))?;

@@ -24,9 +24,9 @@ pub(crate) struct Assignment {
     pub(crate) is_offline: bool,
     /// The node epochs of the nodes that are neither fenced nor shutting down.
     pub(crate) active_nodes: Arc<ActiveNodes>,
-    /// Set if records can leave the disks for the object store, which means that the topic is tiered and not compacted.
+    /// Set if this cluster uploads the partition to the object store.
     #[cfg(feature = "tiering")]
-    pub(crate) evicting_tier: Option<PartitionPrefix>,
+    pub(crate) owned_tier: Option<PartitionPrefix>,
 }
 
 impl Assignment {

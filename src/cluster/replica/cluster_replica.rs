@@ -864,7 +864,7 @@ impl State {
         self.log.accepted_loss_epoch = assignment.accepted_loss_epoch;
         #[cfg(feature = "tiering")]
         {
-            self.log.tier.prefix = assignment.evicting_tier;
+            self.log.tier.prefix = assignment.owned_tier;
         }
     }
 
@@ -872,7 +872,7 @@ impl State {
     #[cfg(feature = "tiering")]
     fn required_claim(&self, assignment: &Assignment) -> Option<TierClaim> {
         let claim = TierClaim {
-            prefix: assignment.evicting_tier?,
+            prefix: assignment.owned_tier?,
             leader_epoch: assignment.state.leader_epoch,
             loss_epoch: assignment.accepted_loss_epoch?,
         };
@@ -952,11 +952,6 @@ impl ReplicaRole for ClusterReplica {
             }
         }
         Some(slowest.max(self.partition.log_state().local_log_start))
-    }
-
-    #[cfg(feature = "tiering")]
-    fn accepted_loss_epoch(&self) -> Option<LeaderEpoch> {
-        self.state.lock().log.accepted_loss_epoch
     }
 }
 

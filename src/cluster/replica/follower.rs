@@ -25,7 +25,7 @@ use super::replicated_log::{Divergence, PartitionFetch, PartitionResponse, Repli
 use super::work_queue::{PartitionId, WorkQueue};
 #[cfg(feature = "tiering")]
 use super::{
-    tier::{LeaderTier, matching_end},
+    tier::LeaderTier,
     tier_follower::{Restart, TierFollower},
 };
 use crate::clock::MonotonicTime;
@@ -540,7 +540,7 @@ impl Follower {
     /// Continues at the end of the manifest. Returns `false` if the follower must keep records that differ from it.
     fn restart_from_tier(&mut self, log: &mut ReplicatedLog, point: &RestartPoint) -> Result<bool> {
         let before = log.partition.log_state();
-        let matching_end = matching_end(&before, &point.manifest);
+        let matching_end = before.matching_end(&point.manifest);
         let may_remove = self.prepare_removal(log, matching_end)?;
         if !may_remove {
             return Ok(false);

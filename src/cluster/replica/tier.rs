@@ -1,4 +1,4 @@
-//! Tracks the tier of a replica, and compares its log with a manifest.
+//! Tracks the tier of a replica.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,8 +6,8 @@ use std::sync::Arc;
 use crate::error::{Error, Result, TierProblem};
 use crate::log::tier::catalog_gate::CatalogGate;
 use crate::partition::{LogState, Partition};
-use crate::tiering::format::{Manifest, PartitionPrefix};
-use crate::types::{LeaderEpoch, Offset, TierId};
+use crate::tiering::format::PartitionPrefix;
+use crate::types::{Offset, TierId};
 
 /// The part of a fetch response that describes the leader's tier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ impl LeaderTier {
 pub(crate) struct TierAccess {
     /// `None` if the node has no object store.
     pub(super) gate: Option<Arc<CatalogGate>>,
-    /// See `Assignment::evicting_tier`.
+    /// See `Assignment::owned_tier`.
     pub(crate) prefix: Option<PartitionPrefix>,
 }
 
@@ -49,30 +49,4 @@ impl fmt::Debug for TierAccess {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TierAccess").field("prefix", &self.prefix).finish_non_exhaustive()
     }
-}
-
-/// Returns the first offset whose leader epoch differs between the log and the manifest, or else the end of the shorter
-/// of the two.
-pub(super) fn matching_end(log: &LogState, manifest: &Manifest) -> Offset {
-    let mut end = log.log_end.min(manifest.end);
-    // Equal epochs at the last offset prove that all earlier records match (KIP-101), even if compaction has made the
-    // start of an epoch imprecise.
-    let last = Offset(end.0.saturating_sub(1));
-    if epoch_at(log.epochs(), last) == epoch_at(&manifest.epochs, last) {
-        return end;
-    }
-    for &(_, start) in log.epochs().iter().chain(&manifest.epochs) {
-        if let Some(local) = epoch_at(log.epochs(), start)
-            && let Some(uploaded) = epoch_at(&manifest.epochs, start)
-            && local != uploaded
-        {
-            end = end.min(start);
-        }
-    }
-    end
-}
-
-fn epoch_at(epochs: &[(LeaderEpoch, Offset)], offset: Offset) -> Option<LeaderEpoch> {
-    let (epoch, _) = epochs.iter().rfind(|(_, start)| *start <= offset)?;
-    Some(*epoch)
 }

@@ -1,11 +1,10 @@
 //! Makes the log of an unclean leader continue the uploaded records, so that those survive the election.
 
 use super::replicated_log::{ReplicatedLog, keep_records};
-use super::tier::matching_end;
 use crate::error::{ClusterError, Error, Result};
-use crate::partition::{LogState, Partition};
+use crate::partition::{LogState, Partition, TruncateMode};
 use crate::tiering::bucket::RestartPoint;
-use crate::tiering::format::PartitionPrefix;
+use crate::tiering::format::{Manifest, PartitionPrefix};
 use crate::types::{LeaderEpoch, Offset};
 
 /// The claim of the manifest that an elected replica needs before it may lead.
@@ -39,6 +38,8 @@ impl TierClaim {
 
     /// Restarts the log from the tier if it lacks uploaded records, and ends the uploaded transactions. Returns the
     /// first offset that may be lost. Blocks on the disk, and can be repeated after an error or a crash.
+    ///
+    /// A compacted log downloads the records instead, and this fails until it has done so.
     pub(super) fn adopt(self, log: &ReplicatedLog, point: &RestartPoint) -> Result<Offset> {
         let partition = &log.partition;
         if partition.tiering().map(|tier| tier.id) != Some(self.prefix.tier) {
@@ -48,12 +49,16 @@ impl TierClaim {
         // An epoch has only one leader, so equal epochs mean equal records. Any other contradiction, such as a manifest
         // that ends too early, is a fault of the bucket. The uploader reports it, and the log must stay as it is.
         let offsets = partition.log_state();
-        let matching_end = matching_end(&offsets, &point.manifest);
+        let matching_end = offsets.matching_end(&point.manifest);
         if matching_end < point.manifest.end {
             if matching_end < offsets.log_end {
                 keep_records(partition, matching_end, self.leader_epoch)?;
             }
-            partition.restart_from_tier(point)?;
+            if partition.config().cleanup_policy.compacts() && !point.manifest.objects.is_empty() {
+                start_download(partition, matching_end, &point.manifest)?;
+            } else {
+                partition.restart_from_tier(point)?;
+            }
         }
         partition.end_uploaded_transactions(point, self.leader_epoch)?;
         Ok(self.loss_start(&partition.log_state()))
@@ -66,4 +71,16 @@ impl TierClaim {
             None => offsets.log_end,
         }
     }
+}
+
+/// Keeps the records below `matching_end`, and leaves the rest of `manifest` to the repairer.
+fn start_download(partition: &Partition, matching_end: Offset, manifest: &Manifest) -> Result<()> {
+    if matching_end <= manifest.log_start.max(partition.local_log_start_offset()) {
+        partition.truncate_fully_and_start_at(manifest.log_start)?;
+    } else {
+        partition.truncate_whole_batches(matching_end, TruncateMode::Force)?;
+    }
+    // The copy does not tell which of its tombstones compaction has removed.
+    partition.raise_tombstone_horizon(manifest.end)?;
+    partition.expect_uploaded_records(manifest)
 }

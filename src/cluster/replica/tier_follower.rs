@@ -127,6 +127,9 @@ impl Download {
 
 /// Returns `None` if the partition is compacted, or if this node or the leader's has yet to apply the current tier id.
 fn shared_prefix(log: &ReplicatedLog, leader: LeaderTier) -> Option<PartitionPrefix> {
+    if log.partition.config().cleanup_policy.compacts() {
+        return None;
+    }
     let prefix = log.tier.prefix?;
     let configured = log.partition.tiering()?;
     if prefix.tier == leader.id && configured.id == leader.id { Some(prefix) } else { None }

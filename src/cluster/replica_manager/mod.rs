@@ -21,8 +21,6 @@ mod tests;
 pub(crate) mod throttle;
 #[cfg(feature = "tiering")]
 mod tier_claims;
-#[cfg(feature = "tiering")]
-mod tier_repair;
 mod time_slice;
 
 use std::fmt;
@@ -137,7 +135,7 @@ impl ReplicaManager {
             request_timeout: self.config.request_timeout.min(self.config.session_timeout),
             unreachable: SortedSet::new(),
             #[cfg(feature = "tiering")]
-            is_store_slow: false,
+            downloads: crate::util::collections::SortedMap::new(),
         };
         self.scheduler.executor().spawn(repairer.run()).detach();
     }
@@ -250,7 +248,7 @@ impl ReplicaManager {
             is_offline: partition.offline_replicas.contains(&node_id),
             active_nodes: Arc::clone(active_nodes),
             #[cfg(feature = "tiering")]
-            evicting_tier: topic.evicting_tier().map(|tier| PartitionPrefix { tier, partition: index }),
+            owned_tier: topic.owned_tier().map(|tier| PartitionPrefix { tier, partition: index }),
         })
     }
 

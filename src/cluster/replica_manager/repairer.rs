@@ -11,18 +11,19 @@
 //! The repairer works in *rounds*, each of which tries every corrupt segment once. It copies the segment to a new file.
 //! At each unreadable range, it asks the other replicas for a [`Patch`], which holds their batches for that range. The
 //! copy finally replaces the segment. If no patch is available, the segment is *stalled* until a later round.
+//! A tiered replica then downloads what the object store has, before it resorts to a compacted patch or reports a loss.
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::registry::Registry;
-#[cfg(feature = "tiering")]
-use super::tier_repair::{self, Uploaded};
 use crate::cluster::replica::{ClusterReplica, ControllerQueues, PartitionId};
 use crate::cluster::rpc::router::Router;
 use crate::error::{ClusterError, Error, ProtocolError, Result};
 use crate::log::runtime::executor::Executor;
+#[cfg(feature = "tiering")]
+use crate::log::runtime::executor::Task;
 use crate::partition::{Partition, Patch, RepairStep, SegmentRepair, WantedRange};
 use crate::protocol::{RepairFetchRequest, RepairFetchResponse};
 use crate::types::{NodeId, Offset};
@@ -43,9 +44,9 @@ pub(super) struct Repairer {
     pub(super) request_timeout: Duration,
     /// The nodes that have failed to respond in the current round.
     pub(super) unreachable: SortedSet<NodeId>,
-    /// Whether the object store has failed to respond in the current round.
+    /// The running downloads. Their replicas are left out of the rounds.
     #[cfg(feature = "tiering")]
-    pub(super) is_store_slow: bool,
+    pub(super) downloads: SortedMap<PartitionId, Task<()>>,
 }
 
 /// The range at which the repair of each segment has stopped, by base offset.
@@ -72,12 +73,12 @@ impl Repairer {
             }
             self.unreachable.clear();
             #[cfg(feature = "tiering")]
-            {
-                self.is_store_slow = false;
-            }
+            self.forget_finished_downloads();
             for (id, stalled) in std::mem::take(&mut pending) {
                 let Some(replica) = self.registry.get(id) else { continue };
                 let stalled = self.repair_replica(&replica, stalled).await;
+                #[cfg(feature = "tiering")]
+                self.start_download(&replica);
                 if replica.partition().needs_repair() {
                     pending.insert(id, stalled);
                 }
@@ -93,6 +94,10 @@ impl Repairer {
         let mut stalled = Stalled::new();
         // The replica has failed or does not know the other replicas yet, so the repair has to wait.
         if replica.repair_sources().is_none() {
+            return previous;
+        }
+        #[cfg(feature = "tiering")]
+        if partition.is_incomplete() || self.downloads.contains_key(&replica.id()) {
             return previous;
         }
         let segments = partition.corrupt_segments();
@@ -248,14 +253,12 @@ impl Repairer {
                 }
             }
         }
+        #[cfg(feature = "tiering")]
+        if replica.partition().awaits_download() {
+            return Search::NotFound;
+        }
         if let Some(patch) = last_resort {
             return if awaits_electable { Search::NotFound } else { Search::Found(patch) };
-        }
-        #[cfg(feature = "tiering")]
-        match self.search_tier(replica, wanted).await {
-            Ok(Uploaded::Found(patch)) => return Search::Found(patch),
-            Ok(Uploaded::MissingBelow(end)) => lost_end = lost_end.min(end),
-            Err(_) => is_lost = false,
         }
         // A truncation during the search may have removed the range. The rest of its segment can then be repaired.
         if !is_lost || !wanted.is_still_wanted(replica.partition()) {
@@ -263,17 +266,42 @@ impl Repairer {
         }
         report_loss(replica.partition(), base, start_offset..lost_end)
     }
+}
 
-    #[cfg(feature = "tiering")]
-    async fn search_tier(&mut self, replica: &ClusterReplica, wanted: &WantedRange) -> Result<Uploaded> {
-        let Some(prefix) = replica.tier_access().prefix else { return Ok(Uploaded::MissingBelow(wanted.offsets.end)) };
-        if self.is_store_slow {
-            return Err(Error::TimedOut);
+#[cfg(feature = "tiering")]
+impl Repairer {
+    /// Starts to download what the other replicas could not supply, unless that was tried recently.
+    fn start_download(&mut self, replica: &Arc<ClusterReplica>) {
+        let id = replica.id();
+        let is_due = replica.partition().needs_repair() && replica.partition().is_download_due();
+        if !is_due || replica.repair_sources().is_none() || self.downloads.contains_key(&id) {
+            return;
         }
-        let deadline = self.executor.now().after(self.request_timeout);
-        let result = tier_repair::search(replica, prefix, wanted.clone(), deadline).await;
-        self.is_store_slow = matches!(result, Err(Error::TimedOut));
-        result
+        // A node without a store keeps its tiered replicas closed.
+        let Ok(gate) = replica.tier_access().gate(replica.partition()) else { return };
+        let replica = Arc::clone(replica);
+        let download = async move {
+            let remote = &gate.remote;
+            let version = replica.partition().repair_version();
+            if let Err(error) = remote.read_copy(replica.partition(), Partition::download_if_possible).await {
+                remote.env().background_errors().report("repair a replica", &error);
+            }
+            if replica.partition().repair_version() != version {
+                let replayed = Arc::clone(&replica);
+                remote.executor().run_blocking(move || replayed.replay_after_repair()).await;
+            }
+            replica.notify_readers();
+        };
+        self.downloads.insert(id, self.executor.spawn(download));
+    }
+
+    fn forget_finished_downloads(&mut self) {
+        for (id, task) in std::mem::take(&mut self.downloads) {
+            let result = task.try_take();
+            if result.is_none() {
+                self.downloads.insert(id, task);
+            }
+        }
     }
 }
 

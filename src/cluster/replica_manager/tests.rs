@@ -108,7 +108,7 @@ fn assignment(change: impl FnOnce(&mut PartitionState)) -> Assignment {
         pending_removal: None,
         is_offline: false,
         #[cfg(feature = "tiering")]
-        evicting_tier: None,
+        owned_tier: None,
         active_nodes: Arc::new([(LEADER, NODE_EPOCH), (FOLLOWER, NODE_EPOCH)].into_iter().collect()),
     }
 }

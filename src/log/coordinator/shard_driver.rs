@@ -110,6 +110,7 @@ struct ActiveShard<M: CoordinatorShard<Reply = Result<R>>, R> {
     epoch: LeaderEpoch,
     /// The corruption that was skipped while loading.
     load_errors: Vec<Error>,
+    repair_version: u64,
 }
 
 enum QueuedRequest<C, R> {
@@ -334,6 +335,9 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
             self.fail(&self.unavailable_error());
             partition.reopen()?;
         }
+        if self.active.as_ref().is_some_and(ActiveShard::is_outdated) {
+            self.fail(&self.unavailable_error());
+        }
         if self.active.is_some() {
             return Ok(());
         }
@@ -354,7 +358,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         epoch: LeaderEpoch,
         loaded: LoadedShard<M>,
     ) -> Option<PendingWrite> {
-        let LoadedShard { shard, end_offset, load_errors, .. } = loaded;
+        let LoadedShard { shard, end_offset, load_errors, repair_version, .. } = loaded;
         for error in &load_errors {
             trace::warn(replica.partition().path(), || error.to_string());
         }
@@ -366,6 +370,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
             builder: BatchBuilder::new(),
             epoch,
             load_errors,
+            repair_version,
         });
         self.load_count += 1;
         // If the epoch has ended, the log may have been truncated, so the ticket may not cover the loaded records.
@@ -373,13 +378,13 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         self.track_write(end_offset, ticket)
     }
 
-    /// Unloads the shard if its replica can no longer commit records, or if more than [`MAX_WAITING_REQUESTS`] requests
-    /// are waiting.
+    /// Unloads the shard if its replica can no longer commit records, if it is outdated, or if more than
+    /// [`MAX_WAITING_REQUESTS`] requests are waiting.
     pub(crate) fn unload_if_unavailable(&mut self) {
         let Some(active) = &self.active else { return };
         if let Err(error) = check_can_commit(&active.replica, active.epoch) {
             self.fail(&error);
-        } else if self.deferred_count() > MAX_WAITING_REQUESTS {
+        } else if active.is_outdated() || self.deferred_count() > MAX_WAITING_REQUESTS {
             self.fail(&self.unavailable_error());
         }
     }
@@ -536,6 +541,11 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
 }
 
 impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
+    /// Returns whether the shard was loaded without records that the object store has.
+    fn is_outdated(&self) -> bool {
+        self.repair_version != self.replica.partition().repair_version()
+    }
+
     /// Submits a command, rejecting transactional writes from a fenced producer.
     ///
     /// Checking now is sufficient, because the events are appended before the next marker can fence the producer.

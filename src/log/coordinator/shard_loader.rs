@@ -25,6 +25,8 @@ pub(crate) struct LoadedShard<M> {
     pub(crate) end_offset: Offset,
     /// The corruption that was skipped.
     pub(crate) load_errors: Vec<Error>,
+    /// The partition's repair version before the replay.
+    pub(crate) repair_version: u64,
     /// The producer epoch of each transaction that has no marker yet, by producer id.
     open_transactions: SortedMap<ProducerId, ProducerEpoch>,
 }
@@ -45,6 +47,9 @@ pub(crate) fn load_shard<M: CoordinatorShard + Default>(partition: &Partition) -
 
 fn replay_partition<M: CoordinatorShard + Default>(partition: &Partition) -> Result<LoadedShard<M>> {
     let mut loaded = LoadedShard::<M>::new(partition.log_end_offset());
+    loaded.repair_version = partition.repair_version();
+    #[cfg(feature = "tiering")]
+    partition.check_downloaded()?;
     let options = ReadOptions::new().up_to(ReadLimit::LogEnd);
     let mut offset = partition.log_state().local_log_start;
     while offset < loaded.end_offset {
@@ -61,6 +66,8 @@ fn replay_partition<M: CoordinatorShard + Default>(partition: &Partition) -> Res
                     Error::Corrupt { offsets, .. } if M::SKIPS_CORRUPT_RECORDS => offsets.end,
                     _ => return Err(error),
                 };
+                #[cfg(feature = "tiering")]
+                partition.check_downloaded()?;
                 loaded.load_errors.push(error);
                 if resume_offset <= offset {
                     break;
@@ -77,7 +84,13 @@ fn replay_partition<M: CoordinatorShard + Default>(partition: &Partition) -> Res
 
 impl<M: CoordinatorShard + Default> LoadedShard<M> {
     pub(crate) fn new(end_offset: Offset) -> Self {
-        Self { shard: M::default(), end_offset, load_errors: Vec::new(), open_transactions: SortedMap::new() }
+        Self {
+            shard: M::default(),
+            end_offset,
+            load_errors: Vec::new(),
+            repair_version: 0,
+            open_transactions: SortedMap::new(),
+        }
     }
 
     pub(crate) fn replay_batch(&mut self, directory: &Path, batch: &Batch<'_>) -> Result<()> {

@@ -758,7 +758,10 @@ impl LogManager {
         flusher.attach(&partition);
         partition.set_journal(&self.journal);
         #[cfg(feature = "tiering")]
-        if let Some(downloader) = &self.downloader {
+        if let Some(downloader) = &self.downloader
+            && let Some(gate) = &self.tier
+        {
+            partition.set_copy_source(Arc::downgrade(&gate.remote) as _);
             partition.set_chunk_source(Arc::downgrade(downloader) as _);
         }
         partition.set_disk_full_handler(Arc::downgrade(&self.reclaimer) as _);

@@ -9,6 +9,7 @@ use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::Executor;
 use crate::log::runtime::request_pool::RequestPool;
 use crate::log::runtime::scheduler::Scheduler;
+use crate::partition::{CopySource, Partition};
 use crate::tiering::bucket::{Bucket, Replacement, StoreBackoff};
 use crate::tiering::format::{Manifest, PartitionPrefix};
 use crate::tiering::store::{ObjectStore, ObjectVersion};
@@ -29,6 +30,8 @@ pub(crate) struct Remote {
     pub(super) sequences: Option<Arc<SequenceFiles>>,
     /// Runs the small requests, so that they do not queue behind uploads or downloads.
     pool: Arc<RequestPool>,
+    /// Runs the work that reads much of a partition's copy.
+    repair_pool: Arc<RequestPool>,
 }
 
 impl Remote {
@@ -36,9 +39,17 @@ impl Remote {
     pub(crate) fn new(scheduler: &Arc<Scheduler>, options: &TierOptions) -> Option<Arc<Self>> {
         let bucket = Bucket::new(options.store.clone()?);
         let pool = RequestPool::with_spare_threads(scheduler, "taffrail-tier", options.config.copier_threads);
+        let repair_pool = RequestPool::new(scheduler, "taffrail-repair", options.config.copier_threads);
         let env = scheduler.env();
         let sequences = if env.has_failover() { None } else { Some(Arc::new(SequenceFiles::new(Arc::clone(env)))) };
-        Some(Arc::new(Self { scheduler: Arc::clone(scheduler), bucket, config: options.config, sequences, pool }))
+        Some(Arc::new(Self {
+            scheduler: Arc::clone(scheduler),
+            bucket,
+            config: options.config,
+            sequences,
+            pool,
+            repair_pool,
+        }))
     }
 
     pub(crate) fn env(&self) -> &Environment {
@@ -59,6 +70,16 @@ impl Remote {
     ) -> Result<T> {
         let bucket = self.bucket.clone();
         self.pool.call(move || requests(&bucket)).await
+    }
+
+    /// Runs a download or a comparison on another thread, without delaying the small requests.
+    pub(crate) async fn read_copy(
+        &self,
+        partition: &Partition,
+        work: impl FnOnce(&Partition) -> Result<()> + Send + 'static,
+    ) -> Result<()> {
+        let partition = partition.clone();
+        self.repair_pool.call(move || work(&partition)).await
     }
 
     /// Makes one attempt to replace a manifest, like [`Bucket::replace`].
@@ -82,5 +103,18 @@ impl Remote {
     pub(crate) async fn back_off(&self, action: &str, error: &Error, backoff: &mut StoreBackoff) {
         self.env().background_errors().report(action, error);
         self.executor().sleep(backoff.next_delay(self.env().next_seed())).await;
+    }
+}
+
+impl CopySource for Remote {
+    fn bucket(&self) -> &Bucket {
+        &self.bucket
+    }
+
+    fn last_sequence(&self, prefix: PartitionPrefix) -> Result<Option<u64>> {
+        match &self.sequences {
+            Some(sequences) => sequences.get(prefix),
+            None => Ok(None),
+        }
     }
 }

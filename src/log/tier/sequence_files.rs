@@ -54,10 +54,13 @@ impl SequenceFiles {
         sync_directory(storage, self.env.directory())
     }
 
+    pub(crate) fn get(&self, prefix: PartitionPrefix) -> Result<Option<u64>> {
+        self.with_sequences(|sequences| Ok(sequences.get(&prefix).copied()))
+    }
+
     /// Fails if another copy of the directory has written `manifest`.
     pub(crate) fn check(&self, bucket: &Bucket, prefix: PartitionPrefix, manifest: &Manifest) -> Result<()> {
-        let recorded = self.with_sequences(|sequences| Ok(sequences.get(&prefix).copied()))?;
-        match recorded {
+        match self.get(prefix)? {
             Some(sequence) if sequence < manifest.sequence => {
                 let detail = format!(
                     "another copy of this log has written the manifest, so this one does not delete its records \

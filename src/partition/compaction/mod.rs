@@ -107,6 +107,8 @@ pub(super) struct CleanerState {
     config: CleanerConfig,
     random: Random,
     round: Option<Round>,
+    /// The unfinished output of a download from the object store, which uses the same file names as a round.
+    pub(super) download: Option<Box<CleanedSegmentWriter>>,
     /// End of the backoff after a retriable failure.
     retry_at: Option<MonotonicTime>,
     /// Id of the most recent round. Ids count up from 1.
@@ -179,6 +181,7 @@ impl CleanerState {
             config,
             random: Random::from_system(),
             round: None,
+            download: None,
             retry_at: None,
             last_started_round: 0,
             last_completed_round: 0,
@@ -195,6 +198,7 @@ impl CleanerState {
     /// Abandons the current round and clears the backoff.
     pub(super) fn reset(&mut self) {
         self.round = None;
+        self.download = None;
         self.retry_at = None;
     }
 }
@@ -707,6 +711,8 @@ impl Cleaner {
             self.published.notify();
             return;
         }
+        #[cfg(feature = "tiering")]
+        self.dir.suspect_cause_of(error);
         let mut failure = self.failure.lock();
         let attempts = failure.as_ref().map_or(0, |failure| failure.attempts) + 1;
         let is_permanent = !error.is_transient() || attempts >= MAX_CONSECUTIVE_FAILURES;

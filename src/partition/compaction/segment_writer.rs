@@ -145,7 +145,7 @@ impl CleanedSegmentWriter {
     }
 
     /// Seals and syncs the current segment, and starts a new one at `base`.
-    fn roll(&mut self, base: Offset) -> Result<()> {
+    pub(in crate::partition) fn roll(&mut self, base: Offset) -> Result<()> {
         let next = segment_swap::create(&self.dir, base, &self.config, &[self.current.reader().path()])?;
         let mut previous = std::mem::replace(&mut self.current, next);
         previous.seal()?;

@@ -98,6 +98,9 @@ impl Partition {
     /// unreadable offsets become a gap that readers skip. **The corrupt bytes are deleted**, so copy the files first if
     /// you want to examine them. A transaction that lost records or its marker is no longer atomic.
     ///
+    /// A tiered partition first downloads what the object store has, and returns [`Error::Tier`] if the store is
+    /// unavailable.
+    ///
     /// In a cluster, this applies only to the ranges that this replica has failed to find on all other replicas, and
     /// takes effect in the background.
     ///
@@ -116,6 +119,10 @@ impl Partition {
                 }
             });
         } else {
+            #[cfg(feature = "tiering")]
+            if self.needs_repair() {
+                self.download_if_possible()?;
+            }
             let mut cleaner = inner.cleaner.pause();
             cleaner.reset();
             for base in self.corrupt_segments() {
@@ -175,6 +182,11 @@ impl Partition {
     /// Returns whether durable data is known to be corrupt or missing, or a repair is unfinished.
     pub(crate) fn needs_repair(&self) -> bool {
         self.inner.dir.corruption.needs_repair()
+    }
+
+    /// Returns a number that changes when earlier reads turn out to have missed records, or when those are downloaded.
+    pub(crate) fn repair_version(&self) -> u64 {
+        self.inner.dir.corruption.version()
     }
 
     /// Returns the base offsets of the segments with known corruption.
@@ -324,7 +336,11 @@ impl Partition {
     #[cold]
     pub(crate) fn on_read_error(&self, error: Error) -> Error {
         let tracker = &self.inner.dir.corruption;
-        let Some(range) = tracker.repairable_range(&error) else { return error };
+        let Some(range) = tracker.repairable_range(&error) else {
+            #[cfg(feature = "tiering")]
+            self.inner.dir.suspect_cause_of(&error);
+            return error;
+        };
         let is_new = tracker.add(&range);
         if is_new {
             self.inner.published.notify();

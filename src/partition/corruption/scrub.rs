@@ -87,7 +87,14 @@ impl Partition {
         result: io::Result<Outcome>,
     ) -> Result<()> {
         let inner = &*self.inner;
-        match result.map_err(|error| Error::io("read", segment.path(), error))? {
+        let outcome = result.map_err(|error| Error::io("read", segment.path(), error))?;
+        #[cfg(feature = "tiering")]
+        if let Outcome::Corrupt(range) = &outcome
+            && !self.is_replicated()
+        {
+            inner.dir.suspect_cause_of(&range.to_error());
+        }
+        match outcome {
             Outcome::Finished | Outcome::Paused(_) => Ok(()),
             Outcome::Shortened(range) if self.is_replicated() => {
                 // A repair would read the segment's memory map beyond the end of the file. Poisoning makes the node

@@ -18,9 +18,11 @@ use crate::partition::Partition;
 use crate::partition::compaction::CleanedSegmentWriter;
 use crate::partition::published::LogSegments;
 use crate::partition::replica::follower_append::parse_fetched_batches;
+use crate::partition::write::writer::Writer;
 use crate::record::header::BatchHeader;
 use crate::segment::{Decoding, SegmentConfig, SegmentReader};
 use crate::types::{LeaderEpoch, Offset};
+use crate::util::sync::MutexGuard;
 
 /// The number of bytes to read or send at a time.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
@@ -87,16 +89,7 @@ impl SegmentRepair {
     /// Like [`Self::start`], for a caller that has already stopped compaction.
     pub(crate) fn start_with_cleaner_paused(partition: &Partition, base: Offset) -> Result<Option<Self>> {
         let inner = &*partition.inner;
-        let is_active = || inner.published.view().segments.last().is_some_and(|active| active.base_offset() == base);
-        let mut writer = inner.lock_writer()?;
-        while base < inner.published.log_end() && is_active() {
-            let has_rolled = writer.try_roll_unchecked(inner.published.log_end())?;
-            if !has_rolled {
-                drop(writer);
-                inner.flusher.sync_for_roll()?;
-                writer = inner.lock_writer()?;
-            }
-        }
+        let writer = seal_segment(partition, base)?;
         let view = inner.published.view();
         let index = view.segment_index(base);
         let original = view.segments.get(index).filter(|segment| segment.base_offset() == base);
@@ -207,6 +200,8 @@ impl SegmentRepair {
             writer.mark_dirty_from(base)?;
         }
         writer.replace_segments(std::slice::from_ref(&self.original), &copies, has_gaps)?;
+        #[cfg(feature = "tiering")]
+        inner.dir.forget_suspected(&(base..self.remaining.end));
         forget_segment(&self.partition, base)
     }
 
@@ -264,6 +259,22 @@ impl Patch {
     pub(crate) fn size_bytes(&self) -> u64 {
         self.records.len() as u64
     }
+}
+
+/// Rolls if the segment at `base` is active and holds offsets. Returns with the writer lock held.
+pub(crate) fn seal_segment(partition: &Partition, base: Offset) -> Result<MutexGuard<'_, Writer>> {
+    let inner = &*partition.inner;
+    let is_active = || inner.published.view().segments.last().is_some_and(|active| active.base_offset() == base);
+    let mut writer = inner.lock_writer()?;
+    while base < inner.published.log_end() && is_active() {
+        let has_rolled = writer.try_roll_unchecked(inner.published.log_end())?;
+        if !has_rolled {
+            drop(writer);
+            inner.flusher.sync_for_roll()?;
+            writer = inner.lock_writer()?;
+        }
+    }
+    Ok(writer)
 }
 
 /// Removes a segment's ranges from the partition's known corruption. The caller must hold the writer lock.

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::findings::Findings;
 use crate::config::CorruptionPolicy;
@@ -36,6 +36,8 @@ pub(crate) struct CorruptionTracker {
     state: Mutex<Option<Box<CorruptionState>>>,
     needs_repair: AtomicBool,
     rejects_clients: AtomicBool,
+    /// See [`Partition::repair_version`](crate::Partition::repair_version).
+    version: AtomicU64,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -47,6 +49,8 @@ pub(crate) struct CorruptionState {
     /// The segments that no replica can repair, by base offset. The value is `true` once the application has
     /// acknowledged the loss.
     pub(crate) unrepairable: SortedMap<Offset, bool>,
+    /// Set while the log lacks uploaded records that reads may take for a gap.
+    pub(crate) is_incomplete: bool,
 }
 
 impl CorruptionState {
@@ -70,6 +74,7 @@ impl CorruptionTracker {
             state: Mutex::new(None),
             needs_repair: AtomicBool::new(false),
             rejects_clients: AtomicBool::new(false),
+            version: AtomicU64::new(0),
         }
     }
 
@@ -118,10 +123,10 @@ impl CorruptionTracker {
                 let is_beyond_repair = is_corrupt && ranges.iter().all(|range| state.is_unrepairable(range));
                 needs_replay && !is_beyond_repair
             }
-            CorruptionHandling::Report(policy) => is_corrupt && policy == CorruptionPolicy::Offline,
+            CorruptionHandling::Report(policy) => needs_replay || (is_corrupt && policy == CorruptionPolicy::Offline),
         };
-        self.needs_repair.store(is_corrupt || needs_replay, Ordering::Release);
-        self.rejects_clients.store(rejects_clients, Ordering::Release);
+        self.needs_repair.store(is_corrupt || needs_replay || state.is_incomplete, Ordering::Release);
+        self.rejects_clients.store(rejects_clients || state.is_incomplete, Ordering::Release);
 
         if *state == CorruptionState::default() {
             *slot = None;
@@ -143,19 +148,11 @@ impl CorruptionTracker {
         if self.handling != CorruptionHandling::Repair {
             return None;
         }
-        match error {
-            // The checksum is valid, so every replica has the same bad records and copying would not help.
-            Error::Corrupt { reason: Corruption::Record { .. } | Corruption::Compression { .. }, .. } => None,
-            Error::Corrupt { path, position, offsets, reason } => {
-                let range = range_at_segment_start(path, reason.clone())?;
-                Some(CorruptRange { position: *position, offsets: offsets.clone(), ..range })
-            }
-            Error::CorruptFile { path, reason } => range_at_segment_start(path, reason.clone()),
-            Error::Io { path, source, .. } if source.kind() == io::ErrorKind::NotFound => {
-                range_at_segment_start(path, Corruption::Malformed { reason: source.to_string() })
-            }
-            _ => None,
-        }
+        damaged_range(error)
+    }
+
+    pub(crate) fn version(&self) -> u64 {
+        self.version.load(Ordering::Acquire)
     }
 
     /// Makes a replica rebuild its producer state once the known ranges are restored.
@@ -176,6 +173,40 @@ impl CorruptionTracker {
                 state.findings.require_replay(base);
             }
         });
+    }
+}
+
+#[cfg(feature = "tiering")]
+impl CorruptionTracker {
+    pub(crate) fn advance_version(&self) {
+        self.version.fetch_add(1, Ordering::AcqRel);
+    }
+
+    pub(crate) fn is_incomplete(&self) -> bool {
+        self.needs_repair() && self.with_state(|state| state.is_incomplete)
+    }
+
+    /// Rejects clients and stops compaction until the next download has finished.
+    pub(crate) fn mark_incomplete(&self) {
+        self.with_state(|state| state.is_incomplete = true);
+        self.advance_version();
+    }
+}
+
+/// Returns the range to restore, if another copy of the records can resolve `error`.
+pub(crate) fn damaged_range(error: &Error) -> Option<CorruptRange> {
+    match error {
+        // The checksum is valid, so every replica has the same bad records and copying would not help.
+        Error::Corrupt { reason: Corruption::Record { .. } | Corruption::Compression { .. }, .. } => None,
+        Error::Corrupt { path, position, offsets, reason } => {
+            let range = range_at_segment_start(path, reason.clone())?;
+            Some(CorruptRange { position: *position, offsets: offsets.clone(), ..range })
+        }
+        Error::CorruptFile { path, reason } => range_at_segment_start(path, reason.clone()),
+        Error::Io { path, source, .. } if source.kind() == io::ErrorKind::NotFound => {
+            range_at_segment_start(path, Corruption::Malformed { reason: source.to_string() })
+        }
+        _ => None,
     }
 }
 

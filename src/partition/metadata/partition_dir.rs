@@ -443,22 +443,21 @@ impl PartitionDir {
     /// Fails if the partition rejects clients because of corruption.
     #[inline]
     pub(crate) fn check_online(&self) -> Result<()> {
-        if self.corruption.rejects_clients()
-            && let Some(error) = self.offline_error()
-        {
-            return Err(error);
+        if self.corruption.rejects_clients() {
+            return Err(self.offline_error());
         }
         Ok(())
     }
 
     #[cold]
-    fn offline_error(&self) -> Option<Error> {
+    fn offline_error(&self) -> Error {
         let partition = self.name.clone();
-        if self.corruption.handling() == CorruptionHandling::Repair {
-            return Some(Error::Cluster(ClusterError::ReplicaUnderRepair { partition }));
+        if self.corruption.handling() == CorruptionHandling::Report(CorruptionPolicy::Offline)
+            && let Some(range) = self.corruption.findings().ranges.iter().find(|range| range.was_durable)
+        {
+            return Error::PartitionOffline { partition, cause: Arc::new(range.to_error()) };
         }
-        let cause = self.corruption.findings().ranges.iter().find(|range| range.was_durable)?.to_error();
-        Some(Error::PartitionOffline { partition, cause: Arc::new(cause) })
+        Error::Cluster(ClusterError::ReplicaUnderRepair { partition })
     }
 
     /// Loads the *findings* (the unresolved corruption and data loss) from `corruption.taffrail`. If that file is

@@ -132,7 +132,8 @@ impl LogLoader<'_> {
         let flags_file = self.read_flags_file()?;
         let stored_flags = flags_file.map(|file| file.flags);
         let requires_findings = flags_file.is_some_and(|file| file.requires_findings);
-        let integrity = IntegrityCheck::start(self.dir, &contents, self.cause(&contents), requires_findings)?;
+        let cause = self.cause(&contents);
+        let integrity = IntegrityCheck::start(self.dir, &contents, cause, requires_findings)?;
         let expected = integrity.expect(&mut contents, checkpoints, stored_flags)?;
         let obsolete = split_off_obsolete(&mut contents.segment_files, expected.log_start);
         let mut state = self.load_or_create_segments(contents, &checkpoints, stored_flags, expected)?;
@@ -156,6 +157,10 @@ impl LogLoader<'_> {
         if has_lost_journal {
             state.report.suspect(PossibleLoss::Synced);
             self.record_unknown_loss(&mut state);
+        }
+        #[cfg(feature = "tiering")]
+        if !self.replicated {
+            crate::partition::tier::recovery::expect_uploaded_records(self.dir, &mut state, cause);
         }
         self.handle_lost_tail(&mut state, &integrity)?;
         let end = self.resolve_log_end(&mut state, &obsolete)?;

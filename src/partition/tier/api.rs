@@ -165,7 +165,9 @@ impl Partition {
         let mut writer = inner.lock_writer()?;
         writer.check_follower()?;
         // Until a repair ends, the producer state may show transactions as open that are not.
-        inner.dir.check_online()?;
+        if self.is_replicated() {
+            inner.dir.check_online()?;
+        }
         if epoch > writer.metadata().epoch {
             writer.begin_leader_epoch(epoch)?;
         }

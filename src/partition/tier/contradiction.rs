@@ -3,6 +3,7 @@
 use super::upload::{original_checksum, read_batches};
 use crate::error::Result;
 use crate::partition::published::LogSegments;
+use crate::partition::replica::api::LogState;
 use crate::record::header::BatchHeader;
 use crate::tiering::format::Manifest;
 use crate::types::{LeaderEpoch, Offset};
@@ -69,4 +70,32 @@ fn are_different<T: Copy + PartialEq>(local: Option<T>, uploaded: Option<T>) -> 
 fn first_header_from(view: &LogSegments, log_end: Offset, offset: Offset) -> Result<Option<BatchHeader>> {
     let read = read_batches(view, log_end, offset..log_end, 1)?;
     Ok(read.batches.get(0).map(|batch| *batch.header()))
+}
+
+impl LogState {
+    /// Returns the first offset whose leader epoch differs between the log and the manifest, or else the end of the
+    /// shorter of the two.
+    pub(crate) fn matching_end(&self, manifest: &Manifest) -> Offset {
+        let mut end = self.log_end.min(manifest.end);
+        // Equal epochs at the last offset prove that all earlier records match (KIP-101), even if compaction has made
+        // the start of an epoch imprecise.
+        let last = Offset(end.0.saturating_sub(1));
+        if epoch_at(self.epochs(), last) == epoch_at(&manifest.epochs, last) {
+            return end;
+        }
+        for &(_, start) in self.epochs().iter().chain(&manifest.epochs) {
+            if let Some(local) = epoch_at(self.epochs(), start)
+                && let Some(uploaded) = epoch_at(&manifest.epochs, start)
+                && local != uploaded
+            {
+                end = end.min(start);
+            }
+        }
+        end
+    }
+}
+
+fn epoch_at(epochs: &[(LeaderEpoch, Offset)], offset: Offset) -> Option<LeaderEpoch> {
+    let (epoch, _) = epochs.iter().rfind(|(_, start)| *start <= offset)?;
+    Some(*epoch)
 }

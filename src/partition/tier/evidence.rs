@@ -25,6 +25,8 @@ impl TierState {
         let is_owner = self.config.access == BucketAccess::Owner;
         match destruction {
             Destruction::Evict if self.is_eviction_suspended => Offset::ZERO,
+            // The absence of records proves no compaction.
+            Destruction::Replace if !self.download.is_whole() => Offset::ZERO,
             Destruction::Compact if !is_owner => Offset::MAX,
             // Compaction waits for the upload, so that the copy in the bucket misses no tombstone or marker.
             Destruction::Evict | Destruction::Compact => self.tiered_offset,

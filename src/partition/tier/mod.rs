@@ -2,6 +2,8 @@
 
 pub(super) mod api;
 mod contradiction;
+pub(super) mod download;
+mod download_state;
 pub(super) mod evidence;
 pub(super) mod file;
 pub(super) mod recovery;

@@ -2,9 +2,12 @@
 //!
 //! Only recovery and the holder of both the removal lock and the writer lock may call these functions.
 
-use crate::config::PartitionTiering;
+use crate::config::{BucketAccess, PartitionTiering};
 use crate::error::{Error, Result};
 use crate::partition::metadata::partition_dir::{FlagsFile, PartitionDir};
+use crate::partition::recovery::integrity_check::RecoveryCause;
+use crate::partition::recovery::replay::RecoveryState;
+use crate::partition::recovery::report::PossibleLoss;
 use crate::storage::checkpoint::skip_if_disk_full;
 use crate::types::Offset;
 
@@ -22,6 +25,21 @@ pub(crate) fn load_tier(dir: &PartitionDir, config: Option<PartitionTiering>) ->
     Ok(())
 }
 
+/// Makes the recovery of a standalone log expect the records that it has uploaded.
+///
+/// If the end was lost after a crash, the number of records is unknown. One more offset then counts as lost, so that the
+/// loss is still reported after the others have been downloaded.
+pub(crate) fn expect_uploaded_records(dir: &PartitionDir, state: &mut RecoveryState, cause: RecoveryCause) {
+    let Some(tier) = dir.tier.state().filter(|tier| tier.config.access == BucketAccess::Owner) else { return };
+    let known_end = state.expected.known_end.max(tier.tiered_offset);
+    state.expected.end = state.expected.end.max(known_end);
+    let has_lost_end = state.end.max(state.log_start) < state.expected.end;
+    if has_lost_end && cause != RecoveryCause::CleanShutdown {
+        state.expected.end = state.expected.end.max(known_end.plus(1));
+        state.report.possible_loss = PossibleLoss::Synced;
+    }
+}
+
 /// Durably adjusts the state to a local log that was recovered, truncated or reconfigured. This must precede the next
 /// append, whose records would otherwise count as uploaded.
 pub(crate) fn fit_tier_to_log(dir: &PartitionDir, local_start: Offset, log_end: Offset) -> Result<()> {
@@ -32,6 +50,7 @@ pub(crate) fn fit_tier_to_log(dir: &PartitionDir, local_start: Offset, log_end: 
         }
         state.tiered_offset = state.tiered_offset.min(log_end);
         state.wanted_offset = Offset::ZERO;
+        state.download.invalidate_comparison();
         if state.manifest.as_ref().is_some_and(|manifest| manifest.end > log_end) {
             state.manifest = None;
         }

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use super::download_state::DownloadState;
 use super::evidence::Destruction;
 use super::file::{TierFile, TierFiles};
 use crate::clock::MonotonicTime;
@@ -34,6 +35,7 @@ pub(crate) struct TierState {
     /// Set while the bucket may lack the records below the tiered offset.
     pub(crate) is_eviction_suspended: bool,
     pub(crate) upload_status: UploadStatus,
+    pub(crate) download: DownloadState,
 }
 
 /// The progress of a partition's uploader.
@@ -161,6 +163,7 @@ impl TierTracker {
             wanted_offset: Offset::ZERO,
             is_eviction_suspended: false,
             upload_status: UploadStatus::default(),
+            download: DownloadState::default(),
         };
         if let Some(file) = self.files.lock().get(config.id) {
             state.log_start = file.log_start;

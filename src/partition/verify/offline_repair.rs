@@ -50,12 +50,9 @@ pub(crate) fn repair_partition(
     drop(dir);
 
     // The application may manage the high watermark and the leader epoch. In `Manual` mode, recovery changes neither.
-    let config = PartitionConfig {
-        high_watermark_mode: HighWatermarkMode::Manual,
-        #[cfg(feature = "tiering")]
-        tier: verified.tier.config(),
-        ..PartitionConfig::new()
-    };
+    let config = PartitionConfig { high_watermark_mode: HighWatermarkMode::Manual, ..PartitionConfig::new() };
+    #[cfg(feature = "tiering")]
+    let config = verified.tier.configure(config);
     let mut builder = PartitionBuilder::new(path).config(config).storage(Arc::clone(storage));
     if let Some(log) = log {
         builder = builder.in_log(log);
@@ -64,6 +61,8 @@ pub(crate) fn repair_partition(
     for range in corrupt_ranges(verified) {
         partition.inner.dir.corruption.add(&range);
     }
+    #[cfg(feature = "tiering")]
+    verified.tier.download_missing(&partition)?;
     partition.acknowledge_corruption()?;
     for segment in partition.inner.published.view().segments.iter() {
         // Loading the indexes rebuilds them if they are missing.

@@ -27,7 +27,7 @@ pub struct Problem {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ProblemKind {
-    /// Records are corrupt or missing. A repair leaves a gap in the offsets, which readers skip.
+    /// Records are corrupt or missing. Unless they were uploaded, a repair leaves a gap, which readers skip.
     Records,
     /// The metadata log is corrupt. A repair keeps all topics and their records, but may lose settings.
     Metadata,
@@ -40,7 +40,7 @@ pub enum ProblemKind {
     /// The value of [`Partition::user_metadata`](crate::Partition::user_metadata) is corrupt or missing. A repair
     /// leaves it unchanged, because only the application can restore it.
     UserMetadata,
-    /// An object in the object store is corrupt or missing, or contradicts the files. A repair does not use the store.
+    /// An object in the object store is corrupt or missing, or contradicts the files. A repair leaves it unchanged.
     ObjectStore,
 }
 

@@ -1,25 +1,30 @@
 //! Reads the tier of a partition that another process may have open.
 
 use std::path::Path;
+use std::sync::Arc;
 
-use crate::config::{BucketAccess, PartitionTiering, TopicTiering};
+use crate::config::{BucketAccess, CleanupPolicy, PartitionConfig, PartitionTiering, TopicTiering};
 use crate::error::{Corruption, Error, Result};
+use crate::partition::Partition;
 use crate::partition::metadata::partition_dir::{FlagsFile, is_tier_file};
 use crate::partition::tier::file::TierFile;
 use crate::storage::directory::list_partition;
 use crate::storage::{DirEntry, Storage};
+use crate::tiering::bucket::Bucket;
 use crate::types::{Offset, TierId};
 
 /// A listing can miss the tier file while the writer renames it.
 const MAX_LISTINGS: usize = 5;
 
 /// What the verifier knows about a partition's tier.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct StoredTier {
     pub(crate) file: Option<TierFile>,
     /// The topic's tier id in the metadata log, which stands in for a lost file.
     pub(crate) expected_id: Option<TierId>,
     pub(crate) local_log_start: Offset,
+    /// The bucket from which a repair downloads lost records, and the topic's cleanup policy.
+    pub(crate) download: Option<(Arc<Bucket>, CleanupPolicy)>,
 }
 
 impl StoredTier {
@@ -27,10 +32,20 @@ impl StoredTier {
         self.file.map(|file| file.id).or(self.expected_id)
     }
 
-    /// Returns the setting with which a repair opens the partition. Without it, the partition would leave its tier.
-    pub(super) fn config(&self) -> Option<PartitionTiering> {
+    /// Adds the settings with which a repair opens the partition. Without them, the partition would leave its tier.
+    pub(super) fn configure(&self, mut config: PartitionConfig) -> PartitionConfig {
         let settings = TopicTiering { is_enabled: true, ..TopicTiering::DEFAULT };
-        Some(PartitionTiering { id: self.id()?, access: BucketAccess::Owner, settings })
+        config.tier = self.id().map(|id| PartitionTiering { id, access: BucketAccess::Owner, settings });
+        if let Some((_, policy)) = self.download {
+            config.cleanup_policy = policy;
+        }
+        config
+    }
+
+    pub(super) fn download_missing(&self, partition: &Partition) -> Result<()> {
+        let Some((bucket, _)) = &self.download else { return Ok(()) };
+        partition.set_copy_source(Arc::downgrade(bucket) as _);
+        partition.download_missing()
     }
 }
 

@@ -127,7 +127,7 @@ impl<'a> Scan<'a> {
             topic_id: verifier.topic_id.or(state.topic_id),
             is_clean: state.is_clean,
             #[cfg(feature = "tiering")]
-            tier: state.tier,
+            tier: state.tier.clone(),
         };
         let mut scan = Self {
             verifier,

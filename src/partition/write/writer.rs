@@ -288,6 +288,11 @@ impl Writer {
         if self.dir.tier.is_read_replica() {
             return Err(self.read_replica_error());
         }
+        // Only the manifest tells which offsets such a log has already used.
+        #[cfg(feature = "tiering")]
+        if self.dir.has_lost_end(self.published.log_end()) {
+            self.dir.check_downloaded()?;
+        }
         let Some(role) = &self.role else { return Ok(None) };
         let not_leader = || Error::Cluster(ClusterError::NotLeader { partition: self.dir.name.clone() });
         let Some((id, epoch)) = role.leadership() else { return Err(not_leader()) };
@@ -1492,6 +1497,7 @@ impl Writer {
         if self.dir.tier.id() == previous {
             return Ok(());
         }
+        self.dir.corruption.with_state(|state| state.is_incomplete = false);
         self.fit_tier_to_log()
     }
 
@@ -1578,6 +1584,42 @@ impl Writer {
         self.store_epochs_of(manifest)?;
         self.published.update_view(|view| view.epochs = self.metadata().epochs.entries().to_vec());
         Ok(())
+    }
+
+    /// Reloads a log that ends no later than `manifest`, so that recovery reports the remaining offsets as lost. The
+    /// caller must poison the partition if this fails.
+    pub(crate) fn extend_to(&mut self, manifest: &Manifest) -> Result<RecoveryReport> {
+        self.sync_for_reload()?;
+        self.adopt_epochs(manifest, manifest.end)?;
+        let end = manifest.end.max(self.published.log_end().plus(1));
+        self.dir.write_checkpoint(CheckpointKind::RecoveryPoint, end)?;
+        self.dir.corruption.advance_version();
+        self.reload()
+    }
+
+    /// Takes the leader epochs below `end` from `manifest`, and keeps the later ones. A change requires a replay.
+    pub(crate) fn adopt_epochs(&mut self, manifest: &Manifest, end: Offset) -> Result<()> {
+        let mut epochs = LeaderEpochCache::new();
+        for &(epoch, start) in manifest.epochs.iter().filter(|(_, start)| *start < end) {
+            epochs.assign(epoch, start);
+        }
+        let Some(last_uploaded) = epochs.latest() else { return Ok(()) };
+        for &(epoch, start) in self.metadata().epochs.entries().iter().filter(|(epoch, _)| *epoch > last_uploaded) {
+            epochs.assign(epoch, start.max(end));
+        }
+        epochs.truncate_from_start(self.published.view().log_start());
+        if epochs.entries() == self.metadata().epochs.entries() {
+            return Ok(());
+        }
+        self.metadata.set_truncated_epochs(epochs)?;
+        self.dir.corruption.with_state(|state| state.findings.require_replay(end));
+        Ok(())
+    }
+
+    /// Durably records that the log has transactional batches.
+    pub(crate) fn record_transactions(&mut self) -> Result<()> {
+        let flags = PartitionFlags { has_producers: true, has_transactions: true, ..self.metadata.flags() };
+        self.metadata.update_flags(flags)
     }
 
     fn store_epochs_of(&mut self, manifest: &Manifest) -> Result<()> {

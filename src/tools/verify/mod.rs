@@ -21,6 +21,8 @@ mod remote;
 mod repair;
 mod report;
 mod scan;
+#[cfg(feature = "tiering")]
+mod uploaded;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -45,7 +47,7 @@ pub struct Verifier<'a> {
     storage: Arc<dyn Storage>,
     decode_records: bool,
     #[cfg(feature = "tiering")]
-    bucket: Option<Bucket>,
+    uploaded: uploaded::UploadedRecords,
     on_progress: Box<dyn FnMut(Progress) + 'a>,
 }
 
@@ -58,7 +60,7 @@ impl<'a> Verifier<'a> {
             storage,
             decode_records: false,
             #[cfg(feature = "tiering")]
-            bucket: None,
+            uploaded: uploaded::UploadedRecords::default(),
             on_progress: Box::new(|_| {}),
         }
     }
@@ -74,10 +76,18 @@ impl<'a> Verifier<'a> {
     ///
     /// [`Self::verify`] then downloads and checks every object of the directory's partitions, a chunk at a time, and
     /// checks that the objects meet the local records without a gap. It writes nothing to the store. The total of its
-    /// progress grows once the files are checked.
+    /// progress grows once the files are checked. [`Self::repair`] downloads the uploaded records that the files lack.
     #[cfg(feature = "tiering")]
     pub fn object_store(mut self, store: Arc<dyn ObjectStore>) -> Self {
-        self.bucket = Some(Bucket::new(store).retrying());
+        self.uploaded.bucket = Some(Bucket::new(store).retrying());
+        self
+    }
+
+    /// Sets whether [`Self::repair`] gives up records that may be uploaded if it cannot download them. Default:
+    /// `false`, which leaves their partitions unchanged.
+    #[cfg(feature = "tiering")]
+    pub fn discard_uploaded(mut self, discard: bool) -> Self {
+        self.uploaded.may_discard = discard;
         self
     }
 
@@ -129,7 +139,7 @@ impl<'a> Verifier<'a> {
         mut report: VerifyReport,
         progress: Progress,
     ) -> Result<VerifyReport> {
-        let Some(bucket) = self.bucket else {
+        let Some(bucket) = self.uploaded.bucket else {
             remote::list_unchecked(verified, &mut report);
             return Ok(report);
         };
@@ -152,6 +162,8 @@ impl<'a> Verifier<'a> {
     /// for one more segment. If the corruption destroyed records or the marker of a transaction, the repair cannot make
     /// that transaction atomic again.
     ///
+    /// Records that may be uploaded need the object store. Without it, their problems remain.
+    ///
     /// In a cluster, this repairs only a metadata log that can be recovered without loss. Corrupt records are only
     /// marked, and the node restores them from the other replicas when it starts.
     ///
@@ -165,7 +177,14 @@ impl<'a> Verifier<'a> {
     ///
     /// After an error or a crash, run the repair again.
     pub fn repair(mut self, mode: RepairMode) -> Result<RepairReport> {
-        repair(&self.storage, &self.directory, mode, &mut *self.on_progress)
+        repair(
+            &self.storage,
+            &self.directory,
+            mode,
+            #[cfg(feature = "tiering")]
+            &self.uploaded,
+            &mut *self.on_progress,
+        )
     }
 }
 

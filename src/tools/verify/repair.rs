@@ -39,6 +39,7 @@ pub(crate) fn repair(
     storage: &Arc<dyn Storage>,
     path: &Path,
     mode: RepairMode,
+    #[cfg(feature = "tiering")] uploaded: &super::uploaded::UploadedRecords,
     on_progress: &mut dyn FnMut(Progress),
 ) -> Result<RepairReport> {
     let mut scanner = Scanner::new(&**storage, path, /* decode records */ false)?;
@@ -72,6 +73,8 @@ pub(crate) fn repair(
             schedule_replica_repair(&**storage, partition)?;
         }
     }
+    #[cfg(feature = "tiering")]
+    let verified = uploaded.prepare_repair(verified, scanner.layout)?;
     let mut plan = Plan::new(verified, scanner.layout)?;
     if mode == RepairMode::DryRun || plan.report.repaired.is_empty() {
         return Ok(plan.report);
@@ -243,7 +246,10 @@ impl Plan {
 }
 
 const fn is_repairable(problem: &Problem) -> bool {
-    !matches!(problem.kind, ProblemKind::Directory | ProblemKind::Unsupported | ProblemKind::UserMetadata)
+    !matches!(
+        problem.kind,
+        ProblemKind::Directory | ProblemKind::Unsupported | ProblemKind::UserMetadata | ProblemKind::ObjectStore
+    )
 }
 
 /// Deletes the metadata log and writes a new one. Then removes the file that marks the repair as unfinished.

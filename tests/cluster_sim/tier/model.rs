@@ -121,7 +121,7 @@ impl TierModel {
         let end = manifest.offsets.end;
         if known.manifest_key != manifest.key {
             known.manifest_key.clone_from(&manifest.key);
-        } else if !self.plan.is_compacted(id.0) {
+        } else {
             assert!(end >= known.tiered, "the tiered offset of {id:?} fell from {} to {end}", known.tiered);
         }
         known.tiered = end;

@@ -58,7 +58,7 @@ struct Scenario {
     is_compacted: bool,
     /// The acknowledged records, by id.
     sent: Vec<Sent>,
-    /// Every entry that was ever listed. It stays empty for a compacted partition, whose uploads may be lost.
+    /// Every entry that was ever listed. It stays empty for a compacted partition, whose objects are replaced.
     uploaded: BTreeMap<Offset, Entry>,
     /// The tiered offset before the first unclean election, if there was one.
     tiered_before_loss: Option<Offset>,
@@ -102,7 +102,7 @@ impl Scenario {
         self.request_upload(self.leader());
         self.tiered_before_loss = Some(self.tiered_offset());
         for round in 0..self.rng.between(1, 2) {
-            if round > 0 || self.is_compacted {
+            if round > 0 {
                 // A power loss could otherwise tear records that no other replica can repair, which needs an operator.
                 self.replica(elected).unwrap().sync().unwrap();
             }
@@ -111,10 +111,7 @@ impl Scenario {
                 return;
             }
             self.write();
-            // The new copy of a compacted partition waits for its open transactions, whose coordinator is offline.
-            let leader = self.replica(elected).unwrap();
-            let can_upload = !self.is_compacted || leader.last_stable_offset() == leader.log_end_offset();
-            if can_upload && !self.rng.one_in(3) {
+            if !self.rng.one_in(3) {
                 self.upload();
             }
             elected = self.rng.pick(&self.cluster.followers(EVENTS, 0));
@@ -153,12 +150,10 @@ impl Scenario {
                 self.upload();
             }
         }
-        if !self.is_compacted {
-            // The coordinator now forgets the outcome of the first transaction, so that only the tier has it.
-            let transaction = producers[0].begin().unwrap();
-            self.send(/* is aborted */ true, &|record| transaction.send(EVENTS, record));
-            transaction.abort().unwrap();
-        }
+        // The coordinator now forgets the outcome of the first transaction, so that only the tier has it.
+        let transaction = producers[0].begin().unwrap();
+        self.send(/* is aborted */ true, &|record| transaction.send(EVENTS, record));
+        transaction.abort().unwrap();
     }
 
     /// Makes `node`, which is isolated and out of sync, the leader. The old leader can still reach the store.
@@ -366,7 +361,7 @@ impl Scenario {
         let loss = self.cluster.log(0).cluster().unwrap().describe().unwrap().possible_loss;
         let first_lost = loss.iter().find(|loss| loss.partition.topic == EVENTS).and_then(|loss| loss.first_offset);
         assert_eq!(first_lost.is_some(), self.tiered_before_loss.is_some(), "the reported losses are {loss:?}");
-        assert!(self.is_compacted || first_lost >= self.tiered_before_loss, "{loss:?} includes uploaded records");
+        assert!(first_lost >= self.tiered_before_loss, "{loss:?} includes uploaded records");
         for (id, sent) in self.sent.iter().enumerate() {
             let is_visible = visible.get(&sent.offset) == Some(&id);
             let may_be_lost = first_lost.is_some_and(|first_lost| first_lost <= sent.offset);

@@ -49,7 +49,7 @@ pub(super) fn elect_by_logs(image: &MetadataImage, comparisons: &[LogComparison]
             let report = topic.loss_report(index).including(winner.log.end_offset, None);
             // The tier may have records that the winner lacks. The winner finds out, and reports the offset itself.
             #[cfg(feature = "tiering")]
-            let report = if topic.evicting_tier().is_some() { topic.loss_report(index) } else { report };
+            let report = if topic.owned_tier().is_some() { topic.loss_report(index) } else { report };
             events.push(Event::LossReportChanged { id, index, report });
         } else {
             change.trust(winner.log.node);

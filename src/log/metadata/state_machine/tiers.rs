@@ -20,11 +20,10 @@ impl TopicImage {
         self.partition_tiering
     }
 
-    /// Returns the topic's tier if this log uploads to it, and the uploaded records can then leave the disks.
-    pub(crate) fn evicting_tier(&self) -> Option<TierId> {
+    /// Returns the topic's tier if this log uploads to it.
+    pub(crate) fn owned_tier(&self) -> Option<TierId> {
         let tier = self.tiering()?;
-        let is_compacted = self.config.partition.cleanup_policy.compacts();
-        if tier.access == BucketAccess::Owner && !is_compacted { Some(tier.id) } else { None }
+        if tier.access == BucketAccess::Owner { Some(tier.id) } else { None }
     }
 
     /// Returns `true` for every topic except the one that stores the state of transactions.

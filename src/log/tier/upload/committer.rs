@@ -53,7 +53,9 @@ impl Committer {
             self.led.changed.until_true(|| self.has_changes()).await;
             self.update_draft().await;
         }
-        self.led.until_permitted(Destruction::Replace).await;
+        if !self.led.partition().permits(Destruction::Replace) {
+            return Err(Error::LogChanged { offset: start });
+        }
         self.commit().await
     }
 
@@ -198,5 +200,7 @@ impl Committer {
 /// Returns whether compaction has shrunk the partition to less than half of its copy in the store.
 pub(crate) fn is_worth_replacing(led: &LedPartition, manifest: &Manifest) -> bool {
     let partition = led.partition();
-    led.is_compacted && partition.permits(Destruction::Replace) && manifest.bytes() / 2 > partition.stats().bytes
+    // The next claim compares the two.
+    let may_replace = partition.permits(Destruction::Replace) || partition.is_comparison_due();
+    led.is_compacted && may_replace && manifest.bytes() / 2 > partition.stats().bytes
 }

@@ -10,8 +10,8 @@ use super::objects::ClaimObjects;
 use super::resources::CopyResources;
 use super::sweeper::Sweeper;
 use crate::error::{Error, Result, TierProblem};
-use crate::log::replica::ReplicaRole;
 use crate::log::tier::catalog_gate::CatalogGate;
+use crate::partition::Partition;
 use crate::tiering::bucket::{StoreBackoff, Stored};
 use crate::tiering::format::Manifest;
 use crate::types::Offset;
@@ -42,6 +42,7 @@ impl Uploader {
     }
 
     pub(crate) async fn run(self) {
+        let _downloader = self.led.remote.executor().spawn(download_when_due(Arc::clone(&self.led)));
         let mut backoff = StoreBackoff::default();
         let fenced = loop {
             self.led.changed.until_true(|| self.led.is_leading()).await;
@@ -61,6 +62,7 @@ impl Uploader {
     /// Returns `Ok` if the manifest should be claimed again at once.
     async fn claim_and_upload(&self) -> Result<()> {
         let claimable = Claimable::read(&self.gate, self.led.prefix, self.led.epoch).await?;
+        self.download_before_claim(&claimable.manifest).await?;
         let plan = self.plan(&claimable).await?;
         let Some(claimed) = claimable.claim(&self.led.remote).await? else { return Ok(()) };
         self.led.clear_all_failures();
@@ -75,29 +77,50 @@ impl Uploader {
         }
         let manifest = &claimable.manifest;
         let mut contradiction = self.find_contradiction(manifest).await?;
-        let may_replace = led.is_compacted && self.was_loss_accepted_after(manifest);
         // Any other leader has the history of its predecessors, and may merely have missed their last deletion.
-        if contradiction.is_none() && (may_replace || led.replica.is_standalone()) {
+        if contradiction.is_none() && led.replica.is_standalone() {
             contradiction = self.unknown_deletion(manifest);
         }
         if let Some(contradiction) = contradiction {
-            if may_replace {
-                return Ok(Plan::Replace);
-            }
             let detail = format!("the manifest contradicts the log of {}: {contradiction}", led.partition().name());
             return Err(led.remote.bucket.error(&led.prefix.manifest_key(), TierProblem::Diverged, detail));
         }
         self.check_deleted_records(manifest).await?;
+        self.compare_with_copy(manifest).await?;
         // Another replica may have uploaded records whose tombstones this one had removed before it was tiered.
         let may_lack_tombstones =
             led.is_compacted && !manifest.objects.is_empty() && manifest.end < led.partition().tombstone_horizon();
         if may_lack_tombstones || is_worth_replacing(led, manifest) { Ok(Plan::Replace) } else { Ok(Plan::Extend) }
     }
 
+    /// Keeps a standalone log from taking its own loss for a contradiction.
+    async fn download_before_claim(&self, manifest: &Manifest) -> Result<()> {
+        let partition = self.led.partition();
+        if !self.led.replica.is_standalone() || !(partition.awaits_download() || partition.is_behind(manifest)) {
+            return Ok(());
+        }
+        match self.led.remote.read_copy(partition, Partition::download_missing).await {
+            // The plan explains the contradiction.
+            Err(Error::Tier { problem: TierProblem::Diverged, .. }) if !partition.awaits_download() => Ok(()),
+            result => result,
+        }
+    }
+
+    async fn compare_with_copy(&self, manifest: &Arc<Manifest>) -> Result<()> {
+        if !self.led.partition().may_have_gaps() {
+            return Ok(());
+        }
+        let bucket = self.led.remote.bucket.clone();
+        let prefix = self.led.prefix;
+        let manifest = Arc::clone(manifest);
+        let compare = move |partition: &Partition| partition.compare_with_copy(&bucket, prefix, manifest);
+        self.led.remote.read_copy(self.led.partition(), compare).await
+    }
+
     async fn find_contradiction(&self, manifest: &Arc<Manifest>) -> Result<Option<String>> {
         let compared = Arc::clone(manifest);
         match self.led.with_partition(move |partition| partition.contradiction_with(&compared)).await {
-            // Nothing repairs the batch in a standalone log, and it need not keep later ones from being uploaded.
+            // A standalone log may be unable to repair the batch, which need not hold back later ones.
             Err(Error::Corrupt { .. }) if self.led.replica.is_standalone() => {
                 self.check_last_writer(manifest).await?;
                 Ok(None)
@@ -136,13 +159,6 @@ impl Uploader {
         Some(format!("the records below offset {} were deleted, but not by this log", manifest.end))
     }
 
-    /// Returns whether an unclean election has followed the last uploaded record.
-    fn was_loss_accepted_after(&self, manifest: &Manifest) -> bool {
-        let loss_epoch = self.led.replica.role().and_then(ReplicaRole::accepted_loss_epoch);
-        let last_epoch = manifest.epochs.last().map(|(epoch, _)| *epoch);
-        loss_epoch > last_epoch
-    }
-
     async fn upload(&self, claimed: Stored<Manifest>, plan: Plan) -> Result<()> {
         let led = &self.led;
         let executor = led.remote.executor();
@@ -168,5 +184,20 @@ impl Uploader {
         committer.replace_objects(start, tiered_offset.min(log_end)).await?;
         drop(suspension);
         committer.run().await
+    }
+}
+
+/// Repairs a standalone partition from the bucket, which needs no claim. A cluster's repairer does so for its replicas.
+async fn download_when_due(led: Arc<LedPartition>) {
+    if !led.replica.is_standalone() {
+        return;
+    }
+    let mut backoff = StoreBackoff::default();
+    loop {
+        led.changed.until_true(|| led.partition().is_download_due()).await;
+        match led.remote.read_copy(led.partition(), Partition::download_missing).await {
+            Ok(()) => backoff = StoreBackoff::default(),
+            Err(error) => led.remote.back_off("download lost records", &error, &mut backoff).await,
+        }
     }
 }

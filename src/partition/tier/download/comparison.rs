@@ -1,0 +1,237 @@
+//! Tells lost records from those that compaction has removed, by comparing a log with its copy in the bucket.
+//!
+//! Compaction stays below the tiered offset, so the copy has every record that has superseded another. A compacted log
+//! is therefore *whole* if each key of the copy has the same or a later state in it. This relies on no local record of
+//! the loss, which may be gone too, or may be on the replica from which this one was copied.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::damage::RETRY_INTERVAL;
+use super::sources::{LocalCopy, UploadedCopy};
+use crate::error::{Error, Result};
+use crate::partition::Partition;
+use crate::partition::read::fetch::aborted_between;
+use crate::partition::read::raw_fetch::AbortedRange;
+use crate::partition::tier::download_state::Comparison;
+use crate::record::batches::Batches;
+use crate::record::decode::RecordView;
+use crate::record::header::BatchHeader;
+use crate::tiering::bucket::Bucket;
+use crate::tiering::format::{Manifest, PartitionPrefix};
+use crate::types::Offset;
+use crate::util::collections::SortedMap;
+
+/// The memory for keys. More of them take several passes.
+const MAX_MEMORY_BYTES: usize = 128 << 20;
+const BYTES_PER_ENTRY: usize = 64;
+
+impl Partition {
+    /// Returns `false` if reads report every missing offset, so that the log needs no comparison.
+    pub(crate) fn may_have_gaps(&self) -> bool {
+        !self.inner.published.view().contiguous
+    }
+
+    /// Returns whether only a call to [`Self::compare_with_copy`] can show that the log is whole. Does not block.
+    pub(crate) fn is_comparison_due(&self) -> bool {
+        match self.inner.dir.tier.with_state(|state| state.download.comparison) {
+            Some(Comparison::Due) => true,
+            Some(Comparison::Inconclusive { retry_at }) => retry_at <= self.inner.clock.monotonic(),
+            Some(Comparison::Whole) | None => false,
+        }
+    }
+
+    /// Looks for uploaded records in the gaps of a log that `manifest` does not contradict. If there are any, fails,
+    /// and rejects clients until they are downloaded. Blocks on the store and the disk.
+    pub(crate) fn compare_with_copy(
+        &self,
+        bucket: &Bucket,
+        prefix: PartitionPrefix,
+        manifest: Arc<Manifest>,
+    ) -> Result<()> {
+        let inner = &*self.inner;
+        let rewind_count = inner.lock_writer()?.rewind_count();
+        inner.dir.check_online()?;
+        let local = LocalCopy::new(self);
+        let mut copy = UploadedCopy::new(bucket, prefix, manifest);
+        copy.offsets.start = copy.offsets.start.max(local.view.log_start());
+        let verdict = if inner.settings.is_compacted() {
+            self.compare_keys(&local, &mut copy)?
+        } else {
+            compare_segment_ends(&local, &mut copy)?
+        };
+        let writer = inner.lock_writer()?;
+        if writer.rewind_count() != rewind_count {
+            return Err(Error::LogChanged { offset: copy.offsets.start });
+        }
+        let comparison = match verdict {
+            Verdict::Whole if !self.needs_repair() => Comparison::Whole,
+            _ => Comparison::Inconclusive { retry_at: inner.clock.monotonic().after(RETRY_INTERVAL) },
+        };
+        inner.dir.tier.with_state(|state| state.download.comparison = comparison);
+        drop(writer);
+        let Verdict::Lacks(offset) = verdict else { return Ok(()) };
+        inner.dir.suspect(offset..offset.plus(1));
+        inner.dir.corruption.mark_incomplete();
+        inner.published.notify();
+        inner.dir.check_downloaded()
+    }
+
+    fn compare_keys(&self, local: &LocalCopy, copy: &mut UploadedCopy) -> Result<Verdict> {
+        let Range { start, end } = copy.offsets;
+        // In the second case, a replica has removed later tombstones before the topic was tiered. The copy then has
+        // deleted records, and must be replaced.
+        if start >= end || end < self.tombstone_horizon() {
+            return Ok(Verdict::Whole);
+        }
+        if start < local.view.local_log_start {
+            return Ok(if copy.covers_any(&(start..start))? { Verdict::Lacks(start) } else { Verdict::Unknown });
+        }
+        let cleaned_offset = self.inner.lock_writer()?.metadata().cleaned_offset;
+        let stable_end = self.last_stable_offset().max(end).min(local.log_end);
+        let mut next_key = Some(Vec::new());
+        while let Some(first_key) = next_key {
+            let mut pass = KeyPass::new(first_key, self.inner.settings.max_decompressed_bytes());
+            pass.read_uploaded(copy)?;
+            pass.read_local(local, stable_end)?;
+            if let Some(offset) = pass.last_missing() {
+                // The record may have a tombstone that neither copy shows.
+                let may_be_deleted = offset < pass.unreadable_end || Some(end) < cleaned_offset;
+                let is_uncertain = may_be_deleted && Some(offset) < cleaned_offset.max(Some(self.tombstone_horizon()));
+                return Ok(if is_uncertain { Verdict::Unknown } else { Verdict::Lacks(offset) });
+            }
+            next_key = pass.end_key;
+        }
+        Ok(Verdict::Whole)
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Verdict {
+    Whole,
+    Lacks(Offset),
+    Unknown,
+}
+
+/// Looks for uploaded batches between the segments of a log that is not compacted.
+fn compare_segment_ends(local: &LocalCopy, copy: &mut UploadedCopy) -> Result<Verdict> {
+    for segment in local.view.segments.iter() {
+        let end = local.segment_end(segment.base_offset()).min(copy.offsets.end);
+        let start = segment.end_offset_before(Offset::MAX)?.max(copy.offsets.start);
+        if start < end && copy.read(start)?.up_to(end).batches.is_ok_and(|batches| !batches.is_empty()) {
+            return Ok(Verdict::Lacks(start));
+        }
+    }
+    Ok(Verdict::Whole)
+}
+
+/// Compares the keys in `first_key..end_key`.
+struct KeyPass {
+    first_key: Vec<u8>,
+    /// Lowered whenever the memory is exhausted.
+    end_key: Option<Vec<u8>>,
+    latest: SortedMap<Vec<u8>, Latest>,
+    memory_bytes: usize,
+    max_decompressed_bytes: usize,
+    /// The end of the last unreadable part of the copy.
+    unreadable_end: Offset,
+}
+
+/// The last uploaded record of a key.
+struct Latest {
+    offset: Offset,
+    /// Whether the local records so far leave the key in an earlier state.
+    is_missing: bool,
+}
+
+impl KeyPass {
+    const fn new(first_key: Vec<u8>, max_decompressed_bytes: usize) -> Self {
+        let latest = SortedMap::new();
+        Self { first_key, end_key: None, latest, memory_bytes: 0, max_decompressed_bytes, unreadable_end: Offset::ZERO }
+    }
+
+    fn read_uploaded(&mut self, copy: &mut UploadedCopy) -> Result<()> {
+        let mut offset = copy.offsets.start;
+        while offset < copy.offsets.end {
+            let piece = copy.read(offset)?;
+            match piece.batches {
+                Ok(batches) => self.visit(offset, batches, &copy.aborted_around(offset)?, Self::add_uploaded),
+                Err(_) => self.unreadable_end = piece.end,
+            }
+            offset = piece.end;
+        }
+        Ok(())
+    }
+
+    fn read_local(&mut self, local: &LocalCopy, end: Offset) -> Result<()> {
+        let mut offset = local.view.local_log_start;
+        while offset < end {
+            let piece = local.read(offset)?.up_to(end);
+            if let Ok(batches) = piece.batches {
+                self.visit(offset, batches, &aborted_between(&local.view, offset, piece.end)?, Self::add_local);
+            }
+            offset = piece.end;
+        }
+        Ok(())
+    }
+
+    /// Passes the records from `start` on to `add`, except those that compaction removes regardless of their key.
+    fn visit(
+        &mut self,
+        start: Offset,
+        batches: Vec<(BatchHeader, Bytes)>,
+        aborted: &[AbortedRange],
+        add: fn(&mut Self, &[u8], &RecordView<'_>),
+    ) {
+        for (header, bytes) in batches {
+            if header.is_control() || is_aborted(&header, aborted) {
+                continue;
+            }
+            // Such a batch is the same in both copies, because compaction cannot decode it either.
+            let Ok(decoded) = Batches::parse(bytes, self.max_decompressed_bytes) else { continue };
+            for record in decoded.iter().flat_map(|batch| batch.records()) {
+                if let Some(key) = record.key()
+                    && record.offset() >= start
+                {
+                    add(self, key, &record);
+                }
+            }
+        }
+    }
+
+    fn add_uploaded(&mut self, key: &[u8], record: &RecordView<'_>) {
+        if key < self.first_key.as_slice() || self.end_key.as_deref().is_some_and(|end| key >= end) {
+            return;
+        }
+        let latest = Latest { offset: record.offset(), is_missing: record.value().is_some() };
+        let previous = self.latest.insert(key.to_vec(), latest);
+        if previous.is_none() {
+            self.memory_bytes += key.len() + BYTES_PER_ENTRY;
+        }
+        while self.memory_bytes > MAX_MEMORY_BYTES && self.latest.len() > 1 {
+            let Some((last_key, _)) = self.latest.pop_last() else { break };
+            self.memory_bytes -= last_key.len() + BYTES_PER_ENTRY;
+            self.end_key = Some(last_key);
+        }
+    }
+
+    fn add_local(&mut self, key: &[u8], record: &RecordView<'_>) {
+        if let Some(latest) = self.latest.get_mut(key) {
+            latest.is_missing = record.offset() < latest.offset;
+        }
+    }
+
+    fn last_missing(&self) -> Option<Offset> {
+        self.latest.values().filter(|latest| latest.is_missing).map(|latest| latest.offset).max()
+    }
+}
+
+fn is_aborted(header: &BatchHeader, aborted: &[AbortedRange]) -> bool {
+    let contains_batch = |range: &AbortedRange| {
+        Some(range.producer_id) == header.producer_id()
+            && (range.first_offset..range.last_offset).contains(&header.last_offset())
+    };
+    header.is_transactional() && aborted.iter().any(contains_batch)
+}

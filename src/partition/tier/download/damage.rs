@@ -1,0 +1,111 @@
+//! Tracks the damage that the bucket may be able to repair. None of this is stored.
+
+use std::ops::Range;
+use std::sync::{OnceLock, Weak};
+use std::time::Duration;
+
+use super::sources::CopySource;
+use crate::clock::MonotonicTime;
+use crate::config::BucketAccess;
+use crate::error::{Error, Result, TierProblem};
+use crate::partition::corruption::tracker::damaged_range;
+use crate::partition::metadata::partition_dir::PartitionDir;
+use crate::types::Offset;
+use crate::util::sync::Mutex;
+
+/// The time after which a download or a comparison is repeated, because an object may have been recovered.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+const MAX_SUSPECTED_RANGES: usize = 1024;
+
+/// A partition's access to its copy in the bucket.
+#[derive(Default)]
+pub(crate) struct Downloads {
+    pub(super) source: OnceLock<Weak<dyn CopySource>>,
+    /// Held during a download, before all other locks. Closing does not wait for it.
+    pub(super) running: Mutex<()>,
+}
+
+impl PartitionDir {
+    /// Requests a download if `error` shows that a segment is damaged.
+    pub(crate) fn suspect_cause_of(&self, error: &Error) {
+        if let Some(range) = damaged_range(error) {
+            self.suspect(range.offsets);
+        }
+    }
+
+    pub(super) fn suspect(&self, offsets: Range<Offset>) {
+        self.tier.with_state(|state| {
+            let suspected = &mut state.download.suspected;
+            if !is_within_any(&offsets, suspected) && suspected.len() < MAX_SUSPECTED_RANGES {
+                suspected.push(offsets);
+            }
+        });
+    }
+
+    /// Forgets the suspected damage in segments that were rewritten.
+    pub(crate) fn forget_suspected(&self, rewritten: &Range<Offset>) {
+        self.tier.with_state(|state| {
+            state.download.suspected.retain(|offsets| !rewritten.contains(&offsets.start));
+            state.download.invalidate_comparison();
+        });
+    }
+
+    /// Returns the damaged ranges, if this log uploads the partition. An empty one stands for the segment there.
+    pub(super) fn damaged_offsets(&self) -> Vec<Range<Offset>> {
+        let state = self.tier.with_state(|state| (state.config.access, state.download.suspected.clone()));
+        let Some((BucketAccess::Owner, mut damaged)) = state else { return Vec::new() };
+        if self.corruption.needs_repair() {
+            for range in self.corruption.findings().ranges {
+                if range.was_durable && !range.is_stand_in() {
+                    damaged.push(range.offsets);
+                }
+            }
+        }
+        damaged
+    }
+
+    pub(super) fn first_damage_outside(&self, ranges: &[Range<Offset>]) -> Option<Range<Offset>> {
+        let outside = self.damaged_offsets().into_iter().filter(|offsets| !ranges.contains(offsets));
+        outside.min_by_key(|offsets| offsets.start)
+    }
+
+    pub(super) fn awaits_download(&self) -> bool {
+        let unavailable = self.tier.with_state(|state| state.download.unavailable.clone()).unwrap_or_default();
+        let has_new_damage = self.damaged_offsets().iter().any(|offsets| !is_within_any(offsets, &unavailable));
+        has_new_damage || self.corruption.is_incomplete()
+    }
+
+    /// Fails while the partition has damage that the bucket may be able to repair.
+    pub(crate) fn check_downloaded(&self) -> Result<()> {
+        if !self.awaits_download() {
+            return Ok(());
+        }
+        Err(Error::Tier {
+            location: self.path.display().to_string(),
+            problem: TierProblem::Unavailable,
+            detail: "the partition has lost records, and waits for their download".to_owned(),
+        })
+    }
+
+    /// Returns whether a standalone log has lost its last records, and has received none since.
+    pub(crate) fn has_lost_end(&self, log_end: Offset) -> bool {
+        self.corruption.needs_repair()
+            && self.corruption.findings().lost_offsets.is_some_and(|lost| lost.end == log_end)
+    }
+
+    pub(super) fn finish_download(&self, searched: &[Range<Offset>], now: MonotonicTime) {
+        let mut unavailable = self.damaged_offsets();
+        unavailable.retain(|offsets| searched.contains(offsets));
+        self.tier.with_state(|state| {
+            // Reads find such damage again, unless its segment is gone by then.
+            state.download.suspected.retain(|offsets| !searched.contains(offsets));
+            state.download.retry_at = if unavailable.is_empty() { None } else { Some(now.after(RETRY_INTERVAL)) };
+            state.download.unavailable = unavailable;
+        });
+        self.corruption.with_state(|state| state.is_incomplete = false);
+    }
+}
+
+fn is_within_any(offsets: &Range<Offset>, ranges: &[Range<Offset>]) -> bool {
+    ranges.iter().any(|range| range == offsets || (range.contains(&offsets.start) && offsets.end <= range.end))
+}

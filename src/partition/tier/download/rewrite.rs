@@ -1,0 +1,262 @@
+//! Replaces damaged segments in one swap. The new ones have the uploaded batches, and the local ones where the bucket
+//! has none.
+//!
+//! A compacted log is rewritten from its start to the tiered offset. One copy may have removed a tombstone or a marker
+//! while the other still has the records that it applies to, so their parts cannot be combined.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::sources::{LocalCopy, Piece, UploadedCopy};
+use crate::error::{Corruption, Error, Result};
+use crate::partition::Partition;
+use crate::partition::compaction::CleanedSegmentWriter;
+use crate::partition::corruption::findings::Findings;
+use crate::partition::corruption::segment_repair::seal_segment;
+use crate::partition::metadata::offset_checkpoints::CheckpointKind;
+use crate::partition::recovery::report::CorruptRange;
+use crate::record::header::BatchHeader;
+use crate::segment::{Segment, SegmentConfig, SegmentFileName, SegmentReader};
+use crate::types::Offset;
+use crate::util::sort::sort_by_key;
+use crate::util::{metrics, trace};
+
+/// A rewrite in progress. The cleaner's state owns the output, so that closing deletes it without waiting for the store.
+pub(super) struct Rewrite<'a> {
+    partition: &'a Partition,
+    local: LocalCopy,
+    originals: Vec<Arc<SegmentReader>>,
+    offsets: Range<Offset>,
+    /// The local log start offset after the rewrite.
+    local_start: Offset,
+    rewind_count: u64,
+    /// The offsets that neither copy has. Each range ends a new segment, so that it cannot pass for a gap.
+    lost: Vec<Range<Offset>>,
+    /// The number of offsets that the batches so far span.
+    written_offsets: u64,
+    has_transactions: bool,
+}
+
+impl<'a> Rewrite<'a> {
+    /// Rewrites the segment that contains `damaged`. The partition needs a replay afterwards, even after an error.
+    pub(super) fn run(partition: &'a Partition, copy: &mut UploadedCopy, damaged: Offset) -> Result<()> {
+        let Some(mut rewrite) = Self::plan(partition, copy, damaged)? else { return Ok(()) };
+        let result = rewrite.copy_batches(copy).and_then(|()| rewrite.install(copy));
+        partition.inner.cleaner.pause().reset();
+        result
+    }
+
+    /// Selects and seals the segments. Returns `None` if they no longer exist.
+    fn plan(partition: &'a Partition, copy: &UploadedCopy, damaged: Offset) -> Result<Option<Self>> {
+        let view = partition.inner.published.view();
+        let is_compacted = partition.inner.settings.is_compacted();
+        let first = if is_compacted { Offset::ZERO } else { damaged };
+        let last = if is_compacted { Offset(copy.offsets.end.0 - 1) } else { damaged };
+        let Some(last_segment) = view.segments.get(view.segment_index(last)) else { return Ok(None) };
+        let writer = seal_segment(partition, last_segment.base_offset())?;
+        let local = LocalCopy::new(partition);
+        let view = &local.view;
+        let Some(end) = view.next_base(view.segment_index(last)) else { return Ok(None) };
+        let indexes = view.segment_index(first)..view.segment_index(last) + 1;
+        let originals: Vec<_> = view.segments.range(indexes).cloned().collect();
+        let mut start = originals[0].base_offset();
+        let mut local_start = view.local_log_start;
+        if is_compacted {
+            // Such a log is never evicted, so any records before its first segment were lost.
+            local_start = local_start.min(view.log_start().max(copy.offsets.start));
+            start = start.min(local_start);
+        } else if damaged < start {
+            return Ok(None);
+        }
+        Ok(Some(Self {
+            partition,
+            local,
+            originals,
+            offsets: start..end,
+            local_start,
+            rewind_count: writer.rewind_count(),
+            lost: Vec::new(),
+            written_offsets: 0,
+            has_transactions: false,
+        }))
+    }
+
+    fn copy_batches(&mut self, copy: &mut UploadedCopy) -> Result<()> {
+        let mut offset = self.offsets.start;
+        // The log can start in the middle of a batch.
+        let log_start = offset.max(copy.offsets.start);
+        if offset <= self.local_start
+            && copy.offsets.contains(&log_start)
+            && let Some((first, _)) = copy.read(log_start)?.batches.iter().flatten().next()
+        {
+            self.offsets.start = offset.min(first.base_offset());
+        }
+        self.create_output()?;
+        while offset < self.offsets.end {
+            let piece = self.read(copy, offset)?;
+            match piece.batches {
+                Ok(batches) => self.write(offset, &batches)?,
+                Err(_) => self.add_lost(offset.max(self.local_start).max(copy.offsets.start)..piece.end),
+            }
+            offset = piece.end;
+        }
+        Ok(())
+    }
+
+    fn create_output(&self) -> Result<()> {
+        let inner = &*self.partition.inner;
+        let mut cleaner = inner.cleaner.pause();
+        cleaner.reset();
+        let config = SegmentConfig::from(inner.lock_writer()?.config());
+        let sources: Vec<_> = self.originals.iter().map(|segment| segment.path()).collect();
+        let output = CleanedSegmentWriter::new(&inner.dir, self.offsets.start, config, &sources)?;
+        cleaner.download = Some(Box::new(output));
+        Ok(())
+    }
+
+    fn read(&self, copy: &mut UploadedCopy, offset: Offset) -> Result<Piece> {
+        let mut end = self.offsets.end;
+        if offset < copy.offsets.start {
+            end = end.min(copy.offsets.start);
+        } else if offset < copy.offsets.end {
+            let uploaded = copy.read(offset)?.up_to(end);
+            if uploaded.batches.is_ok() {
+                return Ok(uploaded);
+            }
+            end = uploaded.end;
+        }
+        Ok(self.local.read(offset)?.up_to(end))
+    }
+
+    fn write(&mut self, offset: Offset, batches: &[(BatchHeader, Bytes)]) -> Result<()> {
+        let mut cleaner = self.partition.inner.cleaner.pause();
+        let output = cleaner.download.as_mut().ok_or(Error::LogChanged { offset })?;
+        if self.lost.last().is_some_and(|lost| lost.end == offset) {
+            output.roll(offset)?;
+        }
+        let mut next_offset = output.next_offset();
+        let mut headers = Vec::new();
+        let mut bytes = Vec::new();
+        // Both copies return the batch in which the uploaded log starts.
+        for (header, batch) in batches.iter().filter(|(header, _)| header.next_offset() > output.next_offset()) {
+            if header.base_offset() < next_offset || header.next_offset() > self.offsets.end {
+                return Err(Error::LogEndOffsetMismatch { expected: header.base_offset(), actual: next_offset });
+            }
+            next_offset = header.next_offset();
+            self.written_offsets += next_offset.0 - header.base_offset().0;
+            self.has_transactions |= header.is_transactional();
+            headers.push(*header);
+            bytes.extend_from_slice(batch);
+        }
+        output.write_run(&headers, &bytes)
+    }
+
+    fn add_lost(&mut self, offsets: Range<Offset>) {
+        match self.lost.last_mut() {
+            _ if offsets.is_empty() => {}
+            Some(previous) if previous.end == offsets.start => previous.end = offsets.end,
+            _ => self.lost.push(offsets),
+        }
+    }
+
+    fn install(&self, copy: &UploadedCopy) -> Result<()> {
+        let inner = &*self.partition.inner;
+        let Range { start, end } = self.offsets;
+        let mut cleaner = inner.cleaner.pause();
+        let segments = cleaner.download.take().ok_or(Error::LogChanged { offset: start })?.seal()?;
+        let _removal = inner.lock_removals()?;
+        let mut writer = inner.lock_writer()?;
+        let view = inner.published.view();
+        let are_current = self.originals.iter().all(|segment| view.segments.index_of(segment).is_some());
+        if !are_current || writer.rewind_count() != self.rewind_count {
+            return Err(Error::LogChanged { offset: start });
+        }
+        self.keep_corrupt_files()?;
+        // After a crash, the findings must cover both the old segments and the new ones.
+        let remaining = self.mark_lost(&segments);
+        inner.dir.corruption.with_state(|state| {
+            state.findings.require_replay(start);
+            add_ranges(&mut state.findings, &remaining);
+        });
+        inner.dir.save_findings()?;
+        if start < self.originals[0].base_offset() || self.local_start < self.local.view.local_log_start {
+            let local_start = self.local_start.max(view.log_start());
+            inner.dir.write_checkpoint(CheckpointKind::LogStart, local_start)?;
+            inner.published.update_view(|view| view.local_log_start = local_start);
+        }
+        writer.adopt_epochs(&copy.manifest(), copy.offsets.end)?;
+        if self.has_transactions {
+            writer.record_transactions()?;
+        }
+        writer.mark_dirty_from(start)?;
+        let lost_offsets: u64 = self.lost.iter().map(|lost| lost.end.0 - lost.start.0).sum();
+        let has_gaps = self.written_offsets + lost_offsets < end.0 - start.0;
+        writer.replace_segments(&self.originals, &segments, has_gaps)?;
+
+        inner.dir.corruption.with_state(|state| {
+            state.unrepairable.retain(|base, _| !self.offsets.contains(base));
+            self.replace_findings(&mut state.findings, &remaining);
+        });
+        inner.dir.corruption.advance_version();
+        inner.dir.forget_suspected(&self.offsets);
+        inner.cleaner.clear_failure();
+        trace::info(&inner.dir.path, || format!("rewrote the offsets {start}..{end} from the object store"));
+        metrics::REPAIRED_SEGMENTS.increment(&[&inner.dir.name.topic], self.originals.len() as u64);
+        metrics::REPAIRED_BYTES.increment(&[&inner.dir.name.topic], segments.iter().map(Segment::size).sum());
+        inner.dir.save_findings()
+    }
+
+    /// Keeps the files that may hold the only bytes of lost records, because nobody has accepted that loss yet.
+    fn keep_corrupt_files(&self) -> Result<()> {
+        let dir = &self.partition.inner.dir;
+        for segment in self.originals.iter().filter(|segment| segment.size() > 0) {
+            let base = segment.base_offset();
+            let end = self.local.segment_end(base);
+            if self.lost.iter().any(|lost| lost.start < end && base < lost.end) {
+                let target = segment.path().with_extension("log.corrupt.kept");
+                match dir.storage.link(&segment.path(), &target) {
+                    Err(error) if matches!(error.kind(), io::ErrorKind::AlreadyExists | io::ErrorKind::NotFound) => {}
+                    result => result.map_err(|error| Error::io("link", target, error))?,
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes reads of the new `segments` fail at the lost offsets, and returns the findings for those.
+    fn mark_lost(&self, segments: &[Segment]) -> Vec<CorruptRange> {
+        let mut ranges = Vec::new();
+        for lost in &self.lost {
+            let Some(segment) = segments.iter().rfind(|segment| segment.base_offset() <= lost.start) else { continue };
+            segment.reader().mark_incomplete();
+            ranges.push(CorruptRange {
+                path: SegmentFileName::log(segment.base_offset()).path_in(self.partition.path()),
+                position: segment.size(),
+                offsets: lost.clone(),
+                reason: Corruption::Missing,
+                was_durable: true,
+            });
+        }
+        ranges
+    }
+
+    fn replace_findings(&self, findings: &mut Findings, remaining: &[CorruptRange]) {
+        findings.ranges.retain(|range| range.segment().is_none_or(|base| !self.offsets.contains(&base)));
+        add_ranges(findings, remaining);
+        let Some(tail) = findings.lost_offsets.take() else { return };
+        let mut ranges = findings.ranges.iter().map(|range| &range.offsets);
+        if let Some(first) = ranges.find(|offsets| tail.start < offsets.end && offsets.start < tail.end) {
+            findings.lost_offsets = Some(first.start.max(tail.start)..tail.end);
+        }
+    }
+}
+
+/// Unlike [`Findings::add`], also adds a range that a wider one covers. Recovery drops that one once it has a batch.
+fn add_ranges(findings: &mut Findings, ranges: &[CorruptRange]) {
+    findings.ranges.retain(|known| !ranges.contains(known));
+    findings.ranges.extend_from_slice(ranges);
+    sort_by_key(&mut findings.ranges, |range| range.offsets.start);
+}

@@ -1,0 +1,258 @@
+//! Reads the local and the uploaded copy of a partition in the same form, either of which may be damaged.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::config::BucketAccess;
+use crate::error::{CloseReason, Error, Result, TierProblem};
+use crate::partition::Partition;
+use crate::partition::corruption::segment_repair::CHUNK_BYTES;
+use crate::partition::published::LogSegments;
+use crate::partition::read::raw_fetch::AbortedRange;
+use crate::record::header::BatchHeader;
+use crate::segment::{Decoding, ReadBounds};
+use crate::tiering::bucket::{Bucket, RestartPoint};
+use crate::tiering::format::{AbortedTransaction, Manifest, PartitionPrefix};
+use crate::tiering::manifest_reader::ManifestReader;
+use crate::types::Offset;
+use crate::util::sync;
+
+/// One failed request among many should not make a download start over.
+const MAX_ATTEMPTS: u32 = 3;
+
+/// The bucket of a partition's log.
+pub(crate) trait CopySource: Send + Sync {
+    fn bucket(&self) -> &Bucket;
+
+    /// Returns the highest sequence number that this directory may have written to a manifest, if that is known.
+    fn last_sequence(&self, _prefix: PartitionPrefix) -> Result<Option<u64>> {
+        Ok(None)
+    }
+}
+
+impl CopySource for Bucket {
+    fn bucket(&self) -> &Bucket {
+        self
+    }
+}
+
+/// The content of a copy from the requested offset up to `end`.
+pub(super) struct Piece {
+    pub(super) end: Offset,
+    /// The error tells why these offsets are unreadable.
+    pub(super) batches: Result<Vec<(BatchHeader, Bytes)>>,
+}
+
+impl Piece {
+    pub(super) fn up_to(mut self, end: Offset) -> Self {
+        self.end = self.end.min(end);
+        if let Ok(batches) = &mut self.batches {
+            batches.retain(|(header, _)| header.base_offset() < end);
+        }
+        self
+    }
+}
+
+/// The segments of a partition at one point in time.
+pub(super) struct LocalCopy {
+    pub(super) view: sync::Arc<LogSegments>,
+    pub(super) log_end: Offset,
+}
+
+impl LocalCopy {
+    pub(super) fn new(partition: &Partition) -> Self {
+        let (view, offsets) = partition.inner.published.load();
+        Self { view, log_end: offsets.log_end }
+    }
+
+    pub(super) fn segment_end(&self, offset: Offset) -> Offset {
+        self.view.next_base(self.view.segment_index(offset)).unwrap_or(self.log_end).min(self.log_end)
+    }
+
+    /// Reads at an offset below the log end offset.
+    pub(super) fn read(&self, offset: Offset) -> Result<Piece> {
+        let index = self.view.segment_index(offset);
+        let segment = self.view.segments.get(index).ok_or(Error::LogChanged { offset })?;
+        if offset < segment.base_offset() {
+            return Ok(Piece { end: segment.base_offset(), batches: Err(Error::LogChanged { offset }) });
+        }
+        let end = self.segment_end(offset);
+        let bounds = ReadBounds { log_end_offset: self.log_end, ..self.view.read_bounds(index, end) };
+        let error = match segment.read_with(offset, CHUNK_BYTES, &bounds, Decoding::ChecksumOnly) {
+            Ok(read) if read.next_offset > offset => {
+                let batches = read.batches.iter().map(|batch| (*batch.header(), batch.to_bytes())).collect();
+                return Ok(Piece { end: read.next_offset.min(end), batches: Ok(batches) });
+            }
+            Ok(_) => return Err(Error::LogChanged { offset }),
+            Err(error) => error,
+        };
+        let end = match &error {
+            Error::Corrupt { offsets, .. } => offsets.end.min(end).max(offset.plus(1)),
+            _ if error.is_not_found() => end,
+            _ => return Err(error),
+        };
+        segment.mark_corrupt();
+        Ok(Piece { end, batches: Err(error) })
+    }
+
+    /// Returns the first readable batch at or after `offset`.
+    pub(super) fn first_header_from(&self, mut offset: Offset) -> Result<Option<BatchHeader>> {
+        while offset < self.log_end {
+            let piece = self.read(offset)?;
+            if let Some((header, _)) = piece.batches.iter().flatten().next() {
+                return Ok(Some(*header));
+            }
+            offset = piece.end;
+        }
+        Ok(None)
+    }
+
+    /// Returns the last readable batch that ends in `offsets`.
+    pub(super) fn last_header_in(&self, offsets: &Range<Offset>) -> Result<Option<BatchHeader>> {
+        for segment in self.view.segments.to_vec().iter().rev() {
+            let mut last = None;
+            let mut offset = segment.base_offset().max(offsets.start);
+            while offset < self.segment_end(segment.base_offset()).min(offsets.end) {
+                let piece = self.read(offset)?;
+                let mut headers = piece.batches.iter().flatten().map(|(header, _)| *header);
+                last = headers.rfind(|header| header.next_offset() <= offsets.end).or(last);
+                offset = piece.end;
+            }
+            if last.is_some() {
+                return Ok(last);
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// The objects that one version of a manifest lists.
+pub(super) struct UploadedCopy {
+    bucket: Bucket,
+    reader: ManifestReader,
+    /// The offsets that may be downloaded.
+    pub(super) offsets: Range<Offset>,
+    /// Whether this directory is known to have written the manifest.
+    pub(super) is_own: bool,
+}
+
+impl UploadedCopy {
+    pub(super) fn new(bucket: &Bucket, prefix: PartitionPrefix, manifest: Arc<Manifest>) -> Self {
+        let offsets = manifest.log_start..manifest.end;
+        let reader = ManifestReader::new(bucket.clone(), prefix, manifest);
+        Self { bucket: bucket.clone(), reader, offsets, is_own: false }
+    }
+
+    /// Reads the current manifest. Returns `None` if the partition has no bucket, or has uploaded nothing.
+    pub(super) fn load(partition: &Partition) -> Result<Option<Self>> {
+        let Some(tier) = partition.tiering().filter(|tier| tier.access == BucketAccess::Owner) else { return Ok(None) };
+        let Some(source) = partition.inner.downloads.source.get() else { return Ok(None) };
+        let source = source.upgrade().ok_or_else(|| Error::closed(partition.path(), CloseReason::LogClosed))?;
+        let bucket = source.bucket();
+        let prefix = PartitionPrefix { tier: tier.id, partition: partition.name().partition };
+        let tiered_offset = partition.tiered_offset().unwrap_or_default();
+        let stored = bucket.manifest(prefix)?;
+        let last_sequence = source.last_sequence(prefix)?;
+        let Some(stored) = stored else {
+            // The first version of a manifest is only a claim.
+            if tiered_offset == Offset::ZERO && last_sequence <= Some(1) {
+                return Ok(None);
+            }
+            return Err(bucket.error(&prefix.manifest_key(), TierProblem::Missing, "the manifest does not exist"));
+        };
+        let is_own = last_sequence >= Some(stored.value.sequence);
+        let copy = Self { is_own, ..Self::new(bucket, prefix, Arc::new(stored.value)) };
+        if last_sequence.is_some() && !is_own && copy.offsets.end > tiered_offset {
+            return Err(copy.diverged("another copy of this log has written the manifest"));
+        }
+        Ok(Some(copy))
+    }
+
+    pub(super) fn manifest(&self) -> Arc<Manifest> {
+        Arc::clone(&self.reader.manifest)
+    }
+
+    pub(super) fn restart_point(&self) -> Result<RestartPoint> {
+        self.bucket.restart_point(self.reader.prefix, self.manifest())
+    }
+
+    pub(super) fn diverged(&self, detail: &str) -> Error {
+        self.bucket.error(&self.reader.prefix.manifest_key(), TierProblem::Diverged, detail)
+    }
+
+    /// Returns whether a part of `damaged` can be downloaded, or has been deleted.
+    pub(super) fn covers_any(&mut self, damaged: &Range<Offset>) -> Result<bool> {
+        let mut offset = damaged.start;
+        while offset < damaged.end.max(damaged.start.plus(1)).min(self.offsets.end) {
+            if offset < self.offsets.start {
+                return Ok(true);
+            }
+            let piece = self.read(offset)?;
+            if piece.batches.is_ok() {
+                return Ok(true);
+            }
+            offset = piece.end;
+        }
+        Ok(false)
+    }
+
+    /// Reads at one of [`Self::offsets`].
+    pub(super) fn read(&mut self, offset: Offset) -> Result<Piece> {
+        let mut attempts = 1;
+        let piece = loop {
+            match self.reader.chunk_at(offset) {
+                Ok(chunk) => break Piece { end: chunk.offsets.end, batches: Ok(chunk.batches_from(offset).to_vec()) },
+                Err(_) if attempts < MAX_ATTEMPTS => attempts += 1,
+                Err(error) if is_damage(&error) => {
+                    self.check_still_listed(offset)?;
+                    break Piece { end: self.end_of_damage(offset)?, batches: Err(error) };
+                }
+                Err(error) => return Err(error),
+            }
+        };
+        Ok(piece.up_to(self.offsets.end))
+    }
+
+    /// Returns the aborted transactions of the object that has `offset`.
+    pub(super) fn aborted_around(&mut self, offset: Offset) -> Result<Vec<AbortedRange>> {
+        let object = self.reader.object_at(offset)?;
+        let mut aborted = Vec::new();
+        for &AbortedTransaction { producer_id, first_offset, last_offset } in &self.reader.index(&object)?.aborted {
+            aborted.push(AbortedRange { producer_id, first_offset, last_offset });
+        }
+        Ok(aborted)
+    }
+
+    /// Fails if retention or a replacement may have removed the object at `offset` since the manifest was read.
+    fn check_still_listed(&self, offset: Offset) -> Result<()> {
+        let first_id = |manifest: &Manifest| {
+            let first_page = manifest.pages.first().map(|page| page.id);
+            first_page.or(manifest.objects.first().map(|object| object.id))
+        };
+        let current = self.bucket.manifest(self.reader.prefix)?.map(|stored| stored.value).unwrap_or_default();
+        let is_listed = current.log_start <= offset && first_id(&current) == first_id(&self.reader.manifest);
+        if is_listed { Ok(()) } else { Err(Error::LogChanged { offset }) }
+    }
+
+    /// Returns the end of the unreadable chunk, object or page at `offset`.
+    fn end_of_damage(&mut self, offset: Offset) -> Result<Offset> {
+        let object = match self.reader.object_at(offset) {
+            Err(error) if is_damage(&error) => {
+                let page = self.reader.manifest.pages.iter().find(|page| offset < page.end);
+                return page.map(|page| page.end).ok_or(error);
+            }
+            result => result?,
+        };
+        match self.reader.locate(offset) {
+            Ok((_, chunk)) => Ok(chunk.offsets.end),
+            Err(error) if is_damage(&error) => Ok(object.end),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+const fn is_damage(error: &Error) -> bool {
+    matches!(error, Error::Tier { problem: TierProblem::Missing | TierProblem::Corrupt, .. })
+}

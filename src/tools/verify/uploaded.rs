@@ -1,0 +1,68 @@
+//! Keeps a repair from giving up records that the object store may have.
+
+use std::sync::Arc;
+
+use super::scan::{Layout, VerifiedDirectory};
+use crate::error::{Error, Result, TierProblem};
+use crate::partition::{Problem, ProblemKind, VerifiedPartition};
+use crate::tiering::bucket::Bucket;
+use crate::tiering::format::PartitionPrefix;
+use crate::types::Offset;
+
+/// The options of a verifier that concern uploaded records.
+#[derive(Default)]
+pub(super) struct UploadedRecords {
+    pub(super) bucket: Option<Bucket>,
+    pub(super) may_discard: bool,
+}
+
+impl UploadedRecords {
+    /// Gives each damaged, tiered partition either the bucket, or a problem that prevents its repair.
+    pub(super) fn prepare_repair(&self, mut verified: VerifiedDirectory, layout: Layout) -> Result<VerifiedDirectory> {
+        let image = verified.metadata.as_ref().map(|(_, metadata)| &metadata.image);
+        let only_reads_bucket = image.is_some_and(|image| !image.may_write_to_bucket());
+        if layout == Layout::ClusterNode || only_reads_bucket {
+            return Ok(verified);
+        }
+        for partition in verified.partitions.iter_mut().filter(|partition| !partition.problems.is_empty()) {
+            let Some(tier) = partition.tier.id() else { continue };
+            let name = &partition.summary.partition;
+            if let Some(bucket) = &self.bucket
+                && knows_uploads(bucket, PartitionPrefix { tier, partition: name.partition }, partition)?
+            {
+                let topic = image.and_then(|image| image.topic(&name.topic));
+                let policy = topic.map(|topic| topic.config.partition.cleanup_policy).unwrap_or_default();
+                partition.tier.download = Some((Arc::new(bucket.clone()), policy));
+            } else if !self.may_discard && may_have_lost_uploads(partition) {
+                let description = "the damaged records may be uploaded; repair or open the log with its object store, \
+                                   or tell the repair to discard uploaded records";
+                partition.problems.push(Problem::new(ProblemKind::ObjectStore, &partition.path, description));
+            }
+        }
+        Ok(verified)
+    }
+}
+
+/// Returns whether `bucket` has the partition's manifest, or shows that it has never had one.
+fn knows_uploads(bucket: &Bucket, prefix: PartitionPrefix, partition: &VerifiedPartition) -> Result<bool> {
+    match bucket.manifest(prefix) {
+        Ok(Some(_)) => return Ok(true),
+        Ok(None) => {}
+        Err(Error::Tier { problem: TierProblem::Missing | TierProblem::Corrupt, .. }) => return Ok(false),
+        Err(error) => return Err(error),
+    }
+    let Some(catalog) = bucket.catalog()? else { return Ok(false) };
+    let is_listed = catalog.value.topics.iter().any(|topic| topic.tier == Some(prefix.tier));
+    let is_new = partition.tier.file.is_some_and(|file| file.tiered_offset == Offset::ZERO);
+    Ok(is_listed && is_new && bucket.list(&prefix.to_string(), None)?.is_empty())
+}
+
+fn may_have_lost_uploads(partition: &VerifiedPartition) -> bool {
+    // Only closing brings the stored tiered offset up to date. A file that replaces a lost one has the local start.
+    let uploaded_end = match partition.tier.file {
+        Some(file) if partition.is_clean && file.tiered_offset > partition.tier.local_log_start => file.tiered_offset,
+        _ => Offset::MAX,
+    };
+    let mut losses = partition.problems.iter().filter(|problem| problem.kind == ProblemKind::Records);
+    losses.any(|problem| problem.offsets.as_ref().is_none_or(|offsets| offsets.start < uploaded_end))
+}
