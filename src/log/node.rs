@@ -270,8 +270,8 @@ impl Node {
             self.log_manager.finish_startup(&self.metadata.image())?;
             self.producer_ids.skip_known();
             #[cfg(feature = "tiering")]
-            if let Some(gate) = self.log_manager.tier() {
-                super::tier::catalog::start_standalone(gate, &self.controller, &self.metadata);
+            if let Some(uploads) = &self.uploads {
+                uploads.start_standalone();
             }
         }
         if let Some(peers) = self.peers() {

@@ -134,8 +134,6 @@ impl<'a> Startup<'a> {
     ) -> BaseComponents {
         let Self { options, checkpoints, log_dir, meta, was_clean } = self;
         let metadata = Arc::new(MetadataCache::new());
-        #[cfg(feature = "tiering")]
-        let remote = Remote::new(&scheduler, &options.tier);
         let log_manager = LogManager::new(
             Arc::clone(&env),
             Arc::clone(&scheduler),
@@ -149,7 +147,8 @@ impl<'a> Startup<'a> {
                 quota: options.disk_quota,
                 reserve,
                 #[cfg(feature = "tiering")]
-                tier: remote.map(|remote| Arc::new(CatalogGate::new(remote, Arc::clone(&metadata)))),
+                tier: Remote::new(&scheduler, &options.tier, &metadata)
+                    .map(|remote| Arc::new(CatalogGate::new(remote, Arc::clone(&metadata)))),
             },
         );
         log_manager.start_journal();

@@ -73,7 +73,8 @@ impl Partition {
     /// The first two tasks are postponed if the disk is too full for them, so that retention still runs.
     ///
     /// A `Log` maintains its own partitions. A direct call does not know the committed offsets, so
-    /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) treats all records as unread.
+    /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) treats all records as unread. It
+    /// sends no request to an object store either, and evicts what the latest check of the store permits.
     ///
     /// # Errors
     ///
@@ -81,7 +82,16 @@ impl Partition {
     /// tasks before the failed one are not undone. Retention is the last task that can fail, so deleted segments are
     /// always reported. Compaction errors are only available from [`Partition::compaction_error`].
     pub fn maintain(&self) -> Result<MaintenanceReport> {
-        self.maintain_at(self.inner.clock.now())
+        let report = self.maintain_at(self.inner.clock.now())?;
+        #[cfg(feature = "tiering")]
+        if let Some(end) = self.requested_eviction() {
+            let evicted = self.evict(end);
+            // Deletions must be reported, so the error then waits for the next attempt.
+            if report.deleted_segments.is_empty() {
+                evicted?;
+            }
+        }
+        Ok(report)
     }
 
     /// Runs [`Self::maintain`] with a reading of the partition's clock that the caller has already taken.

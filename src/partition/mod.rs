@@ -102,6 +102,7 @@ pub(crate) use retention::clock_monitor::ClockMonitor;
 #[cfg(feature = "tiering")]
 pub(crate) use tier::{
     evidence::Destruction,
+    faults::Fault,
     state::UploadStatus,
     upload::{Upload, UploadReader},
 };

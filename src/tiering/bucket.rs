@@ -27,6 +27,19 @@ pub(crate) const RETRY_TIME: Duration = Duration::from_secs(30);
 pub(crate) struct Bucket {
     store: Arc<dyn ObjectStore>,
     retry_time: Duration,
+    observer: Option<Arc<dyn FaultObserver>>,
+}
+
+/// Hears of every [fault](is_fault) that the users of a [`Bucket`] find.
+pub(crate) trait FaultObserver: fmt::Debug + Send + Sync {
+    /// May write to the disk if `key` is that of a page or a data object.
+    fn on_fault(&self, key: &str);
+}
+
+/// Returns `true` if the store has contradicted the log, rather than failed to answer.
+pub(crate) const fn is_fault(error: &Error) -> bool {
+    use TierProblem::{Corrupt, Diverged, Fenced, Missing, NewerFormat, OtherLog};
+    matches!(error, Error::Tier { problem: Missing | Corrupt | NewerFormat | OtherLog | Fenced | Diverged, .. })
 }
 
 /// The catalog or a manifest, with the version that a conditional write must name to replace it.
@@ -58,13 +71,21 @@ pub(crate) struct RestartPoint {
 impl Bucket {
     /// Creates a bucket that attempts each request once.
     pub(crate) fn new(store: Arc<dyn ObjectStore>) -> Self {
-        Self { store, retry_time: Duration::ZERO }
+        Self { store, retry_time: Duration::ZERO, observer: None }
+    }
+
+    pub(crate) fn observed_by(self, observer: Arc<dyn FaultObserver>) -> Self {
+        Self { observer: Some(observer), ..self }
+    }
+
+    pub(crate) fn unobserved(&self) -> Self {
+        Self { observer: None, ..self.clone() }
     }
 
     /// Returns a bucket that sleeps and retries while the store is unavailable, for up to [`RETRY_TIME`] per request.
     /// Only an application's thread may use it.
     pub(crate) fn retrying(&self) -> Self {
-        Self { store: Arc::clone(&self.store), retry_time: RETRY_TIME }
+        Self { retry_time: RETRY_TIME, ..self.clone() }
     }
 
     /// Returns the store's name followed by `key`.
@@ -72,8 +93,15 @@ impl Bucket {
         format!("{}/{key}", self.store.to_string().trim_end_matches('/'))
     }
 
+    /// Returns an error about `key`, and tells the observer if it is a fault.
     pub(crate) fn error(&self, key: &str, problem: TierProblem, detail: impl fmt::Display) -> Error {
-        Error::Tier { location: self.location(key), problem, detail: detail.to_string() }
+        let error = Error::Tier { location: self.location(key), problem, detail: detail.to_string() };
+        if let Some(observer) = &self.observer
+            && is_fault(&error)
+        {
+            observer.on_fault(key);
+        }
+        error
     }
 
     pub(crate) fn catalog(&self) -> Result<Option<Stored<Catalog>>> {
@@ -232,7 +260,7 @@ impl Bucket {
         Ok(bytes)
     }
 
-    fn missing(&self, key: &str) -> Error {
+    pub(super) fn missing(&self, key: &str) -> Error {
         self.error(key, TierProblem::Missing, "the manifest lists this object, but it does not exist")
     }
 
@@ -300,7 +328,7 @@ mod tests {
     use crate::tiering::MemoryObjectStore;
 
     fn count_attempts(retry_time: Duration, timeout: Duration) -> u32 {
-        let bucket = Bucket { store: Arc::new(MemoryObjectStore::new()), retry_time };
+        let bucket = Bucket { store: Arc::new(MemoryObjectStore::new()), retry_time, observer: None };
         let attempts = Cell::new(0);
         let result = bucket.request::<()>("read", "key", &|| {
             attempts.set(attempts.get() + 1);

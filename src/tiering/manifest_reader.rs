@@ -114,6 +114,34 @@ impl ManifestReader {
         Ok(chunk)
     }
 
+    /// Downloads the chunk that covers `offset`, and the rest of the object if it is the last one. Returns its end.
+    pub(crate) fn verify_chunk_at(&mut self, offset: Offset) -> Result<Offset> {
+        let object = self.object_at(offset)?;
+        let end = self.chunk_at(offset)?.offsets.end;
+        if end == object.end {
+            self.bucket.producers(self.prefix, &object)?;
+        }
+        Ok(end)
+    }
+
+    /// Fails if the store lacks a listed object with any of `offsets`. Downloads no data object.
+    pub(crate) fn check_objects_exist(&mut self, offsets: Range<Offset>) -> Result<()> {
+        let mut offset = offsets.start.max(self.manifest.log_start);
+        let mut keys = Vec::new();
+        while offset < offsets.end.min(self.manifest.end) {
+            let object = self.object_at(offset)?;
+            let key = self.prefix.data_key(object.id);
+            if keys.last() < Some(&key) {
+                keys = self.bucket.list(&self.prefix.to_string(), key.strip_suffix("data"))?;
+            }
+            if keys.binary_search(&key).is_err() {
+                return Err(self.bucket.missing(&key));
+            }
+            offset = object.end;
+        }
+        Ok(())
+    }
+
     fn unlisted(&self, offset: Offset) -> Error {
         let Manifest { log_start, end, .. } = &*self.manifest;
         let detail = format!("the manifest has the offsets {log_start}..{end}, but the log needs offset {offset}");

@@ -8,6 +8,7 @@ mod catalog;
 mod cluster;
 mod committed_offsets;
 mod downloads;
+mod evidence;
 mod fixture;
 mod full_disk;
 mod isolation;

@@ -17,6 +17,7 @@ use taffrail::storage::{Fault, MemoryStorage, Storage};
 use taffrail::tiering::{RestoreMode, StoreFault};
 use taffrail::{CleanupPolicy, Error, Log, Offset, Partition, Record, Retention, Timestamp, TopicConfig};
 
+use crate::evidence::{TIMEOUT, contents, put};
 use crate::fixture::{Fixture, TOPIC, append, read_all, tiered_topic};
 
 const BATCH_BYTES: u64 = 171;
@@ -210,7 +211,7 @@ fn full_disk_allows_eviction_and_deletion() {
 }
 
 #[test]
-fn write_that_does_not_fit_evicts_at_once_after_opening() {
+fn write_that_does_not_fit_evicts_at_once_during_an_outage() {
     let writes: [fn(&Log); 3] = [
         |log| append(log, 600..700),
         |log| {
@@ -231,8 +232,9 @@ fn write_that_does_not_fit_evicts_at_once_after_opening() {
             log.upload(Duration::from_secs(60)).unwrap();
             log.close().unwrap();
 
-            set_outage(&fixture, Some(ErrorKind::TimedOut));
             let log = open();
+            log.upload(Duration::from_secs(60)).unwrap();
+            set_outage(&fixture, Some(ErrorKind::TimedOut));
             assert_eq!(offsets(&log), [0, 0, 600]);
             fixture.storage.set_capacity(Some(fixture.storage.used_bytes()));
             write(&log);
@@ -250,10 +252,13 @@ fn check_fault_at_every_operation(inject: impl Fn(&MemoryStorage, u64)) {
     log.set_topic_config(TOPIC, keeping_local(30)).unwrap();
     log.close().unwrap();
     let disk = Arc::clone(&fixture.storage);
-    // No tick runs from here on, so the bucket stays the same.
+    let objects = contents(&fixture.store, "");
     for step in 0.. {
         fixture.storage = Arc::new(disk.snapshot());
+        fixture.store = Arc::default();
+        put(&fixture.store, objects.clone());
         let log = fixture.open(keeping_local(30));
+        log.upload(TIMEOUT).unwrap();
         let partition = log.partition((TOPIC, 0)).unwrap();
         let fault_at = fixture.storage.operation_count() + step;
         inject(&fixture.storage, fault_at);
@@ -276,6 +281,7 @@ fn check_fault_at_every_operation(inject: impl Fn(&MemoryStorage, u64)) {
         log.set_topic_config(TOPIC, tiered_topic()).unwrap();
         let partition = log.partition((TOPIC, 0)).unwrap();
         assert!(partition.recovery().is_intact(), "step {step}");
+        log.upload(TIMEOUT).unwrap();
         partition.maintain().unwrap();
         assert_eq!(offsets(&log), [start, 60, 60], "step {step}");
         assert_readable(&log, start..60);

@@ -55,10 +55,16 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     if *write {
         let paused = PausedLog::open(dir, &arguments.store)?;
         paused.log.set_topic_config(topic, new.clone())?;
+        // Segments leave the disk only once the log has checked the store. Retention applies even if that fails.
+        let checked = paused.upload();
         for index in 0..new.get_partitions() {
             let partition = paused.log.partition((topic, index))?;
             let report = partition.maintain()?;
             deleted.extend(report.deleted_segments);
+        }
+        if let Err(error) = checked {
+            paused.log.close()?;
+            return Err(error);
         }
         paused.close()?;
         freed_bytes = deleted.iter().map(|segment| segment.bytes).sum();

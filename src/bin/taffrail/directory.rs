@@ -180,7 +180,7 @@ impl PausedLog {
 
     /// Retries and timeouts need a running clock, so another thread advances it in slow motion. After an error of the
     /// store, it runs at the normal speed, which leaves time for a few retries.
-    fn upload(&self) -> Result<()> {
+    pub(crate) fn upload(&self) -> Result<()> {
         let (running, finished) = mpsc::channel::<()>();
         let advance_clock = move || {
             let interval = store::UPLOAD_TIMEOUT / PAUSED_UPLOAD_STEPS;

@@ -580,6 +580,7 @@ const fn may_have_been_written(error: &Error) -> bool {
         error,
         Error::UnknownTopic { .. }
             | Error::UnknownPartition { .. }
+            | Error::Tier { .. }
             | Error::Cluster(ClusterError::NotLeader { .. } | ClusterError::LeaderNotAvailable { .. })
             | Error::Protocol(
                 ProtocolError::FencedLeaderEpoch { .. }

@@ -73,13 +73,23 @@ impl ControllerService {
             return self.confirmed(Err(Error::Cluster(ClusterError::InvalidReassignment { reason }))).await;
         }
         #[cfg(feature = "tiering")]
-        if let Err(error) = self.host.log_manager().check_store_for_command(&command, &self.feed.image()) {
+        if let Err(error) = self.check_store(&command).await {
             return self.confirmed(Err(error)).await;
         }
         // Skip the leadership confirmation for heartbeats. They are frequent, and an outdated reply is harmless.
         let is_heartbeat = matches!(command, Command::Heartbeat(_));
         let reply = self.host.execute(command).await;
         if is_heartbeat { reply } else { self.confirmed(reply).await }
+    }
+
+    #[cfg(feature = "tiering")]
+    async fn check_store(&self, command: &Command) -> Result<()> {
+        let log_manager = self.host.log_manager();
+        let image = self.feed.image();
+        log_manager.check_store_for_command(command, &image)?;
+        let Some(gate) = log_manager.tier() else { return Ok(()) };
+        self.host.leadership()?;
+        crate::log::tier::catalog::retirement::wait_for_leaders(gate, command, &image).await
     }
 
     pub(crate) async fn change_voters(&self, request: ChangeVotersRequest) -> Result<ChangeVotersResponse> {

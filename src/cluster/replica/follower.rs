@@ -25,8 +25,8 @@ use super::replicated_log::{Divergence, PartitionFetch, PartitionResponse, Repli
 use super::work_queue::{PartitionId, WorkQueue};
 #[cfg(feature = "tiering")]
 use super::{
-    tier::LeaderTier,
-    tier_follower::{Restart, TierFollower},
+    tier::{LeaderTier, announced_fault},
+    tier_follower::{Restart, TierFollower, may_hold_last_copy},
 };
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::{FetchDecision, FetchPosition, FollowerAction};
@@ -59,6 +59,7 @@ pub(super) struct Follower {
     reported_synced_offset: Offset,
     /// Whether the latest fetch asked the leader to keep this replica out of the ISR.
     reported_standing_aside: bool,
+    reported_tier_fault: Option<Offset>,
     /// Whether the leader's high watermark may wait for this replica, because it has fetched without standing aside.
     may_be_awaited: bool,
     /// The log start offset to adopt as soon as the local high watermark allows it.
@@ -106,6 +107,7 @@ impl Follower {
             reported: None,
             reported_synced_offset: Offset::ZERO,
             reported_standing_aside: false,
+            reported_tier_fault: None,
             may_be_awaited: false,
             target_log_start: Offset::ZERO,
             recheck_pins_at: None,
@@ -160,6 +162,7 @@ impl Follower {
         let has_changed = self.reported != Some(view(&offsets).fetch_position())
             || self.reported_synced_offset != log.intact_offset()
             || self.reported_standing_aside != log.writes.stands_aside()
+            || self.reported_tier_fault != announced_fault(&log.partition)
             || self.can_advance_log_start(&offsets);
         if has_changed && self.retry_at.is_none() {
             self.fetcher.push(log.id);
@@ -208,6 +211,7 @@ impl Follower {
         if !stays_out_of_isr {
             self.may_be_awaited = true;
         }
+        self.reported_tier_fault = announced_fault(&log.partition);
         Some(PartitionFetch {
             leader_epoch: self.epoch,
             position,
@@ -216,6 +220,7 @@ impl Follower {
             caught_up_epoch,
             max_bytes: MAX_FETCH_BYTES,
             stays_out_of_isr,
+            tier_fault: self.reported_tier_fault,
         })
     }
 
@@ -487,7 +492,12 @@ impl Follower {
             return Ok(None);
         };
         let summary = &response.summary;
+        self.tier.follow_evidence(&log.partition, leader);
+        let evicted = leader.log_start..summary.log_start_offset;
         let is_required = match action {
+            FollowerAction::Restart { .. } if may_hold_last_copy(&log.partition, evicted) => {
+                return Ok(Some(NextFetch::AfterBackoff));
+            }
             // An ordinary restart would move the log start offset, and delete history if this replica were elected.
             FollowerAction::Restart { offset } if leader.log_start < offset && offset <= summary.log_end_offset => {
                 let has_evicted = leader.log_start < summary.log_start_offset;
@@ -550,6 +560,11 @@ impl Follower {
         log.record_truncation(&before, matching_end, self.epoch);
         Ok(true)
     }
+}
+
+#[cfg(not(feature = "tiering"))]
+const fn announced_fault(_partition: &Partition) -> Option<Offset> {
+    None
 }
 
 /// Stores the epoch in which the replica has caught up, before the records from `offset` on are removed. A leader never

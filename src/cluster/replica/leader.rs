@@ -393,6 +393,11 @@ impl LeaderReplica {
             follower.fetch_offset = Offset::ZERO;
         }
         follower.log_start = fetch.log_start;
+        #[cfg(feature = "tiering")]
+        {
+            let previous = follower.entry.as_ref().and_then(|entry| entry.fetch.tier_fault);
+            super::tier::receive_fault(&log.partition, previous, fetch.tier_fault);
+        }
         follower.entry =
             Some(SessionEntry { session: Arc::clone(session), fetch, decision: Some(decision), announced: None });
         session.changed.push(log.id);

@@ -85,6 +85,8 @@ pub(crate) struct PartitionFetch {
     pub(crate) max_bytes: u32,
     /// Set if the follower's writes are failing. The leader must then neither wait for it nor add it to the ISR.
     pub(crate) stays_out_of_isr: bool,
+    /// The fault that the follower has seen in the bucket, as the request encodes it.
+    pub(crate) tier_fault: Option<Offset>,
 }
 
 /// One partition of the leader's response.

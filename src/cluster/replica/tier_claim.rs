@@ -2,7 +2,7 @@
 
 use super::replicated_log::{ReplicatedLog, keep_records};
 use crate::error::{ClusterError, Error, Result};
-use crate::partition::{LogState, Partition, TruncateMode};
+use crate::partition::{Destruction, LogState, Partition, TruncateMode};
 use crate::tiering::bucket::RestartPoint;
 use crate::tiering::format::{Manifest, PartitionPrefix};
 use crate::types::{LeaderEpoch, Offset};
@@ -51,8 +51,10 @@ impl TierClaim {
         let offsets = partition.log_state();
         let matching_end = offsets.matching_end(&point.manifest);
         if matching_end < point.manifest.end {
-            if matching_end < offsets.log_end {
-                keep_records(partition, matching_end, self.leader_epoch)?;
+            // An election cannot wait for a damaged bucket, so the records that it may lack are set aside.
+            let first_kept = if partition.permits(Destruction::Adopt) { matching_end } else { offsets.local_log_start };
+            if first_kept < offsets.log_end {
+                keep_records(partition, first_kept, self.leader_epoch)?;
             }
             if partition.config().cleanup_policy.compacts() && !point.manifest.objects.is_empty() {
                 start_download(partition, matching_end, &point.manifest)?;

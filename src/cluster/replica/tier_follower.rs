@@ -3,25 +3,28 @@
 //! A follower *must* restart from the tier if the leader has evicted records that it lacks. An empty follower *may* do
 //! so to save time (KIP-1023), and copies from the leader while the store is slow.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::replicated_log::ReplicatedLog;
-use super::tier::LeaderTier;
+use super::tier::{LeaderTier, receive_fault};
 use super::work_queue::WorkQueue;
 use crate::cluster::replication::FetchResponse;
 use crate::error::Result;
 use crate::log::runtime::executor::Task;
 use crate::log::tier::restart;
-use crate::partition::{LogState, Partition};
+use crate::partition::{Destruction, LogState, Partition};
 use crate::tiering::bucket::RestartPoint;
 use crate::tiering::format::PartitionPrefix;
-use crate::types::LeaderEpoch;
+use crate::types::{LeaderEpoch, Offset};
 
 /// A follower's state about the tier within one leader epoch.
 #[derive(Debug, Default)]
 pub(super) struct TierFollower {
     /// The tier in the latest response, if that showed the log to be a prefix of the leader's.
     matching_leader: Option<LeaderTier>,
+    /// The fault in the latest response.
+    leader_fault: Option<Offset>,
     download: Option<Box<Download>>,
     /// A restart leaves the log empty, and the tier may have grown meanwhile. That is no reason for another one.
     has_downloaded: bool,
@@ -48,10 +51,18 @@ impl TierFollower {
         self.matching_leader = leader;
     }
 
+    /// Adopts what the leader knows about the bucket. This holds whether or not the two logs match.
+    pub(super) fn follow_evidence(&mut self, partition: &Partition, leader: LeaderTier) {
+        partition.follow_confirmed_end(leader.id, leader.evictable_end);
+        receive_fault(partition, self.leader_fault, leader.fault);
+        self.leader_fault = leader.fault;
+    }
+
     /// Advances the tiered offset. The high watermark and the tier id can both arrive after the leader's response.
     pub(super) fn follow_tiered_offset(&self, partition: &Partition, offsets: &LogState) {
         let Some(leader) = self.matching_leader else { return };
         let Some(current) = partition.tiered_offset() else { return };
+        partition.follow_confirmed_end(leader.id, leader.evictable_end);
         if current < leader.tiered_offset.min(offsets.high_watermark) {
             partition.follow_tiered_offset(leader.id, leader.tiered_offset);
         }
@@ -123,6 +134,13 @@ impl Download {
         });
         Ok(Self { prefix, task, point: None })
     }
+}
+
+/// Returns `true` if the follower has any of the records that its leader has `evicted`, and the bucket may lack them.
+pub(super) fn may_hold_last_copy(partition: &Partition, evicted: Range<Offset>) -> bool {
+    let start = evicted.start.max(partition.local_log_start_offset());
+    let end = evicted.end.min(partition.log_end_offset());
+    start < end && partition.permitted_end(Destruction::Restart) < end
 }
 
 /// Returns `None` if the partition is compacted, or if this node or the leader's has yet to apply the current tier id.

@@ -32,6 +32,7 @@ pub(super) fn encode_fetch(partition: u32, fetch: &PartitionFetch) -> FetchParti
         synced_offset: Some(fetch.synced_offset),
         caught_up_epoch: fetch.caught_up_epoch,
         stays_out_of_isr: fetch.stays_out_of_isr,
+        tier_fault: fetch.tier_fault,
         ..FetchPartition::default()
     }
 }
@@ -54,6 +55,7 @@ pub(super) fn decode_fetch(fetch: &FetchPartition) -> Result<PartitionFetch> {
         caught_up_epoch: fetch.caught_up_epoch,
         max_bytes: fetch.partition_max_bytes,
         stays_out_of_isr: fetch.stays_out_of_isr,
+        tier_fault: fetch.tier_fault,
     })
 }
 
@@ -92,6 +94,8 @@ fn encode_tier(mut data: FetchPartitionData, tier: Option<LeaderTier>) -> FetchP
         data.log_start_offset = Some(tier.log_start);
         data.tier_id = tier.id.0;
         data.tiered_offset = Some(tier.tiered_offset);
+        data.evictable_offset = Some(tier.evictable_end);
+        data.tier_fault = tier.fault;
     }
     data
 }
@@ -100,7 +104,13 @@ fn encode_tier(mut data: FetchPartitionData, tier: Option<LeaderTier>) -> FetchP
 #[cfg(feature = "tiering")]
 fn decode_tier(data: &FetchPartitionData, mut summary: FetchResponse) -> Result<(FetchResponse, Option<LeaderTier>)> {
     let Some(tiered_offset) = data.tiered_offset else { return Ok((summary, None)) };
-    let tier = LeaderTier { id: TierId(data.tier_id), log_start: summary.log_start_offset, tiered_offset };
+    let tier = LeaderTier {
+        id: TierId(data.tier_id),
+        log_start: summary.log_start_offset,
+        tiered_offset,
+        evictable_end: data.evictable_offset.unwrap_or_default(),
+        fault: data.tier_fault,
+    };
     summary.log_start_offset = require(data.local_log_start_offset, "local log start offset")?;
     Ok((summary, Some(tier)))
 }

@@ -126,6 +126,7 @@ fn request(session_epoch: i32, offsets: &[(u32, u64)]) -> FetchRequest {
                 synced_offset: Offset::ZERO,
                 caught_up_epoch: Some(EPOCH),
                 stays_out_of_isr: false,
+                tier_fault: None,
                 max_bytes: 1 << 20,
             },
         )

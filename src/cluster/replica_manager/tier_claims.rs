@@ -65,6 +65,10 @@ impl TierClaims {
 
     async fn adopt_uploads(&self, replica: &Arc<ClusterReplica>, claim: TierClaim) -> Result<Option<Offset>> {
         let gate = replica.tier_access().gate(replica.partition())?;
+        if replica.partition().log_end_offset() == Offset::ZERO {
+            // The records that contradicted the manifest are gone.
+            gate.remote.conflicts.remove(&claim.prefix.manifest_key());
+        }
         let point = restart::fence_and_load(&gate, claim.prefix, claim.leader_epoch).await;
         let replica = Arc::clone(replica);
         self.scheduler.executor().run_blocking(move || replica.adopt_uploads(claim, &point)).await

@@ -44,7 +44,9 @@ impl Evictor {
             None => 0,
         };
         let bytes = if shortfall == 0 && is_full { FULL_DISK_BYTES } else { shortfall };
-        let has_evicted = evict_oldest(&self.env, &self.topics.snapshot(), bytes, now);
+        let is_over_quota = self.quota.as_ref().is_some_and(|usage| usage.shortfall(write_bytes) > 0);
+        let timing = if is_full || is_over_quota { Timing::AtOnce } else { Timing::AfterInspection };
+        let has_evicted = evict_oldest(&self.env, &self.topics.snapshot(), bytes, timing, now);
         if has_evicted {
             self.evictions.fetch_add(1, Ordering::Relaxed);
         }
@@ -62,9 +64,16 @@ impl DiskFullHandler for Evictor {
     }
 }
 
+/// Whether there is time to look at the bucket once more. Either way, the evidence must permit the eviction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Timing {
+    AtOnce,
+    AfterInspection,
+}
+
 /// Evicts the oldest uploaded segments of the whole log to free `bytes`. If there are too few, asks for uploads.
 /// Returns whether it has evicted any.
-fn evict_oldest(env: &Environment, topics: &Topics, mut bytes: u64, now: Timestamp) -> bool {
+fn evict_oldest(env: &Environment, topics: &Topics, mut bytes: u64, timing: Timing, now: Timestamp) -> bool {
     if bytes == 0 {
         return false;
     }
@@ -95,6 +104,10 @@ fn evict_oldest(env: &Environment, topics: &Topics, mut bytes: u64, now: Timesta
     let mut has_evicted = false;
     for (index, end) in end_by_partition {
         let partition = partitions[index];
+        if timing == Timing::AfterInspection {
+            partition.request_eviction(end);
+            continue;
+        }
         let previous_start = partition.local_log_start_offset();
         if let Err(error) = partition.evict(end) {
             report(error);

@@ -6,9 +6,7 @@ use crate::log::tier::remote::Remote;
 use crate::tiering::bucket::{Bucket, Stored};
 use crate::tiering::format::{CATALOG_KEY, Catalog, CatalogTopic};
 
-/// Reads the catalog, and fails if it contradicts `image`. Returns `None` if the catalog was never written.
-///
-/// The image must precede the request. A later one may have forgotten a retired tier that the response still lists.
+/// Reads the catalog, and fails unless it has the identity in `image`. Returns `None` if it was never written.
 pub(crate) async fn load(remote: &Remote, image: &MetadataImage) -> Result<Option<Stored<Catalog>>> {
     let fail = |problem, detail: &str| Err(remote.bucket.error(CATALOG_KEY, problem, detail));
     let Some(identity) = image.bucket() else { return Ok(None) };
@@ -28,18 +26,7 @@ pub(crate) async fn load(remote: &Remote, image: &MetadataImage) -> Result<Optio
     if catalog.generation < identity.generation {
         return fail(TierProblem::Diverged, "the object is older than the restore that created this log");
     }
-    if let Some(detail) = find_contradiction(catalog, image) {
-        return fail(TierProblem::Diverged, &detail);
-    }
     Ok(Some(stored))
-}
-
-/// Fails if the catalog describes later metadata than `latest`, the controller's image after the catalog was read.
-pub(crate) fn check_not_ahead(bucket: &Bucket, catalog: &Catalog, latest: &MetadataImage) -> Result<()> {
-    if catalog.metadata_version > latest.catalog_version() {
-        return Err(bucket.error(CATALOG_KEY, TierProblem::Diverged, "the object is newer than this log's metadata"));
-    }
-    Ok(())
 }
 
 /// Returns the topics of a catalog that describes `image`.
@@ -54,7 +41,7 @@ pub(super) fn describe_topics(image: &MetadataImage) -> Vec<CatalogTopic> {
 
 /// Returns why `image` cannot have developed from the metadata that the catalog describes. A newer catalog cannot be
 /// judged.
-fn find_contradiction(catalog: &Catalog, image: &MetadataImage) -> Option<String> {
+pub(super) fn find_contradiction(catalog: &Catalog, image: &MetadataImage) -> Option<String> {
     if catalog.metadata_version > image.catalog_version() {
         return None;
     }

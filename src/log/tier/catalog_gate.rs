@@ -1,28 +1,38 @@
 //! Checks that the bucket is this log's before a leader writes to it.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use super::catalog_check;
 use super::remote::Remote;
 use super::shared_request::SharedRequest;
+use super::trust::conflicts::Scope;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result, TierProblem};
+use crate::log::fetch::partition_client::PartitionClient;
 use crate::log::metadata::cache::MetadataCache;
-use crate::tiering::format::{CATALOG_KEY, Catalog, CatalogTopic, PartitionPrefix};
+use crate::log::metadata::state_machine::MetadataImage;
+use crate::tiering::bucket::{Stored, is_fault};
+use crate::tiering::format::{CATALOG_KEY, Catalog, PartitionPrefix};
 use crate::util::sync::{Mutex, Notify};
 
 /// The time for which a response or an error serves further callers.
-const MAX_AGE: Duration = Duration::from_millis(500);
+pub(super) const MAX_AGE: Duration = Duration::from_millis(500);
 
 /// Reads the catalog and probes the store, once for all partitions of the node.
 pub(crate) struct CatalogGate {
     pub(crate) remote: Arc<Remote>,
     pub(super) metadata: Arc<MetadataCache>,
+    pub(super) leaders: OnceLock<Weak<dyn PartitionClient>>,
+    /// The time at which the store first answered a request for the catalog.
+    pub(super) first_answer: OnceLock<MonotonicTime>,
     reads: SharedRequest<CatalogRead>,
     /// Counts the calls to [`Self::invalidate`].
     invalidations: AtomicU64,
+    /// The highest metadata version that a standalone log may have written to the catalog. Unlike the version of its
+    /// image, this does not catch up with another copy's catalog when the topics change.
+    own_version: AtomicU64,
     probes: SharedRequest<Result<()>>,
     has_passed_probe: AtomicBool,
     write_failure: Mutex<Option<(MonotonicTime, Error)>>,
@@ -40,8 +50,11 @@ impl CatalogGate {
         Self {
             remote,
             metadata,
+            leaders: OnceLock::new(),
+            first_answer: OnceLock::new(),
             reads: SharedRequest::new(),
             invalidations: AtomicU64::new(0),
+            own_version: AtomicU64::new(0),
             probes: SharedRequest::new(),
             has_passed_probe: AtomicBool::new(false),
             write_failure: Mutex::default(),
@@ -49,15 +62,52 @@ impl CatalogGate {
     }
 
     /// Returns the log's generation if this node may write under `prefix`, or `None` if the controller has yet to list
-    /// that partition in the catalog. Makes one attempt.
+    /// that partition in the catalog, or this node has yet to learn the catalog's settings. Makes one attempt.
     ///
     /// Fails if the log does not own the bucket, the catalog is gone or has another log id or a later generation, or
     /// the store ignores the conditions of writes.
-    pub(crate) async fn authorize(&self, prefix: PartitionPrefix) -> Result<Option<u64>> {
-        let Some(catalog) = self.published_catalog(MAX_AGE).await? else { return Ok(None) };
-        let has_partition =
-            |topic: &CatalogTopic| topic.tier == Some(prefix.tier) && prefix.partition < topic.config.partitions;
-        if catalog.topics.iter().any(has_partition) { Ok(Some(catalog.generation)) } else { Ok(None) }
+    pub(crate) async fn authorize(&self, prefix: PartitionPrefix, max_age: Duration) -> Result<Option<u64>> {
+        let Some(catalog) = self.published_catalog(max_age).await? else { return Ok(None) };
+        let is_ahead = catalog.metadata_version > self.metadata.image().catalog_version();
+        if is_ahead {
+            // Either this node's metadata lags, or the controller is about to find a conflict.
+            self.remote.check_no_conflict()?;
+            return Ok(None);
+        }
+        if lists(&catalog, prefix) { Ok(Some(catalog.generation)) } else { Ok(None) }
+    }
+
+    /// Fails unless the bucket is still this log's, and the catalog still lists a partition that was authorized before.
+    pub(super) async fn check_listed(&self, prefix: PartitionPrefix, max_age: Duration) -> Result<()> {
+        self.remote.check_no_conflict()?;
+        let Some(catalog) = self.published_catalog(max_age).await? else { return Ok(()) };
+        let is_deleted = catalog.deleted.iter().any(|deleted| deleted.id == prefix.tier);
+        if is_deleted || lists(&catalog, prefix) {
+            return Ok(());
+        }
+        let detail = "the object is an earlier version, which lacks uploaded partitions";
+        Err(self.remote.bucket.error(CATALOG_KEY, TierProblem::Missing, detail))
+    }
+
+    /// Records that this log may have written a catalog with this metadata version.
+    pub(super) fn add_own_version(&self, version: u64) {
+        self.own_version.fetch_max(version, Ordering::AcqRel);
+    }
+
+    /// Records a conflict and fails if another copy of the log has written `catalog`. `latest` must have everything
+    /// that was committed when the catalog was read.
+    pub(super) fn check_not_ahead(&self, catalog: &Catalog, latest: &MetadataImage) -> Result<()> {
+        let known =
+            if latest.is_cluster() { latest.catalog_version() } else { self.own_version.load(Ordering::Acquire) };
+        if catalog.metadata_version <= known {
+            return Ok(());
+        }
+        self.remote.conflicts.add(CATALOG_KEY, Scope::Log);
+        Err(self.remote.bucket.error(
+            CATALOG_KEY,
+            TierProblem::Diverged,
+            "the object is newer than this log's metadata",
+        ))
     }
 
     /// Returns whether the catalog describes the topics and settings that this node knows now, and every topic that
@@ -71,6 +121,7 @@ impl CatalogGate {
             return Ok(true);
         }
         let catalog = self.published_catalog(Duration::ZERO).await?;
+        self.remote.check_no_conflict()?;
         if catalog.is_some_and(|catalog| catalog.metadata_version >= image.catalog_version()) {
             return Ok(true);
         }
@@ -150,19 +201,36 @@ impl CatalogGate {
         CatalogRead { invalidations, result: self.check_bucket().await }
     }
 
+    /// Reads the catalog, and fails if it contradicts `image`. Returns `None` if the catalog was never written.
+    ///
+    /// The image must precede the request. A later one may have forgotten a retired tier that the response still lists.
+    pub(super) async fn load(&self, image: &MetadataImage) -> Result<Option<Stored<Catalog>>> {
+        let result = catalog_check::load(&self.remote, image).await;
+        if result.as_ref().err().is_none_or(is_fault) {
+            self.first_answer.get_or_init(|| self.remote.executor().now());
+        }
+        let Some(stored) = result? else { return Ok(None) };
+        // In a cluster, this node's metadata can lag behind the catalog.
+        if !image.is_cluster() {
+            self.check_not_ahead(&stored.value, image)?;
+        }
+        match catalog_check::find_contradiction(&stored.value, image) {
+            Some(detail) => Err(self.remote.bucket.error(CATALOG_KEY, TierProblem::Diverged, detail)),
+            None => Ok(Some(stored)),
+        }
+    }
+
     async fn check_bucket(&self) -> Result<Option<Arc<Catalog>>> {
         let image = self.metadata.image();
         if image.bucket().is_none() {
             return Ok(None);
         }
-        let stored = catalog_check::load(&self.remote, &image).await?;
-        // In a cluster, this node's metadata can lag behind the catalog.
-        if let Some(stored) = &stored
-            && !image.is_cluster()
-        {
-            catalog_check::check_not_ahead(&self.remote.bucket, &stored.value, &self.metadata.image())?;
-        }
+        let stored = self.load(&image).await?;
         self.probe().await?;
         Ok(stored.map(|stored| Arc::new(stored.value)))
     }
+}
+
+fn lists(catalog: &Catalog, prefix: PartitionPrefix) -> bool {
+    catalog.topics.iter().any(|topic| topic.tier == Some(prefix.tier) && prefix.partition < topic.config.partitions)
 }

@@ -1,11 +1,13 @@
-//! Runs an uploader for each tiered partition that this node leads.
+//! Runs an uploader for each tiered partition that this node leads, and the inspections of all its replicas.
 
 use std::mem;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::catalog::{self, ControllerLink};
 use super::catalog_gate::CatalogGate;
+use super::inspection::Inspection;
 use super::upload::led_partition::LedPartition;
 use super::upload::output_barrier::RoundRunner;
 use super::upload::resources::CopyResources;
@@ -16,7 +18,9 @@ use crate::error::{ClusterError, Error, ErrorKind, Result, TierProblem};
 use crate::log::fetch::partition_client::PartitionClient;
 use crate::log::manager::local_topics::{LocalTopics, Route, Target, Topic};
 use crate::log::metadata::controller_client::ControllerClient;
+use crate::log::replica::Replica;
 use crate::log::runtime::executor::{Task, race};
+use crate::partition::{Fault, Partition};
 use crate::tiering::bucket::StoreBackoff;
 use crate::tiering::format::{CATALOG_KEY, PartitionPrefix};
 use crate::types::Offset;
@@ -30,6 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Starts and stops the uploaders as topics and leaders change. Kafka: the leader tasks of `RemoteLogManager`.
 pub(crate) struct UploadManager {
     gate: Arc<CatalogGate>,
+    controller: ControllerLink,
     topics: Arc<LocalTopics>,
     resources: Arc<CopyResources>,
     uploaders: Mutex<SortedMap<PartitionPrefix, RunningUploader>>,
@@ -40,15 +45,24 @@ struct RunningUploader {
     _task: Task<()>,
 }
 
+struct RunningInspection {
+    replica: Arc<Replica>,
+    task: Task<()>,
+}
+
+type Inspections = SortedMap<PartitionPrefix, RunningInspection>;
+
 impl UploadManager {
     pub(crate) fn start(
         gate: &Arc<CatalogGate>,
         topics: &Arc<LocalTopics>,
-        controller: &Arc<ControllerClient>,
+        client: &Arc<ControllerClient>,
         leaders: &Arc<dyn PartitionClient>,
     ) -> Arc<Self> {
+        gate.leaders.get_or_init(|| Arc::downgrade(leaders));
         let manager = Arc::new(Self {
             gate: Arc::clone(gate),
+            controller: ControllerLink { gate: Arc::clone(gate), client: Arc::clone(client) },
             topics: Arc::clone(topics),
             resources: Arc::new(CopyResources::new(&gate.remote)),
             uploaders: Mutex::default(),
@@ -58,24 +72,107 @@ impl UploadManager {
             barrier: Arc::clone(&manager.resources.barrier),
             executor: Arc::clone(gate.remote.executor()),
             metadata: Arc::clone(&gate.metadata),
-            controller: Arc::clone(controller),
+            controller: Arc::clone(client),
             topics: Arc::clone(topics),
             leaders: Arc::clone(leaders),
         };
         gate.remote.executor().spawn(rounds.run()).detach();
+        gate.remote.executor().spawn(Arc::clone(&manager).save_conflicts()).detach();
+        gate.remote.executor().spawn(Arc::clone(&manager).inspect_replicas()).detach();
         manager
     }
 
+    /// Continues the start of a standalone log, once its partitions are open and before it accepts appends.
+    pub(crate) fn start_standalone(&self) {
+        catalog::start_standalone(self.controller.clone());
+        self.update_replicas();
+    }
+
     async fn run(self: Arc<Self>) {
-        let executor = self.gate.remote.executor();
+        let remote = &self.gate.remote;
+        let executor = remote.executor();
         loop {
             let version = self.topics.version();
+            let conflicts = remote.conflicts.all();
+            self.update_replicas();
             for led in self.update_uploaders() {
                 led.poll();
             }
             let topics_changed = self.topics.changed().until_true(|| self.topics.version() != version);
-            executor.timeout_at(executor.now().after(POLL_INTERVAL), topics_changed).await;
+            let conflicts_changed = remote.conflicts.changed().until_true(|| remote.conflicts.all() != conflicts);
+            executor.timeout_at(executor.now().after(POLL_INTERVAL), race(topics_changed, conflicts_changed)).await;
         }
+    }
+
+    async fn inspect_replicas(self: Arc<Self>) {
+        let remote = &self.gate.remote;
+        let mut inspections = Inspections::new();
+        loop {
+            inspections = self.update_inspections(inspections);
+            remote.inspections.wait().await;
+        }
+    }
+
+    async fn save_conflicts(self: Arc<Self>) {
+        let remote = &self.gate.remote;
+        let mut backoff = StoreBackoff::default();
+        loop {
+            remote.conflicts.changed().until_true(|| !remote.conflicts.unsaved_changes().is_empty()).await;
+            if let Err(error) = self.controller.save_conflicts().await {
+                remote.back_off("record a conflict with the bucket", &error, &mut backoff).await;
+            }
+        }
+    }
+
+    fn tiered_replicas(&self) -> Vec<(PartitionPrefix, Arc<Replica>)> {
+        let mut replicas = Vec::new();
+        for topic in self.topics.snapshot().values() {
+            for replica in topic.routes.iter().filter_map(|route| route.replica.as_ref()) {
+                if let Some(prefix) = owned_prefix(replica.partition()) {
+                    replicas.push((prefix, Arc::clone(replica)));
+                }
+            }
+        }
+        replicas
+    }
+
+    /// Connects this node's tiered replicas to the faults and conflicts.
+    fn update_replicas(&self) {
+        let remote = &self.gate.remote;
+        let replicas = self.tiered_replicas();
+        remote.faults.set_replicas(&replicas);
+        let conflicts = remote.conflicts.all();
+        let is_log_in_conflict = remote.conflicts.blocking_key().is_some();
+        for (prefix, replica) in &replicas {
+            let partition = replica.partition();
+            let key = conflicts.keys().find(|key| *key == CATALOG_KEY || PartitionPrefix::of_key(key) == Some(*prefix));
+            partition.set_conflict(key.map(|key| remote.bucket.location(key)));
+            if let Err(error) = partition.check_no_conflict() {
+                remote.env().background_errors().report(&format!("continue {}", partition.name()), &error);
+            }
+            if is_log_in_conflict {
+                partition.update_faults(prefix.tier, |faults| faults.add_seen(Fault::Manifest));
+            }
+        }
+    }
+
+    /// Starts the inspections that are needed, and cancels those of closed replicas.
+    fn update_inspections(&self, mut previous: Inspections) -> Inspections {
+        previous.retain(|_, running| running.task.try_take().is_none());
+        let mut inspections = Inspections::new();
+        for (prefix, replica) in self.tiered_replicas() {
+            let task = match previous.remove(&prefix) {
+                Some(running) if Arc::ptr_eq(&running.replica, &replica) => running.task,
+                _ if Inspection::is_needed(replica.partition()) => {
+                    let partition = replica.partition().clone();
+                    let inspection = Inspection { gate: Arc::clone(&self.gate), prefix, partition };
+                    self.gate.remote.executor().spawn(inspection.run())
+                }
+                _ => continue,
+            };
+            inspections.insert(prefix, RunningInspection { replica, task });
+        }
+        inspections
     }
 
     /// Makes the uploaders match the topics, and returns their partitions.
@@ -103,11 +200,7 @@ impl UploadManager {
         route: &Route,
     ) -> Option<RunningUploader> {
         let Target::Local(replica) = route.target() else { return None };
-        let tiering = replica.partition().tiering()?;
-        if tiering.access != BucketAccess::Owner {
-            return None;
-        }
-        let prefix = PartitionPrefix { tier: tiering.id, partition: replica.partition().name().partition };
+        let prefix = owned_prefix(replica.partition())?;
         let epoch = route.state.leader_epoch;
         // This changes only if a repair has lost the settings, and the operator restores them.
         let is_compacted = topic.config.partition.cleanup_policy.compacts();
@@ -120,7 +213,7 @@ impl UploadManager {
         }
         let remote = &self.gate.remote;
         let led = Arc::new(LedPartition::new(Arc::clone(remote), Arc::clone(replica), prefix, epoch, is_compacted));
-        let uploader = Uploader::new(Arc::clone(&led), Arc::clone(&self.gate), Arc::clone(&self.resources));
+        let uploader = Uploader::new(Arc::clone(&led), self.controller.clone(), Arc::clone(&self.resources));
         Some(RunningUploader { led, _task: remote.executor().spawn(uploader.run()) })
     }
 
@@ -205,6 +298,12 @@ impl UploadManager {
         let result = remote.executor().timeout_at(deadline, wait).await;
         result.unwrap_or(Err(last_error))
     }
+}
+
+/// Returns `None` unless the partition is tiered, and this log owns the bucket.
+fn owned_prefix(partition: &Partition) -> Option<PartitionPrefix> {
+    let tiering = partition.tiering().filter(|tiering| tiering.access == BucketAccess::Owner)?;
+    Some(PartitionPrefix { tier: tiering.id, partition: partition.name().partition })
 }
 
 /// Waits until a new leader's high watermark covers the records that its predecessor has acknowledged (KIP-207).

@@ -2,9 +2,13 @@
 
 use std::sync::Arc;
 
-use super::sequence_files::SequenceFiles;
+use super::trigger::Trigger;
+use super::trust::conflicts::Conflicts;
+use super::trust::fault_router::FaultRouter;
+use super::trust::sequence_files::SequenceFiles;
 use crate::config::TieringConfig;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, TierProblem};
+use crate::log::metadata::cache::MetadataCache;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::Executor;
 use crate::log::runtime::request_pool::RequestPool;
@@ -28,6 +32,10 @@ pub(crate) struct Remote {
     pub(crate) config: TieringConfig,
     /// `None` in a cluster, where elections decide which copy of a partition is current.
     pub(super) sequences: Option<Arc<SequenceFiles>>,
+    pub(crate) conflicts: Conflicts,
+    pub(super) faults: Arc<FaultRouter>,
+    /// Fires after each maintenance, which may have requested evictions.
+    pub(crate) inspections: Trigger,
     /// Runs the small requests, so that they do not queue behind uploads or downloads.
     pool: Arc<RequestPool>,
     /// Runs the work that reads much of a partition's copy.
@@ -36,8 +44,14 @@ pub(crate) struct Remote {
 
 impl Remote {
     /// Returns `None` if the node has no object store. Sends no request.
-    pub(crate) fn new(scheduler: &Arc<Scheduler>, options: &TierOptions) -> Option<Arc<Self>> {
-        let bucket = Bucket::new(options.store.clone()?);
+    pub(crate) fn new(
+        scheduler: &Arc<Scheduler>,
+        options: &TierOptions,
+        metadata: &Arc<MetadataCache>,
+    ) -> Option<Arc<Self>> {
+        let faults = Arc::new(FaultRouter::default());
+        let bucket = Bucket::new(options.store.clone()?).observed_by(Arc::clone(&faults) as _);
+        let conflicts = Conflicts::new(Arc::clone(metadata));
         let pool = RequestPool::with_spare_threads(scheduler, "taffrail-tier", options.config.copier_threads);
         let repair_pool = RequestPool::new(scheduler, "taffrail-repair", options.config.copier_threads);
         let env = scheduler.env();
@@ -47,6 +61,9 @@ impl Remote {
             bucket,
             config: options.config,
             sequences,
+            conflicts,
+            faults,
+            inspections: Trigger::default(),
             pool,
             repair_pool,
         }))
@@ -82,6 +99,19 @@ impl Remote {
         self.repair_pool.call(move || work(&partition)).await
     }
 
+    /// Fails if the log may be an old or second copy. Every change to the bucket follows this check.
+    pub(crate) fn check_no_conflict(&self) -> Result<()> {
+        match self.conflicts.blocking_key() {
+            Some(key) => Err(self.conflict_error(&key)),
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) fn conflict_error(&self, key: &str) -> Error {
+        let detail = "the object contradicts this log, which therefore changes nothing in the bucket";
+        self.bucket.unobserved().error(key, TierProblem::Diverged, detail)
+    }
+
     /// Makes one attempt to replace a manifest, like [`Bucket::replace`].
     pub(crate) async fn replace_manifest(
         &self,
@@ -89,6 +119,7 @@ impl Remote {
         manifest: Manifest,
         expected: Option<ObjectVersion>,
     ) -> Result<Replacement<Manifest>> {
+        self.check_no_conflict()?;
         let sequences = self.sequences.clone();
         let write = move |bucket: &Bucket| {
             if let Some(sequences) = sequences {

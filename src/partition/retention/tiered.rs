@@ -103,9 +103,9 @@ impl<'a> TieredRetention<'a> {
         let (view, offsets) = self.local.published.load();
         drop(writer);
 
-        let Some(remote) = remote_spans(&self.tier, &view, offsets.log_end)? else {
-            return Ok((Vec::new(), DeletionPlan::new()));
-        };
+        let listed = remote_spans(&self.tier, &view, offsets.log_end)?;
+        let is_estimated = listed.is_none();
+        let remote = listed.unwrap_or_else(|| vec![RemoteSpan::estimate(&self.tier, &view)]);
         let mut summaries: Vec<_> = remote.iter().map(|span| span.summary).collect();
         summaries.extend(summaries_of(&view, offsets.log_end));
         let total_bytes = summaries.iter().map(|summary| summary.bytes).sum();
@@ -115,9 +115,14 @@ impl<'a> TieredRetention<'a> {
             None => view.largest_timestamp(index - remote.len(), cutoff, now),
         };
         let plan = rules::plan(summaries.into_iter(), total_bytes, policy, limits, now, largest)?;
+        if is_estimated && plan.len() <= remote.len() {
+            // This would free no disk space, so it can wait for the manifest.
+            return Ok((remote, DeletionPlan::new()));
+        }
         Ok((remote, plan))
     }
 
+    /// Requests the uploads and evictions that the local retention calls for.
     fn apply_local_retention(&self, now: Timestamp) -> Result<()> {
         let settings = self.tier.config.settings;
         let policy = RetentionPolicy { max_bytes: settings.local_bytes, max_age: settings.local_age };
@@ -133,7 +138,9 @@ impl<'a> TieredRetention<'a> {
         let sealed_count = count.min(summaries.len().saturating_sub(1));
         let wanted = end_of(&summaries[..sealed_count]);
         self.local.dir.tier.with_state(|state| state.wanted_offset = wanted);
-        self.evict(end_of(&summaries[..count]))
+        let end = end_of(&self.evictable_segments(end_of(&summaries[..count]))?);
+        self.local.dir.tier.with_state(|state| state.requested_eviction = state.requested_eviction.max(end));
+        self.save_tier()
     }
 
     /// Returns the limits for evicting the segments below `end`.
@@ -159,15 +166,40 @@ impl<'a> TieredRetention<'a> {
 
     fn evict(&self, end: Offset) -> Result<()> {
         let local = self.local;
-        // An unfinished deletion leaves the tier's start above the local one. Lower it, or the log start offset would
-        // follow the eviction. This also stores the tiered offset.
-        let log_start = local.published.view().log_start();
-        local.set_tier_start(log_start)?;
+        local.dir.tier.with_state(|state| state.requested_eviction = Offset::ZERO);
+        let segments = self.evictable_segments(end)?;
+        if segments.is_empty() {
+            return Ok(());
+        }
+        let max_timestamp = self.max_timestamp_after_evicting(segments.len())?;
+        local.dir.tier.with_state(|state| state.max_evicted_timestamp = max_timestamp);
+        self.save_tier()?;
         if !local.dir.tier.requires_file() {
             return Ok(());
         }
         let local_start = local.published.view().local_log_start;
-        local.delete_segments(&self.evictable_segments(end)?, local_start)
+        local.delete_segments(&segments, local_start)
+    }
+
+    /// Returns the largest timestamp in the remote records and the first `count` segments, if it is known.
+    fn max_timestamp_after_evicting(&self, count: usize) -> Result<Option<Timestamp>> {
+        let (view, offsets) = self.local.published.load();
+        let mut largest = match (remote_spans(&self.tier, &view, offsets.log_end)?, self.tier.max_evicted_timestamp) {
+            (Some(spans), _) => spans.iter().map(|span| span.max_timestamp).max().unwrap_or_default(),
+            (None, Some(stored)) => stored,
+            (None, None) => return Ok(None),
+        };
+        for index in 0..count {
+            largest = largest.max(written_at(&view, index, Timestamp(i64::MAX))?);
+        }
+        Ok(Some(largest))
+    }
+
+    /// Stores the state of the tier. An unfinished deletion leaves the tier's start above the local one. This lowers
+    /// it, or the log start offset would follow the next eviction.
+    fn save_tier(&self) -> Result<()> {
+        let log_start = self.local.published.view().log_start();
+        self.local.set_tier_start(log_start)
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::contradiction;
 use super::evidence::Destruction;
+use super::faults::Faults;
 use super::state::{CompactionSuspension, TierState, UploadStatus};
 use crate::config::PartitionTiering;
 use crate::error::{Error, Result, TierProblem};
@@ -16,6 +17,7 @@ use crate::record::header::BatchHeader;
 use crate::tiering::bucket::RestartPoint;
 use crate::tiering::format::{Manifest, Page};
 use crate::types::{LeaderEpoch, Offset, TierId, Timestamp};
+use crate::util::trace;
 
 impl Partition {
     /// Returns the first offset that is on this node's disk. Earlier records are read from the object store.
@@ -60,14 +62,54 @@ impl Partition {
             state.tiered_offset = manifest.end.min(self.log_end_offset());
             state.manifest = Some(manifest);
             state.first_page = first_page;
-            state.is_eviction_suspended = false;
+            state.confirmed_end = state.tiered_offset;
         });
     }
 
-    /// Keeps the uploaded segments on the disk, because they may be the only copy, until a manifest or a leader confirms
-    /// the tiered offset. Does not block.
-    pub(crate) fn suspend_eviction(&self, tier: TierId) {
-        self.update_tier(tier, |state| state.is_eviction_suspended = true);
+    /// See [`TierState::confirmed_end`].
+    pub(crate) fn confirmed_end(&self) -> Offset {
+        self.inner.dir.tier.with_state(|state| state.confirmed_end).unwrap_or_default()
+    }
+
+    /// Sets the offset below which a follower's leader permits evictions. Does not block.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn follow_confirmed_end(&self, tier: TierId, offset: Offset) {
+        self.update_tier(tier, |state| state.confirmed_end = offset);
+    }
+
+    /// See [`TierState::inherited_end`].
+    pub(crate) fn inherited_end(&self) -> Offset {
+        self.inner.dir.tier.with_state(|state| state.inherited_end).unwrap_or_default()
+    }
+
+    pub(crate) fn faults(&self) -> Faults {
+        self.inner.dir.tier.with_state(|state| state.faults.clone()).unwrap_or_default()
+    }
+
+    /// Changes the faults in memory. The next maintenance stores them.
+    pub(crate) fn update_faults(&self, tier: TierId, change: impl FnOnce(&mut Faults)) {
+        self.update_tier(tier, |state| change(&mut state.faults));
+    }
+
+    /// Stores the faults ahead of the next maintenance, which tries again if this fails.
+    pub(crate) fn save_faults(&self) {
+        let inner = &*self.inner;
+        if inner.health.check_writable().is_err() {
+            return;
+        }
+        if let Err(error) = inner.dir.tier.save_faults() {
+            trace::warn(&inner.dir.path, || format!("failed to record a damaged object: {error}"));
+        }
+    }
+
+    /// See [`TierState::conflict`].
+    pub(crate) fn set_conflict(&self, location: Option<String>) {
+        self.inner.dir.tier.set_conflict(location);
+    }
+
+    /// Fails with the error that appends get during a conflict.
+    pub(crate) fn check_no_conflict(&self) -> Result<()> {
+        self.inner.dir.tier.check_no_conflict(self.log_end_offset())
     }
 
     /// Advances a follower's tiered offset to that of its leader, as far as its high watermark allows. Does not block.
@@ -75,19 +117,22 @@ impl Partition {
         self.update_tier(tier, |state| {
             let reached = offset.min(self.high_watermark());
             state.tiered_offset = state.tiered_offset.max(reached);
-            state.is_eviction_suspended = false;
         });
     }
 
-    /// Changes the state of `tier`, and tells the replica's observer if the tiered offset has moved.
+    /// Changes the state of `tier`, and tells the replica's observer if the other replicas should hear about it.
     fn update_tier(&self, tier: TierId, change: impl FnOnce(&mut TierState)) {
-        let previous = self.tiered_offset();
-        self.inner.dir.tier.with_state(|state| {
+        let announcement = |state: &TierState| {
+            (state.tiered_offset, state.permitted_end(Destruction::Evict), state.faults.announced())
+        };
+        let has_changed = self.inner.dir.tier.with_state(|state| {
+            let previous = announcement(state);
             if state.config.id == tier {
                 change(state);
             }
+            announcement(state) != previous
         });
-        if self.tiered_offset() != previous {
+        if has_changed == Some(true) {
             self.inner.published.notify_observer();
         }
     }
@@ -110,6 +155,17 @@ impl Partition {
     /// Returns the uploaded segments that may leave the disk, each with a time that never decreases along the log.
     pub(crate) fn eviction_candidates(&self, now: Timestamp) -> Result<Vec<(Timestamp, SegmentSummary)>> {
         self.inner.retention.eviction_candidates(now)
+    }
+
+    /// Asks the node to inspect the bucket, and then to call [`Self::evict`]. Does not block.
+    pub(crate) fn request_eviction(&self, end: Offset) {
+        self.inner.dir.tier.with_state(|state| state.requested_eviction = state.requested_eviction.max(end));
+    }
+
+    /// Returns the end of the segments that wait for an inspection of the bucket. Does not block.
+    pub(crate) fn requested_eviction(&self) -> Option<Offset> {
+        let end = self.inner.dir.tier.with_state(|state| state.requested_eviction)?;
+        if end > self.local_log_start_offset() { Some(end) } else { None }
     }
 
     /// Removes the [`Self::eviction_candidates`] that end at or below `end` from the disk.

@@ -1,6 +1,9 @@
 //! Decides whether a copy of a tiered partition's records may be destroyed. Performs no I/O.
+//!
+//! A committed manifest is evidence once the leader has checked it in its current run, and until the store contradicts
+//! it. A timeout is no contradiction.
 
-use super::state::TierState;
+use super::state::{TierState, TierTracker};
 use crate::config::BucketAccess;
 use crate::types::Offset;
 
@@ -9,6 +12,12 @@ use crate::types::Offset;
 pub(crate) enum Destruction {
     /// Removes records from the disk, because the bucket has them.
     Evict,
+    /// Empties a follower that is behind its leader's local log.
+    #[cfg(feature = "cluster")]
+    Restart,
+    /// Empties an unclean leader that lacks records of the manifest which it has just claimed.
+    #[cfg(feature = "cluster")]
+    Adopt,
     /// Removes superseded records, tombstones and markers from the disk.
     Compact,
     /// Replaces the bucket's copy of a compacted partition with the local log.
@@ -23,14 +32,33 @@ impl TierState {
     /// Returns the offset below which the evidence permits `destruction`.
     pub(crate) fn permitted_end(&self, destruction: Destruction) -> Offset {
         let is_owner = self.config.access == BucketAccess::Owner;
+        let is_intact = self.faults.is_empty();
         match destruction {
-            Destruction::Evict if self.is_eviction_suspended => Offset::ZERO,
             // The absence of records proves no compaction.
             Destruction::Replace if !self.download.is_whole() => Offset::ZERO,
             Destruction::Compact if !is_owner => Offset::MAX,
+            _ if self.conflict.is_some() => Offset::ZERO,
             // Compaction waits for the upload, so that the copy in the bucket misses no tombstone or marker.
-            Destruction::Evict | Destruction::Compact => self.tiered_offset,
-            Destruction::Replace | Destruction::Expire | Destruction::Sweep => Offset::MAX,
+            Destruction::Compact => self.tiered_offset,
+            // These two do not rely on the objects, and can remove the damaged ones.
+            Destruction::Replace | Destruction::Expire => Offset::MAX,
+            _ if !is_intact => Offset::ZERO,
+            Destruction::Evict => self.confirmed_end.min(self.tiered_offset),
+            #[cfg(feature = "cluster")]
+            Destruction::Restart => self.confirmed_end,
+            #[cfg(feature = "cluster")]
+            Destruction::Adopt => Offset::MAX,
+            Destruction::Sweep => Offset::MAX,
         }
+    }
+}
+
+impl TierTracker {
+    /// Returns the offset at which compaction must stop.
+    pub(crate) fn cleanable_end(&self) -> Offset {
+        if self.is_compaction_suspended() {
+            return Offset::ZERO;
+        }
+        self.with_state(|state| state.permitted_end(Destruction::Compact)).unwrap_or(Offset::MAX)
     }
 }

@@ -1,7 +1,7 @@
 //! Stores a partition's tier and its offsets in the name of an empty file.
 //!
 //! ```text
-//! tier-<tier id>-<log start offset>-<tiered offset>.taffrail
+//! tier-<tier id>-<log start offset>-<tiered offset>[-t<largest evicted timestamp>][-d<damaged offset>].taffrail
 //! ```
 //!
 //! A change is a rename, which is atomic and needs no free space. When the partition leaves a tier, the name gets the
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use crate::error::{Error, Result};
 use crate::storage::directory::{list, sync_directory};
 use crate::storage::{DirEntry, Storage};
-use crate::types::{Offset, TierId};
+use crate::types::{Offset, TierId, Timestamp};
 
 const FORMER_PREFIX: &str = "former-";
 
@@ -24,6 +24,10 @@ pub(crate) struct TierFile {
     /// The log starts at the lower of this and the local log start offset. A deletion raises this one first.
     pub(crate) log_start: Offset,
     pub(crate) tiered_offset: Offset,
+    /// No evicted record has a later timestamp. `None` if that is unknown.
+    pub(super) max_evicted_timestamp: Option<Timestamp>,
+    /// An offset whose object may be missing or corrupt.
+    pub(super) damaged_offset: Option<Offset>,
     pub(super) is_former: bool,
 }
 
@@ -38,20 +42,35 @@ impl TierFile {
     }
 
     fn parse(name: &str) -> Option<Self> {
-        let mut fields = name.trim_start_matches(FORMER_PREFIX).strip_prefix("tier-")?.split(['-', '.']);
+        let stem = name.trim_start_matches(FORMER_PREFIX).strip_suffix(".taffrail")?;
+        let mut fields = stem.strip_prefix("tier-")?.split('-');
         let id = u128::from_str_radix(fields.next()?, 16).ok()?;
-        let file = Self {
+        let mut file = Self {
             id: TierId(id.to_be_bytes()),
             log_start: Offset(fields.next()?.parse().ok()?),
             tiered_offset: Offset(fields.next()?.parse().ok()?),
+            max_evicted_timestamp: None,
+            damaged_offset: None,
             is_former: name.starts_with(FORMER_PREFIX),
         };
+        for field in fields {
+            match field.split_at_checked(1)? {
+                ("t", digits) => file.max_evicted_timestamp = Some(Timestamp(digits.parse().ok()?)),
+                ("d", digits) => file.damaged_offset = Some(Offset(digits.parse().ok()?)),
+                _ => return None,
+            }
+        }
         if file.name() == name { Some(file) } else { None }
     }
 
     fn name(self) -> String {
         let prefix = if self.is_former { FORMER_PREFIX } else { "" };
-        format!("{prefix}tier-{}-{:020}-{:020}.taffrail", self.id, self.log_start.0, self.tiered_offset.0)
+        let timestamp = self.max_evicted_timestamp.map(|time| format!("-t{}", time.0.max(0))).unwrap_or_default();
+        let damage = self.damaged_offset.map(|offset| format!("-d{offset}")).unwrap_or_default();
+        format!(
+            "{prefix}tier-{}-{:020}-{:020}{timestamp}{damage}.taffrail",
+            self.id, self.log_start.0, self.tiered_offset.0
+        )
     }
 }
 
@@ -88,7 +107,7 @@ impl TierFiles {
                 Some(current) if current.id == file.id => current,
                 _ => TierFile { is_former: true, ..file },
             };
-            if wanted != file {
+            if wanted.name() != file.name() {
                 self.is_durable = false;
                 self.rename(file, wanted)?;
             }

@@ -5,6 +5,7 @@ mod contradiction;
 pub(super) mod download;
 mod download_state;
 pub(super) mod evidence;
+pub(super) mod faults;
 pub(super) mod file;
 pub(super) mod recovery;
 pub(super) mod remote_chunk;

@@ -49,6 +49,9 @@ pub(crate) fn fit_tier_to_log(dir: &PartitionDir, local_start: Offset, log_end: 
             state.tiered_offset = state.tiered_offset.max(local_start);
         }
         state.tiered_offset = state.tiered_offset.min(log_end);
+        state.confirmed_end = state.confirmed_end.min(log_end);
+        state.inherited_end = log_end;
+        state.requested_eviction = Offset::ZERO;
         state.wanted_offset = Offset::ZERO;
         state.download.invalidate_comparison();
         if state.manifest.as_ref().is_some_and(|manifest| manifest.end > log_end) {

@@ -14,6 +14,14 @@ pub(crate) struct RemoteSpan {
     pub(crate) max_timestamp: Timestamp,
 }
 
+impl RemoteSpan {
+    /// Describes all remote records without a manifest. Both the size and the timestamp err towards keeping them.
+    pub(crate) fn estimate(tier: &TierState, view: &LogSegments) -> Self {
+        let summary = SegmentSummary { base_offset: view.log_start(), end_offset: view.local_log_start, bytes: 0 };
+        Self { summary, max_timestamp: tier.max_evicted_timestamp.unwrap_or(Timestamp(i64::MAX)) }
+    }
+}
+
 /// Returns the spans between the log start offset and the local one, or `None` if no known manifest reaches that far.
 pub(crate) fn remote_spans(tier: &TierState, view: &LogSegments, log_end: Offset) -> Result<Option<Vec<RemoteSpan>>> {
     let mut spans = Vec::new();

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::download_state::DownloadState;
-use super::evidence::Destruction;
+use super::faults::{Fault, Faults};
 use super::file::{TierFile, TierFiles};
 use crate::clock::MonotonicTime;
 use crate::config::{BucketAccess, PartitionTiering};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, TierProblem};
 use crate::storage::{DirEntry, Storage};
 use crate::tiering::format::{Manifest, Page};
-use crate::types::{Offset, TierId};
+use crate::types::{Offset, TierId, Timestamp};
 use crate::util::sync::Mutex;
 
 /// The state of a tiered partition.
@@ -32,8 +32,17 @@ pub(crate) struct TierState {
     pub(crate) first_page: Option<Arc<Page>>,
     /// Records would leave the disk if the tiered offset reached this offset.
     pub(crate) wanted_offset: Offset,
-    /// Set while the bucket may lack the records below the tiered offset.
-    pub(crate) is_eviction_suspended: bool,
+    /// The segments below this offset leave the disk once the node has inspected the bucket.
+    pub(crate) requested_eviction: Offset,
+    /// The offset below which the leader has found the records in the bucket. It is 0 after a restart.
+    pub(crate) confirmed_end: Offset,
+    pub(crate) faults: Faults,
+    /// The location of an object which shows that this log is an old or second copy.
+    pub(crate) conflict: Option<String>,
+    /// The log end offset when the partition was opened or began to lead. No predecessor can have uploaded more.
+    pub(crate) inherited_end: Offset,
+    /// See [`TierFile::max_evicted_timestamp`].
+    pub(crate) max_evicted_timestamp: Option<Timestamp>,
     pub(crate) upload_status: UploadStatus,
     pub(crate) download: DownloadState,
 }
@@ -56,6 +65,8 @@ pub(crate) struct TierTracker {
     flag: Mutex<Flag>,
     /// A part of `state` that every append checks.
     is_read_replica: AtomicBool,
+    /// Likewise.
+    has_conflict: AtomicBool,
     /// The tier that the directory had when it was opened.
     initial_tier: Option<TierId>,
     /// Compaction is suspended while this has any clones.
@@ -80,6 +91,7 @@ impl TierTracker {
             files: Mutex::new(TierFiles::new(storage, directory, entries)),
             flag: Mutex::new(Flag::default()),
             is_read_replica: AtomicBool::new(false),
+            has_conflict: AtomicBool::new(false),
             initial_tier: TierFile::find(entries).map(|file| file.id),
             suspension: CompactionSuspension::default(),
         }
@@ -107,12 +119,27 @@ impl TierTracker {
         self.with_state(|state| state.log_start)
     }
 
-    /// Returns the offset at which compaction must stop.
-    pub(crate) fn cleanable_end(&self) -> Offset {
-        if Arc::strong_count(&self.suspension.0) > 1 {
-            return Offset::ZERO;
+    /// Fails if an append at `log_end` could reuse an offset of another copy of the log.
+    #[inline]
+    pub(crate) fn check_no_conflict(&self, log_end: Offset) -> Result<()> {
+        if !self.has_conflict.load(Ordering::Relaxed) {
+            return Ok(());
         }
-        self.with_state(|state| state.permitted_end(Destruction::Compact)).unwrap_or(Offset::MAX)
+        let Some(TierState { conflict: Some(location), tiered_offset, .. }) = self.state() else { return Ok(()) };
+        let mut detail = "the object contradicts this log, which therefore rejects appends".to_owned();
+        if tiered_offset < log_end {
+            detail = format!("{detail}, and may have reused the offsets {tiered_offset}..{log_end}");
+        }
+        Err(Error::Tier { location, problem: TierProblem::Diverged, detail })
+    }
+
+    pub(super) fn set_conflict(&self, location: Option<String>) {
+        self.has_conflict.store(location.is_some(), Ordering::Relaxed);
+        self.with_state(|state| state.conflict = location);
+    }
+
+    pub(super) fn is_compaction_suspended(&self) -> bool {
+        Arc::strong_count(&self.suspension.0) > 1
     }
 
     pub(crate) fn suspend_compaction(&self) -> CompactionSuspension {
@@ -161,13 +188,22 @@ impl TierTracker {
             manifest: None,
             first_page: None,
             wanted_offset: Offset::ZERO,
-            is_eviction_suspended: false,
+            requested_eviction: Offset::ZERO,
+            confirmed_end: Offset::ZERO,
+            faults: Faults::default(),
+            conflict: None,
+            inherited_end: Offset::ZERO,
+            max_evicted_timestamp: None,
             upload_status: UploadStatus::default(),
             download: DownloadState::default(),
         };
         if let Some(file) = self.files.lock().get(config.id) {
             state.log_start = file.log_start;
             state.tiered_offset = file.tiered_offset;
+            state.max_evicted_timestamp = file.max_evicted_timestamp;
+            if let Some(offset) = file.damaged_offset {
+                state.faults.confirm(Fault::Object(offset));
+            }
         }
         state
     }
@@ -177,13 +213,15 @@ impl TierTracker {
     /// Succeeds without storing anything if the disk is too full to create the file. No record has left the disk in
     /// that case, and none may until [`Self::requires_file`] returns `true`.
     pub(crate) fn save(&self, log_start: Offset) -> Result<()> {
+        let mut files = self.files.lock();
         let file = self.with_state(|state| TierFile {
             id: state.config.id,
             log_start,
             tiered_offset: state.tiered_offset,
+            max_evicted_timestamp: state.max_evicted_timestamp,
+            damaged_offset: state.faults.damaged_offset(),
             is_former: false,
         });
-        let mut files = self.files.lock();
         let result = files.save(file);
         let Some(file) = file else { return result };
         match result {
@@ -195,7 +233,19 @@ impl TierTracker {
         Ok(())
     }
 
-    /// Updates an existing file, so that the next run can evict before it has read the manifest.
+    /// Stores the faults in an existing file. Changes nothing else, and so needs no removal lock.
+    pub(super) fn save_faults(&self) -> Result<()> {
+        let mut files = self.files.lock();
+        let Some(state) = self.state() else { return Ok(()) };
+        match files.get(state.config.id) {
+            Some(file) if !file.is_former => {
+                files.save(Some(TierFile { damaged_offset: state.faults.damaged_offset(), ..file }))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Updates an existing file, so that the next run knows the tiered offset before it has read the manifest.
     pub(crate) fn save_tiered_offset(&self) -> Result<()> {
         match self.log_start() {
             Some(log_start) if self.requires_file() => self.save(log_start),

@@ -254,6 +254,8 @@ impl Writer {
             // not clear them.
             self.producers.clear_verification_guards();
         }
+        #[cfg(feature = "tiering")]
+        self.dir.tier.with_state(|state| state.inherited_end = self.published.log_end());
         role.become_leader(epoch);
         Ok(start)
     }
@@ -349,6 +351,10 @@ impl Writer {
             self.dir.check_online()?;
         }
         let start = self.published.log_end();
+        #[cfg(feature = "tiering")]
+        if !header.is_control() {
+            self.dir.tier.check_no_conflict(start)?;
+        }
         if let Some(expected) = expected
             && expected != start
         {
@@ -1561,7 +1567,10 @@ impl Writer {
         self.metadata.update_flags(flags)?;
         self.producers.install(start, producers)?;
         self.store_epochs_of(manifest)?;
-        self.dir.tier.with_state(|state| state.tiered_offset = start);
+        self.dir.tier.with_state(|state| {
+            state.tiered_offset = start;
+            state.max_evicted_timestamp = manifest.max_timestamp();
+        });
         self.dir.tier.save(manifest.log_start)?;
         if !self.dir.tier.requires_file() {
             return Err(Error::io("create a file in", &self.dir.path, std::io::ErrorKind::StorageFull.into()));

@@ -106,6 +106,8 @@ structs! {
         stays_out_of_isr: bool [tag 10020],
         /// A follower's log start offset, if `log_start_offset` is only the start of its local segments.
         tiered_log_start_offset: Option<Offset> [tag 10021],
+        /// An offset whose object a follower has found damaged. The largest offset stands for the manifest.
+        tier_fault: Option<Offset> [tag 10022],
         /// Whether a consumer expects this node to be an in-sync follower rather than the leader (KIP-392).
         from_follower: bool [tag 10030],
     }
@@ -156,10 +158,14 @@ structs! {
         required_epoch: Option<EpochEndOffset> [tag 10013],
         /// Tombstones and transaction markers below this offset may have been removed.
         tombstone_horizon: Option<Offset> [tag 10014],
-        /// This and the next two fields are set for the followers of a tiered partition.
+        /// This and the next four fields are set for the followers of a tiered partition.
         tier_id: [u8; 16] [tag 10015],
         tiered_offset: Option<Offset> [tag 10016],
         local_log_start_offset: Option<Offset> [tag 10017],
+        /// The offset below which the leader permits evictions.
+        evictable_offset: Option<Offset> [tag 10018],
+        /// Like the field of the request, for the leader.
+        tier_fault: Option<Offset> [tag 10019],
     }
 
     struct AbortedTransaction {

@@ -21,6 +21,13 @@ pub(crate) struct PartitionPrefix {
 }
 
 impl PartitionPrefix {
+    /// Returns the prefix with which `key` starts.
+    pub(crate) fn of_key(key: &str) -> Option<Self> {
+        let mut fields = key.split('/');
+        let tier = TierId(u128::from_str_radix(fields.next()?, 16).ok()?.to_be_bytes());
+        Some(Self { tier, partition: fields.next()?.parse().ok()? })
+    }
+
     pub(crate) fn manifest_key(self) -> String {
         format!("{self}manifest")
     }

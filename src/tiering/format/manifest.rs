@@ -101,6 +101,12 @@ impl Manifest {
         bytes
     }
 
+    /// Returns the largest timestamp in all listed objects.
+    pub(crate) fn max_timestamp(&self) -> Option<Timestamp> {
+        let pages = self.pages.iter().map(|page| page.max_timestamp);
+        pages.chain(self.objects.iter().map(|object| object.max_timestamp)).max()
+    }
+
     fn validate(&self) -> Result<(), String> {
         let mut ranges = Vec::new();
         for page in &self.pages {

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use taffrail::error::TierProblem;
 use taffrail::testkit::LogTestExt as _;
 use taffrail::tiering::RestoreMode;
 use taffrail::{Error, Log, Partition, Record, TopicPartition};
@@ -195,7 +196,14 @@ impl World {
                 continue;
             }
             let record = Record::new(rival.name).key("rival").partition(partition.partition);
-            let offset = producer.send(&partition.topic, record).unwrap().wait().unwrap().offset;
+            let offset = match producer.send(&partition.topic, record).and_then(taffrail::Delivery::wait) {
+                Err(Error::Tier { problem: TierProblem::Diverged, .. })
+                    if matches!(rival.name, "original" | "copy") =>
+                {
+                    continue;
+                }
+                sent => sent.unwrap().offset,
+            };
             self.trace.log(format_args!("the {} log appends to {partition} at {offset}", rival.name));
             contents.insert(offset, KeyValue { key: Some("rival".to_owned()), value: Some(rival.name.to_owned()) });
         }

@@ -68,7 +68,7 @@ pub(crate) use command::{
 };
 pub(crate) use history::MetadataPosition;
 pub(crate) use image::capacity::MAX_SNAPSHOT_BYTES;
-#[cfg(feature = "cluster")]
+#[cfg(any(feature = "cluster", feature = "tiering"))]
 pub(crate) use image::settings::SettingName;
 pub(crate) use image::settings::Settings;
 pub(crate) use image::{MetadataImage, PendingDeletion, TopicImage};

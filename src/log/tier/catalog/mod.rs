@@ -3,19 +3,21 @@
 //! Every write is conditional on a version that was just read and checked, and never lowers the catalog's metadata
 //! version. A stale controller or a late request can therefore only make the active controller read again.
 
+#[cfg(feature = "cluster")]
+pub(crate) mod retirement;
 mod sweeper;
 mod writer;
 
 use std::sync::Arc;
 
-use super::catalog_check;
 use super::catalog_gate::CatalogGate;
-use crate::error::{Error, Result};
-use crate::log::metadata::cache::MetadataCache;
+use super::trigger::Trigger;
+use crate::clock::MonotonicTime;
+use crate::error::{Error, Result, TierProblem};
 use crate::log::metadata::controller_client::{ControllerClient, ControllerMode};
 use crate::log::metadata::state_machine::{Command, MetadataImage, Reply};
-use crate::log::runtime::executor::{BoxFuture, Executor, race};
-use crate::tiering::bucket::{Replacement, StoreBackoff, Stored};
+use crate::log::runtime::executor::{BoxFuture, race};
+use crate::tiering::bucket::{RETRY_TIME, Replacement, StoreBackoff, Stored};
 use crate::tiering::format::{CATALOG_KEY, Catalog};
 use crate::tiering::store::ObjectVersion;
 use crate::util::sync::{self, Notify};
@@ -38,17 +40,15 @@ pub(crate) trait CatalogController: Sync {
 /// Maintains the catalog until the future is dropped.
 pub(crate) async fn run(gate: &CatalogGate, controller: &dyn CatalogController) {
     let client = CatalogClient { gate, controller };
-    let sweeper = sweeper::SweepTrigger::default();
+    let sweeper = Trigger::default();
     race(Box::pin(writer::run(client, &sweeper)), Box::pin(sweeper::run(client, &sweeper))).await;
 }
 
 /// Starts [`run`] for a standalone log.
-pub(crate) fn start_standalone(gate: &Arc<CatalogGate>, client: &Arc<ControllerClient>, metadata: &Arc<MetadataCache>) {
-    let executor = gate.remote.executor();
-    let controller =
-        Standalone { executor: Arc::clone(executor), client: Arc::clone(client), metadata: Arc::clone(metadata) };
-    let gate = Arc::clone(gate);
-    executor.spawn_detached(Box::pin(async move { run(&gate, &controller).await }));
+pub(super) fn start_standalone(controller: ControllerLink) {
+    let gate = Arc::clone(&controller.gate);
+    gate.add_own_version(controller.image().catalog_version());
+    gate.remote.executor().spawn_detached(Box::pin(async move { run(&controller.gate, &controller).await }));
 }
 
 /// The requests that the writer and the sweeper have in common.
@@ -61,11 +61,18 @@ struct CatalogClient<'a> {
 impl CatalogClient<'_> {
     /// Reads the catalog and checks it against the metadata. Returns `None` if it was never written.
     async fn load(self) -> Result<Option<Stored<Catalog>>> {
-        let remote = &self.gate.remote;
-        let stored = catalog_check::load(remote, &self.controller.image()).await?;
-        if let Some(stored) = &stored {
-            catalog_check::check_not_ahead(&remote.bucket, &stored.value, &self.controller.image())?;
+        let stored = self.gate.load(&self.controller.image()).await?;
+        if let Some(stored) = &stored
+            && stored.value.metadata_version > self.controller.image().catalog_version()
+        {
+            let is_active = self.controller.is_active().await;
+            if !is_active {
+                let detail = "a later controller has written the object";
+                return Err(self.gate.remote.bucket.error(CATALOG_KEY, TierProblem::Unavailable, detail));
+            }
+            self.gate.check_not_ahead(&stored.value, &self.controller.image())?;
         }
+        self.gate.remote.check_no_conflict()?;
         Ok(stored)
     }
 
@@ -73,6 +80,7 @@ impl CatalogClient<'_> {
     async fn replace(self, mut catalog: Catalog, expected: Option<ObjectVersion>) -> Result<bool> {
         let remote = &self.gate.remote;
         self.gate.probe().await?;
+        self.gate.add_own_version(catalog.metadata_version);
         catalog.write_id = remote.env().next_seed();
         let outcome = remote.call(move |bucket| bucket.replace(CATALOG_KEY, &catalog, expected.as_ref())).await;
         if let Err(error) = &outcome {
@@ -92,24 +100,51 @@ impl CatalogClient<'_> {
     }
 }
 
-struct Standalone {
-    executor: Arc<Executor>,
-    client: Arc<ControllerClient>,
-    metadata: Arc<MetadataCache>,
+/// Any node's connection to the controller.
+#[derive(Clone)]
+pub(crate) struct ControllerLink {
+    pub(super) gate: Arc<CatalogGate>,
+    pub(super) client: Arc<ControllerClient>,
 }
 
-impl CatalogController for Standalone {
+impl ControllerLink {
+    /// Returns an image with everything that was committed before the call.
+    pub(super) async fn latest_image(&self) -> Result<sync::Arc<MetadataImage>> {
+        self.client.sync_metadata(self.deadline()).await?;
+        Ok(self.image())
+    }
+
+    /// Stores this node's changes to the conflicts in the metadata.
+    pub(super) async fn save_conflicts(&self) -> Result<()> {
+        let conflicts = &self.gate.remote.conflicts;
+        let changes = conflicts.unsaved_changes();
+        if !changes.is_empty() {
+            self.execute(Command::ChangeSettings { changes: changes.clone() }).await?;
+            conflicts.mark_saved(&changes);
+        }
+        Ok(())
+    }
+
+    fn deadline(&self) -> MonotonicTime {
+        self.gate.remote.executor().now().after(RETRY_TIME)
+    }
+}
+
+impl CatalogController for ControllerLink {
     fn image(&self) -> sync::Arc<MetadataImage> {
-        self.metadata.image()
+        self.gate.metadata.image()
     }
 
     fn changed(&self) -> &Notify {
-        self.metadata.changed()
+        self.gate.changed()
     }
 
     fn execute(&self, command: Command) -> BoxFuture<'_, Result<Reply>> {
+        if let Some(member) = self.client.cluster() {
+            return member.execute(command, self.deadline());
+        }
         let client = Arc::clone(&self.client);
-        Box::pin(self.executor.run_blocking(move || {
+        Box::pin(self.gate.remote.executor().run_blocking(move || {
             let ControllerMode::Standalone(controller) = client.mode() else {
                 return Err(Error::Internal { reason: "the log is not standalone" });
             };
@@ -120,6 +155,6 @@ impl CatalogController for Standalone {
     }
 
     fn is_active(&self) -> BoxFuture<'_, bool> {
-        Box::pin(std::future::ready(true))
+        Box::pin(std::future::ready(self.client.cluster().is_none()))
     }
 }

@@ -3,18 +3,17 @@
 //! A stale leader or a late request can add objects to such a tier. It is therefore swept at growing intervals, and
 //! leaves the catalog only when it has been empty for a day.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::CatalogClient;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Result, TierProblem};
 use crate::log::tier::remote::Remote;
+use crate::log::tier::trigger::Trigger;
 use crate::tiering::bucket::{StoreBackoff, Stored};
 use crate::tiering::format::{CATALOG_KEY, Catalog, DeletedTier, PROBE_KEY, tier_prefix};
 use crate::types::{TierId, Timestamp};
 use crate::util::collections::{SortedMap, SortedSet};
-use crate::util::sync::Notify;
 
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_INTERVAL: Duration = Duration::from_secs(60 * 60);
@@ -22,33 +21,18 @@ const MAX_INTERVAL: Duration = Duration::from_secs(60 * 60);
 const QUIET_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
 const MAX_REPORTED_PREFIXES: usize = 10;
 
-/// Lets the writer wake the sweeper.
-#[derive(Default)]
-pub(super) struct SweepTrigger {
-    is_requested: AtomicBool,
-    requested: Notify,
-}
-
-impl SweepTrigger {
-    pub(super) fn request_sweep(&self) {
-        self.is_requested.store(true, Ordering::Release);
-        self.requested.notify();
-    }
-}
-
 /// Runs until the future is dropped. Sends no request before the first trigger.
-pub(super) async fn run(client: CatalogClient<'_>, trigger: &SweepTrigger) {
+pub(super) async fn run(client: CatalogClient<'_>, trigger: &Trigger) {
     let executor = client.gate.remote.executor();
     let mut sweeper = Sweeper { client, schedules: SortedMap::new(), has_listed_prefixes: false };
     loop {
-        let requested = trigger.requested.until_true(|| trigger.is_requested.load(Ordering::Acquire));
+        let requested = trigger.wait();
         match sweeper.schedules.values().map(|schedule| schedule.next_sweep).min() {
             Some(deadline) => {
                 executor.timeout_at(deadline, requested).await;
             }
             None => requested.await,
         }
-        trigger.is_requested.store(false, Ordering::Release);
         let mut backoff = StoreBackoff::default();
         while let Err(error) = sweeper.run_round().await {
             client.back_off("remove deleted topics from the object store", &error, &mut backoff).await;

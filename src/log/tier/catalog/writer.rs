@@ -3,19 +3,19 @@
 use std::sync::Arc;
 
 use super::CatalogClient;
-use super::sweeper::SweepTrigger;
 use crate::error::{Error, Result, TierProblem};
 use crate::log::metadata::state_machine::{BucketIdentity, Command, MetadataImage};
 use crate::log::runtime::environment::mix_seed;
 use crate::log::runtime::executor::race;
 use crate::log::tier::catalog_check::describe_topics;
 use crate::log::tier::remote::Remote;
+use crate::log::tier::trigger::Trigger;
 use crate::tiering::bucket::{Bucket, StoreBackoff, Stored};
 use crate::tiering::format::{Catalog, DeletedTier};
 use crate::types::{LeaderEpoch, TierId};
 
 /// Runs until the future is dropped. The two parts are separate, so that a topic gets its id even if the store hangs.
-pub(super) async fn run(client: CatalogClient<'_>, sweeper: &SweepTrigger) {
+pub(super) async fn run(client: CatalogClient<'_>, sweeper: &Trigger) {
     race(assign_tiers(client), write_changes(client, sweeper)).await;
 }
 
@@ -34,7 +34,7 @@ async fn assign_tiers(client: CatalogClient<'_>) {
     }
 }
 
-async fn write_changes(client: CatalogClient<'_>, sweeper: &SweepTrigger) {
+async fn write_changes(client: CatalogClient<'_>, sweeper: &Trigger) {
     let controller = client.controller;
     let mut written_version = 0;
     let mut backoff = StoreBackoff::default();
@@ -50,7 +50,7 @@ async fn write_changes(client: CatalogClient<'_>, sweeper: &SweepTrigger) {
         if result.is_ok() {
             client.gate.invalidate();
             if written_version == 0 || !image.retired_tiers().is_empty() {
-                sweeper.request_sweep();
+                sweeper.fire();
             }
             result = confirm(client, &image, identity).await;
         }

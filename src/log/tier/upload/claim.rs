@@ -1,14 +1,15 @@
 //! Makes a leader the only writer of a manifest.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::error::{Error, Result, TierProblem};
-use crate::log::tier::catalog_gate::CatalogGate;
+use crate::log::tier::catalog_gate::{self, CatalogGate};
 use crate::log::tier::remote::Remote;
 use crate::tiering::ObjectVersion;
 use crate::tiering::bucket::{Bucket, Replacement, Stored};
 use crate::tiering::format::{Manifest, PartitionPrefix, Writer};
-use crate::types::LeaderEpoch;
+use crate::types::{LeaderEpoch, Offset};
 
 /// A manifest that a leader has read, and is entitled to claim.
 pub(crate) struct Claimable {
@@ -24,7 +25,7 @@ impl Claimable {
     pub(crate) async fn read(gate: &CatalogGate, prefix: PartitionPrefix, leader_epoch: LeaderEpoch) -> Result<Self> {
         let generation = loop {
             let changed = gate.next_change();
-            match gate.authorize(prefix).await? {
+            match gate.authorize(prefix, catalog_gate::MAX_AGE).await? {
                 Some(generation) => break generation,
                 None => changed.await,
             }
@@ -69,6 +70,12 @@ fn read_unless_new(bucket: &Bucket, prefix: PartitionPrefix) -> Result<Option<St
 
 pub(crate) fn manifest_gone(bucket: &Bucket, prefix: PartitionPrefix) -> Error {
     bucket.error(&prefix.manifest_key(), TierProblem::Missing, "the manifest existed before, but is gone")
+}
+
+pub(crate) fn manifest_outdated(bucket: &Bucket, prefix: PartitionPrefix, lacking: Range<Offset>) -> Error {
+    let Range { start, end } = lacking;
+    let detail = format!("the manifest is an earlier version, which lacks the uploaded offsets {start}..{end}");
+    bucket.error(&prefix.manifest_key(), TierProblem::Diverged, detail)
 }
 
 /// Returns the error of `writer` after it has lost a manifest to `successor`.

@@ -12,9 +12,10 @@ use super::output_barrier::{OutputBarrier, OutputWait};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result, TierProblem};
 use crate::log::runtime::executor::race;
+use crate::log::tier::catalog_gate::{self, CatalogGate};
 use crate::partition::Destruction;
 use crate::tiering::ObjectVersion;
-use crate::tiering::bucket::{Replacement, StoreBackoff, Stored};
+use crate::tiering::bucket::{Replacement, StoreBackoff, Stored, is_fault};
 use crate::tiering::format::{Encoded, Manifest};
 use crate::types::Offset;
 use crate::util::mutants;
@@ -26,6 +27,7 @@ const MIN_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// Writes the manifest of one partition under one claim. Its methods fail only if the claim is lost.
 pub(crate) struct Committer {
     led: Arc<LedPartition>,
+    gate: Arc<CatalogGate>,
     objects: Arc<Mutex<ClaimObjects>>,
     output: OutputWait,
     draft: Draft,
@@ -36,6 +38,7 @@ pub(crate) struct Committer {
 impl Committer {
     pub(crate) fn new(
         led: Arc<LedPartition>,
+        gate: Arc<CatalogGate>,
         objects: Arc<Mutex<ClaimObjects>>,
         barrier: &Arc<OutputBarrier>,
         claimed: Stored<Manifest>,
@@ -43,7 +46,7 @@ impl Committer {
         let output = OutputWait::new(barrier, &claimed.value);
         let draft = Draft::new(led.prefix, claimed.value);
         let next_commit = led.remote.executor().now().after(MIN_COMMIT_INTERVAL);
-        Self { led, objects, output, draft, version: claimed.version, next_commit }
+        Self { led, gate, objects, output, draft, version: claimed.version, next_commit }
     }
 
     /// Replaces all objects in one commit, once the copier has uploaded the offsets from `start` to `end` again.
@@ -162,6 +165,7 @@ impl Committer {
             self.output.wait(&self.led).await;
         }
         self.draft.manifest.may_be_ahead_of_output = !self.output.has_caught_up();
+        self.check_catalog().await?;
         mutants::inject!(
             TIER_DELETES_BEFORE_COMMIT,
             self.objects.lock().add_garbage(mem::take(&mut self.draft.garbage))
@@ -184,6 +188,24 @@ impl Committer {
         let garbage = mem::take(&mut self.draft.garbage);
         self.objects.lock().record_commit(manifest, &added, garbage);
         Ok(())
+    }
+
+    /// Fails if a restore could no longer find the manifest. Waits while the store does not answer.
+    async fn check_catalog(&self) -> Result<()> {
+        let mut backoff = StoreBackoff::default();
+        loop {
+            match self.gate.check_listed(self.led.prefix, catalog_gate::MAX_AGE).await {
+                Err(error) if !is_fault(&error) => self.led.back_off(Activity::Commit, &error, &mut backoff).await,
+                // A takeover includes these records if it has not claimed the manifest yet.
+                Err(Error::Tier { problem: TierProblem::Fenced, .. }) if self.only_adds_records() => return Ok(()),
+                result => return result,
+            }
+        }
+    }
+
+    fn only_adds_records(&self) -> bool {
+        let committed = self.objects.lock().in_use().manifest;
+        self.draft.manifest.log_start == committed.log_start && !self.draft.garbage.needs_sweep
     }
 
     fn explain_conflict(&self, current: Option<Stored<Manifest>>) -> Error {

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use crate::clock::MonotonicTime;
 use crate::config::TopicTiering;
-use crate::error::{Corruption, Error, Result, TierProblem};
+use crate::error::{Corruption, Error, Result};
 use crate::log::group::state_machine::OFFSETS_TOPIC;
+use crate::log::metadata::state_machine::MetadataImage;
 use crate::log::replica::Replica;
 use crate::log::tier::remote::Remote;
 use crate::partition::{Destruction, Partition, UploadStatus};
@@ -94,6 +95,13 @@ impl LedPartition {
     /// Returns `false` until the replica has become the leader, and from when it resigns.
     pub(crate) fn is_leading(&self) -> bool {
         self.replica.check_leader(Some(self.epoch)).is_ok()
+    }
+
+    /// Returns `true` if `image` has this tier, and no later leader epoch.
+    pub(crate) fn is_leader_in(&self, image: &MetadataImage) -> bool {
+        let Some(topic) = image.topic(&self.partition().name().topic) else { return false };
+        let partition = topic.partitions.get(self.prefix.partition as usize);
+        topic.tier == Some(self.prefix.tier) && partition.is_none_or(|found| found.state.leader_epoch <= self.epoch)
     }
 
     pub(crate) async fn until_permitted(&self, destruction: Destruction) {
@@ -189,14 +197,8 @@ impl LedPartition {
         }
     }
 
-    /// Reports an error, and waits until the next attempt. If the manifest is unusable, the local segments may be the
-    /// only readable copy, so they stay on the disk.
+    /// Reports an error, and waits until the next attempt.
     pub(crate) async fn back_off(&self, activity: Activity, error: &Error, backoff: &mut StoreBackoff) {
-        if let Error::Tier { problem: TierProblem::Missing | TierProblem::Corrupt | TierProblem::Diverged, .. } = error
-            && matches!(activity, Activity::Claim | Activity::Commit)
-        {
-            self.partition().suspend_eviction(self.prefix.tier);
-        }
         let error = &self.with_remedy(error);
         let failure = Failure { error: error.clone(), time: self.remote.executor().now() };
         self.progress.lock().failures.insert(activity, failure);
@@ -224,7 +226,7 @@ impl LedPartition {
         self.progress.lock().failures = SortedMap::new();
     }
 
-    /// Repeats `attempt` until it succeeds.
+    /// Repeats `attempt` until it succeeds. Makes none while the log is in conflict with the bucket.
     pub(crate) async fn retry<T, F: Future<Output = Result<T>>>(
         &self,
         activity: Activity,
@@ -232,7 +234,11 @@ impl LedPartition {
     ) -> T {
         let mut backoff = StoreBackoff::default();
         loop {
-            let error = match attempt().await {
+            let result = match self.remote.check_no_conflict() {
+                Ok(()) => attempt().await,
+                Err(error) => Err(error),
+            };
+            let error = match result {
                 Ok(value) => {
                     self.clear_failure(activity);
                     return value;

@@ -159,6 +159,10 @@ impl ClaimObjects {
         self.garbage.needs_sweep || !self.garbage.keys.is_empty()
     }
 
+    pub(crate) fn take_expired_keys(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.garbage.keys)
+    }
+
     pub(crate) fn take_garbage(&mut self) -> Garbage {
         std::mem::take(&mut self.garbage)
     }

@@ -7,7 +7,9 @@ use super::led_partition::{Activity, LedPartition};
 use super::objects::ClaimObjects;
 use crate::error::Result;
 use crate::partition::Destruction;
+use crate::tiering::bucket::{Bucket, is_fault};
 use crate::tiering::format::{Manifest, ObjectId, Page};
+use crate::tiering::manifest_reader::ManifestReader;
 use crate::util::sync::Mutex;
 
 /// A write can take effect long after its writer has given up, so a sweep after each claim is not enough.
@@ -44,7 +46,32 @@ impl Sweeper {
         }
     }
 
+    /// Waits while a fault suggests that an unlisted object could be the last copy. Retention continues meanwhile.
+    async fn wait_for_evidence(&self) {
+        while !self.led.partition().permits(Destruction::Sweep) {
+            let count = self.led.poll_count();
+            self.led.changed.until_true(|| self.led.poll_count() != count).await;
+            let expired = self.objects.lock().take_expired_keys();
+            self.delete(expired).await;
+        }
+    }
+
+    /// Looks for missing objects whose records are still on the disk. The partition hears of them from the bucket.
+    async fn look_for_missing_objects(&self) {
+        let prefix = self.led.prefix;
+        let manifest = self.objects.lock().in_use().manifest;
+        let offsets = self.led.partition().local_log_start_offset()..manifest.end;
+        let check = move |bucket: &Bucket| match ManifestReader::new(bucket.clone(), prefix, manifest)
+            .check_objects_exist(offsets)
+        {
+            Err(error) if is_fault(&error) => Ok(()),
+            result => result,
+        };
+        self.led.retry_request(Activity::Sweep, check).await;
+    }
+
     async fn sweep(&self) {
+        self.look_for_missing_objects().await;
         let mut after: Option<String> = None;
         loop {
             let prefix = self.led.prefix.to_string();
@@ -54,7 +81,7 @@ impl Sweeper {
             after = Some(last.clone());
             // Each attempt uses the latest manifest, because retention may have deleted a page of an earlier one.
             let unused = self.led.retry(Activity::Sweep, || self.select_unused(&keys)).await;
-            self.led.until_permitted(Destruction::Sweep).await;
+            self.wait_for_evidence().await;
             self.delete(unused).await;
         }
     }

@@ -1,8 +1,9 @@
 //! Claims the manifest of a partition, and runs the tasks that need the claim.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use super::claim::{Claimable, manifest_gone};
+use super::claim::{Claimable, manifest_gone, manifest_outdated};
 use super::committer::{Committer, is_worth_replacing};
 use super::copier::Copier;
 use super::led_partition::{Activity, LedPartition};
@@ -10,9 +11,11 @@ use super::objects::ClaimObjects;
 use super::resources::CopyResources;
 use super::sweeper::Sweeper;
 use crate::error::{Error, Result, TierProblem};
+use crate::log::tier::catalog::ControllerLink;
 use crate::log::tier::catalog_gate::CatalogGate;
+use crate::log::tier::trust::conflicts::Scope;
 use crate::partition::Partition;
-use crate::tiering::bucket::{StoreBackoff, Stored};
+use crate::tiering::bucket::{StoreBackoff, Stored, is_fault};
 use crate::tiering::format::Manifest;
 use crate::types::Offset;
 use crate::util::sync::Mutex;
@@ -21,6 +24,7 @@ use crate::util::sync::Mutex;
 pub(crate) struct Uploader {
     led: Arc<LedPartition>,
     gate: Arc<CatalogGate>,
+    controller: ControllerLink,
     resources: Arc<CopyResources>,
     /// The end of the records that the leader found in its log. They are uploaded at once, because frequent restarts or
     /// elections could otherwise keep the upload interval from ever passing.
@@ -36,9 +40,9 @@ enum Plan {
 }
 
 impl Uploader {
-    pub(crate) fn new(led: Arc<LedPartition>, gate: Arc<CatalogGate>, resources: Arc<CopyResources>) -> Self {
+    pub(crate) fn new(led: Arc<LedPartition>, controller: ControllerLink, resources: Arc<CopyResources>) -> Self {
         let inherited_end = led.partition().log_end_offset();
-        Self { led, gate, resources, inherited_end }
+        Self { led, gate: Arc::clone(&controller.gate), controller, resources, inherited_end }
     }
 
     pub(crate) async fn run(self) {
@@ -56,7 +60,19 @@ impl Uploader {
         // Never claim again, or two copies of a log would take turns. The error stays listed while it is repeated.
         loop {
             self.led.back_off(Activity::Claim, &fenced, &mut backoff).await;
+            let has_rival = self.is_rightful_writer().await;
+            if has_rival {
+                self.led.remote.conflicts.add(&self.led.prefix.manifest_key(), Scope::Log);
+            }
         }
+    }
+
+    /// Returns `true` if it is certain that neither a takeover nor an election has replaced this leader. Only another
+    /// copy of the log can then have fenced it.
+    async fn is_rightful_writer(&self) -> bool {
+        let Ok(Some(_)) = self.gate.authorize(self.led.prefix, Duration::ZERO).await else { return false };
+        let Ok(image) = self.controller.latest_image().await else { return false };
+        self.led.is_leader_in(&image)
     }
 
     /// Returns `Ok` if the manifest should be claimed again at once.
@@ -64,6 +80,7 @@ impl Uploader {
         let claimable = Claimable::read(&self.gate, self.led.prefix, self.led.epoch).await?;
         self.download_before_claim(&claimable.manifest).await?;
         let plan = self.plan(&claimable).await?;
+        self.led.remote.conflicts.remove(&self.led.prefix.manifest_key());
         let Some(claimed) = claimable.claim(&self.led.remote).await? else { return Ok(()) };
         self.led.clear_all_failures();
         self.upload(claimed, plan).await
@@ -76,12 +93,20 @@ impl Uploader {
             return Err(manifest_gone(&led.remote.bucket, led.prefix));
         }
         let manifest = &claimable.manifest;
+        let tiered_offset = led.partition().tiered_offset().unwrap_or_default();
+        if manifest.end < tiered_offset {
+            return Err(manifest_outdated(&led.remote.bucket, led.prefix, manifest.end..tiered_offset));
+        }
         let mut contradiction = self.find_contradiction(manifest).await?;
+        if contradiction.is_none() {
+            contradiction = self.find_foreign_records(manifest).await?;
+        }
         // Any other leader has the history of its predecessors, and may merely have missed their last deletion.
         if contradiction.is_none() && led.replica.is_standalone() {
             contradiction = self.unknown_deletion(manifest);
         }
         if let Some(contradiction) = contradiction {
+            self.record_conflict(manifest).await?;
             let detail = format!("the manifest contradicts the log of {}: {contradiction}", led.partition().name());
             return Err(led.remote.bucket.error(&led.prefix.manifest_key(), TierProblem::Diverged, detail));
         }
@@ -129,6 +154,44 @@ impl Uploader {
         }
     }
 
+    /// Detects records that no predecessor can have uploaded, even if either side has deleted them since.
+    async fn find_foreign_records(&self, manifest: &Arc<Manifest>) -> Result<Option<String>> {
+        let partition = self.led.partition();
+        let is_known = Some(manifest.end) <= partition.tiered_offset();
+        let was_compared = !manifest.objects.is_empty() && manifest.end > partition.local_log_start_offset();
+        if is_known || was_compared {
+            return Ok(None);
+        }
+        let is_own = self.has_written(manifest).await?;
+        let is_beyond_log = !is_own && manifest.end > partition.inherited_end();
+        let earlier_conflict = self.led.remote.conflicts.all().remove(&self.led.prefix.manifest_key());
+        if is_beyond_log || earlier_conflict == Some(Scope::Log) {
+            return Ok(Some(format!(
+                "another copy of this log has uploaded the records before offset {}",
+                manifest.end
+            )));
+        }
+        Ok(None)
+    }
+
+    async fn record_conflict(&self, manifest: &Arc<Manifest>) -> Result<()> {
+        let is_own = self.has_written(manifest).await?;
+        let scope = if is_own { Scope::Partition } else { Scope::Log };
+        // A replica that has resigned may have changed its log during the comparison.
+        if self.led.is_leading() {
+            self.led.remote.conflicts.add(&self.led.prefix.manifest_key(), scope);
+        }
+        Ok(())
+    }
+
+    /// Returns `true` if this directory is known to have written the manifest. Only a standalone log records that.
+    async fn has_written(&self, manifest: &Arc<Manifest>) -> Result<bool> {
+        let Some(sequences) = self.led.remote.sequences.clone() else { return Ok(false) };
+        let prefix = self.led.prefix;
+        let recorded = self.led.remote.call(move |_| sequences.get(prefix)).await?;
+        Ok(recorded >= Some(manifest.sequence))
+    }
+
     /// Fails if the log has deleted the records that it should compare with a manifest from another copy of the log.
     async fn check_deleted_records(&self, manifest: &Arc<Manifest>) -> Result<()> {
         let partition = self.led.partition();
@@ -145,7 +208,11 @@ impl Uploader {
         let Some(sequences) = self.led.remote.sequences.clone() else { return Ok(()) };
         let prefix = self.led.prefix;
         let manifest = Arc::clone(manifest);
-        self.led.remote.call(move |bucket| sequences.check(bucket, prefix, &manifest)).await
+        let result = self.led.remote.call(move |bucket| sequences.check(bucket, prefix, &manifest)).await;
+        if result.as_ref().is_err_and(is_fault) {
+            self.led.remote.conflicts.add(&prefix.manifest_key(), Scope::Log);
+        }
+        result
     }
 
     /// Detects a manifest that would make the log delete records which it has never uploaded. Without objects, nothing
@@ -170,7 +237,13 @@ impl Uploader {
             let copier = Copier::new(Arc::clone(led), Arc::clone(&self.resources), Arc::clone(&objects), due);
             executor.spawn(copier.run())
         };
-        let mut committer = Committer::new(Arc::clone(led), Arc::clone(&objects), &self.resources.barrier, claimed);
+        let mut committer = Committer::new(
+            Arc::clone(led),
+            Arc::clone(&self.gate),
+            Arc::clone(&objects),
+            &self.resources.barrier,
+            claimed,
+        );
         if plan == Plan::Extend {
             let _copier = start_copier(tiered_offset..self.inherited_end);
             return committer.run().await;

@@ -25,7 +25,7 @@ impl Settings {
     }
 
     /// Returns the entities that have the setting `name` in ascending order, each with its value.
-    #[cfg(feature = "wire")]
+    #[cfg(any(feature = "wire", feature = "tiering"))]
     pub(crate) fn entities(&self, name: SettingName) -> impl Iterator<Item = (&str, &str)> {
         let prefix = name.key("");
         self.0.range(prefix.clone()..).map_while(move |(key, value)| {
@@ -74,18 +74,18 @@ impl fmt::Debug for Settings {
 }
 
 /// The name of a setting. It must not contain `/`.
-#[cfg(feature = "cluster")]
+#[cfg(any(feature = "cluster", feature = "tiering"))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SettingName(pub(crate) &'static str);
 
-#[cfg(feature = "cluster")]
+#[cfg(any(feature = "cluster", feature = "tiering"))]
 impl SettingName {
     fn key(self, entity: &str) -> String {
         format!("{}/{entity}", self.0)
     }
 }
 
-#[cfg(feature = "wire")]
+#[cfg(any(feature = "wire", feature = "tiering"))]
 impl SettingChange {
     pub(crate) fn new(name: SettingName, entity: &str, value: Option<String>) -> Self {
         Self { key: name.key(entity), value }

@@ -1,0 +1,69 @@
+//! Delays the deletion of a tier until a cluster that has just started knows that its disks are current.
+//!
+//! Only the leaders can compare the manifests with their logs, and they cannot once the topic is gone.
+
+use std::sync::Weak;
+use std::time::Duration;
+
+use crate::error::{Result, TierProblem};
+use crate::log::fetch::partition_client::RetryPolicy;
+use crate::log::fetch::read_service::{LeaderStats, PartitionQuery};
+use crate::log::metadata::state_machine::{Command, MetadataImage, TopicImage};
+use crate::log::tier::catalog_gate::CatalogGate;
+use crate::tiering::format::CATALOG_KEY;
+
+/// The time after the store's first answer in which the leaders are elected and read their manifests. A topic must be
+/// deletable even if they never do.
+const STARTUP_TIME: Duration = Duration::from_secs(20);
+const STORE_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Returns once the controller may execute `command`. Fails if neither it nor the leaders have reached the store yet.
+pub(crate) async fn wait_for_leaders(gate: &CatalogGate, command: &Command, image: &MetadataImage) -> Result<()> {
+    let Some(topic) = topic_that_loses_its_tier(command, image) else { return Ok(()) };
+    let remote = &gate.remote;
+    let executor = remote.executor();
+    loop {
+        let has_started = gate.first_answer.get().is_some_and(|time| executor.now().since(*time) >= STARTUP_TIME);
+        if has_started || remote.conflicts.blocking_key().is_some() {
+            return Ok(());
+        }
+        let is_claimed = is_claimed(gate, topic).await;
+        if is_claimed {
+            return Ok(());
+        }
+        if gate.first_answer.get().is_none() {
+            // Any answer will do, and the catalog's writer reports the errors.
+            executor.timeout_at(executor.now().after(STORE_TIMEOUT), gate.load(image)).await;
+        }
+        if gate.first_answer.get().is_none() {
+            let detail = format!("cannot delete the uploads of topic {} before the store has responded", topic.name);
+            return Err(remote.bucket.error(CATALOG_KEY, TierProblem::Unavailable, detail));
+        }
+        executor.sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn topic_that_loses_its_tier<'a>(command: &Command, image: &'a MetadataImage) -> Option<&'a TopicImage> {
+    let topic = match command {
+        Command::DeleteTopic { name } => image.topic(name)?,
+        Command::DeleteTopicById { id } => image.topic_by_id(*id)?,
+        Command::SetTopicConfig { name, config } | Command::UpdateTopicConfig { name, config, .. }
+            if !config.tiering.is_enabled =>
+        {
+            image.topic(name)?
+        }
+        _ => return None,
+    };
+    if topic.config.tiering.is_enabled && image.bucket()?.is_published { Some(topic) } else { None }
+}
+
+/// Returns `true` if the leaders of all partitions have accepted their manifests.
+async fn is_claimed(gate: &CatalogGate, topic: &TopicImage) -> bool {
+    let Some(leaders) = gate.leaders.get().and_then(Weak::upgrade) else { return false };
+    let queries: Vec<_> =
+        (0..topic.config.partitions).map(|index| PartitionQuery::new(topic.id, index, None)).collect();
+    let has_manifest = |leader: LeaderStats| leader.stats.tier.is_some_and(|tier| tier.remote_bytes.is_some());
+    let responses = leaders.stats(&queries, RetryPolicy::BestEffort).await;
+    responses.into_iter().all(|response| response.is_ok_and(has_manifest))
+}

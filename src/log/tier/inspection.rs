@@ -1,0 +1,145 @@
+//! Inspects a replica's objects before an eviction and after a fault. Leaders and followers do the same.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::catalog_gate::CatalogGate;
+use super::upload::claim::{manifest_gone, manifest_outdated};
+use crate::error::Error;
+use crate::log::runtime::executor::race;
+use crate::partition::{Fault, Partition};
+use crate::tiering::bucket::{Bucket, StoreBackoff, is_fault};
+use crate::tiering::format::PartitionPrefix;
+use crate::tiering::manifest_reader::ManifestReader;
+use crate::types::Offset;
+use crate::util::sync::Mutex;
+
+/// The longest time for which a slow store delays an eviction.
+const MAX_EVICTION_DELAY: Duration = Duration::from_secs(5);
+
+/// The work on one replica, which lasts while it has faults or an eviction is due.
+pub(super) struct Inspection {
+    pub(super) gate: Arc<CatalogGate>,
+    pub(super) prefix: PartitionPrefix,
+    pub(super) partition: Partition,
+}
+
+/// An error, and the part of the bucket that was being read.
+type Failure = (Fault, Error);
+
+impl Inspection {
+    pub(super) fn is_needed(partition: &Partition) -> bool {
+        !partition.faults().is_empty() || partition.requested_eviction().is_some()
+    }
+
+    pub(super) async fn run(self) {
+        self.resolve_faults().await;
+        let Some(end) = self.partition.requested_eviction() else { return };
+        race(self.check_before_eviction(end), self.evict_periodically()).await;
+        self.evict(end).await;
+        self.resolve_faults().await;
+    }
+
+    /// Checks that the catalog, the manifest and the objects of the local records below `end` still exist.
+    async fn check_before_eviction(&self, end: Offset) {
+        let offsets = self.partition.local_log_start_offset()..end;
+        let remote = &self.gate.remote;
+        let result = match self.read_manifest(remote.bucket.clone()).await {
+            Ok(mut reader) => remote.call(move |_| reader.check_objects_exist(offsets)).await,
+            Err(error) => Err(error),
+        };
+        // Any other error contradicts nothing, and the uploader reports an outage.
+        if result.is_err_and(|error| is_fault(&error)) {
+            self.partition.update_faults(self.prefix.tier, |faults| faults.add_seen(Fault::Manifest));
+        }
+    }
+
+    async fn evict_periodically(&self) {
+        loop {
+            self.gate.remote.executor().sleep(MAX_EVICTION_DELAY).await;
+            if let Some(end) = self.partition.requested_eviction() {
+                self.evict(end).await;
+            }
+        }
+    }
+
+    async fn evict(&self, end: Offset) {
+        let remote = &self.gate.remote;
+        let partition = self.partition.clone();
+        match remote.executor().run_blocking(move || partition.evict(end)).await {
+            Ok(()) | Err(Error::Closed { .. }) => {}
+            Err(error) => remote.env().background_errors().report("remove uploaded segments from the disk", &error),
+        }
+    }
+
+    /// Returns once the bucket has none of the replica's faults any more.
+    async fn resolve_faults(&self) {
+        let mut backoff = StoreBackoff::default();
+        while let Some(fault) = self.partition.faults().first() {
+            let Err((found, error)) = self.inspect(fault).await else {
+                self.partition.update_faults(self.prefix.tier, |faults| faults.dismiss(fault));
+                continue;
+            };
+            if is_fault(&error) {
+                self.partition.update_faults(self.prefix.tier, |faults| {
+                    if found != Fault::Manifest {
+                        faults.dismiss(fault);
+                    }
+                    faults.confirm(found);
+                });
+            }
+            self.gate.remote.back_off("check the uploaded records", &error, &mut backoff).await;
+        }
+    }
+
+    async fn inspect(&self, fault: Fault) -> Result<(), Failure> {
+        let bucket = self.gate.remote.bucket.unobserved();
+        let reader = self.read_manifest(bucket).await.map_err(|error| (Fault::Manifest, error))?;
+        let Fault::Object(offset) = fault else { return Ok(()) };
+        let listed = reader.manifest.log_start..reader.manifest.end;
+        let reader = Arc::new(Mutex::new(reader));
+        let start = offset.max(listed.start);
+        if start < listed.end {
+            let shared = Arc::clone(&reader);
+            let object = self.gate.remote.call(move |_| shared.lock().object_at(start)).await;
+            let object = object.map_err(|error| (fault, error))?;
+            self.verify(&reader, start..object.end).await?;
+        }
+        if self.partition.faults().confirmed() == Some(fault) {
+            // Whatever damaged that object may have damaged others, whose records are still on this disk.
+            let local_start = self.partition.local_log_start_offset();
+            self.verify(&reader, local_start.max(listed.start)..listed.end).await?;
+        }
+        Ok(())
+    }
+
+    /// Downloads one chunk at a time, so that other requests can use the thread in between.
+    async fn verify(&self, reader: &Arc<Mutex<ManifestReader>>, offsets: Range<Offset>) -> Result<(), Failure> {
+        let mut offset = offsets.start;
+        while offset < offsets.end {
+            let reader = Arc::clone(reader);
+            let next = self.gate.remote.call(move |_| reader.lock().verify_chunk_at(offset)).await;
+            offset = next.map_err(|error| (Fault::Object(offset), error))?;
+        }
+        Ok(())
+    }
+
+    /// Fails unless the bucket is this log's, and has a manifest that reaches the offset that the leader has confirmed.
+    async fn read_manifest(&self, bucket: Bucket) -> Result<ManifestReader, Error> {
+        let prefix = self.prefix;
+        let confirmed_end = self.partition.confirmed_end();
+        if self.partition.tiered_offset() <= Some(Offset::ZERO) && confirmed_end == Offset::ZERO {
+            return Ok(ManifestReader::new(bucket, prefix, Arc::default()));
+        }
+        self.gate.check_listed(prefix, Duration::ZERO).await?;
+        let read = move |_: &Bucket| {
+            let manifest = bucket.manifest(prefix)?.ok_or_else(|| manifest_gone(&bucket, prefix))?.value;
+            if manifest.end < confirmed_end {
+                return Err(manifest_outdated(&bucket, prefix, manifest.end..confirmed_end));
+            }
+            Ok(ManifestReader::new(bucket, prefix, Arc::new(manifest)))
+        };
+        self.gate.remote.call(read).await
+    }
+}

@@ -1,0 +1,78 @@
+//! Tracks the faults in the bucket that concern one replica. Performs no I/O.
+//!
+//! A failed request only raises a suspicion, because a transfer can end early and retention can overtake a read. The
+//! node then inspects the bucket, and either dismisses or confirms the fault.
+
+use crate::types::Offset;
+use crate::util::collections::SortedSet;
+
+/// The part of the bucket that is missing, corrupt, outdated or another log's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Fault {
+    /// The page or data object that covers this offset.
+    Object(Offset),
+    /// The manifest, or the catalog that leads to it.
+    Manifest,
+}
+
+/// The faults that keep a replica from relying on the bucket.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Faults {
+    confirmed: Option<Fault>,
+    seen: SortedSet<Fault>,
+    /// Other replicas have seen these. Passing them on unconfirmed would let them circulate forever.
+    reported: SortedSet<Fault>,
+}
+
+impl Faults {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.first().is_none()
+    }
+
+    /// Returns the fault to inspect next.
+    pub(crate) fn first(&self) -> Option<Fault> {
+        self.announced().or_else(|| self.reported.first().copied())
+    }
+
+    pub(crate) const fn confirmed(&self) -> Option<Fault> {
+        self.confirmed
+    }
+
+    /// Returns the fault that the other replicas should hear about.
+    pub(crate) fn announced(&self) -> Option<Fault> {
+        self.confirmed.into_iter().chain(self.seen.first().copied()).min()
+    }
+
+    /// Returns the first offset of a damaged object. Only this must survive a restart, because a leader reads the
+    /// catalog and the manifest before it permits anything.
+    pub(crate) fn damaged_offset(&self) -> Option<Offset> {
+        match self.announced().into_iter().chain(self.reported.first().copied()).min()? {
+            Fault::Object(offset) => Some(offset),
+            Fault::Manifest => None,
+        }
+    }
+
+    pub(crate) fn add_seen(&mut self, fault: Fault) {
+        self.seen.insert(fault);
+    }
+
+    #[cfg(feature = "cluster")]
+    pub(crate) fn add_reported(&mut self, fault: Fault) {
+        self.reported.insert(fault);
+    }
+
+    /// Records a fault that an inspection has found. An unusable manifest does not displace a damaged object.
+    pub(crate) fn confirm(&mut self, fault: Fault) {
+        if fault != Fault::Manifest || self.confirmed.is_none() {
+            self.confirmed = Some(fault);
+        }
+    }
+
+    pub(crate) fn dismiss(&mut self, fault: Fault) {
+        self.seen.remove(&fault);
+        self.reported.remove(&fault);
+        if self.confirmed == Some(fault) {
+            self.confirmed = None;
+        }
+    }
+}

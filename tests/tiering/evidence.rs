@@ -1,0 +1,346 @@
+//! Faults in the bucket and old directories destroy no last copy.
+
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use taffrail::clock::Clock;
+use taffrail::config::TieringConfig;
+use taffrail::error::TierProblem;
+use taffrail::testkit::LogTestExt as _;
+use taffrail::tiering::{MemoryObjectStore, ObjectStore, PutCondition, RestoreMode, StoreFault};
+use taffrail::{Error, Log, Offset, ReadOptions, Record, Retention, Timestamp, TopicConfig};
+
+use crate::fixture::{Fixture, TOPIC, append, read_all, tiered_topic};
+use crate::support::cluster::TestCluster;
+
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const SETTLE: Duration = Duration::from_secs(10);
+
+pub(crate) fn keeping_all() -> TopicConfig {
+    tiered_topic().local_retention_bytes(None)
+}
+
+/// Of 60 records, those from offset 33 on stay on the disk. One object has the offsets 30..36.
+pub(crate) fn keeping_half() -> TopicConfig {
+    tiered_topic().local_retention_bytes(Some(20 * 171))
+}
+
+pub(crate) fn uploaded(config: TopicConfig) -> (Fixture, Log) {
+    let fixture = Fixture::new();
+    let log = fixture.open(config);
+    append(&log, 0..60);
+    fixture.run(&log, 8);
+    (fixture, log)
+}
+
+/// Returns three data nodes that have uploaded 60 records. The controller, node 0, has no replica.
+pub(crate) fn uploaded_cluster(config: TopicConfig) -> (Arc<MemoryObjectStore>, TestCluster) {
+    let store = Arc::new(MemoryObjectStore::new());
+    let shared = Arc::clone(&store);
+    let tiering = TieringConfig::new().object_bytes(1024);
+    let cluster = TestCluster::builder(3)
+        .customize(move |_, builder| builder.object_store(Arc::clone(&shared) as _).tiering(tiering))
+        .start();
+    cluster.create_topic(TOPIC, config);
+    append(&cluster.log(0), 0..60);
+    cluster.run_for(SETTLE);
+    (store, cluster)
+}
+
+pub(crate) fn local_start(log: &Log) -> u64 {
+    log.raw_partition(TOPIC, 0).unwrap().local_log_start_offset().0
+}
+
+pub(crate) fn local_starts(cluster: &TestCluster) -> [u64; 3] {
+    [1, 2, 3].map(|node| local_start(&cluster.log(node)))
+}
+
+pub(crate) fn delete(store: &MemoryObjectStore, pattern: &str) {
+    let keys: Vec<_> = contents(store, pattern).into_iter().map(|(key, _)| key).collect();
+    store.delete(&keys).unwrap();
+}
+
+pub(crate) fn corrupt(store: &MemoryObjectStore, pattern: &str) {
+    for (key, bytes) in contents(store, pattern) {
+        let mut bytes = bytes.to_vec();
+        bytes[30] ^= 1;
+        put(store, vec![(key, bytes.into())]);
+    }
+}
+
+/// Returns the objects whose keys contain `pattern`, except for the probe.
+pub(crate) fn contents(store: &MemoryObjectStore, pattern: &str) -> Vec<(String, Bytes)> {
+    let mut objects = Vec::new();
+    for key in store.keys().into_iter().filter(|key| key.contains(pattern) && key != "probe") {
+        let bytes = store.connect().get(&key, None).unwrap().unwrap().bytes;
+        objects.push((key, bytes));
+    }
+    objects
+}
+
+pub(crate) fn put(store: &MemoryObjectStore, objects: Vec<(String, Bytes)>) {
+    for (key, bytes) in objects {
+        store.put(&key, &[bytes], &PutCondition::Always).unwrap();
+    }
+}
+
+fn start_outage(store: &MemoryObjectStore) {
+    store.intercept(|_| Some(StoreFault::Fail(ErrorKind::TimedOut)));
+}
+
+#[track_caller]
+fn assert_refuses_appends(log: &Log) -> String {
+    let sent = log.producer().open().unwrap().send(TOPIC, Record::new("0")).and_then(taffrail::Delivery::wait);
+    assert!(matches!(sent, Err(Error::Tier { problem: TierProblem::Diverged, .. })), "{sent:?}");
+    sent.unwrap_err().to_string()
+}
+
+#[test]
+fn missing_object_is_noticed_before_an_eviction() {
+    for pattern in ["", "metadata", "manifest", ".page", ".data"] {
+        let (fixture, log) = uploaded(keeping_all());
+        let objects = contents(&fixture.store, pattern);
+        delete(&fixture.store, pattern);
+        log.set_topic_config(TOPIC, tiered_topic()).unwrap();
+        fixture.run(&log, 10);
+        assert_eq!(local_start(&log), 0, "{pattern}");
+        assert!(!log.background_errors().is_empty(), "{pattern}");
+
+        start_outage(&fixture.store);
+        fixture.run(&log, 10);
+        log.close().unwrap();
+        let log = fixture.open(tiered_topic());
+        fixture.run(&log, 10);
+        assert_eq!(local_start(&log), 0, "{pattern}");
+
+        fixture.store.intercept(|_| None);
+        put(&fixture.store, objects);
+        fixture.run(&log, 15);
+        assert_eq!(local_start(&log), 60, "{pattern}");
+    }
+}
+
+#[test]
+fn deleted_catalog_stops_the_uploads() {
+    let (fixture, log) = uploaded(keeping_all());
+    delete(&fixture.store, "metadata");
+    append(&log, 60..70);
+    fixture.run(&log, 10);
+    assert_eq!(log.partition((TOPIC, 0)).unwrap().tiered_offset(), Some(Offset(60)));
+    assert!(log.background_errors()[0].to_string().contains("/metadata"));
+}
+
+#[test]
+fn fenced_log_evicts_nothing() {
+    let (fixture, log) = uploaded(keeping_all());
+    let _successor = fixture.builder("/new").restore(RestoreMode::TakeOver).unwrap();
+    log.set_topic_config(TOPIC, tiered_topic()).unwrap();
+    fixture.run(&log, 10);
+    assert_eq!(local_start(&log), 0);
+}
+
+#[test]
+fn outdated_manifest_is_not_claimed() {
+    let (fixture, log) = uploaded(keeping_all());
+    let outdated = contents(&fixture.store, "manifest");
+    append(&log, 60..80);
+    fixture.run(&log, 5);
+    log.close().unwrap();
+    put(&fixture.store, outdated);
+    let before = contents(&fixture.store, "");
+    let log = fixture.open(keeping_all());
+    fixture.run(&log, 10);
+    assert!(contents(&fixture.store, "") == before);
+    append(&log, 80..81);
+}
+
+#[test]
+fn corrupt_object_that_a_read_has_found_stops_eviction_after_a_crash() {
+    let (mut fixture, log) = uploaded(keeping_half());
+    let first = contents(&fixture.store, "00000000000000000000-");
+    let objects = contents(&fixture.store, ".data");
+    corrupt(&fixture.store, ".data");
+    log.partition((TOPIC, 0)).unwrap().read(Offset(0), ReadOptions::new()).unwrap_err();
+    fixture.storage = Arc::new(fixture.storage.crash(1));
+    let log = fixture.open(keeping_half());
+    log.set_topic_config(TOPIC, tiered_topic()).unwrap();
+    for (recovered, expected) in [(Vec::new(), 33), (first, 33), (objects, 60)] {
+        put(&fixture.store, recovered);
+        fixture.run(&log, 10);
+        assert_eq!(local_start(&log), expected);
+    }
+}
+
+#[test]
+fn followers_evict_only_what_the_leader_permits() {
+    let (store, cluster) = uploaded_cluster(keeping_all());
+    corrupt(&store, "manifest");
+    append(&cluster.log(0), 60..61);
+    cluster.run_for(SETTLE);
+    start_outage(&store);
+    cluster.log(0).set_topic_config(TOPIC, tiered_topic()).unwrap();
+    cluster.run_for(SETTLE);
+    assert_eq!(local_starts(&cluster), [0; 3]);
+}
+
+#[test]
+fn fault_that_a_follower_has_seen_outlasts_it_and_the_leader() {
+    let (store, cluster) = uploaded_cluster(keeping_half());
+    let objects = contents(&store, ".data");
+    corrupt(&store, ".data");
+    let leader = cluster.leader(TOPIC, 0);
+    let followers = cluster.followers(TOPIC, 0);
+    cluster.log(followers[0]).raw_partition(TOPIC, 0).unwrap().read(Offset(0), ReadOptions::new()).unwrap_err();
+    cluster.run_for(SETTLE);
+    cluster.stop(followers[0]);
+    cluster.stop(leader);
+    cluster.restart(followers[1]);
+    cluster.restart(leader);
+    cluster.log(0).set_topic_config(TOPIC, tiered_topic()).unwrap();
+    cluster.run_for(SETTLE);
+    cluster.restart(followers[0]);
+    cluster.run_for(SETTLE);
+    assert_eq!(local_starts(&cluster), [33; 3]);
+
+    put(&store, objects);
+    cluster.run_for(2 * SETTLE);
+    assert_eq!(local_starts(&cluster), [60; 3]);
+}
+
+#[test]
+fn follower_does_not_restart_from_a_damaged_tier() {
+    let (store, cluster) = uploaded_cluster(keeping_half());
+    let follower = cluster.followers(TOPIC, 0)[0];
+    cluster.stop(follower);
+    append(&cluster.log(0), 60..120);
+    cluster.run_for(SETTLE);
+    delete(&store, "042-");
+    let leader = cluster.log(cluster.leader(TOPIC, 0));
+    leader.raw_partition(TOPIC, 0).unwrap().read(Offset(42), ReadOptions::new()).unwrap_err();
+    cluster.restart(follower);
+    cluster.run_for(SETTLE);
+    assert_eq!(local_start(&cluster.log(follower)), 33);
+}
+
+fn restart_all(cluster: &TestCluster) {
+    for node in 0..=3 {
+        cluster.restart(node);
+    }
+    cluster.run_for(SETTLE);
+}
+
+/// Starts a cluster from snapshots that lack `change`, while the store is down.
+fn old_cluster(change: fn(&TestCluster)) -> (Arc<MemoryObjectStore>, TestCluster) {
+    let (store, cluster) = uploaded_cluster(keeping_all());
+    let snapshots = [0, 1, 2, 3].map(|node| (node, cluster.storage(node).snapshot()));
+    change(&cluster);
+    cluster.run_for(SETTLE);
+    for (node, snapshot) in snapshots {
+        cluster.restore(node, snapshot);
+    }
+    start_outage(&store);
+    restart_all(&cluster);
+    (store, cluster)
+}
+
+#[test]
+fn old_cluster_refuses_appends_and_never_changes_the_bucket() {
+    let changes: [fn(&TestCluster); 3] = [
+        |cluster| append(&cluster.log(0), 60..70),
+        |cluster| cluster.log(0).set_topic_config(TOPIC, keeping_all().segment_bytes(4096)).unwrap(),
+        |cluster| {
+            restart_all(cluster);
+            restart_all(cluster);
+            append(&cluster.log(0), 60..70);
+        },
+    ];
+    for change in changes {
+        let (store, cluster) = old_cluster(change);
+        let before = contents(&store, "");
+        append(&cluster.log(0), 500..520);
+        cluster.log(cluster.leader(TOPIC, 0)).raw_partition(TOPIC, 0).unwrap().delete_records(None).unwrap();
+        store.intercept(|_| None);
+        cluster.run_for(SETTLE);
+        assert!(contents(&store, "") == before);
+        let message = assert_refuses_appends(&cluster.log(0));
+        assert!(message.contains("reused the offsets 60..80"), "{message}");
+
+        restart_all(&cluster);
+        assert_refuses_appends(&cluster.log(0));
+        cluster.log(0).delete_topic(TOPIC).unwrap();
+        cluster.log(0).create_topic("other", tiered_topic()).unwrap();
+        cluster.run_for(SETTLE);
+        assert!(contents(&store, "") == before);
+    }
+}
+
+#[test]
+fn old_cluster_deletes_no_tier_before_its_leaders_have_seen_the_bucket() {
+    let (store, cluster) = old_cluster(|cluster| append(&cluster.log(0), 60..70));
+    let before = contents(&store, "");
+    let result = cluster.log(0).delete_topic(TOPIC);
+    assert!(matches!(result, Err(Error::Tier { problem: TierProblem::Unavailable, .. })), "{result:?}");
+    store.intercept(|_| None);
+    cluster.log(0).delete_topic(TOPIC).unwrap();
+    cluster.run_for(SETTLE);
+    assert!(contents(&store, "") == before);
+}
+
+#[test]
+fn old_directory_refuses_appends_and_never_changes_the_bucket() {
+    let changes: [(fn(&Log), u32); 2] = [
+        (|log| append(log, 60..70), 0),
+        (|log| log.set_topic_config(TOPIC, keeping_all().segment_bytes(4096)).unwrap(), 3),
+    ];
+    for (change, own_changes) in changes {
+        let (mut fixture, log) = uploaded(keeping_all());
+        let snapshot = fixture.storage.snapshot();
+        change(&log);
+        fixture.run(&log, 5);
+        let before = contents(&fixture.store, "");
+        fixture.storage = Arc::new(snapshot);
+        let log = fixture.open(keeping_all());
+        for step in 0..own_changes {
+            log.set_topic_config(TOPIC, keeping_all().index_interval_bytes(step)).unwrap();
+        }
+        append(&log, 500..502);
+        fixture.run(&log, 5);
+        let message = assert_refuses_appends(&log);
+        assert!(message.contains("reused the offsets 60..62"), "{message}");
+
+        log.close().unwrap();
+        let log = fixture.open(keeping_all());
+        assert_refuses_appends(&log);
+        log.create_topic("other", tiered_topic()).unwrap();
+        fixture.run(&log, 10);
+        assert!(contents(&fixture.store, "") == before);
+    }
+}
+
+#[test]
+fn records_expire_after_a_restart_during_an_outage() {
+    // An evicted record with a later timestamp keeps the log, as it would on the disk.
+    for (millis_ahead, expected_start) in [(0, 70), (1_000_000, 0)] {
+        let fixture = Fixture::new();
+        let config = keeping_half().retention(Retention::forever().age(Duration::from_secs(60)));
+        let log = fixture.open(config.clone());
+        let first = Record::new("0").timestamp(Timestamp(fixture.clock.wall().0 + millis_ahead));
+        log.producer().open().unwrap().send(TOPIC, first).unwrap().wait().unwrap();
+        append(&log, 1..60);
+        fixture.run(&log, 8);
+        assert!(local_start(&log) > 0);
+        start_outage(&fixture.store);
+        append(&log, 60..70);
+        log.close().unwrap();
+
+        let log = fixture.open(config);
+        fixture.run(&log, 70);
+        assert_eq!(log.partition((TOPIC, 0)).unwrap().log_start_offset(), Offset(expected_start));
+        fixture.store.intercept(|_| None);
+        append(&log, 70..71);
+        fixture.run(&log, 10);
+        assert_eq!(read_all(&log), Vec::from_iter(expected_start..71));
+    }
+}
