@@ -20,7 +20,7 @@ use crate::voter;
 pub(crate) const START: Timestamp = Timestamp(1_700_000_000_000);
 
 /// A standalone log has small internal topics only if it was restored from the backup of a cluster.
-static LOG_WITH_SMALL_INTERNAL_TOPICS: LazyLock<Files> = LazyLock::new(|| {
+pub(crate) static LOG_WITH_SMALL_INTERNAL_TOPICS: LazyLock<Files> = LazyLock::new(|| {
     let plan = Plan { workload: Workload::SoleVoter, ..Plan::small(0) };
     let machine = Machine::new(plan, Box::new(SimulatedDisk::new(0)));
     let log = machine.create(&machine.path("node"));

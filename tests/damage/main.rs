@@ -20,6 +20,8 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+#[cfg(feature = "tiering")]
+mod bucket;
 mod damage;
 mod disk;
 mod exemptions;

@@ -1,0 +1,293 @@
+//! What clients and operators do, and which losses they accept by doing it.
+
+use std::time::Duration;
+
+use taffrail::admin::OffsetResetTarget;
+use taffrail::cluster::ReassignmentPlan;
+use taffrail::storage::MemoryStorage;
+use taffrail::testkit::LogTestExt as _;
+use taffrail::tiering::RestoreMode;
+use taffrail::tools::verify::{RepairMode, Verifier};
+use taffrail::types::NodeId;
+use taffrail::{Log, Offset, Partition, Result, Timestamp, TopicConfig};
+
+use super::exemptions;
+use super::formats::{Record, Records, records_in};
+use super::nodes::SECOND;
+use super::plan::{Step, Topic, Who};
+use super::world::{INPUT, INPUT_RECORDS, World, report};
+use crate::damage::is_segment;
+use crate::machine::START;
+use crate::plan::one_in;
+use crate::support::cluster::DIRECTORY;
+use crate::support::damage::files_in;
+use crate::trace;
+
+/// The distance between the timestamps of records. It is longer than a run, so that none expires by itself.
+const HOUR: i64 = 3_600_000;
+
+impl World<'_> {
+    pub(super) fn use_log(&mut self, step: Step) {
+        let Some(log) = self.nodes.running.get(&0).cloned() else { return };
+        let result = match step {
+            Step::Append(count) => (0..count).try_for_each(|_| self.append(&log)),
+            Step::Commit => self.commit_offset(&log),
+            Step::Evict => {
+                let limits =
+                    [("local.retention.bytes", "0"), ("local.retention.bytes", "500"), ("local.retention.ms", "1")];
+                let (key, value) = self.rng.choice(limits).unwrap();
+                self.configure(&log, |config| config.set(key, value))
+            }
+            Step::Expire => self.expire(&log),
+            Step::DeleteRecords => self.delete_records(),
+            Step::ToggleUploads => {
+                let is_disabled = self.rng.bool().to_string();
+                self.configure(&log, |config| config.set("remote.log.copy.disable", &is_disabled))
+            }
+            Step::ToggleTier => self.toggle_tier(&log),
+            Step::RecreateTopic => self.recreate_topic(&log),
+            Step::Compact => self.compact(),
+            Step::Read => return self.read_replicas(),
+            Step::Verify => return self.replicas().iter().for_each(|replica| drop(report(replica.verify()))),
+            Step::AcknowledgeCorruption => self.acknowledge_corruption(),
+            Step::BackUp => self.back_up(),
+            Step::Reassign => self.reassign(&log),
+            Step::ElectUnclean => log.cluster().and_then(|cluster| cluster.elect_unclean_leader(self.name())).map(drop),
+            Step::Attach => Ok(()),
+            _ => unreachable!("{step:?} needs no running log"),
+        };
+        report(result);
+    }
+
+    pub(super) fn name(&self) -> (&'static str, u32) {
+        (self.plan.topic.name(), 0)
+    }
+
+    pub(super) fn replicas(&self) -> Vec<Partition> {
+        self.nodes.running.values().filter_map(|log| log.raw_partition(self.plan.topic.name(), 0).ok()).collect()
+    }
+
+    /// Returns one of two frequent keys, or a rare one.
+    fn choose_key(&mut self) -> char {
+        if one_in(&mut self.rng, 3) { self.rng.lowercase() } else { self.rng.char('a'..='b') }
+    }
+
+    pub(super) fn append(&mut self, log: &Log) -> Result<()> {
+        if self.plan.topic == Topic::Offsets {
+            return self.commit_offset(log);
+        }
+        let producer = log.producer().idempotent(false).linger(Duration::ZERO).delivery_timeout(2 * SECOND).open()?;
+        let number = self.sent.len() as u64;
+        let timestamp = START.0 - (200 - number.cast_signed()) * HOUR;
+        let is_tombstone = self.plan.topic == Topic::Compacted && one_in(&mut self.rng, 8);
+        let value = if is_tombstone { None } else { Some(number) };
+        let mut record = Record { offset: u64::MAX, timestamp, key: self.choose_key(), value };
+        self.sent.insert(timestamp, (record, None));
+        // Otherwise, compaction must wait for the upload.
+        if is_tombstone || !log.describe_topic(self.plan.topic.name())?.config.get_remote_storage() {
+            self.oracle.overwrite_with(record);
+        }
+        let key = record.key.to_string();
+        let bytes = number.to_be_bytes().repeat(5);
+        let sent =
+            if is_tombstone { taffrail::Record::tombstone(&key) } else { taffrail::Record::new(&bytes).key(&key) };
+        let knows_of_contradiction = self.reports_divergence();
+        record.offset = producer.send(self.plan.topic.name(), sent.timestamp(Timestamp(timestamp)))?.wait()?.offset.0;
+        let is_reused = self.oracle.census.restorable.iter().any(|uploaded| uploaded.offset == record.offset);
+        assert!(!(is_reused && knows_of_contradiction), "an uploaded offset was knowingly reused: {record:?}");
+        self.sent.insert(timestamp, (record, Some(record.offset)));
+        self.oracle.commit(record);
+        Ok(())
+    }
+
+    fn reports_divergence(&self) -> bool {
+        let (Some(leader), Some(prefix)) = (self.nodes.leader_log(), self.store.prefixes().pop()) else { return false };
+        leader.background_errors().iter().any(|error| {
+            matches!(error, taffrail::Error::Tier { problem: taffrail::error::TierProblem::Diverged, location, .. }
+                if location.contains(&prefix))
+        })
+    }
+
+    fn commit_offset(&mut self, log: &Log) -> Result<()> {
+        let group = self.choose_key();
+        let target = OffsetResetTarget::Offset(Offset(self.rng.u64(..=INPUT_RECORDS)));
+        log.reset_group_offsets(&group.to_string(), INPUT, target)?;
+        if self.plan.topic == Topic::Offsets {
+            self.check();
+            let newest = self.oracle.census.local.values().flatten().max_by_key(|record| record.timestamp);
+            self.oracle.commit(*newest.expect("a commit should be on a disk"));
+            if one_in(&mut self.rng, 3) {
+                self.replicas().iter().try_for_each(Partition::roll)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn configure(&self, log: &Log, change: impl FnOnce(TopicConfig) -> Result<TopicConfig>) -> Result<()> {
+        let name = self.plan.topic.name();
+        log.set_topic_config(name, change(log.describe_topic(name)?.config)?)
+    }
+
+    fn expire(&mut self, log: &Log) -> Result<()> {
+        let Some(&last) = self.rng.choice(self.sent.keys()) else { return Ok(()) };
+        self.oracle.release(|record, _| record.timestamp <= last);
+        self.configure(log, |config| config.set("retention.ms", &(START.0 - last).to_string()))
+    }
+
+    fn delete_records(&mut self) -> Result<()> {
+        let Some(leader) = self.nodes.leader_log() else { return Ok(()) };
+        let partition = leader.partition(self.name())?;
+        let end = partition.high_watermark().0;
+        let offset = self.rng.u64(..=2 * end).min(end);
+        trace(format_args!("    below offset {offset}"));
+        partition.delete_records(Some(Offset(offset)))?;
+        self.oracle.release(|record, _| record.offset < offset);
+        Ok(())
+    }
+
+    fn toggle_tier(&mut self, log: &Log) -> Result<()> {
+        let name = self.plan.topic.name();
+        let was_enabled = log.describe_topic(name)?.config.get_remote_storage();
+        if was_enabled {
+            let assigned = Vec::from_iter(log.partition_states(name)?[0].replicas.iter().map(|node| node.0));
+            self.oracle.disable_tier(if self.nodes.is_cluster() { &assigned } else { &[0] });
+        }
+        self.configure(log, |config| config.remote_storage(!was_enabled).set("remote.log.delete.on.disable", "true"))
+    }
+
+    fn recreate_topic(&mut self, log: &Log) -> Result<()> {
+        log.describe_topic(self.plan.topic.name())?;
+        self.oracle.release(|_, _| true);
+        log.delete_topic(self.plan.topic.name())?;
+        log.create_topic(self.plan.topic.name(), self.topic_config(self.plan.topic)).map(drop)
+    }
+
+    fn compact(&self) -> Result<()> {
+        self.replicas().iter().try_for_each(Partition::roll)?;
+        for log in self.nodes.running.values() {
+            report(log.compact(self.name()).map(drop));
+        }
+        Ok(())
+    }
+
+    fn acknowledge_corruption(&mut self) -> Result<()> {
+        let Some(leader) = self.nodes.leader_log() else { return Ok(()) };
+        let partition = leader.partition(self.name())?;
+        let is_reported = leader.recovery_problems().iter().any(|(name, _)| name == partition.name());
+        partition.acknowledge_corruption()?;
+        if is_reported {
+            self.oracle.release(exemptions::given_up_by_repair);
+        }
+        Ok(())
+    }
+
+    pub(super) fn verifier(&self, node: u32) -> Verifier<'static> {
+        Verifier::new(DIRECTORY).storage(self.nodes.disk(node).shared())
+    }
+
+    pub(super) fn repair(&mut self) {
+        for node in self.nodes.stopped() {
+            let mut verifier = self.verifier(node);
+            if !one_in(&mut self.rng, 4) {
+                verifier = verifier.object_store(self.store.connect(None));
+            }
+            if report(verifier.repair(RepairMode::Write)).is_some_and(|report| !report.repaired.is_empty()) {
+                self.oracle.release(exemptions::given_up_by_repair);
+            }
+        }
+    }
+
+    /// Checks that a backup either fails, or has every record below the high watermark.
+    fn back_up(&mut self) -> Result<()> {
+        let (Some(node), Some(leader)) = (self.nodes.leader(), self.nodes.leader_log()) else { return Ok(()) };
+        // A backup would wait for the store in real time.
+        if self.store.is_down() {
+            return Ok(());
+        }
+        let end = leader.partition(self.name())?.high_watermark().0;
+        leader.backup("/backup")?;
+        let disk = self.nodes.disk(node);
+        let mut copied = Records::new();
+        for path in files_in(&disk, "") {
+            let directory = format!("backup/{}-0", self.plan.topic.name());
+            if is_segment(&path) && path.parent().unwrap().ends_with(directory) {
+                copied.extend(records_in(&disk.contents(path).unwrap()));
+            }
+        }
+        self.check();
+        self.check_sent(&copied);
+        for record in self.oracle.required.difference(&self.oracle.foreign).filter(|record| record.offset < end) {
+            assert!(self.is_in(record, &copied), "a backup silently omits a record: {record:?}");
+        }
+        Ok(())
+    }
+
+    fn reassign(&mut self, log: &Log) -> Result<()> {
+        let mut nodes = self.nodes.select(Who::DataNodes);
+        self.rng.shuffle(&mut nodes);
+        nodes.truncate(log.partition_states(self.plan.topic.name())?[0].replicas.len());
+        trace(format_args!("    to {nodes:?}"));
+        let cluster = log.cluster()?;
+        cluster.reassign(&ReassignmentPlan::new().assign(self.name(), nodes.into_iter().map(NodeId)))?;
+        cluster.elect_preferred_leaders().map(drop)
+    }
+
+    /// Accepts the loss that the cluster reports after an unclean election.
+    pub(super) fn acknowledge_elections(&mut self) {
+        let Some(Ok(description)) = self.nodes.running.get(&0).map(|log| log.cluster()?.describe()) else { return };
+        for loss in description.possible_loss {
+            if loss.partition.topic == self.plan.topic.name() && !self.reported_losses.contains(&loss) {
+                trace(format_args!("    {loss:?}"));
+                self.oracle.release(exemptions::given_up_by_election);
+                self.reported_losses.push(loss);
+            }
+        }
+    }
+
+    /// Restores the bucket to `disk`, and checks the new log. A failure must be due to damage, and change nothing.
+    fn restore(&self, disk: &MemoryStorage, mode: RestoreMode) -> Option<Log> {
+        let before = self.store.objects();
+        let restored = self.nodes.builder(disk).restore(mode);
+        if restored.is_err() || mode == RestoreMode::Rehearsal {
+            let mut after = self.store.objects();
+            after.retain(|key, bytes| key != "probe" && before.get(key) != Some(bytes));
+            assert!(after.is_empty(), "a restore that took nothing over has written {:?}", after.keys());
+        }
+        match restored {
+            Ok((log, _)) => Some(log),
+            Err(error) => {
+                let is_explained = self.store.is_down() || !self.store.damaged_keys().is_empty();
+                assert!(is_explained, "an intact bucket cannot be restored: {error}");
+                report(Err(error))
+            }
+        }
+    }
+
+    pub(super) fn rehearse(&mut self) {
+        let Some(log) = self.restore(&MemoryStorage::new(0), RestoreMode::Rehearsal) else { return };
+        let Ok(partition) = log.raw_partition(self.plan.topic.name(), 0) else { return };
+        let reading = self.read(&partition, |duration| self.nodes.run_log_for(&log, duration));
+        for record in &self.oracle.required {
+            if self.oracle.census.restorable.contains(record) {
+                assert!(self.is_in(record, &reading.records), "a restore ignores an intact copy: {record:?}");
+            } else if !exemptions::given_up_by_restore(record, &self.oracle.census) {
+                assert!(self.accounts_for(record, &reading), "a restore silently omits a record: {record:?}");
+            }
+        }
+    }
+
+    pub(super) fn take_over(&mut self) {
+        let disk = MemoryStorage::new(self.rng.u64(..));
+        let Some(log) = self.restore(&disk, RestoreMode::TakeOver) else { return };
+        log.close().unwrap();
+        self.is_old_copy = false;
+        self.oracle.foreign.clear();
+        self.oracle.release(exemptions::given_up_by_restore);
+        // The old log keeps running for a while.
+        self.nodes.run_for(SECOND);
+        self.check();
+        self.nodes.replace_all(disk);
+        self.accept_damage();
+        self.nodes.start(0).unwrap();
+    }
+}

@@ -1,0 +1,37 @@
+//! All that the oracle tolerates: faults that no node has seen, and losses that an operator has accepted.
+
+use super::census::Census;
+use super::formats::Record;
+use super::oracle::Oracle;
+use super::store::Sighting;
+
+/// A committed manifest entry is evidence until the store contradicts it, and eviction need not reread any object.
+/// Returns whether the `holders` of an uploaded record knew of no fault in the bucket when they evicted it.
+pub(super) fn may_evict(oracle: &Oracle, record: &Record, holders: &[u32], sightings: &[Sighting]) -> bool {
+    let was_warned = |sighting: &Sighting| {
+        let is_announced = oracle.announced.iter().any(|announced| announced.key == sighting.key);
+        is_announced || (holders.contains(&sighting.node) && sighting.local.contains(record))
+    };
+    oracle.uploaded.contains(record) && !sightings.iter().any(was_warned)
+}
+
+/// The bucket has nothing to do with a record that damage has destroyed before its upload.
+pub(super) fn lost_before_upload(oracle: &Oracle, record: &Record) -> bool {
+    !oracle.uploaded.contains(record) && !oracle.census.is_available(record)
+}
+
+/// A repair, an acknowledgement of corruption and attaching a bucket give up the records that have no copy in reach.
+pub(super) fn given_up_by_repair(record: &Record, census: &Census) -> bool {
+    !census.is_available(record)
+}
+
+/// An unclean election, which the cluster reports, gives up the records that the bucket cannot restore.
+pub(super) fn given_up_by_election(record: &Record, census: &Census) -> bool {
+    !census.restorable.contains(record)
+}
+
+/// A restore has only the offsets of the manifest, which it reports, and only in the manifest's version.
+pub(super) fn given_up_by_restore(record: &Record, census: &Census) -> bool {
+    let is_covered = census.offsets.as_ref().is_some_and(|offsets| offsets.contains(&record.offset));
+    !is_covered || census.restorable.iter().any(|other| other.offset == record.offset && other != record)
+}

@@ -1,0 +1,118 @@
+//! Knows which records the log must keep, and demands a reason for each copy that disappears.
+
+use super::census::Census;
+use super::exemptions;
+use super::formats::{Record, Records};
+use super::plan::Topic;
+use super::store::Sighting;
+use crate::trace;
+
+pub(super) struct Oracle {
+    topic: Topic,
+    pub(super) census: Census,
+    /// Every record that was ever acknowledged or uploaded.
+    committed: Records,
+    /// Those that no user has deleted, overwritten or given up.
+    pub(super) required: Records,
+    /// The records that have been restorable at some time.
+    pub(super) uploaded: Records,
+    /// The records whose copy in the bucket a user has deleted by disabling the tier.
+    untiered: Records,
+    /// The uploaded records that an old copy of the whole log has never had.
+    pub(super) foreign: Records,
+    /// The sightings at the latest census that the leader has had the time to tell its followers about.
+    pub(super) announced: Vec<Sighting>,
+}
+
+impl Oracle {
+    pub(super) fn new(topic: Topic) -> Self {
+        Self {
+            topic,
+            census: Census::default(),
+            committed: Records::new(),
+            required: Records::new(),
+            uploaded: Records::new(),
+            untiered: Records::new(),
+            foreign: Records::new(),
+            announced: Vec::new(),
+        }
+    }
+
+    pub(super) fn commit(&mut self, record: Record) {
+        let is_new = self.committed.insert(record);
+        if is_new && record.value.is_some() {
+            self.required.insert(record);
+        }
+    }
+
+    /// Stops requiring some records, on behalf of a user of the running log.
+    pub(super) fn release(&mut self, is_released: impl Fn(&Record, &Census) -> bool) {
+        let known = Vec::from_iter(self.census.local.values().flatten().copied());
+        self.committed.extend(known.into_iter().filter(|record| is_released(record, &self.census)));
+        self.required.retain(|record| self.foreign.contains(record) || !is_released(record, &self.census));
+    }
+
+    /// Records that an old copy of the log has continued with the bucket's history. Its readers must then get that.
+    pub(super) fn adopt_below(&mut self, tiered_offset: u64) {
+        self.foreign.retain(|record| record.offset >= tiered_offset);
+    }
+
+    /// Allows compaction to remove the records that `newer` overwrites.
+    pub(super) fn overwrite_with(&mut self, newer: Record) {
+        if self.topic != Topic::Plain {
+            self.release(|record, _| record.key == newer.key && record.offset < newer.offset);
+        }
+    }
+
+    /// Allows the deletion of the bucket's copy, and so of the records that some replica does not have on its disk.
+    pub(super) fn disable_tier(&mut self, replicas: &[u32]) {
+        self.release(|record, census| replicas.iter().any(|node| !census.holders(record).contains(node)));
+        self.untiered.extend(self.required.difference(&self.foreign));
+        self.uploaded.retain(|record| self.foreign.contains(record));
+        for record in self.census.local.clone().into_values().flatten() {
+            self.overwrite_with(record);
+        }
+    }
+
+    /// Accepts a census that follows damage, for which the log is not to blame.
+    pub(super) fn accept(&mut self, census: Census) {
+        if census != self.census {
+            trace(format_args!("    {census:?}"));
+        }
+        self.census = census;
+    }
+
+    /// Checks what the log has done since the previous census.
+    pub(super) fn check(&mut self, after: Census, sightings: &[Sighting]) {
+        let before = self.census.clone();
+        self.accept(after.clone());
+        for record in after.listed.difference(&before.listed) {
+            self.commit(*record);
+            self.overwrite_with(*record);
+        }
+        self.uploaded.extend(after.restorable.difference(&before.restorable));
+        for record in &self.required {
+            let is_unlisted = before.listed.contains(record) && !after.listed.contains(record);
+            let is_unreachable = before.restorable.contains(record) && !after.restorable.contains(record);
+            if (is_unlisted || is_unreachable) && !self.untiered.contains(record) {
+                panic!("the bucket's copy was destroyed: {record:?}");
+            }
+            if self.topic == Topic::Plain && !self.announced.is_empty() && !after.restorable.contains(record) {
+                let has_evicted = |node| after.local.get(&node).is_some_and(|rest| rest.iter().all(|it| it > record));
+                let is_evicted =
+                    before.holders(record).into_iter().any(has_evicted) && !after.set_aside.contains(record);
+                assert!(!is_evicted, "a replica has evicted a record after its leader saw a fault: {record:?}");
+            }
+            if after.is_available(record) || after.set_aside.contains(record) {
+                continue;
+            }
+            if before.is_local(record) {
+                let is_exempt = exemptions::may_evict(self, record, &before.holders(record), sightings);
+                assert!(is_exempt, "the last local copy was destroyed, but the bucket cannot restore it: {record:?}");
+            }
+            let is_deleted = before.stored.contains(record) && !after.stored.contains(record);
+            assert!(!is_deleted || self.untiered.contains(record), "the last object was deleted: {record:?}");
+        }
+        self.untiered.retain(|record| after.stored.contains(record));
+    }
+}
