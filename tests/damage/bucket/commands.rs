@@ -267,6 +267,7 @@ impl World<'_> {
         let Some(log) = self.restore(&MemoryStorage::new(0), RestoreMode::Rehearsal) else { return };
         let Ok(partition) = log.raw_partition(self.plan.topic.name(), 0) else { return };
         let reading = self.read(&partition, |duration| self.nodes.run_log_for(&log, duration));
+        self.check_tombstones(&reading);
         for record in &self.oracle.required {
             if self.oracle.census.restorable.contains(record) {
                 assert!(self.is_in(record, &reading.records), "a restore ignores an intact copy: {record:?}");

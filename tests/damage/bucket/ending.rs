@@ -84,6 +84,18 @@ impl World<'_> {
         self.is_in(record, &reading.records) || reading.errors.contains_key(&record.offset.min(reading.end))
     }
 
+    /// Checks that no key has come back although the bucket has safely kept its tombstone.
+    pub(super) fn check_tombstones(&self, reading: &Reading) {
+        if self.plan.steps.iter().any(|step| matches!(step, Step::DamageBucket(..))) {
+            return;
+        }
+        for tombstone in self.oracle.uploaded.iter().filter(|it| it.value.is_none() && it.offset < reading.end) {
+            let latest = reading.records.iter().rfind(|record| record.key == tombstone.key);
+            let has_returned = latest.is_some_and(|it| it.value.is_some() && it.timestamp < tombstone.timestamp);
+            assert!(!has_returned, "a deleted key has returned: {latest:?} despite {tombstone:?}");
+        }
+    }
+
     fn read_leader(&mut self) -> Option<Reading> {
         let partition = self.nodes.leader_log()?.raw_partition(self.plan.topic.name(), 0).ok()?;
         let reading = self.read(&partition, |duration| self.nodes.run_for(duration));
@@ -171,6 +183,7 @@ impl World<'_> {
             assert!(!verified.is_ok_and(|it| it.problems.is_empty()), "the verifier misses a lost record: {record:?}");
         }
         if reading.errors.is_empty() {
+            self.check_tombstones(&reading);
             self.judge_groups(&reading)?;
         }
         self.judge_uploads()
