@@ -204,7 +204,9 @@ fn run_seeds(count: u64, plan: fn(u64) -> Plan, required: &[(u64, &[&str])]) {
         counters.merge(&trace.counters);
         if let Some(violation) = violation {
             assert!(env_count("SIM_KEEP_GOING", 0) != 0, "{}", trace.failure_report(seed));
-            failures.push(trace.failure_summary(seed, &violation));
+            let summary = trace.failure_summary(seed, &violation);
+            println!("{summary}");
+            failures.push(summary);
         }
     }
     println!("{count} seeds in {:.1} s\n{counters}", start.elapsed().as_secs_f64());

@@ -117,7 +117,10 @@ fn invariants_hold_under_faults() {
     for seed in first..first + count {
         match run(seed) {
             Ok(report) => counters.merge(&report.counters),
-            Err(failure) if keeps_going => failures.push(failure.summary),
+            Err(failure) if keeps_going => {
+                println!("{}", failure.summary);
+                failures.push(failure.summary);
+            }
             Err(failure) => panic!("{}", failure.details),
         }
     }
