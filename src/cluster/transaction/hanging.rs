@@ -96,7 +96,7 @@ impl HangingTransactions {
             for (index, metadata) in (0..).zip(&topic.partitions) {
                 let is_affected = state_topic_had_unclean_election
                     || metadata.unclean_leader_epoch.is_some()
-                    || metadata.replication_factor() == 1;
+                    || metadata.state.replicas.len() == 1;
                 if !is_affected {
                     continue;
                 }
