@@ -7,8 +7,8 @@
 use std::collections::VecDeque;
 use std::path::Path;
 
+use super::stored_state::StoredState;
 use crate::error::{Corruption, Error, Result};
-use crate::partition::producers::txn_index_checksums::TxnIndexChecksums;
 use crate::record::header::BatchHeader;
 use crate::segment::{AbortedTransaction, IndexEntry, OffsetIndex, TimeIndex, TimeIndexEntry, TxnIndex};
 use crate::storage::Storage;
@@ -51,9 +51,8 @@ pub(crate) struct IndexVerifier {
     offsets: VecDeque<IndexEntry>,
     times: VecDeque<TimeIndexEntry>,
     aborted: VecDeque<AbortedTransaction>,
-    /// Whether the transaction index matches its stored checksum. If so, an entry without an abort marker is not
-    /// reported, because the index is known to be correct and the marker must have been lost.
-    is_txn_index_confirmed: bool,
+    /// Whether a transaction index entry without an abort marker is accepted, as the result of an earlier repair.
+    accepts_lost_markers: bool,
     last_offset_entry: Option<IndexEntry>,
     max_timestamp: Option<Timestamp>,
     /// The first problem of each index, by file extension.
@@ -64,16 +63,10 @@ impl IndexVerifier {
     /// Reads the indexes of the segment at `log`. An offset or time index that is missing, or lacks its last entries
     /// because the disk was full, is valid: it is built on first use.
     ///
-    /// `may_be_torn` means that a power loss may have damaged the files that are never synced: the offset index, the
-    /// time index, and the file from which `checksums` was read. Such damage is not reported, because the log validates
-    /// these files before it uses them.
-    pub(crate) fn read(
-        storage: &dyn Storage,
-        log: &Path,
-        base: Offset,
-        checksums: &TxnIndexChecksums,
-        may_be_torn: bool,
-    ) -> Result<Self> {
+    /// A power loss can damage the files that are never synced: the offset index, the time index, and the checksums of
+    /// the transaction indexes. Such damage is not reported, because the log validates these files before it uses them.
+    pub(crate) fn read(storage: &dyn Storage, log: &Path, base: Offset, state: &StoredState) -> Result<Self> {
+        let may_be_torn = base < state.boot_start;
         let mut verifier = Self::default();
         for kind in [IndexKind::Offset, IndexKind::Time, IndexKind::Transaction] {
             if may_be_torn && kind != IndexKind::Transaction {
@@ -91,8 +84,10 @@ impl IndexVerifier {
                 verifier.report(kind, reason.to_string());
             }
         }
-        let checksum_matches = checksums.matches(base, verifier.aborted.make_contiguous());
-        verifier.is_txn_index_confirmed = checksum_matches == Some(true);
+        let checksum_matches = state.txn_checksums.matches(base, verifier.aborted.make_contiguous());
+        let may_have_lost_checksum = may_be_torn || (!state.is_clean && !state.is_imported);
+        verifier.accepts_lost_markers =
+            checksum_matches.unwrap_or(may_have_lost_checksum && state.expected.has_had_gaps);
         if checksum_matches == Some(false) && !may_be_torn {
             verifier.report(IndexKind::Transaction, "the entries do not match their checksum".to_owned());
         }
@@ -193,7 +188,7 @@ impl IndexVerifier {
     }
 
     fn report_txn_entry(&mut self, entry: AbortedTransaction) {
-        if !self.is_txn_index_confirmed {
+        if !self.accepts_lost_markers {
             self.report(
                 IndexKind::Transaction,
                 format!("no abort marker at offset {} for producer {}", entry.last_offset, entry.producer_id.0),

@@ -265,9 +265,7 @@ impl<'a> Scan<'a> {
         if merge.is_some() {
             return Ok(None);
         }
-        // A segment from before the last reboot may have been through a power loss, which can damage unsynced indexes.
-        let may_be_torn = base < self.state.boot_start;
-        let indexes = IndexVerifier::read(storage, path, base, &self.state.txn_checksums, may_be_torn)?;
+        let indexes = IndexVerifier::read(storage, path, base, self.state)?;
         Ok(Some(indexes))
     }
 
