@@ -28,9 +28,9 @@ pub(crate) fn restart_majority(world: &World) {
     for (topic, index) in world.plan.partitions() {
         let before = world.model.lock().partitions[&(topic, index)].state().clone();
         let returned = before.isr.iter().filter(|node| running.contains(&node.0)).count();
-        // Growing a topic to three replicas raises its minimum to two.
-        let has_grown = before.replicas.len() >= 3 && world.plan.replication_factor < 3;
-        let min_isr = if has_grown { 2 } else { world.plan.min_isr_of(topic) };
+        // Growing a topic to three replicas raises its minimum to two, which remains if it shrinks again.
+        let may_have_grown = world.plan.moves_replicas && world.plan.replication_factor < 3;
+        let min_isr = if may_have_grown { before.replicas.len().min(2) } else { world.plan.min_isr_of(topic) };
         if returned < min_isr {
             continue;
         }
