@@ -132,3 +132,27 @@ fn full_followers_copy_the_rest_of_an_open_transaction() {
     }
     send(&log).unwrap();
 }
+
+#[test]
+fn small_appends_do_not_keep_a_large_segment_on_a_full_disk() {
+    let fixture = Fixture::new();
+    let log = fixture.builder("/log").tiering(TieringConfig::new()).disk_reserve_bytes(RESERVE_BYTES).open().unwrap();
+    log.create_topic(TOPIC, TopicConfig::new().remote_storage(true)).unwrap();
+    for _ in 0..40 {
+        send(&log).unwrap();
+    }
+    fixture.storage.set_capacity(Some(fixture.storage.used_bytes() + 100_000));
+    let producer = log.producer().open().unwrap();
+    let huge = LARGE.repeat(18);
+    let send_value = |value: &[u8]| producer.send(TOPIC, Record::new(value))?.wait();
+    while send_value(&huge).is_ok() {}
+    for _ in 0..100 {
+        send_value(&[]).unwrap();
+        if send_value(&huge).is_ok() {
+            return;
+        }
+        fixture.clock.advance(Duration::from_millis(250));
+        log.tick();
+    }
+    panic!("large appends did not resume");
+}

@@ -14,6 +14,8 @@ use crate::util::sync::Mutex;
 
 /// The most bytes to evict at once from a full disk.
 const FULL_DISK_BYTES: u64 = 256 << 20;
+/// The size from which an active segment is worth sealing on a full disk.
+const MIN_ROLL_BYTES: u64 = 256 << 10;
 
 /// Evicts during maintenance, and in a standalone log also as soon as a write does not fit.
 pub(crate) struct Evictor {
@@ -49,8 +51,20 @@ impl Evictor {
         let has_evicted = evict_oldest(&self.env, &self.topics.snapshot(), bytes, timing, now);
         if has_evicted {
             self.evictions.fetch_add(1, Ordering::Relaxed);
+        } else if shortfall == 0 && is_full {
+            self.roll_active_segments();
         }
         has_evicted
+    }
+
+    /// Only whole segments are evicted. While small appends still fit, an active one is never completely uploaded.
+    fn roll_active_segments(&self) {
+        for partition in self.topics.snapshot().values().flat_map(|topic| topic.local_partitions()) {
+            match partition.roll_for_eviction(MIN_ROLL_BYTES) {
+                Ok(()) | Err(Error::Closed { .. }) => {}
+                Err(error) => self.env.background_errors().report("seal a segment to free its space", &error),
+            }
+        }
     }
 }
 

@@ -153,6 +153,15 @@ impl Partition {
         self.inner.dir.tier.with_state(|state| state.due_offset = offset);
     }
 
+    /// Seals the active segment if it has at least `min_bytes`, and can leave the disk after its upload.
+    pub(crate) fn roll_for_eviction(&self, min_bytes: u64) -> Result<()> {
+        if self.tiering().is_none() || self.inner.settings.is_compacted() {
+            return Ok(());
+        }
+        let bytes = self.inner.lock_writer()?.active_size();
+        if bytes >= min_bytes { self.roll() } else { Ok(()) }
+    }
+
     /// Records that the log needs the space of this partition's stable records, until the next maintenance.
     pub(crate) fn request_upload(&self) {
         if !self.inner.settings.is_compacted() {
