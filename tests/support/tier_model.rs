@@ -274,7 +274,7 @@ impl fmt::Debug for Connection {
 /// Checks that a restore skips no input: unless it warns, it has every record that preceded its committed offsets.
 #[derive(Default)]
 pub(crate) struct OutputChecker {
-    /// For each partition of `__consumer_offsets` and each end that it has had, the output that preceded its next record.
+    /// For each partition of `__consumer_offsets` and each end that it has had, the output before its next record.
     history: BTreeMap<u32, BTreeMap<Offset, BTreeMap<TopicPartition, Offset>>>,
 }
 

@@ -51,8 +51,8 @@ impl RequestPool {
         Self::with_limits(scheduler, thread_name, max_threads, max_threads)
     }
 
-    /// Creates a pool that slowly grows beyond `threads` while all of them are stuck, so that the requests which hang do
-    /// not stop the others.
+    /// Creates a pool that slowly grows beyond `threads` while all of them are stuck, so that the requests which hang
+    /// do not stop the others.
     pub(crate) fn with_spare_threads(
         scheduler: &Arc<Scheduler>,
         thread_name: &'static str,
