@@ -53,7 +53,7 @@ impl Remote {
         let bucket = Bucket::new(options.store.clone()?).observed_by(Arc::clone(&faults) as _);
         let conflicts = Conflicts::new(Arc::clone(metadata));
         let pool = RequestPool::with_spare_threads(scheduler, "taffrail-tier", options.config.copier_threads);
-        let repair_pool = RequestPool::new(scheduler, "taffrail-repair", options.config.copier_threads);
+        let repair_pool = RequestPool::with_spare_threads(scheduler, "taffrail-repair", options.config.copier_threads);
         let env = scheduler.env();
         let sequences = if env.has_failover() { None } else { Some(Arc::new(SequenceFiles::new(Arc::clone(env)))) };
         Some(Arc::new(Self {

@@ -34,6 +34,8 @@ const MIN_OVERDUE_BYTES: u64 = 16 << 20;
 pub(crate) struct CopyResources {
     pub(super) pool: Arc<RequestPool>,
     pub(super) slots: Arc<Slots>,
+    /// Bounds the memory for comparing large compacted partitions with their copies.
+    pub(super) comparison_slots: Arc<Slots>,
     pub(crate) barrier: Arc<OutputBarrier>,
     retry_pool: Arc<RequestPool>,
     /// The unused part of the allowance for overdue uploads.
@@ -47,6 +49,7 @@ impl CopyResources {
         Self {
             pool: RequestPool::with_spare_threads(&remote.scheduler, "taffrail-copy", threads),
             slots: Slots::new(threads),
+            comparison_slots: Slots::new(threads),
             barrier: Arc::default(),
             retry_pool: RequestPool::with_spare_threads(&remote.scheduler, "taffrail-retry", threads),
             overdue_bytes: AtomicU64::new(MIN_OVERDUE_BYTES.max(threads as u64 * remote.config.object_bytes)),

@@ -20,6 +20,9 @@ use crate::tiering::format::Manifest;
 use crate::types::Offset;
 use crate::util::sync::Mutex;
 
+/// The comparison with a copy of up to this size needs little memory, and waits for no other.
+const SMALL_COPY_BYTES: u64 = 8 << 20;
+
 /// The task that exists for as long as this node leads a tiered partition in one epoch.
 pub(crate) struct Uploader {
     led: Arc<LedPartition>,
@@ -135,6 +138,8 @@ impl Uploader {
         if !self.led.partition().may_have_gaps() {
             return Ok(());
         }
+        let is_large = self.led.is_compacted && manifest.bytes() > SMALL_COPY_BYTES;
+        let _slot = if is_large { Some(self.resources.comparison_slots.acquire().await) } else { None };
         let bucket = self.led.remote.bucket.clone();
         let prefix = self.led.prefix;
         let manifest = Arc::clone(manifest);
