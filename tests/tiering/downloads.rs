@@ -16,6 +16,7 @@ use taffrail::{BatchBuilder, CleanupPolicy, IsolationLevel, Log, Offset, ReadOpt
 
 use crate::fixture::{Fixture, TOPIC, read_all, tiered_topic};
 use crate::restore::{numbers, upload_without_markers};
+use crate::support::bad_blocks::BadBlocks;
 use crate::support::cluster::{DIRECTORY, TestCluster};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -89,6 +90,15 @@ fn remove_files(storage: &MemoryStorage, pattern: &str) {
     assert!(!paths.is_empty(), "{pattern}");
     for path in paths {
         storage.remove(&path).unwrap();
+    }
+}
+
+/// Removes the files by which recovery tells a lost segment from a gap.
+fn remove_traces(fixture: &Fixture) {
+    for path in fixture.storage.paths() {
+        if path.starts_with("/log/events-0") && path.extension().is_some_and(|suffix| suffix == "taffrail") {
+            fixture.storage.remove(&path).unwrap();
+        }
     }
 }
 
@@ -269,13 +279,65 @@ fn loss_without_a_trace_is_found() {
             for base in lost {
                 Damage::Lost(base).apply(&fixture.storage);
             }
-            for path in fixture.storage.paths() {
-                if path.starts_with("/log/events-0") && path.extension().is_some_and(|suffix| suffix == "taffrail") {
-                    fixture.storage.remove(&path).unwrap();
-                }
-            }
+            remove_traces(&fixture);
             assert_whole(&fixture, open(&fixture, CorruptionPolicy::Offline), numbers(0..40));
         }
+    }
+}
+
+#[test]
+fn lost_abort_marker_does_not_pass_for_compaction() {
+    let (fixture, log) = uploaded(compacted());
+    let partition = log.partition((TOPIC, 0)).unwrap();
+    let mut producer = log.transactional_producer("id").open().unwrap();
+    let transaction = producer.begin().unwrap();
+    transaction.send(TOPIC, Record::new("40").key("aborted")).unwrap().wait().unwrap();
+    partition.roll().unwrap();
+    transaction.abort().unwrap();
+    partition.roll().unwrap();
+    append(&log, 42..43);
+    log.upload(TIMEOUT).unwrap();
+    log.close().unwrap();
+    Damage::Lost(41).apply(&fixture.storage);
+    remove_traces(&fixture);
+
+    let log = open(&fixture, CorruptionPolicy::Offline);
+    fixture.run(&log, 5);
+    let options = ReadOptions::new().isolation_level(IsolationLevel::ReadUncommitted);
+    let fetched = log.partition((TOPIC, 0)).unwrap().read(Offset(41), options).unwrap();
+    assert_eq!(fetched.batches().into_iter().next().unwrap().header().base_offset(), Offset(41));
+    assert_whole(&fixture, log, (0..40).chain(42..43).collect());
+}
+
+#[test]
+fn unreadable_batch_is_downloaded() {
+    for base in [11, 33] {
+        let (fixture, log) = uploaded(plain());
+        log.close().unwrap();
+        let disk = BadBlocks::new(Arc::clone(&fixture.storage) as _);
+        disk.add(segment(base), 200..300);
+        let log = fixture.builder("/log").storage(disk.shared()).open().unwrap();
+        log.partition((TOPIC, 0)).unwrap().read(Offset(base + 1), ReadOptions::new()).unwrap_err();
+        assert_whole(&fixture, log, numbers(0..40));
+    }
+}
+
+#[test]
+fn download_keeps_a_log_start_inside_a_batch() {
+    for config in [plain(), plain().cleanup_policy(CleanupPolicy::CompactAndDelete)] {
+        let (fixture, log) = uploaded(config);
+        let partition = log.raw_partition(TOPIC, 0).unwrap();
+        let mut batch = BatchBuilder::new();
+        for number in ["40", "41", "42"] {
+            batch.push(&Record::new(number).key(number)).unwrap();
+        }
+        let _appended = partition.append(&mut batch).unwrap();
+        append(&log, 43..45);
+        partition.delete_records(Some(Offset(41))).unwrap();
+        log.upload(TIMEOUT).unwrap();
+        log.close().unwrap();
+        Damage::LostDirectory.apply(&fixture.storage);
+        assert_whole(&fixture, open(&fixture, CorruptionPolicy::Offline), numbers(41..45));
     }
 }
 

@@ -48,7 +48,7 @@ pub(crate) enum PossibleLoss {
     None,
     /// The end of the log has damage that a process crash alone cannot cause.
     Unsynced,
-    /// The journal was lost.
+    /// The journal was lost, or the end of a tiered log was lost after a crash.
     Synced,
 }
 

@@ -57,6 +57,17 @@ fn errors_name_the_missing_flag() {
 }
 
 #[test]
+fn repair_downloads_uploaded_records_unless_told_to_discard_them() {
+    for (flag, expected) in [("--store bucket", "value 20\n"), ("--discard-uploaded", "")] {
+        let workspace = tiered_orders();
+        fs::remove_file(workspace.path("data/orders-0/00000000000000000020.log")).unwrap();
+        assert_eq!(workspace.run("repair data --write").code, Some(1));
+        workspace.ok(&format!("repair data --write {flag}"));
+        assert_eq!(workspace.ok("consume data orders:0@20 --values"), expected);
+    }
+}
+
+#[test]
 fn copies_include_or_list_the_remote_records() {
     let workspace = tiered_orders();
     assert!(workspace.ok("backup data copy --local-only").contains("omitted: offsets 0..20 of orders-0"));

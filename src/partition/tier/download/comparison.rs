@@ -1,8 +1,9 @@
 //! Tells lost records from those that compaction has removed, by comparing a log with its copy in the bucket.
 //!
 //! Compaction stays below the tiered offset, so the copy has every record that has superseded another. A compacted log
-//! is therefore *whole* if each key of the copy has the same or a later state in it. This relies on no local record of
-//! the loss, which may be gone too, or may be on the replica from which this one was copied.
+//! is therefore *whole* if each key of the copy has the same or a later state in it, and each of its transactions still
+//! has its marker. This relies on no local record of the loss, which may be gone too, or may be on the replica from
+//! which this one was copied.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::damage::RETRY_INTERVAL;
-use super::sources::{LocalCopy, UploadedCopy};
+use super::sources::{LocalCopy, Piece, UploadedCopy};
 use crate::error::{Error, Result};
 use crate::partition::Partition;
 use crate::partition::read::fetch::aborted_between;
@@ -21,8 +22,8 @@ use crate::record::decode::RecordView;
 use crate::record::header::BatchHeader;
 use crate::tiering::bucket::Bucket;
 use crate::tiering::format::{Manifest, PartitionPrefix};
-use crate::types::Offset;
-use crate::util::collections::SortedMap;
+use crate::types::{Offset, ProducerId};
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// The memory for keys. More of them take several passes.
 const MAX_MEMORY_BYTES: usize = 128 << 20;
@@ -94,7 +95,11 @@ impl Partition {
         let mut next_key = Some(Vec::new());
         while let Some(first_key) = next_key {
             let mut pass = KeyPass::new(first_key, self.inner.settings.max_decompressed_bytes());
-            pass.read_uploaded(copy)?;
+            let mut markers = MarkerCheck::default();
+            pass.read_uploaded(copy, &mut |piece| markers.add(local, piece))?;
+            if let Some(offset) = markers.missing {
+                return Ok(Verdict::Lacks(offset));
+            }
             pass.read_local(local, stable_end)?;
             if let Some(offset) = pass.last_missing() {
                 // The record may have a tombstone that neither copy shows.
@@ -127,6 +132,52 @@ fn compare_segment_ends(local: &LocalCopy, copy: &mut UploadedCopy) -> Result<Ve
     Ok(Verdict::Whole)
 }
 
+/// Looks for a lost transaction marker. Compaction removes one only after all records of its transaction.
+#[derive(Default)]
+struct MarkerCheck {
+    /// The producers whose current transaction has records in the local log.
+    open: SortedSet<ProducerId>,
+    missing: Option<Offset>,
+}
+
+impl MarkerCheck {
+    fn add(&mut self, local: &LocalCopy, uploaded: &Piece) -> Result<()> {
+        let Ok(batches) = &uploaded.batches else {
+            self.open = SortedSet::new();
+            return Ok(());
+        };
+        let transactional = || batches.iter().map(|(header, _)| header).filter(|header| header.is_transactional());
+        let Some(first) = transactional().next() else { return Ok(()) };
+        let retained = nonempty_batches(local, first.last_offset()..uploaded.end)?;
+        for header in transactional() {
+            let Some(producer) = header.producer_id() else { continue };
+            let is_retained = retained.contains(&header.last_offset());
+            if header.is_control() {
+                let was_open = self.open.remove(&producer);
+                if was_open && !is_retained && header.record_count() > 0 {
+                    self.missing = Some(header.last_offset());
+                }
+            } else if is_retained {
+                self.open.insert(producer);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the last offsets of the readable local batches in `offsets` that have records.
+fn nonempty_batches(local: &LocalCopy, mut offsets: Range<Offset>) -> Result<SortedSet<Offset>> {
+    let mut found = SortedSet::new();
+    while !offsets.is_empty() {
+        let piece = local.read(offsets.start)?.up_to(offsets.end);
+        for (header, _) in piece.batches.iter().flatten().filter(|(header, _)| header.record_count() > 0) {
+            found.insert(header.last_offset());
+        }
+        offsets.start = piece.end;
+    }
+    Ok(found)
+}
+
 /// Compares the keys in `first_key..end_key`.
 struct KeyPass {
     first_key: Vec<u8>,
@@ -152,10 +203,11 @@ impl KeyPass {
         Self { first_key, end_key: None, latest, memory_bytes: 0, max_decompressed_bytes, unreadable_end: Offset::ZERO }
     }
 
-    fn read_uploaded(&mut self, copy: &mut UploadedCopy) -> Result<()> {
+    fn read_uploaded(&mut self, copy: &mut UploadedCopy, inspect: &mut dyn FnMut(&Piece) -> Result<()>) -> Result<()> {
         let mut offset = copy.offsets.start;
         while offset < copy.offsets.end {
             let piece = copy.read(offset)?;
+            inspect(&piece)?;
             match piece.batches {
                 Ok(batches) => self.visit(offset, batches, &copy.aborted_around(offset)?, Self::add_uploaded),
                 Err(_) => self.unreadable_end = piece.end,

@@ -19,6 +19,7 @@ use self::sources::{LocalCopy, UploadedCopy};
 use super::upload::original_checksum;
 use crate::error::{Error, Result, TierProblem};
 use crate::partition::Partition;
+use crate::partition::recovery::report::PossibleLoss;
 use crate::tiering::format::Manifest;
 use crate::types::Offset;
 
@@ -128,7 +129,7 @@ impl Partition {
         }
         // After a crash, the last of the lost offsets stands for an unknown number of records.
         let has_lost_end = self.inner.dir.has_lost_end(local.log_end);
-        let is_end_unknown = has_lost_end && self.recovery().may_lack_unsynced_tail();
+        let is_end_unknown = has_lost_end && self.recovery().possible_loss == PossibleLoss::Synced;
         if local.log_end < manifest.end || (local.log_end == manifest.end && is_end_unknown) {
             if !has_lost_end && !copy.is_own {
                 return Err(copy.diverged("the local log ends before the manifest"));
