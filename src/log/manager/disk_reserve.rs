@@ -444,7 +444,7 @@ impl StorageFile for ReservingFile {
     }
 
     fn unshare(&self) -> io::Result<()> {
-        self.inner.unshare()
+        self.reserve.run(self.priority, || self.inner.unshare())
     }
 
     fn sync(&self) -> io::Result<()> {

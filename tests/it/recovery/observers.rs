@@ -503,3 +503,13 @@ fn topic_whose_journal_does_not_fit_on_the_disk_is_not_unknown() {
     assert_eq!(log.describe_topic("t").unwrap().partitions.len(), 1);
     assert_eq!(log.partition(("t", 0)).unwrap().high_watermark(), Offset(3));
 }
+
+#[test]
+fn topic_can_be_deleted_on_a_full_disk_although_the_metadata_log_is_linked() {
+    let (storage, log) = empty_log(CleanupPolicy::Delete);
+    log.close().unwrap();
+    let log = builder(&storage).disk_reserve_bytes(64 << 10).open().unwrap();
+    storage.link("/log/__taffrail_metadata-0/00000000000000000000.log".as_ref(), "/link".as_ref()).unwrap();
+    storage.set_capacity(Some(storage.used_bytes()));
+    log.delete_topic("t").unwrap();
+}
