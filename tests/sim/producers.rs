@@ -220,6 +220,7 @@ impl World {
                 assert!(topic.is_compacted, "{name} requires keys, but is not compacted: {error}");
             }
             Error::BufferExhausted { .. } | Error::BatchTooLarge { .. } | Error::RecordTooLarge { .. } => {}
+            error if error.is_disk_full() => self.assert_error_allowed(error, "the topic is unavailable"),
             error => panic!("unexpected send error: {error}"),
         }
     }

@@ -225,7 +225,14 @@ impl World {
 
     pub(super) fn describe_topic(&self, name: &str) -> Option<TopicDescription> {
         match self.log().describe_topic(name) {
-            Ok(description) => Some(description),
+            Ok(mut description) => {
+                if let Some((_, error)) = description.unavailable.first() {
+                    assert!(error.is_disk_full(), "{name} is unavailable: {error}");
+                    // The callers count the open partitions.
+                    description.partitions.clear();
+                }
+                Some(description)
+            }
             Err(Error::UnknownTopic { .. }) => None,
             Err(error) => panic!("failed to describe {name}: {error}"),
         }
