@@ -47,13 +47,19 @@ impl TierProblem {
         match self {
             Self::Unavailable => "check the store's address and health, and retry",
             Self::AccessDenied => "check that the credentials may read, write, list and delete under this prefix",
-            Self::Missing => "check the bucket and the prefix, or recover the object from an earlier version",
-            Self::Corrupt => "recover the object from an earlier version or from a copy of the bucket",
+            Self::Missing => {
+                "check the bucket and the prefix, recover the object from an earlier version, or else attach the store"
+            }
+            Self::Corrupt => {
+                "recover the object from an earlier version or from a copy of the bucket, or else attach the store"
+            }
             Self::NewerFormat => "upgrade taffrail",
             Self::Unsupported => "use a strongly consistent store that supports conditional writes",
             Self::OtherLog => "give each log its own prefix, or restore the other log into a new directory",
             Self::Fenced => "unless the partition has a new leader, stop this log and use the one that took over",
-            Self::Diverged => "use the log's current directory and bucket, or restore it into a new directory",
+            Self::Diverged => {
+                "use the log's current directory and bucket, restore it into a new directory, or else attach the store"
+            }
             Self::NotOwner => "use the log that owns the bucket, or take the bucket over with a restore",
             Self::NoStore => "open the log with an object store",
             Self::FeatureDisabled => "enable the Cargo feature `tiering`",

@@ -104,7 +104,7 @@ pub(crate) use tier::{
     evidence::Destruction,
     faults::Fault,
     state::UploadStatus,
-    upload::{Upload, UploadReader},
+    upload::{Upload, UploadReader, original_checksum},
 };
 pub(crate) use write::quota::DiskFullHandler;
 #[cfg(all(feature = "tiering", feature = "tools"))]

@@ -8,17 +8,21 @@ use std::{fmt, io};
 use bytes::Bytes;
 
 use super::format::{
-    AbortedTransaction, CATALOG_KEY, Catalog, Chunk, Encoded, Manifest, ObjectEntry, ObjectIndex, Page, PageEntry,
-    PartitionPrefix, ProducerSnapshot,
+    AbortedTransaction, CATALOG_KEY, Catalog, Chunk, Encoded, Manifest, ObjectEntry, ObjectId, ObjectIndex, Page,
+    PageEntry, PartitionPrefix, ProducerSnapshot, ScannedObject,
 };
 use super::store::{Object, ObjectStore, ObjectVersion, PutCondition, PutOutcome};
 use crate::clock::{Clock as _, SystemClock};
 use crate::error::{Error, Result, TierProblem};
 use crate::storage::checkpoint::ParseError;
+use crate::types::Timestamp;
 use crate::util::metrics;
 use crate::util::random::Random;
 
 const MAX_KEYS_PER_DELETE: usize = 1000;
+/// The attempts before an object counts as missing or corrupt. A transfer can end early, and the manifest that listed
+/// the object can be out of date.
+pub(crate) const CORRUPT_ATTEMPTS: u32 = 5;
 /// The time after which a caller that waits for the store gets an error.
 pub(crate) const RETRY_TIME: Duration = Duration::from_secs(30);
 
@@ -47,6 +51,23 @@ pub(crate) const fn is_fault(error: &Error) -> bool {
 pub(crate) struct Stored<T> {
     pub(crate) value: T,
     pub(crate) version: ObjectVersion,
+}
+
+/// The catalog or a manifest that may be missing or corrupt. A corrupt one has a version, but no value.
+pub(crate) struct Found<T> {
+    pub(crate) value: Option<T>,
+    pub(crate) version: Option<ObjectVersion>,
+}
+
+/// Returns `None` if `read` keeps finding its object missing or corrupt.
+pub(crate) fn unless_damaged<T>(read: impl Fn() -> Result<T>) -> Result<Option<T>> {
+    for _ in 0..CORRUPT_ATTEMPTS {
+        match read() {
+            Err(Error::Tier { problem: TierProblem::Missing | TierProblem::Corrupt, .. }) => {}
+            result => return result.map(Some),
+        }
+    }
+    Ok(None)
 }
 
 /// The result of [`Bucket::replace`].
@@ -110,6 +131,33 @@ impl Bucket {
 
     pub(crate) fn manifest(&self, prefix: PartitionPrefix) -> Result<Option<Stored<Manifest>>> {
         self.load(&prefix.manifest_key())
+    }
+
+    /// Returns the version of a small object, if it exists.
+    pub(crate) fn version(&self, key: &str) -> Result<Option<ObjectVersion>> {
+        let object = self.get(key, None)?;
+        Ok(object.map(|object| object.version))
+    }
+
+    pub(crate) fn load_even_if_corrupt<T: Encoded>(&self, key: &str) -> Result<Found<T>> {
+        // This comes first, so that it cannot be the version of an intact object that is written meanwhile.
+        let version = self.version(key)?;
+        match unless_damaged(|| self.load(key))?.flatten() {
+            Some(Stored { value, version }) => Ok(Found { value: Some(value), version: Some(version) }),
+            None => Ok(Found { value: None, version }),
+        }
+    }
+
+    /// Downloads and verifies a whole data object. `now` stands in for missing timestamps.
+    pub(crate) fn scan_object(&self, prefix: PartitionPrefix, id: ObjectId, now: Timestamp) -> Result<ScannedObject> {
+        let key = prefix.data_key(id);
+        let object = self.get(&key, None)?.ok_or_else(|| self.missing(&key))?;
+        let scanned = ScannedObject::parse(prefix, id, &object.bytes, now);
+        scanned.ok_or_else(|| self.error(&key, TierProblem::Corrupt, "the object is corrupt"))
+    }
+
+    pub(crate) fn changed_meanwhile(&self, key: &str) -> Error {
+        self.error(key, TierProblem::Unavailable, "another writer has changed the object meanwhile")
     }
 
     /// Replaces the version `expected` of an object, or creates the object if `expected` is `None`.

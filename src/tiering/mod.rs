@@ -4,6 +4,7 @@
 //! [`TopicConfig::remote_storage`](crate::TopicConfig::remote_storage) for each topic that should use it. The guide's
 //! page on tiered storage has the details.
 
+mod attach;
 pub(crate) mod bucket;
 pub(crate) mod format;
 pub(crate) mod manifest_reader;
@@ -11,6 +12,7 @@ mod probe;
 mod restore;
 pub(crate) mod store;
 
+pub use attach::{AttachMode, AttachReport};
 /// The `object_store` crate, whose stores [`CloudStore`] wraps.
 #[cfg(feature = "cloud")]
 pub use object_store;

@@ -101,6 +101,7 @@ fn operator_apis() -> Vec<Api> {
         Api::new(respond::<messages::GetReplicaStatus>),
         Api::new(respond::<messages::VerifyReplica>),
         Api::new(respond::<messages::AcknowledgeCorruption>),
+        Api::new(respond::<messages::AttachStore>),
     ]
 }
 

@@ -24,8 +24,8 @@ mod interrupt;
 mod output;
 mod produce;
 mod record_json;
+mod recovery;
 mod repair;
-mod restore;
 mod selection;
 mod serve;
 mod settings;
@@ -39,6 +39,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use output::Output;
+use recovery::{attach, restore};
 
 type Result<T, E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
 
@@ -79,6 +80,7 @@ enum Command {
     Recover(serve::recover::Arguments),
     Backup(backup::Arguments),
     Restore(restore::Arguments),
+    Attach(attach::Arguments),
     Import(import::Arguments),
     Export(export::Arguments),
 }
@@ -105,6 +107,7 @@ fn main() -> ExitCode {
         Command::Recover(arguments) => serve::recover::run(arguments, out),
         Command::Backup(arguments) => backup::run(arguments, out),
         Command::Restore(arguments) => restore::run(arguments, out),
+        Command::Attach(arguments) => attach::run(arguments, out),
         Command::Import(arguments) => import::run(arguments, out),
         Command::Export(arguments) => export::run(arguments, out),
     };

@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::manager::UploadManager;
 use super::restore::OnDamage;
 use crate::config::TieringConfig;
 use crate::error::{Error, Result, TierProblem};
 use crate::log::handle::{Log, LogBuilder};
-use crate::tiering::{ObjectStore, RestoreMode, RestoreReport};
+use crate::log::node::Node;
+use crate::tiering::{AttachMode, AttachReport, ObjectStore, RestoreMode, RestoreReport};
 
 impl LogBuilder {
     /// Sets the store for the topics that have [remote storage](crate::TopicConfig::remote_storage). Default: none.
@@ -94,11 +96,35 @@ impl Log {
     /// Returns [`ClusterError::NotLeader`](crate::error::ClusterError::NotLeader) if a leader changes meanwhile.
     pub fn upload(&self, timeout: Duration) -> Result<()> {
         let node = self.node();
-        node.check_open()?;
-        let Some(uploads) = node.uploads() else {
-            let location = node.directory().display().to_string();
-            return Err(Error::Tier { location, problem: TierProblem::NoStore, detail: "cannot upload".to_owned() });
-        };
-        node.scheduler().block_on(uploads.upload(timeout))?
+        node.scheduler().block_on(require_store(node, "upload")?.upload(timeout))?
     }
+
+    /// Makes a damaged or empty object store fit this log again, and returns the offsets that are lost.
+    ///
+    /// This rewrites the object `metadata` and the manifests as necessary, keeps all intact data objects, and uploads
+    /// again what is still on the disk. Uploads and evictions then resume; [`Self::upload`] waits for the former.
+    /// **Consumers skip the lost offsets from then on**, so start with [`AttachMode::DryRun`].
+    ///
+    /// In a cluster, this covers the partitions that this node leads, so call it on every node. It downloads the objects
+    /// whose records are still on the disk, and all objects of a partition whose manifest is lost or in which the log
+    /// has found a damaged object.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Tier`] if the log has no store, a request fails, or the objects belong to another log or to
+    /// another copy of this one. The call can be repeated after an error or a crash.
+    pub fn attach_store(&self, mode: AttachMode) -> Result<AttachReport> {
+        let node = self.node();
+        node.scheduler().block_on(require_store(node, "attach the store")?.attach(mode))?
+    }
+}
+
+/// Fails if the node is closed or has no store. `action` completes "cannot".
+pub(crate) fn require_store<'a>(node: &'a Node, action: &str) -> Result<&'a UploadManager> {
+    node.check_open()?;
+    let Some(uploads) = node.uploads() else {
+        let location = node.directory().display().to_string();
+        return Err(Error::Tier { location, problem: TierProblem::NoStore, detail: format!("cannot {action}") });
+    };
+    Ok(uploads)
 }

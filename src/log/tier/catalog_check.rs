@@ -1,7 +1,7 @@
 //! Compares the catalog with the metadata.
 
 use crate::error::{Result, TierProblem};
-use crate::log::metadata::state_machine::MetadataImage;
+use crate::log::metadata::state_machine::{BucketIdentity, MetadataImage};
 use crate::log::tier::remote::Remote;
 use crate::tiering::bucket::{Bucket, Stored};
 use crate::tiering::format::{CATALOG_KEY, Catalog, CatalogTopic};
@@ -17,16 +17,23 @@ pub(crate) async fn load(remote: &Remote, image: &MetadataImage) -> Result<Optio
         return Ok(None);
     };
     let catalog = &stored.value;
+    check_owner(&remote.bucket, catalog, identity)?;
+    if catalog.generation < identity.generation {
+        return fail(TierProblem::Diverged, "the object is older than the restore that created this log");
+    }
+    Ok(Some(stored))
+}
+
+/// Fails if the bucket belongs to another log, or to a successor of this one.
+pub(super) fn check_owner(bucket: &Bucket, catalog: &Catalog, identity: BucketIdentity) -> Result<()> {
+    let fail = |problem, detail: &str| Err(bucket.error(CATALOG_KEY, problem, detail));
     if catalog.log_id != identity.log_id {
         return fail(TierProblem::OtherLog, "the object belongs to another log");
     }
     if catalog.generation > identity.generation {
         return fail(TierProblem::Fenced, "a restore has taken over the bucket");
     }
-    if catalog.generation < identity.generation {
-        return fail(TierProblem::Diverged, "the object is older than the restore that created this log");
-    }
-    Ok(Some(stored))
+    Ok(())
 }
 
 /// Returns the topics of a catalog that describes `image`.

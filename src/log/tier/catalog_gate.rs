@@ -180,12 +180,17 @@ impl CatalogGate {
         Ok(())
     }
 
-    /// Returns the catalog once the metadata records its existence. If uploads began earlier, a restart with the wrong
-    /// bucket would not be noticed.
-    async fn published_catalog(&self, max_age: Duration) -> Result<Option<Arc<Catalog>>> {
+    pub(super) fn check_may_write(&self) -> Result<()> {
         if !self.metadata.image().may_write_to_bucket() {
             return Err(self.remote.bucket.error(CATALOG_KEY, TierProblem::NotOwner, "this log only reads the bucket"));
         }
+        Ok(())
+    }
+
+    /// Returns the catalog once the metadata records its existence. If uploads began earlier, a restart with the wrong
+    /// bucket would not be noticed.
+    async fn published_catalog(&self, max_age: Duration) -> Result<Option<Arc<Catalog>>> {
+        self.check_may_write()?;
         let executor = self.remote.executor();
         let mut read = self.reads.get(executor, max_age, self.read()).await;
         while read.invalidations != self.invalidations.load(Ordering::Acquire) {

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::attach;
 use super::catalog::{self, ControllerLink};
 use super::catalog_gate::CatalogGate;
 use super::inspection::Inspection;
@@ -23,6 +24,7 @@ use crate::log::runtime::executor::{Task, race};
 use crate::partition::{Fault, Partition};
 use crate::tiering::bucket::StoreBackoff;
 use crate::tiering::format::{CATALOG_KEY, PartitionPrefix};
+use crate::tiering::{AttachMode, AttachReport};
 use crate::types::Offset;
 use crate::util::collections::SortedMap;
 use crate::util::sort::sort_by_key;
@@ -42,7 +44,31 @@ pub(crate) struct UploadManager {
 
 struct RunningUploader {
     led: Arc<LedPartition>,
-    _task: Task<()>,
+    /// `None` during a [`Pause`].
+    task: Option<Task<()>>,
+}
+
+/// Stops the uploaders. They start again with a new claim when this is dropped.
+struct Pause<'a>(&'a UploadManager);
+
+impl<'a> Pause<'a> {
+    fn new(manager: &'a UploadManager) -> Self {
+        for uploader in manager.uploaders.lock().values_mut() {
+            uploader.task = None;
+            uploader.led.set_committed(None);
+        }
+        Self(manager)
+    }
+}
+
+impl Drop for Pause<'_> {
+    fn drop(&mut self) {
+        self.0.update_replicas();
+        for uploader in self.0.uploaders.lock().values_mut().filter(|uploader| uploader.task.is_none()) {
+            uploader.led.clear_all_failures();
+            uploader.task = Some(self.0.spawn_uploader(&uploader.led));
+        }
+    }
 }
 
 struct RunningInspection {
@@ -213,8 +239,19 @@ impl UploadManager {
         }
         let remote = &self.gate.remote;
         let led = Arc::new(LedPartition::new(Arc::clone(remote), Arc::clone(replica), prefix, epoch, is_compacted));
-        let uploader = Uploader::new(Arc::clone(&led), self.controller.clone(), Arc::clone(&self.resources));
-        Some(RunningUploader { led, _task: remote.executor().spawn(uploader.run()) })
+        Some(RunningUploader { task: Some(self.spawn_uploader(&led)), led })
+    }
+
+    fn spawn_uploader(&self, led: &Arc<LedPartition>) -> Task<()> {
+        let uploader = Uploader::new(Arc::clone(led), self.controller.clone(), Arc::clone(&self.resources));
+        self.gate.remote.executor().spawn(uploader.run())
+    }
+
+    /// Implements [`Log::attach_store`](crate::Log::attach_store).
+    pub(crate) async fn attach(&self, mode: AttachMode) -> Result<AttachReport> {
+        let partitions = self.update_uploaders();
+        let _pause = if mode == AttachMode::Write { Some(Pause::new(self)) } else { None };
+        attach::attach(&self.controller, &partitions, mode).await
     }
 
     /// Implements [`Log::upload`](crate::Log::upload).

@@ -1,6 +1,7 @@
 //! The part of a node that works with the object store.
 
 pub(crate) mod api;
+mod attach;
 pub(crate) mod catalog;
 mod catalog_check;
 pub(crate) mod catalog_gate;

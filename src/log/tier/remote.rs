@@ -90,26 +90,20 @@ impl Remote {
     }
 
     /// Runs a download or a comparison on another thread, without delaying the small requests.
-    pub(crate) async fn read_copy(
+    pub(crate) async fn read_copy<T: Send + 'static>(
         &self,
         partition: &Partition,
-        work: impl FnOnce(&Partition) -> Result<()> + Send + 'static,
-    ) -> Result<()> {
+        work: impl FnOnce(&Partition) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
         let partition = partition.clone();
         self.repair_pool.call(move || work(&partition)).await
     }
 
     /// Fails if the log may be an old or second copy. Every change to the bucket follows this check.
     pub(crate) fn check_no_conflict(&self) -> Result<()> {
-        match self.conflicts.blocking_key() {
-            Some(key) => Err(self.conflict_error(&key)),
-            None => Ok(()),
-        }
-    }
-
-    pub(crate) fn conflict_error(&self, key: &str) -> Error {
+        let Some(key) = self.conflicts.blocking_key() else { return Ok(()) };
         let detail = "the object contradicts this log, which therefore changes nothing in the bucket";
-        self.bucket.unobserved().error(key, TierProblem::Diverged, detail)
+        Err(self.bucket.unobserved().error(&key, TierProblem::Diverged, detail))
     }
 
     /// Makes one attempt to replace a manifest, like [`Bucket::replace`].

@@ -66,6 +66,20 @@ impl Partition {
         });
     }
 
+    /// Forgets the uploads and the faults that precede a rebuilt manifest, which the leader has yet to claim. Writes to
+    /// the disk.
+    pub(crate) fn adopt_rebuilt_manifest(&self, tier: TierId, manifest: &Manifest) -> Result<()> {
+        self.update_tier(tier, |state| {
+            state.tiered_offset = state.tiered_offset.min(manifest.end);
+            state.confirmed_end = Offset::ZERO;
+            state.manifest = None;
+            state.faults = Faults::default();
+        });
+        self.adopt_log_start(tier, manifest.log_start)?;
+        let _removal = self.inner.lock_removals()?;
+        self.inner.dir.tier.save_tiered_offset()
+    }
+
     /// See [`TierState::confirmed_end`].
     pub(crate) fn confirmed_end(&self) -> Offset {
         self.inner.dir.tier.with_state(|state| state.confirmed_end).unwrap_or_default()

@@ -36,6 +36,7 @@ pub(crate) struct Upload {
 #[derive(Debug, Default)]
 pub(crate) struct UploadReader {
     position: Option<Position>,
+    end: Option<Offset>,
 }
 
 /// An offset in one version of a partition's log, and the producer state there.
@@ -49,6 +50,11 @@ struct Position {
 }
 
 impl UploadReader {
+    /// Returns a reader that ignores the batches from `end` on.
+    pub(crate) const fn ending_at(end: Offset) -> Self {
+        Self { position: None, end: Some(end) }
+    }
+
     /// Reads and verifies the stable batches from `start` on, across segments, until they reach the size of an object.
     /// Syncs the log first if they are not synced yet. Returns `None` if there are none.
     ///
@@ -62,7 +68,8 @@ impl UploadReader {
         let inner = &*partition.inner;
         inner.dir.check_online()?;
         let mut writer = inner.lock_writer()?;
-        let (view, offsets) = inner.published.load();
+        let (view, mut offsets) = inner.published.load();
+        offsets.last_stable = offsets.last_stable.min(self.end.unwrap_or(Offset::MAX));
         let start = start.max(view.log_start());
         if start < view.local_log_start {
             return Err(Error::Tier {
@@ -111,6 +118,30 @@ impl UploadReader {
 }
 
 impl Partition {
+    /// Returns an object without batches for lost `offsets`. If the local log follows them, replicas may restart from
+    /// that object, so it then has the state of the producers.
+    pub(crate) fn empty_object(&self, offsets: Range<Offset>) -> Result<DataObject> {
+        let end = offsets.end;
+        let chunk = Chunk { offsets: offsets.clone(), bytes: 0..0, max_timestamp: Chunk::NO_TIMESTAMP, checksum: 0 };
+        let mut index = ObjectIndex { chunks: vec![chunk], aborted: Vec::new() };
+        let mut producers = ProducerState::default();
+        let view = self.inner.published.view();
+        if end == view.local_log_start {
+            (_, producers) = self.inner.lock_writer()?.read_producer_snapshot(end)?;
+            for AbortedRange { producer_id, first_offset, last_offset } in aborted_between(&view, end, end)? {
+                index.aborted.push(AbortedTransaction { producer_id, first_offset, last_offset });
+            }
+        }
+        let producers = ProducerSnapshot(snapshot_codec::encode(&producers));
+        Ok(DataObject { offsets, batches: Vec::new(), index, producers })
+    }
+
+    /// Returns the start of each leader epoch, or `None` if the log does not reach `end`.
+    pub(crate) fn epochs_up_to(&self, end: Offset) -> Option<Vec<(LeaderEpoch, Offset)>> {
+        let (view, offsets) = self.inner.published.load();
+        if end <= offsets.log_end { Some(view.epochs.clone()) } else { None }
+    }
+
     /// Returns the size of the local batches from `offset` to the last stable offset. May load an index.
     pub(crate) fn stable_bytes_from(&self, offset: Offset) -> Result<u64> {
         self.with_consistent_view(|view, offsets| {
@@ -273,7 +304,7 @@ pub(super) fn read_batches(
 }
 
 /// Returns the checksum of a batch, unless compaction has changed it.
-pub(super) fn original_checksum(header: &BatchHeader) -> Option<u32> {
+pub(crate) fn original_checksum(header: &BatchHeader) -> Option<u32> {
     let has_all_records = header.base_offset().plus(header.record_count().into()) == header.next_offset();
     if has_all_records && header.delete_horizon().is_none() { Some(header.checksum()) } else { None }
 }

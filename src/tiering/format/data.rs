@@ -7,6 +7,7 @@ use bytes::{BufMut, Bytes};
 use super::codec::{Encoded, put_count, read_bounded, read_offset};
 use super::keys::{ObjectId, PartitionPrefix};
 use super::manifest::ObjectEntry;
+use crate::record::header::BatchHeader;
 use crate::types::{Offset, ProducerId, Timestamp};
 use crate::util::field_reader::FieldReader;
 
@@ -42,6 +43,42 @@ impl DataObject {
         parts.push(index);
         parts.push(snapshot);
         (entry, parts)
+    }
+}
+
+/// What the bytes of a data object say about it, without a manifest.
+#[derive(Debug)]
+pub(crate) struct ScannedObject {
+    pub(crate) entry: ObjectEntry,
+    pub(crate) headers: Vec<BatchHeader>,
+}
+
+impl ScannedObject {
+    /// Returns `None` unless `bytes` are the intact object `id`.
+    pub(crate) fn parse(prefix: PartitionPrefix, id: ObjectId, bytes: &Bytes, now: Timestamp) -> Option<Self> {
+        // The index and the snapshot each have a header of this size, which starts with four magic bytes.
+        let frame = ProducerSnapshot(Vec::new()).encode(&prefix.data_key(id));
+        let mut headers = Vec::new();
+        let mut trailer = &bytes[..];
+        while !trailer.starts_with(&frame[..4]) {
+            let header = BatchHeader::parse(trailer).ok()?;
+            trailer = trailer.get(usize::try_from(header.size()).ok()?..)?;
+            headers.push(header);
+        }
+        let mut reader = FieldReader::new(trailer.get(frame.len()..)?);
+        let index = ObjectIndex::read(&mut reader).ok()?;
+        let producers = ProducerSnapshot(reader.remaining().get(frame.len()..)?.to_vec());
+        for chunk in &index.chunks {
+            let range = usize::try_from(chunk.bytes.start).ok()?..usize::try_from(chunk.bytes.end).ok()?;
+            if crc_fast::crc32_iscsi(bytes.get(range)?) != chunk.checksum {
+                return None;
+            }
+        }
+        // Encoding the trailer again verifies its checksums and its key.
+        let offsets = index.offsets().filter(|offsets| offsets.start == id.start)?;
+        let (entry, parts) = DataObject { offsets, batches: Vec::new(), index, producers }.encode(prefix, id, now);
+        let is_intact = parts.concat() == trailer && entry.bytes == (bytes.len() - trailer.len()) as u64;
+        if is_intact { Some(Self { entry, headers }) } else { None }
     }
 }
 

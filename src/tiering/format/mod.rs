@@ -19,6 +19,6 @@ mod manifest;
 
 pub(crate) use catalog::{Catalog, CatalogTopic, DeletedTier};
 pub(crate) use codec::Encoded;
-pub(crate) use data::{AbortedTransaction, Chunk, DataObject, ObjectIndex, ProducerSnapshot};
+pub(crate) use data::{AbortedTransaction, Chunk, DataObject, ObjectIndex, ProducerSnapshot, ScannedObject};
 pub(crate) use keys::{CATALOG_KEY, ObjectId, PROBE_KEY, PartitionPrefix, tier_prefix};
 pub(crate) use manifest::{Manifest, ObjectEntry, Page, PageEntry, Writer};

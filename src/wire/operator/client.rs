@@ -13,6 +13,8 @@ use crate::cluster::admin::description::DataLoss;
 use crate::cluster::admin::handle::Cluster;
 use crate::cluster::admin::reassignment::{ReassignmentPlan, ReassignmentProgress};
 use crate::protocol::{ApiVersionsRequest, Field, Format, Request, SaslAuthenticateRequest, SaslHandshakeRequest};
+#[cfg(feature = "tiering")]
+use crate::tiering::{AttachMode, AttachReport};
 use crate::types::{NodeId, Offset, TopicPartition};
 use crate::wire::codes;
 use crate::wire::sasl::mechanism::SaslMechanism;
@@ -196,6 +198,14 @@ impl<S: Read + Write> AdminClient<S> {
     pub fn acknowledge_corruption(&mut self, node: NodeId, partition: impl Into<TopicPartition>) -> Result<()> {
         self.call(&messages::AcknowledgeCorruption { node, partition: partition.into() })?;
         Ok(())
+    }
+
+    /// Runs [`Log::attach_store`](crate::Log::attach_store) on `node`, without a time limit. The client must be
+    /// connected to that node.
+    #[cfg(feature = "tiering")]
+    pub fn attach_store(&mut self, node: NodeId, mode: AttachMode) -> Result<AttachReport> {
+        let losses = self.call(&messages::AttachStore { node, is_dry_run: mode == AttachMode::DryRun })?;
+        Ok(AttachReport { lost_offsets: losses.into_iter().map(|loss| (loss.partition, loss.offsets)).collect() })
     }
 
     fn call<R: OperatorRequest>(&mut self, request: &R) -> Result<R::Value> {

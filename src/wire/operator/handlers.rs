@@ -4,10 +4,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::messages::{
-    AcknowledgeCorruption, AcknowledgeDataLoss, CancelReassignments, Done, ElectPreferredLeaders, ElectUncleanLeader,
-    Failure, GetReplicaStatus, GetStatus, ListReassignments, NodeAddress, OperatorRequest, PartitionEntry, Plan,
-    PlanDrain, PlanRebalance, PlanReplicationFactor, Reassign, Response, SetCordoned, SetVoter, Status, UnregisterNode,
-    VerifyReplica,
+    AcknowledgeCorruption, AcknowledgeDataLoss, AttachStore, CancelReassignments, Done, ElectPreferredLeaders,
+    ElectUncleanLeader, Failure, GetReplicaStatus, GetStatus, ListReassignments, LostOffsets, NodeAddress,
+    OperatorRequest, PartitionEntry, Plan, PlanDrain, PlanRebalance, PlanReplicationFactor, Reassign, Response,
+    SetCordoned, SetVoter, Status, UnregisterNode, VerifyReplica,
 };
 use super::status::ReplicaStatus;
 use crate::cluster::admin::description::{self, DataLoss};
@@ -188,6 +188,23 @@ impl Handle for AcknowledgeCorruption {
     }
 }
 
+impl Handle for AttachStore {
+    #[cfg(feature = "tiering")]
+    async fn handle(self, context: &RequestContext) -> Result<Vec<LostOffsets>> {
+        use crate::tiering::AttachMode;
+
+        check_node(context, self.node)?;
+        let mode = if self.is_dry_run { AttachMode::DryRun } else { AttachMode::Write };
+        let report = crate::log::tier::api::require_store(context.node(), "attach the store")?.attach(mode).await?;
+        Ok(report.lost_offsets.into_iter().map(|(partition, offsets)| LostOffsets { partition, offsets }).collect())
+    }
+
+    #[cfg(not(feature = "tiering"))]
+    async fn handle(self, _context: &RequestContext) -> Result<Vec<LostOffsets>> {
+        Err(codes::with_message(&codes::INVALID_REQUEST, "the server was built without tiered storage"))
+    }
+}
+
 fn replica_status(partition: &Partition) -> ReplicaStatus {
     if partition.is_replicated() {
         let (lost_offsets, is_repairing) = partition.repair_progress();
@@ -216,13 +233,19 @@ fn validate(context: &RequestContext, plan: &ReassignmentPlan) -> Result<Plan> {
     Ok(Plan::new(plan))
 }
 
-/// Returns this node's replica. Fails if the request is for another node, as can happen behind a load balancer.
+/// Fails if the request is for another node, as can happen behind a load balancer.
+fn check_node(context: &RequestContext, node: NodeId) -> Result<()> {
+    let local = context.node().env().node_id();
+    if node == local {
+        return Ok(());
+    }
+    let message = format!("the request is for node {node}, but has reached node {local}");
+    Err(codes::with_message(&codes::NOT_LEADER_OR_FOLLOWER, message))
+}
+
 async fn local_replica(context: &RequestContext, node: NodeId, name: &TopicPartition) -> Result<Partition> {
     let reject = |message: String| codes::with_message(&codes::NOT_LEADER_OR_FOLLOWER, message);
-    let local_node = context.node().env().node_id();
-    if node != local_node {
-        return Err(reject(format!("the request is for node {node}, but has reached node {local_node}")));
-    }
+    check_node(context, node)?;
     let find = || {
         let topic = context.node().local_topics().get(&name.topic)?;
         match &topic.route(name.partition)?.replica {

@@ -75,6 +75,7 @@ requests! {
     // Verifying can start a repair, or take a partition offline.
     10514: VerifyReplica => Vec<Range<Offset>>, Alter;
     10515: AcknowledgeCorruption => Done, Alter;
+    10516: AttachStore => Vec<LostOffsets>, Alter;
 }
 
 structs! {
@@ -94,8 +95,10 @@ structs! {
     struct GetReplicaStatus { node: NodeId, partition: TopicPartition }
     struct VerifyReplica { node: NodeId, partition: TopicPartition }
     struct AcknowledgeCorruption { node: NodeId, partition: TopicPartition }
+    struct AttachStore { node: NodeId, is_dry_run: bool }
 
     struct Done {}
+    struct LostOffsets { partition: TopicPartition, offsets: Vec<Range<Offset>> }
     struct Failure { code: i16, message: String }
 
     struct Status {

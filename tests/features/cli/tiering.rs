@@ -44,6 +44,17 @@ fn reading_commands_cover_both_tiers() {
 }
 
 #[test]
+fn attach_lists_the_loss_and_continues_in_an_empty_store() {
+    let workspace = tiered_orders();
+    fs::create_dir(workspace.path("empty")).unwrap();
+    assert!(workspace.ok("attach data --store empty").contains("lost: offsets 0..20 of orders-0"));
+    assert!(!workspace.path("empty/metadata").exists());
+    workspace.ok("attach data --store empty --write");
+    workspace.ok("restore new --store empty --rehearse");
+    assert_eq!(workspace.ok("consume new orders --values --store empty"), values(20));
+}
+
+#[test]
 fn errors_name_the_missing_flag() {
     let workspace = tiered_orders();
     for command in ["consume data orders", "produce data orders", "create-topic data other", "backup data copy"] {

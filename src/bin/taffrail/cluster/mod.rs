@@ -1,5 +1,6 @@
 //! `taffrail cluster`: inspects and changes a running cluster, through the client address of any node.
 
+mod attach;
 mod connection;
 mod convert;
 mod losses;
@@ -21,7 +22,7 @@ use crate::output::Output;
 /// Inspect and change a running cluster
 ///
 /// Connects to any node, at the address that Kafka clients use. A change only shows its plan unless you pass --write.
-/// status, verify and acknowledge-corruption also work on a standalone server.
+/// status, verify, attach and acknowledge-corruption also work on a standalone server.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     #[command(subcommand)]
@@ -74,6 +75,8 @@ enum Command {
     ElectUnclean(losses::Arguments),
     /// Accept the possible losses that status lists
     AcknowledgeLoss(losses::Arguments),
+    /// Repair the object store, or continue in an empty one, and list the lost offsets
+    Attach(crate::recovery::attach::Options),
     Convert(convert::Arguments),
 }
 
@@ -96,6 +99,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         Command::AcknowledgeCorruption(arguments) => replicas::acknowledge(connect()?, arguments, out),
         Command::ElectUnclean(arguments) => losses::elect(connect()?, arguments, out),
         Command::AcknowledgeLoss(arguments) => losses::acknowledge(connect()?, arguments, out),
+        Command::Attach(options) => attach::run(connect()?, options, out),
         Command::Convert(arguments) => convert::run(arguments, out),
     }
 }

@@ -15,9 +15,9 @@ use super::trigger::Trigger;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result, TierProblem};
 use crate::log::metadata::controller_client::{ControllerClient, ControllerMode};
-use crate::log::metadata::state_machine::{Command, MetadataImage, Reply};
+use crate::log::metadata::state_machine::{BucketIdentity, Command, MetadataImage, Reply};
 use crate::log::runtime::executor::{BoxFuture, race};
-use crate::tiering::bucket::{RETRY_TIME, Replacement, StoreBackoff, Stored};
+use crate::tiering::bucket::{Found, RETRY_TIME, Replacement, StoreBackoff, Stored};
 use crate::tiering::format::{CATALOG_KEY, Catalog};
 use crate::tiering::store::ObjectVersion;
 use crate::util::sync::{self, Notify};
@@ -49,6 +49,24 @@ pub(super) fn start_standalone(controller: ControllerLink) {
     let gate = Arc::clone(&controller.gate);
     gate.add_own_version(controller.image().catalog_version());
     gate.remote.executor().spawn_detached(Box::pin(async move { run(&controller.gate, &controller).await }));
+}
+
+/// Replaces a missing, corrupt or outdated catalog with one that describes `image`. Any node can do so.
+pub(super) async fn rewrite(
+    controller: &ControllerLink,
+    image: &MetadataImage,
+    identity: BucketIdentity,
+    found: Found<Catalog>,
+) -> Result<()> {
+    let client = CatalogClient { gate: &controller.gate, controller };
+    let remote = &controller.gate.remote;
+    let catalog = writer::describe(remote, image, identity, found.value).await?;
+    let is_written = client.replace(catalog, found.version).await?;
+    if !is_written {
+        // The controller or another node may have been faster.
+        controller.gate.load(image).await?;
+    }
+    Ok(())
 }
 
 /// The requests that the writer and the sweeper have in common.

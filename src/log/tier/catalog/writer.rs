@@ -67,32 +67,47 @@ async fn write_changes(client: CatalogClient<'_>, sweeper: &Trigger) {
 /// Makes the catalog describe `image`, unless it does already.
 async fn write(client: CatalogClient<'_>, image: &MetadataImage, identity: BucketIdentity) -> Result<()> {
     loop {
-        let (mut deleted, first_leader_epoch, expected) = match client.load().await? {
+        let (previous, expected) = match client.load().await? {
             Some(stored) if stored.value.metadata_version >= image.catalog_version() => return Ok(()),
-            Some(Stored { value, version }) => (value.deleted, value.first_leader_epoch, Some(version)),
-            None => (Vec::new(), LeaderEpoch(0), None),
+            Some(Stored { value, version }) => (Some(value), Some(version)),
+            None => (None, None),
         };
-        for &id in image.retired_tiers() {
-            if deleted.iter().all(|tier| tier.id != id) {
-                check_last_writer(&client.gate.remote, id).await?;
-                deleted.push(DeletedTier { id, empty_since: None });
-            }
-        }
-        let catalog = Catalog {
-            log_id: identity.log_id,
-            generation: identity.generation,
-            metadata_version: image.catalog_version(),
-            write_id: 0,
-            next_producer_id: image.next_producer_id(),
-            first_leader_epoch,
-            topics: describe_topics(image),
-            deleted,
-        };
+        let catalog = describe(&client.gate.remote, image, identity, previous).await?;
         let is_written = client.replace(catalog, expected).await?;
         if is_written {
             return Ok(());
         }
     }
+}
+
+/// Returns the catalog that describes `image`, and follows `previous`.
+pub(super) async fn describe(
+    remote: &Remote,
+    image: &MetadataImage,
+    identity: BucketIdentity,
+    previous: Option<Catalog>,
+) -> Result<Catalog> {
+    let (mut deleted, first_leader_epoch) = match previous {
+        Some(catalog) => (catalog.deleted, catalog.first_leader_epoch),
+        None => (Vec::new(), LeaderEpoch(0)),
+    };
+    deleted.retain(|tier| image.topics().all(|topic| topic.tier != Some(tier.id)));
+    for &id in image.retired_tiers() {
+        if deleted.iter().all(|tier| tier.id != id) {
+            check_last_writer(remote, id).await?;
+            deleted.push(DeletedTier { id, empty_since: None });
+        }
+    }
+    Ok(Catalog {
+        log_id: identity.log_id,
+        generation: identity.generation,
+        metadata_version: image.catalog_version(),
+        write_id: 0,
+        next_producer_id: image.next_producer_id(),
+        first_leader_epoch,
+        topics: describe_topics(image),
+        deleted,
+    })
 }
 
 /// Fails if another copy of a standalone log has written to a tier that this one wants to delete.

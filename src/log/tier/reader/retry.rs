@@ -4,11 +4,7 @@ use std::time::Duration;
 
 use crate::clock::MonotonicTime;
 use crate::error::{Error, ErrorKind};
-use crate::tiering::bucket::{RETRY_TIME, StoreBackoff};
-
-/// The attempts before an object counts as missing or corrupt. A transfer can end early, and the manifest that listed
-/// the object can be out of date.
-const CORRUPT_ATTEMPTS: u32 = 5;
+use crate::tiering::bucket::{CORRUPT_ATTEMPTS, RETRY_TIME, StoreBackoff};
 
 /// The failures of one read.
 pub(super) struct Retry {

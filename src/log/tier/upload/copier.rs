@@ -122,6 +122,9 @@ impl Copier {
         if is_busy || !self.led.is_leading() || !self.objects.lock().has_room_for_upload() {
             return None;
         }
+        if self.led.remote.conflicts.blocking_key().is_some() {
+            return None;
+        }
         // If earlier objects are still on their way, they may be all that the partition waits for.
         let is_awaited = self.led.partition().is_waiting_for_upload() && !self.objects.lock().has_uncommitted();
         if is_awaited || now.since(since) >= settings.upload_interval {

@@ -10,7 +10,7 @@ use crate::log::group::state_machine::OFFSETS_TOPIC;
 use crate::log::metadata::state_machine::MetadataImage;
 use crate::log::replica::Replica;
 use crate::log::tier::remote::Remote;
-use crate::partition::{Destruction, Partition, UploadStatus};
+use crate::partition::{Partition, UploadStatus};
 use crate::tiering::bucket::{Bucket, StoreBackoff};
 use crate::tiering::format::PartitionPrefix;
 use crate::types::{LeaderEpoch, Offset};
@@ -102,10 +102,6 @@ impl LedPartition {
         let Some(topic) = image.topic(&self.partition().name().topic) else { return false };
         let partition = topic.partitions.get(self.prefix.partition as usize);
         topic.tier == Some(self.prefix.tier) && partition.is_none_or(|found| found.state.leader_epoch <= self.epoch)
-    }
-
-    pub(crate) async fn until_permitted(&self, destruction: Destruction) {
-        self.changed.until_true(|| self.partition().permits(destruction)).await;
     }
 
     /// Returns the topic's settings, or `None` if no more records should be uploaded.

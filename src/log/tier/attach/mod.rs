@@ -1,0 +1,94 @@
+//! Makes a damaged or empty bucket fit the log again, at an operator's request.
+//!
+//! 1. The catalog is checked, and each partition that this node leads is surveyed. Nothing is written unless all of
+//!    them belong to this log's history.
+//! 2. The catalog is written from the metadata.
+//! 3. Each damaged partition gets a new manifest in one conditional write. Its next claim sweeps the rest.
+
+mod rebuild;
+mod survey;
+
+use std::sync::Arc;
+
+use self::survey::Survey;
+use super::catalog::{self, ControllerLink};
+use super::catalog_check::{check_owner, find_contradiction};
+use super::remote::Remote;
+use super::trust::conflicts::Scope;
+use super::upload::led_partition::LedPartition;
+use crate::error::{ClusterError, Error, Result, TierProblem};
+use crate::tiering::bucket::Bucket;
+use crate::tiering::format::{CATALOG_KEY, Catalog, Writer};
+use crate::tiering::{AttachMode, AttachReport};
+
+/// Implements [`Log::attach_store`](crate::Log::attach_store). Unless this is a dry run, the uploaders of `partitions`
+/// must be stopped.
+pub(super) async fn attach(
+    controller: &ControllerLink,
+    partitions: &[Arc<LedPartition>],
+    mode: AttachMode,
+) -> Result<AttachReport> {
+    let gate = &controller.gate;
+    let remote = &gate.remote;
+    let mut report = AttachReport::default();
+    let found = remote.call(|bucket| bucket.load_even_if_corrupt::<Catalog>(CATALOG_KEY)).await?;
+    let image = controller.latest_image().await?;
+    let Some(identity) = image.bucket() else { return Ok(report) };
+    gate.check_may_write()?;
+    let mut is_current = false;
+    if let Some(catalog) = &found.value {
+        check_owner(&remote.bucket, catalog, identity)?;
+        if catalog.generation == identity.generation {
+            gate.check_not_ahead(catalog, &image)?;
+            is_current =
+                catalog.metadata_version == image.catalog_version() && find_contradiction(catalog, &image).is_none();
+        }
+    }
+    let conflicts = obsolete_conflicts(remote).await?;
+
+    let mut surveys = Vec::new();
+    for led in partitions {
+        let name = led.partition().name().clone();
+        if !led.is_leader_in(&image) {
+            return Err(Error::Cluster(ClusterError::NotLeader { partition: name }));
+        }
+        let writer = Writer { generation: identity.generation, leader_epoch: led.epoch, id: remote.env().next_seed() };
+        let Some(survey) = Survey::run(led, writer).await? else { continue };
+        let lost = survey.lost_offsets(led.partition().log_start_offset());
+        if !lost.is_empty() {
+            report.lost_offsets.insert(name, lost);
+        }
+        surveys.push((led, survey));
+    }
+    if mode == AttachMode::DryRun {
+        return Ok(report);
+    }
+
+    for key in &conflicts {
+        remote.conflicts.remove(key);
+    }
+    controller.save_conflicts().await?;
+    if !is_current {
+        catalog::rewrite(controller, &image, identity, found).await?;
+    }
+    gate.invalidate();
+    for (led, survey) in surveys {
+        rebuild::run(led, survey).await?;
+    }
+    Ok(report)
+}
+
+/// Returns the keys of the conflicts. Fails unless their objects are gone, because those are another copy's.
+async fn obsolete_conflicts(remote: &Remote) -> Result<Vec<String>> {
+    let mut keys = Vec::new();
+    for (key, _) in remote.conflicts.all().into_iter().filter(|(_, scope)| *scope == Scope::Log) {
+        let requested = key.clone();
+        let version = remote.call(move |bucket: &Bucket| bucket.version(&requested)).await?;
+        if version.is_some() {
+            let detail = "the object contradicts this log, which can therefore only be attached to an empty bucket";
+            return Err(remote.bucket.error(&key, TierProblem::Diverged, detail));
+        }
+        keys.push(key);
+    }
+    Ok(keys)
+}

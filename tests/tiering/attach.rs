@@ -1,0 +1,181 @@
+//! Attaching a log to a damaged or empty bucket.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use taffrail::error::TierProblem;
+use taffrail::tiering::{AttachMode, MemoryObjectStore, RestoreMode};
+use taffrail::{CleanupPolicy, Error, Log, Offset, ReadOptions};
+
+use crate::evidence::{
+    SETTLE, TIMEOUT, contents, corrupt, delete, keeping_all, keeping_half, local_start, local_starts, put, uploaded,
+    uploaded_cluster,
+};
+use crate::fixture::{Fixture, TOPIC, append, read_all, tiered_topic};
+
+/// Damages the objects whose keys contain a pattern.
+type Damage = fn(&MemoryObjectStore, &str);
+
+/// Each case ends with the offsets that it loses if those from 33 on are on the disk.
+const CASES: [(Damage, &str, Range<u64>); 10] = [
+    (delete, "", 0..33),
+    (delete, "metadata", 0..0),
+    (corrupt, "manifest", 0..0),
+    (corrupt, "0030-", 30..33),
+    (corrupt, "metadata", 0..0),
+    (delete, "manifest", 0..0),
+    (delete, ".page", 0..0),
+    (delete, "0012-", 12..18),
+    (corrupt, "0042-", 0..0),
+    (delete, "0054-", 0..0),
+];
+
+fn attach(log: &Log, mode: AttachMode) -> Vec<u64> {
+    let report = log.attach_store(mode).unwrap();
+    report.lost_offsets.values().flatten().flat_map(|offsets| offsets.start.0..offsets.end.0).collect()
+}
+
+fn restored(store: &Arc<MemoryObjectStore>) -> Vec<u64> {
+    let fixture = Fixture { store: Arc::clone(store), ..Fixture::new() };
+    read_all(&fixture.builder("/restored").restore(RestoreMode::Rehearsal).unwrap().0)
+}
+
+#[test]
+fn attach_lists_the_loss_keeps_the_rest_and_resumes_the_uploads() {
+    for (damage, pattern, lost) in CASES {
+        for restarts in [false, true] {
+            let (fixture, mut log) = uploaded(keeping_half());
+            damage(&fixture.store, pattern);
+            if restarts {
+                log.close().unwrap();
+                log = fixture.open(keeping_half());
+                fixture.run(&log, 2);
+            }
+            let before = contents(&fixture.store, "");
+            assert_eq!(attach(&log, AttachMode::DryRun), Vec::from_iter(lost.clone()), "{pattern}");
+            assert!(contents(&fixture.store, "") == before, "{pattern}");
+            assert_eq!(attach(&log, AttachMode::Write), Vec::from_iter(lost.clone()), "{pattern}");
+
+            append(&log, 60..70);
+            log.upload(TIMEOUT).unwrap();
+            log.set_topic_config(TOPIC, tiered_topic()).unwrap();
+            fixture.run(&log, 25);
+            assert!(log.background_errors().is_empty(), "{pattern}: {:?}", log.background_errors());
+            assert_eq!(local_start(&log), 70, "{pattern}");
+            let expected: Vec<_> = (0..70).filter(|number| !lost.contains(number)).collect();
+            assert_eq!(read_all(&log), expected, "{pattern}");
+            assert_eq!(restored(&fixture.store), expected, "{pattern}");
+            assert_eq!(fixture.listing().keys.len(), contents(&fixture.store, "").len() + 1, "{pattern}");
+        }
+    }
+}
+
+#[test]
+fn each_node_of_a_cluster_attaches_the_partitions_that_it_leads() {
+    for (damage, pattern, lost) in CASES.into_iter().take(4) {
+        let (store, cluster) = uploaded_cluster(keeping_half());
+        damage(&store, pattern);
+        append(&cluster.log(0), 60..61);
+        cluster.run_for(SETTLE);
+        let reported = [1, 2, 3].map(|node| attach(&cluster.log(node), AttachMode::Write));
+        assert_eq!(reported.concat(), Vec::from_iter(lost.clone()), "{pattern}");
+        cluster.log(0).set_topic_config(TOPIC, tiered_topic()).unwrap();
+        cluster.run_for(SETTLE);
+        assert_eq!(local_starts(&cluster), [61; 3], "{pattern}");
+        let expected: Vec<_> = (0..61).filter(|number| !lost.contains(number)).collect();
+        assert_eq!(read_all(&cluster.log(2)), expected, "{pattern}");
+        assert_eq!(restored(&store), expected, "{pattern}");
+    }
+}
+
+#[test]
+fn attach_gives_up_an_evicted_object_that_a_read_has_found_corrupt() {
+    let (fixture, log) = uploaded(tiered_topic());
+    corrupt(&fixture.store, "0054-");
+    log.partition((TOPIC, 0)).unwrap().read(Offset(54), ReadOptions::new()).unwrap_err();
+    assert_eq!(attach(&log, AttachMode::Write), Vec::from_iter(54..60));
+    fixture.run(&log, 10);
+    assert_eq!(read_all(&log), Vec::from_iter(0..54));
+    assert_eq!(restored(&fixture.store), Vec::from_iter(0..54));
+}
+
+#[test]
+fn attach_finds_the_objects_that_an_outdated_manifest_lacks() {
+    let (fixture, log) = uploaded(tiered_topic());
+    let outdated = contents(&fixture.store, "manifest");
+    append(&log, 60..80);
+    fixture.run(&log, 5);
+    put(&fixture.store, outdated);
+    assert_eq!(attach(&log, AttachMode::Write), [0; 0]);
+    assert_eq!(restored(&fixture.store), Vec::from_iter(0..80));
+}
+
+#[test]
+fn attach_uploads_a_compacted_partition_again() {
+    for pattern in ["", "manifest", ".data"] {
+        let (fixture, log) = uploaded(keeping_all().cleanup_policy(CleanupPolicy::Compact));
+        delete(&fixture.store, pattern);
+        assert_eq!(attach(&log, AttachMode::Write), [0; 0]);
+        log.upload(TIMEOUT).unwrap();
+        assert!(restored(&fixture.store).ends_with(&Vec::from_iter(50..60)));
+    }
+}
+
+#[test]
+fn attach_recovers_a_partition_that_a_partial_takeover_has_skipped() {
+    let (fixture, log) = uploaded(tiered_topic());
+    log.close().unwrap();
+    delete(&fixture.store, "manifest");
+    let (log, _) = fixture.builder("/new").restore_partial(RestoreMode::TakeOver).unwrap();
+    assert_eq!(attach(&log, AttachMode::Write), [0; 0]);
+    fixture.run(&log, 10);
+    // Records may have followed the uploaded ones.
+    log.partition((TOPIC, 0)).unwrap().acknowledge_corruption().unwrap();
+    append(&log, 60..62);
+    log.upload(TIMEOUT).unwrap();
+    assert_eq!(restored(&fixture.store), Vec::from_iter(0..62));
+}
+
+#[test]
+fn old_directory_can_only_be_attached_to_an_empty_bucket() {
+    for pattern in ["nothing", "metadata", "manifest"] {
+        let (mut fixture, log) = uploaded(keeping_all());
+        let snapshot = fixture.storage.snapshot();
+        append(&log, 500..510);
+        fixture.run(&log, 5);
+        delete(&fixture.store, pattern);
+        let before = contents(&fixture.store, "");
+        fixture.storage = Arc::new(snapshot);
+        let log = fixture.open(keeping_all());
+        append(&log, 60..80);
+        fixture.run(&log, 5);
+        let result = log.attach_store(AttachMode::Write);
+        assert!(matches!(result, Err(Error::Tier { problem: TierProblem::Diverged, .. })), "{result:?}");
+        assert!(contents(&fixture.store, "") == before);
+
+        log.close().unwrap();
+        fixture.store = Arc::default();
+        let log = fixture.open(keeping_all());
+        assert_eq!(attach(&log, AttachMode::Write), [0; 0]);
+        append(&log, 80..90);
+        log.upload(TIMEOUT).unwrap();
+        assert_eq!(restored(&fixture.store), Vec::from_iter(0..90));
+    }
+}
+
+#[test]
+fn attach_leaves_the_bucket_of_another_log_or_a_successor_alone() {
+    let (fixture, log) = uploaded(keeping_all());
+    let other = fixture.builder("/other").open().unwrap();
+    other.create_topic(TOPIC, tiered_topic()).unwrap();
+    fixture.run(&other, 1);
+    let result = other.attach_store(AttachMode::Write);
+    assert!(matches!(result, Err(Error::Tier { problem: TierProblem::OtherLog, .. })), "{result:?}");
+
+    let _successor = fixture.builder("/new").restore(RestoreMode::TakeOver).unwrap();
+    for pattern in ["nothing", "metadata"] {
+        delete(&fixture.store, pattern);
+        let result = log.attach_store(AttachMode::Write);
+        assert!(matches!(result, Err(Error::Tier { problem: TierProblem::Fenced, .. })), "{result:?}");
+    }
+}
