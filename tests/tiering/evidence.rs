@@ -289,6 +289,28 @@ fn old_cluster_deletes_no_tier_before_its_leaders_have_seen_the_bucket() {
 }
 
 #[test]
+fn old_disk_of_a_sole_replica_stops_only_its_partition() {
+    let (store, cluster) = uploaded_cluster(keeping_all().replication_factor(1));
+    let node = cluster.leader(TOPIC, 0);
+    let snapshot = cluster.storage(node).snapshot();
+    append(&cluster.log(0), 60..70);
+    cluster.run_for(SETTLE);
+    let before = contents(&store, "/");
+    cluster.restore(node, snapshot);
+    cluster.restart(node);
+    cluster.run_for(SETTLE);
+    assert_refuses_appends(&cluster.log(node));
+    cluster.log(0).delete_topic(TOPIC).unwrap();
+    cluster.run_for(SETTLE);
+    assert!(contents(&store, "/") == before);
+
+    cluster.create_topic(TOPIC, tiered_topic());
+    append(&cluster.log(0), 0..5);
+    cluster.run_for(SETTLE);
+    assert_eq!(local_starts(&cluster), [5; 3]);
+}
+
+#[test]
 fn old_directory_refuses_appends_and_never_changes_the_bucket() {
     let changes: [(fn(&Log), u32); 2] = [
         (|log| append(log, 60..70), 0),

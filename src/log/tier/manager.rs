@@ -23,7 +23,7 @@ use crate::log::replica::Replica;
 use crate::log::runtime::executor::{Task, race};
 use crate::partition::{Fault, Partition};
 use crate::tiering::bucket::StoreBackoff;
-use crate::tiering::format::{CATALOG_KEY, PartitionPrefix};
+use crate::tiering::format::{CATALOG_KEY, PartitionPrefix, tier_prefix};
 use crate::tiering::{AttachMode, AttachReport};
 use crate::types::Offset;
 use crate::util::collections::SortedMap;
@@ -121,6 +121,7 @@ impl UploadManager {
             let version = self.topics.version();
             let conflicts = remote.conflicts.all();
             self.update_replicas();
+            self.report_kept_tiers();
             for led in self.update_uploaders() {
                 led.poll();
             }
@@ -178,6 +179,19 @@ impl UploadManager {
             }
             if is_log_in_conflict {
                 partition.update_faults(prefix.tier, |faults| faults.add_seen(Fault::Manifest));
+            }
+        }
+    }
+
+    /// Reports the objects that have outlasted their topic because of a conflict.
+    fn report_kept_tiers(&self) {
+        let remote = &self.gate.remote;
+        let image = self.gate.metadata.image();
+        for prefix in remote.conflicts.foreign_keys().iter().filter_map(|key| PartitionPrefix::of_key(key)) {
+            if image.topics().all(|topic| topic.tier != Some(prefix.tier)) {
+                let detail = "these objects contradicted their topic, so only an operator may delete them";
+                let error = remote.bucket.error(&tier_prefix(prefix.tier), TierProblem::Diverged, detail);
+                remote.env().background_errors().report("remove a deleted topic from the object store", &error);
             }
         }
     }

@@ -8,6 +8,7 @@ use taffrail::tiering::RestoreMode;
 use taffrail::{Log, Offset};
 
 use super::model::Store;
+use crate::admin::TEMPORARY;
 use crate::groups::{GROUP, committed_offsets, final_offsets};
 use crate::plan::{CLEANED, PartitionId, USER_PARTITIONS, millis};
 use crate::support::cluster::TestCluster;
@@ -25,7 +26,8 @@ pub(crate) fn check(world: &World) {
     let group_offsets = final_offsets(world, GROUP);
     upload_everything(world);
     let find_orphan = || {
-        let orphan = world.model.lock().tier().store.checker.orphans().pop_first()?;
+        let orphans = world.model.lock().tier().store.checker.orphans();
+        let orphan = orphans.into_iter().find(|key| !is_reported_as_kept(world, key))?;
         Some(format!("{orphan} is orphaned"))
     };
     if find_orphan().is_some() {
@@ -36,10 +38,21 @@ pub(crate) fn check(world: &World) {
     check_restore(world, &group_offsets);
 }
 
+/// Returns whether a node reports that it keeps the tier of `key`, which contradicted a topic that is deleted by now.
+fn is_reported_as_kept(world: &World, key: &str) -> bool {
+    let tier = key.split_inclusive('/').next().unwrap();
+    let mut errors = world.plan.nodes().flat_map(|node| world.cluster.log(node).background_errors());
+    errors.any(|error| error.to_string().contains(&format!("{tier}: these objects contradicted their topic")))
+}
+
 fn upload_everything(world: &World) {
     for node in world.plan.nodes() {
         run_while(world, || {
             let error = world.cluster.log(node).upload(millis(500)).err()?;
+            // No invariant keeps the faults within what this topic tolerates, so its leader can be an old copy.
+            if error.to_string().contains(&format!("contradicts the log of {TEMPORARY}")) {
+                world.cluster.log(node).delete_topic(TEMPORARY).unwrap();
+            }
             Some(format!("node {node} fails to upload: {error}"))
         });
     }

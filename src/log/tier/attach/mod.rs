@@ -44,7 +44,7 @@ pub(super) async fn attach(
                 catalog.metadata_version == image.catalog_version() && find_contradiction(catalog, &image).is_none();
         }
     }
-    let conflicts = obsolete_conflicts(remote).await?;
+    let conflicts = obsolete_conflicts(remote, partitions).await?;
 
     let mut surveys = Vec::new();
     for led in partitions {
@@ -78,17 +78,23 @@ pub(super) async fn attach(
     Ok(report)
 }
 
-/// Returns the keys of the conflicts. Fails unless their objects are gone, because those are another copy's.
-async fn obsolete_conflicts(remote: &Remote) -> Result<Vec<String>> {
+/// Returns the keys of the conflicts whose objects are gone. Fails if another one concerns the log or `partitions`.
+async fn obsolete_conflicts(remote: &Remote, partitions: &[Arc<LedPartition>]) -> Result<Vec<String>> {
     let mut keys = Vec::new();
-    for (key, _) in remote.conflicts.all().into_iter().filter(|(_, scope)| *scope == Scope::Log) {
+    for (key, scope) in remote.conflicts.all() {
+        let is_blocking = match scope {
+            Scope::Files => false,
+            Scope::Partition => partitions.iter().any(|led| led.prefix.manifest_key() == key),
+            Scope::Log => true,
+        };
         let requested = key.clone();
         let version = remote.call(move |bucket: &Bucket| bucket.version(&requested)).await?;
-        if version.is_some() {
+        if version.is_none() {
+            keys.push(key);
+        } else if is_blocking {
             let detail = "the object contradicts this log, which can therefore only be attached to an empty bucket";
             return Err(remote.bucket.error(&key, TierProblem::Diverged, detail));
         }
-        keys.push(key);
     }
     Ok(keys)
 }

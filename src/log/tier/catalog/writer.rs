@@ -11,7 +11,7 @@ use crate::log::tier::catalog_check::describe_topics;
 use crate::log::tier::remote::Remote;
 use crate::log::tier::trigger::Trigger;
 use crate::tiering::bucket::{Bucket, StoreBackoff, Stored};
-use crate::tiering::format::{Catalog, DeletedTier};
+use crate::tiering::format::{Catalog, DeletedTier, tier_prefix};
 use crate::types::{LeaderEpoch, TierId};
 
 /// Runs until the future is dropped. The two parts are separate, so that a topic gets its id even if the store hangs.
@@ -92,8 +92,10 @@ pub(super) async fn describe(
         None => (Vec::new(), LeaderEpoch(0)),
     };
     deleted.retain(|tier| image.topics().all(|topic| topic.tier != Some(tier.id)));
+    let foreign_keys = remote.conflicts.foreign_keys();
     for &id in image.retired_tiers() {
-        if deleted.iter().all(|tier| tier.id != id) {
+        let is_foreign = foreign_keys.iter().any(|key| key.starts_with(&tier_prefix(id)));
+        if !is_foreign && deleted.iter().all(|tier| tier.id != id) {
             check_last_writer(remote, id).await?;
             deleted.push(DeletedTier { id, empty_since: None });
         }

@@ -17,6 +17,8 @@ const SETTING: SettingName = SettingName("tier.conflict");
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scope {
     /// This log wrote the manifest, but the partition has lost records since.
+    Files,
+    /// The disk of a single replica may be old. The log must not change the objects of that partition.
     Partition,
     /// The log must change nothing in the bucket.
     Log,
@@ -25,6 +27,7 @@ pub(crate) enum Scope {
 impl Scope {
     const fn name(self) -> &'static str {
         match self {
+            Self::Files => "files",
             Self::Partition => "partition",
             Self::Log => "log",
         }
@@ -49,8 +52,8 @@ impl Conflicts {
         let mut conflicts = SortedMap::new();
         for (entity, value) in self.metadata.image().settings().entities(SETTING) {
             let Some(key) = entity.strip_prefix(&generation) else { continue };
-            let scope = if value == Scope::Partition.name() { Scope::Partition } else { Scope::Log };
-            conflicts.insert(key.to_owned(), scope);
+            let scope = [Scope::Files, Scope::Partition].into_iter().find(|scope| scope.name() == value);
+            conflicts.insert(key.to_owned(), scope.unwrap_or(Scope::Log));
         }
         for (key, change) in &*unsaved {
             match change {
@@ -65,6 +68,11 @@ impl Conflicts {
     pub(crate) fn blocking_key(&self) -> Option<String> {
         let (key, _) = self.all().into_iter().find(|(_, scope)| *scope == Scope::Log)?;
         Some(key)
+    }
+
+    /// Returns the keys of the objects that another copy of the log may have written.
+    pub(crate) fn foreign_keys(&self) -> Vec<String> {
+        self.all().into_iter().filter(|(_, scope)| *scope != Scope::Files).map(|(key, _)| key).collect()
     }
 
     pub(crate) fn add(&self, key: &str, scope: Scope) {

@@ -169,8 +169,8 @@ impl Uploader {
         }
         let is_own = self.has_written(manifest).await?;
         let is_beyond_log = !is_own && manifest.end > partition.inherited_end();
-        let earlier_conflict = self.led.remote.conflicts.all().remove(&self.led.prefix.manifest_key());
-        if is_beyond_log || earlier_conflict == Some(Scope::Log) {
+        let was_foreign = self.led.remote.conflicts.foreign_keys().contains(&self.led.prefix.manifest_key());
+        if is_beyond_log || was_foreign {
             return Ok(Some(format!(
                 "another copy of this log has uploaded the records before offset {}",
                 manifest.end
@@ -181,12 +181,25 @@ impl Uploader {
 
     async fn record_conflict(&self, manifest: &Arc<Manifest>) -> Result<()> {
         let is_own = self.has_written(manifest).await?;
-        let scope = if is_own { Scope::Partition } else { Scope::Log };
+        let scope = if is_own {
+            Scope::Files
+        } else if self.relies_on_one_replica() {
+            Scope::Partition
+        } else {
+            Scope::Log
+        };
         // A replica that has resigned may have changed its log during the comparison.
         if self.led.is_leading() {
             self.led.remote.conflicts.add(&self.led.prefix.manifest_key(), scope);
         }
         Ok(())
+    }
+
+    /// Returns `true` if one old disk in an otherwise current cluster can make the leader lack committed records.
+    fn relies_on_one_replica(&self) -> bool {
+        let image = self.gate.metadata.image();
+        let topic = image.topic(&self.led.partition().name().topic);
+        image.is_cluster() && topic.is_none_or(|topic| topic.min_insync_replicas() == 1)
     }
 
     /// Returns `true` if this directory is known to have written the manifest. Only a standalone log records that.
