@@ -169,6 +169,8 @@ impl World {
             return;
         }
         self.trace.count("offsets topic bit flips");
+        self.model.has_corrupt_offsets = true;
+        self.expect_offsets_download();
         for (group, model) in self.groups.iter().zip(&mut self.model.groups) {
             let name = group.name.as_bytes();
             model.is_corrupt |= bytes.windows(name.len()).any(|window| window == name);

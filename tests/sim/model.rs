@@ -30,6 +30,8 @@ pub(super) struct Model {
     pub(super) groups: Vec<GroupModel>,
     /// Whether the log reported corrupt group state before a restart, or a failed open may have truncated that state.
     pub(super) group_corruption_reported: bool,
+    /// Whether a bit in `__consumer_offsets` has been flipped.
+    pub(super) has_corrupt_offsets: bool,
     pub(super) wall_time: Timestamp,
     /// The id of the latest offset commit, across all groups.
     pub(super) last_commit_id: u64,

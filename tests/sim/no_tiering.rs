@@ -40,6 +40,8 @@ impl World {
         0
     }
 
+    pub(crate) fn expect_offsets_download(&mut self) {}
+
     pub(crate) fn stop_store_faults(&mut self) {}
 
     pub(crate) fn await_uploads(&mut self) {}

@@ -142,6 +142,7 @@ impl World {
         }
         self.prune_saved_positions(&self.model.live_topic_ids());
         self.scan_all();
+        self.expect_offsets_download();
         for index in 0..self.groups.len() {
             self.observe_group(index);
         }

@@ -162,6 +162,19 @@ impl World {
         true
     }
 
+    /// Allows for a group coordinator that fails until it has looked up its corrupt batches in the store. In the final
+    /// phase, waits for that instead.
+    pub(crate) fn expect_offsets_download(&mut self) {
+        if self.tier.is_none() || !self.model.has_corrupt_offsets {
+            return;
+        }
+        if self.trace.step > self.plan.steps {
+            run_until_idle(self.log(), &self.clock);
+        } else {
+            self.errors_allowed = true;
+        }
+    }
+
     /// Repairs the store, and lets the log retry. Requests that have timed out may still arrive.
     pub(crate) fn stop_store_faults(&mut self) {
         let Some(tier) = &mut self.tier else { return };
