@@ -6,7 +6,7 @@ use taffrail::admin::OffsetResetTarget;
 use taffrail::cluster::ReassignmentPlan;
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::LogTestExt as _;
-use taffrail::tiering::RestoreMode;
+use taffrail::tiering::{RestoreMode, RestoreReport};
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::types::NodeId;
 use taffrail::{Log, Offset, Partition, Result, Timestamp, TopicConfig};
@@ -244,17 +244,21 @@ impl World<'_> {
         }
     }
 
-    /// Restores the bucket to `disk`, and checks the new log. A failure must be due to damage, and change nothing.
-    fn restore(&self, disk: &MemoryStorage, mode: RestoreMode) -> Option<Log> {
+    /// Restores the bucket to `disk`. A failure must be due to damage, and change nothing.
+    fn restore(&mut self, disk: &MemoryStorage, mode: RestoreMode) -> Option<(Log, RestoreReport)> {
         let before = self.store.objects();
-        let restored = self.nodes.builder(disk).restore(mode);
+        let mut restored = self.nodes.builder(disk).restore(mode);
+        if restored.is_err() && self.rng.bool() {
+            trace(format_args!("    in part"));
+            restored = self.nodes.builder(disk).restore_partial(mode);
+        }
         if restored.is_err() || mode == RestoreMode::Rehearsal {
             let mut after = self.store.objects();
             after.retain(|key, bytes| key != "probe" && before.get(key) != Some(bytes));
             assert!(after.is_empty(), "a restore that took nothing over has written {:?}", after.keys());
         }
         match restored {
-            Ok((log, _)) => Some(log),
+            Ok(restored) => Some(restored),
             Err(error) => {
                 let is_explained = self.store.is_down() || !self.store.damaged_keys().is_empty();
                 assert!(is_explained, "an intact bucket cannot be restored: {error}");
@@ -264,14 +268,14 @@ impl World<'_> {
     }
 
     pub(super) fn rehearse(&mut self) {
-        let Some(log) = self.restore(&MemoryStorage::new(0), RestoreMode::Rehearsal) else { return };
+        let Some((log, report)) = self.restore(&MemoryStorage::new(0), RestoreMode::Rehearsal) else { return };
         let Ok(partition) = log.raw_partition(self.plan.topic.name(), 0) else { return };
         let reading = self.read(&partition, |duration| self.nodes.run_log_for(&log, duration));
         self.check_tombstones(&reading);
         for record in &self.oracle.required {
             if self.oracle.census.restorable.contains(record) {
                 assert!(self.is_in(record, &reading.records), "a restore ignores an intact copy: {record:?}");
-            } else if !exemptions::given_up_by_restore(record, &self.oracle.census) {
+            } else if !exemptions::given_up_by_restore(record, &self.oracle.census, &report) {
                 assert!(self.accounts_for(record, &reading), "a restore silently omits a record: {record:?}");
             }
         }
@@ -279,11 +283,11 @@ impl World<'_> {
 
     pub(super) fn take_over(&mut self) {
         let disk = MemoryStorage::new(self.rng.u64(..));
-        let Some(log) = self.restore(&disk, RestoreMode::TakeOver) else { return };
+        let Some((log, report)) = self.restore(&disk, RestoreMode::TakeOver) else { return };
         log.close().unwrap();
         self.is_old_copy = false;
         self.oracle.foreign.clear();
-        self.oracle.release(exemptions::given_up_by_restore);
+        self.oracle.release(|record, census| exemptions::given_up_by_restore(record, census, &report));
         // The old log keeps running for a while.
         self.nodes.run_for(SECOND);
         self.check();

@@ -1,5 +1,8 @@
 //! All that the oracle tolerates: faults that no node has seen, and losses that an operator has accepted.
 
+use taffrail::Offset;
+use taffrail::tiering::RestoreReport;
+
 use super::census::Census;
 use super::formats::Record;
 use super::oracle::Oracle;
@@ -30,8 +33,12 @@ pub(super) fn given_up_by_election(record: &Record, census: &Census) -> bool {
     !census.restorable.contains(record)
 }
 
-/// A restore has only the offsets of the manifest, which it reports, and only in the manifest's version.
-pub(super) fn given_up_by_restore(record: &Record, census: &Census) -> bool {
+/// A restore gives up the records that the manifest does not cover, and those that it reports as unreadable.
+pub(super) fn given_up_by_restore(record: &Record, census: &Census, report: &RestoreReport) -> bool {
+    let mut unreadable = report.unreadable_objects.iter().filter_map(|object| object.offsets.as_ref());
+    if unreadable.any(|offsets| offsets.contains(&Offset(record.offset))) {
+        return !census.restorable.contains(record);
+    }
     let is_covered = census.offsets.as_ref().is_some_and(|offsets| offsets.contains(&record.offset));
     !is_covered || census.restorable.iter().any(|other| other.offset == record.offset && other != record)
 }
