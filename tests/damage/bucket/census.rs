@@ -18,8 +18,8 @@ pub(super) struct Census {
     pub(super) local: BTreeMap<u32, Records>,
     /// The records in other files, such as the originals from before a repair.
     pub(super) set_aside: Records,
-    /// The records in undamaged data objects.
-    pub(super) stored: Records,
+    /// The records in undamaged data objects, by their prefix.
+    pub(super) stored: BTreeMap<String, Records>,
     /// Those of them that a manifest leads to.
     pub(super) listed: Records,
     /// Those of them that `metadata` leads to.
@@ -50,7 +50,7 @@ impl Census {
                     continue;
                 }
                 let records = records_in(bytes);
-                census.stored.extend(&records);
+                census.stored.entry(prefix.clone()).or_default().extend(&records);
                 if let Some(manifest) = manifest.as_ref().filter(|manifest| manifest.objects.contains(key)) {
                     listed.extend(records.iter().filter(|record| manifest.offsets.contains(&record.offset)));
                 }
@@ -87,6 +87,11 @@ impl Census {
     /// Returns the nodes that have a record in their segments.
     pub(super) fn holders(&self, record: &Record) -> Vec<u32> {
         self.local.iter().filter(|(_, records)| records.contains(record)).map(|(node, _)| *node).collect()
+    }
+
+    /// Returns the prefixes that have a record in a data object.
+    pub(super) fn prefixes(&self, record: &Record) -> Vec<&String> {
+        self.stored.iter().filter(|(_, records)| records.contains(record)).map(|(prefix, _)| prefix).collect()
     }
 
     pub(super) fn is_local(&self, record: &Record) -> bool {

@@ -6,7 +6,7 @@ use taffrail::admin::OffsetResetTarget;
 use taffrail::cluster::ReassignmentPlan;
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::LogTestExt as _;
-use taffrail::tiering::{RestoreMode, RestoreReport};
+use taffrail::tiering::{AttachMode, RestoreMode, RestoreReport};
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::types::NodeId;
 use taffrail::{Log, Offset, Partition, Result, Timestamp, TopicConfig};
@@ -53,7 +53,7 @@ impl World<'_> {
             Step::BackUp => self.back_up(),
             Step::Reassign => self.reassign(&log),
             Step::ElectUnclean => log.cluster().and_then(|cluster| cluster.elect_unclean_leader(self.name())).map(drop),
-            Step::Attach => Ok(()),
+            Step::Attach => self.attach(),
             _ => unreachable!("{step:?} needs no running log"),
         };
         report(result);
@@ -83,15 +83,16 @@ impl World<'_> {
         let value = if is_tombstone { None } else { Some(number) };
         let mut record = Record { offset: u64::MAX, timestamp, key: self.choose_key(), value };
         self.sent.insert(timestamp, (record, None));
+        let is_tiered = log.describe_topic(self.plan.topic.name())?.config.get_remote_storage();
         // Otherwise, compaction must wait for the upload.
-        if is_tombstone || !log.describe_topic(self.plan.topic.name())?.config.get_remote_storage() {
+        if is_tombstone || !is_tiered {
             self.oracle.overwrite_with(record);
         }
         let key = record.key.to_string();
         let bytes = number.to_be_bytes().repeat(5);
         let sent =
             if is_tombstone { taffrail::Record::tombstone(&key) } else { taffrail::Record::new(&bytes).key(&key) };
-        let knows_of_contradiction = self.reports_divergence();
+        let knows_of_contradiction = is_tiered && self.reports_divergence();
         record.offset = producer.send(self.plan.topic.name(), sent.timestamp(Timestamp(timestamp)))?.wait()?.offset.0;
         let is_reused = self.oracle.census.restorable.iter().any(|uploaded| uploaded.offset == record.offset);
         assert!(!(is_reused && knows_of_contradiction), "an uploaded offset was knowingly reused: {record:?}");
@@ -150,7 +151,7 @@ impl World<'_> {
         let was_enabled = log.describe_topic(name)?.config.get_remote_storage();
         if was_enabled {
             let assigned = Vec::from_iter(log.partition_states(name)?[0].replicas.iter().map(|node| node.0));
-            self.oracle.disable_tier(if self.nodes.is_cluster() { &assigned } else { &[0] });
+            self.oracle.disable_tier(if self.nodes.is_cluster() { &assigned } else { &[0] }, self.store.prefixes());
         }
         self.configure(log, |config| config.remote_storage(!was_enabled).set("remote.log.delete.on.disable", "true"))
     }
@@ -222,6 +223,25 @@ impl World<'_> {
         Ok(())
     }
 
+    fn attach(&mut self) -> Result<()> {
+        let mut result = Ok(());
+        for log in self.nodes.running.clone().values() {
+            // The listing is the operator's consent, even if the second call fails halfway.
+            let attached = [AttachMode::DryRun, AttachMode::Write].into_iter().try_for_each(|mode| {
+                let lost = log.attach_store(mode)?.lost_offsets.remove(&self.name().into()).unwrap_or_default();
+                trace(format_args!("    {mode:?} lists {lost:?}"));
+                self.oracle.release(|record, census| exemptions::given_up_by_attaching(record, census, &lost));
+                Ok(())
+            });
+            result = result.and(attached);
+        }
+        if result.is_ok() {
+            self.store.give_up_damaged_objects();
+            self.oracle.announced.clear();
+        }
+        result
+    }
+
     fn reassign(&mut self, log: &Log) -> Result<()> {
         let mut nodes = self.nodes.select(Who::DataNodes);
         self.rng.shuffle(&mut nodes);
@@ -285,6 +305,7 @@ impl World<'_> {
         let disk = MemoryStorage::new(self.rng.u64(..));
         let Some((log, report)) = self.restore(&disk, RestoreMode::TakeOver) else { return };
         log.close().unwrap();
+        self.store.give_up_damaged_objects();
         self.is_old_copy = false;
         self.oracle.foreign.clear();
         self.oracle.release(|record, census| exemptions::given_up_by_restore(record, census, &report));

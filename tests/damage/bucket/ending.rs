@@ -127,13 +127,14 @@ impl World<'_> {
             self.step(Step::RecoverObjects);
             self.step(Step::TakeOver);
         }
-        let remedies: [fn(&mut Self); 6] = [
+        let remedies: [fn(&mut Self); 7] = [
             |world| world.step(Step::Wait { seconds: 3 }),
             |world| world.step(Step::Attach),
             Self::repair_with_store,
             |world| world.step(Step::ElectUnclean),
             |world| world.step(Step::AcknowledgeCorruption),
-            |world| world.step(Step::RecoverObjects),
+            |world| world.step(Step::Attach),
+            |world| world.step(Step::Wait { seconds: 30 }),
         ];
         self.step(Step::Wait { seconds: 2 });
         let mut verdict = self.judge();
@@ -202,12 +203,12 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Fails if a local record does not reach an intact bucket.
+    /// Fails if a local record does not reach the bucket.
     fn judge_uploads(&self) -> Result<(), String> {
         let config = self.nodes.running[&0].describe_topic(self.plan.topic.name()).unwrap().config;
         let is_paused = config.clone().set("remote.log.copy.disable", "false").unwrap() != config;
         let is_tiered = self.plan.topic == Topic::Offsets || config.get_remote_storage();
-        if is_paused || !is_tiered || !self.store.damaged_keys().is_empty() {
+        if is_paused || !is_tiered {
             return Ok(());
         }
         let census = &self.oracle.census;

@@ -1,5 +1,7 @@
 //! All that the oracle tolerates: faults that no node has seen, and losses that an operator has accepted.
 
+use std::ops::Range;
+
 use taffrail::Offset;
 use taffrail::tiering::RestoreReport;
 
@@ -23,7 +25,19 @@ pub(super) fn lost_before_upload(oracle: &Oracle, record: &Record) -> bool {
     !oracle.uploaded.contains(record) && !oracle.census.is_available(record)
 }
 
-/// A repair, an acknowledgement of corruption and attaching a bucket give up the records that have no copy in reach.
+/// Nothing shows that a manifest is outdated if the disks have forgotten the later uploads too. Their objects then look
+/// like abandoned ones.
+pub(super) fn forgotten_everywhere(oracle: &Oracle, record: &Record) -> bool {
+    let is_beyond_manifest = oracle.census.offsets.as_ref().is_some_and(|offsets| record.offset >= offsets.end);
+    oracle.has_forgotten_uploads && is_beyond_manifest && !oracle.census.is_local(record)
+}
+
+/// Attaching the store gives up the offsets that it lists, unless a copy is in reach.
+pub(super) fn given_up_by_attaching(record: &Record, census: &Census, lost: &[Range<Offset>]) -> bool {
+    lost.iter().any(|offsets| offsets.contains(&Offset(record.offset))) && !census.is_available(record)
+}
+
+/// A repair and an acknowledgement of corruption give up the records that have no copy in reach.
 pub(super) fn given_up_by_repair(record: &Record, census: &Census) -> bool {
     !census.is_available(record)
 }

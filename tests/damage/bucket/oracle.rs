@@ -16,8 +16,10 @@ pub(super) struct Oracle {
     pub(super) required: Records,
     /// The records that have been restorable at some time.
     pub(super) uploaded: Records,
-    /// The records whose copy in the bucket a user has deleted by disabling the tier.
-    untiered: Records,
+    /// The prefixes that a user has deleted by disabling the tier.
+    disabled: Vec<String>,
+    /// Whether damage has removed what some node knew about the uploads.
+    pub(super) has_forgotten_uploads: bool,
     /// The uploaded records that an old copy of the whole log has never had.
     pub(super) foreign: Records,
     /// The sightings at the latest census that the leader has had the time to tell its followers about.
@@ -32,7 +34,8 @@ impl Oracle {
             committed: Records::new(),
             required: Records::new(),
             uploaded: Records::new(),
-            untiered: Records::new(),
+            disabled: Vec::new(),
+            has_forgotten_uploads: false,
             foreign: Records::new(),
             announced: Vec::new(),
         }
@@ -65,9 +68,9 @@ impl Oracle {
     }
 
     /// Allows the deletion of the bucket's copy, and so of the records that some replica does not have on its disk.
-    pub(super) fn disable_tier(&mut self, replicas: &[u32]) {
+    pub(super) fn disable_tier(&mut self, replicas: &[u32], prefixes: Vec<String>) {
         self.release(|record, census| replicas.iter().any(|node| !census.holders(record).contains(node)));
-        self.untiered.extend(self.required.difference(&self.foreign));
+        self.disabled = prefixes;
         self.uploaded.retain(|record| self.foreign.contains(record));
         for record in self.census.local.clone().into_values().flatten() {
             self.overwrite_with(record);
@@ -94,9 +97,9 @@ impl Oracle {
         for record in &self.required {
             let is_unlisted = before.listed.contains(record) && !after.listed.contains(record);
             let is_unreachable = before.restorable.contains(record) && !after.restorable.contains(record);
-            if (is_unlisted || is_unreachable) && !self.untiered.contains(record) {
-                panic!("the bucket's copy was destroyed: {record:?}");
-            }
+            let is_disabled = before.prefixes(record).iter().any(|prefix| self.disabled.contains(prefix));
+            let may_delete = is_disabled && !self.foreign.contains(record);
+            assert!(may_delete || !(is_unlisted || is_unreachable), "the bucket's copy was destroyed: {record:?}");
             if self.topic == Topic::Plain && !self.announced.is_empty() && !after.restorable.contains(record) {
                 let has_evicted = |node| after.local.get(&node).is_some_and(|rest| rest.iter().all(|it| it > record));
                 let is_evicted =
@@ -110,9 +113,8 @@ impl Oracle {
                 let is_exempt = exemptions::may_evict(self, record, &before.holders(record), sightings);
                 assert!(is_exempt, "the last local copy was destroyed, but the bucket cannot restore it: {record:?}");
             }
-            let is_deleted = before.stored.contains(record) && !after.stored.contains(record);
-            assert!(!is_deleted || self.untiered.contains(record), "the last object was deleted: {record:?}");
+            let is_deleted = !before.prefixes(record).is_empty() && after.prefixes(record).is_empty();
+            assert!(may_delete || !is_deleted, "the last object was deleted: {record:?}");
         }
-        self.untiered.retain(|record| after.stored.contains(record));
     }
 }

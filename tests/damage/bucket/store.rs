@@ -41,6 +41,8 @@ pub(super) struct Store {
 struct State {
     /// What the bucket would contain without damage.
     intact: Contents,
+    /// The damaged objects whose loss an operator has accepted, and which therefore stay as they are.
+    given_up: Vec<String>,
     /// The latest write to each key, even if the object was deleted later.
     written: Contents,
     /// The prefixes that the topic has had, with the latest at the end.
@@ -141,9 +143,16 @@ impl Store {
         }
     }
 
+    pub(super) fn give_up_damaged_objects(&self) {
+        let keys = self.damaged_keys();
+        let mut state = self.state.lock();
+        state.given_up = keys;
+        state.sightings.clear();
+    }
+
     pub(super) fn recover_objects(&self) {
         let mut state = self.state.lock();
-        for (key, bytes) in &state.intact {
+        for (key, bytes) in state.intact.iter().filter(|(key, _)| !state.given_up.contains(key)) {
             self.set_object(key, Some(bytes.clone()));
         }
         state.sightings.clear();
@@ -231,6 +240,7 @@ impl ObjectStore for Client {
             trace(format_args!("    {self:?} writes {key}"));
         }
         state.intact.insert(key.to_owned(), bytes.clone());
+        state.given_up.retain(|other| other != key);
         state.written.insert(key.to_owned(), bytes);
         state.sightings.retain(|sighting| sighting.key != key);
         Ok(outcome)

@@ -157,6 +157,7 @@ impl<'a> World<'a> {
         self.oracle.accept(self.census());
         let mut required = self.oracle.required.clone();
         required.retain(|record| !exemptions::lost_before_upload(&self.oracle, record));
+        required.retain(|record| !exemptions::forgotten_everywhere(&self.oracle, record));
         self.oracle.required = required;
     }
 
@@ -211,6 +212,9 @@ impl<'a> World<'a> {
                 DiskFault::OldDisk => self.nodes.replace_disk(node, self.snapshot.disks[&node].snapshot()),
                 _ => damage_partition(&self.nodes.disk(node), &directory_of(self.plan.topic), fault, rng),
             }
+        }
+        if matches!(fault, DiskFault::OldDisk | DiskFault::EmptyDisk | DiskFault::MissingDirectory) {
+            self.oracle.has_forgotten_uploads = true;
         }
         let affects_all_replicas = self.oracle.census.local.keys().all(|node| nodes.contains(node));
         self.accept_damage();
