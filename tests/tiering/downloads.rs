@@ -237,6 +237,17 @@ fn uploaded_offsets_are_not_reused_after_a_loss_of_unknown_size() {
 }
 
 #[test]
+fn corrupt_uploaded_batch_does_not_pass_for_an_unsynced_tail() {
+    let (mut fixture, log) = uploaded(plain());
+    append(&log, 40..43);
+    fixture.run(&log, 2);
+    fixture.storage = Arc::new(fixture.storage.crash(0));
+    remove_files(&fixture.storage, "events-0/segments.taffrail");
+    Damage::FlippedBit(33).apply(&fixture.storage);
+    assert_whole(&fixture, open(&fixture, CorruptionPolicy::Offline), numbers(0..43));
+}
+
+#[test]
 fn repair_needs_the_store_for_uploaded_records() {
     for config in [plain(), compacted()] {
         for damage in Damage::all() {

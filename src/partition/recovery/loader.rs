@@ -134,6 +134,10 @@ impl LogLoader<'_> {
         let requires_findings = flags_file.is_some_and(|file| file.requires_findings);
         let cause = self.cause(&contents);
         let integrity = IntegrityCheck::start(self.dir, &contents, cause, requires_findings)?;
+        #[cfg(feature = "tiering")]
+        if let Some(end) = crate::partition::tier::recovery::uploaded_end(self.dir) {
+            contents.synced_marker = Some(end);
+        }
         let expected = integrity.expect(&mut contents, checkpoints, stored_flags)?;
         let obsolete = split_off_obsolete(&mut contents.segment_files, expected.log_start);
         let mut state = self.load_or_create_segments(contents, &checkpoints, stored_flags, expected)?;
@@ -159,9 +163,7 @@ impl LogLoader<'_> {
             self.record_unknown_loss(&mut state);
         }
         #[cfg(feature = "tiering")]
-        if !self.replicated {
-            crate::partition::tier::recovery::expect_uploaded_records(self.dir, &mut state, cause);
-        }
+        crate::partition::tier::recovery::expect_unknown_loss(self.dir, &mut state, cause);
         self.handle_lost_tail(&mut state, &integrity)?;
         let end = self.resolve_log_end(&mut state, &obsolete)?;
         integrity.save_findings(&mut state)?;

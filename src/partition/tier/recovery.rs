@@ -4,6 +4,7 @@
 
 use crate::config::{BucketAccess, PartitionTiering};
 use crate::error::{Error, Result};
+use crate::partition::corruption::tracker::CorruptionHandling;
 use crate::partition::metadata::partition_dir::{FlagsFile, PartitionDir};
 use crate::partition::recovery::integrity_check::RecoveryCause;
 use crate::partition::recovery::replay::RecoveryState;
@@ -25,17 +26,19 @@ pub(crate) fn load_tier(dir: &PartitionDir, config: Option<PartitionTiering>) ->
     Ok(())
 }
 
-/// Makes the recovery of a standalone log expect the records that it has uploaded.
-///
-/// If the end was lost after a crash, the number of records is unknown. One more offset then counts as lost, so that the
-/// loss is still reported after the others have been downloaded.
-pub(crate) fn expect_uploaded_records(dir: &PartitionDir, state: &mut RecoveryState, cause: RecoveryCause) {
-    let Some(tier) = dir.tier.state().filter(|tier| tier.config.access == BucketAccess::Owner) else { return };
-    let known_end = state.expected.known_end.max(tier.tiered_offset);
-    state.expected.end = state.expected.end.max(known_end);
+/// Returns the offset below which a standalone log has uploaded its records. It synced them first, unlike a follower.
+pub(crate) fn uploaded_end(dir: &PartitionDir) -> Option<Offset> {
+    let tier = dir.tier.state()?;
+    let is_replica = dir.corruption.handling() == CorruptionHandling::Repair;
+    if tier.config.access == BucketAccess::Owner && !is_replica { Some(tier.tiered_offset) } else { None }
+}
+
+/// If a standalone log has lost its end after a crash, the number of records is unknown. Counts one more offset as lost,
+/// so that the loss is still reported after the others have been downloaded.
+pub(crate) fn expect_unknown_loss(dir: &PartitionDir, state: &mut RecoveryState, cause: RecoveryCause) {
     let has_lost_end = state.end.max(state.log_start) < state.expected.end;
-    if has_lost_end && cause != RecoveryCause::CleanShutdown {
-        state.expected.end = state.expected.end.max(known_end.plus(1));
+    if has_lost_end && cause != RecoveryCause::CleanShutdown && uploaded_end(dir).is_some() {
+        state.expected.end = state.expected.end.max(state.expected.known_end.plus(1));
         state.report.possible_loss = PossibleLoss::Synced;
     }
 }
