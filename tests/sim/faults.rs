@@ -191,6 +191,7 @@ impl World {
     }
 
     fn record_corruption(&mut self, partition_id: PartitionId, offsets: std::ops::Range<u64>) {
+        self.model.partition(partition_id).may_be_downloaded = self.is_tiered();
         self.model.partition(partition_id).corrupt_ranges.push(offsets);
     }
 

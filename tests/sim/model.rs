@@ -76,6 +76,8 @@ pub(super) struct PartitionModel {
     pub(super) scanned_up_to: u64,
     /// The offsets that compaction has removed.
     pub(super) compacted_offsets: BTreeSet<u64>,
+    /// Whether a bit flip may have made the log download its copy, which can be less compacted.
+    pub(super) may_be_downloaded: bool,
     /// Per key, the highest offset removed in favour of a later record.
     pub(super) superseded: BTreeMap<String, u64>,
     /// Per key, the offset of the latest tombstone removed after its retention period.
@@ -207,7 +209,8 @@ impl Model {
         let serial = parse_serial(record)
             .unwrap_or_else(|| panic!("offset {offset} of {partition_id:?} has no serial number: {record:?}"));
         let timestamp = record.timestamp().unwrap_or_default();
-        let reappeared = self.partition(partition_id).compacted_offsets.contains(&offset);
+        let partition = self.partition(partition_id);
+        let reappeared = partition.compacted_offsets.contains(&offset) && !partition.may_be_downloaded;
         assert!(!reappeared, "record {serial} at offset {offset} of {partition_id:?} reappeared after compaction");
         self.observe_record(partition_id, offset, serial, timestamp, durable);
         let sent = &self.sent[usize::try_from(serial).unwrap()];

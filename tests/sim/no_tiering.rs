@@ -8,6 +8,10 @@ use crate::model::PartitionId;
 use crate::world::World;
 
 impl World {
+    pub(crate) fn is_tiered(&self) -> bool {
+        false
+    }
+
     pub(crate) fn with_object_store(&mut self, builder: LogBuilder) -> LogBuilder {
         builder
     }

@@ -91,6 +91,10 @@ impl Tier {
 }
 
 impl World {
+    pub(crate) fn is_tiered(&self) -> bool {
+        self.tier.is_some()
+    }
+
     fn tier(&mut self) -> &mut Tier {
         self.tier.as_mut().expect("the seed is tiered")
     }

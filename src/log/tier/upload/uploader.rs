@@ -32,6 +32,8 @@ pub(crate) struct Uploader {
     /// The end of the records that the leader found in its log. They are uploaded at once, because frequent restarts or
     /// elections could otherwise keep the upload interval from ever passing.
     inherited_end: Offset,
+    /// From then on, a manifest that is ahead of the log is the work of another copy, and not a sign of local loss.
+    has_matched_manifest: bool,
 }
 
 /// What a leader does with the objects that it has claimed.
@@ -45,10 +47,17 @@ enum Plan {
 impl Uploader {
     pub(crate) fn new(led: Arc<LedPartition>, controller: ControllerLink, resources: Arc<CopyResources>) -> Self {
         let inherited_end = led.partition().log_end_offset();
-        Self { led, gate: Arc::clone(&controller.gate), controller, resources, inherited_end }
+        Self {
+            led,
+            gate: Arc::clone(&controller.gate),
+            controller,
+            resources,
+            inherited_end,
+            has_matched_manifest: false,
+        }
     }
 
-    pub(crate) async fn run(self) {
+    pub(crate) async fn run(mut self) {
         let _downloader = self.led.remote.executor().spawn(download_when_due(Arc::clone(&self.led)));
         let mut backoff = StoreBackoff::default();
         let fenced = loop {
@@ -79,10 +88,11 @@ impl Uploader {
     }
 
     /// Returns `Ok` if the manifest should be claimed again at once.
-    async fn claim_and_upload(&self) -> Result<()> {
+    async fn claim_and_upload(&mut self) -> Result<()> {
         let claimable = Claimable::read(&self.gate, self.led.prefix, self.led.epoch).await?;
         self.download_before_claim(&claimable.manifest).await?;
         let plan = self.plan(&claimable).await?;
+        self.has_matched_manifest = true;
         self.led.remote.conflicts.remove(&self.led.prefix.manifest_key());
         let Some(claimed) = claimable.claim(&self.led.remote).await? else { return Ok(()) };
         self.led.clear_all_failures();
@@ -124,7 +134,8 @@ impl Uploader {
     /// Keeps a standalone log from taking its own loss for a contradiction.
     async fn download_before_claim(&self, manifest: &Manifest) -> Result<()> {
         let partition = self.led.partition();
-        if !self.led.replica.is_standalone() || !(partition.awaits_download() || partition.is_behind(manifest)) {
+        let may_have_lost_end = !self.has_matched_manifest && partition.is_behind(manifest);
+        if !self.led.replica.is_standalone() || !(partition.awaits_download() || may_have_lost_end) {
             return Ok(());
         }
         match self.led.remote.read_copy(partition, Partition::download_missing).await {
