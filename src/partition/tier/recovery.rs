@@ -35,8 +35,15 @@ pub(crate) fn uploaded_end(dir: &PartitionDir) -> Option<Offset> {
 
 /// If a standalone log has lost its end after a crash, the number of records is unknown. Counts one more offset as lost,
 /// so that the loss is still reported after the others have been downloaded.
+///
+/// A replica that ends below its tiered offset tells the controller, so that it leads only after adopting the uploads.
 pub(crate) fn expect_unknown_loss(dir: &PartitionDir, state: &mut RecoveryState, cause: RecoveryCause) {
-    let has_lost_end = state.end.max(state.log_start) < state.expected.end;
+    let end = state.end.max(state.log_start);
+    let is_replica = dir.corruption.handling() == CorruptionHandling::Repair;
+    if is_replica && dir.tier.state().is_some_and(|tier| end < tier.tiered_offset) {
+        state.report.possible_loss = PossibleLoss::Synced;
+    }
+    let has_lost_end = end < state.expected.end;
     if has_lost_end && cause != RecoveryCause::CleanShutdown && uploaded_end(dir).is_some() {
         state.expected.end = state.expected.end.max(state.expected.known_end.plus(1));
         state.report.possible_loss = PossibleLoss::Synced;
