@@ -132,7 +132,8 @@ fn attach_recovers_a_partition_that_a_partial_takeover_has_skipped() {
     // Records may have followed the uploaded ones.
     log.partition((TOPIC, 0)).unwrap().acknowledge_corruption().unwrap();
     append(&log, 60..62);
-    log.upload(TIMEOUT).unwrap();
+    fixture.run(&log, 25);
+    assert!(log.background_errors().is_empty(), "{:?}", log.background_errors());
     assert_eq!(restored(&fixture.store), Vec::from_iter(0..62));
 }
 

@@ -1,7 +1,7 @@
 //! Checks that the bucket is this log's before a leader writes to it.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::catalog_check;
@@ -10,9 +10,10 @@ use super::shared_request::SharedRequest;
 use super::trust::conflicts::Scope;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result, TierProblem};
-use crate::log::fetch::partition_client::PartitionClient;
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::state_machine::MetadataImage;
+#[cfg(feature = "cluster")]
+use crate::log::{metadata::state_machine::TopicImage, runtime::executor::BoxFuture};
 use crate::tiering::bucket::{Stored, is_fault};
 use crate::tiering::format::{CATALOG_KEY, Catalog, PartitionPrefix};
 use crate::util::sync::{Mutex, Notify};
@@ -24,7 +25,8 @@ pub(super) const MAX_AGE: Duration = Duration::from_millis(500);
 pub(crate) struct CatalogGate {
     pub(crate) remote: Arc<Remote>,
     pub(super) metadata: Arc<MetadataCache>,
-    pub(super) leaders: OnceLock<Weak<dyn PartitionClient>>,
+    #[cfg(feature = "cluster")]
+    pub(super) leaders: OnceLock<Box<dyn Leaders>>,
     /// The time at which the store first answered a request for the catalog.
     pub(super) first_answer: OnceLock<MonotonicTime>,
     reads: SharedRequest<CatalogRead>,
@@ -36,6 +38,13 @@ pub(crate) struct CatalogGate {
     probes: SharedRequest<Result<()>>,
     has_passed_probe: AtomicBool,
     write_failure: Mutex<Option<(MonotonicTime, Error)>>,
+}
+
+/// The leaders of the partitions, on whichever nodes they are.
+#[cfg(feature = "cluster")]
+pub(super) trait Leaders: Send + Sync {
+    /// Returns `true` if those of `topic` have all accepted their manifests.
+    fn have_claimed<'a>(&'a self, topic: &'a TopicImage) -> BoxFuture<'a, bool>;
 }
 
 #[derive(Clone)]
@@ -50,6 +59,7 @@ impl CatalogGate {
         Self {
             remote,
             metadata,
+            #[cfg(feature = "cluster")]
             leaders: OnceLock::new(),
             first_answer: OnceLock::new(),
             reads: SharedRequest::new(),

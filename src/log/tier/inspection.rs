@@ -76,7 +76,9 @@ impl Inspection {
     /// Returns once the bucket has none of the replica's faults any more.
     async fn resolve_faults(&self) {
         let mut backoff = StoreBackoff::default();
-        while let Some(fault) = self.partition.faults().first() {
+        while let Some(fault) = self.partition.faults().first()
+            && self.has_same_tier()
+        {
             let Err((found, error)) = self.inspect(fault).await else {
                 self.partition.update_faults(self.prefix.tier, |faults| faults.dismiss(fault));
                 continue;
@@ -91,6 +93,10 @@ impl Inspection {
             }
             self.gate.remote.back_off("check the uploaded records", &error, &mut backoff).await;
         }
+    }
+
+    fn has_same_tier(&self) -> bool {
+        self.partition.tiering().is_some_and(|tier| tier.id == self.prefix.tier)
     }
 
     async fn inspect(&self, fault: Fault) -> Result<(), Failure> {

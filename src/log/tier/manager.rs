@@ -85,7 +85,8 @@ impl UploadManager {
         client: &Arc<ControllerClient>,
         leaders: &Arc<dyn PartitionClient>,
     ) -> Arc<Self> {
-        gate.leaders.get_or_init(|| Arc::downgrade(leaders));
+        #[cfg(feature = "cluster")]
+        gate.leaders.get_or_init(|| Box::new(Arc::downgrade(leaders)));
         let manager = Arc::new(Self {
             gate: Arc::clone(gate),
             controller: ControllerLink { gate: Arc::clone(gate), client: Arc::clone(client) },

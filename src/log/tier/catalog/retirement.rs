@@ -6,10 +6,11 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use crate::error::{Result, TierProblem};
-use crate::log::fetch::partition_client::RetryPolicy;
+use crate::log::fetch::partition_client::{PartitionClient, RetryPolicy};
 use crate::log::fetch::read_service::{LeaderStats, PartitionQuery};
 use crate::log::metadata::state_machine::{Command, MetadataImage, TopicImage};
-use crate::log::tier::catalog_gate::CatalogGate;
+use crate::log::runtime::executor::BoxFuture;
+use crate::log::tier::catalog_gate::{CatalogGate, Leaders};
 use crate::tiering::format::CATALOG_KEY;
 
 /// The time after the store's first answer in which the leaders are elected and read their manifests. A topic must be
@@ -28,7 +29,10 @@ pub(crate) async fn wait_for_leaders(gate: &CatalogGate, command: &Command, imag
         if has_started || remote.conflicts.blocking_key().is_some() {
             return Ok(());
         }
-        let is_claimed = is_claimed(gate, topic).await;
+        let is_claimed = match gate.leaders.get() {
+            Some(leaders) => leaders.have_claimed(topic).await,
+            None => false,
+        };
         if is_claimed {
             return Ok(());
         }
@@ -58,12 +62,15 @@ fn topic_that_loses_its_tier<'a>(command: &Command, image: &'a MetadataImage) ->
     if topic.config.tiering.is_enabled && image.bucket()?.is_published { Some(topic) } else { None }
 }
 
-/// Returns `true` if the leaders of all partitions have accepted their manifests.
-async fn is_claimed(gate: &CatalogGate, topic: &TopicImage) -> bool {
-    let Some(leaders) = gate.leaders.get().and_then(Weak::upgrade) else { return false };
-    let queries: Vec<_> =
-        (0..topic.config.partitions).map(|index| PartitionQuery::new(topic.id, index, None)).collect();
-    let has_manifest = |leader: LeaderStats| leader.stats.tier.is_some_and(|tier| tier.remote_bytes.is_some());
-    let responses = leaders.stats(&queries, RetryPolicy::BestEffort).await;
-    responses.into_iter().all(|response| response.is_ok_and(has_manifest))
+impl Leaders for Weak<dyn PartitionClient> {
+    fn have_claimed<'a>(&'a self, topic: &'a TopicImage) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let Some(leaders) = self.upgrade() else { return false };
+            let queries: Vec<_> =
+                (0..topic.config.partitions).map(|index| PartitionQuery::new(topic.id, index, None)).collect();
+            let has_manifest = |leader: LeaderStats| leader.stats.tier.is_some_and(|tier| tier.remote_bytes.is_some());
+            let responses = leaders.stats(&queries, RetryPolicy::BestEffort).await;
+            responses.into_iter().all(|response| response.is_ok_and(has_manifest))
+        })
+    }
 }
