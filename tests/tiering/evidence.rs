@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use taffrail::clock::Clock;
+use taffrail::cluster::ReassignmentPlan;
 use taffrail::config::TieringConfig;
 use taffrail::error::TierProblem;
 use taffrail::testkit::LogTestExt as _;
 use taffrail::tiering::{MemoryObjectStore, ObjectStore, PutCondition, RestoreMode, StoreFault};
-use taffrail::{Error, Log, Offset, ReadOptions, Record, Retention, Timestamp, TopicConfig};
+use taffrail::{Error, Log, NodeId, Offset, ReadOptions, Record, Retention, Timestamp, TopicConfig};
 
 use crate::fixture::{Fixture, TOPIC, append, read_all, tiered_topic};
 use crate::support::cluster::TestCluster;
@@ -222,6 +223,21 @@ fn follower_does_not_restart_from_a_damaged_tier() {
     cluster.restart(follower);
     cluster.run_for(SETTLE);
     assert_eq!(local_start(&cluster.log(follower)), 33);
+}
+
+#[test]
+fn move_keeps_the_records_that_a_damaged_tier_lacks() {
+    for (config, start) in [(keeping_all(), 0), (keeping_half(), 33)] {
+        let (store, cluster) = uploaded_cluster(config.replication_factor(1));
+        delete(&store, "0042-");
+        let log = cluster.log(0);
+        log.set_topic_config(TOPIC, tiered_topic().replication_factor(1)).unwrap();
+        cluster.run_for(SETTLE);
+        let target = NodeId(cluster.leader(TOPIC, 0) % 3 + 1);
+        log.cluster().unwrap().reassign(&ReassignmentPlan::new().assign((TOPIC, 0), [target])).unwrap();
+        cluster.run_for(SETTLE);
+        assert_eq!(local_start(&cluster.log(cluster.leader(TOPIC, 0))), start);
+    }
 }
 
 fn restart_all(cluster: &TestCluster) {

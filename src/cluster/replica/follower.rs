@@ -26,7 +26,7 @@ use super::work_queue::{PartitionId, WorkQueue};
 #[cfg(feature = "tiering")]
 use super::{
     tier::{LeaderTier, announced_fault},
-    tier_follower::{Restart, TierFollower, may_hold_last_copy},
+    tier_follower::{Restart, TierFollower, endangers_last_copy},
 };
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::{FetchDecision, FetchPosition, FollowerAction};
@@ -493,9 +493,8 @@ impl Follower {
         };
         let summary = &response.summary;
         self.tier.follow_evidence(&log.partition, leader);
-        let evicted = leader.log_start..summary.log_start_offset;
         let is_required = match action {
-            FollowerAction::Restart { .. } if may_hold_last_copy(&log.partition, evicted) => {
+            FollowerAction::Restart { .. } if endangers_last_copy(&log.partition, leader, summary.log_start_offset) => {
                 return Ok(Some(NextFetch::AfterBackoff));
             }
             // An ordinary restart would move the log start offset, and delete history if this replica were elected.

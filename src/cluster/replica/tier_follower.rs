@@ -3,7 +3,6 @@
 //! A follower *must* restart from the tier if the leader has evicted records that it lacks. An empty follower *may* do
 //! so to save time (KIP-1023), and copies from the leader while the store is slow.
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use super::replicated_log::ReplicatedLog;
@@ -71,7 +70,10 @@ impl TierFollower {
     /// Returns `true` if the follower should restart although the leader can still serve it.
     pub(super) fn prefers_restart(&self, log: &ReplicatedLog, leader: LeaderTier) -> bool {
         let offsets = log.partition.log_state();
-        if leader.tiered_offset <= offsets.log_end || log.tier.gate.is_none() {
+        if leader.tiered_offset <= offsets.log_end
+            || log.tier.gate.is_none()
+            || !may_rely_on_bucket(&log.partition, leader)
+        {
             return false;
         }
         let is_empty = offsets.local_log_start == offsets.log_end;
@@ -136,11 +138,17 @@ impl Download {
     }
 }
 
-/// Returns `true` if the follower has any of the records that its leader has `evicted`, and the bucket may lack them.
-pub(super) fn may_hold_last_copy(partition: &Partition, evicted: Range<Offset>) -> bool {
-    let start = evicted.start.max(partition.local_log_start_offset());
-    let end = evicted.end.min(partition.log_end_offset());
-    start < end && partition.permitted_end(Destruction::Restart) < end
+/// Returns `true` if a restart would drop or skip records that are on a disk, and that the bucket may lack. Skipped
+/// ones would be lost with the leader's replica, for example at the end of a move.
+pub(super) fn endangers_last_copy(partition: &Partition, leader: LeaderTier, leader_local_start: Offset) -> bool {
+    let has_evicted = leader.log_start < leader_local_start;
+    let drops_records = leader.log_start.max(partition.local_log_start_offset()) < partition.log_end_offset();
+    let skips_records = leader_local_start < leader.tiered_offset;
+    has_evicted && (drops_records || skips_records) && !may_rely_on_bucket(partition, leader)
+}
+
+fn may_rely_on_bucket(partition: &Partition, leader: LeaderTier) -> bool {
+    partition.permitted_end(Destruction::Restart) >= leader.tiered_offset
 }
 
 /// Returns `None` if the partition is compacted, or if this node or the leader's has yet to apply the current tier id.

@@ -12,7 +12,7 @@ use crate::types::Offset;
 pub(crate) enum Destruction {
     /// Removes records from the disk, because the bucket has them.
     Evict,
-    /// Empties a follower that is behind its leader's local log.
+    /// Empties a follower, which then skips the uploaded records instead of copying them.
     #[cfg(feature = "cluster")]
     Restart,
     /// Empties an unclean leader that lacks records of the manifest which it has just claimed.
