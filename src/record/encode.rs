@@ -265,7 +265,7 @@ impl fmt::Debug for BatchEncoder {
 }
 
 /// Returns a batch at `offset` that has no records, like those that compaction leaves.
-#[cfg(feature = "wire")]
+#[cfg(feature = "cluster")]
 pub(crate) fn empty_batch(offset: Offset, leader_epoch: Option<LeaderEpoch>) -> Vec<u8> {
     let mut batch = vec![0; HEADER_BYTES];
     write_header(&mut batch, BatchHeader::EMPTY.with_offset_and_epoch(offset, leader_epoch));

@@ -368,6 +368,27 @@ fn batch_that_no_replica_has_is_reported_until_its_loss_is_acknowledged() {
 }
 
 #[test]
+fn new_replica_catches_up_with_a_log_that_ends_in_a_gap() {
+    let (cluster, nodes) = start(topic());
+    for node in nodes {
+        corrupt(&cluster, node, 11);
+    }
+    consume(&cluster, 0).unwrap_err();
+    cluster.run_for(2 * SECOND);
+    for node in nodes {
+        replica(&cluster, node).acknowledge_corruption().unwrap();
+    }
+    cluster.run_for(2 * SECOND);
+
+    let follower = cluster.followers("t", 0)[0];
+    cluster.wipe(follower);
+    cluster.restart(follower);
+    cluster.run_until("the follower has the records", || cluster.values(follower, "t", 0) == values()[..11]);
+    cluster.run_until("all replicas are in sync", || cluster.isr("t", 0) == [1, 2, 3]);
+    assert_eq!(replica(&cluster, follower).log_end_offset(), Offset(RECORD_COUNT));
+}
+
+#[test]
 fn offset_lookup_waits_for_the_repair() {
     let (cluster, [leader, ..]) = start(topic());
     corrupt(&cluster, leader, 5);
