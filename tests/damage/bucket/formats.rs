@@ -103,7 +103,7 @@ impl Manifest {
     pub(super) fn parse(prefix: &str, mut fields: &[u8]) -> Self {
         fields.advance(36);
         let offsets = fields.get_u64()..fields.get_u64();
-        let checksums = usize::from(fields.get_u8());
+        let checksums = usize::from(fields.get_u8() & 1);
         fields.advance(4 * checksums);
         let epochs = fields.get_u32() as usize;
         fields.advance(12 * epochs);
