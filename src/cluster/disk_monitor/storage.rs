@@ -214,6 +214,10 @@ impl StorageFile for MonitoredFile {
         self.activity.track_write(|| self.inner.write(position, slices))
     }
 
+    fn write_reserved(&self, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()> {
+        self.activity.track_write(|| self.inner.write_reserved(position, slices))
+    }
+
     fn write_hint(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
         self.activity.track(|| self.inner.write_hint(position, bytes))
     }

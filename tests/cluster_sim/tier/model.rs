@@ -119,11 +119,10 @@ impl TierModel {
         let Some(manifest) = self.store.manifest(id) else { return };
         let known = self.partitions.get_mut(&id).unwrap();
         let end = manifest.offsets.end;
-        if known.manifest_key != manifest.key {
-            known.manifest_key.clone_from(&manifest.key);
-        } else {
+        if known.manifest_key == manifest.key {
             assert!(end >= known.tiered, "the tiered offset of {id:?} fell from {} to {end}", known.tiered);
         }
+        known.manifest_key.clone_from(&manifest.key);
         known.tiered = end;
         known.max_tiered = known.max_tiered.max(end);
     }

@@ -108,7 +108,7 @@ impl OutputWait {
                 || is_first || !led.has_committed(&led.requested()) || led.partition().is_waiting_for_upload();
             executor.timeout_at(started.after(interval), led.changed.until_true(is_urgent)).await;
             self.barrier.make_urgent(round);
-            pending().await
+            pending::<()>().await;
         };
         let deadline = started.after(interval.max(MIN_UPLOAD_INTERVAL).saturating_mul(MAX_INTERVALS));
         executor.timeout_at(deadline, race(hasten, self.caught_up())).await;
