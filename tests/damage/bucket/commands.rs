@@ -150,7 +150,7 @@ impl World<'_> {
         let name = self.plan.topic.name();
         let was_enabled = log.describe_topic(name)?.config.get_remote_storage();
         if was_enabled {
-            let assigned = Vec::from_iter(log.partition_states(name)?[0].replicas.iter().map(|node| node.0));
+            let assigned: Vec<_> = log.partition_states(name)?[0].replicas.iter().map(|node| node.0).collect();
             self.oracle.disable_tier(if self.nodes.is_cluster() { &assigned } else { &[0] }, self.store.prefixes());
         }
         self.configure(log, |config| config.remote_storage(!was_enabled).set("remote.log.delete.on.disable", "true"))
@@ -306,6 +306,7 @@ impl World<'_> {
         let Some((log, report)) = self.restore(&disk, RestoreMode::TakeOver) else { return };
         log.close().unwrap();
         self.store.give_up_damaged_objects();
+        self.has_started_over = self.oracle.census.offsets.is_none();
         self.is_old_copy = false;
         self.oracle.foreign.clear();
         self.oracle.release(|record, census| exemptions::given_up_by_restore(record, census, &report));

@@ -9,7 +9,7 @@ use taffrail::{Offset, Partition, ReadOptions};
 
 use super::exemptions;
 use super::formats::{Record, Records};
-use super::plan::{Step, Topic, Who};
+use super::plan::{Fault, Objects, Step, Topic, Who};
 use super::world::{World, report};
 use crate::plan::Stop;
 use crate::trace;
@@ -133,7 +133,7 @@ impl World<'_> {
             Self::repair_with_store,
             |world| world.step(Step::ElectUnclean),
             |world| world.step(Step::AcknowledgeCorruption),
-            |world| world.step(Step::Attach),
+            Self::attach_without_old_objects,
             |world| world.step(Step::Wait { seconds: 30 }),
         ];
         self.step(Step::Wait { seconds: 2 });
@@ -147,6 +147,14 @@ impl World<'_> {
         }
         verdict.unwrap_or_else(|problem| panic!("{problem}"));
         self.step(Step::Rehearse);
+    }
+
+    /// A log never deletes the objects of another history, so the operator has to move them away.
+    fn attach_without_old_objects(&mut self) {
+        if self.has_started_over {
+            self.step(Step::DamageBucket(Objects::Prefix, Fault::Missing));
+        }
+        self.step(Step::Attach);
     }
 
     fn repair_with_store(&mut self) {
@@ -193,7 +201,8 @@ impl World<'_> {
     /// Fails unless the coordinator has the offsets that its partition has.
     fn judge_groups(&self, reading: &Reading) -> Result<(), String> {
         let commits = reading.records.iter().filter(|_| self.plan.topic == Topic::Offsets);
-        for (group, expected) in BTreeMap::from_iter(commits.map(|record| (record.key, record.value))) {
+        let latest: BTreeMap<_, _> = commits.map(|record| (record.key, record.value)).collect();
+        for (group, expected) in latest {
             let described = self.nodes.running[&0].describe_group(&group.to_string());
             let actual = described.map(|group| group.offsets.first().map(|offset| offset.committed.offset.0));
             if expected.is_some() && actual.as_ref().ok() != Some(&expected) {

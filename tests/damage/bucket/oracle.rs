@@ -50,8 +50,8 @@ impl Oracle {
 
     /// Stops requiring some records, on behalf of a user of the running log.
     pub(super) fn release(&mut self, is_released: impl Fn(&Record, &Census) -> bool) {
-        let known = Vec::from_iter(self.census.local.values().flatten().copied());
-        self.committed.extend(known.into_iter().filter(|record| is_released(record, &self.census)));
+        let known = self.census.local.values().flatten();
+        self.committed.extend(known.filter(|record| is_released(record, &self.census)));
         self.required.retain(|record| self.foreign.contains(record) || !is_released(record, &self.census));
     }
 
@@ -86,7 +86,7 @@ impl Oracle {
     }
 
     /// Checks what the log has done since the previous census.
-    pub(super) fn check(&mut self, after: Census, sightings: &[Sighting]) {
+    pub(super) fn check(&mut self, after: &Census, sightings: &[Sighting]) {
         let before = self.census.clone();
         self.accept(after.clone());
         for record in after.listed.difference(&before.listed) {

@@ -161,7 +161,8 @@ impl Plan {
 
     pub(super) fn summary(&self) -> String {
         let is_damage = |step: &&_| matches!(step, Step::DamageBucket(..) | Step::DamageDisks(..) | Step::FlipBatch(_));
-        format!("{:?}, {:?}, {:?}", self.layout, self.topic, Vec::from_iter(self.steps.iter().filter(is_damage)))
+        let damage: Vec<_> = self.steps.iter().filter(is_damage).collect();
+        format!("{:?}, {:?}, {damage:?}", self.layout, self.topic)
     }
 
     fn add_history(&mut self, rng: &mut Rng) {

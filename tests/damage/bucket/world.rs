@@ -44,6 +44,8 @@ pub(super) struct World<'a> {
     pub(super) sent: BTreeMap<i64, (Record, Option<u64>)>,
     /// Whether the log's metadata or all replicas were rolled back, so that only a restore may be able to continue.
     pub(super) is_old_copy: bool,
+    /// Whether a partial takeover has started the partition again at offset 0, beside its old objects.
+    pub(super) has_started_over: bool,
     pub(super) reported_losses: Vec<DataLoss>,
     snapshot: Snapshot,
 }
@@ -59,6 +61,7 @@ impl<'a> World<'a> {
             oracle: Oracle::new(plan.topic),
             sent: BTreeMap::new(),
             is_old_copy: false,
+            has_started_over: false,
             reported_losses: Vec::new(),
             snapshot: Snapshot::default(),
         }
@@ -113,13 +116,13 @@ impl<'a> World<'a> {
             }
             Step::StartOutage => self.store.set_down(true),
             Step::EndOutage => self.store.set_down(false),
-            Step::DamageDisks(who, stop, fault) => {
+            Step::DamageDisks(who, how, fault) => {
                 let nodes = self.nodes.select(who);
-                self.stop(&nodes, stop);
+                self.stop(&nodes, how);
                 self.damage_disks(&nodes, fault);
             }
             Step::FlipBatch(who) => self.damage_disks(&self.nodes.select(who), DiskFault::FlippedBatch),
-            Step::Stop(who, stop) => self.stop(&self.nodes.select(who), stop),
+            Step::Stop(who, how) => self.stop(&self.nodes.select(who), how),
             Step::Start => self.start(),
             Step::StartAndCrash => self.start_and_crash(),
             Step::Repair => self.repair(),
@@ -146,7 +149,7 @@ impl<'a> World<'a> {
         announced.retain(|seen| Some(seen.node) == self.nodes.leader() && self.nodes.running.contains_key(&seen.node));
         self.nodes.run_for(MOMENT);
         self.acknowledge_elections();
-        self.oracle.check(self.census(), &self.store.sightings());
+        self.oracle.check(&self.census(), &self.store.sightings());
         self.oracle.announced = announced;
         if let Some(Ok(leader)) = self.nodes.leader_log().map(|log| log.partition(self.name())) {
             self.oracle.adopt_below(leader.tiered_offset().unwrap_or_default().0);
