@@ -18,6 +18,8 @@ pub(super) struct Census {
     pub(super) local: BTreeMap<u32, Records>,
     /// The records in other files, such as the originals from before a repair.
     pub(super) set_aside: Records,
+    /// The records that recovery has taken for an unsynced tail.
+    pub(super) cut: Records,
     /// The records in undamaged data objects, by their prefix.
     pub(super) stored: BTreeMap<String, Records>,
     /// Those of them that a manifest leads to.
@@ -69,7 +71,7 @@ impl Census {
         for path in disk.paths() {
             let name = path.to_str().unwrap();
             if !name.contains(topic.name())
-                || !name.contains(".log")
+                || !(name.contains(".log") || name.contains(".cut"))
                 || name.ends_with("deleted")
                 || name.contains("backup")
             {
@@ -78,6 +80,8 @@ impl Census {
             let records = records_in(&disk.contents(&path).unwrap());
             if is_segment(&path) && PathBuf::from("/").join(&path).starts_with(&directory) {
                 self.local.entry(node).or_default().extend(records);
+            } else if name.contains(".cut") {
+                self.cut.extend(records);
             } else {
                 self.set_aside.extend(records);
             }

@@ -132,7 +132,10 @@ impl World<'_> {
             |world| world.step(Step::Attach),
             Self::repair_with_store,
             |world| world.step(Step::ElectUnclean),
-            |world| world.step(Step::AcknowledgeCorruption),
+            |world| {
+                world.step(Step::Verify);
+                world.step(Step::AcknowledgeCorruption);
+            },
             Self::attach_without_old_objects,
             |world| world.step(Step::Wait { seconds: 30 }),
         ];
@@ -160,7 +163,8 @@ impl World<'_> {
     fn repair_with_store(&mut self) {
         self.step(Step::Stop(Who::DataNodes, Stop::Clean));
         for node in self.nodes.stopped() {
-            let result = self.verifier(node).object_store(self.store.connect(None)).repair(RepairMode::Write);
+            let verifier = self.verifier(node).object_store(self.store.connect(None));
+            let result = verifier.discard_uploaded(self.rng.bool()).repair(RepairMode::Write);
             if report(result).is_some_and(|report| !report.repaired.is_empty()) {
                 self.oracle.release(exemptions::given_up_by_repair);
             }

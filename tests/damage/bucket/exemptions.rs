@@ -25,6 +25,11 @@ pub(super) fn lost_before_upload(oracle: &Oracle, record: &Record) -> bool {
     !oracle.uploaded.contains(record) && !oracle.census.is_available(record)
 }
 
+/// Nor has it anything to do with damage after the uploaded records, which a power loss makes "an unsynced tail".
+pub(super) fn cut_before_upload(record: &Record, census: &Census) -> bool {
+    census.cut.contains(record) && census.cut.is_disjoint(&census.listed) && !census.is_local(record)
+}
+
 /// Nothing shows that a manifest is outdated if the disks have forgotten the later uploads too. Their objects then look
 /// like abandoned ones.
 pub(super) fn forgotten_everywhere(oracle: &Oracle, record: &Record) -> bool {

@@ -94,6 +94,7 @@ impl Oracle {
             self.overwrite_with(*record);
         }
         self.uploaded.extend(after.restorable.difference(&before.restorable));
+        self.release(exemptions::cut_before_upload);
         for record in &self.required {
             let is_unlisted = before.listed.contains(record) && !after.listed.contains(record);
             let is_unreachable = before.restorable.contains(record) && !after.restorable.contains(record);
@@ -106,7 +107,7 @@ impl Oracle {
                     before.holders(record).into_iter().any(has_evicted) && !after.set_aside.contains(record);
                 assert!(!is_evicted, "a replica has evicted a record after its leader saw a fault: {record:?}");
             }
-            if after.is_available(record) || after.set_aside.contains(record) {
+            if after.is_available(record) || after.set_aside.contains(record) || after.cut.contains(record) {
                 continue;
             }
             if before.is_local(record) {
