@@ -89,6 +89,41 @@ fn each_node_of_a_cluster_attaches_the_partitions_that_it_leads() {
 }
 
 #[test]
+fn uploads_resume_if_records_were_deleted_beyond_the_lost_manifest() {
+    let (store, cluster) = uploaded_cluster(keeping_all());
+    delete(&store, "/");
+    append(&cluster.log(0), 60..70);
+    cluster.run_for(SETTLE);
+    delete(&store, "/");
+    let leader = cluster.log(cluster.leader(TOPIC, 0));
+    leader.partition((TOPIC, 0)).unwrap().delete_records(Some(Offset(65))).unwrap();
+    assert!(attach(&leader, AttachMode::Write).is_empty());
+    leader.upload(TIMEOUT).unwrap();
+    assert_eq!(restored(&store), Vec::from_iter(65..70));
+}
+
+#[test]
+fn unclean_leader_uploads_its_records_again_before_it_has_a_high_watermark() {
+    let (store, cluster) = uploaded_cluster(keeping_all().min_insync_replicas(1).unclean_leader_election(true));
+    let survivor = cluster.followers(TOPIC, 0)[0];
+    append(&cluster.log(0), 60..65);
+    cluster.kill(survivor);
+    append(&cluster.log(0), 65..70);
+    cluster.run_for(SETTLE);
+    for node in 1..=3 {
+        cluster.kill(node);
+    }
+    delete(&store, ".data");
+    cluster.restart(survivor);
+    cluster.run_until("it is elected", || cluster.state(TOPIC, 0).leader.is_some_and(|node| node.0 == survivor));
+    cluster.run_for(SETTLE);
+
+    assert_eq!(attach(&cluster.log(survivor), AttachMode::Write), Vec::from_iter(65..70));
+    append(&cluster.log(0), 70..71);
+    assert_eq!(read_all(&cluster.log(survivor)), (0..65).chain(70..71).collect::<Vec<_>>());
+}
+
+#[test]
 fn attach_gives_up_an_evicted_object_that_a_read_has_found_corrupt() {
     let (fixture, log) = uploaded(tiered_topic());
     corrupt(&fixture.store, "0054-");

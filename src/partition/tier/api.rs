@@ -71,6 +71,8 @@ impl Partition {
     pub(crate) fn adopt_rebuilt_manifest(&self, tier: TierId, manifest: &Manifest) -> Result<()> {
         self.update_tier(tier, |state| {
             state.tiered_offset = state.tiered_offset.min(manifest.end);
+            // The next claim must not take this manifest for the work of another copy of the log.
+            state.inherited_end = state.inherited_end.max(manifest.end.min(self.log_end_offset()));
             state.confirmed_end = Offset::ZERO;
             state.manifest = None;
             state.faults = Faults::default();

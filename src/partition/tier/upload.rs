@@ -50,7 +50,8 @@ struct Position {
 }
 
 impl UploadReader {
-    /// Returns a reader that ignores the batches from `end` on.
+    /// Returns a reader of the batches below `end`. They were uploaded before, and so are committed even if the high
+    /// watermark has yet to reach them.
     pub(crate) const fn ending_at(end: Offset) -> Self {
         Self { position: None, end: Some(end) }
     }
@@ -69,7 +70,12 @@ impl UploadReader {
         inner.dir.check_online()?;
         let mut writer = inner.lock_writer()?;
         let (view, mut offsets) = inner.published.load();
-        offsets.last_stable = offsets.last_stable.min(self.end.unwrap_or(Offset::MAX));
+        if let Some(end) = self.end {
+            let producers = inner.producers.lock();
+            let open_transactions = producers.iter().filter_map(|(_, producer)| producer.txn_first_offset);
+            offsets.last_stable = open_transactions.fold(end.min(offsets.log_end), Offset::min);
+            offsets.high_watermark = offsets.log_end;
+        }
         let start = start.max(view.log_start());
         if start < view.local_log_start {
             return Err(Error::Tier {

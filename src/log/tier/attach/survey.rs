@@ -48,7 +48,12 @@ impl Survey {
             if writer.is_fenced_by(manifest.writer) {
                 return Err(fenced(bucket, led.prefix, writer, manifest.writer));
             }
-            let local = partition.local_log_start_offset()..partition.log_end_offset();
+            let mut local = partition.local_log_start_offset()..partition.log_end_offset();
+            let matching_end = partition.log_state().matching_end(&manifest);
+            if !led.is_leading() && matching_end < manifest.end {
+                // An unclean leader may have other records than those that were uploaded.
+                local.end = matching_end;
+            }
             let surveyor = Surveyor {
                 led: &led,
                 bucket,
