@@ -103,6 +103,9 @@ impl World<'_> {
 
     fn reports_divergence(&self) -> bool {
         let (Some(leader), Some(prefix)) = (self.nodes.leader_log(), self.store.prefixes().pop()) else { return false };
+        if self.oracle.disabled.contains(&prefix) {
+            return false;
+        }
         leader.background_errors().iter().any(|error| {
             matches!(error, taffrail::Error::Tier { problem: taffrail::error::TierProblem::Diverged, location, .. }
                 if location.contains(&prefix))
@@ -131,6 +134,7 @@ impl World<'_> {
 
     fn expire(&mut self, log: &Log) -> Result<()> {
         let Some(&last) = self.rng.choice(self.sent.keys()) else { return Ok(()) };
+        self.oracle.foreign.retain(|record| self.has_old_metadata || record.timestamp > last);
         self.oracle.release(|record, _| record.timestamp <= last);
         self.configure(log, |config| config.set("retention.ms", &(START.0 - last).to_string()))
     }
@@ -150,6 +154,7 @@ impl World<'_> {
         let name = self.plan.topic.name();
         let was_enabled = log.describe_topic(name)?.config.get_remote_storage();
         if was_enabled {
+            self.oracle.foreign.retain(|_| self.has_old_metadata);
             let assigned: Vec<_> = log.partition_states(name)?[0].replicas.iter().map(|node| node.0).collect();
             self.oracle.disable_tier(if self.nodes.is_cluster() { &assigned } else { &[0] }, self.store.prefixes());
         }
@@ -158,7 +163,9 @@ impl World<'_> {
 
     fn recreate_topic(&mut self, log: &Log) -> Result<()> {
         log.describe_topic(self.plan.topic.name())?;
+        self.oracle.foreign.retain(|_| self.has_old_metadata);
         self.oracle.release(|_, _| true);
+        self.oracle.disabled = self.store.prefixes();
         log.delete_topic(self.plan.topic.name())?;
         log.create_topic(self.plan.topic.name(), self.topic_config(self.plan.topic)).map(drop)
     }
@@ -176,7 +183,9 @@ impl World<'_> {
         let partition = leader.partition(self.name())?;
         let is_reported = leader.recovery_problems().iter().any(|(name, _)| name == partition.name());
         partition.acknowledge_corruption()?;
-        if is_reported {
+        if is_reported && self.is_old_copy {
+            self.oracle.release(exemptions::given_up_by_old_copy);
+        } else if is_reported {
             self.oracle.release(exemptions::given_up_by_repair);
         }
         Ok(())
@@ -225,17 +234,18 @@ impl World<'_> {
 
     fn attach(&mut self) -> Result<()> {
         let mut result = Ok(());
-        for log in self.nodes.running.clone().values() {
+        for (node, log) in self.nodes.running.clone() {
             // The listing is the operator's consent, even if the second call fails halfway.
             let attached = [AttachMode::DryRun, AttachMode::Write].into_iter().try_for_each(|mode| {
                 let lost = log.attach_store(mode)?.lost_offsets.remove(&self.name().into()).unwrap_or_default();
                 trace(format_args!("    {mode:?} lists {lost:?}"));
-                self.oracle.release(|record, census| exemptions::given_up_by_attaching(record, census, &lost));
+                self.oracle.release(|record, census| exemptions::given_up_by_attaching(record, census, node, &lost));
                 Ok(())
             });
             result = result.and(attached);
         }
-        if result.is_ok() {
+        // A log on an empty disk has nothing to attach.
+        if result.is_ok() && self.nodes.running[&0].describe_topic(INPUT).is_ok() {
             self.store.give_up_damaged_objects();
             self.oracle.announced.clear();
         }
@@ -268,7 +278,7 @@ impl World<'_> {
     fn restore(&mut self, disk: &MemoryStorage, mode: RestoreMode) -> Option<(Log, RestoreReport)> {
         let before = self.store.objects();
         let mut restored = self.nodes.builder(disk).restore(mode);
-        if restored.is_err() && self.rng.bool() {
+        if restored.is_err() && (self.rng.bool() || self.is_old_copy) {
             trace(format_args!("    in part"));
             restored = self.nodes.builder(disk).restore_partial(mode);
         }
@@ -308,6 +318,7 @@ impl World<'_> {
         self.store.give_up_damaged_objects();
         self.has_started_over = self.oracle.census.offsets.is_none();
         self.is_old_copy = false;
+        self.has_old_metadata = false;
         self.oracle.foreign.clear();
         self.oracle.release(|record, census| exemptions::given_up_by_restore(record, census, &report));
         // The old log keeps running for a while.

@@ -37,14 +37,20 @@ pub(super) fn forgotten_everywhere(oracle: &Oracle, record: &Record) -> bool {
     oracle.has_forgotten_uploads && is_beyond_manifest && !oracle.census.is_local(record)
 }
 
-/// Attaching the store gives up the offsets that it lists, unless a copy is in reach.
-pub(super) fn given_up_by_attaching(record: &Record, census: &Census, lost: &[Range<Offset>]) -> bool {
-    lost.iter().any(|offsets| offsets.contains(&Offset(record.offset))) && !census.is_available(record)
+/// Attaching the store gives up the offsets that it lists, unless the bucket or the attaching node has them.
+pub(super) fn given_up_by_attaching(record: &Record, census: &Census, node: u32, lost: &[Range<Offset>]) -> bool {
+    let is_listed = lost.iter().any(|offsets| offsets.contains(&Offset(record.offset)));
+    is_listed && !census.restorable.contains(record) && !census.holders(record).contains(&node)
 }
 
 /// A repair and an acknowledgement of corruption give up the records that have no copy in reach.
 pub(super) fn given_up_by_repair(record: &Record, census: &Census) -> bool {
     !census.is_available(record)
+}
+
+/// An old copy of the log cannot download from the bucket, so an acknowledgement gives up all that its disks lack.
+pub(super) fn given_up_by_old_copy(record: &Record, census: &Census) -> bool {
+    !census.is_local(record)
 }
 
 /// An unclean election, which the cluster reports, gives up the records that the bucket cannot restore.

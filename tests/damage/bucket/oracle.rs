@@ -16,8 +16,8 @@ pub(super) struct Oracle {
     pub(super) required: Records,
     /// The records that have been restorable at some time.
     pub(super) uploaded: Records,
-    /// The prefixes that a user has deleted by disabling the tier.
-    disabled: Vec<String>,
+    /// The prefixes that a user has deleted with their tier or topic.
+    pub(super) disabled: Vec<String>,
     /// Whether damage has removed what some node knew about the uploads.
     pub(super) has_forgotten_uploads: bool,
     /// The uploaded records that an old copy of the whole log has never had.

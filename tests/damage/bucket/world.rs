@@ -44,6 +44,8 @@ pub(super) struct World<'a> {
     pub(super) sent: BTreeMap<i64, (Record, Option<u64>)>,
     /// Whether the log's metadata or all replicas were rolled back, so that only a restore may be able to continue.
     pub(super) is_old_copy: bool,
+    /// Whether that includes the metadata. Otherwise, changes to the topic apply to all of its uploads.
+    pub(super) has_old_metadata: bool,
     /// Whether a partial takeover has started the partition again at offset 0, beside its old objects.
     pub(super) has_started_over: bool,
     pub(super) reported_losses: Vec<DataLoss>,
@@ -61,6 +63,7 @@ impl<'a> World<'a> {
             oracle: Oracle::new(plan.topic),
             sent: BTreeMap::new(),
             is_old_copy: false,
+            has_old_metadata: false,
             has_started_over: false,
             reported_losses: Vec::new(),
             snapshot: Snapshot::default(),
@@ -225,6 +228,7 @@ impl<'a> World<'a> {
             || (fault == DiskFault::EmptyDisk && nodes.contains(&0))
         {
             self.is_old_copy = true;
+            self.has_old_metadata |= nodes.contains(&0);
             self.oracle.foreign = self.oracle.census.listed.clone();
             if fault == DiskFault::OldDisk {
                 self.oracle.foreign.retain(|record| !self.snapshot.records.contains(record));
