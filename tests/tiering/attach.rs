@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use taffrail::error::TierProblem;
+use taffrail::storage::Storage as _;
 use taffrail::tiering::{AttachMode, MemoryObjectStore, RestoreMode};
 use taffrail::{CleanupPolicy, Error, Log, Offset, ReadOptions};
 
@@ -121,6 +122,28 @@ fn unclean_leader_uploads_its_records_again_before_it_has_a_high_watermark() {
     assert_eq!(attach(&cluster.log(survivor), AttachMode::Write), Vec::from_iter(65..70));
     append(&cluster.log(0), 70..71);
     assert_eq!(read_all(&cluster.log(survivor)), (0..65).chain(70..71).collect::<Vec<_>>());
+}
+
+#[test]
+fn objects_of_a_later_epoch_than_the_records_after_them_are_not_adopted() {
+    let config = keeping_all().cleanup_policy(CleanupPolicy::Compact).segment_bytes(1 << 20);
+    let (fixture, log) = uploaded(config.clone());
+    let fixture = Fixture { storage: Arc::new(fixture.storage.crash(1)), ..fixture };
+    drop(log);
+    let log = fixture.open(config.clone());
+    append(&log, 60..65);
+    log.upload(TIMEOUT).unwrap();
+    log.close().unwrap();
+    delete(&fixture.store, "manifest");
+    for path in fixture.storage.paths().iter().filter(|path| path.parent().is_some_and(|it| it.ends_with("events-0"))) {
+        fixture.storage.remove(path).unwrap();
+    }
+    let log = fixture.open(config);
+    log.partition((TOPIC, 0)).unwrap().acknowledge_corruption().unwrap();
+    append(&log, 65..66);
+
+    let result = log.attach_store(AttachMode::Write);
+    assert!(matches!(result, Err(Error::Tier { problem: TierProblem::Diverged, .. })), "{result:?}");
 }
 
 #[test]

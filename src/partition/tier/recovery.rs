@@ -33,8 +33,8 @@ pub(crate) fn uploaded_end(dir: &PartitionDir) -> Option<Offset> {
     if tier.config.access == BucketAccess::Owner && !is_replica { Some(tier.tiered_offset) } else { None }
 }
 
-/// If a standalone log has lost its end after a crash, the number of records is unknown. Counts one more offset as lost,
-/// so that the loss is still reported after the others have been downloaded.
+/// If a standalone log has lost its end after a crash, the number of records is unknown. Counts one more offset as
+/// lost, so that the loss is still reported after the others have been downloaded.
 ///
 /// A replica that ends below its tiered offset tells the controller, so that it leads only after adopting the uploads.
 pub(crate) fn expect_unknown_loss(dir: &PartitionDir, state: &mut RecoveryState, cause: RecoveryCause) {

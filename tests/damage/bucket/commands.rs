@@ -183,6 +183,7 @@ impl World<'_> {
         let partition = leader.partition(self.name())?;
         let is_reported = leader.recovery_problems().iter().any(|(name, _)| name == partition.name());
         partition.acknowledge_corruption()?;
+        self.has_started_over |= is_reported && self.oracle.census.offsets.is_none();
         if is_reported && self.is_old_copy {
             self.oracle.release(exemptions::given_up_by_old_copy);
         } else if is_reported {

@@ -46,7 +46,7 @@ pub(super) struct World<'a> {
     pub(super) is_old_copy: bool,
     /// Whether that includes the metadata. Otherwise, changes to the topic apply to all of its uploads.
     pub(super) has_old_metadata: bool,
-    /// Whether a partial takeover has started the partition again at offset 0, beside its old objects.
+    /// Whether an operator has continued the partition without its manifest, beside its old objects.
     pub(super) has_started_over: bool,
     pub(super) reported_losses: Vec<DataLoss>,
     snapshot: Snapshot,

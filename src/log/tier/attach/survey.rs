@@ -8,6 +8,7 @@ use crate::error::{Result, TierProblem};
 use crate::log::tier::upload::claim::fenced;
 use crate::log::tier::upload::led_partition::LedPartition;
 use crate::partition::{Partition, original_checksum};
+use crate::record::header::BatchHeader;
 use crate::tiering::bucket::{Bucket, Found, unless_damaged};
 use crate::tiering::format::{Manifest, ObjectEntry, ObjectId, PartitionPrefix, ScannedObject, Writer};
 use crate::types::{LeaderEpoch, Offset};
@@ -176,6 +177,13 @@ impl Surveyor<'_> {
                 last_batch_checksum,
                 ..Manifest::default()
             })?;
+        }
+        // A log that has lost both its directory and its manifest counts its epochs from zero again.
+        let partition = self.led.partition();
+        let last_epoch = scanned.headers.last().and_then(BatchHeader::leader_epoch);
+        if self.led.is_leading() && partition.continues_before_epoch(entry.end, last_epoch)? {
+            let detail = format!("the log of {} continues these objects in an earlier leader epoch", partition.name());
+            return Err(self.bucket.error(&self.led.prefix.to_string(), TierProblem::Diverged, detail));
         }
         let epochs = &mut self.manifest.epochs;
         for header in &scanned.headers {

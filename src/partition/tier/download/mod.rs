@@ -21,7 +21,7 @@ use crate::error::{Error, Result, TierProblem};
 use crate::partition::Partition;
 use crate::partition::recovery::report::PossibleLoss;
 use crate::tiering::format::Manifest;
-use crate::types::Offset;
+use crate::types::{LeaderEpoch, Offset};
 
 impl Partition {
     pub(crate) fn set_copy_source(&self, source: Weak<dyn CopySource>) {
@@ -122,9 +122,7 @@ impl Partition {
         }
         self.check_same_records(&local, copy)?;
         let last_epoch = manifest.epochs.last().map(|(epoch, _)| *epoch);
-        if let Some(newer) = local.first_header_from(manifest.end)?
-            && newer.leader_epoch().is_some_and(|epoch| Some(epoch) < last_epoch)
-        {
+        if self.continues_before_epoch(manifest.end, last_epoch)? {
             return Err(copy.diverged("the local log continues in an earlier leader epoch"));
         }
         // After a crash, the last of the lost offsets stands for an unknown number of records.
@@ -138,6 +136,12 @@ impl Partition {
         }
         self.inner.lock_writer()?.adopt_epochs(&manifest, manifest.end)?;
         self.replay_after_repair()
+    }
+
+    /// Returns whether the first readable batch from `offset` on has a leader epoch below `epoch`.
+    pub(crate) fn continues_before_epoch(&self, offset: Offset, epoch: Option<LeaderEpoch>) -> Result<bool> {
+        let Some(header) = LocalCopy::new(self).first_header_from(offset)? else { return Ok(false) };
+        Ok(header.leader_epoch().is_some_and(|local| Some(local) < epoch))
     }
 
     /// Compares the last local batch that the copy should have. Histories that have diverged never agree again.
