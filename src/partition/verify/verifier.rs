@@ -381,7 +381,7 @@ impl<'a> Scan<'a> {
         if state.is_clean && self.epoch.is_some() && state.epochs.latest().is_none() {
             self.report_file(EPOCH_CHECKPOINT_FILE, "the file is missing or empty");
         }
-        if state.log_start > self.next_offset {
+        if state.log_start > self.next_offset && !state.is_splitting_batch {
             self.report_file(CheckpointKind::LogStart.file_name(), "the log start offset is after the end of the log");
         }
         match (state.topic_id, self.verifier.topic_id) {

@@ -230,7 +230,9 @@ fn preallocated_space_is_used_and_trimmed() {
         assert!(matches!(segment.append_unchecked(&batches[1], &[header(&batches[1])]), Err(Error::Io { .. })));
         let bytes = dir.read_file(0, "log").unwrap();
         assert_eq!(bytes[..100], batches[0]);
-        assert_eq!(bytes[100..], [0; 412], "a partial write should be zeroed");
+        let zeros = if size == 0 { 412 } else { 0 };
+        assert_eq!(bytes[100..], vec![0; zeros], "only a partial write should cost the preallocated space");
+        segment.preallocate(256, 412).unwrap();
     }
     for bytes in &batches[1..4] {
         append(&mut segment, bytes);
