@@ -18,7 +18,7 @@ use crate::fixture::{Fixture, TOPIC, append, read_all, tiered_topic};
 type Damage = fn(&MemoryObjectStore, &str);
 
 /// Each case ends with the offsets that it loses if those from 33 on are on the disk.
-const CASES: [(Damage, &str, Range<u64>); 10] = [
+const CASES: [(Damage, &str, Range<u64>); 11] = [
     (delete, "", 0..33),
     (delete, "metadata", 0..0),
     (corrupt, "manifest", 0..0),
@@ -27,6 +27,7 @@ const CASES: [(Damage, &str, Range<u64>); 10] = [
     (delete, "manifest", 0..0),
     (delete, ".page", 0..0),
     (delete, "0012-", 12..18),
+    (corrupt, "0012-", 12..18),
     (corrupt, "0042-", 0..0),
     (delete, "0054-", 0..0),
 ];

@@ -105,9 +105,9 @@ impl Log {
     /// again what is still on the disk. Uploads and evictions then resume; [`Self::upload`] waits for the former.
     /// **Consumers skip the lost offsets from then on**, so start with [`AttachMode::DryRun`].
     ///
-    /// In a cluster, this covers the partitions that this node leads, so call it on every node. It downloads the objects
-    /// whose records are still on the disk, and all objects of a partition whose manifest is lost or in which the log
-    /// has found a damaged object.
+    /// In a cluster, this covers the partitions that this node leads, so call it on every node. It downloads and
+    /// verifies all their objects. If `metadata` must be rewritten, it skips those whose records have left the disk,
+    /// unless their manifest is lost or the log has found one of them damaged.
     ///
     /// # Errors
     ///

@@ -25,8 +25,8 @@ fn seeds_reach_every_request_on_a_cluster_node() {
     let mut keys = broker.connect().call(&Request::new(18, 0)).skip(2).array(|api| (api.i16(), api.i32()).0);
     keys.extend(10_500..=10_516);
     keys.retain(|key| !answered.contains(key));
-    // The controller refuses to unregister a node, because all of them are running.
-    assert_eq!(keys, [10_510]);
+    // The controller refuses to unregister a node, because all of them are running. There is no store to attach.
+    assert_eq!(keys, [10_510, 10_516]);
 }
 
 #[test]

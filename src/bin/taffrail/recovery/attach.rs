@@ -55,10 +55,10 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let paused = PausedLog::open(dir, store)?;
     let report = paused.log.attach_store(options.mode())?;
     print_losses("the log", &report, out)?;
+    paused.log.close()?;
     if options.write {
-        paused.close()?;
-    } else {
-        paused.log.close()?;
+        // Upload from a new instance, because the errors from before the change would shorten the timeout.
+        PausedLog::open(dir, store)?.close()?;
     }
     options.print_outcome(out)?;
     Ok(ExitCode::SUCCESS)

@@ -10,7 +10,7 @@ mod survey;
 
 use std::sync::Arc;
 
-use self::survey::Survey;
+use self::survey::{Survey, Verify};
 use super::catalog::{self, ControllerLink};
 use super::catalog_check::{check_owner, find_contradiction};
 use super::remote::Remote;
@@ -46,6 +46,8 @@ pub(super) async fn attach(
     }
     let conflicts = obsolete_conflicts(remote, partitions).await?;
 
+    // Rewriting the catalog must not wait for a download of the whole history.
+    let verify = if is_current { Verify::All } else { Verify::Replaceable };
     let mut surveys = Vec::new();
     for led in partitions {
         let name = led.partition().name().clone();
@@ -53,7 +55,7 @@ pub(super) async fn attach(
             return Err(Error::Cluster(ClusterError::NotLeader { partition: name }));
         }
         let writer = Writer { generation: identity.generation, leader_epoch: led.epoch, id: remote.env().next_seed() };
-        let Some(survey) = Survey::run(led, writer).await? else { continue };
+        let Some(survey) = Survey::run(led, writer, verify).await? else { continue };
         let lost = survey.lost_offsets(led.partition().log_start_offset());
         if !lost.is_empty() {
             report.lost_offsets.insert(name, lost);

@@ -28,6 +28,14 @@ pub(super) struct Survey {
     pub(super) epochs: Vec<(LeaderEpoch, Offset)>,
 }
 
+/// Selects the listed objects that are downloaded and verified. The others only have to exist.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verify {
+    /// Those whose records are still on the disk, or all if any is known to be damaged.
+    Replaceable,
+    All,
+}
+
 pub(super) enum Piece {
     Intact(ObjectEntry),
     /// These offsets must be uploaded again.
@@ -37,7 +45,7 @@ pub(super) enum Piece {
 
 impl Survey {
     /// Returns `None` if the partition's objects are intact. Fails if they are another copy's.
-    pub(super) async fn run(led: &Arc<LedPartition>, writer: Writer) -> Result<Option<Self>> {
+    pub(super) async fn run(led: &Arc<LedPartition>, writer: Writer, verify: Verify) -> Result<Option<Self>> {
         let partition = led.partition();
         let tiered_offset = partition.tiered_offset().unwrap_or_default();
         let led = Arc::clone(led);
@@ -57,6 +65,7 @@ impl Survey {
             }
             let surveyor = Surveyor {
                 led: &led,
+                verify,
                 bucket,
                 stored: list_data_objects(bucket, led.prefix)?,
                 uploaded: partition.log_start_offset().max(manifest.log_start)..manifest.end.max(tiered_offset),
@@ -86,6 +95,7 @@ impl Survey {
 
 struct Surveyor<'a> {
     led: &'a LedPartition,
+    verify: Verify,
     bucket: &'a Bucket,
     /// This is empty if the manifest is unusable.
     manifest: Manifest,
@@ -123,7 +133,6 @@ impl Surveyor<'_> {
         }))
     }
 
-    /// Downloads the objects whose records are still on the disk, or all of them if any is known to be damaged.
     fn intact_listed_objects(&self) -> Result<Vec<ObjectEntry>> {
         let mut listed = Vec::new();
         for entry in &self.manifest.pages {
@@ -136,7 +145,7 @@ impl Surveyor<'_> {
         let has_damage = self.led.partition().faults().damaged_offset().is_some();
         let mut intact = Vec::new();
         for object in listed {
-            let is_trusted = !has_damage && object.end <= self.local.start;
+            let is_trusted = self.verify == Verify::Replaceable && !has_damage && object.end <= self.local.start;
             if is_trusted || self.scan(object.id)?.is_some() {
                 intact.push(object);
             }
