@@ -13,14 +13,11 @@ use crate::partition::published::LogSegments;
 use crate::partition::read::raw_fetch::AbortedRange;
 use crate::record::header::BatchHeader;
 use crate::segment::{Decoding, ReadBounds};
-use crate::tiering::bucket::{Bucket, RestartPoint};
+use crate::tiering::bucket::{Bucket, CORRUPT_ATTEMPTS, RestartPoint, Stored};
 use crate::tiering::format::{AbortedTransaction, Manifest, PartitionPrefix};
 use crate::tiering::manifest_reader::ManifestReader;
 use crate::types::Offset;
 use crate::util::sync;
-
-/// One failed request among many should not make a download start over.
-const MAX_ATTEMPTS: u32 = 3;
 
 /// The bucket of a partition's log.
 pub(crate) trait CopySource: Send + Sync {
@@ -153,7 +150,7 @@ impl UploadedCopy {
         let bucket = source.bucket();
         let prefix = PartitionPrefix { tier: tier.id, partition: partition.name().partition };
         let tiered_offset = partition.tiered_offset().unwrap_or_default();
-        let stored = bucket.manifest(prefix)?;
+        let stored = read_manifest(bucket, prefix)?;
         let last_sequence = source.last_sequence(prefix)?;
         let Some(stored) = stored else {
             // The first version of a manifest is only a claim.
@@ -204,7 +201,7 @@ impl UploadedCopy {
         let piece = loop {
             match self.reader.chunk_at(offset) {
                 Ok(chunk) => break Piece { end: chunk.offsets.end, batches: Ok(chunk.batches_from(offset).to_vec()) },
-                Err(_) if attempts < MAX_ATTEMPTS => attempts += 1,
+                Err(_) if attempts < CORRUPT_ATTEMPTS => attempts += 1,
                 Err(error) if is_damage(&error) => {
                     self.check_still_listed(offset)?;
                     break Piece { end: self.end_of_damage(offset)?, batches: Err(error) };
@@ -231,7 +228,7 @@ impl UploadedCopy {
             let first_page = manifest.pages.first().map(|page| page.id);
             first_page.or(manifest.objects.first().map(|object| object.id))
         };
-        let current = self.bucket.manifest(self.reader.prefix)?.map(|stored| stored.value).unwrap_or_default();
+        let current = read_manifest(&self.bucket, self.reader.prefix)?.map(|stored| stored.value).unwrap_or_default();
         let is_listed = current.log_start <= offset && first_id(&current) == first_id(&self.reader.manifest);
         if is_listed { Ok(()) } else { Err(Error::LogChanged { offset }) }
     }
@@ -251,6 +248,17 @@ impl UploadedCopy {
             Err(error) => Err(error),
         }
     }
+}
+
+/// Repeats a read that finds corruption, because one faulty transfer must not make a repair give up on the bucket.
+fn read_manifest(bucket: &Bucket, prefix: PartitionPrefix) -> Result<Option<Stored<Manifest>>> {
+    for _ in 1..CORRUPT_ATTEMPTS {
+        match bucket.manifest(prefix) {
+            Err(error) if is_damage(&error) => {}
+            result => return result,
+        }
+    }
+    bucket.manifest(prefix)
 }
 
 const fn is_damage(error: &Error) -> bool {
