@@ -16,11 +16,11 @@ use crate::plan::Stop;
 const SEGMENT_LIST: &str = "segments.taffrail";
 const FIRST_FRAME_BYTES: usize = 18;
 
-/// "A batch's checksum does not cover its base offset", so a batch can move within a gap that compaction has left.
+/// "A batch's checksum does not cover its base offset", so a batch can move in a log that may have gaps.
 pub(crate) fn may_move(oracle: &Oracle<'_>, name: &TopicPartition) -> bool {
     let Some(damage @ Damage { change: Change::Flipped { position, .. }, .. }) = oracle.damage else { return false };
     let batches = batch_ranges(&damage.intact[&damage.path]);
-    oracle.model.partitions[name].cleanup == CleanupPolicy::Compact
+    (oracle.model.partitions[name].cleanup == CleanupPolicy::Compact || has_gaps(damage, damage.directory()))
         && damage.directory() == name.to_string()
         && is_segment(&damage.path)
         && batches.iter().any(|batch| (batch.start..batch.start + 8).contains(position))

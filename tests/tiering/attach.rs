@@ -54,9 +54,9 @@ fn attach_lists_the_loss_keeps_the_rest_and_resumes_the_uploads() {
                 fixture.run(&log, 2);
             }
             let before = contents(&fixture.store, "");
-            assert_eq!(attach(&log, AttachMode::DryRun), Vec::from_iter(lost.clone()), "{pattern}");
+            assert_eq!(attach(&log, AttachMode::DryRun), lost.clone().collect::<Vec<_>>(), "{pattern}");
             assert!(contents(&fixture.store, "") == before, "{pattern}");
-            assert_eq!(attach(&log, AttachMode::Write), Vec::from_iter(lost.clone()), "{pattern}");
+            assert_eq!(attach(&log, AttachMode::Write), lost.clone().collect::<Vec<_>>(), "{pattern}");
 
             append(&log, 60..70);
             log.upload(TIMEOUT).unwrap();
@@ -80,7 +80,7 @@ fn each_node_of_a_cluster_attaches_the_partitions_that_it_leads() {
         append(&cluster.log(0), 60..61);
         cluster.run_for(SETTLE);
         let reported = [1, 2, 3].map(|node| attach(&cluster.log(node), AttachMode::Write));
-        assert_eq!(reported.concat(), Vec::from_iter(lost.clone()), "{pattern}");
+        assert_eq!(reported.concat(), lost.clone().collect::<Vec<_>>(), "{pattern}");
         cluster.log(0).set_topic_config(TOPIC, tiered_topic()).unwrap();
         cluster.run_for(SETTLE);
         assert_eq!(local_starts(&cluster), [61; 3], "{pattern}");
@@ -101,7 +101,7 @@ fn uploads_resume_if_records_were_deleted_beyond_the_lost_manifest() {
     leader.partition((TOPIC, 0)).unwrap().delete_records(Some(Offset(65))).unwrap();
     assert!(attach(&leader, AttachMode::Write).is_empty());
     leader.upload(TIMEOUT).unwrap();
-    assert_eq!(restored(&store), Vec::from_iter(65..70));
+    assert_eq!(restored(&store), (65..70).collect::<Vec<_>>());
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn unclean_leader_uploads_its_records_again_before_it_has_a_high_watermark() {
     cluster.run_until("it is elected", || cluster.state(TOPIC, 0).leader.is_some_and(|node| node.0 == survivor));
     cluster.run_for(SETTLE);
 
-    assert_eq!(attach(&cluster.log(survivor), AttachMode::Write), Vec::from_iter(65..70));
+    assert_eq!(attach(&cluster.log(survivor), AttachMode::Write), (65..70).collect::<Vec<_>>());
     append(&cluster.log(0), 70..71);
     assert_eq!(read_all(&cluster.log(survivor)), (0..65).chain(70..71).collect::<Vec<_>>());
 }
@@ -152,10 +152,10 @@ fn attach_gives_up_an_evicted_object_that_a_read_has_found_corrupt() {
     let (fixture, log) = uploaded(tiered_topic());
     corrupt(&fixture.store, "0054-");
     log.partition((TOPIC, 0)).unwrap().read(Offset(54), ReadOptions::new()).unwrap_err();
-    assert_eq!(attach(&log, AttachMode::Write), Vec::from_iter(54..60));
+    assert_eq!(attach(&log, AttachMode::Write), (54..60).collect::<Vec<_>>());
     fixture.run(&log, 10);
-    assert_eq!(read_all(&log), Vec::from_iter(0..54));
-    assert_eq!(restored(&fixture.store), Vec::from_iter(0..54));
+    assert_eq!(read_all(&log), (0..54).collect::<Vec<_>>());
+    assert_eq!(restored(&fixture.store), (0..54).collect::<Vec<_>>());
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn attach_finds_the_objects_that_an_outdated_manifest_lacks() {
     fixture.run(&log, 5);
     put(&fixture.store, outdated);
     assert_eq!(attach(&log, AttachMode::Write), [0; 0]);
-    assert_eq!(restored(&fixture.store), Vec::from_iter(0..80));
+    assert_eq!(restored(&fixture.store), (0..80).collect::<Vec<_>>());
 }
 
 #[test]
@@ -176,7 +176,7 @@ fn attach_uploads_a_compacted_partition_again() {
         delete(&fixture.store, pattern);
         assert_eq!(attach(&log, AttachMode::Write), [0; 0]);
         log.upload(TIMEOUT).unwrap();
-        assert!(restored(&fixture.store).ends_with(&Vec::from_iter(50..60)));
+        assert!(restored(&fixture.store).ends_with(&(50..60).collect::<Vec<_>>()));
     }
 }
 
@@ -193,7 +193,7 @@ fn attach_recovers_a_partition_that_a_partial_takeover_has_skipped() {
     append(&log, 60..62);
     fixture.run(&log, 25);
     assert!(log.background_errors().is_empty(), "{:?}", log.background_errors());
-    assert_eq!(restored(&fixture.store), Vec::from_iter(0..62));
+    assert_eq!(restored(&fixture.store), (0..62).collect::<Vec<_>>());
 }
 
 #[test]
@@ -219,7 +219,7 @@ fn old_directory_can_only_be_attached_to_an_empty_bucket() {
         assert_eq!(attach(&log, AttachMode::Write), [0; 0]);
         append(&log, 80..90);
         log.upload(TIMEOUT).unwrap();
-        assert_eq!(restored(&fixture.store), Vec::from_iter(0..90));
+        assert_eq!(restored(&fixture.store), (0..90).collect::<Vec<_>>());
     }
 }
 

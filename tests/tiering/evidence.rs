@@ -328,7 +328,8 @@ fn old_disk_of_a_sole_replica_stops_only_its_partition() {
 
 #[test]
 fn old_directory_refuses_appends_and_never_changes_the_bucket() {
-    let changes: [(fn(&Log), u32); 2] = [
+    type Change = fn(&Log);
+    let changes: [(Change, u32); 2] = [
         (|log| append(log, 60..70), 0),
         (|log| log.set_topic_config(TOPIC, keeping_all().segment_bytes(4096)).unwrap(), 3),
     ];
@@ -379,6 +380,6 @@ fn records_expire_after_a_restart_during_an_outage() {
         fixture.store.intercept(|_| None);
         append(&log, 70..71);
         fixture.run(&log, 10);
-        assert_eq!(read_all(&log), Vec::from_iter(expected_start..71));
+        assert_eq!(read_all(&log), (expected_start..71).collect::<Vec<_>>());
     }
 }
