@@ -21,7 +21,7 @@ use crate::record::decode::Header;
 use crate::record::header::{BatchHeader, CRC_DATA_START, HEADER_BYTES, LOG_OVERHEAD, MAX_BATCH_BYTES, crc32c};
 use crate::record::{BatchError, varint};
 use crate::types::Compression;
-#[cfg(feature = "wire")]
+#[cfg(feature = "cluster")]
 use crate::types::{LeaderEpoch, Offset};
 
 /// Spare bytes after the records, enough for all fields that precede a record's key: length (5 bytes), attributes (1),
