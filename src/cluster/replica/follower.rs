@@ -257,7 +257,14 @@ impl Follower {
             return Ok(());
         }
         if !response.records.is_empty() {
-            let _appended = partition.append_from_leader(&response.records, self.epoch)?;
+            match partition.append_from_leader(&response.records, self.epoch) {
+                Ok(_) => {}
+                // Recovery cannot count the records in an unreadable tail, so the log can end inside a batch.
+                Err(Error::LogEndOffsetMismatch { expected, .. }) if partition.is_unreadable_from(expected) => {
+                    return remove_unreadable_tail(partition, expected);
+                }
+                Err(error) => return Err(error),
+            }
         }
         // `required` is the point that this follower must reach to have caught up. The leader repeats it in each
         // response until the follower has reached it.
@@ -573,6 +580,16 @@ fn keep_rank(partition: &Partition, offset: Offset) -> Result<()> {
     let offsets = partition.log_state();
     let Some(epoch) = partition.caught_up_epoch(&offsets, offsets.log_end) else { return Ok(()) };
     partition.record_catch_up(CatchUpPoint { epoch, offset: offset.min(offsets.log_end) })
+}
+
+/// Removes the offsets from `start` on, so that they are fetched again. A compacted log is discarded, because the
+/// leader may have removed tombstones among them.
+fn remove_unreadable_tail(partition: &Partition, start: Offset) -> Result<()> {
+    if partition.config().cleanup_policy.compacts() {
+        partition.discard_log()
+    } else {
+        partition.truncate_at_corruption(start)
+    }
 }
 
 /// Adopts the leader's tombstone horizon. Returns `true` if the log had to be discarded, so that it is copied again.

@@ -217,6 +217,13 @@ impl Partition {
         Ok(())
     }
 
+    /// Returns whether all records from `offset` to the end of the log are known to be unreadable.
+    pub(crate) fn is_unreadable_from(&self, offset: Offset) -> bool {
+        let end = self.log_end_offset();
+        let ranges = self.inner.dir.corruption.findings().ranges;
+        ranges.iter().any(|range| range.offsets.contains(&offset) && range.offsets.end == end)
+    }
+
     /// Empties a replica, so that it copies the leader's whole log.
     ///
     /// This is needed because parts of two replicas' compacted logs cannot be combined. One replica may have removed a
@@ -305,7 +312,7 @@ impl Partition {
 
     /// Reads the first batches of `wanted` for another replica that is repairing itself. This works whether this
     /// replica is a leader or a follower, and even if it has corruption elsewhere. Returns the batches and the
-    /// exclusive end of the offsets that they cover.
+    /// exclusive end of the offsets that they cover. There are none if `wanted` ends inside its first batch.
     ///
     /// # Errors
     ///
@@ -318,9 +325,7 @@ impl Partition {
             let log_end_offset = end.min(offsets.log_end);
             if (log_start_offset..log_end_offset).contains(&requested) {
                 let read = read_chunk(view, offsets, requested, end.min(wanted.offsets.end))?;
-                if read.next_offset > requested {
-                    return Ok((read.batches.into_bytes(), read.next_offset));
-                }
+                return Ok((read.batches.into_bytes(), read.next_offset));
             }
             Err(Error::OffsetOutOfRange { partition: self.name().clone(), requested, log_start_offset, log_end_offset })
         });

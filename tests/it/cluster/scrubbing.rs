@@ -225,3 +225,31 @@ fn unreadable_block_is_repaired_if_a_follower_or_compaction_finds_it() {
         assert_repaired(&cluster);
     }
 }
+
+#[test]
+fn replica_that_cannot_read_its_last_batch_of_several_records_catches_up() {
+    for policy in POLICIES {
+        let (cluster, [leader, follower, other]) = start(topic().cleanup_policy(policy));
+        let producer = cluster.log(0).producer().linger(SECOND).open().unwrap();
+        for key in ["a", "b"] {
+            let _delivery = producer.send("t", taffrail::Record::new("value").key(key)).unwrap();
+        }
+        producer.flush().unwrap();
+        drop(producer);
+        for node in [leader, follower, other] {
+            cluster.kill(node);
+        }
+        // After a reboot, no replica is known to be complete until their logs have been compared.
+        for node in [leader, other, follower] {
+            cluster.restore(node, crate::support::damage::reboot(&cluster.storage(node)));
+        }
+        cluster.bad_blocks(follower).add(segment_path(12), 0..10);
+        for node in [leader, other] {
+            cluster.restart(node);
+        }
+        cluster.restart(follower);
+        let end = || cluster.log(follower).raw_partition("t", 0).map(|replica| replica.log_end_offset().0);
+        cluster.run_until("the replica has the batch", || end().is_ok_and(|end| end == 14));
+        cluster.run_until("the replica is in sync", || cluster.isr("t", 0) == [1, 2, 3]);
+    }
+}
