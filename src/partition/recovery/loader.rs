@@ -425,7 +425,7 @@ impl LogLoader<'_> {
         self.dir.sync_directory()
     }
 
-    /// Sets a segment aside by renaming it to `.kept`.
+    /// Sets a segment aside by renaming it to `.kept`, and removes the indexes that can be rebuilt.
     fn quarantine(&self, base: Offset, quarantined: &mut Vec<PathBuf>) -> Result<()> {
         let entries = self.dir.list()?;
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
@@ -445,7 +445,7 @@ impl LogLoader<'_> {
             self.rename(&from, &to)?;
             quarantined.push(to);
         }
-        Ok(())
+        self.dir.remove_segment_files(base)
     }
 
     /// Renames a file through a handle, which works even if readers have the file open.
@@ -830,8 +830,12 @@ impl LogLoader<'_> {
         let requires_sync = self.config.durability != Durability::Os;
         let had_failed_sync = self.dir.has_failed_sync()?;
         // Without this flag, the next recovery takes the sealed segments to be synced. It may have been lost.
-        let syncs_segments =
-            requires_sync || (!state.flags.has_unsynced_rolls && from.segment + 1 < state.segments.len());
+        let must_sync_sealed = !state.flags.has_unsynced_rolls && from.segment + 1 < state.segments.len();
+        // A power loss must not bring a cut tail back, since no recovery examines a sealed segment whose records are
+        // all synced. The recovery that cut it may have been interrupted.
+        let has_cut_tail = state.report.truncated_tail.is_some()
+            || state.segments.last().is_some_and(|active| state.saved_tails.has_tail_of(active));
+        let syncs_segments = requires_sync || must_sync_sealed || has_cut_tail;
         // After a failed fsync, later fsyncs only cover data that is written again. Always assume such a failure,
         // because the previous process may have been unable to record it.
         for (index, segment) in state.segments.iter_mut().enumerate().skip(from.segment) {

@@ -222,7 +222,7 @@ impl BatchReplayer<'_> {
         if self.rebuild_epochs && Some(found) > self.epochs.latest() {
             self.epochs.assign(found, base);
         }
-        match self.epochs.epoch_for_offset(base).or(self.epochs.epoch_for_offset(header.last_offset())) {
+        match self.epochs.epoch_for_offset(base).or_else(|| self.epochs.epoch_for_offset(header.last_offset())) {
             Some(expected) if expected != found => Err(Corruption::Epoch { found: found.0, expected: Some(expected) }),
             // A missing entry is accepted, because epochs below the log start offset are not retained.
             _ => Ok(()),
