@@ -27,6 +27,7 @@ use crate::record::header::BatchHeader;
 use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::mutants;
+use crate::util::trace;
 
 /// Keeps a [`LogMetadata`] consistent with its files. Guarded by the writer lock.
 pub(crate) struct MetadataStore {
@@ -93,6 +94,15 @@ impl MetadataStore {
             self.published.update_view(|view| view.contiguous = false);
         }
         Ok(())
+    }
+
+    /// Records that all sealed segments are synced. A failure only makes the next recovery tolerate more damage.
+    pub(crate) fn forget_unsynced_rolls(&mut self) {
+        if let Err(error) = self.update_flags(PartitionFlags { has_unsynced_rolls: false, ..self.flags() }) {
+            // The file may have been replaced nevertheless, so the next unsynced roll must write it again.
+            self.current.flags.has_unsynced_rolls = false;
+            trace::warn(&self.dir.path, || format!("failed to record that the sealed segments are synced: {error}"));
+        }
     }
 
     /// Updates the components that depend on the flags. The current flags must already be on disk.

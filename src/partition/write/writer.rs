@@ -602,6 +602,7 @@ impl Writer {
     pub(crate) fn install_pending_segment(&mut self) -> Result<()> {
         if self.has_pending_segment() && self.log.unsynced_sealed().is_empty() {
             self.log.install_pending_segment()?;
+            self.record_synced_roll();
             self.record_segments();
         }
         Ok(())
@@ -658,6 +659,13 @@ impl Writer {
         self.metadata.update_flags(PartitionFlags { has_unsynced_rolls: true, ..self.metadata.flags() })
     }
 
+    /// Undoes [`Self::record_unsynced_roll`] if the following rolls will be synced too.
+    fn record_synced_roll(&mut self) {
+        if self.settings.requires_sync() {
+            self.metadata.forget_unsynced_rolls();
+        }
+    }
+
     /// Repeats [`Self::try_roll`] at the log end offset, unless another thread has rolled since the sync was requested.
     pub(crate) fn resume_roll(&mut self) -> Result<bool> {
         if self.roll_state == RollState::Idle {
@@ -702,6 +710,7 @@ impl Writer {
             self.log.active_mut().seal()?;
             if is_synced {
                 self.mark_all_synced();
+                self.record_synced_roll();
             } else {
                 self.log.defer_active_sync();
             }
