@@ -146,18 +146,14 @@ impl DamagedBatch {
         expected: Offset,
         written_end: u64,
     ) -> io::Result<bool> {
-        let written_len = written_end - self.position;
-        if written_len > MAX_SEARCH_BYTES {
-            return Ok(false);
-        }
-        // A later header is only taken as a sign of corruption. Nothing resumes there.
-        let written = cursor.read_bytes(self.position, written_len)?;
-        let later_offsets = expected.plus(1)..expected.plus(i32::MAX.unsigned_abs().into());
-        let mut headers = written.windows(HEADER_BYTES).skip(HEADER_BYTES).flat_map(BatchHeader::parse);
-        if headers.any(|header| later_offsets.contains(&header.base_offset())) {
+        if written_end - self.position > MAX_SEARCH_BYTES {
             return Ok(false);
         }
         let declared_end = self.declared_end();
+        let is_end_confirmed = self.end_of_records(cursor)? == Some(declared_end);
+        if !is_end_confirmed && self.has_later_header(cursor, expected, written_end)? {
+            return Ok(false);
+        }
         let lacks_length = self.field(8) == 0;
         if lacks_length {
             return Ok(true);
@@ -175,6 +171,16 @@ impl DamagedBatch {
         }
         let mismatch = cursor.checksum(self.checksummed_start()..declared_end)? ^ self.checksum();
         Ok(!is_one_flipped_bit(mismatch, declared_end - self.checksummed_start()))
+    }
+
+    /// Returns whether a batch with offsets above `expected` seems to start before `written_end`. That is only taken as
+    /// a sign of corruption. Nothing resumes there.
+    fn has_later_header(&self, cursor: &mut BatchCursor<'_>, expected: Offset, written_end: u64) -> io::Result<bool> {
+        let max_size = cursor.end() - self.records_start();
+        let written = cursor.read_bytes(self.position, written_end - self.position)?;
+        let later_offsets = expected.plus(1)..expected.plus(i32::MAX.unsigned_abs().into());
+        let mut headers = written.windows(HEADER_BYTES).skip(HEADER_BYTES).flat_map(BatchHeader::parse);
+        Ok(headers.any(|header| later_offsets.contains(&header.base_offset()) && header.size() <= max_size))
     }
 
     /// Returns whether the base offset is zero instead of `expected`, and one flipped bit does not explain that.
