@@ -320,18 +320,25 @@ impl LogDir {
                 continue;
             }
             let path = self.path(&entry.name);
-            let has_own_files = entry.is_directory && list(&*self.storage, &path)?.iter().any(is_own_file);
+            let is_in_use = entry.is_directory && self.is_in_use(&name)?;
             if name.topic != topic {
                 // If the directory belongs to an existing topic, the controller rejects the new name.
-                if !has_own_files {
+                if !is_in_use {
                     let wanted = TopicPartition { topic: topic.to_owned(), partition: name.partition };
                     DirectoryNames::read(&*self.storage, &self.directory)?.insert(&wanted.to_string())?;
                 }
-            } else if has_own_files || !entry.is_directory {
+            } else if is_in_use || !entry.is_directory {
                 return Err(Error::InvalidLogDir { path, reason: LogDirProblem::PathExists });
             }
         }
         Ok(())
+    }
+
+    /// Returns whether a partition directory has a segment, a topic id, or more than an interrupted creation leaves.
+    fn is_in_use(&self, name: &TopicPartition) -> Result<bool> {
+        let entries = list(&*self.storage, &self.path(&name.to_string()))?;
+        let is_partition = entries.iter().any(|entry| is_own_file(entry) && is_partition_file(&entry.name));
+        Ok(is_partition || !self.is_unfinished_partition(name)?)
     }
 
     /// Returns `true` if a partition directory has only empty files, temporary files and indexes.

@@ -15,6 +15,7 @@ use crate::partition::corruption::tracker::CorruptionHandling;
 use crate::partition::metadata::manifest::{Manifest, ManifestWriter};
 use crate::partition::metadata::partition_dir::{PartitionDir, file_base_offset, read_findings};
 use crate::partition::open::{LogContext, PartitionBuilder};
+use crate::partition::published::LogSegments;
 use crate::partition::recovery::report::CorruptRange;
 use crate::segment::{Segment, SegmentConfig, SegmentFileName};
 use crate::storage::Storage;
@@ -59,6 +60,7 @@ pub(crate) fn repair_partition(
     }
     let partition = builder.open()?;
     for range in corrupt_ranges(verified) {
+        let range = attribute_to_segment(range, &partition.inner.published.view());
         partition.inner.dir.corruption.add(&range);
     }
     #[cfg(feature = "tiering")]
@@ -120,6 +122,18 @@ fn corrupt_ranges(verified: &VerifiedPartition) -> Vec<CorruptRange> {
         }
     }
     ranges
+}
+
+/// If recovery has not noticed that the file of `range` is missing, its offsets now belong to the previous segment.
+fn attribute_to_segment(range: CorruptRange, log: &LogSegments) -> CorruptRange {
+    let Some(base) = range.segment() else { return range };
+    let index = log.segment_index(base);
+    match log.segments.get(index) {
+        Some(previous) if previous.base_offset() < base && log.next_base(index).is_some() => {
+            CorruptRange { path: previous.path(), position: previous.size(), ..range }
+        }
+        _ => range,
+    }
 }
 
 /// Deletes the invalid files that recovery can rebuild, and keeps recovery from truncating valid batches.

@@ -26,7 +26,7 @@ use crate::storage::checkpoint::{partition_metadata, properties};
 use crate::storage::directory::{file_exists, list, parent_of};
 use crate::storage::{DirEntry, Storage};
 use crate::tools::progress::Progress;
-use crate::types::{TopicId, TopicPartition};
+use crate::types::{NodeId, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
 
 /// The number of times that a check is repeated after it has found problems in a log that may be running.
@@ -242,6 +242,11 @@ impl<'a> Scanner<'a> {
             }
         }
         sizes.retain(|name, _| name.to_string() != METADATA_DIR);
+        if self.layout == Layout::ClusterNode {
+            let node = properties::read_if_intact(self.storage, &self.path.join(META_PROPERTIES_FILE))?;
+            let node_id = node.map(|node| node.node_id);
+            sizes.retain(|name, _| !self.is_removed_replica(name, node_id));
+        }
         let Some(metadata) = metadata else { return Ok(sizes) };
         // Skip the leftovers of topics that are being deleted, but not a new topic with the same name.
         for (id, deletion) in metadata.image.pending_deletions() {
@@ -252,6 +257,18 @@ impl<'a> Scanner<'a> {
             sizes.retain(|name, _| name.topic != deletion.name || is_recreated(name));
         }
         Ok(sizes)
+    }
+
+    /// Returns whether a node may have begun to delete a replica, whose topic was deleted or which was moved away.
+    fn is_removed_replica(&self, name: &TopicPartition, node_id: Option<NodeId>) -> bool {
+        let path = self.partition_path(name).join(partition_metadata::NAME);
+        let Ok(Some(id)) = partition_metadata::read(self.storage, &path) else { return false };
+        let Some(partition) = self.image.partition(TopicId(id), name.partition) else {
+            return self.image.recently_deleted().contains(&TopicId(id));
+        };
+        let is_unassigned = node_id.is_some_and(|node| !partition.state.replicas.contains(&node));
+        // The stored metadata may be outdated, but the node removes the checkpoint before the first file.
+        is_unassigned && !self.checkpoints.partitions().any(|other| other == name)
     }
 
     fn check_meta_properties(&self, metadata: Option<&RecoveredMetadata>) -> Result<Option<Problem>> {

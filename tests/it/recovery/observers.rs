@@ -513,3 +513,90 @@ fn topic_can_be_deleted_on_a_full_disk_although_the_metadata_log_is_linked() {
     storage.set_capacity(Some(storage.used_bytes()));
     log.delete_topic("t").unwrap();
 }
+
+fn set_durability(log: &Log, durability: Durability) {
+    log.set_topic_config("t", TopicConfig::new().durability(durability)).unwrap();
+}
+
+#[test]
+fn second_power_loss_does_not_bring_a_cut_tail_back() {
+    let (storage, log) = empty_log(CleanupPolicy::Delete);
+    set_durability(&log, Durability::Os);
+    send_three(&log);
+    log.close().unwrap();
+    let _log = builder(&storage).open().unwrap();
+    let storage = reboot(&storage);
+    storage.set_contents(SEGMENT, &[&storage.contents(SEGMENT).unwrap()[..], &[7; 100]].concat()).unwrap();
+    for seed in 0..10 {
+        let storage = storage.snapshot();
+        let log = builder(&storage).open().unwrap();
+        log.partition(("t", 0)).unwrap().roll().unwrap();
+        assert_verifies(&storage.crash(seed), "/log", "");
+    }
+}
+
+#[test]
+fn sealed_segments_count_as_synced_again_once_rolls_are_synced() {
+    let (storage, log) = empty_log(CleanupPolicy::Delete);
+    let outdated = storage.contents(SEGMENT_LIST).unwrap();
+    for durability in [Durability::Os, Durability::Sync] {
+        set_durability(&log, durability);
+        send_three(&log);
+        log.partition(("t", 0)).unwrap().roll().unwrap();
+    }
+    let storage = reboot(&storage);
+    storage.set_contents(SEGMENT_LIST, &outdated).unwrap();
+    storage.set_contents("/log/recovery-point-offset-checkpoint", &[]).unwrap();
+    Damage::Flip(70).apply(&storage, SEGMENT);
+    let log = builder(&storage).open().unwrap();
+    assert_eq!(log.partition(("t", 0)).unwrap().log_end_offset(), Offset(6));
+}
+
+#[test]
+fn failed_write_of_a_value_that_holds_a_batch_is_cut() {
+    let (storage, log) = empty_log(CleanupPolicy::Delete);
+    set_durability(&log, Durability::Os);
+    send_three(&log);
+    let mut value = storage.contents(SEGMENT).unwrap().to_vec();
+    value[7] = 9;
+    log.producer().open().unwrap().send("t", Record::new(&value)).unwrap().wait().unwrap();
+    let storage = storage.kill();
+    let mut segment = storage.contents(SEGMENT).unwrap().to_vec();
+    segment[value.len()..][150..200].fill(0);
+    storage.set_contents(SEGMENT, &segment).unwrap();
+    assert_verifies(&storage, "/log", "");
+}
+
+#[test]
+fn repair_accepts_a_loss_that_only_a_leftover_index_shows() {
+    let (storage, log) = log_with_sealed_segment(CleanupPolicy::Delete);
+    send_three(&log);
+    log.partition(("t", 0)).unwrap().roll().unwrap();
+    log.close().unwrap();
+    Damage::Delete.apply(&storage, SEGMENT_LIST);
+    Damage::Delete.apply(&storage, "/log/t-0/00000000000000000003.log");
+    Verifier::new("/log").storage(storage.shared()).repair(RepairMode::Write).unwrap();
+    assert_verifies(&storage, "/log", "");
+}
+
+#[test]
+fn quarantined_segment_leaves_no_indexes() {
+    let (storage, log) = empty_log(CleanupPolicy::Delete);
+    send_three(&log);
+    let outdated = storage.contents(SEGMENT).unwrap();
+    send_three(&log);
+    log.partition(("t", 0)).unwrap().delete_records(Some(Offset(5))).unwrap();
+    log.close().unwrap();
+    storage.set_contents(SEGMENT, &outdated).unwrap();
+    let _log = builder(&storage).corruption_policy(CorruptionPolicy::Tolerate).open().unwrap();
+    storage.contents(format!("{SEGMENT}.kept")).unwrap();
+    assert_eq!(storage.contents(Path::new(SEGMENT).with_extension("index")), None);
+}
+
+#[test]
+fn first_file_of_a_forgotten_partition_does_not_block_its_name() {
+    let (storage, log) = empty_log(CleanupPolicy::Delete);
+    storage.create_directory(Path::new("/log/u-0")).unwrap();
+    storage.set_contents("/log/u-0/history.taffrail", &storage.contents(FLAGS).unwrap()).unwrap();
+    log.create_topic("u", TopicConfig::new()).unwrap();
+}
