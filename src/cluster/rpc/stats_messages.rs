@@ -21,6 +21,8 @@ impl From<LeaderStats> for PartitionStatsData {
             next_timestamp,
             #[cfg(feature = "tiering")]
             upload_error,
+            #[cfg(feature = "tiering")]
+            awaits_manifest,
         } = leader;
         let losses = losses.into_iter().map(|RecentLoss { group, loss, age }| LossData {
             group,
@@ -69,6 +71,7 @@ impl From<LeaderStats> for PartitionStatsData {
                 upload_lag_bytes: tier.upload_lag_bytes,
                 upload_lag_ms: to_millis(tier.upload_lag),
                 upload_error,
+                awaits_manifest,
                 ..data
             };
         }
@@ -112,6 +115,8 @@ impl TryFrom<PartitionStatsData> for LeaderStats {
             compaction_error: data.compaction_error,
             #[cfg(feature = "tiering")]
             upload_error: data.upload_error,
+            #[cfg(feature = "tiering")]
+            awaits_manifest: data.awaits_manifest,
             copied_offset: data.copied_offset,
             losses: losses.filter(|recent| !recent.loss.offsets.is_empty()).collect(),
             location: OffsetLocation {

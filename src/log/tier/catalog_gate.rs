@@ -8,12 +8,12 @@ use super::catalog_check;
 use super::remote::Remote;
 use super::shared_request::SharedRequest;
 use super::trust::conflicts::Scope;
+use super::trust::startup_barrier::StartupBarrier;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result, TierProblem};
 use crate::log::metadata::cache::MetadataCache;
-use crate::log::metadata::state_machine::MetadataImage;
-#[cfg(feature = "cluster")]
-use crate::log::{metadata::state_machine::TopicImage, runtime::executor::BoxFuture};
+use crate::log::metadata::state_machine::{MetadataImage, TopicImage};
+use crate::log::runtime::executor::BoxFuture;
 use crate::tiering::bucket::{Stored, is_fault};
 use crate::tiering::format::{CATALOG_KEY, Catalog, PartitionPrefix};
 use crate::util::sync::{Mutex, Notify};
@@ -25,10 +25,10 @@ pub(super) const MAX_AGE: Duration = Duration::from_millis(500);
 pub(crate) struct CatalogGate {
     pub(crate) remote: Arc<Remote>,
     pub(super) metadata: Arc<MetadataCache>,
-    #[cfg(feature = "cluster")]
     pub(super) leaders: OnceLock<Box<dyn Leaders>>,
     /// The time at which the store first answered a request for the catalog.
     pub(super) first_answer: OnceLock<MonotonicTime>,
+    pub(super) startup: StartupBarrier,
     reads: SharedRequest<CatalogRead>,
     /// Counts the calls to [`Self::invalidate`].
     invalidations: AtomicU64,
@@ -41,10 +41,9 @@ pub(crate) struct CatalogGate {
 }
 
 /// The leaders of the partitions, on whichever nodes they are.
-#[cfg(feature = "cluster")]
 pub(super) trait Leaders: Send + Sync {
-    /// Returns `true` if those of `topic` have all accepted their manifests.
-    fn have_claimed<'a>(&'a self, topic: &'a TopicImage) -> BoxFuture<'a, bool>;
+    /// Returns `true` if those of `partitions` have all compared their logs with their manifests.
+    fn have_compared<'a>(&'a self, partitions: &'a [(&'a TopicImage, u32)]) -> BoxFuture<'a, bool>;
 }
 
 #[derive(Clone)]
@@ -59,9 +58,9 @@ impl CatalogGate {
         Self {
             remote,
             metadata,
-            #[cfg(feature = "cluster")]
             leaders: OnceLock::new(),
             first_answer: OnceLock::new(),
+            startup: StartupBarrier::default(),
             reads: SharedRequest::new(),
             invalidations: AtomicU64::new(0),
             own_version: AtomicU64::new(0),
@@ -85,6 +84,27 @@ impl CatalogGate {
             return Ok(None);
         }
         if lists(&catalog, prefix) { Ok(Some(catalog.generation)) } else { Ok(None) }
+    }
+
+    /// Waits until the log has been compared with the bucket since this node started. Fails if it may be an old copy.
+    pub(super) async fn wait_until_writable(&self) -> Result<()> {
+        self.startup.progress.fire();
+        let outcome = || match self.remote.check_no_conflict() {
+            Ok(()) => self.startup.outcome(),
+            Err(error) => Some(Err(error)),
+        };
+        self.changed().until(outcome).await?;
+        self.probe().await
+    }
+
+    pub(super) fn set_startup_outcome(&self, outcome: Result<()>) {
+        self.startup.set_outcome(outcome);
+        self.changed().notify();
+    }
+
+    pub(super) async fn have_leaders_compared(&self, partitions: &[(&TopicImage, u32)]) -> bool {
+        let Some(leaders) = self.leaders.get() else { return false };
+        leaders.have_compared(partitions).await
     }
 
     /// Fails unless the bucket is still this log's, and the catalog still lists a partition that was authorized before.
@@ -201,14 +221,19 @@ impl CatalogGate {
     /// bucket would not be noticed.
     async fn published_catalog(&self, max_age: Duration) -> Result<Option<Arc<Catalog>>> {
         self.check_may_write()?;
+        let catalog = self.catalog(max_age).await?;
+        let is_published = self.metadata.image().bucket().is_some_and(|identity| identity.is_published);
+        if is_published { Ok(catalog) } else { Ok(None) }
+    }
+
+    /// Returns the checked catalog, or `None` if it was never written.
+    pub(super) async fn catalog(&self, max_age: Duration) -> Result<Option<Arc<Catalog>>> {
         let executor = self.remote.executor();
         let mut read = self.reads.get(executor, max_age, self.read()).await;
         while read.invalidations != self.invalidations.load(Ordering::Acquire) {
             read = self.reads.get(executor, Duration::ZERO, self.read()).await;
         }
-        let catalog = read.result?;
-        let is_published = self.metadata.image().bucket().is_some_and(|identity| identity.is_published);
-        if is_published { Ok(catalog) } else { Ok(None) }
+        read.result
     }
 
     async fn read(&self) -> CatalogRead {
@@ -241,11 +266,14 @@ impl CatalogGate {
             return Ok(None);
         }
         let stored = self.load(&image).await?;
-        self.probe().await?;
+        // The probe writes an object.
+        if self.startup.is_open() {
+            self.probe().await?;
+        }
         Ok(stored.map(|stored| Arc::new(stored.value)))
     }
 }
 
-fn lists(catalog: &Catalog, prefix: PartitionPrefix) -> bool {
+pub(super) fn lists(catalog: &Catalog, prefix: PartitionPrefix) -> bool {
     catalog.topics.iter().any(|topic| topic.tier == Some(prefix.tier) && prefix.partition < topic.config.partitions)
 }

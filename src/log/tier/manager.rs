@@ -5,7 +5,6 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::attach;
 use super::catalog::{self, ControllerLink};
 use super::catalog_gate::CatalogGate;
 use super::inspection::Inspection;
@@ -13,6 +12,7 @@ use super::upload::led_partition::LedPartition;
 use super::upload::output_barrier::RoundRunner;
 use super::upload::resources::CopyResources;
 use super::upload::uploader::Uploader;
+use super::{attach, startup};
 use crate::clock::MonotonicTime;
 use crate::config::BucketAccess;
 use crate::error::{ClusterError, Error, ErrorKind, Result, TierProblem};
@@ -85,7 +85,6 @@ impl UploadManager {
         client: &Arc<ControllerClient>,
         leaders: &Arc<dyn PartitionClient>,
     ) -> Arc<Self> {
-        #[cfg(feature = "cluster")]
         gate.leaders.get_or_init(|| Box::new(Arc::downgrade(leaders)));
         let manager = Arc::new(Self {
             gate: Arc::clone(gate),
@@ -106,12 +105,20 @@ impl UploadManager {
         gate.remote.executor().spawn(rounds.run()).detach();
         gate.remote.executor().spawn(Arc::clone(&manager).save_conflicts()).detach();
         gate.remote.executor().spawn(Arc::clone(&manager).inspect_replicas()).detach();
+        if gate.remote.env().has_failover() {
+            manager.start_comparison();
+        }
         manager
+    }
+
+    fn start_comparison(&self) {
+        self.gate.remote.executor().spawn(startup::run(self.controller.clone())).detach();
     }
 
     /// Continues the start of a standalone log, once its partitions are open and before it accepts appends.
     pub(crate) fn start_standalone(&self) {
         catalog::start_standalone(self.controller.clone());
+        self.start_comparison();
         self.update_replicas();
     }
 

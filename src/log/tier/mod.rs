@@ -13,6 +13,7 @@ pub(crate) mod remote;
 pub(crate) mod restart;
 pub(crate) mod restore;
 mod shared_request;
+mod startup;
 mod trigger;
 mod trust;
 pub(crate) mod upload;

@@ -42,7 +42,7 @@ pub(crate) async fn fence_and_load(gate: &CatalogGate, prefix: PartitionPrefix, 
 async fn try_fence_and_load(gate: &CatalogGate, prefix: PartitionPrefix, epoch: LeaderEpoch) -> Result<RestartPoint> {
     loop {
         let claimable = Claimable::read(gate, prefix, epoch).await?;
-        if let Some(claimed) = claimable.claim(&gate.remote).await? {
+        if let Some(claimed) = claimable.claim(gate).await? {
             return gate.remote.call(move |bucket| bucket.restart_point(prefix, Arc::new(claimed.value))).await;
         }
     }

@@ -62,6 +62,7 @@ impl Partition {
             state.tiered_offset = manifest.end.min(self.log_end_offset());
             state.manifest = Some(manifest);
             state.first_page = first_page;
+            state.awaits_manifest = false;
             state.confirmed_end = state.tiered_offset;
         });
     }
@@ -96,6 +97,15 @@ impl Partition {
     /// See [`TierState::inherited_end`].
     pub(crate) fn inherited_end(&self) -> Offset {
         self.inner.dir.tier.with_state(|state| state.inherited_end).unwrap_or_default()
+    }
+
+    /// See [`TierState::awaits_manifest`].
+    pub(crate) fn awaits_manifest(&self) -> bool {
+        self.inner.dir.tier.with_state(|state| state.awaits_manifest).unwrap_or_default()
+    }
+
+    pub(crate) fn mark_manifest_seen(&self, tier: TierId) {
+        self.update_tier(tier, |state| state.awaits_manifest = false);
     }
 
     pub(crate) fn faults(&self) -> Faults {

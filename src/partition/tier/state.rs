@@ -36,6 +36,8 @@ pub(crate) struct TierState {
     pub(crate) requested_eviction: Offset,
     /// The offset below which the leader has found the records in the bucket. It is 0 after a restart.
     pub(crate) confirmed_end: Offset,
+    /// Whether the replica has yet to compare its log with the manifest, as a leader and since it was opened.
+    pub(crate) awaits_manifest: bool,
     pub(crate) faults: Faults,
     /// The location of an object which shows that this log is an old or second copy.
     pub(crate) conflict: Option<String>,
@@ -190,6 +192,7 @@ impl TierTracker {
             wanted_offset: Offset::ZERO,
             requested_eviction: Offset::ZERO,
             confirmed_end: Offset::ZERO,
+            awaits_manifest: true,
             faults: Faults::default(),
             conflict: None,
             inherited_end: Offset::ZERO,

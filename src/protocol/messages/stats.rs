@@ -55,6 +55,7 @@ structs! {
         upload_lag_bytes: u64 [tag 5],
         upload_lag_ms: u64 [tag 6],
         upload_error: Option<Error> [tag 7],
+        awaits_manifest: bool [tag 8],
     }
 
     /// Records that retention deleted before `group` read them, although the topic is configured to keep records for

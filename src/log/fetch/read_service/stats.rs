@@ -33,6 +33,9 @@ pub(crate) struct LeaderStats {
     pub(crate) compaction_error: Option<Error>,
     #[cfg(feature = "tiering")]
     pub(crate) upload_error: Option<Error>,
+    /// Whether the leader has yet to compare its log with its manifest.
+    #[cfg(feature = "tiering")]
+    pub(crate) awaits_manifest: bool,
     /// The records that retention recently deleted although a group in `hold_for_groups` had not consumed them.
     pub(crate) losses: Vec<RecentLoss>,
     /// During a reassignment, the offset up to which all target replicas have copied the log.
@@ -51,6 +54,8 @@ impl LeaderStats {
                 compaction_error: partition.compaction_error(),
                 #[cfg(feature = "tiering")]
                 upload_error: partition.upload_status().last_error,
+                #[cfg(feature = "tiering")]
+                awaits_manifest: partition.awaits_manifest(),
                 ..Self::default()
             });
         };

@@ -10,6 +10,7 @@ mod writer;
 
 use std::sync::Arc;
 
+pub(super) use self::writer::check_last_writer;
 use super::catalog_gate::CatalogGate;
 use super::trigger::Trigger;
 use crate::clock::MonotonicTime;

@@ -2,20 +2,14 @@
 //!
 //! Only the leaders can compare the manifests with their logs, and they cannot once the topic is gone.
 
-use std::sync::Weak;
 use std::time::Duration;
 
 use crate::error::{Result, TierProblem};
-use crate::log::fetch::partition_client::{PartitionClient, RetryPolicy};
-use crate::log::fetch::read_service::{LeaderStats, PartitionQuery};
 use crate::log::metadata::state_machine::{Command, MetadataImage, TopicImage};
-use crate::log::runtime::executor::BoxFuture;
-use crate::log::tier::catalog_gate::{CatalogGate, Leaders};
+use crate::log::tier::catalog_gate::CatalogGate;
+use crate::log::tier::trust::startup_barrier::STARTUP_TIME;
 use crate::tiering::format::CATALOG_KEY;
 
-/// The time after the store's first answer in which the leaders are elected and read their manifests. A topic must be
-/// deletable even if they never do.
-const STARTUP_TIME: Duration = Duration::from_secs(20);
 const STORE_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -24,16 +18,14 @@ pub(crate) async fn wait_for_leaders(gate: &CatalogGate, command: &Command, imag
     let Some(topic) = topic_that_loses_its_tier(command, image) else { return Ok(()) };
     let remote = &gate.remote;
     let executor = remote.executor();
+    let partitions: Vec<_> = (0..topic.config.partitions).map(|index| (topic, index)).collect();
     loop {
         let has_started = gate.first_answer.get().is_some_and(|time| executor.now().since(*time) >= STARTUP_TIME);
         if has_started || remote.conflicts.blocking_key().is_some() {
             return Ok(());
         }
-        let is_claimed = match gate.leaders.get() {
-            Some(leaders) => leaders.have_claimed(topic).await,
-            None => false,
-        };
-        if is_claimed {
+        let is_compared = gate.have_leaders_compared(&partitions).await;
+        if is_compared {
             return Ok(());
         }
         if gate.first_answer.get().is_none() {
@@ -60,17 +52,4 @@ fn topic_that_loses_its_tier<'a>(command: &Command, image: &'a MetadataImage) ->
         _ => return None,
     };
     if topic.config.tiering.is_enabled && image.bucket()?.is_published { Some(topic) } else { None }
-}
-
-impl Leaders for Weak<dyn PartitionClient> {
-    fn have_claimed<'a>(&'a self, topic: &'a TopicImage) -> BoxFuture<'a, bool> {
-        Box::pin(async move {
-            let Some(leaders) = self.upgrade() else { return false };
-            let queries: Vec<_> =
-                (0..topic.config.partitions).map(|index| PartitionQuery::new(topic.id, index, None)).collect();
-            let has_manifest = |leader: LeaderStats| leader.stats.tier.is_some_and(|tier| tier.remote_bytes.is_some());
-            let responses = leaders.stats(&queries, RetryPolicy::BestEffort).await;
-            responses.into_iter().all(|response| response.is_ok_and(has_manifest))
-        })
-    }
 }

@@ -48,6 +48,7 @@ struct Sweeper<'a> {
 
 impl Sweeper<'_> {
     async fn run_round(&mut self) -> Result<()> {
+        self.client.gate.wait_until_writable().await?;
         loop {
             let Some(Stored { value: mut catalog, version }) = self.client.load().await? else { return Ok(()) };
             let mut remaining = Vec::new();

@@ -72,6 +72,7 @@ async fn write(client: CatalogClient<'_>, image: &MetadataImage, identity: Bucke
             Some(Stored { value, version }) => (Some(value), Some(version)),
             None => (None, None),
         };
+        client.gate.wait_until_writable().await?;
         let catalog = describe(&client.gate.remote, image, identity, previous).await?;
         let is_written = client.replace(catalog, expected).await?;
         if is_written {
@@ -113,7 +114,7 @@ pub(super) async fn describe(
 }
 
 /// Fails if another copy of a standalone log has written to a tier that this one wants to delete.
-async fn check_last_writer(remote: &Remote, tier: TierId) -> Result<()> {
+pub(crate) async fn check_last_writer(remote: &Remote, tier: TierId) -> Result<()> {
     let Some(sequences) = &remote.sequences else { return Ok(()) };
     let files = Arc::clone(sequences);
     for prefix in remote.call(move |_| files.partitions_of(tier)).await? {

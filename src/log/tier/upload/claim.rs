@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use crate::error::{Error, Result, TierProblem};
 use crate::log::tier::catalog_gate::{self, CatalogGate};
-use crate::log::tier::remote::Remote;
 use crate::tiering::ObjectVersion;
 use crate::tiering::bucket::{Bucket, Replacement, Stored};
 use crate::tiering::format::{Manifest, PartitionPrefix, Writer};
@@ -44,9 +43,10 @@ impl Claimable {
     /// Claims the manifest. Returns `None` if it has changed since it was read.
     ///
     /// After an error, start over. If the write has taken effect, the next claim supersedes it.
-    pub(crate) async fn claim(self, remote: &Remote) -> Result<Option<Stored<Manifest>>> {
+    pub(crate) async fn claim(self, gate: &CatalogGate) -> Result<Option<Stored<Manifest>>> {
+        gate.wait_until_writable().await?;
         let claimed = self.manifest.claimed_by(self.writer);
-        match remote.replace_manifest(self.prefix, claimed.clone(), self.version).await? {
+        match gate.remote.replace_manifest(self.prefix, claimed.clone(), self.version).await? {
             Replacement::Written(version) => Ok(Some(Stored { value: claimed, version })),
             Replacement::Conflict(_) => Ok(None),
         }

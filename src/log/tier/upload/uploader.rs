@@ -10,9 +10,9 @@ use super::led_partition::{Activity, LedPartition};
 use super::objects::ClaimObjects;
 use super::resources::CopyResources;
 use super::sweeper::Sweeper;
-use crate::error::{Error, Result, TierProblem};
+use crate::error::{Error, ErrorKind, Result, TierProblem};
 use crate::log::tier::catalog::ControllerLink;
-use crate::log::tier::catalog_gate::CatalogGate;
+use crate::log::tier::catalog_gate::{self, CatalogGate};
 use crate::log::tier::trust::conflicts::Scope;
 use crate::partition::Partition;
 use crate::tiering::bucket::{StoreBackoff, Stored, is_fault};
@@ -67,6 +67,9 @@ impl Uploader {
             if matches!(error, Error::Tier { problem: TierProblem::Fenced, .. }) {
                 break error;
             }
+            if is_fault(&error) || error.kind() == ErrorKind::Corruption {
+                self.end_failed_comparison().await;
+            }
             self.led.back_off(Activity::Claim, &error, &mut backoff).await;
         };
         // Never claim again, or two copies of a log would take turns. The error stays listed while it is repeated.
@@ -77,6 +80,25 @@ impl Uploader {
                 self.led.remote.conflicts.add(&self.led.prefix.manifest_key(), Scope::Log);
             }
         }
+    }
+
+    /// Lets the nodes that have just started stop waiting for this partition.
+    fn end_comparison(&self) {
+        if self.led.is_leading() {
+            self.led.partition().mark_manifest_seen(self.led.prefix.tier);
+            self.gate.startup.progress.fire();
+        }
+    }
+
+    /// Ends the comparison once any conflict is stored, unless it was the catalog that failed. The next failed claim
+    /// tries again.
+    async fn end_failed_comparison(&self) {
+        if !self.led.partition().awaits_manifest() {
+            return;
+        }
+        let Ok(Some(_)) = self.gate.authorize(self.led.prefix, catalog_gate::MAX_AGE).await else { return };
+        let Ok(()) = self.controller.save_conflicts().await else { return };
+        self.end_comparison();
     }
 
     /// Returns `true` if it is certain that neither a takeover nor an election has replaced this leader. Only another
@@ -94,7 +116,7 @@ impl Uploader {
         let plan = self.plan(&claimable).await?;
         self.has_matched_manifest = true;
         self.led.remote.conflicts.remove(&self.led.prefix.manifest_key());
-        let Some(claimed) = claimable.claim(&self.led.remote).await? else { return Ok(()) };
+        let Some(claimed) = claimable.claim(&self.gate).await? else { return Ok(()) };
         self.led.clear_all_failures();
         self.upload(claimed, plan).await
     }
@@ -124,6 +146,7 @@ impl Uploader {
             return Err(led.remote.bucket.error(&led.prefix.manifest_key(), TierProblem::Diverged, detail));
         }
         self.check_deleted_records(manifest).await?;
+        self.end_comparison();
         self.compare_with_copy(manifest).await?;
         // Another replica may have uploaded records whose tombstones this one had removed before it was tiered.
         let may_lack_tombstones =

@@ -1,0 +1,115 @@
+//! Finds out whether a node has started as part of an old copy of the log, and otherwise lets it write to the bucket.
+//!
+//! An idle partition of an old copy matches its manifest, so no partition can decide this alone. Each leader compares
+//! its log without writing, and stores any conflict in the metadata before it reports that it is done. A node that has
+//! heard from all leaders, and then fetches the metadata, therefore knows all conflicts.
+
+use std::sync::Weak;
+use std::time::Duration;
+
+use super::catalog::{ControllerLink, check_last_writer};
+use super::catalog_gate::{Leaders, MAX_AGE, lists};
+use super::trust::startup_barrier::STARTUP_TIME;
+use crate::error::{ClusterError, Error, Result};
+use crate::log::fetch::partition_client::{PartitionClient, RetryPolicy};
+use crate::log::fetch::read_service::PartitionQuery;
+use crate::log::metadata::state_machine::{MetadataImage, TopicImage};
+use crate::log::runtime::executor::BoxFuture;
+use crate::tiering::bucket::{StoreBackoff, is_fault};
+use crate::tiering::format::{Catalog, PartitionPrefix};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Runs until it has opened the node's barrier.
+pub(super) async fn run(controller: ControllerLink) {
+    let gate = &controller.gate;
+    let executor = gate.remote.executor();
+    let mut comparison = Comparison { controller: &controller, remaining_time: STARTUP_TIME };
+    let mut backoff = StoreBackoff::default();
+    // The uploaders and the catalog's writer meet the same errors, and report them.
+    while comparison.attempt().await.is_err() {
+        let delay = backoff.next_delay(gate.remote.env().next_seed());
+        executor.timeout_at(executor.now().after(delay), gate.startup.progress.wait()).await;
+    }
+    gate.set_startup_outcome(Ok(()));
+}
+
+struct Comparison<'a> {
+    controller: &'a ControllerLink,
+    /// Only the time in which the store responds counts.
+    remaining_time: Duration,
+}
+
+impl Comparison<'_> {
+    async fn attempt(&mut self) -> Result<()> {
+        let gate = &self.controller.gate;
+        let executor = gate.remote.executor();
+        let image = self.controller.latest_image().await?;
+        if image.bucket().is_none() || !image.may_write_to_bucket() {
+            return Ok(());
+        }
+        loop {
+            gate.remote.check_no_conflict()?;
+            let Some(catalog) = gate.catalog(MAX_AGE).await? else { return Ok(()) };
+            let started = executor.now();
+            let outcome = executor.timeout_at(started.after(STARTUP_TIME), self.is_complete(&catalog)).await;
+            let is_complete = outcome.unwrap_or(Ok(false))?;
+            if is_complete || self.remaining_time.is_zero() {
+                let latest = self.controller.latest_image().await?;
+                gate.check_not_ahead(&catalog, &latest)?;
+                return gate.remote.check_no_conflict();
+            }
+            executor.timeout_at(executor.now().after(POLL_INTERVAL), gate.startup.progress.wait()).await;
+            self.remaining_time = self.remaining_time.saturating_sub(executor.now().since(started));
+        }
+    }
+
+    async fn is_complete(&self, catalog: &Catalog) -> Result<bool> {
+        let gate = &self.controller.gate;
+        let image = gate.metadata.image();
+        let mut is_complete = gate.have_leaders_compared(&listed_partitions(catalog, &image)).await;
+        // A deleted topic has no leaders.
+        for &tier in image.retired_tiers() {
+            match check_last_writer(&gate.remote, tier).await {
+                Ok(()) => {}
+                Err(error) if is_fault(&error) => {
+                    gate.set_startup_outcome(Err(error.clone()));
+                    return Err(error);
+                }
+                Err(_) => is_complete = false,
+            }
+        }
+        Ok(is_complete)
+    }
+}
+
+/// Returns the partitions that can have a manifest.
+fn listed_partitions<'a>(catalog: &Catalog, image: &'a MetadataImage) -> Vec<(&'a TopicImage, u32)> {
+    let mut partitions = Vec::new();
+    for topic in image.topics() {
+        let Some(tier) = topic.tier else { continue };
+        for partition in 0..topic.config.partitions {
+            if lists(catalog, PartitionPrefix { tier, partition }) {
+                partitions.push((topic, partition));
+            }
+        }
+    }
+    partitions
+}
+
+impl Leaders for Weak<dyn PartitionClient> {
+    fn have_compared<'a>(&'a self, partitions: &'a [(&'a TopicImage, u32)]) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let Some(leaders) = self.upgrade() else { return false };
+            let queries: Vec<_> =
+                partitions.iter().map(|(topic, index)| PartitionQuery::new(topic.id, *index, None)).collect();
+            let responses = leaders.stats(&queries, RetryPolicy::BestEffort).await;
+            partitions.iter().zip(responses).all(|((topic, index), response)| match response {
+                Ok(leader) => !leader.awaits_manifest,
+                // An unclean leader adopts its manifest instead of comparing it, and must claim it before it leads.
+                Err(Error::Cluster(ClusterError::NotLeader { .. })) => topic.accepted_loss_epoch(*index).is_some(),
+                Err(_) => false,
+            })
+        })
+    }
+}
