@@ -73,9 +73,10 @@ impl ControllerService {
             return self.confirmed(Err(Error::Cluster(ClusterError::InvalidReassignment { reason }))).await;
         }
         #[cfg(feature = "tiering")]
-        if let Err(error) = self.check_store(&command).await {
-            return self.confirmed(Err(error)).await;
-        }
+        let command = match self.check_store(command).await {
+            Ok(command) => command,
+            Err(error) => return self.confirmed(Err(error)).await,
+        };
         // Skip the leadership confirmation for heartbeats. They are frequent, and an outdated reply is harmless.
         let is_heartbeat = matches!(command, Command::Heartbeat(_));
         let reply = self.host.execute(command).await;
@@ -83,13 +84,16 @@ impl ControllerService {
     }
 
     #[cfg(feature = "tiering")]
-    async fn check_store(&self, command: &Command) -> Result<()> {
+    async fn check_store(&self, command: Command) -> Result<Command> {
+        use crate::log::tier::catalog::retirement::{wait_for_leaders, widen_conflicts};
+
         let log_manager = self.host.log_manager();
         let image = self.feed.image();
-        log_manager.check_store_for_command(command, &image)?;
-        let Some(gate) = log_manager.tier() else { return Ok(()) };
+        log_manager.check_store_for_command(&command, &image)?;
+        let Some(gate) = log_manager.tier() else { return Ok(command) };
         self.host.leadership()?;
-        crate::log::tier::catalog::retirement::wait_for_leaders(gate, command, &image).await
+        wait_for_leaders(gate, &command, &image).await?;
+        Ok(widen_conflicts(gate, command))
     }
 
     pub(crate) async fn change_voters(&self, request: ChangeVotersRequest) -> Result<ChangeVotersResponse> {

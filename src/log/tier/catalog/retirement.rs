@@ -1,17 +1,29 @@
-//! Delays the deletion of a tier until a cluster that has just started knows that its disks are current.
+//! Guards the commands of a cluster that has just started, and does not know yet that its disks are current.
 //!
-//! Only the leaders can compare the manifests with their logs, and they cannot once the topic is gone.
+//! The deletion of a tier waits, because only the leaders can compare the manifests with their logs, and they cannot
+//! once the topic is gone.
 
 use std::time::Duration;
 
 use crate::error::{Result, TierProblem};
 use crate::log::metadata::state_machine::{Command, MetadataImage, TopicImage};
 use crate::log::tier::catalog_gate::CatalogGate;
+use crate::log::tier::trust::conflicts;
 use crate::log::tier::trust::startup_barrier::STARTUP_TIME;
 use crate::tiering::format::CATALOG_KEY;
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Returns `command`, with wider conflicts if the controller cannot tell that the rest of the cluster is current.
+pub(crate) fn widen_conflicts(gate: &CatalogGate, mut command: Command) -> Command {
+    if let Command::ChangeSettings { changes } = &mut command
+        && !gate.startup.is_open()
+    {
+        conflicts::widen(changes);
+    }
+    command
+}
 
 /// Returns once the controller may execute `command`. Fails if neither it nor the leaders have reached the store yet.
 pub(crate) async fn wait_for_leaders(gate: &CatalogGate, command: &Command, image: &MetadataImage) -> Result<()> {

@@ -34,6 +34,16 @@ impl Scope {
     }
 }
 
+/// Turns the conflicts of single partitions among `changes` into conflicts of the log.
+#[cfg(feature = "cluster")]
+pub(crate) fn widen(changes: &mut [SettingChange]) {
+    for change in changes {
+        if change.key.starts_with(SETTING.0) && change.value.as_deref() == Some(Scope::Partition.name()) {
+            change.value = Some(Scope::Log.name().to_owned());
+        }
+    }
+}
+
 /// The conflicts by the key of the catalog or a manifest. A change applies on this node at once.
 pub(crate) struct Conflicts {
     metadata: Arc<MetadataCache>,
