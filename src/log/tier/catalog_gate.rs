@@ -9,6 +9,7 @@ use super::remote::Remote;
 use super::shared_request::SharedRequest;
 use super::trust::conflicts::Scope;
 use super::trust::startup_barrier::StartupBarrier;
+use super::trust::write_marks;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result, TierProblem};
 use crate::log::metadata::cache::MetadataCache;
@@ -124,12 +125,18 @@ impl CatalogGate {
         self.own_version.fetch_max(version, Ordering::AcqRel);
     }
 
+    /// Returns the highest metadata version that this log may have written to the catalog.
+    pub(super) fn own_version(&self, image: &MetadataImage) -> u64 {
+        if !image.is_cluster() {
+            return self.own_version.load(Ordering::Acquire);
+        }
+        write_marks::get(image, CATALOG_KEY).unwrap_or_else(|| image.catalog_version())
+    }
+
     /// Records a conflict and fails if another copy of the log has written `catalog`. `latest` must have everything
     /// that was committed when the catalog was read.
     pub(super) fn check_not_ahead(&self, catalog: &Catalog, latest: &MetadataImage) -> Result<()> {
-        let known =
-            if latest.is_cluster() { latest.catalog_version() } else { self.own_version.load(Ordering::Acquire) };
-        if catalog.metadata_version <= known {
+        if catalog.metadata_version <= self.own_version(latest) {
             return Ok(());
         }
         self.remote.conflicts.add(CATALOG_KEY, Scope::Log);

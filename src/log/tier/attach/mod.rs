@@ -15,6 +15,7 @@ use super::catalog::{self, ControllerLink};
 use super::catalog_check::{check_owner, find_contradiction};
 use super::remote::Remote;
 use super::trust::conflicts::Scope;
+use super::trust::write_marks;
 use super::upload::led_partition::LedPartition;
 use crate::error::{ClusterError, Error, Result, TierProblem};
 use crate::tiering::bucket::Bucket;
@@ -55,7 +56,8 @@ pub(super) async fn attach(
             return Err(Error::Cluster(ClusterError::NotLeader { partition: name }));
         }
         let writer = Writer { generation: identity.generation, leader_epoch: led.epoch, id: remote.env().next_seed() };
-        let Some(survey) = Survey::run(led, writer, verify).await? else { continue };
+        let min_claim = write_marks::get(&image, &led.prefix.manifest_key()).unwrap_or(0);
+        let Some(survey) = Survey::run(led, writer, min_claim, verify).await? else { continue };
         let lost = survey.lost_offsets(led.partition().log_start_offset());
         if !lost.is_empty() {
             report.lost_offsets.insert(name, lost);
@@ -75,7 +77,7 @@ pub(super) async fn attach(
     }
     gate.invalidate();
     for (led, survey) in surveys {
-        rebuild::run(led, survey).await?;
+        rebuild::run(controller, led, survey).await?;
     }
     Ok(report)
 }

@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use super::survey::{Piece, Survey};
 use crate::error::{Error, Result};
+use crate::log::tier::catalog::{CatalogController as _, ControllerLink};
+use crate::log::tier::trust::write_marks;
 use crate::log::tier::upload::draft::Draft;
 use crate::log::tier::upload::led_partition::LedPartition;
 use crate::partition::{Partition, UploadReader};
@@ -15,12 +17,17 @@ use crate::types::{Offset, Timestamp};
 /// Keeps a number that is taken from the clock far below the limit of the format.
 const MAX_CLOCK_NUMBER: i64 = 1 << 47;
 
-pub(super) async fn run(led: &Arc<LedPartition>, survey: Survey) -> Result<()> {
+pub(super) async fn run(controller: &ControllerLink, led: &Arc<LedPartition>, survey: Survey) -> Result<()> {
     let remote = &led.remote;
     let prefix = led.prefix;
     let expected = survey.previous.version.clone();
+    let has_loss = !survey.lost_offsets(survey.log_start).is_empty();
     let builder = ManifestBuilder::new(Arc::clone(led), &survey);
     let manifest = remote.read_copy(led.partition(), move |_| builder.build(survey)).await?;
+    if has_loss {
+        // Another bucket may still have the records, and must not take their loss for a deletion.
+        controller.execute(write_marks::raise(&controller.image(), &prefix.manifest_key(), manifest.claim)).await?;
+    }
     if let Replacement::Conflict(_) = remote.replace_manifest(prefix, manifest.clone(), expected).await? {
         return Err(remote.bucket.changed_meanwhile(&prefix.manifest_key()));
     }

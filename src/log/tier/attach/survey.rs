@@ -22,6 +22,8 @@ pub(super) struct Survey {
     /// The highest claim in the manifest and in any key.
     pub(super) last_claim: u64,
     pub(super) log_start: Offset,
+    /// The listed offsets below `log_start` that were given up while the log used another manifest.
+    abandoned: Option<Range<Offset>>,
     /// These cover the offsets from `log_start` on without gaps.
     pub(super) pieces: Vec<Piece>,
     /// The leader epochs according to the bucket.
@@ -45,7 +47,14 @@ pub(super) enum Piece {
 
 impl Survey {
     /// Returns `None` if the partition's objects are intact. Fails if they are another copy's.
-    pub(super) async fn run(led: &Arc<LedPartition>, writer: Writer, verify: Verify) -> Result<Option<Self>> {
+    ///
+    /// A manifest with a claim below `min_claim` precedes an accepted loss, and is always replaced.
+    pub(super) async fn run(
+        led: &Arc<LedPartition>,
+        writer: Writer,
+        min_claim: u64,
+        verify: Verify,
+    ) -> Result<Option<Self>> {
         let partition = led.partition();
         let tiered_offset = partition.tiered_offset().unwrap_or_default();
         let led = Arc::clone(led);
@@ -74,14 +83,14 @@ impl Survey {
                 local,
                 manifest,
             };
-            surveyor.run(writer, previous)
+            surveyor.run(writer, min_claim, previous)
         };
         remote.read_copy(partition, survey).await
     }
 
     /// Returns the lost offsets from `log_start` on. Retention may have deleted earlier objects during the survey.
     pub(super) fn lost_offsets(&self, log_start: Offset) -> Vec<Range<Offset>> {
-        let mut lost = Vec::new();
+        let mut lost: Vec<_> = self.abandoned.iter().cloned().collect();
         for piece in &self.pieces {
             if let Piece::Lost(offsets) = piece
                 && offsets.end > log_start
@@ -109,25 +118,28 @@ struct Surveyor<'a> {
 }
 
 impl Surveyor<'_> {
-    fn run(mut self, writer: Writer, previous: Found<Manifest>) -> Result<Option<Survey>> {
+    fn run(mut self, writer: Writer, min_claim: u64, previous: Found<Manifest>) -> Result<Option<Survey>> {
         if self.is_manifest_current {
             self.check_history(&self.manifest)?;
         }
         let mut objects = self.intact_listed_objects()?;
         let end = if self.is_manifest_current { self.uploaded.end } else { Offset::MAX };
         let gaps = gaps_between(&objects, self.uploaded.start..end);
-        if gaps.is_empty() {
+        let precedes_loss = self.manifest.claim < min_claim;
+        if gaps.is_empty() && !precedes_loss {
             return Ok(None);
         }
         for gap in gaps {
             objects.extend(self.find_unlisted_objects(gap)?);
         }
         sort_by_key(&mut objects, |object| object.id);
+        let below_start = self.manifest.log_start..self.manifest.end.min(self.uploaded.start);
         Ok(Some(Survey {
             writer,
             previous,
-            last_claim: self.stored.iter().map(|id| id.claim).fold(self.manifest.claim, u64::max),
+            last_claim: self.stored.iter().map(|id| id.claim).fold(self.manifest.claim.max(min_claim), u64::max),
             log_start: self.uploaded.start,
+            abandoned: if precedes_loss && !below_start.is_empty() { Some(below_start) } else { None },
             pieces: self.plan(&objects),
             epochs: self.manifest.epochs,
         }))

@@ -13,6 +13,7 @@ use std::sync::Arc;
 pub(super) use self::writer::check_last_writer;
 use super::catalog_gate::CatalogGate;
 use super::trigger::Trigger;
+use super::trust::write_marks;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result, TierProblem};
 use crate::log::metadata::controller_client::{ControllerClient, ControllerMode};
@@ -82,7 +83,7 @@ impl CatalogClient<'_> {
     async fn load(self) -> Result<Option<Stored<Catalog>>> {
         let stored = self.gate.load(&self.controller.image()).await?;
         if let Some(stored) = &stored
-            && stored.value.metadata_version > self.controller.image().catalog_version()
+            && stored.value.metadata_version > self.gate.own_version(&self.controller.image())
         {
             let is_active = self.controller.is_active().await;
             if !is_active {
@@ -100,6 +101,10 @@ impl CatalogClient<'_> {
         let remote = &self.gate.remote;
         self.gate.probe().await?;
         self.gate.add_own_version(catalog.metadata_version);
+        let image = self.controller.image();
+        if image.is_cluster() && write_marks::get(&image, CATALOG_KEY) < Some(catalog.metadata_version) {
+            self.controller.execute(write_marks::raise(&image, CATALOG_KEY, catalog.metadata_version)).await?;
+        }
         catalog.write_id = remote.env().next_seed();
         let outcome = remote.call(move |bucket| bucket.replace(CATALOG_KEY, &catalog, expected.as_ref())).await;
         if let Err(error) = &outcome {

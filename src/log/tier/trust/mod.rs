@@ -4,3 +4,4 @@ pub(crate) mod conflicts;
 pub(super) mod fault_router;
 pub(super) mod sequence_files;
 pub(super) mod startup_barrier;
+pub(super) mod write_marks;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::error::{Error, Result, TierProblem};
 use crate::log::tier::catalog_gate::{self, CatalogGate};
+use crate::log::tier::trust::write_marks;
 use crate::tiering::ObjectVersion;
 use crate::tiering::bucket::{Bucket, Replacement, Stored};
 use crate::tiering::format::{Manifest, PartitionPrefix, Writer};
@@ -36,6 +37,11 @@ impl Claimable {
         };
         if writer.is_fenced_by(stored.value.writer) {
             return Err(fenced(&remote.bucket, prefix, writer, stored.value.writer));
+        }
+        let key = prefix.manifest_key();
+        if Some(stored.value.claim) < write_marks::get(&gate.metadata.image(), &key) {
+            let detail = "the manifest may list records that this log has given up since (attaching deletes them)";
+            return Err(remote.bucket.error(&key, TierProblem::Diverged, detail));
         }
         Ok(Self { prefix, writer, manifest: Arc::new(stored.value), version: Some(stored.version) })
     }
