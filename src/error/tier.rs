@@ -57,9 +57,7 @@ impl TierProblem {
             Self::Unsupported => "use a strongly consistent store that supports conditional writes",
             Self::OtherLog => "give each log its own prefix, or restore the other log into a new directory",
             Self::Fenced => "unless the partition has a new leader, stop this log and use the one that took over",
-            Self::Diverged => {
-                "use the log's current directory and bucket, restore it into a new directory, or else attach the store"
-            }
+            Self::Diverged => "use the log's current directory and bucket, or restore it into a new directory",
             Self::NotOwner => "use the log that owns the bucket, or take the bucket over with a restore",
             Self::NoStore => "open the log with an object store",
             Self::FeatureDisabled => "enable the Cargo feature `tiering`",

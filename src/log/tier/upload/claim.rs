@@ -80,7 +80,9 @@ pub(crate) fn manifest_gone(bucket: &Bucket, prefix: PartitionPrefix) -> Error {
 
 pub(crate) fn manifest_outdated(bucket: &Bucket, prefix: PartitionPrefix, lacking: Range<Offset>) -> Error {
     let Range { start, end } = lacking;
-    let detail = format!("the manifest is an earlier version, which lacks the uploaded offsets {start}..{end}");
+    let detail = format!(
+        "the manifest is an earlier version, which lacks the uploaded offsets {start}..{end} (attaching replaces it)"
+    );
     bucket.error(&prefix.manifest_key(), TierProblem::Diverged, detail)
 }
 
