@@ -276,6 +276,33 @@ impl UploadManager {
         attach::attach(&self.controller, &partitions, mode).await
     }
 
+    /// Returns what currently keeps this node from using the bucket. Reads the catalog, which an idle log does not.
+    #[cfg(feature = "wire")]
+    pub(crate) async fn problems(&self) -> Vec<Error> {
+        let remote = &self.gate.remote;
+        let executor = remote.executor();
+        if self.gate.metadata.image().may_write_to_bucket() {
+            let read = self.gate.catalog(Duration::ZERO);
+            let outcome = executor.timeout_at(executor.now().after(POLL_INTERVAL), read).await;
+            if let Some(Err(error)) = outcome {
+                return vec![error];
+            }
+        }
+        let mut errors = Vec::new();
+        errors.extend(remote.check_no_conflict().err());
+        for (prefix, replica) in self.tiered_replicas() {
+            let partition = replica.partition();
+            if let Some(error) = partition.check_no_conflict().err().or(partition.upload_status().last_error) {
+                errors.push(error);
+            } else if partition.faults().confirmed().is_some() && remote.conflicts.blocking_key().is_none() {
+                let location = remote.bucket.location(&prefix.to_string());
+                let detail = format!("objects of {} are missing or corrupt", partition.name());
+                errors.push(Error::Tier { location, problem: TierProblem::Corrupt, detail });
+            }
+        }
+        errors
+    }
+
     /// Implements [`Log::upload`](crate::Log::upload).
     pub(crate) async fn upload(&self, timeout: Duration) -> Result<()> {
         let started = self.gate.remote.executor().now();

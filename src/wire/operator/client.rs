@@ -88,11 +88,11 @@ impl<S: Read + Write> AdminClient<S> {
 
     /// Returns the nodes and partitions. While the controller is down, the server uses its last known metadata.
     pub fn status(&mut self) -> Result<ServerStatus> {
-        let messages::Status { node, cluster, addresses, partitions, corrupt_replicas } =
+        let messages::Status { node, cluster, addresses, partitions, corrupt_replicas, store_problems } =
             self.call(&messages::GetStatus {})?;
         let addresses = addresses.into_iter().map(|entry| (entry.node, (entry.host, entry.port))).collect();
         let partitions = partitions.into_iter().map(|entry| (entry.partition, entry.state)).collect();
-        Ok(ServerStatus { node, cluster, addresses, partitions, corrupt_replicas })
+        Ok(ServerStatus { node, cluster, addresses, partitions, corrupt_replicas, store_problems })
     }
 
     /// Computes a plan that evens out the replicas. See [`Cluster::plan_rebalance`].

@@ -107,6 +107,7 @@ structs! {
         addresses: Vec<NodeAddress>,
         partitions: Vec<PartitionEntry>,
         corrupt_replicas: Vec<TopicPartition> [tag 10000],
+        store_problems: Vec<String> [tag 10001],
     }
     struct NodeAddress { node: NodeId, host: String, port: u16 }
     struct PartitionEntry { partition: TopicPartition, state: PartitionState }

@@ -22,6 +22,8 @@ pub struct ServerStatus {
     /// The partitions whose replica on the responding node has known damage, which is neither repaired nor
     /// acknowledged yet. See [`ReplicaStatus`].
     pub corrupt_replicas: Vec<TopicPartition>,
+    /// The errors that currently keep the responding node from using its object store.
+    pub store_problems: Vec<String>,
 }
 
 /// The known damage to one replica, returned by

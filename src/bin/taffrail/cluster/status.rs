@@ -30,15 +30,17 @@ pub(super) fn run(mut connection: Connection<'_>, arguments: &Arguments, out: Ou
     let status = connection.status()?;
     let selected = topology::select(&status, arguments.partitions.as_ref())?;
     let partition_count = status.partitions.len();
-    let corrupt = corrupt_partitions(&connection, &status);
-    let corruption_problems: Vec<_> = corrupt.iter().map(describe_corruption).collect();
+    let nodes = node_statuses(&connection, &status);
+    let corrupt: BTreeSet<_> = nodes.iter().flat_map(|node| node.corrupt_replicas.clone()).collect();
+    let store_problems: BTreeSet<_> = nodes.into_iter().flat_map(|node| node.store_problems).collect();
+    let data_problems: Vec<_> = corrupt.iter().map(describe_corruption).chain(store_problems).collect();
     let Some(cluster) = &status.cluster else {
         out.text(format_args!("a standalone server with {}", plural(partition_count, "partition")))?;
-        for problem in &corruption_problems {
+        for problem in &data_problems {
             out.text(format_args!("problem: {problem}"))?;
         }
-        out.json(&json!({"standalone": true, "partition_count": partition_count, "problems": corruption_problems}))?;
-        return Ok(exit_code(corrupt.is_empty()));
+        out.json(&json!({"standalone": true, "partition_count": partition_count, "problems": data_problems}))?;
+        return Ok(exit_code(data_problems.is_empty()));
     };
     let mut partitions = Vec::new();
     for (name, state) in selected {
@@ -55,7 +57,7 @@ pub(super) fn run(mut connection: Connection<'_>, arguments: &Arguments, out: Ou
         ("possible_loss", cluster.possible_loss.iter().map(losses::loss_row).collect()),
     ];
     let mut problems = problems(cluster);
-    problems.extend(corruption_problems);
+    problems.extend(data_problems);
     if out.json {
         let mut report = json!({
             "standalone": false,
@@ -83,25 +85,25 @@ pub(super) fn run(mut connection: Connection<'_>, arguments: &Arguments, out: Ou
     Ok(exit_code(problems.is_empty()))
 }
 
-/// Returns the partitions with known corruption. Each node knows only about its own replicas.
-fn corrupt_partitions(connection: &Connection<'_>, status: &ServerStatus) -> BTreeSet<TopicPartition> {
-    let mut corrupt = status.corrupt_replicas.iter().cloned().collect::<BTreeSet<_>>();
-    let Some(cluster) = &status.cluster else { return corrupt };
+/// Returns `status` and those of the other nodes. Each node knows only about its own replicas.
+fn node_statuses(connection: &Connection<'_>, status: &ServerStatus) -> Vec<ServerStatus> {
+    let mut statuses = vec![status.clone()];
+    let Some(cluster) = &status.cluster else { return statuses };
     // Without a controller, nodes that are down still appear active, and each would delay the report.
     if cluster.quorum.leader.is_none() {
-        return corrupt;
+        return statuses;
     }
     for node in &cluster.nodes {
         if node.id == status.node || !node.is_active || topology::replica_count(status, node.id) == 0 {
             continue;
         }
         match status_of(connection, status, node.id) {
-            Ok(other) => corrupt.extend(other.corrupt_replicas),
+            Ok(other) => statuses.push(other),
             // The cluster can still be healthy, for example if a tunnel reaches only one node.
             Err(error) => note(format_args!("warning: cannot ask node {} about corruption: {error}", node.id)),
         }
     }
-    corrupt
+    statuses
 }
 
 fn status_of(connection: &Connection<'_>, status: &ServerStatus, node: NodeId) -> Result<ServerStatus> {
