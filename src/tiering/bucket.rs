@@ -275,6 +275,18 @@ impl Bucket {
         Ok(keys)
     }
 
+    /// Returns all keys of a partition, in ascending order.
+    pub(crate) fn list_partition(&self, prefix: PartitionPrefix) -> Result<Vec<String>> {
+        let mut keys: Vec<String> = Vec::new();
+        loop {
+            let page = self.list(&prefix.to_string(), keys.last().map(String::as_str))?;
+            if page.is_empty() {
+                return Ok(keys);
+            }
+            keys.extend(page);
+        }
+    }
+
     pub(crate) fn delete(&self, keys: &[String]) -> Result<()> {
         for keys in keys.chunks(MAX_KEYS_PER_DELETE) {
             self.request("delete", &keys[0], &|| self.store.delete(keys))?;

@@ -288,15 +288,8 @@ fn gaps_between(objects: &[ObjectEntry], offsets: Range<Offset>) -> Vec<Range<Of
 
 fn list_data_objects(bucket: &Bucket, prefix: PartitionPrefix) -> Result<SortedSet<ObjectId>> {
     let mut ids = SortedSet::new();
-    let mut after = None;
-    loop {
-        let mut keys = bucket.list(&prefix.to_string(), after.as_deref())?;
-        for key in &keys {
-            ids.extend(prefix.parse_key(key).filter(|id| *key == prefix.data_key(*id)));
-        }
-        after = keys.pop();
-        if after.is_none() {
-            return Ok(ids);
-        }
+    for key in bucket.list_partition(prefix)? {
+        ids.extend(prefix.parse_key(key.as_str()).filter(|id| key == prefix.data_key(*id)));
     }
+    Ok(ids)
 }

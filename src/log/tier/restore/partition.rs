@@ -103,7 +103,7 @@ impl PartitionRestore<'_> {
     /// Reads the pages, and checks that the data objects before the last one exist.
     fn check_older_objects(&self, manifest: &Manifest) -> Result<Vec<UnreadableObject>> {
         let retained = |start: Offset, end| Some(start.max(manifest.log_start)..end);
-        let keys = self.list_keys()?;
+        let keys = self.source.bucket.list_partition(self.prefix)?;
         let mut unreadable = Vec::new();
         let mut objects = Vec::new();
         for entry in &manifest.pages {
@@ -124,17 +124,6 @@ impl PartitionRestore<'_> {
             }
         }
         Ok(unreadable)
-    }
-
-    fn list_keys(&self) -> Result<Vec<String>> {
-        let mut keys: Vec<String> = Vec::new();
-        loop {
-            let page = self.source.bucket.list(&self.prefix.to_string(), keys.last().map(String::as_str))?;
-            if page.is_empty() {
-                return Ok(keys);
-            }
-            keys.extend(page);
-        }
     }
 
     fn missing(&self, key: String, offsets: Option<Range<Offset>>) -> UnreadableObject {
