@@ -211,6 +211,7 @@ fn old_directory_can_only_be_attached_to_an_empty_bucket() {
         fixture.run(&log, 5);
         let result = log.attach_store(AttachMode::Write);
         assert!(matches!(result, Err(Error::Tier { problem: TierProblem::Diverged, .. })), "{result:?}");
+        assert!(!result.unwrap_err().to_string().contains("attach the store"));
         assert!(contents(&fixture.store, "") == before);
 
         log.close().unwrap();
@@ -238,4 +239,25 @@ fn attach_leaves_the_bucket_of_another_log_or_a_successor_alone() {
         let result = log.attach_store(AttachMode::Write);
         assert!(matches!(result, Err(Error::Tier { problem: TierProblem::Fenced, .. })), "{result:?}");
     }
+}
+
+#[test]
+fn loss_that_was_accepted_in_the_wrong_bucket_deletes_nothing_in_the_right_one() {
+    let (mut fixture, log) = uploaded(keeping_half());
+    log.close().unwrap();
+    let right = std::mem::take(&mut fixture.store);
+    let log = fixture.open(keeping_half());
+    assert_eq!(attach(&log, AttachMode::Write), (0..33).collect::<Vec<_>>());
+    log.upload(TIMEOUT).unwrap();
+    log.close().unwrap();
+
+    fixture.store = right;
+    let log = fixture.open(keeping_half());
+    fixture.run(&log, 10);
+    assert_eq!(restored(&fixture.store), (0..60).collect::<Vec<_>>());
+
+    assert_eq!(attach(&log, AttachMode::Write), (0..33).collect::<Vec<_>>());
+    append(&log, 60..70);
+    log.upload(TIMEOUT).unwrap();
+    assert_eq!(restored(&fixture.store), (33..70).collect::<Vec<_>>());
 }

@@ -93,7 +93,8 @@ fn start_outage(store: &MemoryObjectStore) {
 
 #[track_caller]
 fn assert_refuses_appends(log: &Log) -> String {
-    let sent = log.producer().open().unwrap().send(TOPIC, Record::new("0")).and_then(taffrail::Delivery::wait);
+    let record = Record::new("0").partition(0);
+    let sent = log.producer().open().unwrap().send(TOPIC, record).and_then(taffrail::Delivery::wait);
     assert!(matches!(sent, Err(Error::Tier { problem: TierProblem::Diverged, .. })), "{sent:?}");
     sent.unwrap_err().to_string()
 }
@@ -249,7 +250,11 @@ fn restart_all(cluster: &TestCluster) {
 
 /// Starts a cluster from snapshots that lack `change`, while the store is down.
 fn old_cluster(change: fn(&TestCluster)) -> (Arc<MemoryObjectStore>, TestCluster) {
-    let (store, cluster) = uploaded_cluster(keeping_all());
+    old_cluster_with(keeping_all(), change)
+}
+
+fn old_cluster_with(config: TopicConfig, change: fn(&TestCluster)) -> (Arc<MemoryObjectStore>, TestCluster) {
+    let (store, cluster) = uploaded_cluster(config);
     let snapshots = [0, 1, 2, 3].map(|node| (node, cluster.storage(node).snapshot()));
     change(&cluster);
     cluster.run_for(SETTLE);
@@ -290,6 +295,75 @@ fn old_cluster_refuses_appends_and_never_changes_the_bucket() {
         cluster.run_for(SETTLE);
         assert!(contents(&store, "") == before);
     }
+}
+
+fn fail_first_partition(store: &MemoryObjectStore) {
+    store.intercept(|request| request.key.contains("/0/").then_some(StoreFault::Fail(ErrorKind::TimedOut)));
+}
+
+#[test]
+fn old_cluster_does_not_claim_the_partitions_that_match() {
+    for config in [keeping_all(), keeping_all().min_insync_replicas(1), keeping_all().replication_factor(1)] {
+        let (store, cluster) = old_cluster_with(config.partitions(3), |cluster| append(&cluster.log(0), 60..70));
+        let before = contents(&store, "");
+        cluster.log(0).create_topic("other", tiered_topic()).unwrap();
+        fail_first_partition(&store);
+        cluster.run_for(SETTLE);
+        store.intercept(|_| None);
+        cluster.run_for(3 * SETTLE);
+        assert!(contents(&store, "") == before);
+        assert_refuses_appends(&cluster.log(0));
+    }
+}
+
+#[test]
+fn changes_during_an_outage_do_not_hide_that_a_cluster_is_old() {
+    let (store, cluster) =
+        old_cluster(|cluster| cluster.log(0).set_topic_config(TOPIC, keeping_all().segment_bytes(4096)).unwrap());
+    let before = contents(&store, "");
+    for step in 0..3 {
+        cluster.log(0).set_topic_config(TOPIC, keeping_all().index_interval_bytes(step)).unwrap();
+    }
+    restart_all(&cluster);
+    store.intercept(|_| None);
+    cluster.run_for(SETTLE);
+    assert!(contents(&store, "") == before);
+    assert_refuses_appends(&cluster.log(0));
+}
+
+#[test]
+fn old_directory_does_not_claim_the_partitions_that_match() {
+    let actions: [fn(&Log); 2] = [|_| {}, |log| log.delete_topic(TOPIC).unwrap()];
+    for action in actions {
+        let (mut fixture, log) = uploaded(keeping_all());
+        log.create_topic("idle", keeping_all().partitions(2)).unwrap();
+        log.upload(TIMEOUT).unwrap();
+        let snapshot = fixture.storage.snapshot();
+        append(&log, 60..70);
+        fixture.run(&log, 5);
+        let before = contents(&fixture.store, "");
+        fixture.storage = Arc::new(snapshot);
+        fail_first_partition(&fixture.store);
+        let log = fixture.open(keeping_all());
+        action(&log);
+        fixture.run(&log, 5);
+        start_outage(&fixture.store);
+        fixture.run(&log, 30);
+        fixture.store.intercept(|_| None);
+        fixture.run(&log, 30);
+        assert!(contents(&fixture.store, "") == before);
+    }
+}
+
+#[test]
+fn prefix_that_fails_from_the_start_only_delays_other_uploads() {
+    let (fixture, log) = uploaded(keeping_all().partitions(2));
+    log.close().unwrap();
+    fixture.store.intercept(|request| request.key.contains("/1/").then_some(StoreFault::Fail(ErrorKind::TimedOut)));
+    let log = fixture.open(keeping_all().partitions(2));
+    append(&log, 60..70);
+    fixture.run(&log, 25);
+    assert_eq!(log.partition((TOPIC, 0)).unwrap().tiered_offset(), Some(Offset(70)));
 }
 
 #[test]
