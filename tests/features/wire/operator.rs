@@ -2,11 +2,15 @@
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
+use std::sync::Arc;
+use std::time::Duration;
 
 use taffrail::cluster::ReassignmentPlan;
+use taffrail::storage::MemoryStorage;
 use taffrail::testkit::fuzzing;
+use taffrail::tiering::{MemoryObjectStore, ObjectStore as _};
 use taffrail::wire::{Access, AdminClient, AdminError, Disconnect, Operation, Resource, Server};
-use taffrail::{NodeId, TopicConfig};
+use taffrail::{Log, NodeId, TopicConfig};
 
 use super::client::{Client, Request};
 use super::{Broker, Cluster};
@@ -157,4 +161,18 @@ fn fuzzer_reaches_every_request() {
     }
     assert_eq!(fuzzing::wire(&input).invalid_requests, 0);
     assert_eq!(fuzzing::wire(&[200 + REQUEST_COUNT, 0, 0, 0]).invalid_requests, 1);
+}
+
+#[test]
+fn status_reports_the_deleted_bucket_of_an_idle_log() {
+    let store = Arc::new(MemoryObjectStore::new());
+    let builder = Log::builder("/log").storage(MemoryStorage::new(1).shared()).object_store(Arc::clone(&store) as _);
+    let log = builder.advertised_address("broker", 9092).open().unwrap();
+    log.create_topic("orders", TopicConfig::new().remote_storage(true)).unwrap();
+    log.upload(Duration::from_secs(60)).unwrap();
+    let server = Server::builder(&log).build().unwrap();
+    let problems = || connect(&server).status().unwrap().store_problems;
+    assert!(problems().is_empty());
+    store.delete(&store.keys()).unwrap();
+    wait_until("the status names the catalog", || problems().concat().contains("/metadata"));
 }
