@@ -146,4 +146,8 @@ pub(crate) trait ReplicaRole: Any + fmt::Debug + Send + Sync {
 
     /// During a reassignment, returns the offset up to which all target replicas have copied the leader's log.
     fn copied_offset(&self) -> Option<Offset>;
+
+    /// Returns the lowest local log start offset among a leader's in-sync followers, and the node that has it.
+    #[cfg(feature = "tiering")]
+    fn earliest_follower_start(&self) -> Option<(Offset, crate::types::NodeId)>;
 }

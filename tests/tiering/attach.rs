@@ -3,10 +3,11 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use taffrail::cluster::ReassignmentPlan;
 use taffrail::error::TierProblem;
 use taffrail::storage::Storage as _;
 use taffrail::tiering::{AttachMode, MemoryObjectStore, RestoreMode};
-use taffrail::{CleanupPolicy, Error, Log, Offset, ReadOptions};
+use taffrail::{CleanupPolicy, Error, Log, NodeId, Offset, ReadOptions};
 
 use crate::evidence::{
     SETTLE, TIMEOUT, contents, corrupt, delete, keeping_all, keeping_half, local_start, local_starts, put, uploaded,
@@ -260,4 +261,55 @@ fn loss_that_was_accepted_in_the_wrong_bucket_deletes_nothing_in_the_right_one()
     append(&log, 60..70);
     log.upload(TIMEOUT).unwrap();
     assert_eq!(restored(&fixture.store), (33..70).collect::<Vec<_>>());
+}
+
+#[test]
+fn attach_gives_up_no_records_that_a_follower_has() {
+    let (store, cluster) = uploaded_cluster(keeping_all());
+    let follower = cluster.followers(TOPIC, 0)[0];
+    cluster.stop(follower);
+    cluster.log(0).set_topic_config(TOPIC, keeping_half()).unwrap();
+    cluster.run_for(SETTLE);
+    delete(&store, ".data");
+    cluster.restart(follower);
+    cluster.run_for(SETTLE);
+    let error = cluster.log(cluster.leader(TOPIC, 0)).attach_store(AttachMode::Write).unwrap_err();
+    assert!(error.to_string().contains(&format!("node {follower} still has")), "{error}");
+
+    let log = cluster.log(follower);
+    let replicas = [follower, follower % 3 + 1, (follower + 1) % 3 + 1].map(NodeId);
+    log.cluster().unwrap().reassign(&ReassignmentPlan::new().assign((TOPIC, 0), replicas)).unwrap();
+    log.cluster().unwrap().elect_preferred_leaders().unwrap();
+    cluster.run_for(SETTLE);
+    assert!(attach(&log, AttachMode::Write).is_empty());
+    log.upload(TIMEOUT).unwrap();
+    assert_eq!(restored(&store), (0..60).collect::<Vec<_>>());
+}
+
+/// Returns a log whose batch at offset 47, the last of an object, is corrupt on the disk.
+fn with_corrupt_batch() -> (Fixture, Log) {
+    let (fixture, log) = uploaded(keeping_all());
+    fixture.storage.flip_bit(format!("/log/events-0/{:020}.log", 44), 3 * 171 + 100, 0).unwrap();
+    (fixture, log)
+}
+
+#[test]
+fn attach_keeps_the_object_of_a_corrupt_local_batch() {
+    let (fixture, log) = with_corrupt_batch();
+    delete(&fixture.store, "manifest");
+    assert!(attach(&log, AttachMode::Write).is_empty());
+    assert_eq!(restored(&fixture.store), (0..60).collect::<Vec<_>>());
+}
+
+#[test]
+fn attach_explains_how_to_pass_a_batch_that_has_no_intact_copy() {
+    let (fixture, log) = with_corrupt_batch();
+    delete(&fixture.store, "0042-");
+    let error = log.attach_store(AttachMode::Write).unwrap_err();
+    assert!(error.to_string().contains("verify the partition and acknowledge the corruption"), "{error}");
+    let partition = log.partition((TOPIC, 0)).unwrap();
+    partition.verify().unwrap();
+    partition.acknowledge_corruption().unwrap();
+    attach(&log, AttachMode::Write);
+    assert_eq!(restored(&fixture.store), (0..47).chain(48..60).collect::<Vec<_>>());
 }

@@ -947,6 +947,13 @@ impl ReplicaRole for ClusterReplica {
         self.with_leader(None, |leader, _| Ok(leader.confirmed_at(now))).ok().flatten()
     }
 
+    #[cfg(feature = "tiering")]
+    fn earliest_follower_start(&self) -> Option<(Offset, NodeId)> {
+        let state = self.state.lock();
+        let Role::Leader(leader) = &state.role else { return None };
+        leader.earliest_follower_start()
+    }
+
     fn copied_offset(&self) -> Option<Offset> {
         let state = self.state.lock();
         let Role::Leader(leader) = &state.role else { return None };

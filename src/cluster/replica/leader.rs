@@ -192,6 +192,15 @@ impl LeaderReplica {
         self.followers.get(&node).map(|follower| follower.fetch_offset)
     }
 
+    #[cfg(feature = "tiering")]
+    pub(super) fn earliest_follower_start(&self) -> Option<(Offset, NodeId)> {
+        let local_start = |node: &NodeId| {
+            let entry = self.followers.get(node)?.entry.as_ref()?;
+            Some((entry.fetch.position.log_start_offset, *node))
+        };
+        self.state.isr.iter().filter_map(local_start).min()
+    }
+
     /// Returns the lowest log start offset in the ISR. `log_start` is the leader's.
     pub(super) fn low_watermark(&self, log_start: Offset) -> Offset {
         let mut lowest = log_start;

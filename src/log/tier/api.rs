@@ -113,6 +113,8 @@ impl Log {
     ///
     /// Returns [`Error::Tier`] if the log has no store, a request fails, or the objects belong to another log or to
     /// another copy of this one. The call can be repeated after an error or a crash.
+    ///
+    /// Returns [`Error::Cluster`] if an in-sync follower has records that would be lost. Make it the leader first.
     pub fn attach_store(&self, mode: AttachMode) -> Result<AttachReport> {
         let node = self.node();
         node.scheduler().block_on(require_store(node, "attach the store")?.attach(mode))?

@@ -233,7 +233,22 @@ impl World<'_> {
         Ok(())
     }
 
+    /// Attaches the store, and follows the advice to change the leader first.
     fn attach(&mut self) -> Result<()> {
+        let Err(error) = self.attach_each_node() else { return Ok(()) };
+        let is_named = |node: &u32| error.to_string().contains(&format!("node {node} still has records"));
+        let Some((holder, log)) = self.nodes.running.clone().into_iter().find(|(node, _)| is_named(node)) else {
+            return Err(error);
+        };
+        let mut replicas = log.partition_states(self.plan.topic.name())?.remove(0).replicas;
+        replicas.sort_by_key(|node| node.0 != holder);
+        log.cluster()?.reassign(&ReassignmentPlan::new().assign(self.name(), replicas))?;
+        log.cluster()?.elect_preferred_leaders()?;
+        self.step(Step::Wait { seconds: 3 });
+        self.attach_each_node()
+    }
+
+    fn attach_each_node(&mut self) -> Result<()> {
         let mut result = Ok(());
         for (node, log) in self.nodes.running.clone() {
             // The listing is the operator's consent, even if the second call fails halfway.

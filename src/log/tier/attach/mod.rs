@@ -8,6 +8,7 @@
 mod rebuild;
 mod survey;
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use self::survey::{Survey, Verify};
@@ -18,9 +19,11 @@ use super::trust::conflicts::Scope;
 use super::trust::write_marks;
 use super::upload::led_partition::LedPartition;
 use crate::error::{ClusterError, Error, Result, TierProblem};
+use crate::log::replica::ReplicaRole;
 use crate::tiering::bucket::Bucket;
 use crate::tiering::format::{CATALOG_KEY, Catalog, Writer};
 use crate::tiering::{AttachMode, AttachReport};
+use crate::types::Offset;
 
 /// Implements [`Log::attach_store`](crate::Log::attach_store). Unless this is a dry run, the uploaders of `partitions`
 /// must be stopped.
@@ -59,6 +62,7 @@ pub(super) async fn attach(
         let min_claim = write_marks::get(&image, &led.prefix.manifest_key()).unwrap_or(0);
         let Some(survey) = Survey::run(led, writer, min_claim, verify).await? else { continue };
         let lost = survey.lost_offsets(led.partition().log_start_offset());
+        check_followers_lack(led, &lost)?;
         if !lost.is_empty() {
             report.lost_offsets.insert(name, lost);
         }
@@ -76,10 +80,26 @@ pub(super) async fn attach(
         catalog::rewrite(controller, &image, identity, found).await?;
     }
     gate.invalidate();
+    // A partition that fails does not hold back the others.
+    let mut result = Ok(());
     for (led, survey) in surveys {
-        rebuild::run(controller, led, survey).await?;
+        let rebuilt = rebuild::run(controller, led, survey).await;
+        result = result.and(rebuilt.map_err(|error| led.with_remedy(&error)));
     }
-    Ok(report)
+    result.map(|()| report)
+}
+
+/// Fails if an in-sync follower has some of the `lost` offsets, because it has evicted less than the leader.
+fn check_followers_lack(led: &LedPartition, lost: &[Range<Offset>]) -> Result<()> {
+    let Some((start, node)) = led.replica.role().and_then(ReplicaRole::earliest_follower_start) else { return Ok(()) };
+    let partition = led.partition();
+    let kept = start.max(partition.log_start_offset())..partition.local_log_start_offset();
+    if lost.iter().all(|offsets| offsets.end.min(kept.end) <= offsets.start.max(kept.start)) {
+        return Ok(());
+    }
+    let name = partition.name();
+    let reason = format!("node {node} still has records of {name} that the store lacks; make it the leader first");
+    Err(Error::Cluster(ClusterError::InvalidRequest { reason }))
 }
 
 /// Returns the keys of the conflicts whose objects are gone. Fails if another one concerns the log or `partitions`.

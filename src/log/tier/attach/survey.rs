@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::error::{Result, TierProblem};
+use crate::error::{Error, Result, TierProblem};
 use crate::log::tier::upload::claim::fenced;
 use crate::log::tier::upload::led_partition::LedPartition;
 use crate::partition::{Partition, original_checksum};
@@ -222,7 +222,12 @@ impl Surveyor<'_> {
             return Ok(());
         }
         let partition = self.led.partition();
-        let Some(contradiction) = partition.contradiction_with(manifest)? else { return Ok(()) };
+        let contradiction = match partition.contradiction_with(manifest) {
+            // This log has uploaded the batch itself, and can download it once a manifest lists it.
+            Err(Error::Corrupt { .. }) if Some(manifest.end) <= partition.tiered_offset() => None,
+            result => result?,
+        };
+        let Some(contradiction) = contradiction else { return Ok(()) };
         let detail = format!("the objects contradict the log of {}: {contradiction}", partition.name());
         Err(self.bucket.error(&self.led.prefix.to_string(), TierProblem::Diverged, detail))
     }

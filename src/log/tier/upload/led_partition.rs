@@ -203,7 +203,7 @@ impl LedPartition {
     }
 
     /// Explains how to resume the uploads after a corrupt batch, unless the cluster repairs it.
-    fn with_remedy(&self, error: &Error) -> Error {
+    pub(crate) fn with_remedy(&self, error: &Error) -> Error {
         let mut error = error.clone();
         if let Error::Corrupt { reason, .. } = &mut error
             && self.replica.is_standalone()
