@@ -67,7 +67,7 @@ pub fn list_bucket(store: Arc<dyn ObjectStore>) -> Result<BucketListing> {
     let probe = store.get(PROBE_KEY, None);
     let bucket = Bucket::new(store);
     let mut listing = BucketListing::default();
-    let probe = probe.map_err(|error| bucket.error(PROBE_KEY, TierProblem::Unavailable, error))?;
+    let probe = probe.map_err(|error| bucket.raise(PROBE_KEY, TierProblem::Unavailable, error))?;
     if probe.is_some() {
         listing.keys.push(PROBE_KEY.to_owned());
     }

@@ -114,8 +114,8 @@ impl Bucket {
         format!("{}/{key}", self.store.to_string().trim_end_matches('/'))
     }
 
-    /// Returns an error about `key`, and tells the observer if it is a fault.
-    pub(crate) fn error(&self, key: &str, problem: TierProblem, detail: impl fmt::Display) -> Error {
+    /// Returns an error about `key`, and reports a fault to the observer, which may write to the disk.
+    pub(crate) fn raise(&self, key: &str, problem: TierProblem, detail: impl fmt::Display) -> Error {
         let error = Error::Tier { location: self.location(key), problem, detail: detail.to_string() };
         if let Some(observer) = &self.observer
             && is_fault(&error)
@@ -153,11 +153,11 @@ impl Bucket {
         let key = prefix.data_key(id);
         let object = self.get(&key, None)?.ok_or_else(|| self.missing(&key))?;
         let scanned = ScannedObject::parse(prefix, id, &object.bytes, now);
-        scanned.ok_or_else(|| self.error(&key, TierProblem::Corrupt, "the object is corrupt"))
+        scanned.ok_or_else(|| self.raise(&key, TierProblem::Corrupt, "the object is corrupt"))
     }
 
     pub(crate) fn changed_meanwhile(&self, key: &str) -> Error {
-        self.error(key, TierProblem::Unavailable, "another writer has changed the object meanwhile")
+        self.raise(key, TierProblem::Unavailable, "another writer has changed the object meanwhile")
     }
 
     /// Replaces the version `expected` of an object, or creates the object if `expected` is `None`.
@@ -180,7 +180,7 @@ impl Bucket {
         }
         let current = self.load::<T>(key)?;
         if current.as_ref().map(|current| &current.version) == expected {
-            return Err(self.error(key, TierProblem::Unavailable, "another write is in progress"));
+            return Err(self.raise(key, TierProblem::Unavailable, "another write is in progress"));
         }
         match current {
             // An earlier attempt has succeeded, although its reply was lost.
@@ -195,7 +195,7 @@ impl Bucket {
         let start = page.objects.first().map(|object| object.id.start);
         let end = page.objects.last().map(|object| object.end);
         if start != Some(entry.id.start) || end != Some(entry.end) {
-            return Err(self.error(&key, TierProblem::Corrupt, "the page does not match the manifest"));
+            return Err(self.raise(&key, TierProblem::Corrupt, "the page does not match the manifest"));
         }
         Ok(page)
     }
@@ -217,7 +217,7 @@ impl Bucket {
         let bytes = self.get_range(&key, object.bytes..object.bytes + u64::from(object.index_bytes))?;
         let index: ObjectIndex = self.decode(&key, &bytes)?;
         if index.offsets() != Some(object.id.start..object.end) || index.bytes() != object.bytes {
-            return Err(self.error(&key, TierProblem::Corrupt, "the index does not match the manifest"));
+            return Err(self.raise(&key, TierProblem::Corrupt, "the index does not match the manifest"));
         }
         Ok(index)
     }
@@ -228,7 +228,7 @@ impl Bucket {
         let bytes = self.get_range(&key, chunk.bytes.clone())?;
         if crc_fast::crc32_iscsi(&bytes) != chunk.checksum {
             let detail = format!("the bytes {:?} do not match their checksum", chunk.bytes);
-            return Err(self.error(&key, TierProblem::Corrupt, detail));
+            return Err(self.raise(&key, TierProblem::Corrupt, detail));
         }
         Ok(bytes)
     }
@@ -254,7 +254,7 @@ impl Bucket {
         match self.put(key, parts, &PutCondition::Always)? {
             PutOutcome::Written(_) => Ok(()),
             PutOutcome::ConditionFailed => {
-                Err(self.error(key, TierProblem::Unavailable, "another write is in progress"))
+                Err(self.raise(key, TierProblem::Unavailable, "another write is in progress"))
             }
         }
     }
@@ -270,7 +270,7 @@ impl Bucket {
         let keys = self.request("list", prefix, &|| self.store.list(prefix, after))?;
         // Callers delete the keys or continue after the last one, so do not trust them.
         if !keys.iter().all(|key| key.starts_with(prefix) && Some(key.as_str()) > after) {
-            return Err(self.error(prefix, TierProblem::Unsupported, "the store listed keys that were not requested"));
+            return Err(self.raise(prefix, TierProblem::Unsupported, "the store listed keys that were not requested"));
         }
         Ok(keys)
     }
@@ -315,22 +315,22 @@ impl Bucket {
         let object = self.get(key, Some(&range))?;
         let bytes = object.ok_or_else(|| self.missing(key))?.bytes;
         if bytes.len() as u64 != range.end - range.start {
-            return Err(self.error(key, TierProblem::Corrupt, format!("the object lacks some of the bytes {range:?}")));
+            return Err(self.raise(key, TierProblem::Corrupt, format!("the object lacks some of the bytes {range:?}")));
         }
         Ok(bytes)
     }
 
     pub(super) fn missing(&self, key: &str) -> Error {
-        self.error(key, TierProblem::Missing, "the manifest lists this object, but it does not exist")
+        self.raise(key, TierProblem::Missing, "the manifest lists this object, but it does not exist")
     }
 
     fn decode<T: Encoded>(&self, key: &str, bytes: &Bytes) -> Result<T> {
         T::decode(key, bytes).map_err(|error| match error {
             ParseError::Malformed(reason) => {
-                self.error(key, TierProblem::Corrupt, format!("the object is corrupt: {reason}"))
+                self.raise(key, TierProblem::Corrupt, format!("the object is corrupt: {reason}"))
             }
             ParseError::UnsupportedVersion { found, known } => {
-                self.error(key, TierProblem::NewerFormat, format!("the object has version {found}, not {known}"))
+                self.raise(key, TierProblem::NewerFormat, format!("the object has version {found}, not {known}"))
             }
         })
     }
@@ -356,7 +356,7 @@ impl Bucket {
             };
             let elapsed = SystemClock.monotonic().since(started);
             if problem != TierProblem::Unavailable || waited.max(elapsed) >= self.retry_time {
-                return Err(self.error(key, problem, format!("failed to {action}: {error}")));
+                return Err(self.raise(key, problem, format!("failed to {action}: {error}")));
             }
             let delay = backoff.next_delay(Random::from_system().below(u64::MAX));
             std::thread::sleep(delay);

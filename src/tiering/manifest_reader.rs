@@ -107,7 +107,7 @@ impl ManifestReader {
         let bytes = self.bucket.chunk(self.prefix, &object, &entry)?;
         let chunk = VerifiedChunk::parse(entry.offsets, bytes).map_err(|reason| {
             let detail = format!("a batch in the bytes {:?} is corrupt: {reason}", entry.bytes);
-            self.bucket.error(&self.prefix.data_key(object.id), TierProblem::Corrupt, detail)
+            self.bucket.raise(&self.prefix.data_key(object.id), TierProblem::Corrupt, detail)
         })?;
         let chunk = Arc::new(chunk);
         self.chunk = Some(Arc::clone(&chunk));
@@ -145,7 +145,7 @@ impl ManifestReader {
     fn unlisted(&self, offset: Offset) -> Error {
         let Manifest { log_start, end, .. } = &*self.manifest;
         let detail = format!("the manifest has the offsets {log_start}..{end}, but the log needs offset {offset}");
-        self.bucket.error(&self.prefix.manifest_key(), TierProblem::Diverged, detail)
+        self.bucket.raise(&self.prefix.manifest_key(), TierProblem::Diverged, detail)
     }
 }
 

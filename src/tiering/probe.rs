@@ -76,7 +76,7 @@ impl Probe<'_> {
                 );
             }
         }
-        Err(self.bucket.error(PROBE_KEY, TierProblem::Unavailable, "other nodes keep changing the object"))
+        Err(self.bucket.raise(PROBE_KEY, TierProblem::Unavailable, "other nodes keep changing the object"))
     }
 
     fn expect_rejection(&self, condition: &PutCondition) -> Result<()> {
@@ -88,7 +88,7 @@ impl Probe<'_> {
     }
 
     fn unsupported(&self, detail: &str) -> Error {
-        self.bucket.error(PROBE_KEY, TierProblem::Unsupported, detail)
+        self.bucket.raise(PROBE_KEY, TierProblem::Unsupported, detail)
     }
 }
 

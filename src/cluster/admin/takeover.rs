@@ -24,7 +24,7 @@ impl Takeover {
             return Err(Error::InvalidConfig { setting: "object_store", reason });
         };
         let bucket = Bucket::new(store).retrying();
-        let fail = |problem, detail| Err(bucket.error(CATALOG_KEY, problem, detail));
+        let fail = |problem, detail| Err(bucket.raise(CATALOG_KEY, problem, detail));
         let Some(mut catalog) = bucket.catalog()? else {
             if identity.is_published {
                 return fail(TierProblem::Missing, "this log has written the object, but it does not exist");
@@ -52,7 +52,7 @@ impl Takeover {
             Replacement::Written(_) => Ok(()),
             Replacement::Conflict(_) => {
                 let detail = "the object changed during the recovery, so the former cluster may still be running";
-                Err(self.bucket.error(CATALOG_KEY, TierProblem::Diverged, detail))
+                Err(self.bucket.raise(CATALOG_KEY, TierProblem::Diverged, detail))
             }
         }
     }

@@ -8,7 +8,7 @@ use crate::tiering::format::{CATALOG_KEY, Catalog, CatalogTopic};
 
 /// Reads the catalog, and fails unless it has the identity in `image`. Returns `None` if it was never written.
 pub(crate) async fn load(remote: &Remote, image: &MetadataImage) -> Result<Option<Stored<Catalog>>> {
-    let fail = |problem, detail: &str| Err(remote.bucket.error(CATALOG_KEY, problem, detail));
+    let fail = |problem, detail: &str| Err(remote.bucket.raise(CATALOG_KEY, problem, detail));
     let Some(identity) = image.bucket() else { return Ok(None) };
     let Some(stored) = remote.call(Bucket::catalog).await? else {
         if identity.is_published {
@@ -26,7 +26,7 @@ pub(crate) async fn load(remote: &Remote, image: &MetadataImage) -> Result<Optio
 
 /// Fails if the bucket belongs to another log, or to a successor of this one.
 pub(super) fn check_owner(bucket: &Bucket, catalog: &Catalog, identity: BucketIdentity) -> Result<()> {
-    let fail = |problem, detail: &str| Err(bucket.error(CATALOG_KEY, problem, detail));
+    let fail = |problem, detail: &str| Err(bucket.raise(CATALOG_KEY, problem, detail));
     if catalog.log_id != identity.log_id {
         return fail(TierProblem::OtherLog, "the object belongs to another log");
     }

@@ -117,7 +117,7 @@ impl CatalogGate {
             return Ok(());
         }
         let detail = "the object is an earlier version, which lacks uploaded partitions";
-        Err(self.remote.bucket.error(CATALOG_KEY, TierProblem::Missing, detail))
+        Err(self.remote.bucket.raise(CATALOG_KEY, TierProblem::Missing, detail))
     }
 
     /// Records that this log may have written a catalog with this metadata version.
@@ -140,7 +140,7 @@ impl CatalogGate {
             return Ok(());
         }
         self.remote.conflicts.add(CATALOG_KEY, Scope::Log);
-        Err(self.remote.bucket.error(
+        Err(self.remote.bucket.raise(
             CATALOG_KEY,
             TierProblem::Diverged,
             "the object is newer than this log's metadata",
@@ -219,7 +219,7 @@ impl CatalogGate {
 
     pub(super) fn check_may_write(&self) -> Result<()> {
         if !self.metadata.image().may_write_to_bucket() {
-            return Err(self.remote.bucket.error(CATALOG_KEY, TierProblem::NotOwner, "this log only reads the bucket"));
+            return Err(self.remote.bucket.raise(CATALOG_KEY, TierProblem::NotOwner, "this log only reads the bucket"));
         }
         Ok(())
     }
@@ -262,7 +262,7 @@ impl CatalogGate {
             self.check_not_ahead(&stored.value, image)?;
         }
         match catalog_check::find_contradiction(&stored.value, image) {
-            Some(detail) => Err(self.remote.bucket.error(CATALOG_KEY, TierProblem::Diverged, detail)),
+            Some(detail) => Err(self.remote.bucket.raise(CATALOG_KEY, TierProblem::Diverged, detail)),
             None => Ok(Some(stored)),
         }
     }

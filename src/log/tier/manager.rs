@@ -198,7 +198,7 @@ impl UploadManager {
         for prefix in remote.conflicts.foreign_keys().iter().filter_map(|key| PartitionPrefix::of_key(key)) {
             if image.topics().all(|topic| topic.tier != Some(prefix.tier)) {
                 let detail = "these objects contradicted their topic, so only an operator may delete them";
-                let error = remote.bucket.error(&tier_prefix(prefix.tier), TierProblem::Diverged, detail);
+                let error = remote.bucket.raise(&tier_prefix(prefix.tier), TierProblem::Diverged, detail);
                 remote.env().background_errors().report("remove a deleted topic from the object store", &error);
             }
         }
@@ -344,7 +344,7 @@ impl UploadManager {
         let applied = race(self.topics.changed().until_true(is_applied), self.gate.changed().until_true(is_applied));
         let result = remote.executor().timeout_at(deadline, applied).await;
         let detail = "timed out enabling remote storage in the partitions";
-        result.ok_or_else(|| remote.bucket.error(CATALOG_KEY, TierProblem::Unavailable, detail))
+        result.ok_or_else(|| remote.bucket.raise(CATALOG_KEY, TierProblem::Unavailable, detail))
     }
 
     fn are_tiers_applied(&self) -> bool {
@@ -365,7 +365,7 @@ impl UploadManager {
     async fn wait_for_catalog(&self, deadline: MonotonicTime) -> Result<()> {
         let remote = &self.gate.remote;
         let mut last_error =
-            remote.bucket.error(CATALOG_KEY, TierProblem::Unavailable, "timed out updating the topics");
+            remote.bucket.raise(CATALOG_KEY, TierProblem::Unavailable, "timed out updating the topics");
         let mut backoff = StoreBackoff::default();
         let wait = async {
             loop {
@@ -404,7 +404,7 @@ async fn wait_for_high_watermark(led: &LedPartition, deadline: MonotonicTime) ->
         Err(Error::Cluster(ClusterError::NotLeader { partition }))
     } else {
         let detail = format!("timed out waiting for the new leader of {partition} to commit its records");
-        Err(led.remote.bucket.error(&led.prefix.manifest_key(), TierProblem::Unavailable, detail))
+        Err(led.remote.bucket.raise(&led.prefix.manifest_key(), TierProblem::Unavailable, detail))
     }
 }
 
@@ -437,6 +437,6 @@ async fn wait_for_commit(
         if led.stores_group_offsets() {
             detail.push_str(", which waits for the uploads and the open transactions of all tiered topics");
         }
-        Err(led.remote.bucket.error(&led.prefix.manifest_key(), TierProblem::Unavailable, detail))
+        Err(led.remote.bucket.raise(&led.prefix.manifest_key(), TierProblem::Unavailable, detail))
     }
 }

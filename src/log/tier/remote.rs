@@ -103,7 +103,7 @@ impl Remote {
     pub(crate) fn check_no_conflict(&self) -> Result<()> {
         let Some(key) = self.conflicts.blocking_key() else { return Ok(()) };
         let detail = "the object contradicts this log, which therefore changes nothing in the bucket";
-        Err(self.bucket.unobserved().error(&key, TierProblem::Diverged, detail))
+        Err(self.bucket.unobserved().raise(&key, TierProblem::Diverged, detail))
     }
 
     /// Makes one attempt to replace a manifest, like [`Bucket::replace`].

@@ -252,7 +252,7 @@ impl RemoteRecords {
                 return Ok(Manifest::default());
             }
             let detail = format!("the manifest of {} does not exist", self.name);
-            return Err(bucket.error(&self.prefix.manifest_key(), TierProblem::Missing, detail));
+            return Err(bucket.raise(&self.prefix.manifest_key(), TierProblem::Missing, detail));
         };
         self.source.log_starts.lock().insert(self.prefix, stored.value.log_start);
         Ok(stored.value)

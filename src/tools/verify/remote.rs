@@ -68,7 +68,7 @@ impl RemoteVerifier<'_> {
                 Ok(manifest) => {
                     self.check_gap(prefix, &manifest, remote_only)?;
                     if let Some(detail) = self.find_contradiction(partition, &manifest, image) {
-                        let error = self.bucket.error(&prefix.manifest_key(), TierProblem::Diverged, detail);
+                        let error = self.bucket.raise(&prefix.manifest_key(), TierProblem::Diverged, detail);
                         self.add_problem(error, None)?;
                     }
                     self.progress.total = self.progress.total.saturating_add(manifest.bytes());
@@ -87,7 +87,7 @@ impl RemoteVerifier<'_> {
     }
 
     fn check_catalog(&self, verified: &VerifiedDirectory, image: &MetadataImage) -> Result<()> {
-        let fail = |problem, detail: &str| Err(self.bucket.error(CATALOG_KEY, problem, detail));
+        let fail = |problem, detail: &str| Err(self.bucket.raise(CATALOG_KEY, problem, detail));
         let uploaded: Vec<_> = tiered_partitions(verified)
             .filter(|(partition, file)| !uploaded_offsets(partition, *file).is_empty())
             .collect();
@@ -122,7 +122,7 @@ impl RemoteVerifier<'_> {
         match self.bucket.manifest(prefix)? {
             Some(stored) => Ok(stored.value),
             None if must_exist => {
-                Err(self.bucket.error(&prefix.manifest_key(), TierProblem::Missing, "the manifest does not exist"))
+                Err(self.bucket.raise(&prefix.manifest_key(), TierProblem::Missing, "the manifest does not exist"))
             }
             None => Ok(Manifest::default()),
         }
@@ -134,7 +134,7 @@ impl RemoteVerifier<'_> {
             return Ok(());
         }
         let detail = "the manifest ends before the local log starts";
-        self.add_problem(self.bucket.error(&prefix.manifest_key(), TierProblem::Diverged, detail), Some(gap))
+        self.add_problem(self.bucket.raise(&prefix.manifest_key(), TierProblem::Diverged, detail), Some(gap))
     }
 
     /// Compares the last uploaded batch with the files of a standalone log that owns the bucket. Any other log can be
@@ -230,7 +230,7 @@ impl RemoteVerifier<'_> {
         let snapshot = self.bucket.producers(reader.prefix, object)?;
         if let Err(reason) = parse_producer_snapshot(&snapshot.0, object.end) {
             let detail = format!("the producer snapshot is corrupt: {reason}");
-            return Err(self.bucket.error(&key, TierProblem::Corrupt, detail));
+            return Err(self.bucket.raise(&key, TierProblem::Corrupt, detail));
         }
         self.report.remote_bytes += object.bytes;
         Ok(())

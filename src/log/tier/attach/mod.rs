@@ -117,7 +117,7 @@ async fn obsolete_conflicts(remote: &Remote, partitions: &[Arc<LedPartition>]) -
             keys.push(key);
         } else if is_blocking {
             let detail = "the object contradicts this log, which can therefore only be attached to an empty bucket";
-            return Err(remote.bucket.error(&key, TierProblem::Diverged, detail));
+            return Err(remote.bucket.raise(&key, TierProblem::Diverged, detail));
         }
     }
     Ok(keys)

@@ -204,7 +204,7 @@ impl Surveyor<'_> {
         let last_epoch = scanned.headers.last().and_then(BatchHeader::leader_epoch);
         if self.led.is_leading() && partition.continues_before_epoch(entry.end, last_epoch)? {
             let detail = format!("the log of {} continues these objects in an earlier leader epoch", partition.name());
-            return Err(self.bucket.error(&self.led.prefix.to_string(), TierProblem::Diverged, detail));
+            return Err(self.bucket.raise(&self.led.prefix.to_string(), TierProblem::Diverged, detail));
         }
         let epochs = &mut self.manifest.epochs;
         for header in &scanned.headers {
@@ -229,7 +229,7 @@ impl Surveyor<'_> {
         };
         let Some(contradiction) = contradiction else { return Ok(()) };
         let detail = format!("the objects contradict the log of {}: {contradiction}", partition.name());
-        Err(self.bucket.error(&self.led.prefix.to_string(), TierProblem::Diverged, detail))
+        Err(self.bucket.raise(&self.led.prefix.to_string(), TierProblem::Diverged, detail))
     }
 
     fn scan(&self, id: ObjectId) -> Result<Option<ScannedObject>> {

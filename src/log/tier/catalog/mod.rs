@@ -88,7 +88,7 @@ impl CatalogClient<'_> {
             let is_active = self.controller.is_active().await;
             if !is_active {
                 let detail = "a later controller has written the object";
-                return Err(self.gate.remote.bucket.error(CATALOG_KEY, TierProblem::Unavailable, detail));
+                return Err(self.gate.remote.bucket.raise(CATALOG_KEY, TierProblem::Unavailable, detail));
             }
             self.gate.check_not_ahead(&stored.value, &self.controller.image())?;
         }

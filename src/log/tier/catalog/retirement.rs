@@ -46,7 +46,7 @@ pub(crate) async fn wait_for_leaders(gate: &CatalogGate, command: &Command, imag
         }
         if gate.first_answer.get().is_none() {
             let detail = format!("cannot delete the uploads of topic {} before the store has responded", topic.name);
-            return Err(remote.bucket.error(CATALOG_KEY, TierProblem::Unavailable, detail));
+            return Err(remote.bucket.raise(CATALOG_KEY, TierProblem::Unavailable, detail));
         }
         executor.sleep(POLL_INTERVAL).await;
     }

@@ -106,7 +106,7 @@ impl Sweeper<'_> {
         }
         for prefix in &unknown {
             let detail = "this log does not know these objects, and leaves them alone";
-            let error = remote.bucket.error(prefix, TierProblem::OtherLog, detail);
+            let error = remote.bucket.raise(prefix, TierProblem::OtherLog, detail);
             remote.env().background_errors().report("account for all objects", &error);
         }
         self.has_listed_prefixes = true;

@@ -112,7 +112,7 @@ impl ObjectReader {
         let location = self.locate_in(&manifest.objects, &query)?;
         if location.is_none() && manifest.end < query.range.offsets.end {
             let detail = format!("the manifest ends at offset {}, but later records were uploaded", manifest.end);
-            return Err(self.bucket.error(&query.range.log.prefix.manifest_key(), TierProblem::Missing, detail));
+            return Err(self.bucket.raise(&query.range.log.prefix.manifest_key(), TierProblem::Missing, detail));
         }
         Ok(location)
     }
@@ -123,7 +123,7 @@ impl ObjectReader {
         let unreadable = |error| with_offsets(error, chunk.bytes.start, location.offsets());
         let bytes = self.bucket.chunk(location.log.prefix, &location.object, chunk).map_err(unreadable)?;
         RemoteChunk::parse(self.bucket.location(&key), chunk, bytes, &location.index.aborted)
-            .map_err(|reason| unreadable(self.bucket.error(&key, TierProblem::Corrupt, reason)))
+            .map_err(|reason| unreadable(self.bucket.raise(&key, TierProblem::Corrupt, reason)))
     }
 
     fn locate_in(&self, objects: &[ObjectEntry], query: &ChunkQuery) -> Result<Option<ChunkLocation>> {
@@ -148,7 +148,7 @@ impl ObjectReader {
         partition.adopt_log_start(query.range.log.prefix.tier, log_start)?;
         if partition.log_start_offset() < log_start {
             let detail = "the records were deleted, but this replica cannot advance its log start offset yet";
-            return Err(self.bucket.error(&key, TierProblem::Unavailable, detail));
+            return Err(self.bucket.raise(&key, TierProblem::Unavailable, detail));
         }
         Ok(())
     }
@@ -165,7 +165,7 @@ impl ObjectReader {
     fn load_manifest(&self, prefix: PartitionPrefix) -> Result<Arc<Manifest>> {
         let key = prefix.manifest_key();
         let Some(stored) = self.bucket.manifest(prefix)? else {
-            return Err(self.bucket.error(&key, TierProblem::Missing, "the manifest does not exist"));
+            return Err(self.bucket.raise(&key, TierProblem::Missing, "the manifest does not exist"));
         };
         let manifest = Arc::new(stored.value);
         let bytes = memory_of(&manifest.epochs) + memory_of(&manifest.pages) + memory_of(&manifest.objects);

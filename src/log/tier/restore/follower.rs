@@ -181,7 +181,7 @@ impl BucketFollower {
         match stored {
             Some(stored) => Ok(stored.value),
             None if partition.tiered_offset() == Some(Offset::ZERO) => Ok(Manifest::default()),
-            None => Err(self.remote.bucket.error(&prefix.manifest_key(), TierProblem::Missing, "the manifest is gone")),
+            None => Err(self.remote.bucket.raise(&prefix.manifest_key(), TierProblem::Missing, "the manifest is gone")),
         }
     }
 }
@@ -199,7 +199,7 @@ fn apply_manifest(bucket: &Bucket, prefix: PartitionPrefix, partition: &Partitio
         // Only the copy of a compacted partition can become shorter, after an unclean election.
         if !partition.config().cleanup_policy.compacts() {
             let detail = "the manifest lacks records that it had before";
-            return Err(bucket.error(&prefix.manifest_key(), TierProblem::Diverged, detail));
+            return Err(bucket.raise(&prefix.manifest_key(), TierProblem::Diverged, detail));
         }
     }
     partition.follow_manifest(prefix, &Arc::new(manifest))
@@ -208,14 +208,14 @@ fn apply_manifest(bucket: &Bucket, prefix: PartitionPrefix, partition: &Partitio
 /// Reads the catalog of the log `identity`, or of one that has taken over from it.
 fn read_catalog(bucket: &Bucket, identity: BucketIdentity) -> Result<Catalog> {
     let Some(stored) = bucket.catalog()? else {
-        return Err(bucket.error(CATALOG_KEY, TierProblem::Missing, "the object does not exist"));
+        return Err(bucket.raise(CATALOG_KEY, TierProblem::Missing, "the object does not exist"));
     };
     let catalog = stored.value;
     if catalog.log_id != identity.log_id {
-        return Err(bucket.error(CATALOG_KEY, TierProblem::OtherLog, "this read replica follows another log"));
+        return Err(bucket.raise(CATALOG_KEY, TierProblem::OtherLog, "this read replica follows another log"));
     }
     if catalog.generation < identity.generation {
-        return Err(bucket.error(CATALOG_KEY, TierProblem::Diverged, "the object is older than this read replica"));
+        return Err(bucket.raise(CATALOG_KEY, TierProblem::Diverged, "the object is older than this read replica"));
     }
     check_topics(bucket, &catalog)?;
     Ok(catalog)

@@ -142,7 +142,7 @@ impl Restore<'_> {
             "only a partial restore (`restore_partial`, or `--partial`) is possible, because {}",
             names.join(", ")
         );
-        Err(self.source.bucket.error(&first.key, first.problem, detail))
+        Err(self.source.bucket.raise(&first.key, first.problem, detail))
     }
 
     /// Writes the metadata log and the partitions. Does not change the bucket.
@@ -254,7 +254,7 @@ fn check_topics(bucket: &Bucket, catalog: &Catalog) -> Result<()> {
     let mut tiers: SortedSet<_> = catalog.deleted.iter().map(|tier| tier.id).collect();
     for topic in &catalog.topics {
         let invalid = |reason: &str| {
-            bucket.error(CATALOG_KEY, TierProblem::Corrupt, format!("topic {:?} is invalid: {reason}", topic.name))
+            bucket.raise(CATALOG_KEY, TierProblem::Corrupt, format!("topic {:?} is invalid: {reason}", topic.name))
         };
         check_allowed_topic_name(&topic.name).map_err(invalid)?;
         check_topic_id(topic.id).map_err(invalid)?;

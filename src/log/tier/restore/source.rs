@@ -62,7 +62,7 @@ impl Source<'_> {
     fn read_catalog(&self) -> Result<Stored<Catalog>> {
         let Some(catalog) = self.bucket.catalog()? else {
             let detail = "there is no log to restore (a wrong bucket looks empty)";
-            return Err(self.bucket.error(CATALOG_KEY, TierProblem::Missing, detail));
+            return Err(self.bucket.raise(CATALOG_KEY, TierProblem::Missing, detail));
         };
         check_topics(&self.bucket, &catalog.value)?;
         Ok(catalog)
@@ -101,7 +101,7 @@ impl Source<'_> {
         }
 
         let exhausted =
-            || self.bucket.error(CATALOG_KEY, TierProblem::Corrupt, "no leader epochs or producer ids are left");
+            || self.bucket.raise(CATALOG_KEY, TierProblem::Corrupt, "no leader epochs or producer ids are left");
         let epoch = highest_epoch.0.checked_add(SKIPPED_LEADER_EPOCHS).ok_or_else(exhausted)?;
         let producer_id = catalog.next_producer_id.0.checked_add(SKIPPED_PRODUCER_IDS).ok_or_else(exhausted)?;
         catalog.first_leader_epoch = LeaderEpoch(epoch);
@@ -122,7 +122,7 @@ impl Source<'_> {
             return Ok(Some(stored));
         }
         let detail = "the partition has objects, but its manifest does not exist";
-        Err(self.bucket.error(&prefix.manifest_key(), TierProblem::Missing, detail))
+        Err(self.bucket.raise(&prefix.manifest_key(), TierProblem::Missing, detail))
     }
 
     /// Claims or creates a manifest, and returns its previous version. `checked` is the one that was restored.
@@ -135,14 +135,14 @@ impl Source<'_> {
                 None => (Manifest::default(), None),
             };
             if manifest.sequence < checked.sequence {
-                return Err(self.bucket.error(
+                return Err(self.bucket.raise(
                     &key,
                     TierProblem::Missing,
                     "the manifest was removed during the restore",
                 ));
             }
             if writer.is_fenced_by(manifest.writer) {
-                return Err(self.bucket.error(&key, TierProblem::Fenced, "a later restore has taken over"));
+                return Err(self.bucket.raise(&key, TierProblem::Fenced, "a later restore has taken over"));
             }
             let claimed = manifest.claimed_by(writer);
             match self.bucket.replace(&key, &claimed, version.as_ref())? {
@@ -154,6 +154,6 @@ impl Source<'_> {
     }
 
     pub(super) fn keeps_changing(&self, key: &str) -> Error {
-        self.bucket.error(key, TierProblem::Unavailable, "a running log changes the object too often")
+        self.bucket.raise(key, TierProblem::Unavailable, "a running log changes the object too often")
     }
 }

@@ -67,7 +67,7 @@ impl SequenceFiles {
                      (removing {} while the log is closed allows that)",
                     self.path(prefix, sequence).display()
                 );
-                Err(bucket.error(&prefix.manifest_key(), TierProblem::Diverged, detail))
+                Err(bucket.raise(&prefix.manifest_key(), TierProblem::Diverged, detail))
             }
             _ => Ok(()),
         }

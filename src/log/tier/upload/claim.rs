@@ -41,7 +41,7 @@ impl Claimable {
         let key = prefix.manifest_key();
         if Some(stored.value.claim) < write_marks::get(&gate.metadata.image(), &key) {
             let detail = "the manifest may list records that this log has given up since (attaching deletes them)";
-            return Err(remote.bucket.error(&key, TierProblem::Diverged, detail));
+            return Err(remote.bucket.raise(&key, TierProblem::Diverged, detail));
         }
         Ok(Self { prefix, writer, manifest: Arc::new(stored.value), version: Some(stored.version) })
     }
@@ -75,7 +75,7 @@ fn read_unless_new(bucket: &Bucket, prefix: PartitionPrefix) -> Result<Option<St
 }
 
 pub(crate) fn manifest_gone(bucket: &Bucket, prefix: PartitionPrefix) -> Error {
-    bucket.error(&prefix.manifest_key(), TierProblem::Missing, "the manifest existed before, but is gone")
+    bucket.raise(&prefix.manifest_key(), TierProblem::Missing, "the manifest existed before, but is gone")
 }
 
 pub(crate) fn manifest_outdated(bucket: &Bucket, prefix: PartitionPrefix, lacking: Range<Offset>) -> Error {
@@ -83,7 +83,7 @@ pub(crate) fn manifest_outdated(bucket: &Bucket, prefix: PartitionPrefix, lackin
     let detail = format!(
         "the manifest is an earlier version, which lacks the uploaded offsets {start}..{end} (attaching replaces it)"
     );
-    bucket.error(&prefix.manifest_key(), TierProblem::Diverged, detail)
+    bucket.raise(&prefix.manifest_key(), TierProblem::Diverged, detail)
 }
 
 /// Returns the error of `writer` after it has lost a manifest to `successor`.
@@ -95,5 +95,5 @@ pub(crate) fn fenced(bucket: &Bucket, prefix: PartitionPrefix, writer: Writer, s
     } else {
         "a copy of this log".to_owned()
     };
-    bucket.error(&prefix.manifest_key(), TierProblem::Fenced, format!("{claimant} has claimed the manifest"))
+    bucket.raise(&prefix.manifest_key(), TierProblem::Fenced, format!("{claimant} has claimed the manifest"))
 }

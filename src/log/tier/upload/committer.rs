@@ -215,7 +215,7 @@ impl Committer {
         if current.value.claim > self.draft.manifest.claim {
             return fenced(bucket, prefix, self.draft.manifest.writer, current.value.writer);
         }
-        bucket.error(&prefix.manifest_key(), TierProblem::Diverged, "the manifest was replaced by a copy")
+        bucket.raise(&prefix.manifest_key(), TierProblem::Diverged, "the manifest was replaced by a copy")
     }
 }
 

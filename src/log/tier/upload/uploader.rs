@@ -143,7 +143,7 @@ impl Uploader {
         if let Some(contradiction) = contradiction {
             self.record_conflict(manifest).await?;
             let detail = format!("the manifest contradicts the log of {}: {contradiction}", led.partition().name());
-            return Err(led.remote.bucket.error(&led.prefix.manifest_key(), TierProblem::Diverged, detail));
+            return Err(led.remote.bucket.raise(&led.prefix.manifest_key(), TierProblem::Diverged, detail));
         }
         self.check_deleted_records(manifest).await?;
         self.end_comparison();

@@ -157,7 +157,7 @@ impl UploadedCopy {
             if tiered_offset == Offset::ZERO && last_sequence <= Some(1) {
                 return Ok(None);
             }
-            return Err(bucket.error(&prefix.manifest_key(), TierProblem::Missing, "the manifest does not exist"));
+            return Err(bucket.raise(&prefix.manifest_key(), TierProblem::Missing, "the manifest does not exist"));
         };
         let is_own = last_sequence >= Some(stored.value.sequence);
         let copy = Self { is_own, ..Self::new(bucket, prefix, Arc::new(stored.value)) };
@@ -176,7 +176,7 @@ impl UploadedCopy {
     }
 
     pub(super) fn diverged(&self, detail: &str) -> Error {
-        self.bucket.error(&self.reader.prefix.manifest_key(), TierProblem::Diverged, detail)
+        self.bucket.raise(&self.reader.prefix.manifest_key(), TierProblem::Diverged, detail)
     }
 
     /// Returns whether a part of `damaged` can be downloaded, or has been deleted.
