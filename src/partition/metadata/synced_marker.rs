@@ -2,7 +2,7 @@
 //!
 //! The metadata log acknowledges nothing above this offset. Recovery can therefore cut whatever is invalid above it,
 //! and never takes a corrupt acknowledged entry for a torn write. Unlike an overwrite, a rename cannot be torn and
-//! needs no free space.
+//! needs no free space. A tiered partition keeps such an offset in the name of its tier file.
 
 use super::partition_dir::PartitionDir;
 use crate::error::{Error, Result};
@@ -12,7 +12,10 @@ use crate::types::Offset;
 /// Returns the recorded offset, given the entries of a partition's directory. There are several files if one version
 /// of the directory was copied over another, and only the lowest offset holds for both.
 pub(crate) fn find(entries: &[DirEntry]) -> Option<Offset> {
-    entries.iter().filter_map(|entry| parse(&entry.name)).min()
+    let offsets = entries.iter().filter_map(|entry| parse(&entry.name));
+    #[cfg(feature = "tiering")]
+    let offsets = offsets.chain(crate::partition::tier::file::TierFile::synced_offset(entries));
+    offsets.min()
 }
 
 /// Durably records that the log is synced up to `offset`. The log must never be truncated below that offset.

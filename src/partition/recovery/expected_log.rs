@@ -42,7 +42,7 @@ pub(crate) struct Evidence<'a> {
     pub(crate) files: &'a [(Offset, u64)],
     pub(crate) manifest: &'a Manifest,
     pub(crate) checkpoints: CheckpointedOffsets,
-    /// The offset in the name of the metadata log's `synced-<offset>.taffrail`, or of a standalone log's tier file.
+    /// The offset in the name of the metadata log's `synced-<offset>.taffrail`, or of the tier file.
     pub(crate) synced_marker: Option<Offset>,
     /// `None` if the file is missing.
     pub(crate) flags: Option<PartitionFlags>,

@@ -47,7 +47,7 @@ pub(crate) struct DirectoryContents {
     pub(crate) pending_files: Vec<(Offset, u64)>,
     pub(crate) snapshots: SnapshotFiles,
     pub(crate) saved_tails: SavedTails,
-    /// The offset in the name of `synced-<offset>.taffrail`, or of a standalone log's tier file.
+    /// The offset in the name of `synced-<offset>.taffrail`, or of the tier file.
     pub(crate) synced_marker: Option<Offset>,
     /// Whether the flags file exists. A directory that was copied from a Kafka broker has none.
     pub(crate) has_flags: bool,

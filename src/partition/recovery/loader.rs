@@ -134,10 +134,6 @@ impl LogLoader<'_> {
         let requires_findings = flags_file.is_some_and(|file| file.requires_findings);
         let cause = self.cause(&contents);
         let integrity = IntegrityCheck::start(self.dir, &contents, cause, requires_findings)?;
-        #[cfg(feature = "tiering")]
-        if let Some(end) = crate::partition::tier::recovery::uploaded_end(self.dir) {
-            contents.synced_marker = Some(end);
-        }
         let expected = integrity.expect(&mut contents, checkpoints, stored_flags)?;
         let obsolete = split_off_obsolete(&mut contents.segment_files, expected.log_start);
         let mut state = self.load_or_create_segments(contents, &checkpoints, stored_flags, expected)?;

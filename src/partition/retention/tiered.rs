@@ -198,6 +198,8 @@ impl<'a> TieredRetention<'a> {
     /// Stores the state of the tier. An unfinished deletion leaves the tier's start above the local one. This lowers
     /// it, or the log start offset would follow the next eviction.
     fn save_tier(&self) -> Result<()> {
+        let tiered_offset = self.local.dir.tier.with_state(|state| state.tiered_offset).unwrap_or_default();
+        self.local.lock_writer()?.record_sync_in_tier(tiered_offset);
         let log_start = self.local.published.view().log_start();
         self.local.set_tier_start(log_start)
     }

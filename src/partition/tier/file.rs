@@ -1,7 +1,8 @@
 //! Stores a partition's tier and its offsets in the name of an empty file.
 //!
 //! ```text
-//! tier-<tier id>-<log start offset>-<tiered offset>[-t<largest evicted timestamp>][-d<damaged offset>].taffrail
+//! tier-<tier id>-<log start offset>-<tiered offset>
+//!     [-t<largest evicted timestamp>][-d<damaged offset>][-s<synced offset>].taffrail
 //! ```
 //!
 //! A change is a rename, which is atomic and needs no free space. When the partition leaves a tier, the name gets the
@@ -28,6 +29,8 @@ pub(crate) struct TierFile {
     pub(super) max_evicted_timestamp: Option<Timestamp>,
     /// An offset whose object may be missing or corrupt.
     pub(super) damaged_offset: Option<Offset>,
+    /// The local log is synced below this offset. It is 0 if that is unknown.
+    pub(super) synced_offset: Offset,
     pub(super) is_former: bool,
 }
 
@@ -35,6 +38,11 @@ impl TierFile {
     /// Returns the file of the current tier in the listing of a partition's directory.
     pub(crate) fn find(entries: &[DirEntry]) -> Option<Self> {
         Self::parse_all(entries).into_iter().find(|file| !file.is_former)
+    }
+
+    /// Returns the synced offset in a listing. If copying directories has left several, only the lowest holds for all.
+    pub(crate) fn synced_offset(entries: &[DirEntry]) -> Option<Offset> {
+        Self::parse_all(entries).iter().filter(|file| !file.is_former).map(|file| file.synced_offset).min()
     }
 
     fn parse_all(entries: &[DirEntry]) -> Vec<Self> {
@@ -51,12 +59,14 @@ impl TierFile {
             tiered_offset: Offset(fields.next()?.parse().ok()?),
             max_evicted_timestamp: None,
             damaged_offset: None,
+            synced_offset: Offset::ZERO,
             is_former: name.starts_with(FORMER_PREFIX),
         };
         for field in fields {
             match field.split_at_checked(1)? {
                 ("t", digits) => file.max_evicted_timestamp = Some(Timestamp(digits.parse().ok()?)),
                 ("d", digits) => file.damaged_offset = Some(Offset(digits.parse().ok()?)),
+                ("s", digits) => file.synced_offset = Offset(digits.parse().ok()?),
                 _ => return None,
             }
         }
@@ -67,8 +77,10 @@ impl TierFile {
         let prefix = if self.is_former { FORMER_PREFIX } else { "" };
         let timestamp = self.max_evicted_timestamp.map(|time| format!("-t{}", time.0.max(0))).unwrap_or_default();
         let damage = self.damaged_offset.map(|offset| format!("-d{offset}")).unwrap_or_default();
+        let synced =
+            if self.synced_offset > Offset::ZERO { format!("-s{}", self.synced_offset) } else { String::new() };
         format!(
-            "{prefix}tier-{}-{:020}-{:020}{timestamp}{damage}.taffrail",
+            "{prefix}tier-{}-{:020}-{:020}{timestamp}{damage}{synced}.taffrail",
             self.id, self.log_start.0, self.tiered_offset.0
         )
     }
@@ -96,11 +108,16 @@ impl TierFiles {
         self.files.iter().copied().filter(|file| file.id == id).min_by_key(|file| file.log_start)
     }
 
+    /// Durably changes the synced offset in the file of the current tier, if there is one.
+    pub(super) fn save_synced_offset(&mut self, synced_offset: Offset) -> Result<()> {
+        self.refresh()?;
+        let current = self.files.iter().copied().filter(|file| !file.is_former).min_by_key(|file| file.log_start);
+        self.save(current.map(|file| TierFile { synced_offset, ..file }))
+    }
+
     /// Durably stores `current`, and marks all other tiers as former ones.
     pub(super) fn save(&mut self, current: Option<TierFile>) -> Result<()> {
-        if !self.is_durable {
-            self.files = TierFile::parse_all(&list(&*self.storage, &self.directory)?);
-        }
+        self.refresh()?;
         let mut saved = Vec::new();
         for &file in &self.files {
             let wanted = match current {
@@ -127,6 +144,13 @@ impl TierFiles {
         if !self.is_durable {
             sync_directory(&*self.storage, &self.directory)?;
             self.is_durable = true;
+        }
+        Ok(())
+    }
+
+    fn refresh(&mut self) -> Result<()> {
+        if !self.is_durable {
+            self.files = TierFile::parse_all(&list(&*self.storage, &self.directory)?);
         }
         Ok(())
     }

@@ -26,25 +26,20 @@ pub(crate) fn load_tier(dir: &PartitionDir, config: Option<PartitionTiering>) ->
     Ok(())
 }
 
-/// Returns the offset below which a standalone log has uploaded its records. It synced them first, unlike a follower.
-pub(crate) fn uploaded_end(dir: &PartitionDir) -> Option<Offset> {
-    let tier = dir.tier.state()?;
-    let is_replica = dir.corruption.handling() == CorruptionHandling::Repair;
-    if tier.config.access == BucketAccess::Owner && !is_replica { Some(tier.tiered_offset) } else { None }
-}
-
 /// If a standalone log has lost its end after a crash, the number of records is unknown. Counts one more offset as
 /// lost, so that the loss is still reported after the others have been downloaded.
 ///
 /// A replica that ends below its tiered offset tells the controller, so that it leads only after adopting the uploads.
 pub(crate) fn expect_unknown_loss(dir: &PartitionDir, state: &mut RecoveryState, cause: RecoveryCause) {
+    let Some(tier) = dir.tier.state() else { return };
     let end = state.end.max(state.log_start);
     let is_replica = dir.corruption.handling() == CorruptionHandling::Repair;
-    if is_replica && dir.tier.state().is_some_and(|tier| end < tier.tiered_offset) {
+    if is_replica && end < tier.tiered_offset {
         state.report.possible_loss = PossibleLoss::Synced;
     }
+    let is_standalone_owner = !is_replica && tier.config.access == BucketAccess::Owner;
     let has_lost_end = end < state.expected.end;
-    if has_lost_end && cause != RecoveryCause::CleanShutdown && uploaded_end(dir).is_some() {
+    if has_lost_end && cause != RecoveryCause::CleanShutdown && is_standalone_owner {
         state.expected.end = state.expected.end.max(state.expected.known_end.plus(1));
         state.report.possible_loss = PossibleLoss::Synced;
     }
@@ -68,6 +63,7 @@ pub(crate) fn fit_tier_to_log(dir: &PartitionDir, local_start: Offset, log_end: 
             state.manifest = None;
         }
     });
+    dir.tier.retract_sync(log_end)?;
     // The flag is cleared before the file of an old tier is renamed, and set once that of a new tier is durable.
     save_tier_flag(dir)?;
     dir.tier.save(dir.tier.log_start().unwrap_or(local_start))?;

@@ -64,6 +64,8 @@ pub(crate) struct TierTracker {
     /// `None` unless the partition is tiered. This lock is never held during I/O.
     state: Mutex<Option<TierState>>,
     files: Mutex<TierFiles>,
+    /// The value for [`TierFile::synced_offset`]. Only recovery and the holder of the writer lock may change it.
+    synced_offset: Mutex<Offset>,
     flag: Mutex<Flag>,
     /// A part of `state` that every append checks.
     is_read_replica: AtomicBool,
@@ -91,6 +93,7 @@ impl TierTracker {
         Self {
             state: Mutex::new(None),
             files: Mutex::new(TierFiles::new(storage, directory, entries)),
+            synced_offset: Mutex::new(TierFile::synced_offset(entries).unwrap_or_default()),
             flag: Mutex::new(Flag::default()),
             is_read_replica: AtomicBool::new(false),
             has_conflict: AtomicBool::new(false),
@@ -217,12 +220,14 @@ impl TierTracker {
     /// that case, and none may until [`Self::requires_file`] returns `true`.
     pub(crate) fn save(&self, log_start: Offset) -> Result<()> {
         let mut files = self.files.lock();
+        let synced_offset = *self.synced_offset.lock();
         let file = self.with_state(|state| TierFile {
             id: state.config.id,
             log_start,
             tiered_offset: state.tiered_offset,
             max_evicted_timestamp: state.max_evicted_timestamp,
             damaged_offset: state.faults.damaged_offset(),
+            synced_offset,
             is_former: false,
         });
         let result = files.save(file);
@@ -236,13 +241,36 @@ impl TierTracker {
         Ok(())
     }
 
+    /// Makes the next save record that the log is synced up to `synced`, unless the file already covers `uploaded_end`.
+    ///
+    /// A power loss can take back the synced offset in `segments.taffrail`. Recovery would then mistake a corrupt
+    /// uploaded batch for the start of an unsynced tail, and cut the newer records.
+    pub(crate) fn record_sync(&self, synced: Offset, uploaded_end: Offset) {
+        let mut recorded = self.synced_offset.lock();
+        if *recorded < uploaded_end.min(synced) {
+            *recorded = synced;
+        }
+    }
+
+    /// Durably lowers the synced offset to at most `end`. This must precede the removal of any records above it.
+    pub(crate) fn retract_sync(&self, end: Offset) -> Result<()> {
+        if *self.synced_offset.lock() <= end {
+            return Ok(());
+        }
+        let mut files = self.files.lock();
+        files.save_synced_offset(end)?;
+        *self.synced_offset.lock() = end;
+        Ok(())
+    }
+
     /// Stores the faults in an existing file. Changes nothing else, and so needs no removal lock.
     pub(super) fn save_faults(&self) -> Result<()> {
         let mut files = self.files.lock();
         let Some(state) = self.state() else { return Ok(()) };
+        let synced_offset = *self.synced_offset.lock();
         match files.get(state.config.id) {
             Some(file) if !file.is_former => {
-                files.save(Some(TierFile { damaged_offset: state.faults.damaged_offset(), ..file }))
+                files.save(Some(TierFile { damaged_offset: state.faults.damaged_offset(), synced_offset, ..file }))
             }
             _ => Ok(()),
         }

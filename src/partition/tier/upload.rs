@@ -21,6 +21,7 @@ use crate::record::header::BatchHeader;
 use crate::segment::{Decoding, ReadBounds, SegmentBatches};
 use crate::tiering::format::{AbortedTransaction, Chunk, DataObject, ObjectIndex, ProducerSnapshot};
 use crate::types::{LeaderEpoch, Offset, Timestamp};
+use crate::util::trace;
 
 /// A data object, and the changes to the manifest that go with it.
 #[derive(Debug)]
@@ -118,12 +119,25 @@ impl UploadReader {
             return Err(Error::LogChanged { offset: start });
         }
         let upload = result.map_err(|error| partition.on_read_error(error))?;
+        partition.save_synced_offset(position.offset)?;
         self.position = Some(position);
         Ok(upload)
     }
 }
 
 impl Partition {
+    /// Records that the batches below `end` are synced, ahead of their upload.
+    fn save_synced_offset(&self, end: Offset) -> Result<()> {
+        let inner = &*self.inner;
+        let _removal = inner.lock_removals()?;
+        inner.lock_writer()?.record_sync_in_tier(end);
+        // A failing disk must not hold back the upload. The next maintenance tries again.
+        if let Err(error) = inner.dir.tier.save_tiered_offset() {
+            trace::warn(&inner.dir.path, || format!("failed to store the synced offset: {error}"));
+        }
+        Ok(())
+    }
+
     /// Returns an object without batches for lost `offsets`. If the local log follows them, replicas may restart from
     /// that object, so it then has the state of the producers.
     pub(crate) fn empty_object(&self, offsets: Range<Offset>) -> Result<DataObject> {

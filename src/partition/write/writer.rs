@@ -735,6 +735,8 @@ impl Writer {
             Some(&(base, _)) => base.min(self.flush.recovery_point()),
             None => Offset::ZERO,
         };
+        #[cfg(feature = "tiering")]
+        self.dir.tier.retract_sync(synced)?;
         manifest.retract(kept, &[], synced)
     }
 
@@ -1522,6 +1524,11 @@ impl Writer {
             crate::partition::tier::recovery::fit_tier_to_log(&self.dir, local_start, self.published.log_end());
         self.publish_tier_start();
         result
+    }
+
+    /// Makes the next version of the tier file show how far the records below `uploaded_end` are synced.
+    pub(crate) fn record_sync_in_tier(&self, uploaded_end: Offset) {
+        self.dir.tier.record_sync(self.flush.synced_offset(), uploaded_end);
     }
 
     /// Publishes the start of the tier if it has changed.
