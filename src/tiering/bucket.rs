@@ -59,15 +59,28 @@ pub(crate) struct Found<T> {
     pub(crate) version: Option<ObjectVersion>,
 }
 
-/// Returns `None` if `read` keeps finding its object missing or corrupt.
-pub(crate) fn unless_damaged<T>(read: impl Fn() -> Result<T>) -> Result<Option<T>> {
-    for _ in 0..CORRUPT_ATTEMPTS {
+/// Returns `true` if an object is missing or corrupt.
+pub(crate) const fn is_damage(error: &Error) -> bool {
+    matches!(error, Error::Tier { problem: TierProblem::Missing | TierProblem::Corrupt, .. })
+}
+
+/// Repeats a `read` that finds damage, because one faulty transfer must not make anyone give up on an object.
+pub(crate) fn confirm_damage<T>(read: impl Fn() -> Result<T>) -> Result<T> {
+    for _ in 1..CORRUPT_ATTEMPTS {
         match read() {
-            Err(Error::Tier { problem: TierProblem::Missing | TierProblem::Corrupt, .. }) => {}
-            result => return result.map(Some),
+            Err(error) if is_damage(&error) => {}
+            result => return result,
         }
     }
-    Ok(None)
+    read()
+}
+
+/// Returns `None` if `read` keeps finding its object missing or corrupt.
+pub(crate) fn unless_damaged<T>(read: impl Fn() -> Result<T>) -> Result<Option<T>> {
+    match confirm_damage(read) {
+        Err(error) if is_damage(&error) => Ok(None),
+        result => result.map(Some),
+    }
 }
 
 /// The result of [`Bucket::replace`].

@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
@@ -91,6 +92,11 @@ fn remove_files(storage: &MemoryStorage, pattern: &str) {
     for path in paths {
         storage.remove(&path).unwrap();
     }
+}
+
+/// Removes a file that is never synced, as a power loss can.
+fn lose_synced_offset(storage: &MemoryStorage) {
+    remove_files(storage, "events-0/segments.taffrail");
 }
 
 /// Removes the files by which recovery tells a lost segment from a gap.
@@ -240,11 +246,70 @@ fn uploaded_offsets_are_not_reused_after_a_loss_of_unknown_size() {
 fn corrupt_uploaded_batch_does_not_pass_for_an_unsynced_tail() {
     let (mut fixture, log) = uploaded(plain());
     append(&log, 40..43);
-    fixture.run(&log, 2);
     fixture.storage = Arc::new(fixture.storage.crash(0));
-    remove_files(&fixture.storage, "events-0/segments.taffrail");
+    lose_synced_offset(&fixture.storage);
     Damage::FlippedBit(33).apply(&fixture.storage);
     assert_whole(&fixture, open(&fixture, CorruptionPolicy::Offline), numbers(0..43));
+}
+
+#[test]
+fn sole_replica_keeps_the_records_after_a_corrupt_uploaded_batch() {
+    for (config, base) in [(plain(), 22), (plain(), 33), (compacted(), 33)] {
+        let store = Fixture::new().store;
+        let cluster = TestCluster::builder(1).customize(move |_, builder| builder.object_store(store.clone())).start();
+        cluster.create_topic(TOPIC, config.replication_factor(1));
+        append(&cluster.log(0), 0..40);
+        cluster.log(1).upload(TIMEOUT).unwrap();
+        append(&cluster.log(0), 40..43);
+        cluster.power_loss(1);
+        lose_synced_offset(&cluster.storage(1));
+        Damage::FlippedBit(base).apply(&cluster.storage(1));
+        cluster.restart(1);
+        cluster.run_for(Duration::from_secs(20));
+        assert_eq!(read_all(&cluster.log(1)), numbers(0..43), "{base}");
+    }
+}
+
+#[test]
+fn tools_expect_the_uploaded_records_after_a_power_loss() {
+    for damage in [Damage::FlippedBit(33), Damage::Shortened(33)] {
+        let (mut fixture, log) = uploaded(plain());
+        fixture.run(&log, 2);
+        fixture.storage = Arc::new(fixture.storage.crash(0));
+        lose_synced_offset(&fixture.storage);
+        damage.apply(&fixture.storage);
+        assert_ne!(verifier(&fixture).verify().unwrap().problems, [], "{damage:?}");
+        let log = fixture.builder("/log").open_read_only().unwrap();
+        let result = log
+            .partition((TOPIC, 0))
+            .and_then(|mut partition| (0..40).try_for_each(|_| partition.read(ReadOptions::new()).map(drop)));
+        assert!(matches!(result, Err(taffrail::Error::Corrupt { .. })), "{damage:?}: {result:?}");
+    }
+}
+
+#[test]
+fn faulty_read_of_the_manifest_gives_up_no_records() {
+    let (fixture, log) = uploaded(plain());
+    Damage::FlippedBit(11).apply(&fixture.storage);
+    let partition = log.partition((TOPIC, 0)).unwrap();
+    partition.verify().unwrap();
+    shorten_next_manifest(&fixture);
+    partition.acknowledge_corruption().unwrap();
+    assert_eq!(read_all(&log), numbers(0..40));
+    log.close().unwrap();
+
+    Damage::Lost(22).apply(&fixture.storage);
+    shorten_next_manifest(&fixture);
+    verifier(&fixture).object_store(fixture.store.clone()).discard_uploaded(true).repair(RepairMode::Write).unwrap();
+    assert_eq!(read_all(&open(&fixture, CorruptionPolicy::Offline)), numbers(0..40));
+}
+
+fn shorten_next_manifest(fixture: &Fixture) {
+    let is_first = AtomicBool::new(true);
+    fixture.store.intercept(move |request| {
+        let is_short = request.key.ends_with("manifest") && is_first.swap(false, Ordering::Relaxed);
+        is_short.then_some(StoreFault::ShortRead)
+    });
 }
 
 #[test]

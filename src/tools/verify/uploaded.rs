@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use super::scan::{Layout, VerifiedDirectory};
-use crate::error::{Error, Result, TierProblem};
+use crate::error::Result;
 use crate::partition::{Problem, ProblemKind, VerifiedPartition};
-use crate::tiering::bucket::Bucket;
+use crate::tiering::bucket::{Bucket, unless_damaged};
 use crate::tiering::format::PartitionPrefix;
 use crate::types::Offset;
 
@@ -45,11 +45,9 @@ impl UploadedRecords {
 
 /// Returns whether `bucket` has the partition's manifest, or shows that it has never had one.
 fn knows_uploads(bucket: &Bucket, prefix: PartitionPrefix, partition: &VerifiedPartition) -> Result<bool> {
-    match bucket.manifest(prefix) {
-        Ok(Some(_)) => return Ok(true),
-        Ok(None) => {}
-        Err(Error::Tier { problem: TierProblem::Missing | TierProblem::Corrupt, .. }) => return Ok(false),
-        Err(error) => return Err(error),
+    let Some(manifest) = unless_damaged(|| bucket.manifest(prefix))? else { return Ok(false) };
+    if manifest.is_some() {
+        return Ok(true);
     }
     let Some(catalog) = bucket.catalog()? else { return Ok(false) };
     let is_listed = catalog.value.topics.iter().any(|topic| topic.tier == Some(prefix.tier));

@@ -13,7 +13,7 @@ use crate::partition::published::LogSegments;
 use crate::partition::read::raw_fetch::AbortedRange;
 use crate::record::header::BatchHeader;
 use crate::segment::{Decoding, ReadBounds};
-use crate::tiering::bucket::{Bucket, CORRUPT_ATTEMPTS, RestartPoint, Stored};
+use crate::tiering::bucket::{Bucket, CORRUPT_ATTEMPTS, RestartPoint, confirm_damage, is_damage};
 use crate::tiering::format::{AbortedTransaction, Manifest, PartitionPrefix};
 use crate::tiering::manifest_reader::ManifestReader;
 use crate::types::Offset;
@@ -150,7 +150,7 @@ impl UploadedCopy {
         let bucket = source.bucket();
         let prefix = PartitionPrefix { tier: tier.id, partition: partition.name().partition };
         let tiered_offset = partition.tiered_offset().unwrap_or_default();
-        let stored = read_manifest(bucket, prefix)?;
+        let stored = confirm_damage(|| bucket.manifest(prefix))?;
         let last_sequence = source.last_sequence(prefix)?;
         let Some(stored) = stored else {
             // The first version of a manifest is only a claim.
@@ -228,7 +228,8 @@ impl UploadedCopy {
             let first_page = manifest.pages.first().map(|page| page.id);
             first_page.or(manifest.objects.first().map(|object| object.id))
         };
-        let current = read_manifest(&self.bucket, self.reader.prefix)?.map(|stored| stored.value).unwrap_or_default();
+        let stored = confirm_damage(|| self.bucket.manifest(self.reader.prefix))?;
+        let current = stored.map(|stored| stored.value).unwrap_or_default();
         let is_listed = current.log_start <= offset && first_id(&current) == first_id(&self.reader.manifest);
         if is_listed { Ok(()) } else { Err(Error::LogChanged { offset }) }
     }
@@ -248,19 +249,4 @@ impl UploadedCopy {
             Err(error) => Err(error),
         }
     }
-}
-
-/// Repeats a read that finds corruption, because one faulty transfer must not make a repair give up on the bucket.
-fn read_manifest(bucket: &Bucket, prefix: PartitionPrefix) -> Result<Option<Stored<Manifest>>> {
-    for _ in 1..CORRUPT_ATTEMPTS {
-        match bucket.manifest(prefix) {
-            Err(error) if is_damage(&error) => {}
-            result => return result,
-        }
-    }
-    bucket.manifest(prefix)
-}
-
-const fn is_damage(error: &Error) -> bool {
-    matches!(error, Error::Tier { problem: TierProblem::Missing | TierProblem::Corrupt, .. })
 }
