@@ -21,7 +21,6 @@ use crate::partition::{Partition, RawFetch, ReadOptions};
 use crate::protocol::{
     AbortedTransaction, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse, non_negative,
 };
-use crate::record::encode::empty_batch;
 use crate::types::{IsolationLevel, Offset};
 
 /// The size limit of the records in a response, which a single batch can exceed. Kafka: `fetch.max.bytes`.
@@ -210,11 +209,7 @@ impl PartitionReader {
             IsolationLevel::ReadCommitted => fetched.last_stable_offset,
             IsolationLevel::ReadUncommitted => fetched.high_watermark,
         };
-        // Only a batch moves a client's position, so a gap at the end of the log would keep it from reaching the end.
-        let gap_end = fetched.next_offset.min(end);
-        if fetched.records.is_empty() && gap_end > offset {
-            fetched.records = empty_batch(Offset(gap_end.0 - 1), fetched.leader_epoch).into();
-        }
+        fetched.fill_gap(offset..end);
         let size = fetched.records.len();
         if size > 0 && fetched.next_offset < end {
             self.has_stopped_early = true;

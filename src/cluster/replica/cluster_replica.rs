@@ -45,7 +45,6 @@ use crate::log::runtime::next_deadline::earlier;
 #[cfg(feature = "tiering")]
 use crate::log::tier::catalog_gate::CatalogGate;
 use crate::partition::{AppendTicket, Partition, ReadLimit, ReadOptions, ScrubCursor, ScrubStep};
-use crate::record::encode::empty_batch;
 #[cfg(feature = "tiering")]
 use crate::tiering::bucket::RestartPoint;
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset};
@@ -695,13 +694,9 @@ impl ClusterReplica {
                 .up_to(ReadLimit::LogEnd)
                 .isolation_level(IsolationLevel::ReadUncommitted)
                 .max_bytes(max_bytes.min(fetch.max_bytes as usize));
-            let fetched = self.partition.read_local_raw(offset, None, options)?;
-            // Only a batch extends the follower's log, so it could never catch up with a log that ends in a gap.
-            response.records = if fetched.records.is_empty() && fetched.next_offset > offset {
-                empty_batch(Offset(fetched.next_offset.0 - 1), fetched.leader_epoch).into()
-            } else {
-                fetched.records
-            };
+            let mut fetched = self.partition.read_local_raw(offset, None, options)?;
+            fetched.fill_gap(offset..Offset::MAX);
+            response.records = fetched.records;
         }
         // The horizon is the offset below which compaction may have removed tombstones. Read it after the records, so
         // that it covers every tombstone that is missing from them.

@@ -35,6 +35,16 @@ pub(crate) struct AbortedRange {
 }
 
 impl RawFetch {
+    /// Adds an empty batch if a read of `offsets` has found only a gap. Only a batch moves a follower or a Kafka client
+    /// forward, so neither could otherwise reach the end of a log that ends in a gap.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn fill_gap(&mut self, offsets: Range<Offset>) {
+        let gap_end = self.next_offset.min(offsets.end);
+        if self.records.is_empty() && gap_end > offsets.start {
+            self.records = crate::record::encode::empty_batch(Offset(gap_end.0 - 1), self.leader_epoch).into();
+        }
+    }
+
     /// Validates and decompresses the leading batches. Returns them and the offset for the next read.
     ///
     /// Like a local read, this stops once it holds `max_decompressed_bytes` or reaches an unreadable batch, and fails
