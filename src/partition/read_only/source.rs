@@ -28,12 +28,11 @@ use crate::partition::journal::{self, JournalToken, PendingReplays};
 use crate::partition::metadata::manifest::Manifest;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::{
-    CheckpointedOffsets, EPOCH_CHECKPOINT_FILE, FLAGS_FILE, PartitionFlags, SYNC_FAILED_FILE, file_base_offset,
-    read_findings,
+    CheckpointedOffsets, EPOCH_CHECKPOINT_FILE, FLAGS_FILE, PartitionFlags, SYNC_FAILED_FILE, read_findings,
 };
 use crate::partition::metadata::synced_marker;
 use crate::partition::recovery::expected_log::{Evidence, ExpectedLog, UnsyncedWrites};
-use crate::partition::recovery::merged_segments::{Merge, find_merges, swap_end_offset};
+use crate::partition::recovery::merged_segments::{Merge, current_segments, find_merges};
 use crate::partition::recovery::unsynced_tail::find_torn_segment;
 #[cfg(feature = "tiering")]
 use crate::partition::verify::stored_tier::read_tier_file;
@@ -226,7 +225,7 @@ impl PartitionSource {
         self.check_journal_exists(&directory, &entries, &manifest)?;
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
         let has_flags = exists(FLAGS_FILE);
-        let mut segments = current_segments(storage, &directory, &entries);
+        let mut segments = segment_files(storage, &directory, &entries);
         let sizes = sizes_of(&segments);
 
         // Determine the offsets that those files should cover.
@@ -458,39 +457,13 @@ fn apply_merges(segments: &mut Vec<SegmentFile>, merges: &[Merge]) {
     }
 }
 
-/// Returns the files that are named after an offset and end in `suffix`.
-fn segment_files(directory: &Path, entries: &[DirEntry], suffix: &str) -> Vec<SegmentFile> {
+fn segment_files(storage: &dyn Storage, directory: &Path, entries: &[DirEntry]) -> Vec<SegmentFile> {
     let mut files = Vec::new();
-    for entry in entries {
-        if let Some(base_offset) = SegmentFileName::parse_offset(&entry.name, suffix) {
-            let path = directory.join(&entry.name);
-            files.push(SegmentFile { base_offset, path, sealed_size: entry.len, is_merged: false });
-        }
+    for (base_offset, entry) in current_segments(storage, directory, entries) {
+        let path = directory.join(&entry.name);
+        files.push(SegmentFile { base_offset, path, sealed_size: entry.len, is_merged: false });
     }
     files
-}
-
-/// Returns the segments, with each committed `.log.swap` file in place of the segments that it replaces. A swap file is
-/// committed if no `.cleaned` file has the same or a lower base offset.
-fn current_segments(storage: &dyn Storage, directory: &Path, entries: &[DirEntry]) -> Vec<SegmentFile> {
-    let mut segments = segment_files(directory, entries, ".log");
-    let bases: Vec<_> = segments.iter().map(|segment| segment.base_offset).collect();
-    let min_cleaned = entries.iter().filter_map(|entry| file_base_offset(entry.name.strip_suffix(".cleaned")?)).min();
-    for swap in segment_files(directory, entries, ".log.swap") {
-        let is_uncommitted = min_cleaned.is_some_and(|cleaned| cleaned <= swap.base_offset);
-        if is_uncommitted {
-            continue;
-        }
-        // Errors can be ignored here. If the file was renamed, the next listing differs and the operation is repeated.
-        // Any other error recurs when the file is scanned.
-        let end = swap_end_offset(storage, directory, swap.base_offset, &bases).unwrap_or_default();
-        // Even an empty swap file replaces the segment that has its base offset.
-        let replaced = swap.base_offset..end.max(swap.base_offset.plus(1));
-        segments.retain(|old| !replaced.contains(&old.base_offset));
-        segments.push(swap);
-    }
-    segments.sort_by_key(|segment| segment.base_offset);
-    segments
 }
 
 fn default_if_corrupt<T: Default>(result: Result<T>) -> Result<T> {

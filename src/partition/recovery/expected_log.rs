@@ -143,7 +143,7 @@ impl Evidence<'_> {
     }
 
     /// Either file can be outdated. The manifest is retracted before the log start offset is lowered.
-    fn stored_log_start(&self) -> Offset {
+    pub(crate) fn stored_log_start(&self) -> Offset {
         self.checkpoints.log_start.unwrap_or_default().max(self.manifest.log_start)
     }
 

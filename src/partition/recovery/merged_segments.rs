@@ -245,6 +245,40 @@ fn shorten_merged_segment(dir: &PartitionDir, merge: &Merge, config: &SegmentCon
     dir.sync_directory()
 }
 
+/// Returns the segments by base offset, with each committed `.log.swap` file in place of the segments that it replaces.
+/// A swap file is committed if no `.cleaned` file has the same or a lower base offset.
+#[cfg(feature = "tools")]
+pub(crate) fn current_segments<'a>(
+    storage: &dyn Storage,
+    directory: &Path,
+    entries: &'a [crate::storage::DirEntry],
+) -> Vec<(Offset, &'a crate::storage::DirEntry)> {
+    use crate::partition::metadata::partition_dir::file_base_offset;
+
+    let files = |suffix| {
+        let all = entries.iter().filter(|entry| !entry.is_directory);
+        all.filter_map(move |entry| Some((SegmentFileName::parse_offset(&entry.name, suffix)?, entry)))
+    };
+    let mut segments: Vec<_> = files(".log").collect();
+    let bases: Vec<_> = segments.iter().map(|(base, _)| *base).collect();
+    let min_cleaned = entries.iter().filter_map(|entry| file_base_offset(entry.name.strip_suffix(".cleaned")?)).min();
+    for (base, swap) in files(".log.swap") {
+        let is_uncommitted = min_cleaned.is_some_and(|cleaned| cleaned <= base);
+        if is_uncommitted {
+            continue;
+        }
+        // Errors can be ignored here. If the file was renamed, the next listing differs and the operation is repeated.
+        // Any other error recurs when the file is scanned.
+        let end = swap_end_offset(storage, directory, base, &bases).unwrap_or_default();
+        // Even an empty swap file replaces the segment that has its base offset.
+        let replaced = base..end.max(base.plus(1));
+        segments.retain(|(old, _)| !replaced.contains(old));
+        segments.push((base, swap));
+    }
+    segments.sort_by_key(|(base, _)| *base);
+    segments
+}
+
 /// Returns the offset up to which the `.log.swap` file at `base` replaces segments. `segments` holds the base offsets
 /// of the `.log` files in ascending order.
 pub(crate) fn swap_end_offset(

@@ -26,7 +26,7 @@ use crate::partition::producers::snapshot_codec;
 use crate::partition::producers::snapshot_files::MAX_SNAPSHOT_BYTES;
 use crate::partition::producers::txn_index_checksums::TxnIndexChecksums;
 use crate::partition::recovery::expected_log::{Evidence, ExpectedLog, UnsyncedWrites};
-use crate::partition::recovery::merged_segments::{Merge, find_merges};
+use crate::partition::recovery::merged_segments::{Merge, current_segments, find_merges};
 use crate::partition::recovery::unsynced_tail::find_torn_segment;
 use crate::segment::{FileScan, ReadBounds, Region, SegmentFileName};
 use crate::storage::checkpoint::{
@@ -180,8 +180,10 @@ impl StoredState {
         let swaps = files(&entries, ".log.swap");
         let last_segment = logs.last().map(|(base, _)| *base).max(manifest.active_base_offset());
         let is_splitting_batch = matches!((last_segment, &swaps[..]), (Some(last), &[(swap, _)]) if last < swap);
-        let mut expected = ExpectedLog::new(&Evidence {
-            files: &with_swap_files(&logs, if is_splitting_batch { &[] } else { &swaps }),
+        let current: Vec<_> =
+            current_segments(storage, path, &entries).iter().map(|(base, file)| (*base, file.len)).collect();
+        let evidence = Evidence {
+            files: if is_splitting_batch { &logs } else { &current },
             manifest: &manifest,
             checkpoints,
             synced_marker: synced_marker::find(&entries),
@@ -189,7 +191,8 @@ impl StoredState {
             findings: &findings,
             writes: UnsyncedWrites::new(storage, &manifest, is_clean, exists(SYNC_FAILED_FILE)),
             is_replica: parent.is_cluster_node && !is_metadata_log,
-        });
+        };
+        let mut expected = ExpectedLog::new(&evidence);
 
         // Recovery would first complete an interrupted compaction.
         let is_swapping = !swaps.is_empty();
@@ -206,7 +209,7 @@ impl StoredState {
             merges,
             // A Kafka broker syncs its indexes, so a power loss does not explain damage to any of them.
             boot_start: if is_imported { Offset::ZERO } else { boot_start.unwrap_or(Offset::MAX) },
-            log_start: checkpoints.log_start.unwrap_or_default().max(manifest.log_start),
+            log_start: evidence.stored_log_start(),
             recovery_point: checkpoints.recovery_point.unwrap_or_default(),
             expected,
             is_splitting_batch,
@@ -336,17 +339,6 @@ fn check_swap_file(storage: &dyn Storage, directory: &Path, base: Offset) -> Res
         }
     }
     Ok(None)
-}
-
-/// Adds the `.log.swap` files whose original segment is already gone from `logs`.
-fn with_swap_files(logs: &[(Offset, u64)], swaps: &[(Offset, u64)]) -> Vec<(Offset, u64)> {
-    let mut all = logs.to_vec();
-    for &(base, len) in swaps {
-        if let Err(index) = all.binary_search_by_key(&base, |(other, _)| *other) {
-            all.insert(index, (base, len));
-        }
-    }
-    all
 }
 
 /// Reads the partition's flags as recovery does. An invalid file is added to `problems`, even if it can be corrected.
