@@ -48,7 +48,7 @@ impl Partition {
                     continue;
                 }
             };
-            let mut batches = self.markers_for_gap(copied_end..offset, &manifest, &aborted);
+            let mut batches = self.markers_for_gap(copied_end..offset, &mut reader, &aborted)?;
             for (_, batch) in chunk.batches_from(offset) {
                 batches.extend_from_slice(batch);
             }
@@ -95,7 +95,15 @@ impl Partition {
 
     /// Returns batches in place of the markers that may have been in `gap`. Without its marker, an open transaction
     /// would get the outcome of its producer's next one.
-    fn markers_for_gap(&self, gap: Range<Offset>, manifest: &Manifest, aborted: &[AbortedTransaction]) -> Vec<u8> {
+    fn markers_for_gap(
+        &self,
+        gap: Range<Offset>,
+        reader: &mut ManifestReader,
+        aborted: &[AbortedTransaction],
+    ) -> Result<Vec<u8>> {
+        if gap.is_empty() {
+            return Ok(Vec::new());
+        }
         let mut aborts = Vec::new();
         let mut commits = Vec::new();
         let producers = self.inner.producers.lock();
@@ -113,16 +121,50 @@ impl Partition {
                 None => commits.push(marker(TransactionResult::Committed)),
             }
         }
+        drop(producers);
+        if gap.start.plus((aborts.len() + commits.len()) as u64) > gap.end {
+            commits = self.needed_commits(commits, &gap, reader)?;
+        }
         let mut batches = Vec::new();
         // The aborts were all in the gap, so they fit.
         for (marker, offset) in aborts.iter().chain(&commits).zip((gap.start.0..gap.end.0).map(Offset)) {
-            let epoch = manifest.epochs.iter().rfind(|(_, start)| *start <= offset).map(|(epoch, _)| *epoch);
+            let epoch = reader.manifest.epochs.iter().rfind(|(_, start)| *start <= offset).map(|(epoch, _)| *epoch);
             let mut batch = marker_batch(marker);
             set_base_offset(&mut batch, offset);
             set_leader_epoch(&mut batch, epoch.unwrap_or_default());
             batches.extend_from_slice(&batch);
         }
-        batches
+        Ok(batches)
+    }
+
+    /// Returns those of `commits` whose producer continues with an aborted transaction after `gap`, earliest first.
+    /// Their originals were lost, so there is room for them. The other transactions are committed without them.
+    fn needed_commits(
+        &self,
+        mut commits: Vec<EndTxnMarker>,
+        gap: &Range<Offset>,
+        reader: &mut ManifestReader,
+    ) -> Result<Vec<EndTxnMarker>> {
+        let mut needed = Vec::new();
+        let mut offset = gap.end;
+        while offset < reader.manifest.end && !commits.is_empty() {
+            let (chunk, index) = match self.download_at(reader, offset)? {
+                Download::Chunk(chunk, index) => (chunk, index),
+                Download::Unreadable(_, end) => {
+                    offset = end;
+                    continue;
+                }
+            };
+            for (header, _) in chunk.batches_from(offset) {
+                let passed = gap.start..header.next_offset();
+                for aborted in index.aborted.iter().filter(|aborted| passed.contains(&aborted.first_offset)) {
+                    needed.extend(commits.extract_if(.., |commit| commit.producer_id == aborted.producer_id));
+                }
+                commits.retain(|commit| Some(commit.producer_id) != header.producer_id());
+            }
+            offset = chunk.offsets.end;
+        }
+        Ok(needed)
     }
 
     /// Makes the partition of a read replica an empty log at the end of `manifest`. It has no producer state, so no
