@@ -35,7 +35,7 @@ pub enum RestoreMode {
 pub struct RestoreReport {
     /// The number of takeovers of the bucket, including this one and any that were interrupted.
     pub generation: u64,
-    /// The partitions of the tiered topics, except for internal topics.
+    /// The partitions of the tiered topics, except for internal topics and those whose manifest is unreadable.
     pub partitions: Vec<RestoredPartition>,
     /// The topics whose records are not in the bucket. They are restored empty, except that a read replica omits them.
     pub untiered_topics: Vec<String>,
@@ -83,8 +83,8 @@ pub struct UnreadableObject {
     pub key: String,
     /// Either [`TierProblem::Missing`] or [`TierProblem::Corrupt`].
     pub problem: TierProblem,
-    /// The affected offsets, or `None` for a manifest, without which the partition is restored empty. A partition that
-    /// was created just before the restore may never have had one.
+    /// The affected offsets, or `None` for a manifest, without which none of the records are restored. A partition
+    /// that was created just before the restore may never have had one.
     pub offsets: Option<Range<Offset>>,
 }
 

@@ -189,8 +189,6 @@ fn attach_recovers_a_partition_that_a_partial_takeover_has_skipped() {
     let (log, _) = fixture.builder("/new").restore_partial(RestoreMode::TakeOver).unwrap();
     assert_eq!(attach(&log, AttachMode::Write), [0; 0]);
     fixture.run(&log, 10);
-    // Records may have followed the uploaded ones.
-    log.partition((TOPIC, 0)).unwrap().acknowledge_corruption().unwrap();
     append(&log, 60..62);
     fixture.run(&log, 25);
     assert!(log.background_errors().is_empty(), "{:?}", log.background_errors());

@@ -15,7 +15,7 @@ use taffrail::testkit::LogTestExt;
 use taffrail::testkit::bucket::ListedPartition;
 use taffrail::tiering::RestoreMode::{ReadReplica, Rehearsal, TakeOver};
 use taffrail::tiering::{
-    MemoryObjectStore, ObjectStore, PutCondition, RestoreMode, RestoreReport, StoreFault, StoreMethod,
+    AttachMode, MemoryObjectStore, ObjectStore, PutCondition, RestoreMode, RestoreReport, StoreFault, StoreMethod,
 };
 use taffrail::types::LeaderEpoch;
 use taffrail::{
@@ -564,7 +564,8 @@ fn partial_restore_lacks_only_the_records_of_the_unreadable_object() {
             assert_eq!(log.partition(("history", 0)).unwrap().high_watermark(), Offset(3));
             let Some(lost) = offsets else {
                 fixture.run(&log, 5);
-                assert_eq!(committed(&log), Some(0));
+                assert!(report.partitions.iter().all(|restored| restored.partition.topic != TOPIC));
+                assert_eq!(committed(&log), Some(5));
                 assert!(keys.iter().all(|key| fixture.store.keys().contains(key)));
                 continue;
             };
@@ -601,6 +602,55 @@ fn transactions_keep_their_outcomes_if_any_object_is_lost() {
         let mut expected = vec![0, 2, 10];
         expected.retain(|number| !object.offsets.contains(&Offset(number * 2)));
         assert_eq!(read_all(&log), expected, "without {:?}", object.offsets);
+    }
+}
+
+#[test]
+fn commit_is_kept_if_its_gap_is_too_short_for_all_open_transactions() {
+    let (fixture, old) = uploaded(compacted_topic().segment_bytes(1 << 20), 0);
+    let mut producers = ["a", "b", "c"].map(|id| old.transactional_producer(id).open().unwrap());
+    // Each record fills an object.
+    let values = [0, 1, 2, 3, 4].map(|number| format!("{number:01100}"));
+    let record = |number: usize| Record::new(&values[number]).key(&values[number]);
+    let [first, second, third] = &mut producers;
+    let (first, second, committed) = (first.begin().unwrap(), second.begin().unwrap(), third.begin().unwrap());
+    first.send(TOPIC, record(0)).unwrap().wait().unwrap();
+    second.send(TOPIC, record(1)).unwrap().wait().unwrap();
+    committed.send(TOPIC, record(2)).unwrap().wait().unwrap();
+    committed.commit().unwrap();
+    let aborted = third.begin().unwrap();
+    for number in [3, 4] {
+        aborted.send(TOPIC, record(number)).unwrap().wait().unwrap();
+    }
+    aborted.abort().unwrap();
+    first.commit().unwrap();
+    second.commit().unwrap();
+    fixture.run(&old, 5);
+
+    let lost = listed(&fixture, TOPIC).objects.into_iter().find(|object| object.offsets.contains(&Offset(3)));
+    fixture.store.delete(&[lost.unwrap().key]).unwrap();
+    let (log, _) = read_only_builder(&fixture, "/new").restore_partial(Rehearsal).unwrap();
+    assert_eq!(read_all(&log), [0, 1, 2]);
+}
+
+#[test]
+fn takeover_without_a_manifest_reuses_no_uploaded_offset() {
+    for (config, topic) in [(tiered_topic(), TOPIC), (compacted_topic(), TOPIC), (tiered_topic(), "__consumer_offsets")]
+    {
+        let fixture = copy_bucket(&bucket_with_groups(config));
+        fixture.store.delete(&[listed(&fixture, topic).key]).unwrap();
+        let (log, _) = fixture.builder("/new").restore_partial(TakeOver).unwrap();
+        assert_eq!(log.partition((TOPIC, 0)).unwrap().log_end_offset(), Offset(40));
+        append(&log, 40..42);
+        fixture.run(&log, 5);
+        assert_eq!(log.describe_group("group").is_ok(), topic == TOPIC);
+        assert!(log.attach_store(AttachMode::Write).unwrap().lost_offsets.is_empty());
+        fixture.run(&log, 35);
+        let (copy, _) = read_only_builder(&fixture, "/copy").restore(Rehearsal).unwrap();
+        for log in [log, copy] {
+            assert!(read_all(&log).ends_with(&numbers(32..42)), "{topic}: {:?}", log.background_errors());
+            assert_eq!(committed(&log), Some(5), "{topic}");
+        }
     }
 }
 

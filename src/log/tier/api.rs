@@ -58,7 +58,8 @@ impl LogBuilder {
     ///
     /// - A compacted topic lacks their records, so keys and committed offsets can have earlier values again.
     /// - In any other topic, reading their offsets returns [`Error::Corrupt`].
-    /// - A partition whose manifest is unreadable starts empty, and does not upload.
+    /// - A partition whose manifest is unreadable has no records. After a takeover, it continues after its last data
+    ///   object, but neither uploads nor serves earlier offsets until [`Log::attach_store`] recovers them.
     ///
     /// # Errors
     ///

@@ -332,7 +332,6 @@ impl World<'_> {
         let Some((log, report)) = self.restore(&disk, RestoreMode::TakeOver) else { return };
         log.close().unwrap();
         self.store.give_up_damaged_objects();
-        self.has_started_over = self.oracle.census.offsets.is_none();
         self.is_old_copy = false;
         self.has_old_metadata = false;
         self.oracle.foreign.clear();

@@ -33,7 +33,7 @@ use crate::log::runtime::scheduler::Scheduler;
 use crate::log::startup::{NodeOptions, validate_cluster_id};
 use crate::partition::Partition;
 use crate::tiering::bucket::{Bucket, RestartPoint};
-use crate::tiering::format::{CATALOG_KEY, Catalog, CatalogTopic, PartitionPrefix};
+use crate::tiering::format::{CATALOG_KEY, Catalog, CatalogTopic, Manifest, PartitionPrefix};
 use crate::tiering::{RestoreMode, RestoreReport, RestoredPartition};
 use crate::types::{NodeId, TopicPartition};
 use crate::util::collections::SortedSet;
@@ -173,8 +173,11 @@ impl Restore<'_> {
         let mut restored = RestoredManifests::new();
         for ((topic, index), origin) in others.into_iter().zip(origins) {
             let name = TopicPartition::from((topic.name.as_str(), index));
-            let manifest = origin.point.as_ref().map(|point| Arc::clone(&point.manifest)).unwrap_or_default();
-            if topic.tier.is_some() {
+            let manifest = match &origin.point {
+                Some(point) => Arc::clone(&point.manifest),
+                None => Arc::new(Manifest { end: origin.end, ..Manifest::default() }),
+            };
+            if origin.point.is_some() {
                 let offsets = manifest.log_start..manifest.end;
                 contents.report.partitions.push(RestoredPartition { partition: name.clone(), offsets });
             }

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use super::source::{MAX_ATTEMPTS, Source};
 use crate::error::{Error, Result, TierProblem};
 use crate::partition::Partition;
-use crate::tiering::bucket::RestartPoint;
+use crate::tiering::bucket::{RestartPoint, unless_damaged};
 use crate::tiering::format::{Manifest, PartitionPrefix};
 use crate::tiering::{RestoreMode, UnreadableObject};
 use crate::types::Offset;
+use crate::util::collections::SortedMap;
 
 /// The objects that cannot be read.
 #[derive(Default, PartialEq, Eq)]
@@ -26,6 +27,8 @@ pub(super) struct Origin {
     /// `None` if the partition is not tiered, or its manifest is unreadable.
     pub(super) point: Option<RestartPoint>,
     pub(super) damage: Damage,
+    /// The offset at which the partition continues.
+    pub(super) end: Offset,
 }
 
 /// A new partition and its objects.
@@ -47,7 +50,7 @@ impl PartitionRestore<'_> {
             let mut damage = Damage::default();
             let point = self.attempt(&mut damage)?;
             if damage == previous || damage == Damage::default() {
-                return Ok(Origin { point, damage });
+                return Ok(Origin { point, damage, end: self.partition.log_end_offset() });
             }
             previous = damage;
         }
@@ -64,7 +67,9 @@ impl PartitionRestore<'_> {
             }
             Err(error) => {
                 damage.needed.push(self.unreadable(error, prefix.manifest_key(), None)?);
-                self.restart_without_producers(Arc::default())?;
+                // Only a takeover can attach the store, which makes the earlier offsets readable again.
+                let end = if mode == RestoreMode::TakeOver { self.end_of_objects()? } else { Offset::ZERO };
+                self.restart_without_producers(Arc::new(Manifest { end, ..Manifest::default() }))?;
                 return Ok(None);
             }
         };
@@ -124,6 +129,24 @@ impl PartitionRestore<'_> {
             }
         }
         Ok(unreadable)
+    }
+
+    /// Returns the offset after all data objects. One that is corrupt counts as a single offset.
+    fn end_of_objects(&self) -> Result<Offset> {
+        // The keys are sorted by their first offset, and only the objects of different claims overlap.
+        let mut last_by_claim = SortedMap::new();
+        for key in self.source.bucket.list_partition(self.prefix)? {
+            if let Some(id) = self.prefix.parse_key(&key).filter(|id| key == self.prefix.data_key(*id)) {
+                last_by_claim.insert(id.claim, id);
+            }
+        }
+        let now = self.source.scheduler.env().now().wall;
+        let mut end = Offset::ZERO;
+        for &id in last_by_claim.values() {
+            let scanned = unless_damaged(|| self.source.bucket.scan_object(self.prefix, id, now))?;
+            end = end.max(scanned.map_or(id.start.plus(1), |object| object.entry.end));
+        }
+        Ok(end)
     }
 
     fn missing(&self, key: String, offsets: Option<Range<Offset>>) -> UnreadableObject {
