@@ -262,7 +262,7 @@ impl SegmentList {
     pub(super) fn replace(&mut self, range: Range<usize>, new: impl ExactSizeIterator<Item = Arc<SegmentReader>>) {
         let new = new.map(Entry::new);
         if new.len() != range.len() {
-            let removed = self.split_off_sealed(range.start);
+            let removed = if range.start < self.sealed_count { self.split_off_sealed(range.start) } else { Vec::new() };
             let mut entries: Vec<_> = new.collect();
             entries.extend_from_slice(removed.get(range.len()..).unwrap_or_default());
             self.extend_sealed(entries);

@@ -587,7 +587,8 @@ impl LocalLog {
 
     fn publish_swapped(&self, old: &[Arc<SegmentReader>], new: &[Segment]) {
         self.published.update_view(|view| {
-            if let Some(index) = old.first().and_then(|first| view.segments.index_of(first)) {
+            // Segments that replace none come first.
+            if let Some(index) = old.first().map_or(Some(0), |first| view.segments.index_of(first)) {
                 let new_readers = new.iter().map(|segment| Arc::clone(segment.reader()));
                 view.segments.replace(index..index + old.len(), new_readers);
             }

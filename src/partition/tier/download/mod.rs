@@ -153,8 +153,8 @@ impl Partition {
                 let checksums = original_checksum(&last).zip(original_checksum(uploaded));
                 last.leader_epoch() == uploaded.leader_epoch() && checksums.is_none_or(|(ours, theirs)| ours == theirs)
             }
-            // Another replica may have compacted its log further.
-            None => self.is_replicated(),
+            // Another replica may have compacted its log further, and so may this one before a download.
+            None => self.is_replicated() || copy.is_own,
         };
         if is_same { Ok(()) } else { Err(copy.diverged("the manifest and the local log have different records")) }
     }

@@ -59,16 +59,25 @@ impl<'a> Rewrite<'a> {
         let writer = seal_segment(partition, last_segment.base_offset())?;
         let local = LocalCopy::new(partition);
         let view = &local.view;
-        let Some(end) = view.next_base(view.segment_index(last)) else { return Ok(None) };
-        let indexes = view.segment_index(first)..view.segment_index(last) + 1;
+        let first_index = view.segment_index(first);
+        let last_index = view.segment_index(last);
+        let (indexes, end) = match view.next_base(last_index) {
+            Some(end) => (first_index..last_index + 1, end),
+            // All records are lost, so the new segments go before the empty active one.
+            None if last_index == 0 && last < last_segment.base_offset() => (0..0, last_segment.base_offset()),
+            None => return Ok(None),
+        };
         let originals: Vec<_> = view.segments.range(indexes).cloned().collect();
-        let mut start = originals[0].base_offset();
+        let mut start = originals.first().map_or(end, |segment| segment.base_offset());
         let mut local_start = view.local_log_start;
         if is_compacted {
             // Such a log is never evicted, so any records before its first segment were lost.
             local_start = local_start.min(view.log_start().max(copy.offsets.start));
             start = start.min(local_start);
         } else if damaged < start {
+            return Ok(None);
+        }
+        if start == end {
             return Ok(None);
         }
         Ok(Some(Self {
@@ -182,7 +191,8 @@ impl<'a> Rewrite<'a> {
             add_ranges(&mut state.findings, &remaining);
         });
         inner.dir.save_findings()?;
-        if start < self.originals[0].base_offset() || self.local_start < self.local.view.local_log_start {
+        let starts_earlier = self.originals.first().is_none_or(|first| start < first.base_offset());
+        if starts_earlier || self.local_start < self.local.view.local_log_start {
             let local_start = self.local_start.max(view.log_start());
             inner.dir.write_checkpoint(CheckpointKind::LogStart, local_start)?;
             inner.published.update_view(|view| view.local_log_start = local_start);
