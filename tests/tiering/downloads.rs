@@ -16,7 +16,7 @@ use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{BatchBuilder, CleanupPolicy, IsolationLevel, Log, Offset, ReadOptions, Record, Result, TopicConfig};
 
 use crate::fixture::{Fixture, TOPIC, read_all, tiered_topic};
-use crate::restore::{numbers, upload_without_markers};
+use crate::restore::{compact_and_swap, numbers, upload_without_markers};
 use crate::support::bad_blocks::BadBlocks;
 use crate::support::cluster::{DIRECTORY, TestCluster};
 
@@ -334,6 +334,22 @@ fn repair_needs_the_store_for_uploaded_records() {
 }
 
 #[test]
+fn repair_lists_the_offsets_that_it_discards() {
+    for (base, has_store, expected) in [(11, true, None), (33, true, Some(40..44)), (33, false, Some(33..44))] {
+        let (fixture, log) = uploaded(plain());
+        append(&log, 40..50);
+        log.close().unwrap();
+        Damage::Lost(base).apply(&fixture.storage);
+        let expected = expected.map(|offsets| Offset(offsets.start)..Offset(offsets.end));
+        for mode in [RepairMode::DryRun, RepairMode::Write] {
+            let verifier = verifier(&fixture).discard_uploaded(true);
+            let verifier = if has_store { verifier.object_store(fixture.store.clone()) } else { verifier };
+            assert_eq!(verifier.repair(mode).unwrap().discarded_offsets[&(TOPIC, 0).into()], expected.as_slice());
+        }
+    }
+}
+
+#[test]
 fn loss_that_a_repair_has_accepted_does_not_pass_for_compaction() {
     for damage in [Damage::LostDirectory, Damage::Lost(11)] {
         let (fixture, log) = uploaded(compacted());
@@ -438,6 +454,28 @@ fn download_does_not_bring_back_deleted_keys() {
     fixture.run(&log, 5);
     compact(&log, 42);
     assert_eq!(read_all(&log), (0..1).chain(2..44).collect::<Vec<_>>());
+}
+
+#[test]
+fn download_continues_from_a_copy_that_is_compacted_further() {
+    let (fixture, log) = uploaded(compacted());
+    let outdated = fixture.storage.contents(segment(0)).unwrap();
+    for _ in 0..3 {
+        append(&log, 0..40);
+    }
+    log.upload(TIMEOUT).unwrap();
+    compact_and_swap(&fixture, &log);
+    log.close().unwrap();
+    for path in fixture.storage.paths() {
+        if path.starts_with("/log/events-0") && path.extension().is_some_and(|suffix| suffix == "log") {
+            fixture.storage.set_contents(path, &[]).unwrap();
+        }
+    }
+    fixture.storage.set_contents(segment(0), &outdated).unwrap();
+    let log = open(&fixture, CorruptionPolicy::Offline);
+    fixture.run(&log, 10);
+    assert!(log.recovery_problems().is_empty(), "{:?}", log.background_errors());
+    assert!(read_all(&log).ends_with(&numbers(0..40)));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use serde_json::{Value, json};
 use taffrail::Log;
-use taffrail::tools::verify::{LostSettings, RepairMode};
+use taffrail::tools::verify::{LostSettings, RepairMode, RepairReport};
 
 use crate::output::{Output, exit_code, note, note_dry_run};
 use crate::store::Store;
@@ -50,6 +50,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     for problem in &report.repaired {
         out.text(format_args!("{action}: {problem}"))?;
     }
+    print_downloads(&report, arguments, out)?;
     for problem in &report.remaining {
         out.text(format_args!("cannot repair: {problem}"))?;
     }
@@ -66,6 +67,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         "dry_run": !write,
         "repaired": problems_to_json(&report.repaired),
         "remaining": problems_to_json(&report.remaining),
+        "discarded_offsets": discarded_offsets_to_json(&report),
         "lost_settings": report.lost_settings.iter().map(lost_settings_to_json).collect::<Value>(),
         "originals": report.originals.as_ref().map(|path| path.to_string_lossy()),
     }))?;
@@ -77,6 +79,31 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         note_dry_run();
     }
     Ok(exit_code(report.remaining.is_empty() && !is_pending))
+}
+
+/// Prints what becomes of the damaged records of tiered partitions.
+fn print_downloads(report: &RepairReport, arguments: &Arguments, out: Output) -> Result<()> {
+    let (download, discard) =
+        if arguments.write { ("downloaded", "discarded") } else { ("would download", "would discard") };
+    for (partition, discarded) in &report.discarded_offsets {
+        for offsets in discarded {
+            out.text(format_args!("{discard}: offsets {}..{} of {partition}", offsets.start, offsets.end))?;
+        }
+        if arguments.store.is_given() {
+            let which = if discarded.is_empty() { "all" } else { "any other" };
+            out.text(format_args!("{download}: {which} damaged records of {partition}"))?;
+        }
+    }
+    Ok(())
+}
+
+fn discarded_offsets_to_json(report: &RepairReport) -> Value {
+    let mut partitions = serde_json::Map::new();
+    for (partition, discarded) in &report.discarded_offsets {
+        let ranges = discarded.iter().map(|offsets| json!({"start": offsets.start.0, "end": offsets.end.0}));
+        partitions.insert(partition.to_string(), ranges.collect());
+    }
+    partitions.into()
 }
 
 /// Returns `false` if `directory` is not a backup, or is too damaged to tell.

@@ -3,6 +3,7 @@
 //! The repair tool calls [`repair_partition`] with the result of the verifier. The *findings* are the stored record of
 //! unresolved corruption. Acknowledging them rewrites each affected segment without its unreadable batches.
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -31,11 +32,13 @@ pub(crate) fn is_affected_by_repair(partition: &VerifiedPartition, name: &str) -
 }
 
 /// Repairs the problems in `verified`. `log` is `None` for a partition that does not belong to a log.
+///
+/// Returns the offsets that were given up.
 pub(crate) fn repair_partition(
     storage: &Arc<dyn Storage>,
     verified: &VerifiedPartition,
     log: Option<LogContext>,
-) -> Result<()> {
+) -> Result<Vec<Range<Offset>>> {
     let path = &verified.path;
     let policy = CorruptionPolicy::Offline;
     let dir = match &log {
@@ -65,6 +68,10 @@ pub(crate) fn repair_partition(
     }
     #[cfg(feature = "tiering")]
     verified.tier.download_missing(&partition)?;
+    let findings = partition.inner.dir.corruption.findings();
+    let mut discarded: Vec<_> = findings.ranges.into_iter().map(|range| range.offsets).collect();
+    discarded.extend(findings.lost_offsets.filter(|lost| discarded.iter().all(|other| other.end != lost.end)));
+    discarded.retain(|offsets| !offsets.is_empty());
     partition.acknowledge_corruption()?;
     for segment in partition.inner.published.view().segments.iter() {
         // Loading the indexes rebuilds them if they are missing.
@@ -77,7 +84,7 @@ pub(crate) fn repair_partition(
         // Closing has marked the shutdown as clean. Undo that, so that the next open starts a new leader epoch.
         clean_shutdown_file::remove(&**storage, &path.join(clean_shutdown_file::NAME))?;
     }
-    Ok(())
+    Ok(discarded)
 }
 
 /// Adds the corrupt records of a replica to its findings, so that its node restores them when it starts.

@@ -25,6 +25,8 @@ pub(crate) struct StoredTier {
     pub(crate) local_log_start: Offset,
     /// The bucket from which a repair downloads lost records, and the topic's cleanup policy.
     pub(crate) download: Option<(Arc<Bucket>, CleanupPolicy)>,
+    /// The offset below which that bucket lists the records.
+    pub(crate) download_end: Offset,
 }
 
 impl StoredTier {

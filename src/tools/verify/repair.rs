@@ -176,6 +176,10 @@ impl Plan {
             // restore.
             if layout != Layout::ClusterNode && partition.problems.iter().all(is_repairable) {
                 plan.report.repaired.extend_from_slice(&partition.problems);
+                #[cfg(feature = "tiering")]
+                if let Some(offsets) = super::uploaded::offsets_to_discard(&partition) {
+                    plan.report.discarded_offsets.insert(partition.summary.partition.clone(), offsets);
+                }
                 plan.partitions.push(partition);
             } else {
                 plan.report.remaining.extend(partition.problems);
@@ -197,7 +201,7 @@ impl Plan {
     }
 
     /// Applies the plan to a locked log, after saving the original checkpoints and metadata.
-    fn repair_log(&self, log_dir: &LogDir, originals: &Originals<'_>) -> Result<()> {
+    fn repair_log(&mut self, log_dir: &LogDir, originals: &Originals<'_>) -> Result<()> {
         let storage = &log_dir.storage;
         originals.save(&log_dir.directory, &|name| name.ends_with("-checkpoint") || name == META_PROPERTIES_FILE)?;
         // An interrupted repair has already saved the original metadata log, and may have left a partial replacement.
@@ -218,7 +222,10 @@ impl Plan {
                 fail_on_corruption: false,
                 replicated: false,
             };
-            repair_partition(storage, partition, Some(context))?;
+            let discarded = repair_partition(storage, partition, Some(context))?;
+            if let Some(planned) = self.report.discarded_offsets.get_mut(&partition.summary.partition) {
+                *planned = discarded;
+            }
         }
         if let Some((raft_log, snapshot)) = &self.new_metadata {
             replace_metadata(log_dir, &checkpoints, raft_log, snapshot.as_ref())?;

@@ -44,6 +44,9 @@ pub struct RepairReport {
     pub repaired: Vec<Problem>,
     /// The problems that a repair cannot solve.
     pub remaining: Vec<Problem>,
+    /// The offsets that are given up in each tiered partition with damaged records. Its other damaged records are
+    /// downloaded. A dry run assumes that the objects in the store are intact.
+    pub discarded_offsets: BTreeMap<TopicPartition, Vec<Range<Offset>>>,
     /// The topics that must be configured again.
     pub lost_settings: Vec<LostSettings>,
     /// The directory with the original files, if anything was written. Delete it when you no longer need them.

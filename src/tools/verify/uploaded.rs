@@ -1,5 +1,6 @@
 //! Keeps a repair from giving up records that the object store may have.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::scan::{Layout, VerifiedDirectory};
@@ -28,11 +29,13 @@ impl UploadedRecords {
             let Some(tier) = partition.tier.id() else { continue };
             let name = &partition.summary.partition;
             if let Some(bucket) = &self.bucket
-                && knows_uploads(bucket, PartitionPrefix { tier, partition: name.partition }, partition)?
+                && let Some(end) =
+                    end_of_uploads(bucket, PartitionPrefix { tier, partition: name.partition }, partition)?
             {
                 let topic = image.and_then(|image| image.topic(&name.topic));
                 let policy = topic.map(|topic| topic.config.partition.cleanup_policy).unwrap_or_default();
                 partition.tier.download = Some((Arc::new(bucket.clone()), policy));
+                partition.tier.download_end = end;
             } else if !self.may_discard && may_have_lost_uploads(partition) {
                 let description = "the damaged records may be uploaded; repair or open the log with its object store, \
                                    or tell the repair to discard uploaded records";
@@ -43,16 +46,28 @@ impl UploadedRecords {
     }
 }
 
-/// Returns whether `bucket` has the partition's manifest, or shows that it has never had one.
-fn knows_uploads(bucket: &Bucket, prefix: PartitionPrefix, partition: &VerifiedPartition) -> Result<bool> {
-    let Some(manifest) = unless_damaged(|| bucket.manifest(prefix))? else { return Ok(false) };
-    if manifest.is_some() {
-        return Ok(true);
+/// Returns the damaged offsets that a repair cannot download, or `None` unless tiered records are damaged.
+pub(super) fn offsets_to_discard(partition: &VerifiedPartition) -> Option<Vec<Range<Offset>>> {
+    let losses = partition.problems.iter().filter(|problem| problem.kind == ProblemKind::Records);
+    let damaged: Vec<_> = losses.filter_map(|problem| problem.offsets.as_ref()).collect();
+    if damaged.is_empty() || partition.tier.id().is_none() {
+        return None;
     }
-    let Some(catalog) = bucket.catalog()? else { return Ok(false) };
+    let remaining = damaged.iter().map(|offsets| offsets.start.max(partition.tier.download_end)..offsets.end);
+    Some(remaining.filter(|offsets| !offsets.is_empty()).collect())
+}
+
+/// Returns the end of the partition's manifest, or 0 if `bucket` shows that it has never had one.
+fn end_of_uploads(bucket: &Bucket, prefix: PartitionPrefix, partition: &VerifiedPartition) -> Result<Option<Offset>> {
+    let Some(manifest) = unless_damaged(|| bucket.manifest(prefix))? else { return Ok(None) };
+    if let Some(manifest) = manifest {
+        return Ok(Some(manifest.value.end));
+    }
+    let Some(catalog) = bucket.catalog()? else { return Ok(None) };
     let is_listed = catalog.value.topics.iter().any(|topic| topic.tier == Some(prefix.tier));
     let is_new = partition.tier.file.is_some_and(|file| file.tiered_offset == Offset::ZERO);
-    Ok(is_listed && is_new && bucket.list(&prefix.to_string(), None)?.is_empty())
+    let has_no_uploads = is_listed && is_new && bucket.list(&prefix.to_string(), None)?.is_empty();
+    Ok(has_no_uploads.then_some(Offset::ZERO))
 }
 
 fn may_have_lost_uploads(partition: &VerifiedPartition) -> bool {
