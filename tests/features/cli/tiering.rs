@@ -73,7 +73,8 @@ fn repair_downloads_uploaded_records_unless_told_to_discard_them() {
         let workspace = tiered_orders();
         fs::remove_file(workspace.path("data/orders-0/00000000000000000020.log")).unwrap();
         assert_eq!(workspace.run("repair data --write").code, Some(1));
-        workspace.ok(&format!("repair data --write {flag}"));
+        let outcome = if expected.is_empty() { "discarded: offsets 20..21" } else { "downloaded: all" };
+        assert!(workspace.ok(&format!("repair data --write {flag}")).contains(outcome));
         assert_eq!(workspace.ok("consume data orders:0@20 --values"), expected);
     }
 }
@@ -111,6 +112,7 @@ fn restore_has_the_changes_of_earlier_commands() {
 
     let bucket = snapshot_directory(&workspace.path("bucket"));
     assert!(workspace.run("restore new --store bucket --take-over").success().stderr.contains("add --write"));
+    workspace.fails("restore data --store bucket --take-over", "data is not empty");
     workspace.fails("restore data --store bucket --rehearse", "data is not empty");
     workspace.ok("restore replica --store bucket --read-replica");
     assert_eq!(workspace.ok("consume replica orders --values --store bucket"), values(5));
@@ -164,6 +166,8 @@ fn restore_names_missing_objects_and_skips_them_on_request() {
     for path in files.keys().filter(|path| path.extension() == Some("data".as_ref())) {
         fs::remove_file(path).unwrap();
     }
+    workspace.fails("restore new --store bucket --take-over", "is missing (offsets 0..20 of orders-0)");
+    assert!(!workspace.ok("restore copy --store bucket --rehearse --partial").contains("restored: offsets"));
     workspace.fails("restore new --store bucket --take-over --write", "is missing (offsets 0..20 of orders-0)");
     let report = workspace.run("restore new --store bucket --take-over --write --partial --json").success().json();
     assert_eq!((&report["generation"], &report["unreadable_objects"][0]["problem"]), (&json!(1), &json!("missing")));

@@ -1,20 +1,27 @@
 //! `taffrail restore`: makes a log from a backup or from an object store.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::process::{self, ExitCode};
 use std::sync::Arc;
+use std::{env, fs};
 
 use serde_json::{Value, json};
 use taffrail::clock::{Clock as _, ManualClock, SystemClock};
 use taffrail::error::{LogDirProblem, TierProblem};
-use taffrail::tiering::{LoweredOffset, RestoreMode, RestoreReport, UnreadableObject};
+use taffrail::tiering::{LoweredOffset, RestoreMode, RestoreReport, RestoredPartition, UnreadableObject};
 use taffrail::tools::ReadOnlyLog;
-use taffrail::{Error, Log};
+use taffrail::{Error, Log, Offset};
 
 use crate::directory::{self, PausedLog};
 use crate::output::{Output, exit_code, note, note_dry_run, plural};
 use crate::store::{self, Store};
 use crate::{Result, backup};
+
+/// Marks an unfinished restore, which can be repeated.
+const RESTORE_MARKER_FILE: &str = "restore.taffrail";
+/// A directory that has only these counts as empty.
+const IGNORED_ENTRIES: [&str; 3] = [".lock", "lost+found", ".snapshot"];
 
 /// Make a log from a backup, or from the object store of a tiered log
 ///
@@ -93,20 +100,51 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 
 fn restore_from_store(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let dir = &arguments.dir;
-    // The clock stands still, so that retention deletes nothing.
-    let builder = directory::builder(dir, &arguments.store)?.clock(Arc::new(ManualClock::at(SystemClock.wall())));
     let mode = match arguments.mode {
         Mode { take_over: true, .. } => RestoreMode::TakeOver,
         Mode { read_replica: true, .. } => RestoreMode::ReadReplica,
         Mode { .. } => RestoreMode::Rehearsal,
     };
     if mode == RestoreMode::TakeOver && !arguments.write {
+        let (topics, report) = rehearse_takeover(arguments)?;
         out.text(format_args!("would restore to {}, and stop the original log from uploading", dir.display()))?;
-        out.json(&json!({"dry_run": true}))?;
-        note("note: stop the original log first; --rehearse shows what would be restored");
+        print_report(&topics, &report, /* is_dry_run */ true, out)?;
+        note("note: stop the original log first; a dry run does not test whether the store accepts writes");
         note_dry_run();
-        return Ok(ExitCode::SUCCESS);
+    } else {
+        let (topics, report) = restore_to(dir, mode, arguments)?;
+        out.text(format_args!("restored {} to {}", plural(topics.len(), "topic"), dir.display()))?;
+        print_report(&topics, &report, /* is_dry_run */ false, out)?;
     }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Checks the target, and makes all the downloads of a takeover into a temporary directory.
+fn rehearse_takeover(arguments: &Arguments) -> Result<(Vec<String>, RestoreReport)> {
+    let dir = &arguments.dir;
+    if dir.exists() && !dir.join(RESTORE_MARKER_FILE).exists() {
+        for entry in fs::read_dir(dir)? {
+            if !IGNORED_ENTRIES.contains(&&*entry?.file_name().to_string_lossy()) {
+                return Err(not_empty(dir).into());
+            }
+        }
+    }
+    let scratch = env::temp_dir().join(format!("taffrail-restore-{}-{}", process::id(), SystemClock.wall().0));
+    let builder = &mut fs::DirBuilder::new();
+    #[cfg(unix)]
+    std::os::unix::fs::DirBuilderExt::mode(builder, 0o700);
+    builder.create(&scratch).map_err(|error| format!("failed to create {}: {error}", scratch.display()))?;
+    let result = restore_to(&scratch, RestoreMode::Rehearsal, arguments);
+    if let Err(error) = fs::remove_dir_all(&scratch) {
+        note(format_args!("warning: failed to remove {}: {error}", scratch.display()));
+    }
+    result
+}
+
+/// Restores and closes a log. Returns its topics too.
+fn restore_to(dir: &Path, mode: RestoreMode, arguments: &Arguments) -> Result<(Vec<String>, RestoreReport)> {
+    // The clock stands still, so that retention deletes nothing.
+    let builder = directory::builder(dir, &arguments.store)?.clock(Arc::new(ManualClock::at(SystemClock.wall())));
     let result = if arguments.partial { builder.restore_partial(mode) } else { builder.restore(mode) };
     let (log, report) = match result {
         Err(Error::InvalidLogDir { reason: LogDirProblem::InvalidRestoreTarget, .. }) => {
@@ -116,14 +154,27 @@ fn restore_from_store(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     };
     let topics = log.list_topics();
     log.close()?;
-    out.text(format_args!("restored {} to {}", plural(topics.len(), "topic"), dir.display()))?;
-    print_report(&topics, &report, out)?;
-    Ok(ExitCode::SUCCESS)
+    Ok((topics, report))
 }
 
-fn print_report(topics: &[String], report: &RestoreReport, out: Output) -> Result<()> {
-    let offsets = report.partitions.iter().map(|found| (found.partition.clone(), found.offsets.clone())).collect();
-    store::print_offsets("restored", &offsets, out)?;
+/// Returns the offsets of a partition that are in none of the unreadable objects.
+fn readable_offsets(restored: &RestoredPartition, report: &RestoreReport) -> Vec<Range<Offset>> {
+    let mut readable = vec![restored.offsets.clone()];
+    let objects = report.unreadable_objects.iter().filter(|object| object.partition == restored.partition);
+    for lost in objects.filter_map(|object| object.offsets.as_ref()) {
+        let split = |Range::<Offset> { start, end }| [start..end.min(lost.start), start.max(lost.end)..end];
+        readable = readable.into_iter().flat_map(split).filter(|offsets| !offsets.is_empty()).collect();
+    }
+    readable
+}
+
+fn print_report(topics: &[String], report: &RestoreReport, is_dry_run: bool, out: Output) -> Result<()> {
+    let (restore, lower) = if is_dry_run { ("would restore", "would move") } else { ("restored", "moved") };
+    for restored in &report.partitions {
+        for Range { start, end } in readable_offsets(restored, report) {
+            out.text(format_args!("{restore}: offsets {start}..{end} of {}", restored.partition))?;
+        }
+    }
     for topic in &report.untiered_topics {
         out.text(format_args!("warning: topic {topic} was not tiered, so none of its records were restored"))?;
     }
@@ -134,10 +185,11 @@ fn print_report(topics: &[String], report: &RestoreReport, out: Output) -> Resul
         out.text(format_args!("warning: uploads were stuck, so groups may skip input whose output was not restored"))?;
     }
     for LoweredOffset { group, partition, committed, lowered, .. } in &report.lowered_offsets {
-        out.text(format_args!("moved group {group:?} back from offset {committed} to {lowered} of {partition}"))?;
+        out.text(format_args!("{lower} group {group:?} back from offset {committed} to {lowered} of {partition}"))?;
     }
+    let offsets = report.partitions.iter().map(|found| (found.partition.clone(), found.offsets.clone())).collect();
     out.json(&json!({
-        "dry_run": false,
+        "dry_run": is_dry_run,
         "topics": topics,
         "generation": report.generation,
         "offsets": store::offsets_to_json(&offsets),
