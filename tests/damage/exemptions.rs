@@ -14,7 +14,7 @@ use crate::oracle::Oracle;
 use crate::plan::Stop;
 
 const SEGMENT_LIST: &str = "segments.taffrail";
-const FIRST_FRAME_BYTES: usize = 18;
+pub(crate) const FIRST_FRAME_BYTES: usize = 18;
 
 /// "A batch's checksum does not cover its base offset", so a batch can move in a log that may have gaps.
 pub(crate) fn may_move(oracle: &Oracle<'_>, name: &TopicPartition) -> bool {

@@ -14,7 +14,7 @@ use taffrail::{Log, Offset, Partition, Result, Timestamp, TopicConfig};
 use super::exemptions;
 use super::formats::{Record, Records, records_in};
 use super::nodes::SECOND;
-use super::plan::{Step, Topic, Who};
+use super::plan::{Fault, Step, Topic, Who};
 use super::world::{INPUT, INPUT_RECORDS, World, report};
 use crate::damage::is_segment;
 use crate::machine::START;
@@ -285,6 +285,12 @@ impl World<'_> {
             if loss.partition.topic == self.plan.topic.name() && !self.reported_losses.contains(&loss) {
                 trace(format_args!("    {loss:?}"));
                 self.oracle.release(exemptions::given_up_by_election);
+                // The new leader has continued from the manifest.
+                if let Some(Offset(end)) = loss.first_offset
+                    && self.oracle.census.local.values().all(Records::is_empty)
+                {
+                    self.oracle.adopt_below(end);
+                }
                 self.reported_losses.push(loss);
             }
         }
@@ -306,7 +312,12 @@ impl World<'_> {
         match restored {
             Ok(restored) => Some(restored),
             Err(error) => {
-                let is_explained = self.store.is_down() || !self.store.damaged_keys().is_empty();
+                // An outdated manifest still lists deleted objects after a log has claimed it.
+                let was_outdated =
+                    self.plan.steps.iter().any(|step| matches!(step, Step::DamageBucket(_, Fault::Outdated)));
+                let lists_deleted_object = was_outdated && error.to_string().contains(" is missing (offsets");
+                let is_explained =
+                    lists_deleted_object || self.store.is_down() || !self.store.damaged_keys().is_empty();
                 assert!(is_explained, "an intact bucket cannot be restored: {error}");
                 report(Err(error))
             }

@@ -1,14 +1,18 @@
 //! All that the oracle tolerates: faults that no node has seen, and losses that an operator has accepted.
 
 use std::ops::Range;
+use std::path::Path;
 
 use taffrail::Offset;
+use taffrail::storage::{MemoryStorage, Storage as _};
 use taffrail::tiering::RestoreReport;
 
 use super::census::Census;
 use super::formats::Record;
 use super::oracle::Oracle;
 use super::store::Sighting;
+use crate::damage::{base_offset, is_segment};
+use crate::exemptions::FIRST_FRAME_BYTES;
 
 /// A committed manifest entry is evidence until the store contradicts it, and eviction need not reread any object.
 /// Returns whether the `holders` of an uploaded record knew of no fault in the bucket when they evicted it.
@@ -25,9 +29,22 @@ pub(super) fn lost_before_upload(oracle: &Oracle, record: &Record) -> bool {
     !oracle.uploaded.contains(record) && !oracle.census.is_available(record)
 }
 
-/// Nor has it anything to do with damage after the uploaded records, which a power loss makes "an unsynced tail".
-pub(super) fn cut_before_upload(record: &Record, census: &Census) -> bool {
-    census.cut.contains(record) && census.cut.is_disjoint(&census.listed) && !census.is_local(record)
+/// Nor has it anything to do with damage after the uploaded records, which a power loss makes "an unsynced tail". The
+/// cut must not start at an uploaded batch, as it does if it has any intact record up to the end of the manifest.
+pub(super) fn cut_after_uploads(record: &Record, census: &Census) -> bool {
+    let is_next = |cut: &Record| census.offsets.as_ref().is_some_and(|it| !it.is_empty() && cut.offset == it.end);
+    let starts_in_uploads = census.cut.iter().any(|cut| census.listed.contains(cut) || is_next(cut));
+    census.cut.contains(record) && !starts_in_uploads && !census.is_local(record)
+}
+
+/// Replication promises nothing if all replicas lose records, so one that has lost this record can be elected.
+pub(super) fn beyond_replication(oracle: &Oracle, record: &Record, before: &Census) -> bool {
+    let after = &oracle.census;
+    let has_lost_any = |node: &u32| before.local.get(node).is_some_and(|had| !had.is_subset(&after.local[node]));
+    let holders = after.holders(record);
+    !oracle.uploaded.contains(record)
+        && holders.len() < before.holders(record).len()
+        && holders.iter().all(has_lost_any)
 }
 
 /// Nothing shows that a manifest is outdated if the disks have forgotten the later uploads too. Their objects then look
@@ -35,6 +52,21 @@ pub(super) fn cut_before_upload(record: &Record, census: &Census) -> bool {
 pub(super) fn forgotten_everywhere(oracle: &Oracle, record: &Record) -> bool {
     let is_beyond_manifest = oracle.census.offsets.as_ref().is_some_and(|offsets| record.offset >= offsets.end);
     oracle.has_forgotten_uploads && is_beyond_manifest && !oracle.census.is_local(record)
+}
+
+/// "Only `segments.taffrail` tells a short segment from a compacted one", unless the bucket can restore the records.
+/// Returns whether a crash has left that file without the size of a sealed segment.
+pub(super) fn loss_resembles_compaction(disk: &MemoryStorage, directory: &Path) -> bool {
+    let file = disk.contents(directory.join("segments.taffrail")).unwrap_or_default();
+    let list = file.get(FIRST_FRAME_BYTES..).unwrap_or_default();
+    let is_valid = list.len() > 8 && list[4..8] == crc32fast::hash(&list[8..]).to_be_bytes();
+    let mut sealed = disk.list(directory).unwrap_or_default();
+    sealed.retain(|entry| is_segment(entry.name.as_ref()));
+    sealed.pop();
+    sealed.iter().any(|segment| {
+        let entry = [base_offset(segment.name.as_ref()).to_be_bytes(), segment.len.to_be_bytes()].concat();
+        !is_valid || !list.windows(entry.len()).any(|window| window == entry)
+    })
 }
 
 /// Attaching the store gives up the offsets that it lists, unless the bucket or the attaching node has them.

@@ -22,6 +22,8 @@ pub(super) struct Oracle {
     pub(super) has_forgotten_uploads: bool,
     /// The uploaded records that an old copy of the whole log has never had.
     pub(super) foreign: Records,
+    /// Those of them that its users would have released, if it had had them.
+    released_foreign: Records,
     /// The sightings at the latest census that the leader has had the time to tell its followers about.
     pub(super) announced: Vec<Sighting>,
 }
@@ -37,6 +39,7 @@ impl Oracle {
             disabled: Vec::new(),
             has_forgotten_uploads: false,
             foreign: Records::new(),
+            released_foreign: Records::new(),
             announced: Vec::new(),
         }
     }
@@ -52,11 +55,15 @@ impl Oracle {
     pub(super) fn release(&mut self, is_released: impl Fn(&Record, &Census) -> bool) {
         let known = self.census.local.values().flatten();
         self.committed.extend(known.filter(|record| is_released(record, &self.census)));
+        self.released_foreign.extend(self.foreign.iter().filter(|record| is_released(record, &self.census)));
         self.required.retain(|record| self.foreign.contains(record) || !is_released(record, &self.census));
     }
 
     /// Records that an old copy of the log has continued with the bucket's history. Its readers must then get that.
     pub(super) fn adopt_below(&mut self, tiered_offset: u64) {
+        for record in self.foreign.intersection(&self.released_foreign).filter(|record| record.offset < tiered_offset) {
+            self.required.remove(record);
+        }
         self.foreign.retain(|record| record.offset >= tiered_offset);
     }
 
@@ -94,7 +101,7 @@ impl Oracle {
             self.overwrite_with(*record);
         }
         self.uploaded.extend(after.restorable.difference(&before.restorable));
-        self.release(exemptions::cut_before_upload);
+        self.release(exemptions::cut_after_uploads);
         for record in &self.required {
             let is_unlisted = before.listed.contains(record) && !after.listed.contains(record);
             let is_unreachable = before.restorable.contains(record) && !after.restorable.contains(record);

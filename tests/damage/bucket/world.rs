@@ -154,16 +154,27 @@ impl<'a> World<'a> {
         self.acknowledge_elections();
         self.oracle.check(&self.census(), &self.store.sightings());
         self.oracle.announced = announced;
-        if let Some(Ok(leader)) = self.nodes.leader_log().map(|log| log.partition(self.name())) {
+        if let Some(Ok(leader)) = self.nodes.leader_log().map(|log| log.partition(self.name()))
+            && self.leader_has_latest_tier()
+        {
             self.oracle.adopt_below(leader.tiered_offset().unwrap_or_default().0);
         }
     }
 
+    /// An old copy of the log can have an earlier topic of the same name.
+    fn leader_has_latest_tier(&self) -> bool {
+        let (Some(leader), Some(prefix)) = (self.nodes.leader(), self.store.prefixes().pop()) else { return false };
+        let name = format!("tier-{}", prefix.split('/').next().unwrap());
+        self.nodes.disk(leader).paths().iter().any(|path| path.to_str().unwrap().contains(&name))
+    }
+
     pub(super) fn accept_damage(&mut self) {
+        let before = self.oracle.census.clone();
         self.oracle.accept(self.census());
         let mut required = self.oracle.required.clone();
         required.retain(|record| !exemptions::lost_before_upload(&self.oracle, record));
         required.retain(|record| !exemptions::forgotten_everywhere(&self.oracle, record));
+        required.retain(|record| !exemptions::beyond_replication(&self.oracle, record, &before));
         self.oracle.required = required;
     }
 
@@ -210,13 +221,17 @@ impl<'a> World<'a> {
         if fault == DiskFault::OldDisk && self.snapshot.disks.len() != self.nodes.select(Who::Everyone).len() {
             return;
         }
+        let directory = directory_of(self.plan.topic);
+        let resembles_compaction = self.plan.topic != Topic::Plain
+            && matches!(fault, DiskFault::MissingSegment | DiskFault::ShortenedSegment)
+            && nodes.iter().any(|node| exemptions::loss_resembles_compaction(&self.nodes.disk(*node), &directory));
         let is_alike = self.rng.bool();
         for node in nodes.iter().copied() {
             let rng = &mut if is_alike { self.rng.clone() } else { self.rng.fork() };
             match fault {
                 DiskFault::EmptyDisk => self.nodes.replace_disk(node, MemoryStorage::new(self.rng.u64(..))),
                 DiskFault::OldDisk => self.nodes.replace_disk(node, self.snapshot.disks[&node].snapshot()),
-                _ => damage_partition(&self.nodes.disk(node), &directory_of(self.plan.topic), fault, rng),
+                _ => damage_partition(&self.nodes.disk(node), &directory, fault, rng),
             }
         }
         if matches!(fault, DiskFault::OldDisk | DiskFault::EmptyDisk | DiskFault::MissingDirectory) {
@@ -224,6 +239,9 @@ impl<'a> World<'a> {
         }
         let affects_all_replicas = self.oracle.census.local.keys().all(|node| nodes.contains(node));
         self.accept_damage();
+        if resembles_compaction {
+            self.oracle.release(|record, census| !census.is_available(record));
+        }
         if (fault == DiskFault::OldDisk && affects_all_replicas)
             || (fault == DiskFault::EmptyDisk && nodes.contains(&0))
         {
