@@ -231,6 +231,15 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
                 return;
             }
         }
+        for request in &active.queue {
+            let had_waiter = match request {
+                QueuedRequest::Command(_, responder) => responder.wake(),
+                QueuedRequest::Marker(_, responder) => responder.wake(),
+            };
+            if had_waiter {
+                return;
+            }
+        }
     }
 
     /// Returns the number of requests that wait for a commit.
@@ -255,13 +264,9 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         }
     }
 
-    /// Returns the side effects that the shard requests, such as writing transaction markers, or none while it has
-    /// uncommitted changes.
-    pub(crate) fn actions(&self, now: ClockReading) -> Vec<M::Action> {
-        match &self.active {
-            Some(active) => active.runner.actions(now),
-            None => Vec::new(),
-        }
+    /// Returns the offset below which the shard's events are known to be committed.
+    pub(crate) fn committed_end(&self) -> Offset {
+        self.active.as_ref().map_or(Offset::ZERO, |active| active.runner.committed_end())
     }
 
     /// Returns the time at which the shard's next timer expires.

@@ -9,14 +9,12 @@
 //! because they may reflect uncommitted state. After a failed append or a loss of leadership, the runner's owner must
 //! fail the callers returned by [`StateMachineRunner::drain_responders`] and rebuild the runner from the log.
 //!
-//! A *responder* identifies the caller that waits for a reply. An *action* is a side effect that the state machine asks
-//! the owner to perform, such as writing transaction markers.
+//! A *responder* identifies the caller that waits for a reply.
 //!
 //! Invariants:
 //!
 //! - At most one batch is in flight.
 //! - Replies are released in command order.
-//! - Actions are returned only while all events are committed.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -195,9 +193,8 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
         self.deferred.drain(..).map(|deferred| deferred.responder).collect()
     }
 
-    /// Returns the state machine's actions, or none while it has uncommitted changes.
-    pub(crate) fn actions(&self, now: ClockReading) -> Vec<M::Action> {
-        if self.is_fully_committed() { self.state_machine.actions(now) } else { Vec::new() }
+    pub(crate) const fn committed_end(&self) -> Offset {
+        self.committed_end
     }
 
     /// Returns the time at which the state machine's next timer expires.

@@ -16,7 +16,7 @@ use crate::log::coordinator::shard_driver::Responder;
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::runtime::completion::Completion;
 use crate::log::runtime::next_deadline::earlier;
-use crate::log::state_machine::ProducerIdentity;
+use crate::log::state_machine::{ProducerIdentity, StateMachine};
 use crate::record::control::TransactionVersion;
 use crate::types::TopicPartition;
 use crate::util::collections::SortedMap;
@@ -99,9 +99,22 @@ impl TransactionContext {
         self.completed.notify();
     }
 
+    /// Returns the shard's actions, except for the markers whose decision is not committed yet. The other actions are
+    /// commands, which may depend on uncommitted state. A busy shard always has some.
+    fn ready_actions(&self, now: ClockReading) -> Vec<Action> {
+        let driver = &self.inner.driver;
+        let Some(shard) = driver.shard() else { return Vec::new() };
+        let mut actions = shard.actions(now);
+        actions.retain(|action| match action {
+            Action::WriteMarkers { id, .. } => shard.is_prepared_below(id, driver.committed_end()),
+            Action::AbortTimedOut { .. } | Action::Expire { .. } => true,
+        });
+        actions
+    }
+
     fn run_actions(&mut self, now: ClockReading, send_markers: SendMarkers<'_>) {
         let coordinator_epoch = self.inner.driver.coordinator_epoch();
-        for action in self.inner.driver.actions(now) {
+        for action in self.ready_actions(now) {
             match action {
                 Action::WriteMarkers { id, producer, outcome, partitions, is_epoch_bumped } => {
                     // The shard repeats this action until the transaction is complete, so send the markers only once.
@@ -167,8 +180,8 @@ impl CoordinatorKind for TransactionContext {
     }
 
     fn deadline(&self, now: ClockReading) -> Option<MonotonicTime> {
-        // The shard's timers cannot fire while it has uncommitted writes. In a cluster, the commit schedules this
-        // context again, so no deadline is needed. A standalone log needs the deadline in order to poll those writes.
+        // In a cluster, the commit of a write advances and schedules this context, so no deadline is needed until then.
+        // A standalone log needs the deadline in order to poll its writes.
         let driver = &self.inner.driver;
         if !driver.is_standalone() && driver.committed_shard().is_none() {
             return None;

@@ -1,6 +1,7 @@
 //! Transactions and transactional offset commits.
 
 mod atomicity;
+mod concurrency;
 mod offset_tracking;
 mod offsets;
 mod revoked_offsets;

@@ -70,8 +70,7 @@ impl StandaloneTransactions {
     ///
     /// The next command for `id` then completes the transaction, in the same append as its own events.
     fn sync_markers(&self, coordinator: &Arc<TransactionCoordinator>, context: &Mutex<TransactionContext>, id: &str) {
-        // Make the decision to commit or abort durable, and start to write the markers.
-        sync_shard(coordinator, context);
+        // The decision is durable, because the caller has a reply that depends on it. Start to write the markers.
         coordinator.advance(context);
 
         // Wait until the group coordinator has appended the markers for `__consumer_offsets`.

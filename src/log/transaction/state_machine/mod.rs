@@ -175,8 +175,8 @@ impl StateMachine for TransactionCoordinatorShard {
         }
     }
 
-    fn apply(&mut self, _context: EventContext, event: &Event) {
-        self.apply_event(event);
+    fn apply(&mut self, context: EventContext, event: &Event) {
+        self.apply_event(context.offset, event);
     }
 
     fn on_loaded(&mut self, now: ClockReading) {

@@ -9,7 +9,7 @@ use super::Event;
 use crate::clock::{JumpDetector, MonotonicTime};
 use crate::log::state_machine::ProducerIdentity;
 use crate::record::control::TransactionResult;
-use crate::types::{ProducerEpoch, ProducerId, Timestamp, TopicPartition};
+use crate::types::{Offset, ProducerEpoch, ProducerId, Timestamp, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 
 /// The state of a transactional id (Kafka: `TransactionState`).
@@ -94,8 +94,8 @@ pub(crate) enum BumpReason {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TransactionCoordinatorShard {
     transactions: SortedMap<String, TransactionEntry>,
-    /// The ids in the `Prepared` state, whose markers are pending.
-    prepared: SortedSet<String>,
+    /// The ids in the `Prepared` state, whose markers are pending, each with the offset of its latest record.
+    prepared: SortedMap<String, Offset>,
     /// The time at which each ongoing transaction times out.
     pub(super) deadlines: SortedMap<String, MonotonicTime>,
     /// The time of the next scan for expired ids.
@@ -118,12 +118,17 @@ impl TransactionCoordinatorShard {
     }
 
     pub(crate) fn is_prepared(&self, id: &str) -> bool {
-        self.prepared.contains(id)
+        self.prepared.contains_key(id)
+    }
+
+    /// Returns `true` if the transaction of `id` is prepared, by a record below `end`.
+    pub(crate) fn is_prepared_below(&self, id: &str, end: Offset) -> bool {
+        self.prepared.get(id).is_some_and(|offset| *offset < end)
     }
 
     /// Returns the transactions whose markers are pending.
     pub(super) fn prepared(&self) -> impl Iterator<Item = (&String, &TransactionEntry)> {
-        self.prepared.iter().filter_map(|id| self.transactions.get_key_value(id))
+        self.prepared.keys().filter_map(|id| self.transactions.get_key_value(id))
     }
 
     pub(super) fn is_valid_transition(&self, event: &Event) -> bool {
@@ -139,11 +144,11 @@ impl TransactionCoordinatorShard {
         }
     }
 
-    pub(super) fn apply_event(&mut self, event: &Event) {
+    pub(super) fn apply_event(&mut self, offset: Offset, event: &Event) {
         match event {
             Event::Updated { id, metadata, bump_reason } => {
                 if matches!(metadata.state, TransactionState::Prepared(_)) {
-                    self.prepared.insert(id.clone());
+                    self.prepared.insert(id.clone(), offset);
                 } else {
                     self.prepared.remove(id);
                 }
