@@ -47,7 +47,7 @@ pub(crate) enum InternalTopics {
     Unused,
     /// One partition each.
     Small,
-    /// Created on first use, with 50 partitions each.
+    /// Created on first use, with one partition each.
     Default,
 }
 

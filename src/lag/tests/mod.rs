@@ -14,7 +14,8 @@ use super::{GroupLag, LagAlert, LagMonitor, LagMonitorBuilder, MonitorRegistry, 
 use crate::clock::{Clock, ManualClock};
 use crate::config::{Retention, TopicConfig};
 use crate::error::Result;
-use crate::log::group::state_machine::{OFFSETS_PARTITIONS, OFFSETS_TOPIC, OffsetAndMetadata};
+use crate::log::group::state_machine::{OFFSETS_TOPIC, OffsetAndMetadata};
+use crate::log::metadata::internal_topics::STANDALONE_PARTITIONS;
 use crate::log::metadata::state_machine::Command;
 use crate::log::node::Node;
 use crate::log::state_machine::partition_for::partition_for;
@@ -109,7 +110,7 @@ impl Fixture {
 
     /// Returns the `__consumer_offsets` partition that stores `group`.
     fn offsets_partition(&self, group: &str) -> Partition {
-        self.partition(OFFSETS_TOPIC, partition_for(group, OFFSETS_PARTITIONS))
+        self.partition(OFFSETS_TOPIC, partition_for(group, STANDALONE_PARTITIONS))
     }
 
     /// Makes the group's coordinator unavailable by failing the fsync of a commit.

@@ -7,7 +7,7 @@ use super::batch_file::for_each_batch;
 use super::log_dir::LogDir;
 use crate::config::MAX_PARTITIONS;
 use crate::error::{DataError, Error, Result, TierProblem};
-use crate::log::metadata::internal_topics::internal_topic_config;
+use crate::log::metadata::internal_topics::KAFKA_PARTITIONS;
 use crate::log::metadata::state_machine::{MetadataImage, is_internal};
 use crate::log::state_machine::partition_for::partition_for;
 use crate::protocol::{decode_prefix, split_version};
@@ -82,7 +82,7 @@ fn plan_import(
     let highest_index = present.last().copied().unwrap_or(0);
     let mut partitions = highest_index.saturating_add(1);
     if is_internal(&topic) && existing.is_none() {
-        partitions = infer_partition_count(log_dir, &topic, names, partitions)?;
+        partitions = infer_partition_count(log_dir, names, partitions)?;
     }
     let first_new = image.topic(&topic).map_or(0, |existing| existing.config.partitions);
     let mut absent = Vec::new();
@@ -116,11 +116,11 @@ fn common_topic_id(log_dir: &LogDir, names: &[TopicPartition], existing: Option<
 }
 
 /// Infers the original partition count of an internal topic: the count for which each group id or transactional id
-/// hashes to the partition that stores it. Prefers the default count, and then the lowest.
+/// hashes to the partition that stores it. Prefers Kafka's default, and then the lowest.
 ///
 /// The directory names give only the lower bound `min_count`, because the last partitions may be on other brokers.
-fn infer_partition_count(log_dir: &LogDir, topic: &str, names: &[TopicPartition], min_count: u32) -> Result<u32> {
-    let preferred = internal_topic_config(topic).partitions.max(min_count);
+fn infer_partition_count(log_dir: &LogDir, names: &[TopicPartition], min_count: u32) -> Result<u32> {
+    let preferred = KAFKA_PARTITIONS.max(min_count);
     let max_count = MAX_PARTITIONS.min(min_count + MAX_TRAILING_ABSENT);
     let mut candidates = vec![preferred];
     for count in min_count..=max_count {

@@ -8,12 +8,13 @@
 use std::sync::Arc;
 
 use super::marker_write::MarkerWrite;
-use super::state_machine::{Action, Command, Reply, STATE_PARTITIONS, STATE_TOPIC, TransactionCoordinatorShard};
+use super::state_machine::{Action, Command, Reply, STATE_TOPIC, TransactionCoordinatorShard};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::ClusterConfig;
 use crate::log::coordinator::runtime::{CoordinatorContext, CoordinatorKind};
 use crate::log::coordinator::shard_driver::Responder;
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
+use crate::log::metadata::internal_topics::STANDALONE_PARTITIONS;
 use crate::log::runtime::completion::Completion;
 use crate::log::runtime::next_deadline::earlier;
 use crate::log::state_machine::{ProducerIdentity, StateMachine};
@@ -166,7 +167,7 @@ impl CoordinatorKind for TransactionContext {
     const TOPIC: &'static str = STATE_TOPIC;
 
     fn partition_count(cluster: Option<&ClusterConfig>) -> u32 {
-        cluster.map_or(STATE_PARTITIONS, |cluster| cluster.transaction_topic_partitions)
+        cluster.map_or(STANDALONE_PARTITIONS, |cluster| cluster.transaction_topic_partitions)
     }
 
     fn new(inner: CoordinatorContext<TransactionCoordinatorShard, Reply>) -> Self {

@@ -5,7 +5,8 @@
 //! settings and their partitions to the snapshot, all in version 0.
 
 use super::settings::Settings;
-use crate::log::metadata::state_machine::TopicImage;
+use crate::log::metadata::internal_topics::KAFKA_PARTITIONS;
+use crate::log::metadata::state_machine::{TopicImage, is_internal};
 use crate::protocol::{Encoder, Field};
 use crate::tools::kafka_metadata::{
     CONFIG, ConfigRecord, FRAME_VERSION, PARTITION, PRODUCER_IDS, PartitionRecord, ProducerIdsRecord, TOPIC,
@@ -23,8 +24,15 @@ pub(super) struct KafkaTopic {
 
 impl KafkaTopic {
     pub(super) fn new(topic: &TopicImage, settings: Settings) -> Self {
-        Self { name: topic.name.clone(), id: topic.id, partitions: topic.config.partitions, settings }
+        Self { name: topic.name.clone(), id: topic.id, partitions: partition_count(topic), settings }
     }
+}
+
+/// Returns the number of partitions that `topic` has in Kafka. An internal topic gets at least Kafka's default, because
+/// it cannot grow later.
+pub(super) fn partition_count(topic: &TopicImage) -> u32 {
+    let count = topic.config.partitions;
+    if is_internal(&topic.name) { count.max(KAFKA_PARTITIONS) } else { count }
 }
 
 /// Returns the values of the records that create `topics`. The first of `replicas` has the data, and is therefore the

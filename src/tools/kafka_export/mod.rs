@@ -336,7 +336,7 @@ impl<'a> Export<'a> {
         let exported = |name: &str| source.image.topic(name).filter(|topic| is_selected(&topic.name));
         let mut state_topics = Vec::new();
         for topic in internal {
-            let count = topic.config.partitions;
+            let count = bootstrap::partition_count(topic);
             let records = if topic.name == STATE_TOPIC {
                 coordinators.transaction_records(count, now, &mut maxima)
             } else {
@@ -411,7 +411,8 @@ impl<'a> Export<'a> {
             for (partition, records) in (0..).zip(partitions) {
                 let name = TopicPartition { topic: topic.name.clone(), partition };
                 let (bytes, end) = encode_batches(records.iter().map(to_record), Offset::ZERO, epoch, self.now)?;
-                target.create_partition(&name, topic.id, &source.join(name.to_string()))?;
+                let original = TopicPartition::from((topic.name.as_str(), partition % topic.config.partitions));
+                target.create_partition(&name, topic.id, &source.join(original.to_string()))?;
                 target.write_segment(&name, Offset::ZERO, &bytes)?;
                 end_offsets.insert(name, end);
             }

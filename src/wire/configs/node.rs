@@ -2,9 +2,9 @@
 
 use super::{describe_topic, throttles};
 use crate::error::{Error, Result};
-use crate::log::group::state_machine::OFFSETS_PARTITIONS;
+use crate::log::metadata::internal_topics::STANDALONE_PARTITIONS;
 use crate::log::metadata::state_machine::{default_min_isr, default_replication_factor};
-use crate::log::transaction::state_machine::{ID_EXPIRATION, MAX_TRANSACTION_TIMEOUT, STATE_PARTITIONS};
+use crate::log::transaction::state_machine::{ID_EXPIRATION, MAX_TRANSACTION_TIMEOUT};
 use crate::protocol::DescribedConfig;
 use crate::wire::context::RequestContext;
 use crate::wire::security::{Operation, Resource};
@@ -88,8 +88,8 @@ fn topic_defaults(context: &RequestContext) -> Vec<(&'static str, String)> {
 fn replication_settings(context: &RequestContext) -> Vec<(&'static str, String)> {
     let mut settings = Vec::new();
     let mut automatic_factor = 1;
-    let mut offsets_partitions = OFFSETS_PARTITIONS;
-    let mut transaction_partitions = STATE_PARTITIONS;
+    let mut offsets_partitions = STANDALONE_PARTITIONS;
+    let mut transaction_partitions = STANDALONE_PARTITIONS;
     if let Some(cluster) = context.node().env().cluster() {
         automatic_factor = default_replication_factor(&context.node().metadata().image());
         offsets_partitions = cluster.offsets_topic_partitions;

@@ -298,7 +298,7 @@ fn transaction_state_topic_is_internal(mode: Mode) {
     );
     assert_eq!(
         fixture.log.describe_topic(state_topic).unwrap().partitions.len(),
-        if fixture.is_remote() { 3 } else { 50 }
+        if fixture.is_remote() { 3 } else { 1 }
     );
     assert!(matches!(fixture.log.delete_topic(state_topic), Err(Error::InvalidName { .. })));
     assert!(matches!(fixture.log.add_partitions(state_topic, 60), Err(Error::InvalidName { .. })));
@@ -666,11 +666,8 @@ fn transaction_state_survives_compaction() {
     invoices.append(&mut batch).and_then(taffrail::partition::AppendInfo::wait).unwrap_err();
     fixture.storage.clear_faults();
     prepared.commit().unwrap();
-    let mut dropped = 0;
-    for index in 0..50 {
-        fixture.log.partition((state_topic, index)).unwrap().roll().unwrap();
-        dropped += fixture.log.compact((state_topic, index)).unwrap().records_dropped;
-    }
+    fixture.log.partition((state_topic, 0)).unwrap().roll().unwrap();
+    let dropped = fixture.log.compact((state_topic, 0)).unwrap().records_dropped;
     assert!(dropped > 300, "only {dropped} records were removed");
     let identities: Vec<_> = producers.iter().map(|producer| (producer.producer_id(), producer.epoch())).collect();
     drop(producers);

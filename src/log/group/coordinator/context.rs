@@ -13,9 +13,10 @@ use crate::config::{ClusterConfig, GroupConfig};
 use crate::log::coordinator::runtime::{CoordinatorContext, CoordinatorKind};
 use crate::log::coordinator::shard_driver::Input;
 use crate::log::group::state_machine::{
-    Action, AssignableTopic, Command, GroupCoordinatorShard, OFFSETS_PARTITIONS, OFFSETS_TOPIC, Reply, TopicsSnapshot,
+    Action, AssignableTopic, Command, GroupCoordinatorShard, OFFSETS_TOPIC, Reply, TopicsSnapshot,
 };
 use crate::log::metadata::cache::MetadataCache;
+use crate::log::metadata::internal_topics::STANDALONE_PARTITIONS;
 use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, TopicImage, is_internal};
 use crate::log::state_machine::StateMachine;
 use crate::partition::Partition;
@@ -83,7 +84,7 @@ impl CoordinatorKind for GroupContext {
     const TOPIC: &'static str = OFFSETS_TOPIC;
 
     fn partition_count(cluster: Option<&ClusterConfig>) -> u32 {
-        cluster.map_or(OFFSETS_PARTITIONS, |cluster| cluster.offsets_topic_partitions)
+        cluster.map_or(STANDALONE_PARTITIONS, |cluster| cluster.offsets_topic_partitions)
     }
 
     fn new(inner: CoordinatorContext<GroupCoordinatorShard, Reply>) -> Self {

@@ -8,7 +8,8 @@ use crate::clock::{Clock, ManualClock};
 use crate::config::{Durability, TopicConfig};
 use crate::consumer::MembershipManager;
 use crate::error::{DataError, GroupError};
-use crate::log::group::state_machine::{MemberConfig, MemberDetails, OFFSETS_PARTITIONS, PartitionSet, Subscription};
+use crate::log::group::state_machine::{MemberConfig, MemberDetails, PartitionSet, Subscription};
+use crate::log::metadata::internal_topics::STANDALONE_PARTITIONS;
 use crate::log::metadata::state_machine::Command as AdminCommand;
 use crate::log::node::Node;
 use crate::log::runtime::scheduled_task::ScheduledTask;
@@ -70,7 +71,7 @@ impl Fixture {
 
     fn offsets_partition(&self, group: &str) -> Partition {
         let topic = self.node.local_topics().get(OFFSETS_TOPIC).unwrap();
-        topic.partition(partition_for(group, OFFSETS_PARTITIONS)).unwrap().clone()
+        topic.partition(partition_for(group, STANDALONE_PARTITIONS)).unwrap().clone()
     }
 }
 

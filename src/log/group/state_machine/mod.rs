@@ -133,9 +133,6 @@ pub(crate) use validation::{check_details, check_group_id, check_timeout};
 /// The internal topic that stores group metadata and committed offsets.
 pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
 
-/// Partition count of a new offsets topic (Kafka's `offsets.topic.num.partitions`).
-pub(crate) const OFFSETS_PARTITIONS: u32 = 50;
-
 /// Maximum size of a committed offset's metadata (Kafka's `offset.metadata.max.bytes`).
 pub(crate) const MAX_OFFSET_METADATA_BYTES: usize = 4096;
 

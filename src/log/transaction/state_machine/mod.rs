@@ -58,9 +58,6 @@ pub(crate) use state::{BumpReason, TransactionCoordinatorShard, TransactionMetad
 /// The internal topic that stores transaction state.
 pub(crate) const STATE_TOPIC: &str = "__transaction_state";
 
-/// The partition count of [`STATE_TOPIC`] (Kafka: `transaction.state.log.num.partitions`).
-pub(crate) const STATE_PARTITIONS: u32 = 50;
-
 /// The batch size limit of [`STATE_TOPIC`], which fits a record that lists every partition of the largest transaction.
 pub(crate) const MAX_STATE_BATCH_BYTES: u32 = 16 << 20;
 

@@ -13,7 +13,7 @@ fn fetch(harness: &mut Harness, topics: &[&str], require_stable: bool) -> Result
 
 #[test]
 fn coordinator_partition_matches_kafka() {
-    let partition = crate::log::state_machine::partition_for::partition_for(GROUP, OFFSETS_PARTITIONS);
+    let partition = crate::log::state_machine::partition_for::partition_for(GROUP, 50);
     assert_eq!((OFFSETS_TOPIC, partition), ("__consumer_offsets", 9));
 }
 
