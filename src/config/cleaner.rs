@@ -80,6 +80,8 @@ impl CleanerConfig {
     /// Sets how long the cleaner waits when there is nothing to compact, and before it retries a partition after
     /// running out of disk space (Kafka: `log.cleaner.backoff.ms`). After other retriable errors, the wait is
     /// multiplied by the number of consecutive failures. Default: 15 s.
+    ///
+    /// An idle cleaner also wakes up after a large number of offset commits or transactions.
     #[doc(alias = "log.cleaner.backoff.ms")]
     pub const fn backoff(mut self, backoff: Duration) -> Self {
         self.backoff = backoff;

@@ -193,7 +193,7 @@ impl Node {
             Arc::clone(&env),
             Arc::clone(&scheduler),
             Arc::clone(&metadata),
-            Arc::clone(topics),
+            &log_manager,
             Arc::clone(&controller),
             options.groups,
         ));
@@ -208,7 +208,7 @@ impl Node {
             CoordinatorRuntime::new(
                 Arc::clone(&env),
                 Arc::clone(&scheduler),
-                Arc::clone(topics),
+                &log_manager,
                 Arc::clone(&controller),
             ),
             transaction_mode,

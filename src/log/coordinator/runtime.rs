@@ -30,6 +30,8 @@ use crate::config::ClusterConfig;
 use crate::error::{ClusterError, Error, ProtocolError, Result};
 use crate::log::leader::{Leader, LeaderCall};
 use crate::log::manager::local_topics::{LocalTopics, Target, Topic};
+use crate::log::manager::log_cleaner::LogCleaner;
+use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::controller_client::ControllerClient;
 use crate::log::metadata::internal_topics::internal_topic_config;
 use crate::log::replica::Replica;
@@ -51,6 +53,7 @@ pub(crate) struct CoordinatorRuntime<K> {
     env: Arc<Environment>,
     scheduler: Arc<Scheduler>,
     topics: Arc<LocalTopics>,
+    cleaner: Arc<LogCleaner>,
     controller: Arc<ControllerClient>,
     /// Indexed by partition. Unset until the state topic exists.
     contexts: OnceLock<Vec<Mutex<K>>>,
@@ -62,13 +65,14 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     pub(crate) fn new(
         env: Arc<Environment>,
         scheduler: Arc<Scheduler>,
-        topics: Arc<LocalTopics>,
+        log_manager: &LogManager,
         controller: Arc<ControllerClient>,
     ) -> Arc<Self> {
         Arc::new(Self {
             env,
             scheduler,
-            topics,
+            topics: Arc::clone(log_manager.topics()),
+            cleaner: Arc::clone(log_manager.cleaner()),
             controller,
             contexts: OnceLock::new(),
             next_deadline: NextDeadline::never(),
@@ -341,7 +345,9 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
                 _ => None,
             };
             let errors = Arc::clone(self.env.background_errors());
-            let driver = ShardDriver::new((K::TOPIC, index).into(), standalone, Arc::clone(self.env.clock()), errors);
+            let clock = Arc::clone(self.env.clock());
+            let driver =
+                ShardDriver::new((K::TOPIC, index).into(), standalone, clock, errors, Arc::clone(&self.cleaner));
             Mutex::new(K::new(CoordinatorContext { driver, pending_writes: Vec::new() }))
         };
         self.contexts.get_or_init(|| (0..topic.partition_count()).map(new_context).collect())

@@ -31,6 +31,7 @@ use super::state_machine_runner::{EventBatch, StateMachineRunner};
 use super::txn_marker::{MarkerResponder, TxnMarkerEntry};
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::error::{ClusterError, DataError, Error, ProtocolError, Result};
+use crate::log::manager::log_cleaner::LogCleaner;
 use crate::log::replica::Replica;
 use crate::log::runtime::background_errors::BackgroundErrors;
 use crate::log::runtime::completion::Completion;
@@ -81,6 +82,7 @@ pub(crate) struct ShardDriver<M: CoordinatorShard<Reply = Result<R>>, R> {
     source: ShardSource,
     clock: Arc<dyn Clock>,
     errors: Arc<BackgroundErrors>,
+    cleaner: Arc<LogCleaner>,
     active: Option<ActiveShard<M, R>>,
     /// Incremented on every load.
     load_count: u64,
@@ -134,6 +136,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         standalone: Option<Arc<Replica>>,
         clock: Arc<dyn Clock>,
         errors: Arc<BackgroundErrors>,
+        cleaner: Arc<LogCleaner>,
     ) -> Self {
         let source = match standalone {
             Some(replica) => ShardSource::Standalone(replica),
@@ -142,7 +145,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
                 name,
             },
         };
-        Self { source, clock, errors, active: None, load_count: 0, unloaded: Notify::default() }
+        Self { source, clock, errors, cleaner, active: None, load_count: 0, unloaded: Notify::default() }
     }
 
     pub(crate) const fn is_standalone(&self) -> bool {
@@ -537,6 +540,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
             builder.push(&record)?;
         }
         let appended = replica.partition().append_sealed(builder, AppendOrigin::Coordinator, Some(*epoch))?;
+        self.cleaner.on_internal_append(builder.size_bytes() as u64);
         // If another writer appended to the partition, the offsets that the shard has recorded are wrong.
         if appended.offsets.start != batch.base_offset {
             return Err(Error::LogEndOffsetMismatch { expected: batch.base_offset, actual: appended.offsets.start });

@@ -33,7 +33,7 @@ pub(crate) struct LoadedShard<M> {
 
 /// Replays `partition` up to its log end offset, including the records that are not committed yet.
 pub(crate) fn load_shard<M: CoordinatorShard + Default>(partition: &Partition) -> Result<LoadedShard<M>> {
-    // When disk space is short, compaction removes markers and tombstones early. If it does so during the replay, the
+    // Compaction removes markers early, and tombstones too if disk space is short. If it does so during the replay, the
     // shard may have seen a record but not its marker or tombstone, so the replay starts over. The loop terminates,
     // because the partition gets no new records until its shard is loaded.
     loop {

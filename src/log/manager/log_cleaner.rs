@@ -4,8 +4,13 @@
 //! it pauses after each step. If no partition needs compaction, it waits for the configured backoff. If compaction
 //! fails, the partition stores the error. Depending on the error, the partition is then skipped for a while or until it
 //! is reopened.
+//!
+//! The internal topics are replayed whenever their coordinators load, so they must stay small. The cleaner rolls their
+//! segments long before they are full, and the coordinators' appends end its backoff.
 
+use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::local_topics::{LocalTopics, Topic, Topics};
@@ -13,11 +18,12 @@ use super::metrics::report_compaction_metrics;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::CleanerConfig;
 use crate::error::{Error, Result};
+use crate::log::metadata::state_machine::is_internal;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Worker;
-use crate::partition::{CompactionReport, CompactionStatus, DirtyRatio, Partition};
+use crate::partition::{CompactionReport, CompactionStatus, DirtyRatio, EarlyRemoval, Partition};
 use crate::types::TopicId;
-use crate::util::sync::Mutex;
+use crate::util::sync::{Mutex, Signal};
 use crate::util::trace;
 
 /// The maximum number of bytes of I/O in one compaction step.
@@ -28,6 +34,10 @@ const STEPS_PER_SECOND: u64 = 20;
 const MIN_STEP_BYTES: u64 = 64 << 10;
 /// The first backoff of a node in a cluster.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+/// The minimum of [`internal_roll_bytes`].
+const MIN_INTERNAL_ROLL_BYTES: u64 = 128 << 10;
+/// What each local partition adds to [`internal_roll_bytes`].
+const INTERNAL_ROLL_BYTES_PER_PARTITION: u64 = 16 << 10;
 
 /// Schedules compaction across all partitions, like Kafka's `LogCleaner`.
 pub(crate) struct LogCleaner {
@@ -38,13 +48,65 @@ pub(crate) struct LogCleaner {
     /// The topic id and index of the partition being compacted. Locked for the duration of a step.
     in_progress: Mutex<Option<(TopicId, u32)>>,
     /// Has a lock of its own, so that `Log::next_tick` does not wait for a step.
-    next_run: Mutex<MonotonicTime>,
+    next_run: Mutex<NextRun>,
+    /// The bytes that the coordinators have appended since the cleaner last looked for work.
+    internal_bytes: AtomicU64,
+    signal: Arc<Signal>,
+}
+
+#[derive(Clone, Copy)]
+enum NextRun {
+    At(MonotonicTime),
+    /// At `end`, or as soon as the coordinators have appended `max_internal_bytes`.
+    AfterBackoff {
+        end: MonotonicTime,
+        max_internal_bytes: u64,
+    },
 }
 
 impl LogCleaner {
     pub(crate) fn new(env: Arc<Environment>, topics: Arc<LocalTopics>, config: CleanerConfig) -> Self {
         let now = env.clock().monotonic();
-        Self { env, topics, config, started_at: now, in_progress: Mutex::new(None), next_run: Mutex::new(now) }
+        Self {
+            env,
+            topics,
+            config,
+            started_at: now,
+            in_progress: Mutex::new(None),
+            next_run: Mutex::new(NextRun::At(now)),
+            internal_bytes: AtomicU64::new(0),
+            signal: Arc::new(Signal::new()),
+        }
+    }
+
+    /// Records that a coordinator has appended `bytes` to an internal topic.
+    pub(crate) fn on_internal_append(&self, bytes: u64) {
+        self.internal_bytes.fetch_add(bytes, Ordering::Relaxed);
+        if self.is_backoff_interrupted() {
+            self.signal.raise();
+        }
+    }
+
+    fn is_backoff_interrupted(&self) -> bool {
+        let NextRun::AfterBackoff { max_internal_bytes, .. } = *self.next_run.lock() else { return false };
+        self.internal_bytes.load(Ordering::Relaxed) >= max_internal_bytes
+    }
+
+    /// Rolls each partition of an internal topic that has enough new records for a compaction to halve it.
+    fn roll_internal_partitions(&self, topics: &Topics, now: ClockReading) {
+        self.internal_bytes.store(0, Ordering::Relaxed);
+        let min_bytes = internal_roll_bytes(topics);
+        let internal_topics = topics.values().filter(|topic| is_internal(&topic.name));
+        for partition in internal_topics.flat_map(|topic| topic.local_partitions()) {
+            let Some(backlog) = partition.compaction_backlog(now, EarlyRemoval::Nothing) else { continue };
+            if backlog.active_bytes < min_bytes || backlog.active_bytes <= backlog.clean_bytes {
+                continue;
+            }
+            match partition.roll() {
+                Ok(()) | Err(Error::Closed { .. }) => {}
+                Err(error) => self.env.background_errors().report("roll a segment for compaction", &error),
+            }
+        }
     }
 
     pub(crate) const fn config(&self) -> CleanerConfig {
@@ -88,7 +150,16 @@ impl Worker for LogCleaner {
     }
 
     fn next_run(&self) -> MonotonicTime {
-        *self.next_run.lock()
+        if self.is_backoff_interrupted() {
+            return self.started_at;
+        }
+        match *self.next_run.lock() {
+            NextRun::At(time) | NextRun::AfterBackoff { end: time, .. } => time,
+        }
+    }
+
+    fn signal(&self) -> Arc<Signal> {
+        Arc::clone(&self.signal)
     }
 
     /// Runs one compaction step, unless the cleaner is throttled or backing off.
@@ -101,17 +172,28 @@ impl Worker for LogCleaner {
         let topics = self.topics.snapshot();
         let previous = in_progress.take();
         let resumed = previous.and_then(|(topic_id, index)| find_partition(&topics, topic_id, index));
+        if resumed.is_none() {
+            self.roll_internal_partitions(&topics, now);
+        }
         let selected = resumed.or_else(|| dirtiest_partition(&topics, now));
         let Some(SelectedPartition { topic, index, partition }) = selected else {
-            *self.next_run.lock() = now.monotonic.after(self.backoff(now.monotonic));
+            let end = now.monotonic.after(self.backoff(now.monotonic));
+            *self.next_run.lock() = NextRun::AfterBackoff { end, max_internal_bytes: internal_roll_bytes(&topics) };
             return;
         };
-        match partition.compact_at(now, self.step_bytes()) {
+        *self.next_run.lock() = NextRun::At(now.monotonic);
+        let status = if is_internal(&topic.name) {
+            // Each transactional offset commit would otherwise leave a marker for `delete.retention.ms`.
+            partition.force_compaction_step(now, EarlyRemoval::Markers)
+        } else {
+            partition.compact_at(now, self.step_bytes())
+        };
+        match status {
             Ok(CompactionStatus::InProgress { bytes }) => {
                 *in_progress = Some((topic.id, index));
-                *self.next_run.lock() = self.throttled_until(now.monotonic, bytes);
+                *self.next_run.lock() = NextRun::At(self.throttled_until(now.monotonic, bytes));
             }
-            // `next_run` is unchanged, so the next partition is selected without delay.
+            // The next partition is selected without delay.
             Ok(CompactionStatus::Finished(report)) => report_compaction_metrics(&topic.name, &report),
             Ok(CompactionStatus::Idle) | Err(Error::Poisoned { .. } | Error::Closed { .. }) => {}
             Err(error) => trace::warn(self.env.directory(), || {
@@ -119,6 +201,19 @@ impl Worker for LogCleaner {
             }),
         }
     }
+}
+
+impl fmt::Debug for LogCleaner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LogCleaner").field("config", &self.config).finish_non_exhaustive()
+    }
+}
+
+/// Returns the size from which the active segment of an internal topic is rolled. It grows with the log, because each
+/// compaction follows a search of all partitions, and makes a running backup repeat its last passes over them.
+fn internal_roll_bytes(topics: &Topics) -> u64 {
+    let count = topics.values().flat_map(|topic| topic.local_partitions()).count();
+    MIN_INTERNAL_ROLL_BYTES.max(count as u64 * INTERNAL_ROLL_BYTES_PER_PARTITION)
 }
 
 /// The partition that the next compaction step works on.

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | flush (2) | a partition with unsynced data | syncs appends that no caller waits for |
 //! | timer | a deadline or [`Scheduler::wake`] | runs scheduled tasks, the coordinators and the [`Executor`] |
-//! | cleaner | its backoff or throttle expiring | compaction |
+//! | cleaner | its backoff or throttle expiring, or the coordinators | compaction |
 //! | maintenance | a fixed interval | reconciliation, retention, checkpoints, metrics |
 //! | lag (one per lag monitor) | its interval or a response | checks and alert callbacks |
 //! | network (in a cluster) | a frame | dispatches it, then runs the [`Executor`] |
@@ -76,6 +76,11 @@ pub(crate) trait Worker: Send + Sync {
     /// Returns how long the worker's thread sleeps before the next run.
     fn sleep_duration(&self, clock: &dyn Clock) -> Duration {
         self.next_run().since(clock.monotonic())
+    }
+
+    /// Returns the signal on which the worker's thread sleeps. The worker raises it if its next run becomes earlier.
+    fn signal(&self) -> Arc<Signal> {
+        Arc::new(Signal::new())
     }
 
     /// Does the work whose deadline has passed, if there is any.
@@ -613,10 +618,15 @@ impl Scheduler {
             self.spawn("taffrail-standby", move |scheduler| scheduler.standby_loop(&*network, &stop))?;
         }
         for worker in tasks.workers.iter().filter_map(Weak::upgrade) {
-            let stop = self.new_stop_signal();
+            let signal = worker.signal();
+            self.threads.lock().stop_signals.push(Arc::clone(&signal));
             self.spawn(worker.thread_name(), move |scheduler| {
                 let clock = &**scheduler.env.clock();
-                while !stop.wait(worker.sleep_duration(clock)) {
+                loop {
+                    signal.wait(worker.sleep_duration(clock));
+                    if scheduler.stopping.load(Ordering::Acquire) {
+                        break;
+                    }
                     worker.run(clock.now());
                 }
             })?;

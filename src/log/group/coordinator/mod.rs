@@ -28,7 +28,7 @@ use crate::log::group::state_machine::{
     Command, GroupCoordinatorShard, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberDetails,
     MemberReport, OFFSETS_TOPIC, OffsetAndMetadata, Reply, TopicsSnapshot,
 };
-use crate::log::manager::local_topics::LocalTopics;
+use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::controller_client::ControllerClient;
 use crate::log::runtime::completion::Completion;
@@ -64,11 +64,11 @@ impl GroupCoordinator {
         env: Arc<Environment>,
         scheduler: Arc<Scheduler>,
         metadata: Arc<MetadataCache>,
-        topics: Arc<LocalTopics>,
+        log_manager: &LogManager,
         controller: Arc<ControllerClient>,
         config: GroupConfig,
     ) -> Self {
-        let runtime = CoordinatorRuntime::new(Arc::clone(&env), Arc::clone(&scheduler), topics, controller);
+        let runtime = CoordinatorRuntime::new(Arc::clone(&env), Arc::clone(&scheduler), log_manager, controller);
         let shard_metadata = ShardMetadata::new(config, metadata);
         Self {
             env,
