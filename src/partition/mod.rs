@@ -474,6 +474,7 @@ impl Components {
         for segment in self.published.view().segments.iter() {
             segment.release_files();
         }
+        self.retention.pending_deletes().release_files();
         if let Some(manifest) = &self.dir.manifest {
             manifest.release_file();
         }

@@ -2,16 +2,16 @@
 
 use std::fs;
 use std::io::IoSlice;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::process::{Resource, Rlimit, setrlimit};
 use taffrail::config::{Durability, Retention};
 use taffrail::storage::{FileStorage, ReadMode, Storage};
 use taffrail::testkit::LogTestExt as _;
-use taffrail::{Log, Offset, ReadOptions, TopicConfig};
+use taffrail::{Log, Offset, ReadOptions, Record, TopicConfig};
 
 use crate::support::child::isolated;
-use crate::support::wal;
+use crate::support::{WATCHDOG, wal};
 
 /// The limit in bytes that `ulimit -v 4000000` sets.
 const ADDRESS_SPACE: u64 = 4_000_000 << 10;
@@ -124,4 +124,33 @@ fn tail_reads_remap_only_when_the_file_doubles() {
         assert_eq!(reads.windows(2).filter(|pair| pair[0].as_ptr_range().end != pair[1].as_ptr()).count(), 6);
         assert!(mapping_sizes(directory.path()).iter().all(|size| *size <= 8 << 20));
     });
+}
+
+fn open_files(directory: &Path) -> Vec<PathBuf> {
+    let descriptors = fs::read_dir("/proc/self/fd").unwrap();
+    let paths = descriptors.filter_map(|entry| fs::read_link(entry.unwrap().path()).ok());
+    paths.filter(|path| path.starts_with(directory)).collect()
+}
+
+#[test]
+fn small_log_needs_few_descriptors_and_none_once_it_is_closed() {
+    let directory = tempfile::tempdir().unwrap();
+    let log = open_and_use_log(&directory.path().join("data"), 1);
+    let mut consumer = log.consumer("g").subscribe(["orders"]).open().unwrap();
+    let records = consumer.poll(WATCHDOG).unwrap();
+    let mut producer = log.transactional_producer("a").open().unwrap();
+    let transaction = producer.begin().unwrap();
+    transaction.send("orders", Record::new("v")).unwrap().wait().unwrap();
+    transaction.abort().unwrap();
+    let count = open_files(directory.path()).len();
+    // The records outlive their segment.
+    let partition = log.raw_partition("orders", 0).unwrap();
+    partition.roll().unwrap();
+    log.partition(("orders", 0)).unwrap().delete_records(None).unwrap();
+
+    log.clone().close().unwrap();
+    let _ = partition.stats();
+    assert_eq!(open_files(directory.path()), Vec::<PathBuf>::new());
+    assert_eq!(records.iter().count(), 1);
+    assert!(count <= 30, "{count}");
 }

@@ -44,6 +44,14 @@ impl PendingDeletes {
         self.segments.lock().retain(PendingDelete::is_referenced);
     }
 
+    /// Closes the files of the segments that are still referenced.
+    pub(crate) fn release_files(&self) {
+        let readers: Vec<_> = self.segments.lock().iter().filter_map(|segment| segment.reader.upgrade()).collect();
+        for reader in readers {
+            reader.release_files();
+        }
+    }
+
     /// Returns the total size of the segments that are still referenced, and when the oldest was deleted.
     pub(crate) fn size_and_oldest(&self) -> (u64, Option<MonotonicTime>) {
         let segments = self.segments.lock();

@@ -25,8 +25,8 @@
 //! The same check finds a file that another process has truncated, unless a write since then has restored its length.
 //!
 //! The operating system may report a writeback error only once, to one descriptor. A file with unsynced writes is
-//! therefore never closed: the pool must sync it first. If that sync fails, the handle saves the error and returns it
-//! from the next `sync` call by its *owner*, the code that opened the file.
+//! therefore never closed while it is in use: the pool must sync it first. If that sync fails, the handle saves the
+//! error and returns it from the next `sync` call by its *owner*, the code that opened the file.
 
 use std::fmt;
 use std::fs;
@@ -749,10 +749,8 @@ impl StorageFile for FileHandle {
     }
 
     fn release(&self) {
-        if !platform::CAN_REPLACE_OPEN_FILES {
-            // Close even a dirty file, because it would obstruct the next owner. A later `sync` still flushes it.
-            self.synced_changes.fetch_max(self.changes.load(Ordering::Acquire), Ordering::AcqRel);
-        }
+        // Close even a dirty file, as dropping the handle would. A later `sync` still flushes it.
+        self.synced_changes.fetch_max(self.changes.load(Ordering::Acquire), Ordering::AcqRel);
         let result = self.try_close();
         if result == CloseResult::Closed {
             self.pool.record_close();
