@@ -80,8 +80,10 @@ pub enum ClusterError {
     /// A call timed out because this node found no active controller among the voters. The call may have taken effect.
     #[error("timed out without an active controller; check that a majority of the voters is running and reachable")]
     QuorumUnavailable,
-    /// Another node did not respond in time. The request may have taken effect.
-    #[error("node {node} did not respond in time; check that it is running and reachable")]
+    /// A node did not complete a request in time. The request may have taken effect.
+    ///
+    /// This can be the local node, if it was waiting for others.
+    #[error("node {node} could not complete the request in time; check that it is running and can reach its peers")]
     #[doc(alias = "REQUEST_TIMED_OUT")]
     #[non_exhaustive]
     RequestTimedOut {

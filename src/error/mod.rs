@@ -581,15 +581,21 @@ pub enum Error {
         partitions: u32,
     },
     /// A send in this transaction failed, so it cannot be committed. Abort it and retry in a new transaction.
-    #[error("cannot commit the transaction because a send failed ({cause}); abort it and begin a new one")]
+    #[error(
+        "cannot commit the transaction because a send failed ({cause}){}",
+        if ends_producer(cause) { "" } else { "; abort it and begin a new one" }
+    )]
     #[non_exhaustive]
     TransactionAbortable {
         /// The first error in the transaction.
         cause: Arc<Error>,
     },
     /// The transaction may or may not have been committed, so repeating it could duplicate its records.
-    /// `TransactionalProducer::begin` retries the commit.
-    #[error("the transaction may or may not have been committed ({cause}); call `begin` to retry the commit")]
+    /// `TransactionalProducer::begin` retries the commit, unless the producer was fenced or closed.
+    #[error(
+        "the transaction may or may not have been committed ({cause}){}",
+        if ends_producer(cause) { "" } else { "; call `begin` to retry the commit" }
+    )]
     #[non_exhaustive]
     CommitOutcomeUnknown {
         /// The error of the last attempt.
@@ -934,6 +940,17 @@ impl From<Error> for io::Error {
             _ => io::ErrorKind::Other,
         };
         Self::new(kind, error)
+    }
+}
+
+/// Returns `true` if `cause` tells the user to replace a transactional producer, so that no retry must be advised.
+fn ends_producer(cause: &Error) -> bool {
+    match cause {
+        Error::DeliveryUnknown { cause, .. } | Error::DeliveryTimedOut { cause, .. } => ends_producer(cause),
+        Error::ProducerFenced { .. }
+        | Error::Closed { .. }
+        | Error::Transaction(TransactionError::InvalidProducerIdMapping { .. }) => true,
+        _ => false,
     }
 }
 

@@ -209,3 +209,14 @@ fn misplaced_partition_directory_is_explained() {
         &format!("data/a-0 has topic id {other}, but its topic has id {id}; move it out of the log directory"),
     );
 }
+
+#[test]
+fn fenced_producer_is_only_advised_to_close() {
+    let fixture = ClientFixture::with_topic(Mode::Local, "t", 1);
+    let mut producer = fixture.log.transactional_producer("a").open().unwrap();
+    let transaction = producer.begin().unwrap();
+    fixture.log.transactional_producer("a").open().unwrap();
+    transaction.send("t", Record::new("v")).unwrap().wait().unwrap_err();
+    let message = transaction.send("t", Record::new("v")).unwrap_err().to_string();
+    assert!(message.contains("close this producer") && !message.contains("begin"), "{message}");
+}

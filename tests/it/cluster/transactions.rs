@@ -315,7 +315,10 @@ fn commit_that_is_fenced_on_a_retry_has_an_unknown_outcome() {
     let transaction = begin(&mut producer, "a");
     open(&fixture.cluster, fixture.leader);
     fixture.cluster.block(fixture.coordinator, 0);
-    assert_outcome_unknown(&transaction.commit());
+    let result = transaction.commit();
+    assert_outcome_unknown(&result);
+    let message = result.unwrap_err().to_string();
+    assert!(message.contains("close this producer") && !message.contains("retry"), "{message}");
     assert!(matches!(producer.begin(), Err(Error::ProducerFenced { .. })));
 }
 
