@@ -275,6 +275,7 @@ impl ConsumerBuilder {
     /// - [`Error::InvalidConfig`] if the consumer has both a subscription and a manual assignment or has neither, if a
     ///   timeout is not between 1 ms and 2^31 ms, or if `max_poll_records` is 0.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a manually assigned partition does not exist.
+    /// - A retriable error if the start offset is [`StartOffset::Latest`], and the node has not joined its cluster yet.
     /// - [`Error::Closed`] if the log is closed.
     pub fn open(self) -> Result<Consumer> {
         self.node.check_open()?;
@@ -297,6 +298,7 @@ impl ConsumerBuilder {
             let deadline = self.node.partitions().deadline(RetryPolicy::BestEffort);
             // The refresh is best effort: if it fails, the consumer opens with the metadata that this node has.
             let _ = self.node.scheduler().block_on(self.node.controller().sync_metadata(deadline));
+            self.node.check_metadata_loaded()?;
         }
         // Take the topic snapshot after the manual assignment, so that it includes those partitions.
         let mut initializer = PositionInitializer::new(self.start_offset, &self.node.local_topics().snapshot());

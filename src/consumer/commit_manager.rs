@@ -147,13 +147,7 @@ impl CommitManager {
         self.wait_for_pending(fetcher, session);
         self.txn_offsets.apply_outcome(fetcher.assignment_mut());
         fetcher.refresh_metadata()?;
-        let topic_ids = if let Ok(topic_ids) = resolve_topic_ids(fetcher, &offsets) {
-            topic_ids
-        } else {
-            // This node's metadata may be out of date.
-            fetcher.node().sync_metadata();
-            resolve_topic_ids(fetcher, &offsets)?
-        };
+        let topic_ids = resolve_topic_ids(fetcher, &offsets)?;
         self.send_commit_and_wait(fetcher, session, OffsetsWithTopicIds { offsets, topic_ids })
     }
 
@@ -602,9 +596,7 @@ fn route_properties(fetcher: &Fetcher) -> RouteProperties {
 fn resolve_topic_ids(fetcher: &Fetcher, offsets: &PartitionOffsets) -> Result<Vec<TopicId>> {
     let mut topic_ids = Vec::with_capacity(offsets.len());
     for (partition, _) in offsets {
-        let topic = fetcher.node().local_topics().get(&partition.topic)?;
-        // Only an existing partition has a route.
-        topic.route(partition.partition)?;
+        let topic = fetcher.node().find_topic(&partition.topic, Some(partition.partition))?;
         topic_ids.push(topic.id);
     }
     Ok(topic_ids)

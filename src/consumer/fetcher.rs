@@ -204,19 +204,10 @@ impl Fetcher {
     }
 
     fn not_assigned_error(&self, topic: &str, partition: Option<u32>) -> Error {
-        match self.check_exists(topic, partition) {
-            Ok(()) => Error::Request(RequestError::NotAssigned { topic: topic.to_owned(), partition }),
+        match self.node.find_known_topic(topic, partition) {
+            Ok(_) => Error::Request(RequestError::NotAssigned { topic: topic.to_owned(), partition }),
             Err(error) => error,
         }
-    }
-
-    /// Fails if the topic does not exist, or if `partition` is given and does not exist.
-    fn check_exists(&self, topic: &str, partition: Option<u32>) -> Result<()> {
-        let topic = self.node.local_topics().get(topic)?;
-        if let Some(partition_index) = partition {
-            topic.route(partition_index)?;
-        }
-        Ok(())
     }
 
     /// Returns the fetch position, or `None` if it is not initialized yet. If the position is not resolved to an offset

@@ -563,6 +563,9 @@ pub enum Error {
         reason: &'static str,
     },
     /// The topic does not exist.
+    ///
+    /// A node of a cluster returns a [retriable](ErrorKind::Retriable) error instead if it cannot confirm that with the
+    /// controller. Calls that never wait rely on the node's own metadata, once it has any.
     #[error("unknown topic {}", Abbreviated(name))]
     #[non_exhaustive]
     UnknownTopic {
@@ -1041,6 +1044,17 @@ impl Error {
             ErrorKind::Retriable => Self::FlushIncomplete { cause: Arc::new(self) },
             _ => self,
         }
+    }
+
+    /// Returns `true` if newer metadata could resolve the error.
+    #[cfg(feature = "log")]
+    pub(crate) const fn is_missing_metadata(&self) -> bool {
+        matches!(
+            self,
+            Self::UnknownTopic { .. }
+                | Self::UnknownPartition { .. }
+                | Self::Protocol(ProtocolError::MetadataNotLoaded)
+        )
     }
 
     /// Returns `true` if the cause is a file or directory that does not exist.

@@ -74,6 +74,9 @@ pub enum ProtocolError {
         /// The id of the node.
         node: NodeId,
     },
+    /// This node cannot tell yet which topics exist.
+    #[error("this node has not loaded the cluster's topics yet; retry, and check that it can reach the voters")]
+    MetadataNotLoaded,
     /// A node sent a request with an outdated node epoch (Kafka: broker epoch). It must register with the controller
     /// again.
     #[error("the registration of node {node} is not current; it must register again")]
@@ -117,6 +120,7 @@ impl ProtocolError {
             | Self::NotCoordinator { .. }
             | Self::NotController { .. }
             | Self::NodeUnavailable { .. }
+            | Self::MetadataNotLoaded
             | Self::StaleNodeEpoch { .. }
             | Self::StalePartitionEpoch { .. }
             | Self::IneligibleReplica { .. }

@@ -18,7 +18,8 @@ pub(crate) fn group_lag(node: &Node, monitors: &MonitorRegistry, group: &str) ->
         node.local_topics().get(&partition.topic).is_ok_and(|topic| topic.route(partition.partition).is_ok())
     };
     if !offsets.keys().all(is_known) {
-        node.sync_metadata();
+        // Without the controller, the lag covers the partitions that this node knows.
+        let _ = node.sync_metadata();
     }
     let topics = node.local_topics().snapshot();
     let assigned = match node.groups().describe(group) {

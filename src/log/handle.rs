@@ -623,7 +623,7 @@ impl Log {
     ///
     /// Returns [`Error::UnknownTopic`] if this node does not know the topic, or [`Error::Closed`] if the log is closed.
     pub fn partition_states(&self, topic: &str) -> Result<Vec<PartitionState>> {
-        let topic = self.node().local_topics().get(topic)?;
+        let topic = self.node().find_known_topic(topic, None)?;
         Ok(topic.routes.iter().map(|route| route.state.clone()).collect())
     }
 
@@ -670,14 +670,7 @@ impl Log {
 
     /// Returns the partition behind [`Log::partition`].
     pub(crate) fn raw_partition(&self, topic: &str, partition: u32) -> Result<Partition> {
-        let find = || self.node().local_topics().get(topic)?.partition(partition).cloned();
-        match find() {
-            Err(Error::UnknownTopic { .. } | Error::UnknownPartition { .. }) => {
-                self.node().sync_metadata();
-                find()
-            }
-            result => result,
-        }
+        self.node().find_topic(topic, Some(partition))?.partition(partition).cloned()
     }
 
     /// Recovers a partition that was poisoned by a failed write or sync.
@@ -704,6 +697,7 @@ impl Log {
     /// Returns the errors of [`Log::partition`] and [`Partition::compact_all`].
     pub fn compact(&self, partition: impl Into<TopicPartition>) -> Result<CompactionReport> {
         let TopicPartition { topic, partition } = partition.into();
+        self.node().find_topic(&topic, Some(partition))?;
         self.node().log_manager().cleaner().compact(&topic, partition)
     }
 

@@ -91,7 +91,7 @@ use super::startup::{BaseComponents, NodeOptions, open_standalone};
 #[cfg(feature = "tiering")]
 use super::tier::manager::UploadManager;
 use crate::clock::Clock;
-use crate::error::{CloseReason, Result};
+use crate::error::{CloseReason, Error, ProtocolError, Result};
 use crate::storage::checkpoint::properties::MetaProperties;
 use crate::types::TopicPartition;
 use crate::util::sync::{Mutex, MutexGuard, ProcessLocal};
@@ -205,12 +205,7 @@ impl Node {
             Arc::clone(&env),
             Arc::clone(scheduler.executor()),
             Arc::clone(&producer_ids),
-            CoordinatorRuntime::new(
-                Arc::clone(&env),
-                Arc::clone(&scheduler),
-                &log_manager,
-                Arc::clone(&controller),
-            ),
+            CoordinatorRuntime::new(Arc::clone(&env), Arc::clone(&scheduler), &log_manager, Arc::clone(&controller)),
             transaction_mode,
         );
         let transactions = Arc::new(TransactionClient::new(Arc::clone(&env), Arc::clone(&scheduler), coordinator));
@@ -414,22 +409,32 @@ impl Node {
     }
 
     /// Returns a topic, which must have `partition` if one is given. If either is unknown, catches up with the
-    /// controller's metadata and looks again.
+    /// controller's metadata and looks again. Only the controller can tell that a topic does not exist.
     pub(crate) fn find_topic(&self, name: &str, partition: Option<u32>) -> Result<Arc<Topic>> {
         if let Ok(topic) = self.find_known_topic(name, partition) {
             return Ok(topic);
         }
-        self.sync_metadata();
+        self.sync_metadata()?;
         self.find_known_topic(name, partition)
     }
 
     /// Like [`Self::find_topic`], but uses only the metadata that this node already has.
-    fn find_known_topic(&self, name: &str, partition: Option<u32>) -> Result<Arc<Topic>> {
+    pub(crate) fn find_known_topic(&self, name: &str, partition: Option<u32>) -> Result<Arc<Topic>> {
+        self.check_metadata_loaded()?;
         let topic = self.local_topics().get(name)?;
         if let Some(index) = partition {
             topic.route(index)?;
         }
         Ok(topic)
+    }
+
+    /// Fails if the node is closed, or has not received and applied any metadata since it started.
+    pub(crate) fn check_metadata_loaded(&self) -> Result<()> {
+        self.check_open()?;
+        match self.controller.cluster() {
+            Some(member) if !member.has_applied_metadata() => Err(Error::Protocol(ProtocolError::MetadataNotLoaded)),
+            _ => Ok(()),
+        }
     }
 
     pub(crate) const fn partitions(&self) -> &Arc<dyn PartitionClient> {
@@ -444,16 +449,15 @@ impl Node {
         &self.controller
     }
 
-    /// Catches up with the controller's metadata, or gives up if the controller does not respond soon.
-    pub(crate) fn sync_metadata(&self) {
-        // After a failure, the caller continues with the metadata that this node already has.
-        let _ = self.scheduler.block_on(self.sync_metadata_async());
+    /// Catches up with the controller's metadata, or fails if the controller does not respond soon.
+    pub(crate) fn sync_metadata(&self) -> Result<()> {
+        self.scheduler.block_on(self.sync_metadata_async())?
     }
 
     /// Like [`Self::sync_metadata`], but does not block the thread.
     pub(crate) fn sync_metadata_async(&self) -> impl Future<Output = Result<()>> + use<> {
         let controller = Arc::clone(&self.controller);
-        let deadline = self.env.request_deadline();
+        let deadline = self.env.request_deadline().min(self.env.api_deadline());
         async move { controller.sync_metadata(deadline).await }
     }
 

@@ -98,10 +98,9 @@ impl AsyncProducer {
                 Err(error) => error,
             };
             match &error {
-                Error::UnknownTopic { .. } | Error::UnknownPartition { .. } if !has_latest_metadata => {
+                _ if error.is_missing_metadata() && !has_latest_metadata => {
                     let metadata_sync = context.node.sync_metadata_async();
-                    // If the sync fails, the next attempt uses the metadata that the node already has.
-                    let _ = context.node.scheduler().run_for_client(metadata_sync).await?;
+                    context.node.scheduler().run_for_client(metadata_sync).await??;
                     has_latest_metadata = true;
                 }
                 Error::BufferExhausted { .. } => {

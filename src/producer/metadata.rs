@@ -88,7 +88,7 @@ impl ProducerMetadata {
         // Look up under the lock, so that an outdated result cannot discard a live topic's queues. If that happened,
         // the replacement queues would reuse sequence numbers, and the leader would acknowledge new batches as
         // duplicates.
-        let topic = match self.accumulator.context.node.local_topics().get(name) {
+        let topic = match self.accumulator.context.node.find_known_topic(name, None) {
             Ok(topic) => topic,
             Err(error) => {
                 drop(routes);

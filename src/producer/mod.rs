@@ -63,9 +63,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
+use crate::error::Result;
 #[cfg(doc)]
-use crate::error::{DataError, RequestError};
-use crate::error::{Error, Result};
+use crate::error::{DataError, Error, RequestError};
 use crate::log::node::Node;
 use crate::log::runtime::client_thread::ClientThread;
 use crate::log::runtime::executor::Task;
@@ -212,10 +212,8 @@ impl Producer {
         let record = record.borrow();
         let policy = self.context.config.buffer_full_policy;
         match self.send_with_policy(topic, record, policy, None) {
-            Err(Error::UnknownTopic { .. } | Error::UnknownPartition { .. })
-                if self.context.node.controller().can_metadata_lag() =>
-            {
-                self.context.node.sync_metadata();
+            Err(error) if error.is_missing_metadata() && self.context.node.controller().can_metadata_lag() => {
+                self.context.node.sync_metadata()?;
                 self.send_with_policy(topic, record, policy, None)
             }
             result => result,

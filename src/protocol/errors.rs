@@ -167,8 +167,11 @@ macro_rules! error_codes {
             match error {
                 $($(variant!(Error::$variant { .. } $(in $wrapper($reason))?) => $name,)+)*
                 // These errors are sent without details, and arrive as `NodeUnavailable`. If they arrived unchanged,
-                // the receiver would wrongly conclude that its own log is closed, forked or locked.
-                Error::Closed { .. } | Error::Forked | Error::Locked { .. } => BROKER_NOT_AVAILABLE,
+                // the receiver would wrongly conclude that its own log is closed, forked, locked or starting.
+                Error::Closed { .. }
+                | Error::Forked
+                | Error::Locked { .. }
+                | Error::Protocol(ProtocolError::MetadataNotLoaded) => BROKER_NOT_AVAILABLE,
                 Error::Remote { code: 0, .. } => UNKNOWN_SERVER_ERROR,
                 Error::Remote { code, .. } => *code,
             }
@@ -179,7 +182,10 @@ macro_rules! error_codes {
                 Remote { code, kind, message } = 100,
                 $($($variant $({ $($field),* })? $(in $wrapper($reason))? = $variant_code,)+)*
             }
-            except Error::Closed { .. } | Error::Forked | Error::Locked { .. }
+            except Error::Closed { .. }
+                | Error::Forked
+                | Error::Locked { .. }
+                | Error::Protocol(ProtocolError::MetadataNotLoaded)
         }
     };
 }

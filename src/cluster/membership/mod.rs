@@ -485,6 +485,10 @@ impl Membership for ClusterMember {
         Box::pin(self.publisher.sync(response_deadline, deadline))
     }
 
+    fn has_applied_metadata(&self) -> bool {
+        self.publisher.has_applied_image()
+    }
+
     fn allocate_producer_ids(&self, deadline: MonotonicTime) -> BoxFuture<'_, Result<Range<i64>>> {
         Box::pin(async move {
             // Wait for the first image, which is applied only after this node has registered. Until then, the node

@@ -79,6 +79,10 @@ impl MetadataPublisher {
         self.cache.image()
     }
 
+    pub(super) fn has_applied_image(&self) -> bool {
+        self.applied_version.load(Ordering::Acquire) > 0
+    }
+
     /// Returns the latest applied version at which the controller knew about all failed replicas. Heartbeats carry this
     /// version, so that a starting node stays fenced until it has reported those replicas.
     pub(super) fn ready_version(&self) -> u64 {

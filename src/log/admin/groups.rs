@@ -148,7 +148,8 @@ pub(crate) fn describe(node: &Node, name: &str) -> Result<GroupDescription> {
     // Assignments contain topic ids. If the coordinator knows a newer topic than this node, fetch its name.
     let is_unknown = |(topic_id, _partitions)| node.local_topics().get_by_id(topic_id).is_err();
     if description.members.iter().any(|member| member.target.topics().any(is_unknown)) {
-        node.sync_metadata();
+        // Without the controller, the assignments list the topics that this node knows.
+        let _ = node.sync_metadata();
     }
     let topics = node.local_topics().snapshot();
     Ok(group_description(description, &TopicNames::new(&topics), offsets))
@@ -161,8 +162,6 @@ pub(crate) fn reset_offsets(
     selector: PartitionSelector<'_>,
     target: OffsetResetTarget,
 ) -> Result<Vec<(TopicPartition, Offset)>> {
-    // The selection must include topics and partitions that were just created on another node.
-    node.sync_metadata();
     let current_offsets = node.groups().committed_offsets(name)?;
     let selected = select_partitions(node, name, selector, &current_offsets)?;
     let mut topic_ids = Vec::new();
@@ -208,7 +207,9 @@ fn select_partitions(
             Ok(current_offsets.keys().cloned().collect())
         }
         PartitionSelector::Topic(topic) => {
-            let count = node.find_topic(topic, None)?.partition_count();
+            // The selection must include partitions that were just created on another node.
+            node.sync_metadata()?;
+            let count = node.find_known_topic(topic, None)?.partition_count();
             let mut partitions = Vec::new();
             for index in 0..count {
                 partitions.push(TopicPartition::from((topic, index)));

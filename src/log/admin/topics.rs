@@ -58,17 +58,19 @@ pub struct PartitionsAdded {
 
 /// Combines a topic's metadata with the statistics from the leaders of its partitions.
 pub(crate) fn describe_topic(node: &Node, name: &str) -> Result<TopicDescription> {
-    // This also catches up with the controller if the topic is unknown. A failure is ignored, because a topic whose
-    // partitions are not open can still be described from the metadata.
-    let topic = node.find_topic(name, None).ok();
+    // This also catches up with the controller if the topic is unknown. A topic whose partitions are not open can still
+    // be described from the metadata.
+    let topic = node.find_topic(name, None);
     node.check_open()?;
     let image = node.metadata().image();
-    let metadata = image.topic(name).ok_or_else(|| Error::UnknownTopic { name: name.to_owned() })?;
+    let Some(metadata) = image.topic(name) else {
+        return Err(topic.err().unwrap_or_else(|| Error::UnknownTopic { name: name.to_owned() }));
+    };
     let mut partitions = Vec::new();
     let mut unavailable = SortedMap::new();
     let mut uncleanable = Vec::new();
     // The ids differ if the topic was recreated between the two lookups.
-    if let Some(topic) = topic
+    if let Ok(topic) = topic
         && topic.id == metadata.id
     {
         let mut queries = Vec::new();

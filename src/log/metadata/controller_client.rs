@@ -147,6 +147,9 @@ pub(crate) trait Membership: Any + Send + Sync {
     /// Waits until this node has applied the committed metadata. Fails early if the controller does not respond.
     fn sync_metadata(&self, deadline: MonotonicTime) -> BoxFuture<'_, Result<()>>;
 
+    /// Returns `false` from the start of this node until it has applied its first metadata.
+    fn has_applied_metadata(&self) -> bool;
+
     /// Requests a block of producer ids from the controller.
     fn allocate_producer_ids(&self, deadline: MonotonicTime) -> BoxFuture<'_, Result<Range<i64>>>;
 

@@ -279,7 +279,7 @@ fn replication_continues_while_the_controller_is_down() {
     let state = cluster.state("t", 0);
     let start = cluster.now();
     cluster.power_loss(0);
-    assert!(matches!(cluster.log(1).describe_topic("u"), Err(Error::UnknownTopic { .. })));
+    assert!(matches!(cluster.log(1).describe_topic("u"), Err(Error::Cluster(ClusterError::RequestTimedOut { .. }))));
     assert!(cluster.now().since(start) < 5 * SECOND);
     assert!(matches!(
         cluster.log(1).create_topic("u", TopicConfig::new()),
