@@ -247,19 +247,6 @@ impl Fetcher {
         Ok(position)
     }
 
-    /// Advances the background lookups of start offsets. Returns `true` if a lookup is still pending. That lookup
-    /// raises the poll's signal when it completes.
-    pub(super) fn poll_lookups(&mut self) -> bool {
-        let Some(prefetcher) = &mut self.prefetcher else { return false };
-        prefetcher.send(&self.assignment);
-        while prefetcher.receive(&mut self.assignment) {
-            prefetcher.send(&self.assignment);
-        }
-        self.assignment.states().iter().any(|state| {
-            !state.is_deleted() && state.prefetch.buffered.is_none() && state.fetch_position.is_awaiting_lookup()
-        })
-    }
-
     /// Returns the position for `start` without waiting for another node or the object store.
     pub(super) fn start_position(&self, index: usize, start: StartOffset) -> Result<FetchPosition> {
         let Some(spec) = start.lookup() else { return Ok(FetchPosition::Earliest) };

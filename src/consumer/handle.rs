@@ -155,12 +155,7 @@ use crate::util::sync::ProcessLocal;
 pub struct Consumer {
     pub(super) core: ProcessLocal<ConsumerCore>,
     pub(super) rebalancer: ProcessLocal<Rebalancer>,
-    /// Whether the first poll has finished waiting to join the group.
-    initial_join_done: bool,
 }
-
-/// Maximum time the first poll waits to join the group, in addition to its own timeout.
-const INITIAL_JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Keeps a short auto-commit interval from waking an idle poll constantly. If the next automatic commit is due within
 /// this time, the poll wakes up for it only if there are offsets to commit. If the commit is due later, the poll always
@@ -173,7 +168,7 @@ const ASYNC_COMMIT_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 impl Consumer {
     pub(super) fn new(core: ConsumerCore, listener: Option<Box<dyn RebalanceListener>>) -> Self {
         let rebalancer = ProcessLocal::new(Rebalancer::new(listener));
-        Self { core: ProcessLocal::new(core), rebalancer, initial_join_done: false }
+        Self { core: ProcessLocal::new(core), rebalancer }
     }
 
     /// Returns records from one partition, waiting up to `timeout` for some to become available.
@@ -181,20 +176,20 @@ impl Consumer {
     /// The result is empty if the timeout expires or the [waker](Self::waker) interrupts the wait. `Duration::MAX`
     /// waits indefinitely.
     ///
-    /// The first poll joins the group. It waits up to 30 seconds for the initial assignment before `timeout` starts, so
-    /// even `poll(Duration::ZERO)` returns any available records. Partitions owned by other members arrive only after
-    /// those members have polled. A blocked poll wakes up for assignment changes and for the same events as
-    /// [`Reader::poll`](crate::Reader::poll).
+    /// The first poll joins the group. In a standalone log, it writes the join itself, so even `poll(Duration::ZERO)`
+    /// returns any available records. The timeout does not interrupt such disk operations. Partitions owned by other
+    /// members arrive only after those members have polled. A blocked poll wakes up for assignment changes and for the
+    /// same events as [`Reader::poll`](crate::Reader::poll).
     ///
     /// Every poll applies assignment changes (see [`RebalanceListener`]) and then runs any scheduled
     /// [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit), including while it waits. A poll never returns
     /// records from a partition that the group could have reassigned to another member. The only exception is if
     /// [`Log::remove_static_member`](crate::Log::remove_static_member) removed this consumer while it was running.
     ///
-    /// In a cluster, the first poll also waits for the start offsets, but not for records from other nodes. Later polls
-    /// respect `timeout` even if the group's coordinator is unreachable. Automatic commits run in the background, and a
-    /// later poll returns their errors. No records are returned while a revocation waits for a commit, or once the
-    /// session has expired.
+    /// In a cluster, no poll waits for other nodes beyond `timeout`, so joining can take several polls. To fix where a
+    /// new consumer starts, poll until it has an [assignment](Self::assignment), and call [`Consumer::position`].
+    /// Automatic commits run in the background, and a later poll returns their errors. No records are returned while a
+    /// revocation waits for a commit, or once the session has expired.
     ///
     /// # Errors
     ///
@@ -203,13 +198,14 @@ impl Consumer {
     /// - [`GroupError::FencedInstanceId`] if another consumer took over the instance id,
     ///   [`GroupError::GroupMaxSizeReached`] if the group is full, or [`GroupError::InconsistentGroupProtocol`] if its
     ///   members use Kafka's classic protocol. These persist until [`Consumer::subscribe`] is called.
+    /// - A storage error, such as [`Error::Io`], if it keeps the consumer from joining or its session has expired. In a
+    ///   cluster, a retriable error instead, once the coordinator has been unavailable for
+    ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()). The consumer keeps trying, and these errors
+    ///   recur until it succeeds.
     /// - Any error from an automatic commit (see [`Consumer::commit`]) or from the rebalance listener.
     /// - [`Error::Closed`] if the log is closed.
     pub fn poll(&mut self, timeout: Duration) -> Result<ConsumerRecords> {
-        let is_ready = self.wait_for_initial_join()?;
-        if !is_ready {
-            return Ok(ConsumerRecords::default());
-        }
+        self.join_local_coordinator()?;
         poll_waiter::poll(self, timeout)
     }
 
@@ -242,54 +238,18 @@ impl Consumer {
         core.maybe_initialize_positions()
     }
 
-    /// Waits for the initial assignment and its start offsets on the first poll. Returns `false` if the waker
-    /// interrupted the wait.
-    fn wait_for_initial_join(&mut self) -> Result<bool> {
-        let deadline = self.core.now().after(INITIAL_JOIN_TIMEOUT);
-        if self.initial_join_done {
-            return Ok(true);
+    /// If the consumer has no partitions and needs no other node to get them, joins the group on this thread.
+    fn join_local_coordinator(&mut self) -> Result<()> {
+        let ConsumerCore { fetcher, session, .. } = &mut *self.core;
+        if !fetcher.assignment().states().is_empty() || fetcher.node().groups().route_properties().waits_for_peers {
+            return Ok(());
         }
-        let _listener = self.core.fetcher.node().scheduler().listen(self.core.fetcher.signal());
-        loop {
-            let was_member = self.has_joined();
-            self.prepare_fetch()?;
-            let has_positions = self.poll_start_positions();
-            let membership = self.core.session.membership();
-            // `prepare_fetch` has applied the assignment only if the consumer was already a member before it ran.
-            let has_assignment = was_member || membership.is_none();
-            if (has_assignment && has_positions) || self.core.now() >= deadline {
-                break;
-            }
-            if let Some(membership) = membership {
-                membership.wait_for_responses();
-            }
-            // If the consumer has just joined, apply its assignment without waiting.
-            let is_membership_unchanged = self.has_joined() == was_member;
-            if is_membership_unchanged {
-                let was_woken = self.core.fetcher.waker().take_wakeup();
-                if was_woken {
-                    return Ok(false);
-                }
-                let wake_at = self.next_wakeup(deadline);
-                self.core.fetcher.node().scheduler().wait(self.core.fetcher.signal(), wake_at);
-            }
+        fetcher.clear_error_partition();
+        fetcher.node().check_open()?;
+        if let Some(membership) = session.ensure_joined(fetcher)? {
+            membership.wait_for_responses();
         }
-        self.initial_join_done = true;
-        Ok(true)
-    }
-
-    /// Returns `true` if the consumer is a member of its group, or its partitions are assigned manually.
-    fn has_joined(&self) -> bool {
-        self.core.session.member_identity().is_ok()
-    }
-
-    /// Advances the lookups of start positions. Returns `true` if no position is waiting for another node.
-    fn poll_start_positions(&mut self) -> bool {
-        if self.core.initializer.is_waiting() {
-            return false;
-        }
-        let has_pending_lookups = self.core.fetcher.poll_lookups();
-        !has_pending_lookups
+        Ok(())
     }
 }
 
@@ -301,10 +261,13 @@ impl Pollable for Consumer {
     fn poll_once(&mut self) -> Result<FetchOutcome> {
         self.prepare_fetch()?;
         // The positions must not advance while a revocation waits for offset commits.
-        if self.core.commits.is_revoking() {
-            return Ok(FetchOutcome::Idle);
+        let outcome = if self.core.commits.is_revoking() { FetchOutcome::Idle } else { self.core.fetcher.fetch()? };
+        if matches!(outcome, FetchOutcome::Idle)
+            && let Some(membership) = self.core.session.membership()
+        {
+            membership.check_heartbeats()?;
         }
-        self.core.fetcher.fetch()
+        Ok(outcome)
     }
 
     fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime {
@@ -642,12 +605,7 @@ impl Consumer {
 
     fn resubscribe(&mut self, subscription: Subscription) -> Result<()> {
         self.core.fetcher.node().check_open()?;
-        self.core.session.subscribe(subscription)?;
-        // If the consumer has no membership, the next poll joins the group and waits like a first poll.
-        if self.core.session.membership().is_none() {
-            self.initial_join_done = false;
-        }
-        Ok(())
+        self.core.session.subscribe(subscription)
     }
 
     /// Leaves the group like [`Consumer::close`], but keeps the consumer usable.

@@ -10,6 +10,7 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use crate::clock::MonotonicTime;
 use crate::error::{CloseReason, Error, MembershipProblem, Result};
@@ -23,6 +24,9 @@ use crate::log::node::Node;
 use crate::log::runtime::scheduler::COMPLETION_POLL_INTERVAL;
 use crate::util::random::Random;
 use crate::util::sync::{self, Mutex, Signal};
+
+/// How long a poll waits for the coordinator of a standalone log to load, for example from an object store.
+const STANDALONE_COORDINATOR_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Manages one consumer's group membership.
 #[derive(Debug)]
@@ -103,6 +107,16 @@ impl MembershipManager {
     /// Returns `false` if the group could have reassigned this member's partitions by now.
     pub(crate) fn can_fetch(&self) -> bool {
         self.member.lock().readable(self.now()).is_some()
+    }
+
+    /// Fails if the consumer cannot read because its heartbeats fail. Returns each failure once.
+    pub(crate) fn check_heartbeats(&self) -> Result<()> {
+        let failure = self.member.lock().take_failure(self.now(), self.coordinator_timeout());
+        failure.map_or(Ok(()), Err)
+    }
+
+    fn coordinator_timeout(&self) -> Duration {
+        self.node.env().cluster().map_or(STANDALONE_COORDINATOR_TIMEOUT, |cluster| cluster.api_timeout)
     }
 
     /// Returns the identity for offset commits, or `None` if the consumer is not currently a member.
@@ -256,14 +270,19 @@ impl LocalMember for MembershipManager {
         }
         self.process_responses(now);
         self.schedule(now);
+        let has_failure = self.member.lock().has_failure(now, self.coordinator_timeout());
+        if has_failure {
+            self.signal.raise();
+        }
     }
 
     fn process_responses(&self, now: MonotonicTime) {
+        // Lock first, so that a poll cannot miss a response that another thread has taken but not applied yet.
+        let mut member = self.member.lock();
         let responses = self.take_responses();
         if responses.is_empty() {
             return;
         }
-        let mut member = self.member.lock();
         for (sequence, response) in responses {
             member.handle_response(now, sequence, response);
         }
@@ -330,7 +349,6 @@ impl OffsetsOwner for Ownership {
 #[cfg(all(test, not(loom)))]
 mod tests {
     use crate::util::collections::SortedSet;
-    use std::time::Duration;
 
     use super::*;
     use crate::clock::ManualClock;

@@ -192,7 +192,6 @@ impl PositionInitializer {
                     // One unstable offset fails the whole request, so ask again without that partition.
                     partitions.retain(|candidate| *candidate != partition);
                 }
-                Err(error) if !blocking && error.is_transient() => return Ok(None),
                 Err(error) => return Err(error),
                 Ok(committed) => return Ok(Some(committed.into_iter().collect())),
             }

@@ -365,10 +365,22 @@ impl ClientFixture {
         self.wait_if_empty(client, records)
     }
 
-    /// Like [`Self::try_poll`], but calls `poll(Duration::ZERO)`, which waits for the initial assignment.
+    /// Like [`Self::try_poll`], but first waits for the initial assignment.
     pub(crate) fn poll(&self, client: &mut dyn Poll) -> Result<ConsumerRecords> {
-        let records = self.poll_once(|| client.poll(Duration::ZERO))?;
+        let records = self.join(client)?;
         self.wait_if_empty(client, records)
+    }
+
+    /// Polls with a timeout of zero. In a cluster, polls for up to ten more seconds until the client has joined.
+    pub(crate) fn join(&self, client: &mut dyn Poll) -> Result<ConsumerRecords> {
+        let mut records = self.poll_once(|| client.poll(Duration::ZERO))?;
+        for _ in 0..500 {
+            if !self.is_remote() || client.has_joined() {
+                break;
+            }
+            records = client.poll(Duration::from_millis(20))?;
+        }
+        Ok(records)
     }
 
     /// Like [`Self::try_poll`], but first lets all requests complete, so that the result does not depend on which
@@ -421,7 +433,7 @@ impl ClientFixture {
 
     /// Waits for the initial assignment, then polls until no records are left.
     pub(crate) fn join_and_drain(&self, consumer: &mut Consumer) -> Vec<ConsumedRecord> {
-        [consumed(&self.poll_once(|| consumer.poll(Duration::ZERO)).unwrap()), self.drain(consumer)].concat()
+        [consumed(&self.join(consumer).unwrap()), self.drain(consumer)].concat()
     }
 
     /// Advances the clock by `seconds`, polling every 500 ms, and returns each consumer's records. Asserts that no
@@ -459,6 +471,10 @@ fn consumed(records: &ConsumerRecords) -> Vec<ConsumedRecord> {
 pub(crate) trait Poll {
     fn poll(&mut self, timeout: Duration) -> Result<ConsumerRecords>;
     fn try_poll(&mut self) -> Result<ConsumerRecords>;
+
+    fn has_joined(&self) -> bool {
+        true
+    }
 }
 
 impl Poll for Consumer {
@@ -468,6 +484,10 @@ impl Poll for Consumer {
 
     fn try_poll(&mut self) -> Result<ConsumerRecords> {
         self.try_poll()
+    }
+
+    fn has_joined(&self) -> bool {
+        self.member_id().is_some() || !self.assignment().is_empty()
     }
 }
 

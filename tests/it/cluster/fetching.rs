@@ -356,24 +356,27 @@ fn decompression_limit_applies_to_fetches_and_lookups_on_every_node() {
 }
 
 #[test]
-fn first_poll_of_a_member_resolves_the_latest_offset() {
+fn position_of_a_new_member_resolves_the_latest_offset() {
     let cluster = cluster_with_topic(3, 1);
     append(&cluster, 0, 2);
     cluster.set_faults(Faults::LOSSY);
     let mut consumer = cluster.log(0).consumer("g").subscribe(["t"]).start_offset(StartOffset::Latest).open().unwrap();
-    assert!(consumer.poll(Duration::ZERO).unwrap().is_empty());
+    while consumer.assignment().is_empty() {
+        assert!(consumer.poll(Duration::from_millis(1)).unwrap().is_empty());
+    }
+    consumer.position(("t", 0)).unwrap();
     append(&cluster, 0, 1);
     let records = consumer.poll(LONG).unwrap();
     assert_eq!(records.iter().map(|record| record.offset().0).collect::<Vec<_>>(), [2]);
 }
 
 #[test]
-fn first_poll_with_zero_timeout_returns_records_of_a_local_leader() {
+fn first_poll_returns_records_of_a_local_leader() {
     let cluster = cluster_with_topic(3, 1);
     append(&cluster, 0, 2);
     let log = cluster.log(cluster.leader("t", 0));
     for builder in [log.consumer("assigned").assign([("t", 0)]), log.consumer("subscribed").subscribe(["t"])] {
-        assert_eq!(builder.open().unwrap().poll(Duration::ZERO).unwrap().next_offset(), Offset(2));
+        assert_eq!(builder.open().unwrap().poll(LONG).unwrap().next_offset(), Offset(2));
     }
 }
 

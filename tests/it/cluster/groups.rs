@@ -64,8 +64,12 @@ fn subscriber(cluster: &TestCluster, node: u32) -> ConsumerBuilder {
 
 fn join(builder: ConsumerBuilder) -> Consumer {
     let mut consumer = builder.open().unwrap();
-    consumer.poll(Duration::ZERO).unwrap();
-    assert!(consumer.member_id().is_some());
+    while consumer.member_id().is_none() {
+        consumer.poll(Duration::from_millis(1)).unwrap();
+    }
+    for partition in consumer.assignment() {
+        consumer.position(partition).unwrap();
+    }
     consumer
 }
 
@@ -252,13 +256,7 @@ fn poll_respects_its_timeout_while_the_coordinator_is_unreachable() {
         }
     };
     poll_repeatedly(&mut member);
-
-    // A consumer's first poll is an exception: it waits for the committed offsets until that request times out.
-    let mut consumer = manual_consumer(&cluster, node);
-    let start = cluster.now();
-    assert!(consumer.poll(Duration::ZERO).unwrap().is_empty());
-    assert!(cluster.now().since(start) <= 5 * SECOND + MOMENT);
-    poll_repeatedly(&mut consumer);
+    poll_repeatedly(&mut manual_consumer(&cluster, node));
     assert!(!errors.is_empty(), "the automatic commit should time out");
     assert!(errors.iter().all(|error| error.kind() == ErrorKind::Retriable), "{errors:?}");
 }

@@ -33,22 +33,27 @@ fn disconnected_consumer_stops_at_lease_expiry_and_resumes() {
     });
     // The failed write for this join makes the coordinator unavailable.
     let mut second = fixture.member("orders").open().unwrap();
-    second.try_poll().unwrap();
+    second.try_poll().unwrap_err();
     let mut total = 1;
     for elapsed_secs in 1..=60 {
         fixture.advance(Duration::from_secs(1));
-        let count = first.try_poll().unwrap().records().count();
+        let result = first.try_poll();
+        let count = result.as_ref().map_or(0, |records| records.records().count());
         total += count;
         // The lease lasts about as long as the default session timeout of 45 seconds.
         match elapsed_secs {
             0..40 => assert_eq!(count, 1, "{elapsed_secs}"),
-            50.. => assert_eq!(count, 0, "{elapsed_secs}"),
+            50.. => assert!(result.is_err(), "{elapsed_secs}"),
             _ => {}
         }
     }
     assert_eq!(first.position(("orders", 0)).unwrap().offset, Offset(total as u64));
     assert!(first.commit().is_err());
     fixture.storage.clear_faults();
+    // A poll returns the error of the last heartbeat until another has succeeded.
+    for _ in 0..6 {
+        fixture.advance(Duration::from_millis(100));
+    }
     let consumed = fixture.poll_for(&mut [&mut first, &mut second], 10);
     let remaining: Vec<_> = consumed[0].iter().map(|(_, offset)| *offset).collect();
     assert_eq!(remaining, (total as u64..100).collect::<Vec<_>>(), "the partition should not have been reassigned");

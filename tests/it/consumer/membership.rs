@@ -327,7 +327,8 @@ fn waker_interrupts_join(mode: Mode) {
         storage.fail_when(move |operation| is_offsets_topic(&operation.path).then_some(Fault::Io));
     }
     consumer.waker().wake();
-    assert!(consumer.poll(Duration::MAX).unwrap().is_empty());
+    // A standalone log has no other coordinator to wait for.
+    assert_eq!(consumer.poll(Duration::MAX).is_ok(), fixture.is_remote());
     assert_eq!(consumer.member_id(), None);
     fixture.storages().iter().for_each(MemoryStorage::clear_faults);
     consumer.waker().wake();

@@ -31,6 +31,7 @@
 
 use std::time::Duration;
 
+use super::OFFSETS_TOPIC;
 use super::partition_set::PartitionSet;
 use super::protocol::{
     Epoch, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, Incarnation, MemberDetails, MemberIdentity,
@@ -38,7 +39,7 @@ use super::protocol::{
 };
 use super::stepped_clock::SteppedClock;
 use crate::clock::MonotonicTime;
-use crate::error::{Error, GroupError, MembershipProblem, RequestError, Result};
+use crate::error::{ClusterError, Error, GroupError, MembershipProblem, RequestError, Result};
 use crate::types::TopicId;
 use crate::util::random::Random;
 
@@ -100,6 +101,10 @@ pub(crate) struct MemberStateMachine {
     in_flight: Option<InFlightHeartbeat>,
     /// Number of consecutive heartbeats resent for lack of a response.
     retries: u32,
+    /// The time on `clock` since which heartbeats have been sent without success.
+    unsuccessful_since: Option<Duration>,
+    /// The error of the latest heartbeat, unless a poll has returned it.
+    heartbeat_error: Option<Error>,
     /// The partitions that the consumer owns as of its last poll.
     owned: PartitionSet,
     /// The assignment from the latest response. Polls bring `owned` in line with it.
@@ -165,6 +170,8 @@ impl MemberStateMachine {
             last_incarnation: None,
             in_flight: None,
             retries: 0,
+            unsuccessful_since: None,
+            heartbeat_error: None,
             owned: PartitionSet::default(),
             offered: PartitionSet::default(),
             has_pending_changes: false,
@@ -198,6 +205,7 @@ impl MemberStateMachine {
             return None;
         }
         self.retries = if self.in_flight.is_some() { self.retries.saturating_add(1) } else { 0 };
+        self.unsuccessful_since.get_or_insert(self.clock.elapsed());
         let heartbeat = self.build_request(intent);
         let reported = heartbeat.report.owned.clone();
         self.in_flight = Some(InFlightHeartbeat { sequence: self.sequence, sent_at: now, reported });
@@ -225,8 +233,42 @@ impl MemberStateMachine {
                 self.mark_partitions_lost();
                 self.state = State::Failed(error);
             }
-            Err(_) => self.next_heartbeat = now.after(RETRY_BACKOFF),
+            Err(error) => {
+                self.heartbeat_error = Some(error);
+                self.next_heartbeat = now.after(RETRY_BACKOFF);
+            }
         }
+    }
+
+    /// Returns whether failing heartbeats keep the consumer from reading, and it must be told. A coordinator that is
+    /// moving, loading or unreachable gets `timeout` to recover.
+    pub(crate) fn has_failure(&self, now: MonotonicTime, timeout: Duration) -> bool {
+        let Some(since) = self.unsuccessful_since else { return false };
+        if self.has_valid_lease(now) {
+            return false;
+        }
+        let is_overdue = self.clock.elapsed().saturating_sub(since) >= timeout;
+        is_overdue || self.heartbeat_error.as_ref().is_some_and(needs_attention)
+    }
+
+    /// Returns the error for [`Self::has_failure`] once. The member keeps trying, so a lasting failure recurs.
+    pub(crate) fn take_failure(&mut self, now: MonotonicTime, timeout: Duration) -> Option<Error> {
+        if !self.has_failure(now, timeout) {
+            return None;
+        }
+        self.unsuccessful_since = Some(self.clock.elapsed());
+        let condition = format!(
+            "the coordinator of group {:?}; check that this node can reach the voters and the replicas of \
+             {OFFSETS_TOPIC}, and that their disks work",
+            self.config.group
+        );
+        let error = self.heartbeat_error.take();
+        Some(error.unwrap_or(Error::Cluster(ClusterError::WaitTimedOut { condition })))
+    }
+
+    fn clear_failure(&mut self) {
+        self.unsuccessful_since = None;
+        self.heartbeat_error = None;
     }
 
     /// Like [`Self::on_poll`], with every owned partition in `ready_to_revoke`.
@@ -407,6 +449,7 @@ impl MemberStateMachine {
     fn apply_response(&mut self, now: MonotonicTime, in_flight: InFlightHeartbeat, response: HeartbeatResponse) {
         let InFlightHeartbeat { sent_at, reported, .. } = in_flight;
         self.state = State::Joined(response.epoch);
+        self.clear_failure();
         self.last_incarnation = Some(response.incarnation);
         self.heartbeat_interval = response.heartbeat_interval;
         self.session_timeout = response.session_timeout;
@@ -462,6 +505,7 @@ impl MemberStateMachine {
         self.revocation_deadline = None;
         self.in_flight = None;
         self.last_incarnation = None;
+        self.clear_failure();
     }
 
     /// Starts over with a new member id.
@@ -477,6 +521,11 @@ impl MemberStateMachine {
 /// Generates a member id in Kafka's format, a base64url-encoded UUID.
 fn generate_member_id(random: &mut Random) -> String {
     TopicId(random.uuid()).to_string()
+}
+
+/// Returns `true` if a heartbeat's error is not part of an election or a reload, and so may never end by itself.
+fn needs_attention(error: &Error) -> bool {
+    matches!(error, Error::Io { .. }) || !error.is_transient()
 }
 
 /// Returns `true` if neither a retry nor a new member id can resolve a heartbeat's error.
