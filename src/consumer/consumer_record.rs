@@ -3,7 +3,7 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use crate::record::{OwnedRecord, RecordView};
+use crate::record::{OwnedRecord, Record, RecordView};
 
 /// An [`OwnedRecord`] with the topic and partition that it was read from (Kafka: `ConsumerRecord`).
 ///
@@ -58,6 +58,12 @@ impl Deref for ConsumerRecord {
     }
 }
 
+impl<'a> From<&'a ConsumerRecord> for Record<'a> {
+    fn from(record: &'a ConsumerRecord) -> Self {
+        Self::from(&record.record)
+    }
+}
+
 /// A [`RecordView`] with the topic and partition that it was read from: the borrowed form of [`ConsumerRecord`].
 ///
 /// It dereferences to the record. To get one, iterate over [`ConsumerRecords`](super::ConsumerRecords) by reference.
@@ -90,5 +96,17 @@ impl<'a> Deref for ConsumerRecordView<'a> {
     #[inline]
     fn deref(&self) -> &RecordView<'a> {
         &self.record
+    }
+}
+
+impl<'a> From<ConsumerRecordView<'a>> for Record<'a> {
+    fn from(record: ConsumerRecordView<'a>) -> Self {
+        Self::from(record.record)
+    }
+}
+
+impl<'a> From<&ConsumerRecordView<'a>> for Record<'a> {
+    fn from(record: &ConsumerRecordView<'a>) -> Self {
+        Self::from(record.record)
     }
 }

@@ -190,8 +190,8 @@ impl TopicRoute {
         let sticky_partition = self.sticky.current();
         let context = PartitionerContext {
             topic: &self.topic.name,
-            key: record.key,
-            value: record.value,
+            key: record.key.as_deref(),
+            value: record.value.as_deref(),
             partitions: partition_count(&self.queues),
             sticky_partition,
         };

@@ -1,39 +1,47 @@
 //! Records to be produced, and the builder that encodes them into a batch.
 //!
-//! A [`Record`] borrows its data. [`BatchBuilder::push`] encodes the record directly into the batch buffer, and nothing
+//! A [`Record`] borrows or owns its data. [`BatchBuilder::push`] encodes it directly into the batch buffer, and nothing
 //! else on the write path copies the data. *Sealing* the batch, which `BatchBuilder::encode` does, compresses it if
 //! configured, and writes the header and checksum.
 //!
 //! A failed push leaves the builder unchanged. Sealing an unchanged builder again yields the same bytes.
 //! [`BatchBuilder::clear`] keeps the buffers for reuse.
 
+use std::borrow::Cow;
+use std::fmt;
 use std::sync::Arc;
 
 use crate::clock::{Clock, SystemClock};
 #[cfg(doc)]
 use crate::error::DataError;
 use crate::error::{Error, RequestError, Result};
-use crate::record::decode::Header;
+use crate::record::decode::{Header, RecordView};
 pub(crate) use crate::record::encode::CompressionBuffer;
 use crate::record::encode::{BatchEncoder, RecordParts, nullable_len, record_size};
 use crate::record::header::{Attributes, BatchHeader};
+use crate::record::into_bytes::IntoBytes;
+use crate::record::owned::OwnedRecord;
 use crate::types::{Compression, LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence, Timestamp};
 
-/// A record to be produced (Kafka: `ProducerRecord`). It borrows its key, value and headers.
+/// A record to be produced (Kafka: `ProducerRecord`). Its key and values can be [borrowed or owned](IntoBytes).
 ///
 /// ```
 /// use taffrail::{Record, Timestamp};
 /// let order = String::from("{\"amount\":7}");
 /// let record = Record::new(&order).key("customer-7").header("source", "web").timestamp(Timestamp(1_700_000_000_000));
 /// let tombstone = Record::tombstone("customer-7");
-/// # let _ = (record, tombstone);
+/// let owned: Record<'static> = Record::new(vec![1, 2, 3]).key(format!("customer-{}", 7));
+/// # let _ = (record, tombstone, owned);
 /// ```
+///
+/// To send a consumed record again, use `Record::from(&consumed)`. That keeps its key, value, headers and timestamp,
+/// but not its partition. Retention counts from the timestamp, so consider setting a new one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[must_use]
 pub struct Record<'a> {
-    pub(crate) key: Option<&'a [u8]>,
-    pub(crate) value: Option<&'a [u8]>,
-    headers: Vec<Header<'a>>,
+    pub(crate) key: Option<Cow<'a, [u8]>>,
+    pub(crate) value: Option<Cow<'a, [u8]>>,
+    headers: Vec<RecordHeader<'a>>,
     pub(crate) timestamp: Option<Timestamp>,
     pub(crate) partition: Option<u32>,
 }
@@ -41,14 +49,14 @@ pub struct Record<'a> {
 impl<'a> Record<'a> {
     /// Creates a record with a value and no key.
     #[inline]
-    pub fn new<V: AsRef<[u8]> + ?Sized>(value: &'a V) -> Self {
-        Self { key: None, value: Some(value.as_ref()), headers: Vec::new(), timestamp: None, partition: None }
+    pub fn new(value: impl IntoBytes<'a>) -> Self {
+        Self { key: None, value: Some(value.into_cow()), headers: Vec::new(), timestamp: None, partition: None }
     }
 
     /// Creates a record with a key and a null value. In a compacted topic, it deletes the key.
     #[inline]
-    pub fn tombstone<K: AsRef<[u8]> + ?Sized>(key: &'a K) -> Self {
-        Self { key: Some(key.as_ref()), value: None, headers: Vec::new(), timestamp: None, partition: None }
+    pub fn tombstone(key: impl IntoBytes<'a>) -> Self {
+        Self { key: Some(key.into_cow()), value: None, headers: Vec::new(), timestamp: None, partition: None }
     }
 
     /// Creates a record with a null key and a null value.
@@ -59,20 +67,20 @@ impl<'a> Record<'a> {
 
     /// Sets the key. An empty key is distinct from a null key.
     #[inline]
-    pub fn key<K: AsRef<[u8]> + ?Sized>(mut self, key: &'a K) -> Self {
-        self.key = Some(key.as_ref());
+    pub fn key(mut self, key: impl IntoBytes<'a>) -> Self {
+        self.key = Some(key.into_cow());
         self
     }
 
     /// Adds a header. Headers keep their order, and names may repeat.
-    pub fn header<V: AsRef<[u8]> + ?Sized>(mut self, name: &'a str, value: &'a V) -> Self {
-        self.headers.push(Header::new(name.as_bytes(), Some(value.as_ref())));
+    pub fn header(mut self, name: &'a str, value: impl IntoBytes<'a>) -> Self {
+        self.headers.push(RecordHeader { name: name.as_bytes(), value: Some(value.into_cow()) });
         self
     }
 
     /// Adds a header whose value is null.
     pub fn null_header(mut self, name: &'a str) -> Self {
-        self.headers.push(Header::new(name.as_bytes(), None));
+        self.headers.push(RecordHeader { name: name.as_bytes(), value: None });
         self
     }
 
@@ -96,7 +104,7 @@ impl<'a> Record<'a> {
     /// Returns an upper bound on the encoded size of this record at any position in a batch.
     #[inline]
     pub(crate) fn max_encoded_size(&self) -> u64 {
-        let payload = nullable_len(self.key) as u64 + nullable_len(self.value) as u64;
+        let payload = nullable_len(self.key.as_deref()) as u64 + nullable_len(self.value.as_deref()) as u64;
         let headers = if self.headers.is_empty() { 0 } else { self.headers.iter().map(max_header_size).sum() };
         payload + headers + MAX_RECORD_OVERHEAD
     }
@@ -107,13 +115,61 @@ impl<'a> Record<'a> {
     }
 }
 
+impl<'a> From<RecordView<'a>> for Record<'a> {
+    fn from(record: RecordView<'a>) -> Self {
+        Self {
+            key: record.key().map(Cow::Borrowed),
+            value: record.value().map(Cow::Borrowed),
+            headers: record.headers().map(RecordHeader::borrowed).collect(),
+            timestamp: record.timestamp(),
+            partition: None,
+        }
+    }
+}
+
+impl<'a> From<&RecordView<'a>> for Record<'a> {
+    fn from(record: &RecordView<'a>) -> Self {
+        Self::from(*record)
+    }
+}
+
+impl<'a> From<&'a OwnedRecord> for Record<'a> {
+    fn from(record: &'a OwnedRecord) -> Self {
+        Self::from(record.view())
+    }
+}
+
+/// A [`Header`] that may own its value.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct RecordHeader<'a> {
+    name: &'a [u8],
+    value: Option<Cow<'a, [u8]>>,
+}
+
+impl<'a> RecordHeader<'a> {
+    fn borrowed(header: Header<'a>) -> Self {
+        Self { name: header.name(), value: header.value().map(Cow::Borrowed) }
+    }
+
+    #[inline]
+    fn view(&self) -> Header<'_> {
+        Header::new(self.name, self.value.as_deref())
+    }
+}
+
+impl fmt::Debug for RecordHeader<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.view().fmt(f)
+    }
+}
+
 /// Upper bound on the encoded size of a record, excluding its key, value and headers: one attributes byte, a timestamp
 /// delta of up to 10 bytes, and five varints of up to 5 bytes each.
 const MAX_RECORD_OVERHEAD: u64 = 36;
 
-fn max_header_size(header: &Header<'_>) -> u64 {
+fn max_header_size(header: &RecordHeader<'_>) -> u64 {
     // The two length prefixes take at most 5 bytes each.
-    header.name().len() as u64 + nullable_len(header.value()) as u64 + 10
+    header.name.len() as u64 + nullable_len(header.value.as_deref()) as u64 + 10
 }
 
 /// Encodes records into a record batch. The builder can be cleared and reused without reallocating.
@@ -257,10 +313,10 @@ impl BatchBuilder {
         let parts = RecordParts {
             timestamp_delta: timestamp.0 - base.0,
             offset_delta: self.batch.count,
-            key: record.key,
-            value: record.value,
+            key: record.key.as_deref(),
+            value: record.value.as_deref(),
         };
-        self.encoder.push(parts, record.headers.iter().copied())?;
+        self.encoder.push(parts, record.headers.iter().map(RecordHeader::view))?;
         self.batch.track_record(record, timestamp);
         Ok(())
     }
@@ -290,10 +346,10 @@ impl BatchBuilder {
         let parts = RecordParts {
             timestamp_delta: timestamp.0.wrapping_sub(base.0),
             offset_delta: self.batch.count,
-            key: record.key,
-            value: record.value,
+            key: record.key.as_deref(),
+            value: record.value.as_deref(),
         };
-        self.encoder.size_bytes() as u64 + record_size(&parts, record.headers.iter().copied())
+        self.encoder.size_bytes() as u64 + record_size(&parts, record.headers.iter().map(RecordHeader::view))
     }
 
     /// Resets the builder for the next batch, keeping its buffers and compression codec.

@@ -20,6 +20,7 @@ pub(crate) mod control;
 pub(crate) mod decode;
 pub(crate) mod encode;
 pub(crate) mod header;
+mod into_bytes;
 pub(crate) mod legacy;
 pub(crate) mod owned;
 pub(crate) mod rewrite;
@@ -30,6 +31,7 @@ pub use builder::{BatchBuilder, Record};
 pub use control::{ControlRecord, EndTxnMarker, TransactionResult, TransactionVersion, marker_batch};
 pub use decode::{Header, Headers, RecordView, Records};
 pub use header::{BatchHeader, HEADER_BYTES, set_base_offset, set_leader_epoch, verify_checksum};
+pub use into_bytes::IntoBytes;
 pub use owned::{OwnedRecord, OwnedRecords};
 
 use crate::error::{Corruption, DataError, Error};

@@ -8,6 +8,7 @@ mod failures;
 mod fixture;
 mod model;
 mod partitioning;
+mod records;
 mod shutdown;
 mod snapshots;
 mod timeouts;
