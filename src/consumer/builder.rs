@@ -206,7 +206,7 @@ impl ConsumerBuilder {
     /// [`StartOffset::Latest`] applies only to partitions that exist when the consumer is opened. Partitions created
     /// later, including those of new or recreated topics, are read from the beginning, whereas Kafka skips the records
     /// written before the assignment. In a partition that already existed, the consumer starts at the end, as in Kafka,
-    /// even if other members have read from it without committing. [`StartOffset::Time`] applies to all partitions
+    /// even if other members have read from it without committing. The other values apply to all partitions
     /// alike.
     ///
     /// Default: [`StartOffset::Earliest`]. Kafka: `auto.offset.reset` (default: `latest`).
@@ -280,6 +280,7 @@ impl ConsumerBuilder {
     pub fn open(self) -> Result<Consumer> {
         self.node.check_open()?;
         self.options.validate()?;
+        self.start_offset.validate()?;
         check_group_id(&self.group)?;
         let mut fetcher = Fetcher::new(Arc::clone(&self.node), self.options);
         let settings = if self.partitions.is_empty() {

@@ -249,7 +249,8 @@ impl Fetcher {
 
     /// Returns the position for `start` without waiting for another node or the object store.
     pub(super) fn start_position(&self, index: usize, start: StartOffset) -> Result<FetchPosition> {
-        let Some(spec) = start.lookup() else { return Ok(FetchPosition::Earliest) };
+        let position = start.position();
+        let FetchPosition::AwaitingLookup(spec) = position else { return Ok(position) };
         if self.prefetcher.is_some() {
             return Ok(FetchPosition::AwaitingLookup(spec));
         }
@@ -317,14 +318,15 @@ impl Fetcher {
     /// position changes.
     pub(super) fn seek_to(&mut self, selector: PartitionSelector<'_>, target: StartOffset) -> Result<()> {
         let indexes = self.select_existing(selector)?;
-        if let Some(spec) = target.lookup() {
+        let position = target.position();
+        if let FetchPosition::AwaitingLookup(spec) = position {
             let offsets = self.look_up(&indexes, spec)?;
             for (index, offset) in indexes.into_iter().zip(offsets) {
                 self.assignment.seek(index, FetchPosition::At(offset));
             }
         } else {
             for index in indexes {
-                self.assignment.seek(index, FetchPosition::Earliest);
+                self.assignment.seek(index, position);
             }
         }
         Ok(())

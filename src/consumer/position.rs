@@ -6,6 +6,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use crate::error::Error;
 use crate::log::fetch::read_service::OffsetSpec;
 use crate::types::{LeaderEpoch, Offset, ParseError, Timestamp, named_variants, serde_as_text};
 
@@ -30,7 +31,7 @@ pub struct Position {
     pub offset: Offset,
     /// The leader epoch of the preceding record, or `None` to skip truncation detection.
     ///
-    /// Store it together with the offset. It lets a poll return [`Error::LogTruncation`](crate::Error::LogTruncation)
+    /// Store it together with the offset. It lets a poll return [`Error::LogTruncation`]
     /// even if a truncated log has since grown past the offset (KIP-320).
     pub leader_epoch: Option<LeaderEpoch>,
 }
@@ -64,15 +65,18 @@ pub enum StartOffset {
     /// The search respects the isolation level: it stops at [`Latest`](Self::Latest), which is used if no record
     /// matches.
     Time(Timestamp),
+    /// This offset, in each partition. As after a seek, the first fetch checks that it is in range.
+    Offset(Offset),
 }
 
-/// Formats the value as `earliest`, `latest`, or a timestamp in milliseconds.
+/// Formats the value as `earliest`, `latest`, a timestamp in milliseconds, or an offset such as `offset:40`.
 impl fmt::Display for StartOffset {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Earliest => f.pad("earliest"),
             Self::Latest => f.pad("latest"),
             Self::Time(timestamp) => timestamp.fmt(f),
+            Self::Offset(offset) => f.pad(&format!("offset:{offset}")),
         }
     }
 }
@@ -81,17 +85,16 @@ impl FromStr for StartOffset {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        match text {
-            "earliest" => Ok(Self::Earliest),
-            "latest" => Ok(Self::Latest),
-            _ => match text.parse() {
-                Ok(millis) => Ok(Self::Time(Timestamp(millis))),
-                Err(_) => Err(ParseError {
-                    input: text.to_owned(),
-                    reason: "expected earliest, latest, or milliseconds since the Unix epoch",
-                }),
-            },
-        }
+        let parsed = match (text, text.strip_prefix("offset:")) {
+            ("earliest", _) => Ok(Self::Earliest),
+            ("latest", _) => Ok(Self::Latest),
+            (_, Some(number)) => number.parse().map(Offset).map(Self::Offset),
+            (_, None) => text.parse().map(Timestamp).map(Self::Time),
+        };
+        parsed.map_err(|_| ParseError {
+            input: text.to_owned(),
+            reason: "expected earliest, latest, offset:N, or milliseconds since the Unix epoch",
+        })
     }
 }
 
@@ -106,7 +109,7 @@ serde_as_text!(StartOffset);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum OffsetResetPolicy {
-    /// Returns [`Error::OffsetOutOfRange`](crate::Error::OffsetOutOfRange) with the valid range until the application
+    /// Returns [`Error::OffsetOutOfRange`] with the valid range until the application
     /// seeks. This is the default, so records are never skipped silently.
     #[default]
     Error,
@@ -137,12 +140,21 @@ impl FetchPosition {
 }
 
 impl StartOffset {
-    /// Returns the offset to look up, or `None` if the first fetch determines it.
-    pub(super) const fn lookup(self) -> Option<OffsetSpec> {
+    /// Returns the position before any lookup.
+    pub(super) fn position(self) -> FetchPosition {
         match self {
-            Self::Earliest => None,
-            Self::Latest => Some(OffsetSpec::Latest),
-            Self::Time(timestamp) => Some(OffsetSpec::Time(timestamp)),
+            Self::Earliest => FetchPosition::Earliest,
+            Self::Latest => FetchPosition::AwaitingLookup(OffsetSpec::Latest),
+            Self::Time(timestamp) => FetchPosition::AwaitingLookup(OffsetSpec::Time(timestamp)),
+            Self::Offset(offset) => FetchPosition::At(offset.into()),
         }
+    }
+
+    /// Rejects an offset that can be neither read nor committed.
+    pub(super) fn validate(self) -> Result<(), Error> {
+        if matches!(self, Self::Offset(offset) if offset > Offset::MAX) {
+            return Err(Error::InvalidConfig { setting: "start_offset", reason: "must be below 2^63".to_owned() });
+        }
+        Ok(())
     }
 }

@@ -20,7 +20,7 @@ use crate::util::sync::ProcessLocal;
 /// Builder for a [`Reader`], created by [`Log::reader`](crate::Log::reader).
 ///
 /// ```
-/// use taffrail::{IsolationLevel, Log, StartOffset, TopicConfig};
+/// use taffrail::{IsolationLevel, Log, Offset, StartOffset, TopicConfig};
 /// # let directory = tempfile::tempdir()?;
 /// # let log = Log::open(directory.path().join("data"))?;
 /// # log.ensure_topic("orders", TopicConfig::new().partitions(4))?;
@@ -30,6 +30,7 @@ use crate::util::sync::ProcessLocal;
 /// let reader = log
 ///     .reader()
 ///     .partitions([("orders", 2)])
+///     .start_offset(StartOffset::Offset(Offset(40)))
 ///     .isolation_level(IsolationLevel::ReadUncommitted)
 ///     .open()?;
 /// assert_eq!(reader.assignment().len(), 1);
@@ -131,10 +132,11 @@ impl ReaderBuilder {
     /// - [`Error::Closed`] if the log is closed.
     /// - With [`StartOffset::Time`], any error of
     ///   [`Partition::offset_for_timestamp`](crate::Partition::offset_for_timestamp).
-    /// - In a cluster, the errors of [`Reader::seek_to_end`], unless the start offset is [`StartOffset::Earliest`].
+    /// - In a cluster, the errors of [`Reader::seek_to_end`], if the start offset must be looked up.
     pub fn open(self) -> Result<Reader> {
         self.node.check_open()?;
         self.options.validate()?;
+        self.start_offset.validate()?;
         if self.topics.is_empty() && self.partitions.is_empty() {
             let reason = "specify at least one topic or partition to read".to_owned();
             return Err(Error::InvalidConfig { setting: "topics", reason });

@@ -15,6 +15,7 @@ use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 
 // Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
+    clients_start_at_an_offset,
     starts_at_configured_offset,
     latest_reads_only_new_records,
     unmatched_timestamp_does_not_skip_open_transaction,
@@ -165,4 +166,17 @@ fn rejects_unknown_and_unassigned_partitions(mode: Mode) {
     assert!(matches!(reader.position(("t", 3)), Err(Error::UnknownPartition { partition: 3, .. })));
     assert!(matches!(reader.pause("other"), Err(Error::Request(RequestError::NotAssigned { partition: None, .. }))));
     assert!(matches!(reader.seek_to_end("nothing"), Err(Error::UnknownTopic { .. })));
+}
+
+fn clients_start_at_an_offset(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "t", 1);
+    fixture.send("t", 0, 3);
+    let at = |offset| StartOffset::Offset(Offset(offset));
+    let open = |offset| fixture.log.reader().topics(["t"]).start_offset(at(offset)).open();
+    let last = [("t-0".to_owned(), 2)];
+    assert_eq!(fixture.drain(&mut open(2).unwrap()), last);
+    assert_eq!(fixture.join_and_drain(&mut fixture.member("t").start_offset(at(2)).open().unwrap()), last);
+    assert!(matches!(fixture.try_poll(&mut open(4).unwrap()), Err(Error::OffsetOutOfRange { .. })));
+    assert!(matches!(open(u64::MAX), Err(Error::InvalidConfig { .. })));
+    assert_eq!(at(2).to_string().parse::<StartOffset>().unwrap(), at(2));
 }
