@@ -119,7 +119,8 @@ pub(crate) fn upload_without_markers(fixture: &Fixture, log: &Log, commits: bool
     } else {
         decided.abort().unwrap();
     }
-    fixture.run(log, 5);
+    // The offsets wait three upload intervals for the output of the open transaction.
+    fixture.run(log, 8);
     check();
     open.commit().unwrap();
 }
