@@ -302,7 +302,8 @@ impl BatchBuilder {
     ///
     /// Returns [`Error::RecordTooLarge`] if the batch would exceed 2^31 − 1 bytes, or
     /// [`RequestError::InvalidTimestamp`] if the timestamp is negative. The builder is unchanged on error.
-    #[inline]
+    #[expect(clippy::inline_always, reason = "the caller knows which fields are null, which saves a tenth of the time")]
+    #[inline(always)]
     pub fn push(&mut self, record: &Record<'_>) -> Result<()> {
         let timestamp = match record.timestamp.or(self.batch.default_timestamp) {
             Some(timestamp) if timestamp.0 < 0 => return Err(negative_timestamp_error(timestamp)),
