@@ -39,6 +39,7 @@
 //! | Open a directory and manage its topics | [`Log`], [`TopicConfig`] |
 //! | Write records | [`Producer`], [`Record`] |
 //! | Write to several partitions atomically | [`Log::transactional_producer`] |
+//! | Write only if nobody else has, as a replicated database must | `Log::appender`, `Log::end_offset` |
 //! | Read in a consumer group | [`Consumer`] |
 //! | Read without a group | [`Reader`] |
 //! | Use futures or delivery callbacks | [Async services][guide::async_services] |

@@ -49,15 +49,15 @@ pub(super) struct ClusterPeers {
 }
 
 impl ClusterPeers {
-    fn appender(&self, transactions: &Arc<TransactionClient>) -> LeaderAppender {
-        let executor = Arc::clone(self.scheduler.executor());
-        LeaderAppender::new(executor, Arc::clone(transactions), Arc::clone(&self.decompression_slots))
+    fn appender(&self, reads: &Arc<ReadService>, transactions: &Arc<TransactionClient>) -> LeaderAppender {
+        LeaderAppender::new(Arc::clone(reads), Arc::clone(transactions), Arc::clone(&self.decompression_slots))
     }
 }
 
 impl Peers for ClusterPeers {
     fn connect_reads(&self, reads: &Arc<ReadService>) -> Arc<dyn PartitionClient> {
         handlers::fetch::register(&self.router, self.scheduler.env(), reads);
+        handlers::log_start::register(&self.router, reads);
         let executor = self.scheduler.executor();
         let client = ReadClient {
             local: Arc::clone(reads),
@@ -103,18 +103,19 @@ impl Peers for ClusterPeers {
         ))
     }
 
-    fn serve_appends(&self, transactions: &Arc<TransactionClient>) {
+    fn serve_appends(&self, reads: &Arc<ReadService>, transactions: &Arc<TransactionClient>) {
         let handler = ProduceHandler {
             node: self.env.node_id(),
             executor: Arc::clone(self.scheduler.executor()),
             topics: Arc::clone(&self.topics),
-            appender: self.appender(transactions),
+            appender: self.appender(reads, transactions),
         };
         handler.register(&self.router);
     }
 
     fn batch_sender(
         &self,
+        reads: &Arc<ReadService>,
         transactions: &Arc<TransactionClient>,
         producer_ids: &Arc<ProducerIdManager>,
         options: SenderOptions,
@@ -123,7 +124,7 @@ impl Peers for ClusterPeers {
         let router = Arc::clone(&self.router);
         let timeout = self.config.request_timeout;
         let transactional_id = options.transaction.as_ref().map(|transaction| transaction.transactional_id().into());
-        let appender = self.appender(transactions);
+        let appender = self.appender(reads, transactions);
         let client = ProduceClient::new(executor, router, appender, timeout, options.acks, transactional_id);
         Arc::new(SendContext {
             env: Arc::clone(&self.env),

@@ -14,14 +14,14 @@ use super::builder::ConsumerBuilder;
 use super::committed_offset::CommittedOffset;
 use super::consumer_record::ConsumerRecord;
 use super::consumer_records::ConsumerRecords;
-use super::fetcher::Fetcher;
+use super::fetcher::{FetchBound, Fetcher};
 use super::handle::Consumer;
 use super::reader::{Reader, ReaderBuilder};
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
 use crate::log::group::state_machine::TransactionOffsets;
-use crate::types::TopicPartition;
+use crate::types::{Offset, TopicPartition};
 
 impl ConsumerBuilder {
     /// Opens a consumer for `async` code, and starts its thread.
@@ -253,6 +253,20 @@ impl AsyncReader {
     /// Returns the same errors as [`Reader::poll`].
     pub async fn poll(&mut self) -> Result<ConsumerRecords> {
         self.poller.poll().await
+    }
+
+    /// Returns the next records of `partition` that are below `end`, or `None` once the position has reached it, like
+    /// [`Reader::poll_to`] without a timeout. Dropping the future loses no record.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Reader::poll_to`].
+    pub async fn poll_to(
+        &mut self,
+        partition: impl Into<TopicPartition>,
+        end: Offset,
+    ) -> Result<Option<ConsumerRecords>> {
+        self.poller.poll_to(FetchBound { partition: partition.into(), end }).await
     }
 
     /// Returns the next record, like the [`Stream`]. Dropping the future loses no record.

@@ -17,8 +17,9 @@ use std::time::Duration;
 
 use super::consumer_record::ConsumerRecord;
 use super::consumer_records::{ConsumerRecords, IntoConsumerRecords};
-use super::fetcher::Fetcher;
+use super::fetcher::{FetchBound, Fetcher};
 use super::membership::MembershipManager;
+use super::poll_waiter;
 use super::position::{FetchPosition, Position};
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;
@@ -78,6 +79,36 @@ impl<C: BlockingClient> AsyncPoller<C> {
         }
         let unread = poll_fn(|context| self.poll_unread(context)).await?;
         Ok(unread.records)
+    }
+
+    /// Returns the next records within `bound`, or `None` once the position has reached its end. Only for a reader.
+    pub(super) async fn poll_to(&mut self, bound: FetchBound) -> Result<Option<ConsumerRecords>> {
+        loop {
+            let checked = bound.clone();
+            let check = move |client: &mut C| {
+                client.fetcher().refresh_metadata()?;
+                client.fetcher().has_reached(&checked)
+            };
+            // This also rewinds to any unread records, which may be outside the bound.
+            let has_reached = self.call(check).await?;
+            if matches!(self.state, State::Idle) {
+                if has_reached {
+                    return Ok(None);
+                }
+                let bound = bound.clone();
+                self.start_poll_with(move |client| {
+                    poll_waiter::poll_to(client.fetcher(), &bound, Duration::MAX).map(Option::unwrap_or_default)
+                });
+                // If this future is dropped, the bounded poll must not keep later ones from reading other partitions.
+                let _interrupt = WakeOnDrop(self.waker.clone());
+                poll_fn(|context| self.poll_reply(context)).await;
+            }
+            match std::mem::take(&mut self.state) {
+                State::Fetched(unread) => return Ok(Some(unread.records)),
+                State::Failed(error) => return Err(error),
+                state => self.state = state,
+            }
+        }
     }
 
     /// Returns the next record.
@@ -166,8 +197,12 @@ impl<C: BlockingClient> AsyncPoller<C> {
     }
 
     fn start_poll(&mut self) {
+        self.start_poll_with(C::poll_until_woken);
+    }
+
+    fn start_poll_with(&mut self, poll: impl FnOnce(&mut C) -> Result<ConsumerRecords> + Send + 'static) {
         let reply = self.rewind_and_run(|client| {
-            let records = client.poll_until_woken()?;
+            let records = poll(client)?;
             let unread = Unread::new(records, client.fetcher());
             Ok(unread.map(Box::new))
         });
@@ -218,6 +253,14 @@ impl<C> Drop for AsyncPoller<C> {
             // End any poll in progress, so that the thread drops the client.
             self.waker.wake();
         }
+    }
+}
+
+struct WakeOnDrop(PollWaker);
+
+impl Drop for WakeOnDrop {
+    fn drop(&mut self) {
+        self.0.wake();
     }
 }
 

@@ -21,7 +21,8 @@
 //!   cannot have reassigned its partitions to another member.
 //! - A fetch tries only the partitions that may have changed since they were last found empty. These are the *ready*
 //!   partitions (see `ready_set`).
-//! - At most one partition has a remainder: records that were fetched but exceeded `max_poll_records`.
+//! - At most one partition has a remainder: records that were fetched but exceeded `max_poll_records` or a
+//!   [`FetchBound`].
 
 use std::sync::Arc;
 
@@ -101,6 +102,15 @@ pub(super) struct Fetcher {
     membership: Option<Arc<MembershipManager>>,
     /// The partition that caused the last poll's error.
     last_error_partition: Option<TopicPartition>,
+    /// Set while a reader polls up to an offset.
+    bound: Option<FetchBound>,
+}
+
+/// Restricts fetches to the records of one partition that are below `end`.
+#[derive(Clone)]
+pub(super) struct FetchBound {
+    pub(super) partition: TopicPartition,
+    pub(super) end: Offset,
 }
 
 /// Result of one fetch attempt.
@@ -137,6 +147,7 @@ impl Fetcher {
             skip_limits: SortedMap::new(),
             membership: None,
             last_error_partition: None,
+            bound: None,
         }
     }
 
@@ -426,6 +437,24 @@ impl Fetcher {
         }
     }
 
+    pub(super) fn set_bound(&mut self, bound: Option<FetchBound>) {
+        self.bound = bound;
+    }
+
+    /// Returns whether the position is known to be at or after the end of `bound`.
+    pub(super) fn has_reached(&self, bound: &FetchBound) -> Result<bool> {
+        let index = self.index_of(&bound.partition.topic, bound.partition.partition)?;
+        let state = &self.assignment.states()[index];
+        // The next fetch must report a deletion.
+        let has_reached = matches!(state.fetch_position, FetchPosition::At(position) if position.offset >= bound.end);
+        Ok(has_reached && !state.is_deleted())
+    }
+
+    fn is_outside_bound(&self, index: usize) -> bool {
+        let Some(FetchBound { partition, .. }) = &self.bound else { return false };
+        self.assignment.index_of(&partition.topic, partition.partition) != Some(index)
+    }
+
     pub(super) fn clear_skip_limits(&mut self) {
         self.skip_limits.clear();
     }
@@ -465,6 +494,9 @@ impl Fetcher {
         for _ in 0..self.ready.len() {
             let Some(index) = self.ready.next_from(start) else { break };
             start = index + 1;
+            if self.is_outside_bound(index) {
+                continue;
+            }
             let had_buffered = self.assignment.states()[index].prefetch.buffered.is_some();
             let result = self.fetch_partition(index);
             if had_buffered {
@@ -576,10 +608,9 @@ impl Fetcher {
         if !self.has_valid_lease() {
             return FetchOutcome::Idle;
         }
-        let to_return = match self.options.max_poll_records {
-            Some(max_records) => self.split(index, FetchSplitter::new(fetched), max_records),
-            None => fetched,
-        };
+        let exceeds_bound = self.bound.as_ref().is_some_and(|bound| fetched.next_offset() > bound.end);
+        let needs_split = exceeds_bound || self.options.max_poll_records.is_some();
+        let to_return = if needs_split { self.split(index, FetchSplitter::new(fetched)) } else { fetched };
         self.advance_position(index, to_return)
     }
 
@@ -609,14 +640,17 @@ impl Fetcher {
         }
         let buffered = self.assignment.state_mut(index).prefetch.buffered.take();
         let Some(Buffered::Remainder(splitter)) = buffered else { return FetchOutcome::Idle };
-        let Some(max_records) = self.options.max_poll_records else { return FetchOutcome::Idle };
-        let part = self.split(index, *splitter, max_records);
+        let part = self.split(index, *splitter);
         self.advance_position(index, part)
     }
 
-    /// Returns the first `max_records` records, and keeps the others as the partition's remainder.
-    fn split(&mut self, index: usize, splitter: FetchSplitter, max_records: usize) -> FetchData {
-        let (part, remainder) = splitter.split(max_records);
+    /// Returns the records that one poll may return, and keeps the others as the partition's remainder.
+    fn split(&mut self, index: usize, splitter: FetchSplitter) -> FetchData {
+        let max_records = self.options.max_poll_records.unwrap_or(usize::MAX);
+        let (part, remainder) = match &self.bound {
+            Some(bound) => splitter.split_below(bound.end, max_records),
+            None => splitter.split(max_records),
+        };
         if let Some(remainder) = remainder {
             self.discard_previous_remainder();
             let state = self.assignment.state_mut(index);

@@ -11,9 +11,9 @@
 use std::time::Duration;
 
 use super::consumer_records::ConsumerRecords;
-use super::fetcher::{FetchOutcome, Fetcher};
+use super::fetcher::{FetchBound, FetchOutcome, Fetcher};
 use crate::clock::MonotonicTime;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::log::runtime::scheduler::NodeListenerGuard;
 
 /// A client that the poll loop can drive.
@@ -39,6 +39,52 @@ impl Pollable for Fetcher {
     fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime {
         deadline
     }
+}
+
+/// A reader's poll that ends, without records, when the position reaches a bound.
+struct BoundedPoll<'a> {
+    fetcher: &'a mut Fetcher,
+    bound: &'a FetchBound,
+}
+
+impl Pollable for BoundedPoll<'_> {
+    fn fetcher(&mut self) -> &mut Fetcher {
+        self.fetcher
+    }
+
+    fn poll_once(&mut self) -> Result<FetchOutcome> {
+        match self.fetcher.fetch()? {
+            FetchOutcome::Retry | FetchOutcome::Idle if self.fetcher.has_reached(self.bound)? => {
+                Ok(FetchOutcome::Records(ConsumerRecords::default()))
+            }
+            outcome => Ok(outcome),
+        }
+    }
+
+    fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime {
+        deadline
+    }
+}
+
+/// Implements [`Reader::poll_to`](super::Reader::poll_to).
+pub(super) fn poll_to(fetcher: &mut Fetcher, bound: &FetchBound, timeout: Duration) -> Result<Option<ConsumerRecords>> {
+    fetcher.clear_error_partition();
+    fetcher.refresh_metadata()?;
+    if fetcher.has_reached(bound)? {
+        return Ok(None);
+    }
+    let deadline = fetcher.now().after(timeout);
+    fetcher.set_bound(Some(bound.clone()));
+    let result = poll(&mut BoundedPoll { fetcher, bound }, timeout);
+    fetcher.set_bound(None);
+    let records = result?;
+    if records.is_empty() && fetcher.has_reached(bound)? {
+        return Ok(None);
+    }
+    if records.is_empty() && fetcher.now() >= deadline {
+        return Err(Error::TimedOut);
+    }
+    Ok(Some(records))
 }
 
 /// Polls until records are available, `timeout` expires or the waker interrupts the wait.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::consumer_records::ConsumerRecords;
-use super::fetcher::{FetchOptions, Fetcher};
+use super::fetcher::{FetchBound, FetchOptions, Fetcher};
 use super::poll_waiter;
 use super::position::{OffsetResetPolicy, Position, StartOffset};
 use super::subscription_state::PartitionSelector;
@@ -14,7 +14,7 @@ use super::waker::PollWaker;
 use crate::error::{ClusterError, DataError, RequestError};
 use crate::error::{Error, Result};
 use crate::log::node::Node;
-use crate::types::{IsolationLevel, Timestamp, TopicPartition};
+use crate::types::{IsolationLevel, Offset, Timestamp, TopicPartition};
 use crate::util::sync::ProcessLocal;
 
 /// Builder for a [`Reader`], created by [`Log::reader`](crate::Log::reader).
@@ -246,6 +246,42 @@ impl Reader {
         poll_waiter::poll(&mut *self.fetcher, timeout)
     }
 
+    /// Returns the next records of `partition` that are below the offset `end`, or `None` once the position has reached
+    /// it. Other partitions are not read.
+    ///
+    /// Unlike a loop that waits for the record at `end - 1`, this also finishes if that offset has no visible record,
+    /// such as a transaction marker. The records are empty only if the [waker](Self::waker) interrupted the wait.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// # let directory = tempfile::tempdir()?;
+    /// # let log = taffrail::Log::open(directory.path())?;
+    /// # log.ensure_topic("wal", taffrail::TopicConfig::new())?;
+    /// let mut reader = log.reader().partitions([("wal", 0)]).open()?;
+    /// let end = log.end_offset(("wal", 0))?;
+    /// while let Some(records) = reader.poll_to(("wal", 0), end, Duration::from_secs(10))? {
+    ///     for record in &records {
+    ///         println!("{:?}", record.value_str());
+    ///     }
+    /// }
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::TimedOut`] if no record arrives within `timeout`, for example because the leader is unreachable, the
+    ///   partition is paused, or a transaction below `end` is still open. The call can be repeated.
+    /// - [`RequestError::NotAssigned`] if the partition is not assigned to this reader.
+    /// - Any error of [`Reader::poll`].
+    pub fn poll_to(
+        &mut self,
+        partition: impl Into<TopicPartition>,
+        end: Offset,
+        timeout: Duration,
+    ) -> Result<Option<ConsumerRecords>> {
+        poll_waiter::poll_to(&mut self.fetcher, &FetchBound { partition: partition.into(), end }, timeout)
+    }
+
     /// Returns records from one partition without waiting. The result is empty if no unpaused partition has visible
     /// records left.
     ///
@@ -266,7 +302,7 @@ impl Reader {
         self.fetcher.waker().clone()
     }
 
-    /// Sets a partition's fetch position to an [`Offset`](crate::Offset) or a saved [`Position`]. The next fetch checks
+    /// Sets a partition's fetch position to an [`Offset`] or a saved [`Position`]. The next fetch checks
     /// that it is in range.
     ///
     /// # Errors

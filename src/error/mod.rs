@@ -501,6 +501,22 @@ pub enum Error {
         /// The actual log end offset.
         actual: Offset,
     },
+    /// An appender's batch was not written and never will be, because the partition does not end with the record that
+    /// the batch must follow. Usually, someone else has written to it.
+    #[error(
+        "the batch was not written, because {partition} {}; open a new appender, and read up to its next offset",
+        describe_conflict(*expected, *log_end_offset)
+    )]
+    #[non_exhaustive]
+    AppendConflict {
+        /// The affected partition.
+        partition: TopicPartition,
+        /// The offset at which the appender's first rejected batch had to start.
+        expected: Offset,
+        /// The log end offset at that time. It equals `expected` if the preceding record was replaced, or if the
+        /// partition has forgotten the appender, as it does after `producer_id_expiration` without a write.
+        log_end_offset: Offset,
+    },
     /// The log was truncated or reopened during a sync, an export or the iteration of a range. It is unknown whether
     /// the records are durable, or still in the log.
     #[error("the log was truncated or reopened while being synced or read up to offset {offset}")]
@@ -823,6 +839,11 @@ impl Clone for Error {
             Self::LogEndOffsetMismatch { expected, actual } => {
                 Self::LogEndOffsetMismatch { expected: *expected, actual: *actual }
             }
+            Self::AppendConflict { partition, expected, log_end_offset } => Self::AppendConflict {
+                partition: partition.clone(),
+                expected: *expected,
+                log_end_offset: *log_end_offset,
+            },
             Self::LogChanged { offset } => Self::LogChanged { offset: *offset },
             Self::BatchTooLarge { size, limit } => Self::BatchTooLarge { size: *size, limit: *limit },
             Self::RecordTooLarge { size, limit, container } => {
@@ -1015,6 +1036,7 @@ impl Error {
             | Self::DeliveryUnknown { cause, .. }
             | Self::FlushIncomplete { cause }
             | Self::CommitOutcomeUnknown { cause }
+            | Self::Request(RequestError::AppenderFailed { cause })
             | Self::TransactionAbortable { cause } => cause.is_disk_full(),
             _ => false,
         }
@@ -1091,6 +1113,7 @@ impl Error {
             Self::Poisoned { .. } => ErrorKind::Poisoned,
             Self::Remote { kind, .. } => *kind,
             Self::InvalidBatch { .. }
+            | Self::AppendConflict { .. }
             | Self::OffsetOutOfRange { .. }
             | Self::BatchTooLarge { .. }
             | Self::RecordTooLarge { .. }
@@ -1169,6 +1192,14 @@ impl fmt::Display for Abbreviated<'_> {
             Some((end, _)) => write!(f, "{:?}... ({} bytes)", &self.0[..end], self.0.len()),
             None => write!(f, "{:?}", self.0),
         }
+    }
+}
+
+fn describe_conflict(expected: Offset, log_end_offset: Offset) -> String {
+    if expected == log_end_offset {
+        format!("may not have the expected record before offset {expected}")
+    } else {
+        format!("ends at offset {log_end_offset} instead of {expected}")
     }
 }
 

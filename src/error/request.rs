@@ -1,9 +1,11 @@
 //! Errors for calls that are rejected because of their arguments, or the state of the partition, topic or consumer.
 
-use super::{Abbreviated, ErrorKind};
+use std::sync::Arc;
+
+use super::{Abbreviated, Error, ErrorKind};
 use crate::types::{Offset, ProducerId, Sequence, Timestamp, TopicPartition};
 
-/// The reason for an [`Error::Request`](super::Error::Request).
+/// The reason for an [`Error::Request`].
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RequestError {
@@ -142,6 +144,13 @@ pub enum RequestError {
         /// The requested partition index, or `None` if the whole topic was requested.
         partition: Option<u32>,
     },
+    /// An appender accepts no more batches, because one of them has failed.
+    #[error("the appender has ended, so open a new one; an earlier batch failed: {cause}")]
+    #[non_exhaustive]
+    AppenderFailed {
+        /// The error of the earlier batch.
+        cause: Arc<Error>,
+    },
     /// A subscription pattern is not a supported regular expression.
     #[error("invalid topic pattern {}: {reason}", Abbreviated(pattern))]
     #[doc(alias = "INVALID_REGULAR_EXPRESSION")]
@@ -160,6 +169,7 @@ impl RequestError {
             Self::OffsetPinned { .. } => ErrorKind::Retriable,
             Self::BelowHighWatermark { .. }
             | Self::AboveHighWatermark { .. }
+            | Self::AppenderFailed { .. }
             | Self::NullKey { .. }
             | Self::InvalidTimestamp { .. }
             | Self::UnknownSetting { .. }

@@ -21,7 +21,7 @@ use crate::log::metadata::state_machine::{Command, Reply, is_internal};
 use crate::log::node::Node;
 use crate::log::startup::NodeOptions;
 use crate::partition::{CompactionReport, Partition, RecoveryReport};
-use crate::producer::{ProducerBuilder, TransactionalProducerBuilder};
+use crate::producer::{AppenderBuilder, ProducerBuilder, TransactionalProducerBuilder};
 use crate::storage::{FileStorage, Storage};
 use crate::types::{Offset, PartitionState, TopicId, TopicPartition};
 use crate::util::random::Random;
@@ -29,6 +29,7 @@ use crate::util::sync::ProcessLocal;
 
 use super::admin::groups::{self, GroupDescription, GroupListing, OffsetResetTarget};
 use super::admin::partition_handle::PartitionHandle;
+use super::admin::records;
 use super::admin::stats::LogStats;
 use super::admin::topics::{self, EnsureTopicResult, PartitionsAdded, TopicDescription};
 
@@ -407,6 +408,12 @@ impl Log {
         TransactionalProducerBuilder::new(Arc::clone(self.node()), id.into())
     }
 
+    /// Returns a builder for an [`Appender`](crate::producer::Appender), which writes to one partition only for as long
+    /// as nobody else does.
+    pub fn appender(&self, partition: impl Into<TopicPartition>) -> AppenderBuilder {
+        AppenderBuilder::new(Arc::clone(self.node()), partition.into())
+    }
+
     /// Returns a builder for a reader, which consumes records without a consumer group.
     ///
     /// The application stores the reader's offsets itself. A reader is used by one thread at a time.
@@ -652,6 +659,57 @@ impl Log {
             }
         }
         names
+    }
+
+    /// Returns a partition's high watermark: the offset after its last committed record.
+    ///
+    /// The result covers every record that was committed before the call, on whichever node. The leader confirms that
+    /// with its followers or the controller, so it does not depend on clocks. For a linearizable read, first apply the
+    /// records up to this offset with [`Reader::poll_to`](crate::Reader::poll_to).
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist, or
+    /// [`Error::Closed`] if the log is closed. In a cluster, returns a retriable error if no leader confirms its offset
+    /// within [`ClusterConfig::api_timeout()`].
+    #[doc(alias = "endOffsets", alias = "ReadIndex")]
+    pub fn end_offset(&self, partition: impl Into<TopicPartition>) -> Result<Offset> {
+        self.node().scheduler().block_on(records::end_offset(Arc::clone(self.node()), partition.into()))?
+    }
+
+    /// Like [`Self::end_offset`], for `async` code. The future can be dropped at any time.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Self::end_offset`].
+    #[cfg(feature = "async")]
+    pub async fn end_offset_async(&self, partition: impl Into<TopicPartition>) -> Result<Offset> {
+        self.node().scheduler().run_for_client(records::end_offset(Arc::clone(self.node()), partition.into())).await?
+    }
+
+    /// Deletes a partition's records below the offset `before`, and returns its new log start offset.
+    ///
+    /// In a cluster, this works on any node, and waits until every in-sync replica has deleted the records. They can
+    /// reappear if another replica is elected. Equivalent to Kafka's `DeleteRecords` (KIP-107).
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Self::end_offset`] and [`PartitionHandle::delete_records`]. The call also times out if a
+    /// follower has [pinned](PartitionHandle::pin) the records. After a timeout, they may still be deleted.
+    #[doc(alias = "deleteRecords", alias = "trim")]
+    pub fn delete_records(&self, partition: impl Into<TopicPartition>, before: Offset) -> Result<Offset> {
+        self.node().scheduler().block_on(records::delete(Arc::clone(self.node()), partition.into(), before))?
+    }
+
+    /// Like [`Self::delete_records`], for `async` code. If the future is dropped, the records may still be deleted.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Self::delete_records`].
+    #[cfg(feature = "async")]
+    pub async fn delete_records_async(&self, partition: impl Into<TopicPartition>, before: Offset) -> Result<Offset> {
+        let deletion = records::delete(Arc::clone(self.node()), partition.into(), before);
+        self.node().scheduler().run_for_client(deletion).await?
     }
 
     /// Returns a handle for reading, inspecting and maintaining a partition.

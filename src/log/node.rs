@@ -111,7 +111,6 @@ pub(crate) struct Node {
     peers: Option<Box<dyn Peers>>,
     metadata: Arc<MetadataCache>,
     log_manager: Arc<LogManager>,
-    #[cfg(feature = "wire")]
     reads: Arc<ReadService>,
     partitions: Arc<dyn PartitionClient>,
     controller: Arc<ControllerClient>,
@@ -216,7 +215,7 @@ impl Node {
         let groups =
             GroupClient::new(Arc::clone(&env), Arc::clone(&scheduler), Arc::clone(topics), route, group_coordinator);
         if let Some(peers) = &peers {
-            peers.serve_appends(&transactions);
+            peers.serve_appends(&reads, &transactions);
         }
         let holding_groups = match &peers {
             Some(peers) => peers.holding_groups(Arc::clone(&groups), Arc::clone(reads.losses())),
@@ -238,7 +237,6 @@ impl Node {
             peers,
             metadata,
             log_manager,
-            #[cfg(feature = "wire")]
             reads,
             partitions,
             controller,
@@ -418,6 +416,15 @@ impl Node {
         self.find_known_topic(name, partition)
     }
 
+    /// Like [`Self::find_topic`], but does not block the thread.
+    pub(crate) async fn find_topic_async(&self, name: &str, partition: Option<u32>) -> Result<Arc<Topic>> {
+        if let Ok(topic) = self.find_known_topic(name, partition) {
+            return Ok(topic);
+        }
+        self.sync_metadata_async().await?;
+        self.find_known_topic(name, partition)
+    }
+
     /// Like [`Self::find_topic`], but uses only the metadata that this node already has.
     pub(crate) fn find_known_topic(&self, name: &str, partition: Option<u32>) -> Result<Arc<Topic>> {
         self.check_metadata_loaded()?;
@@ -464,7 +471,7 @@ impl Node {
     /// Creates the sender through which a producer reaches the leaders, or returns `None` in a standalone log.
     pub(crate) fn batch_sender(&self, options: SenderOptions) -> Option<Arc<dyn BatchSender>> {
         let peers = self.peers()?;
-        Some(peers.batch_sender(&self.transactions, &self.producer_ids, options))
+        Some(peers.batch_sender(&self.reads, &self.transactions, &self.producer_ids, options))
     }
 
     pub(crate) fn producer_ids(&self) -> &Arc<ProducerIdManager> {

@@ -37,11 +37,12 @@ pub(crate) trait Peers: Any + Send + Sync {
     fn connect_transactions(&self, groups: &Arc<GroupCoordinator>) -> Box<dyn TransactionMode>;
 
     /// Starts to accept batches from producers on other nodes. Their transactions are verified with `transactions`.
-    fn serve_appends(&self, transactions: &Arc<TransactionClient>);
+    fn serve_appends(&self, reads: &Arc<ReadService>, transactions: &Arc<TransactionClient>);
 
     /// Creates the component that sends one producer's batches to the partition leaders.
     fn batch_sender(
         &self,
+        reads: &Arc<ReadService>,
         transactions: &Arc<TransactionClient>,
         producer_ids: &Arc<ProducerIdManager>,
         options: SenderOptions,

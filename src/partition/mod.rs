@@ -107,6 +107,8 @@ pub(crate) use tier::{
     upload::{Upload, UploadReader, original_checksum},
 };
 pub(crate) use write::quota::DiskFullHandler;
+#[cfg(feature = "log")]
+pub(crate) use write::{append::AppendPreconditions, condition::AppendCondition};
 #[cfg(all(feature = "tiering", feature = "tools"))]
 pub(crate) use {
     producers::snapshot_codec::parse as parse_producer_snapshot, read_only::RemoteRecords, tier::file::TierFile,

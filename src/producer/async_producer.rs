@@ -64,7 +64,7 @@ pub struct AsyncProducer {
 }
 
 impl AsyncProducer {
-    /// Wraps a producer that has not sent anything yet.
+    /// Wraps a producer that has no incomplete batches.
     pub(super) fn new(producer: Producer, thread: ClientThread<()>) -> Self {
         producer.attach_thread(thread.clone(), /* appends_batches */ true);
         Self { producer, thread }
@@ -113,7 +113,7 @@ impl AsyncProducer {
                         None => now.after(timeout),
                     };
                     memory_deadline = Some(deadline);
-                    reservation = self.reserve_memory(&record, deadline).await?;
+                    reservation = self.reserve_memory(record.batch_size_bytes(), deadline).await?;
                 }
                 _ => return Err(error),
             }
@@ -130,12 +130,12 @@ impl AsyncProducer {
         self.producer.try_send(topic, &record).map(DeliveryFuture::new)
     }
 
-    /// Reserves memory for a batch with `record`. Returns `None` if `deadline` passes first.
-    async fn reserve_memory(&self, record: &Record<'_>, deadline: MonotonicTime) -> Result<Option<Reservation>> {
+    /// Reserves memory for a batch of `bytes`. Returns `None` if `deadline` passes first.
+    pub(super) async fn reserve_memory(&self, bytes: u64, deadline: MonotonicTime) -> Result<Option<Reservation>> {
         let scheduler = self.producer.context.node.scheduler();
         let accumulator = Arc::clone(&self.producer.accumulator);
         let executor = Arc::clone(scheduler.executor());
-        let bytes = usize::try_from(record.batch_size_bytes()).unwrap_or(usize::MAX);
+        let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         let wait = async move { executor.timeout_at(deadline, accumulator.reserve_memory(bytes)).await };
         scheduler.run_for_client(wait).await
     }
@@ -203,7 +203,7 @@ pub struct DeliveryFuture {
 }
 
 impl DeliveryFuture {
-    const fn new(delivery: Delivery) -> Self {
+    pub(super) const fn new(delivery: Delivery) -> Self {
         Self { delivery, reply: None }
     }
 

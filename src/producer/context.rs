@@ -159,6 +159,10 @@ impl ProducerContext {
         failures.last = Some(error.clone());
     }
 
+    pub(super) fn last_failure(&self) -> Option<Error> {
+        self.failures.lock().last.clone()
+    }
+
     pub(super) fn has_unreported_failures(&self) -> bool {
         let failures = self.failures.lock();
         failures.count > failures.reported

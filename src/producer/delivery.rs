@@ -65,6 +65,7 @@ impl Delivery {
     /// it. In particular:
     ///
     /// - [`Error::UnknownTopic`] if the topic was deleted.
+    /// - [`Error::AppendConflict`] if an [`Appender`](super::Appender) sent the record, and another writer came first.
     /// - [`Error::Closed`] if the log was closed before the acknowledgement. The record may or may not be in the log.
     /// - [`Error::Poisoned`] if a sync failed. The record may or may not be in the log.
     /// - [`Error::DeliveryTimedOut`] if a cluster did not acknowledge the record in time.

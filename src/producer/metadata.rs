@@ -21,7 +21,7 @@ use crate::log::metadata::state_machine::is_internal;
 use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::partition::BatchLimits;
 use crate::record::builder::Record;
-use crate::types::Compression;
+use crate::types::{Compression, TopicId};
 use crate::util::collections::SortedMap;
 use crate::util::mutants;
 use crate::util::random::Random;
@@ -197,6 +197,10 @@ impl TopicRoute {
         };
         let partition = config.partitioner.partition(&context);
         PartitionChoice { partition, is_sticky: partition == sticky_partition }
+    }
+
+    pub(super) fn topic_id(&self) -> TopicId {
+        self.topic.id
     }
 
     pub(super) fn queue(&self, index: u32) -> Result<&Arc<PartitionQueue>> {

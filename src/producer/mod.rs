@@ -3,6 +3,8 @@
 //! - A [`Producer`], created with [`Log::producer`](crate::Log::producer), sends individual records.
 //! - A [`TransactionalProducer`], created with [`Log::transactional_producer`](crate::Log::transactional_producer),
 //!   writes to several partitions atomically. A [`Transaction`] can also commit a consumer's offsets.
+//! - An [`Appender`], created with [`Log::appender`](crate::Log::appender), writes to one partition only for as long as
+//!   nobody else does.
 //!
 //! A [`Partitioner`] chooses each record's partition, and the record joins that partition's open batch. Sending returns
 //! a [`Delivery`] before the record is durable. Call [`Delivery::wait`] or [`Producer::flush`] to wait for the
@@ -33,6 +35,7 @@
 // - Incomplete batches never exceed the buffer memory limit.
 
 mod accumulator;
+mod appender;
 #[cfg(feature = "async")]
 mod async_producer;
 #[cfg(feature = "async")]
@@ -73,6 +76,9 @@ use crate::record::builder::Record;
 use crate::types::{ProducerId, Timestamp};
 use crate::util::sync::ProcessLocal;
 
+#[cfg(feature = "async")]
+pub use appender::async_appender::AsyncAppender;
+pub use appender::{Appender, AppenderBuilder};
 #[cfg(feature = "async")]
 pub use async_producer::{AsyncProducer, DeliveryFuture};
 #[cfg(feature = "async")]

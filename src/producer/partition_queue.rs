@@ -38,7 +38,7 @@ use crate::log::manager::local_topics::Topic;
 use crate::log::produce::{Acknowledgement, ClosedBatch, PartitionSender, StandaloneLeader};
 use crate::log::runtime::executor::Task;
 use crate::log::state_machine::ProducerIdentity;
-use crate::partition::{AppendInfo, AppendTicket, BatchLimits};
+use crate::partition::{AppendCondition, AppendInfo, AppendTicket, BatchLimits};
 use crate::record::builder::{BatchBuilder, Record};
 use crate::types::{Acks, Compression, Timestamp, TopicPartition};
 use crate::util::sync::Mutex;
@@ -82,6 +82,8 @@ struct ProducerBatch {
     /// Set if a single record filled the batch and the producer is not async. `send` then returns any size error
     /// directly, so `flush` must not report it again.
     filled_by_one_record: bool,
+    /// Set for the batch of an appender.
+    condition: Option<AppendCondition>,
 }
 
 /// The result of adding a record to the open batch.
@@ -136,6 +138,10 @@ impl PartitionQueue {
 
     pub(super) fn index(&self) -> u32 {
         self.index
+    }
+
+    pub(super) const fn limits(&self) -> &BatchLimits {
+        &self.limits
     }
 
     pub(super) fn acks(&self) -> Acks {
@@ -220,6 +226,30 @@ impl PartitionQueue {
         }))
     }
 
+    /// Sends the records in `buffer` as one batch. Only an appender calls this, so the queue has no open batch.
+    pub(super) fn send_conditional(
+        self: &Arc<Self>,
+        buffer: Buffer,
+        compression: Compression,
+        condition: AppendCondition,
+    ) -> Result<Arc<BatchCompletion>> {
+        let mut batches = self.batches.lock();
+        let mut batch = self.new_batch(buffer, compression)?;
+        batch.condition = Some(condition);
+        let completion = Arc::clone(&batch.completion);
+        batches.open = Some(batch);
+        drop(batches);
+
+        let flush = || self.flush_full_batch(completion.id);
+        if !self.context.is_async() && self.cluster_sender().is_some_and(|sender| sender.is_idle()) {
+            // The caller probably waits for this batch, so save the time of waking another thread.
+            self.context.node.scheduler().executor().call_then_poll_tasks(flush);
+        } else {
+            flush();
+        }
+        Ok(completion)
+    }
+
     #[inline]
     fn has_room(&self, batch: &ProducerBatch, record: &Record<'_>, timestamp: Timestamp) -> bool {
         let builder = &batch.buffer.builder;
@@ -252,6 +282,7 @@ impl PartitionQueue {
             completion: BatchCompletion::new(self, id),
             compression,
             filled_by_one_record: false,
+            condition: None,
         })
     }
 
@@ -417,13 +448,14 @@ impl PartitionQueue {
             batch,
             result: Err(Error::Internal { reason: "a thread panicked while appending the batch" }),
         };
-        let compression = in_flight.batch.compression;
+        let ProducerBatch { compression, condition, .. } = in_flight.batch;
         let buffer = &mut in_flight.batch.buffer;
         if compression != Compression::None {
             buffer.attach_compression_buffer();
         }
-        let appended =
-            self.with_uncompressed_retry(&mut buffer.builder, compression, |builder| sender.append(state, builder));
+        let appended = self.with_uncompressed_retry(&mut buffer.builder, compression, |builder| {
+            sender.append(state, builder, condition)
+        });
         in_flight.result = appended.map(|appended| batch_metadata(&appended));
         let result = match &in_flight.result {
             Ok(_) => Ok(()),
@@ -436,7 +468,7 @@ impl PartitionQueue {
 
     /// Compresses a batch and passes it to `sender`.
     fn send_batch(&self, sender: &Arc<dyn PartitionSender>, batch: ProducerBatch) -> Result<()> {
-        let ProducerBatch { mut buffer, completion, compression, filled_by_one_record } = batch;
+        let ProducerBatch { mut buffer, completion, compression, filled_by_one_record, condition } = batch;
         self.linger_queue.mark_in_flight(completion.id);
         self.batch_size.adapt(buffer.builder.size_bytes());
         if compression != Compression::None {
@@ -455,7 +487,7 @@ impl PartitionQueue {
         let linger_expiry = completion.id.opened_at().after(config.linger);
         let ready_at = linger_expiry.min(node.clock().monotonic());
         let deadline = ready_at.after(config.delivery_timeout);
-        Arc::clone(sender).send(Box::new(QueuedBatch { buffer, completion }), deadline);
+        Arc::clone(sender).send(Box::new(QueuedBatch { buffer, completion, condition }), deadline);
         Ok(())
     }
 
@@ -630,7 +662,7 @@ impl BatchCompletion {
         // Only the first failure is logged, because an outage fails many batches at once.
         if let Err(error) = &result
             && !self.queue.context.has_unreported_failures()
-            && !matches!(error, Error::Transaction(TransactionError::TransactionAborted))
+            && !matches!(error, Error::AppendConflict { .. } | Error::Transaction(TransactionError::TransactionAborted))
         {
             self.queue.log_failure(error);
         }
@@ -727,11 +759,16 @@ impl BatchCompletion {
 struct QueuedBatch {
     buffer: Buffer,
     completion: Arc<BatchCompletion>,
+    condition: Option<AppendCondition>,
 }
 
 impl ClosedBatch for QueuedBatch {
     fn builder(&mut self) -> &mut BatchBuilder {
         &mut self.buffer.builder
+    }
+
+    fn condition(&self) -> Option<AppendCondition> {
+        self.condition
     }
 
     fn complete(self: Box<Self>, result: Result<Acknowledgement>) {

@@ -14,7 +14,7 @@ use crate::error::{Error, Result, TransactionError};
 use crate::log::manager::local_topics::Topic;
 use crate::log::produce::StandaloneLeader;
 use crate::log::state_machine::ProducerIdentity;
-use crate::partition::{AppendInfo, AppendTicket};
+use crate::partition::{AppendCondition, AppendInfo, AppendTicket};
 use crate::record::builder::BatchBuilder;
 use crate::types::{Acks, Sequence, TopicId, TopicPartition};
 use crate::util::sync::Mutex;
@@ -69,7 +69,12 @@ impl StandaloneSender {
         }
     }
 
-    pub(super) fn append(&self, state: &mut SendState, builder: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
+    pub(super) fn append(
+        &self,
+        state: &mut SendState,
+        builder: &mut BatchBuilder,
+        condition: Option<AppendCondition>,
+    ) -> Result<AppendInfo<'_>> {
         let ProducerContext { config, sync_backlog, txn_manager, .. } = &*self.context;
         if self.context.is_async() {
             // Limit the unsynced data. An async `send` must not block, so the producer's background thread waits here
@@ -77,8 +82,11 @@ impl StandaloneSender {
             sync_backlog.sync_excess(config.max_unsynced_bytes);
         }
         self.check_topic(state)?;
+        if condition.is_some() {
+            self.check_earlier_batches(state)?;
+        }
         let bytes = builder.size_bytes();
-        let appended = self.append_sequenced(state, builder).map_err(|error| self.translate_error(error))?;
+        let appended = self.append_sequenced(state, builder, condition).map_err(|error| self.translate_error(error))?;
         self.track_ticket(state, appended.ticket());
         // The backlog forces syncs so that consumers see records sooner. Transactional batches are left out, because
         // they become visible only when the transaction commits.
@@ -86,6 +94,15 @@ impl StandaloneSender {
             sync_backlog.add(&self.leader, appended.ticket(), bytes);
         }
         Ok(appended)
+    }
+
+    /// Fails if an earlier batch was not appended, or can no longer become durable.
+    fn check_earlier_batches(&self, state: &SendState) -> Result<()> {
+        if let Some(error) = self.context.last_failure() {
+            return Err(error);
+        }
+        let outcome = state.last_ticket.and_then(|ticket| self.try_wait_durable(ticket));
+        outcome.unwrap_or(Ok(()))
     }
 
     /// Records `ticket` as the latest append. Once that append is durable, so are all earlier ones, except those from
@@ -111,7 +128,12 @@ impl StandaloneSender {
     }
 
     /// Appends a batch, with the next sequence number if the producer is idempotent or transactional.
-    fn append_sequenced(&self, state: &mut SendState, builder: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
+    fn append_sequenced(
+        &self,
+        state: &mut SendState,
+        builder: &mut BatchBuilder,
+        condition: Option<AppendCondition>,
+    ) -> Result<AppendInfo<'_>> {
         if self.context.txn_manager.is_some() {
             return self.append_in_transaction(state, builder);
         }
@@ -123,7 +145,10 @@ impl StandaloneSender {
             let sequencer = Sequencer::new(id, node, &self.leader)?;
             state.sequencer.insert(sequencer)
         };
-        sequencer.append(node, &self.leader, builder, |builder| self.leader.append(builder))
+        sequencer.append(node, &self.leader, builder, |builder| match condition {
+            Some(condition) => self.leader.append_if(condition, builder),
+            None => self.leader.append(builder),
+        })
     }
 
     /// Appends a batch as part of the open transaction.

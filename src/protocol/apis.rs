@@ -16,6 +16,7 @@ pub(crate) const fn is_bulk(api_key: i16) -> bool {
     matches!(
         api_key,
         messages::ProduceRequest::API_KEY
+            | messages::ConditionalProduceRequest::API_KEY
             | messages::FetchRequest::API_KEY
             | messages::FetchSnapshotRequest::API_KEY
             | messages::RepairFetchRequest::API_KEY
@@ -52,6 +53,8 @@ apis! {
     1: FetchRequest => FetchResponse, 4..=18, flexible 12;
     2: ListOffsetsRequest => ListOffsetsResponse, 1..=10, flexible 6;
     10000: PartitionStatsRequest => PartitionStatsResponse, 0..=0, flexible 0;
+    10001: ConditionalProduceRequest => ConditionalProduceResponse, 13..=13, flexible 9;
+    10002: AdvanceLogStartRequest => AdvanceLogStartResponse, 0..=0, flexible 0;
 
     // Replication
     10400: ReplicaFetchRequest => ReplicaFetchResponse, 18..=18, flexible 12;

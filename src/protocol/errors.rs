@@ -193,6 +193,8 @@ macro_rules! error_codes {
 error_codes! {
     UNKNOWN_SERVER_ERROR = -1:
         LogEndOffsetMismatch { expected, actual } = 101,
+        AppendConflict { partition, expected, log_end_offset } = 208,
+        AppenderFailed { cause } in Request(RequestError) = 209,
         NoCommittedOffset { group, partition } in Group(GroupError) = 102,
         CorruptCoordinatorState { path, offset, reason } in Data(DataError) = 103,
         NotAssigned { topic, partition } in Request(RequestError) = 104,

@@ -313,7 +313,8 @@ fn variant_codes_are_stable() {
          FencedLeaderEpoch UnknownLeaderEpoch CodecDisabled StaleNodeEpoch OffsetNotAvailable GroupMaxSizeReached
          FencedInstanceId GroupSubscribedToTopic NullKey InvalidRecord UnstableOffsetCommit ProducerFenced
          StalePartitionEpoch UnknownTopicId DuplicateNodeId InconsistentTopicId InconsistentClusterId
-         IneligibleReplica FencedMemberEpoch StaleMemberEpoch TransactionAbortable InvalidPattern FlushIncomplete Tier",
+         IneligibleReplica FencedMemberEpoch StaleMemberEpoch TransactionAbortable InvalidPattern FlushIncomplete Tier
+         AppendConflict AppenderFailed",
     );
     assert_variant_codes(
         crate::error::TierProblem::VARIANT_CODES,

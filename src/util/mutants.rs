@@ -60,6 +60,15 @@ pub(crate) const CLUSTER_SKIPPED_REMOTE_MARKER: &str = "cluster-skipped-remote-m
 pub(crate) const CLUSTER_LATEST_GOES_BACKWARDS: &str = "cluster-latest-goes-backwards";
 /// A consumer trusts a former leader that reports the consumer's position as truncated or out of range.
 pub(crate) const CLUSTER_TRUSTS_STALE_LEADER: &str = "cluster-trusts-stale-leader";
+/// A leader returns the latest offset without confirming that it still leads.
+pub(crate) const CLUSTER_LATEST_FROM_STALE_LEADER: &str = "cluster-latest-from-stale-leader";
+
+/// The leader rejects an appender's retry because the log has grown, before it checks for a duplicate.
+pub(crate) const CLUSTER_END_CHECKED_BEFORE_DUPLICATE: &str = "cluster-end-checked-before-duplicate";
+/// An appender reports a conflict for a batch that an earlier attempt may have written.
+pub(crate) const CLUSTER_CONFLICT_AFTER_WRITE: &str = "cluster-conflict-after-write";
+/// The leader accepts an appender's batch at the expected offset, whichever batch precedes it.
+pub(crate) const CLUSTER_APPEND_WITHOUT_PREDECESSOR: &str = "cluster-append-without-predecessor";
 
 /// A partition is assigned to a member while another member still owns it.
 pub(crate) const ASSIGNED_BEFORE_REVOKED: &str = "assigned-before-revoked";
@@ -166,6 +175,10 @@ const ALL: &[&str] = &[
     CLUSTER_SKIPPED_EPOCH_ENTRY,
     CLUSTER_LATEST_GOES_BACKWARDS,
     CLUSTER_TRUSTS_STALE_LEADER,
+    CLUSTER_LATEST_FROM_STALE_LEADER,
+    CLUSTER_END_CHECKED_BEFORE_DUPLICATE,
+    CLUSTER_CONFLICT_AFTER_WRITE,
+    CLUSTER_APPEND_WITHOUT_PREDECESSOR,
     ASSIGNED_BEFORE_REVOKED,
     OFFSET_COMMIT_NOT_DURABLE,
     GROUP_IGNORES_TXN_MARKER,

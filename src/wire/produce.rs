@@ -136,6 +136,7 @@ fn check_batches<'a>(
                         transactional_id: transactional_id.clone(),
                         topic_id: target.topic.id,
                         leader_epoch: None,
+                        condition: None,
                         deadline,
                         recompression: recompression(&target.topic, &batch.records),
                     };

@@ -206,7 +206,8 @@ impl ServerBuilder {
         let decompression_slots = Arc::default();
         let executor = Arc::clone(node.scheduler().executor());
         let fetch_sessions = Arc::new(SessionCache::new(node.env(), &executor, node.log_manager().topics()));
-        let appender = LeaderAppender::new(executor, Arc::clone(node.txn_client()), decompression_slots);
+        let appender =
+            LeaderAppender::new(Arc::clone(node.reads()), Arc::clone(node.txn_client()), decompression_slots);
         Ok(Server {
             node,
             appender,

@@ -1,4 +1,4 @@
-//! Sends fetches, offset lookups and requests for statistics to the leaders of partitions.
+//! Sends fetches, offset lookups, deletions and requests for statistics to the leaders of partitions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +12,11 @@ use crate::error::{ClusterError, Error, Result};
 use crate::log::fetch::partition_client::{PartitionClient, RetryPolicy};
 use crate::log::fetch::prefetcher::{PrefetchOptions, Prefetcher};
 use crate::log::fetch::read_service::{LeaderStats, LocateSpec, OffsetSpec, PartitionQuery};
-use crate::log::leader::{Leader, is_routing_error};
+use crate::log::leader::{Leader, LeaderCall, is_routing_error};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{BoxFuture, Executor, join_all, race};
+use crate::protocol::AdvanceLogStartRequest;
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset};
 use crate::util::collections::SortedMap;
 
@@ -64,6 +65,19 @@ impl PartitionClient for ClusterPartitionClient {
             let attempt: &Attempt<'_, _, _> =
                 &|node, queries| Box::pin(async move { self.reads.stats(node, &queries).await });
             self.call_leaders(queries, policy, attempt).await
+        })
+    }
+
+    fn delete_records(&self, query: PartitionQuery<Offset>) -> BoxFuture<'_, Result<Offset>> {
+        let PartitionQuery { topic_id, partition, spec, .. } = query;
+        let offset = spec.min(Offset::MAX);
+        let deadline = self.deadline(RetryPolicy::UntilApiTimeout);
+        let call = LeaderCall { executor: &self.executor, topics: &self.topics, topic: topic_id, partition, deadline };
+        call.run(self.env.backoff(), move |leader| async move {
+            let current_leader_epoch = Some(leader.epoch);
+            let request = AdvanceLogStartRequest { topic_id, partition, current_leader_epoch, offset };
+            let response = self.reads.router.call(leader.node, &request, self.env.request_deadline()).await?;
+            Ok(response.log_start_offset)
         })
     }
 

@@ -7,12 +7,16 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::cluster::rpc::appender::{AppendOptions, Attempt, LeaderAppender};
+use crate::cluster::rpc::conditions::encode_condition;
 use crate::cluster::rpc::router::Router;
 use crate::error::{ClusterError, Error, Result};
 use crate::log::leader::Leader;
 use crate::log::produce::Acknowledgement;
 use crate::log::runtime::executor::{Executor, Task};
-use crate::protocol::{PartitionProduceData, ProduceRequest, ProduceResponse, TopicProduceData, encode_acks};
+use crate::partition::AppendCondition;
+use crate::protocol::{
+    ConditionalProduceRequest, PartitionProduceData, ProduceRequest, ProduceResponse, TopicProduceData, encode_acks,
+};
 use crate::record::builder::BatchBuilder;
 use crate::types::{Acks, NodeId, TopicId};
 use crate::util::collections::SortedMap;
@@ -41,6 +45,7 @@ pub(super) struct Destination<'a> {
     pub(super) topic_id: TopicId,
     pub(super) partition: u32,
     pub(super) leader: &'a Leader,
+    pub(super) condition: Option<AppendCondition>,
     /// Whether the batch before this one has not been acknowledged.
     pub(super) is_pipelined: bool,
     /// Whether the batch was sent before. Retries go in separate requests, so that a stalled partition does not keep
@@ -79,6 +84,7 @@ impl ProduceClient {
             records: Bytes::copy_from_slice(batch.encode()?),
             current_leader_epoch: Some(to.leader.epoch),
             is_pipelined: to.is_pipelined,
+            condition: to.condition.map(encode_condition),
         };
         let mut latest = self.latest.lock();
         let latest = latest.entry(RequestKey { node: to.leader.node, is_retry: to.is_retry }).or_default();
@@ -108,9 +114,15 @@ impl ProduceClient {
         let timeout = self.request_timeout;
         let deadline = self.executor.now().after(timeout);
         let task = self.executor.spawn(async move {
-            let topic_data = shared.unsent.lock().take().unwrap_or_default().topics;
+            let RequestBatches { topics: topic_data, has_conditions, .. } =
+                shared.unsent.lock().take().unwrap_or_default();
             let request = ProduceRequest { transactional_id, acks: encode_acks(acks), timeout, topic_data };
-            let response = router.call(to, &request, deadline).await;
+            let response = if has_conditions {
+                let request = ConditionalProduceRequest { produce: request };
+                router.call(to, &request, deadline).await.map(|response| response.produce)
+            } else {
+                router.call(to, &request, deadline).await
+            };
             // This cannot fail, because only this task sets the response.
             let _ = shared.response.set(response);
             shared.responded.notify();
@@ -128,6 +140,7 @@ impl ProduceClient {
                     transactional_id: self.transactional_id.clone(),
                     topic_id: to.topic_id,
                     leader_epoch: Some(to.leader.epoch),
+                    condition: to.condition,
                     deadline: self.executor.now().after(self.request_timeout),
                     #[cfg(feature = "wire")]
                     recompression: None,
@@ -193,6 +206,7 @@ struct RequestBatches {
     topics: Vec<TopicProduceData>,
     count: usize,
     bytes: usize,
+    has_conditions: bool,
 }
 
 impl RequestBatches {
@@ -202,6 +216,7 @@ impl RequestBatches {
 
     fn push(&mut self, topic_id: TopicId, data: PartitionProduceData) -> Position {
         self.count += 1;
+        self.has_conditions |= data.condition.is_some();
         self.bytes += data.records.len();
         let topic = if let Some(index) = self.topics.iter().position(|topic| topic.topic_id == topic_id) {
             index

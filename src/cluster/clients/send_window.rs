@@ -14,6 +14,8 @@
 //! - After a batch fails, later batches restart at sequence 0 in a new producer epoch, which fences the failed batch
 //!   (KIP-360). The sequence also restarts if the leader lacks earlier batches, which can happen after a leader change
 //!   with [`Acks::Leader`].
+//! - An appender's batches are never renumbered. After one fails, the later ones fail with the same error. That error
+//!   is true of them too, because none can be written without its predecessor.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -72,6 +74,8 @@ pub(super) struct SendWindow {
     retry_at: Option<MonotonicTime>,
     /// The latest reason for a retry, until a batch is acknowledged or the leader changes.
     last_error: Option<Error>,
+    /// The error of the batch that has ended an appender.
+    final_error: Option<Error>,
 }
 
 /// The producer id, epoch and base sequence for the next batch that needs a sequence.
@@ -132,6 +136,7 @@ impl SendWindow {
             backoff: context.env.backoff(),
             retry_at: None,
             last_error: None,
+            final_error: None,
         }
     }
 
@@ -267,6 +272,10 @@ impl SendWindow {
     /// Handles the result or the expiry of the head. Returns `false` if there is neither.
     fn process_head(&mut self, now: MonotonicTime) -> bool {
         let Some(head) = self.batches.front_mut() else { return false };
+        if let Some(error) = &self.final_error {
+            self.complete_head(Err(error.clone()));
+            return true;
+        }
         // The head is queued again unless one of the cases below completes it or restores its progress.
         let progress = std::mem::replace(&mut head.progress, Progress::Queued);
         match progress {
@@ -316,10 +325,19 @@ impl SendWindow {
     /// Handles a failed attempt of the head, by either scheduling a retry or failing the batch.
     fn on_rejection(&mut self, error: Error, now: MonotonicTime) {
         let Some(&Batch { producer, is_in_doubt, .. }) = self.batches.front() else { return };
-        let can_renumber = self.context.options.producer_id.is_some() && !is_in_doubt;
+        let can_renumber = self.context.options.producer_id.is_some() && !is_in_doubt && !self.is_head_conditional();
         // A retry cannot duplicate a batch that has a sequence, or that was never written.
         let is_retry_safe = producer.is_some() || !is_in_doubt;
         match error {
+            Error::AppendConflict { .. } => self.fail_head(error),
+            Error::LogEndOffsetMismatch { expected, actual } => {
+                let partition = self.partition.clone();
+                let conflict = Error::AppendConflict { partition, expected, log_end_offset: actual };
+                mutants::inject!(CLUSTER_CONFLICT_AFTER_WRITE, return self.fail_head(conflict));
+                // The leader could not tell whether an earlier attempt has written the batch.
+                let error = if is_in_doubt { error.after_append(self.partition.clone()) } else { conflict };
+                self.fail_head(error);
+            }
             Error::Request(RequestError::OutOfOrderSequence { .. }) if can_renumber => {
                 self.bump_epoch_if_current(producer);
                 self.schedule_retry(error, now);
@@ -352,7 +370,14 @@ impl SendWindow {
         self.last_error = None;
     }
 
+    fn is_head_conditional(&self) -> bool {
+        self.batches.front().is_some_and(|head| head.records.condition().is_some())
+    }
+
     fn fail_head(&mut self, error: Error) {
+        if self.is_head_conditional() {
+            self.final_error = Some(error.clone());
+        }
         self.last_acknowledged = None;
         let producer = self.batches.front().and_then(|head| head.producer);
         self.bump_epoch_if_current(producer);
@@ -413,6 +438,7 @@ impl SendWindow {
                     topic_id: self.topic_id,
                     partition: self.partition.partition,
                     leader,
+                    condition: batch.records.condition(),
                     is_pipelined,
                     is_retry: batch.is_in_doubt,
                 };
@@ -608,7 +634,9 @@ const fn may_have_been_written(error: &Error) -> bool {
                     | TransactionError::TransactionTimedOut { .. }
             )
     );
-    let was_rejected = is_batch_invalid || is_wrong_leader || is_leader_unwritable || is_transaction_unverified;
+    let is_condition_unmet = matches!(error, Error::AppendConflict { .. } | Error::LogEndOffsetMismatch { .. });
+    let was_rejected =
+        is_batch_invalid || is_condition_unmet || is_wrong_leader || is_leader_unwritable || is_transaction_unverified;
     !was_rejected
 }
 

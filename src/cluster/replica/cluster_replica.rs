@@ -666,7 +666,6 @@ impl ClusterReplica {
     }
 
     /// Waits until every in-sync replica has deleted the records below `offset`. Fails if this one stops leading.
-    #[cfg(feature = "wire")]
     pub(crate) async fn until_deleted(&self, offset: Offset) -> Result<()> {
         let check = || match self.with_leader(None, |leader, _| Ok(leader.low_watermark(offset))) {
             Ok(low_watermark) if low_watermark < offset => None,

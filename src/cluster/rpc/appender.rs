@@ -10,14 +10,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::conditions::Mismatch;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, RequestError, Result, TransactionError};
+use crate::log::fetch::read_service::{PartitionQuery, ReadService};
 use crate::log::produce::Acknowledgement;
 use crate::log::replica::Replica;
-use crate::log::runtime::executor::{BoxFuture, Executor};
+use crate::log::runtime::executor::BoxFuture;
 use crate::log::state_machine::ProducerIdentity;
 use crate::log::transaction::client::TransactionClient;
-use crate::partition::{AppendInfo, AppendOrigin, DecompressionSlots, Partition};
+use crate::partition::{AppendCondition, AppendInfo, AppendOrigin, AppendPreconditions, DecompressionSlots, Partition};
 use crate::record::builder::BatchBuilder;
 use crate::record::control::TransactionVersion;
 use crate::record::header::BatchHeader;
@@ -31,7 +33,7 @@ use crate::types::{Acks, LeaderEpoch, Sequence, TopicId};
 /// which is appended later, after the transaction coordinator has responded.
 #[derive(Clone)]
 pub(crate) struct LeaderAppender {
-    executor: Arc<Executor>,
+    reads: Arc<ReadService>,
     transactions: Arc<TransactionClient>,
     decompression_slots: Arc<DecompressionSlots>,
 }
@@ -43,11 +45,19 @@ pub(crate) struct AppendOptions {
     pub(crate) transactional_id: Option<Arc<str>>,
     pub(crate) topic_id: TopicId,
     pub(crate) leader_epoch: Option<LeaderEpoch>,
+    /// Set for the batch of an appender.
+    pub(crate) condition: Option<AppendCondition>,
     /// Limits the wait for the transaction coordinator.
     pub(crate) deadline: MonotonicTime,
     /// Set if the batch must be converted to the codec of its topic.
     #[cfg(feature = "wire")]
     pub(crate) recompression: Option<Recompression>,
+}
+
+impl AppendOptions {
+    const fn preconditions(&self) -> AppendPreconditions {
+        AppendPreconditions { log_end: None, leader_epoch: self.leader_epoch, condition: self.condition }
+    }
 }
 
 /// One attempt to have a batch acknowledged. After it is dropped, the batch may still be committed.
@@ -57,11 +67,11 @@ impl LeaderAppender {
     /// Creates an appender. `decompression_slots` limits how many batches are decompressed at once, across all
     /// appenders that share it.
     pub(crate) const fn new(
-        executor: Arc<Executor>,
+        reads: Arc<ReadService>,
         transactions: Arc<TransactionClient>,
         decompression_slots: Arc<DecompressionSlots>,
     ) -> Self {
-        Self { executor, transactions, decompression_slots }
+        Self { reads, transactions, decompression_slots }
     }
 
     /// Appends a batch from a producer on this node. It is copied only if it must wait for the coordinator.
@@ -80,8 +90,30 @@ impl LeaderAppender {
                 return Ok(self.start_transaction(replica, batch, start, options));
             }
         }
-        let appended = partition.append_sealed(batch, AppendOrigin::VerifiedClient, options.leader_epoch)?;
-        Ok(acknowledge(replica, &appended, options.acks))
+        match partition.append_sealed(batch, AppendOrigin::VerifiedClient, options.preconditions()) {
+            Ok(appended) => Ok(acknowledge(replica, &appended, options.acks)),
+            Err(error) if options.condition.is_some() => self.reject(replica, batch.seal(None)?, &options, error),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the result for a batch whose append failed with `error`. An unmet condition is confirmed first.
+    fn reject(
+        &self,
+        replica: &Arc<Replica>,
+        header: &BatchHeader,
+        options: &AppendOptions,
+        error: Error,
+    ) -> Result<Attempt> {
+        let Error::LogEndOffsetMismatch { expected, actual } = error else { return Err(error) };
+        let partition = replica.partition().name().partition;
+        let query =
+            PartitionQuery { topic_id: options.topic_id, partition, leader_epoch: options.leader_epoch, spec: () };
+        let producer_id = header.producer_id();
+        let mismatch = Mismatch { replica: Arc::clone(replica), query, producer_id, expected, actual };
+        let reads = Arc::clone(&self.reads);
+        let task = self.reads.executor().spawn(async move { Err(mismatch.into_error(&reads).await) });
+        Ok(Box::pin(task))
     }
 
     /// Appends an untrusted batch. `is_pipelined` means that the producer sent it before its previous batch was
@@ -106,7 +138,11 @@ impl LeaderAppender {
         if let Some(start) = TransactionStart::of(partition, &header) {
             return Ok(self.start_transaction(replica, batch, start, options));
         }
-        self.append_untrusted(replica, &batch, &options)
+        match self.append_untrusted(replica, &batch, &options) {
+            // The error of a pipelined batch is never final, so it needs no confirmation.
+            Err(error) if !is_pipelined => self.reject(replica, &header, &options, error),
+            result => result,
+        }
     }
 
     fn append_untrusted(&self, replica: &Arc<Replica>, batch: &[u8], options: &AppendOptions) -> Result<Attempt> {
@@ -120,7 +156,7 @@ impl LeaderAppender {
         let appended = replica.partition().append_encoded(
             batch,
             AppendOrigin::VerifiedClient,
-            options.leader_epoch,
+            options.preconditions(),
             &self.decompression_slots,
         )?;
         Ok(acknowledge(replica, &appended, options.acks))
@@ -139,7 +175,7 @@ impl LeaderAppender {
     ) -> Attempt {
         let appender = self.clone();
         let batch = UnverifiedBatch { replica: Arc::clone(replica), batch, start, options };
-        let task = self.executor.spawn(async move {
+        let task = self.reads.executor().spawn(async move {
             let Some(result) = appender.verify_and_append(vec![batch], TransactionVersion::V2).await.pop() else {
                 return Err(Error::Internal { reason: "a verified batch has no result" });
             };

@@ -1,6 +1,7 @@
 //! Requests between nodes.
 
 pub(crate) mod appender;
+pub(crate) mod conditions;
 pub(crate) mod consumer_sessions;
 pub(crate) mod fetch_service;
 pub(crate) mod group_messages;

@@ -278,7 +278,7 @@ impl PartitionHandle {
     }
 
     /// Deletes the records below `offset`, or below the high watermark if it is `None`. Returns the new log start
-    /// offset.
+    /// offset. In a cluster, prefer [`Log::delete_records`](crate::Log::delete_records), which works on any node.
     ///
     /// # Errors
     ///
@@ -286,11 +286,15 @@ impl PartitionHandle {
     /// [`Partition::delete_records`] for the details and other errors.
     #[doc(alias = "DeleteRecords")]
     pub fn delete_records(&self, offset: Option<Offset>) -> Result<Offset> {
-        if is_internal(&self.name().topic) {
-            return Err(Error::Request(RequestError::ManagedPartition {
-                reason: "the records of an internal topic cannot be deleted",
-            }));
-        }
+        check_records_deletable(&self.name().topic)?;
         self.partition.delete_records(offset)
     }
+}
+
+pub(super) fn check_records_deletable(topic: &str) -> Result<()> {
+    if is_internal(topic) {
+        let reason = "the records of an internal topic cannot be deleted";
+        return Err(Error::Request(RequestError::ManagedPartition { reason }));
+    }
+    Ok(())
 }

@@ -36,7 +36,7 @@ use crate::log::replica::Replica;
 use crate::log::runtime::background_errors::BackgroundErrors;
 use crate::log::runtime::completion::Completion;
 use crate::log::state_machine::{CoordinatorRecord, CoordinatorShard, ProducerIdentity};
-use crate::partition::{AppendOrigin, AppendTicket, Partition};
+use crate::partition::{AppendOrigin, AppendPreconditions, AppendTicket, Partition};
 use crate::record::builder::{BatchBuilder, Record};
 use crate::types::{LeaderEpoch, Offset, Sequence, TopicPartition};
 use crate::util::sync::Notify;
@@ -539,7 +539,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
             };
             builder.push(&record)?;
         }
-        let appended = replica.partition().append_sealed(builder, AppendOrigin::Coordinator, Some(*epoch))?;
+        let expected = AppendPreconditions::in_epoch(Some(*epoch));
+        let appended = replica.partition().append_sealed(builder, AppendOrigin::Coordinator, expected)?;
         self.cleaner.on_internal_append(builder.size_bytes() as u64);
         // If another writer appended to the partition, the offsets that the shard has recorded are wrong.
         if appended.offsets.start != batch.base_offset {

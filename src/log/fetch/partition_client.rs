@@ -25,6 +25,9 @@ pub(crate) trait PartitionClient: Send + Sync {
         policy: RetryPolicy,
     ) -> BoxFuture<'a, Vec<Result<LeaderStats>>>;
 
+    /// Deletes the records below an offset on all in-sync replicas, and returns the leader's log start offset.
+    fn delete_records(&self, query: PartitionQuery<Offset>) -> BoxFuture<'_, Result<Offset>>;
+
     /// Returns the deadline of a call that starts now.
     fn deadline(&self, policy: RetryPolicy) -> MonotonicTime;
 
@@ -60,6 +63,12 @@ impl PartitionClient for LocalPartitionClient {
         _policy: RetryPolicy,
     ) -> BoxFuture<'a, Vec<Result<LeaderStats>>> {
         Box::pin(self.0.stats(queries))
+    }
+
+    fn delete_records(&self, query: PartitionQuery<Offset>) -> BoxFuture<'_, Result<Offset>> {
+        Box::pin(
+            async move { query.read(self.0.topics(), |leader| leader.partition().delete_records(Some(query.spec))) },
+        )
     }
 
     fn deadline(&self, _policy: RetryPolicy) -> MonotonicTime {

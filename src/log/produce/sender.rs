@@ -6,6 +6,7 @@ use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::log::runtime::executor::BoxFuture;
 use crate::log::state_machine::ProducerIdentity;
+use crate::partition::AppendCondition;
 use crate::record::builder::BatchBuilder;
 use crate::types::{Acks, Offset, ProducerId, Timestamp, TopicId, TopicPartition};
 use crate::util::sync::Notify;
@@ -40,6 +41,9 @@ pub(crate) trait PartitionSender: Send + Sync {
 /// A batch that takes no more records.
 pub(crate) trait ClosedBatch: Send {
     fn builder(&mut self) -> &mut BatchBuilder;
+
+    /// Returns the batch's condition if it belongs to an appender.
+    fn condition(&self) -> Option<AppendCondition>;
 
     /// Frees the batch's memory, and reports its final result.
     fn complete(self: Box<Self>, result: Result<Acknowledgement>);

@@ -1,11 +1,13 @@
 //! A producer's access to a partition of a *standalone* log, which is a log without a cluster.
 
 use crate::clock::MonotonicTime;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::log::manager::local_topics::Route;
 use crate::log::state_machine::ProducerIdentity;
 use crate::log::transaction::client::TransactionClient;
-use crate::partition::{AppendInfo, AppendTicket, BatchLimits, Partition, WeakPartition};
+use crate::partition::{
+    AppendCondition, AppendInfo, AppendOrigin, AppendPreconditions, AppendTicket, BatchLimits, Partition, WeakPartition,
+};
 use crate::record::builder::BatchBuilder;
 use crate::record::control::TransactionVersion;
 use crate::types::{Offset, ProducerId, TopicId};
@@ -36,6 +38,19 @@ impl StandaloneLeader {
     #[inline]
     pub(crate) fn append(&self, batch: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
         self.0.append_verified(batch)
+    }
+
+    /// Appends the batch of an appender.
+    pub(crate) fn append_if(&self, condition: AppendCondition, batch: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
+        let preconditions = AppendPreconditions { condition: Some(condition), ..AppendPreconditions::default() };
+        match self.0.append_sealed(batch, AppendOrigin::VerifiedClient, preconditions) {
+            Err(Error::LogEndOffsetMismatch { expected, actual }) => {
+                // Commit the records that are in the way, so that the application can read them.
+                self.0.wait_durable(self.0.log_end_ticket())?;
+                Err(Error::AppendConflict { partition: self.0.name().clone(), expected, log_end_offset: actual })
+            }
+            result => result,
+        }
     }
 
     /// Adds the partitions of `leaders` to the producer's transaction. Each partition then accepts the producer's

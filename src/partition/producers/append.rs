@@ -38,8 +38,7 @@ impl Partition {
         self.append_marker_in_epoch(marker, version, None)
     }
 
-    /// Appends like [`Self::append_marker`], and checks that the partition is in `leader_epoch`, if one is given, like
-    /// [`Self::append_sealed`].
+    /// Appends like [`Self::append_marker`], and checks that the partition is in `leader_epoch`, if one is given.
     pub(crate) fn append_marker_in_epoch(
         &self,
         marker: &EndTxnMarker,
@@ -49,7 +48,7 @@ impl Partition {
         self.inner.health.check_writable()?;
         let mut bytes = marker_batch(marker);
         let header = BatchHeader::parse(&bytes).map_err(|_| INVALID_MARKER_PRODUCER)?;
-        let expected = AppendPreconditions { log_end: None, leader_epoch };
+        let expected = AppendPreconditions::in_epoch(leader_epoch);
         self.append_bytes(
             ProducerCheck::Marker(marker, version),
             expected,

@@ -298,16 +298,36 @@ impl FetchSplitter {
         Self { rest: fetched, next_batch: 0 }
     }
 
-    /// Returns a part with up to `max_records` visible records, and the splitter if more records remain. The part's
-    /// next offset and leader epoch are those of a read that ended after its last record. Callers must use only the
-    /// part's records, not its batches.
-    pub(crate) fn split(mut self, max_records: usize) -> (FetchData, Option<Self>) {
-        let mut part = FetchData {
+    /// Like [`Self::split`], but the part has only records below `end`.
+    pub(crate) fn split_below(mut self, end: Offset, max_records: usize) -> (FetchData, Option<Self>) {
+        let count = self.rest.records().take(max_records).take_while(|record| record.offset() < end).count();
+        if count > 0 || self.rest.records().next().is_none() {
+            return self.split(count.max(1));
+        }
+        // All offsets below `end` are invisible.
+        let end = end.max(self.rest.fetch_offset);
+        let mut headers = self.rest.batches.iter().map(|batch| *batch.header());
+        let previous = headers.find(|header| header.base_offset() < end && end <= header.next_offset());
+        let leader_epoch = previous.and_then(|header| header.leader_epoch());
+        let part = FetchData { next_offset: end, leader_epoch, ..self.empty_part() };
+        self.rest.fetch_offset = end;
+        (part, Some(self))
+    }
+
+    fn empty_part(&self) -> FetchData {
+        FetchData {
             batches: self.rest.batches.empty_clone(),
             aborted: Vec::new(),
             segment: self.rest.segment.clone(),
             ..self.rest
-        };
+        }
+    }
+
+    /// Returns a part with up to `max_records` visible records, and the splitter if more records remain. The part's
+    /// next offset and leader epoch are those of a read that ended after its last record. Callers must use only the
+    /// part's records, not its batches.
+    pub(crate) fn split(mut self, max_records: usize) -> (FetchData, Option<Self>) {
+        let mut part = self.empty_part();
         let mut wanted = max_records;
         while let Some(batch) = self.rest.batches.get(self.next_batch) {
             let header = *batch.header();

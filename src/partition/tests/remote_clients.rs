@@ -14,7 +14,9 @@ fn invalid_client_batches_are_rejected() {
     let partition = leader(compacted().max_message_bytes(500).max_timestamp_after(Some(Duration::from_secs(1))));
     let valid = encoded_at(idempotent_batch(0), 0, 0);
     let reject = |bytes: &[u8]| {
-        partition.append_encoded(bytes, AppendOrigin::Client, None, &DecompressionSlots::default()).unwrap_err()
+        partition
+            .append_encoded(bytes, AppendOrigin::Client, AppendPreconditions::default(), &DecompressionSlots::default())
+            .unwrap_err()
     };
     for len in 0..valid.len() {
         assert!(matches!(reject(&valid[..len]), Error::InvalidBatch { .. }));
@@ -57,9 +59,14 @@ fn batch_appended_locally_can_be_sent_to_another_leader() {
         let mut batch = idempotent_batch(0);
         batch.push(&Record::new("v").timestamp(Timestamp(NOW.0 + 5))).unwrap();
         for is_retry in [false, true] {
-            let first = local.append_sealed(&mut batch, AppendOrigin::Client, None).unwrap();
+            let first = local.append_sealed(&mut batch, AppendOrigin::Client, AppendPreconditions::default()).unwrap();
             let second = remote
-                .append_encoded(batch.encode().unwrap(), AppendOrigin::Client, None, &DecompressionSlots::default())
+                .append_encoded(
+                    batch.encode().unwrap(),
+                    AppendOrigin::Client,
+                    AppendPreconditions::default(),
+                    &DecompressionSlots::default(),
+                )
                 .unwrap();
             assert_eq!(
                 (first.duplicate, second.duplicate, first.append_time),

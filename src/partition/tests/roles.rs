@@ -23,9 +23,14 @@ fn follower_rejects_appends_and_deletions() {
     for result in [
         partition.append(&mut batch(1)).map(drop),
         partition.append(&mut idempotent_batch(0)).map(drop),
-        partition.append_sealed(&mut batch(1), AppendOrigin::Coordinator, None).map(drop),
+        partition.append_sealed(&mut batch(1), AppendOrigin::Coordinator, AppendPreconditions::default()).map(drop),
         partition
-            .append_encoded(&encoded_at(batch(1), 0, 0), AppendOrigin::Client, None, &DecompressionSlots::default())
+            .append_encoded(
+                &encoded_at(batch(1), 0, 0),
+                AppendOrigin::Client,
+                AppendPreconditions::default(),
+                &DecompressionSlots::default(),
+            )
             .map(drop),
         end_transaction(&partition, TransactionResult::Aborted),
         partition.advance_log_start_offset(Offset(1)).map(drop),
@@ -84,7 +89,8 @@ fn append_in_another_epoch_is_rejected() {
     let mut batch = batch(1);
     partition.become_leader(LeaderEpoch(3)).unwrap();
     for epoch in [2, 3, 4] {
-        let result = partition.append_sealed(&mut batch, AppendOrigin::Coordinator, Some(LeaderEpoch(epoch)));
+        let expected = AppendPreconditions::in_epoch(Some(LeaderEpoch(epoch)));
+        let result = partition.append_sealed(&mut batch, AppendOrigin::Coordinator, expected);
         assert_eq!(matches!(result, Err(Error::Cluster(ClusterError::NotLeader { .. }))), epoch != 3);
     }
     assert_eq!(log_start_and_end(&partition), (0, 1));
@@ -146,7 +152,8 @@ fn verification_guard_does_not_outlive_leadership() {
     partition.begin_txn_verification(ProducerId(1), ProducerEpoch(0));
     partition.become_follower();
     partition.become_leader(LeaderEpoch(2)).unwrap();
-    let result = partition.append_sealed(&mut transactional(0), AppendOrigin::VerifiedClient, None);
+    let result =
+        partition.append_sealed(&mut transactional(0), AppendOrigin::VerifiedClient, AppendPreconditions::default());
     assert!(matches!(result, Err(Error::Transaction(TransactionError::TransactionAborted))));
 }
 

@@ -4,6 +4,7 @@
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
+use super::condition::AppendCondition;
 #[cfg(feature = "log")]
 use super::decompression_slots::DecompressionSlots;
 #[cfg(feature = "log")]
@@ -17,6 +18,7 @@ use crate::partition::producers::state_manager::ProducerCheck;
 use crate::partition::replica::role::LeadershipId;
 use crate::record::builder::BatchBuilder;
 use crate::record::header::BatchHeader;
+use crate::record::rewrite::BatchRewriter;
 #[cfg(feature = "wire")]
 use crate::record::rewrite::recompression::Recompression;
 use crate::types::{LeaderEpoch, Offset, Timestamp};
@@ -53,6 +55,14 @@ pub(crate) struct AppendPreconditions {
     pub(crate) log_end: Option<Offset>,
     /// The epoch in which this replica must be the leader. Ignored unless the partition is replicated.
     pub(crate) leader_epoch: Option<LeaderEpoch>,
+    /// Set for the batch of an appender.
+    pub(crate) condition: Option<AppendCondition>,
+}
+
+impl AppendPreconditions {
+    pub(crate) const fn in_epoch(leader_epoch: Option<LeaderEpoch>) -> Self {
+        Self { log_end: None, leader_epoch, condition: None }
+    }
 }
 
 impl AppendInfo<'_> {
@@ -128,16 +138,13 @@ impl Partition {
     }
 
     /// Appends like [`Partition::append`], but leaves the records in the builder so that they can be sent again.
-    ///
-    /// If `leader_epoch` is given, a replicated partition fails with [`ClusterError::NotLeader`] unless it leads in
-    /// that epoch.
     pub(crate) fn append_sealed(
         &self,
         batch: &mut BatchBuilder,
         origin: AppendOrigin,
-        leader_epoch: Option<LeaderEpoch>,
+        expected: AppendPreconditions,
     ) -> Result<AppendInfo<'_>> {
-        self.seal_and_append(origin, AppendPreconditions { log_end: None, leader_epoch }, batch)
+        self.seal_and_append(origin, expected, batch)
     }
 
     /// Appends one encoded batch from an untrusted client.
@@ -151,14 +158,13 @@ impl Partition {
         &self,
         batch: &[u8],
         origin: AppendOrigin,
-        leader_epoch: Option<LeaderEpoch>,
+        expected: AppendPreconditions,
         slots: &DecompressionSlots,
     ) -> Result<AppendInfo<'_>> {
         let inner = &*self.inner;
         inner.health.check_writable()?;
         let validator = LogValidator { settings: &inner.settings, clock: &*inner.clock, slots };
         let ValidatedBatch { header, mut bytes, append_time } = validator.validate(batch)?;
-        let expected = AppendPreconditions { log_end: None, leader_epoch };
         self.append_bytes(ProducerCheck::Batch(origin), expected, &header, &mut bytes, append_time)
     }
 
@@ -180,7 +186,7 @@ impl Partition {
         expected_end: Option<Offset>,
         batch: &mut BatchBuilder,
     ) -> Result<AppendInfo<'_>> {
-        let expected = AppendPreconditions { log_end: expected_end, leader_epoch: None };
+        let expected = AppendPreconditions { log_end: expected_end, leader_epoch: None, condition: None };
         // Unwrapping the result would copy it, which is measurable in a small append.
         let result = self.seal_and_append(origin, expected, batch);
         if result.is_ok() {
@@ -216,6 +222,9 @@ impl Partition {
         bytes: &mut [u8],
         append_time: Option<Timestamp>,
     ) -> Result<AppendInfo<'_>> {
+        if expected.condition == Some(AppendCondition::Fence) {
+            return self.append_fence(check, expected.leader_epoch, header, append_time);
+        }
         let inner = &*self.inner;
         inner.settings.check_batch_size(header)?;
         let mut retries = 0;
@@ -224,7 +233,10 @@ impl Partition {
             inner.health.check_open()?;
             let leadership = writer.check_leader(expected.leader_epoch)?;
             // If the batch is a producer's retry, `original` describes the copy that is already in the log.
-            let original = writer.check_producer(check, header)?;
+            let original = match expected.condition {
+                None => writer.check_producer(check, header)?,
+                Some(condition) => self.check_condition(condition, header, writer.check_producer(check, header))?,
+            };
             let duplicate = original.is_some();
             let append_time = match &original {
                 Some(original) if append_time.is_some() => original.timestamp,
@@ -262,6 +274,22 @@ impl Partition {
                 }
             }
         }
+    }
+
+    /// Appends a batch that has the offsets and sequence numbers of `header` but no records, as if it were compacted.
+    #[cold]
+    fn append_fence(
+        &self,
+        check: ProducerCheck<'_>,
+        leader_epoch: Option<LeaderEpoch>,
+        header: &BatchHeader,
+        append_time: Option<Timestamp>,
+    ) -> Result<AppendInfo<'_>> {
+        let mut rewriter = BatchRewriter::default();
+        rewriter.begin(header, /* delete_horizon */ None);
+        let mut bytes = rewriter.finish()?.to_vec();
+        let header = BatchHeader::parse(&bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
+        self.append_bytes(check, AppendPreconditions::in_epoch(leader_epoch), &header, &mut bytes, append_time)
     }
 
     /// Asks the log to free space if an append of `bytes` failed for lack of it. Returns `true` if a retry may succeed.

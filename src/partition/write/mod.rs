@@ -4,6 +4,7 @@ pub(super) mod append;
 #[cfg(feature = "log")]
 pub(super) mod batch_limits;
 pub(super) mod batch_split;
+pub(super) mod condition;
 #[cfg(feature = "log")]
 pub(super) mod decompression_slots;
 pub(super) mod durability_api;

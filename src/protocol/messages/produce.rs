@@ -1,4 +1,4 @@
-//! Messages that append records. Tags from 10000 up are additions to Kafka's protocol.
+//! Messages that append and delete records. Tags from 10000 up are additions to Kafka's protocol.
 
 use std::time::Duration;
 
@@ -42,6 +42,36 @@ structs! {
         current_leader_epoch: Option<LeaderEpoch> [tag 10000],
         /// Whether the batch was sent before the producer's previous batch was acknowledged.
         is_pipelined: bool [tag 10001],
+        /// Set only in a [`ConditionalProduceRequest`].
+        condition: Option<ProduceCondition> [tag 10002],
+    }
+
+    struct ProduceCondition {
+        kind: i8,
+        offset: Option<Offset>,
+        last_epoch: Option<LeaderEpoch>,
+    }
+
+    /// An appender's batches. The request has its own API key, so that a node that would skip their conditions as
+    /// unknown tags rejects it.
+    struct ConditionalProduceRequest {
+        produce: ProduceRequest,
+    }
+
+    struct ConditionalProduceResponse {
+        produce: ProduceResponse,
+    }
+
+    /// Like Kafka's `DeleteRecords`, but for one partition, whose topic id and leader epoch are checked.
+    struct AdvanceLogStartRequest {
+        topic_id: TopicId,
+        partition: u32,
+        current_leader_epoch: Option<LeaderEpoch>,
+        offset: Offset,
+    }
+
+    struct AdvanceLogStartResponse {
+        log_start_offset: Offset,
     }
 
     struct ProduceResponse {

@@ -28,6 +28,7 @@ macro_rules! in_every_setup {
     )+};
 }
 
+mod appender;
 mod cancellation;
 mod consumer;
 mod executor;

@@ -1,5 +1,6 @@
 //! Tests of several nodes, on `support::cluster::TestCluster`.
 
+mod appender;
 mod controller;
 mod conversion;
 mod failing_disks;

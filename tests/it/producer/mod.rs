@@ -1,5 +1,6 @@
 //! The producer, partitioning and producer state.
 
+mod appender;
 mod batches;
 mod buffer_memory;
 mod callbacks;

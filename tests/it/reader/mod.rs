@@ -1,5 +1,6 @@
 //! Readers: fetch order, positions and topic changes.
 
+mod bounds;
 mod fetching;
 mod positions;
 mod topics;

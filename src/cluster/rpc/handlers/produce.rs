@@ -11,6 +11,7 @@ use std::time::Duration;
 use crate::clock::MonotonicTime;
 use crate::cluster::clients::produce::MAX_REQUEST_BATCHES;
 use crate::cluster::rpc::appender::{AppendOptions, Attempt, LeaderAppender};
+use crate::cluster::rpc::conditions::decode_condition;
 use crate::cluster::rpc::router::Router;
 use crate::error::{ClusterError, Error, Result};
 use crate::log::manager::local_topics::LocalTopics;
@@ -18,8 +19,8 @@ use crate::log::metadata::state_machine::is_internal;
 use crate::log::produce::Acknowledgement;
 use crate::log::runtime::executor::Executor;
 use crate::protocol::{
-    PartitionProduceData, PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceData,
-    TopicProduceResponse, decode_acks,
+    ConditionalProduceRequest, ConditionalProduceResponse, PartitionProduceData, PartitionProduceResponse,
+    ProduceRequest, ProduceResponse, TopicProduceData, TopicProduceResponse, decode_acks,
 };
 use crate::types::{NodeId, TopicId};
 
@@ -37,6 +38,11 @@ pub(crate) struct ProduceHandler {
 impl ProduceHandler {
     pub(crate) fn register(self, router: &Router) {
         let handler = Arc::new(self);
+        let conditional = Arc::clone(&handler);
+        router.register(move |context, request: ConditionalProduceRequest| {
+            let response = Arc::clone(&conditional).handle(request.produce, context.deadline);
+            async move { Ok(ConditionalProduceResponse { produce: response.await? }) }
+        });
         router.register(move |context, request: ProduceRequest| Arc::clone(&handler).handle(request, context.deadline));
     }
 
@@ -61,6 +67,7 @@ impl ProduceHandler {
                     transactional_id: transactional_id.clone(),
                     topic_id,
                     leader_epoch,
+                    condition: None,
                     deadline,
                     #[cfg(feature = "wire")]
                     recompression: None,
@@ -90,7 +97,8 @@ impl ProduceHandler {
         Ok(ProduceResponse { responses, ..ProduceResponse::default() })
     }
 
-    fn append(&self, data: PartitionProduceData, options: AppendOptions) -> Result<Attempt> {
+    fn append(&self, data: PartitionProduceData, mut options: AppendOptions) -> Result<Attempt> {
+        options.condition = data.condition.as_ref().map(decode_condition).transpose()?;
         let topic = self.topics.get_by_id(options.topic_id)?;
         if is_internal(&topic.name) {
             return Err(Error::InvalidName {
@@ -153,6 +161,7 @@ mod tests {
     use crate::config::{ClusterConfig, TopicConfig};
     use crate::error::{ProtocolError, RequestError, TransactionError};
     use crate::log::handle::Log;
+    use crate::protocol::ProduceCondition;
     use crate::record::builder::{BatchBuilder, Record};
     use crate::storage::MemoryStorage;
     use crate::types::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence};
@@ -209,6 +218,10 @@ mod tests {
             PartitionProduceData { current_leader_epoch: Some(LeaderEpoch(9)), ..valid.clone() },
             PartitionProduceData { is_pipelined: true, ..out_of_order },
             batch(|builder| builder.push(&Record::new(&"v".repeat(200))).unwrap()),
+            PartitionProduceData {
+                condition: Some(ProduceCondition { kind: 9, ..Default::default() }),
+                ..valid.clone()
+            },
             valid,
         ];
         let results = produce(&log, None, topic, batches).unwrap();
@@ -222,6 +235,7 @@ mod tests {
                 Err(Error::Protocol(ProtocolError::UnknownLeaderEpoch { .. })),
                 Err(Error::Request(RequestError::OutOfOrderSequence { .. })),
                 Err(Error::BatchTooLarge { .. }),
+                Err(Error::InvalidRecord { .. }),
                 Ok(Offset(0)),
             ]
         );

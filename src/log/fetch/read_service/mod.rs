@@ -11,6 +11,7 @@ mod stats;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::clock::MonotonicTime;
 use crate::config::ClusterConfig;
 use crate::error::{ClusterError, Error, Result};
 use crate::log::manager::local_topics::LocalTopics;
@@ -44,7 +45,7 @@ impl<T> PartitionQuery<T> {
     }
 
     /// Returns the local replica if it leads the partition in the expected epoch.
-    fn leader(&self, topics: &LocalTopics) -> Result<Arc<Replica>> {
+    pub(crate) fn leader(&self, topics: &LocalTopics) -> Result<Arc<Replica>> {
         let replica = self.replica(topics)?;
         replica.check_leader(self.leader_epoch)?;
         Ok(replica)
@@ -159,8 +160,17 @@ impl ReadService {
             find(replica.partition(), spec)
         };
         let mut results = self.read_each(queries, look_up).await;
+        mutants::inject!(CLUSTER_LATEST_FROM_STALE_LEADER, return results);
         self.confirm(queries, &mut results, |spec, _| depends_on_end(*spec)).await;
         results
+    }
+
+    /// Fails unless the local leader's high watermark covers everything that was committed before this call.
+    pub(crate) async fn confirm_end(&self, query: PartitionQuery<()>) -> Result<()> {
+        let mut results = [query.read(&self.topics, Replica::check_offsets_available)];
+        self.confirm(&[query], &mut results, |(), ()| true).await;
+        let [result] = results;
+        result
     }
 
     /// Returns the statistics of each partition, or, if the query has a [`LocateSpec`], measures how far a group's
@@ -227,8 +237,10 @@ impl ReadService {
         }
         let read_at = self.executor.now();
         let is_confirmed = |leader: &Arc<Replica>| {
-            let confirmed_at = leader.leadership_confirmed_at(self.executor.now());
-            confirmed_at.is_some_and(|confirmed_at| confirmed_at >= read_at)
+            // The clock only orders this node's own events, and equal readings prove no order. A leader that no other
+            // replica can replace is confirmed for any time.
+            let confirmed_at = leader.leadership_confirmed_at(MonotonicTime(u64::MAX));
+            confirmed_at.is_some_and(|confirmed_at| confirmed_at > read_at)
         };
 
         // Wait until the followers have confirmed every leader, or this node has the controller's latest metadata.

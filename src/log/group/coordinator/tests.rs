@@ -15,7 +15,7 @@ use crate::log::node::Node;
 use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::log::state_machine::ProducerIdentity;
 use crate::log::state_machine::partition_for::partition_for;
-use crate::partition::AppendOrigin;
+use crate::partition::{AppendOrigin, AppendPreconditions};
 use crate::record::builder::{BatchBuilder, Record};
 use crate::record::control::TransactionResult;
 use crate::storage::{Fault, MemoryStorage, Operation, OperationKind};
@@ -450,7 +450,11 @@ fn load_skips_and_reports_corrupt_records() {
     // Append a record with a valid offset commit key and a malformed value.
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new(b"no position").key(b"\0\x01\0\x01g\0\x06orders\0\0\0\x09")).unwrap();
-    let corrupt_offset = partition.append_sealed(&mut batch, AppendOrigin::Coordinator, None).unwrap().offsets.start;
+    let corrupt_offset = partition
+        .append_sealed(&mut batch, AppendOrigin::Coordinator, AppendPreconditions::default())
+        .unwrap()
+        .offsets
+        .start;
     fixture.node.close().unwrap();
     let segment_path = partition.path().join("00000000000000000000.log");
     // Also flip a bit in the second batch.

@@ -1,0 +1,32 @@
+//! Handles requests to delete the oldest records of a partition.
+
+use std::sync::Arc;
+
+use crate::cluster::rpc::router::Router;
+use crate::error::Result;
+use crate::log::admin::partition_handle::PartitionHandle;
+use crate::log::fetch::read_service::{PartitionQuery, ReadService};
+use crate::protocol::{AdvanceLogStartRequest, AdvanceLogStartResponse};
+
+pub(crate) fn register(router: &Router, reads: &Arc<ReadService>) {
+    let reads = Arc::clone(reads);
+    router.register(move |_, request| advance(Arc::clone(&reads), request));
+}
+
+async fn advance(reads: Arc<ReadService>, request: AdvanceLogStartRequest) -> Result<AdvanceLogStartResponse> {
+    let AdvanceLogStartRequest { topic_id, partition, current_leader_epoch, offset } = request;
+    let query = PartitionQuery { topic_id, partition, leader_epoch: current_leader_epoch, spec: () };
+    let replica = query.leader(reads.topics())?;
+    if offset > replica.partition().high_watermark() {
+        // Another leader may have committed that offset.
+        reads.confirm_end(query).await?;
+    }
+    let topics = Arc::clone(reads.topics());
+    let handle = PartitionHandle::new(replica.partition().clone());
+    let delete = move || query.read(&topics, |_| handle.delete_records(Some(offset)));
+    let log_start_offset = reads.executor().run_scan(delete).await?;
+    if let Some(replica) = replica.cluster() {
+        replica.until_deleted(offset).await?;
+    }
+    Ok(AdvanceLogStartResponse { log_start_offset })
+}

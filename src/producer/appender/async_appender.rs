@@ -1,0 +1,67 @@
+//! An appender for `async` code.
+
+use super::{Appender, AppenderBuilder, max_batch_size};
+use crate::error::{Error, Result};
+use crate::producer::Producer;
+use crate::producer::async_producer::{AsyncProducer, DeliveryFuture};
+use crate::producer::builder::BufferFullPolicy;
+use crate::record::builder::Record;
+use crate::types::Offset;
+
+impl AppenderBuilder {
+    /// Opens an appender for `async` code, and starts its thread.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if the log has no
+    /// [background threads](crate::LogBuilder::background_threads), [`Error::Io`] if the thread cannot be started, or
+    /// any error of [`Self::open`].
+    ///
+    /// # Cancellation safety
+    ///
+    /// If the future is dropped, the takeover may still end earlier appenders.
+    pub async fn open_async(self) -> Result<AsyncAppender> {
+        let thread = Producer::start_thread(&self.producer.node)?;
+        let appender = thread.call(|()| self.open()).await?;
+        let producer = AsyncProducer::new(appender.producer.clone(), thread);
+        Ok(AsyncAppender { appender, producer })
+    }
+}
+
+/// An [`Appender`] that returns futures, created by [`AppenderBuilder::open_async`]. Like an [`AsyncProducer`], it
+/// works on any executor, and does its I/O on one thread of its own.
+#[derive(Debug)]
+pub struct AsyncAppender {
+    appender: Appender,
+    producer: AsyncProducer,
+}
+
+impl AsyncAppender {
+    /// Returns the offset at which the next batch must start, like [`Appender::next_offset`].
+    #[must_use]
+    pub fn next_offset(&self) -> Offset {
+        self.appender.next_offset()
+    }
+
+    /// Sends `records` as one atomic batch, like [`Appender::append`], and returns a future for its acknowledgement.
+    /// The call itself waits only if earlier batches have used up the memory.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Appender::append`].
+    ///
+    /// # Cancellation safety
+    ///
+    /// The batch is accepted by the poll that returns `Ok`. If the future is dropped earlier, it is not sent.
+    pub async fn append(&mut self, records: &[Record<'_>]) -> Result<DeliveryFuture> {
+        let mut result = self.appender.append_with_policy(records, BufferFullPolicy::Fail, None);
+        if let Err(Error::BufferExhausted { limit }) = result {
+            let context = &self.appender.producer.context;
+            let deadline = context.node.clock().monotonic().after(context.config.delivery_timeout);
+            let bytes = max_batch_size(records).min(limit as u64);
+            let reservation = self.producer.reserve_memory(bytes, deadline).await?;
+            result = self.appender.append_with_policy(records, BufferFullPolicy::Fail, reservation);
+        }
+        result.map(DeliveryFuture::new)
+    }
+}

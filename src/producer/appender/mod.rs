@@ -1,0 +1,246 @@
+//! Appends to one partition for as long as nobody else does.
+//!
+//! An appender is an idempotent producer whose batches each carry an [`AppendCondition`]. The leader checks it under
+//! the writer lock. Both senders fail all later batches after a failure, and neither renumbers such a batch.
+
+#[cfg(feature = "async")]
+pub(super) mod async_appender;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Producer;
+use super::buffer_pool::Reservation;
+use super::builder::{BufferFullPolicy, ProducerBuilder};
+use super::delivery::Delivery;
+use crate::error::{Error, RequestError, Result};
+use crate::log::fetch::position::Position;
+use crate::log::node::Node;
+use crate::partition::{AppendCondition, BatchLimits};
+use crate::record::builder::{BatchBuilder, Record};
+use crate::record::header::HEADER_BYTES;
+use crate::types::{Offset, Timestamp, TopicId, TopicPartition};
+
+/// Builder for an [`Appender`], created by [`Log::appender`](crate::Log::appender).
+#[derive(Debug)]
+#[must_use]
+pub struct AppenderBuilder {
+    producer: ProducerBuilder,
+    partition: TopicPartition,
+    start: AppendCondition,
+}
+
+impl AppenderBuilder {
+    pub(crate) fn new(node: Arc<Node>, partition: TopicPartition) -> Self {
+        // Every batch is sent at once, so none needs a timer.
+        let producer = ProducerBuilder::new(node).linger(Duration::MAX);
+        Self { producer, partition, start: AppendCondition::Fence }
+    }
+
+    /// Makes the first batch succeed only if the partition ends at `position`. Opening the appender then writes
+    /// nothing, and does not affect other appenders.
+    ///
+    /// Pass the [`Reader::position`](crate::Reader::position) up to which you have applied the records. A plain
+    /// [`Offset`] works too, but still matches if the log has lost records and has grown to that offset again.
+    pub fn at(mut self, position: impl Into<Position>) -> Self {
+        let Position { offset, leader_epoch } = position.into();
+        self.start = AppendCondition::At { offset, last_epoch: leader_epoch };
+        self
+    }
+
+    /// Sets how long a batch is retried in a cluster, and how long [`Appender::append`] waits for earlier batches to
+    /// make room. Must not be zero. Default: 2 minutes.
+    pub fn delivery_timeout(mut self, timeout: Duration) -> Self {
+        self.producer = self.producer.delivery_timeout(timeout);
+        self
+    }
+
+    /// Opens the appender.
+    ///
+    /// Without a position from [`Self::at`], this *takes over* the partition: it commits a batch that has one offset
+    /// but no records, after which earlier appenders can append nothing. Read up to [`Appender::next_offset`] before
+    /// you decide what to append.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist.
+    /// - [`Error::InvalidName`] if the topic is internal.
+    /// - [`Error::InvalidConfig`] if the timeout is zero, or the position is 2^63 or greater.
+    /// - Any error of [`ProducerBuilder::open`] or, when taking over, of [`Delivery::wait`]. It is always safe to try
+    ///   again.
+    pub fn open(self) -> Result<Appender> {
+        let Self { producer: mut builder, partition, start } = self;
+        if let Some(offset) = start.offset()
+            && offset > Offset::MAX
+        {
+            return Err(Error::InvalidConfig { setting: "at", reason: format!("must be below 2^63, got {offset}") });
+        }
+        let topic = builder.node.find_topic(&partition.topic, Some(partition.partition))?;
+        let largest_batch = BatchLimits::new(&topic.config.partition_config()).max_batch_bytes();
+        let config = &mut builder.config;
+        config.buffer_memory = config.buffer_memory.max(usize::try_from(largest_batch).unwrap_or(usize::MAX));
+        config.buffer_full_policy = BufferFullPolicy::Block(config.delivery_timeout);
+        let producer = builder.open()?;
+        let topic_id = producer.metadata.route(&partition.topic)?.topic_id();
+
+        let mut appender = Appender { producer, partition, topic_id, next: start };
+        if start == AppendCondition::Fence {
+            // The leader removes this record. Its key makes it valid in a compacted topic.
+            let fence = appender.append(&[Record::tombstone("")])?.wait()?;
+            appender.next = AppendCondition::AfterOwnBatch { offset: fence.offset.plus(1) };
+        }
+        Ok(appender)
+    }
+}
+
+/// Appends batches to one partition, each only if it directly follows the previous one.
+///
+/// A database can therefore decide on a write from its current state: the write fails with [`Error::AppendConflict`]
+/// if anyone else has written in the meantime. A [`Producer`] would store it after the other records instead. See
+/// [Write-ahead logs][crate::guide::write_ahead_logs#a-replicated-log].
+///
+/// An appender works on any node, and follows leader changes. It always uses [`Acks::All`](crate::Acks::All) and the
+/// topic's compression, and cannot join a transaction. Dropping it does not cancel its batches.
+///
+/// ```
+/// use taffrail::{Error, Log, Record, TopicConfig};
+/// # let directory = tempfile::tempdir()?;
+/// # let log = Log::open(directory.path())?;
+/// log.ensure_topic("wal", TopicConfig::new())?;
+/// let mut old = log.appender(("wal", 0)).open()?;
+/// old.append(&[Record::new("90").key("alice"), Record::new("10").key("bob")])?.wait()?;
+///
+/// let mut new = log.appender(("wal", 0)).open()?;
+/// let outdated = old.append(&[Record::new("0").key("alice")])?.wait();
+/// assert!(matches!(outdated, Err(Error::AppendConflict { .. })));
+/// new.append(&[Record::new("80").key("alice")])?.wait()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[cfg_attr(
+    not(feature = "cluster"),
+    doc = "",
+    doc = "[crate::guide::write_ahead_logs#a-replicated-log]: crate#cargo-features"
+)]
+#[doc(alias = "conditional append", alias = "compare-and-set")]
+pub struct Appender {
+    producer: Producer,
+    partition: TopicPartition,
+    topic_id: TopicId,
+    /// The condition of the next batch.
+    next: AppendCondition,
+}
+
+impl Appender {
+    /// Returns the offset at which the next batch must start. It includes the batches that are still in flight.
+    #[must_use]
+    pub fn next_offset(&self) -> Offset {
+        // Only the batch that `open` writes has no offset.
+        self.next.offset().unwrap_or_default()
+    }
+
+    /// Sends `records` as one atomic batch, and returns the delivery of the last one. [`Record::partition`] is ignored.
+    ///
+    /// You can append again without waiting. A batch is written only if all earlier ones were, so it is enough to wait
+    /// for the last delivery.
+    ///
+    /// A failed delivery ends the appender. After [`Error::AppendConflict`], neither that batch nor a later one was
+    /// written. [`Delivery::wait`] lists the other errors, some of which leave the outcome unknown. To learn it, take
+    /// over with a new appender, and read up to its [`next_offset`](Self::next_offset).
+    ///
+    /// # Errors
+    ///
+    /// Nothing is written if this call fails. These errors mean that the appender has ended:
+    ///
+    /// - [`Error::AppendConflict`] if an earlier batch had a conflict.
+    /// - [`RequestError::AppenderFailed`] if an earlier batch failed for another reason.
+    /// - [`Error::UnknownTopic`] if the topic was deleted, or [`Error::Closed`] if the log is closed.
+    ///
+    /// After these errors, it remains usable:
+    ///
+    /// - [`Error::InvalidRecord`] if `records` is empty.
+    /// - [`Error::BatchTooLarge`] if the uncompressed batch exceeds the topic's limit.
+    /// - [`RequestError::NullKey`] or [`RequestError::InvalidTimestamp`] if the topic does not accept a record.
+    /// - [`Error::BufferExhausted`] if earlier batches do not make room in time.
+    pub fn append(&mut self, records: &[Record<'_>]) -> Result<Delivery> {
+        self.append_with_policy(records, self.producer.context.config.buffer_full_policy, None)
+    }
+
+    fn append_with_policy(
+        &mut self,
+        records: &[Record<'_>],
+        policy: BufferFullPolicy,
+        reservation: Option<Reservation>,
+    ) -> Result<Delivery> {
+        self.check_usable()?;
+        let Producer { context, accumulator, metadata, .. } = &self.producer;
+        let route = metadata.route(&self.partition.topic)?;
+        if route.topic_id() != self.topic_id {
+            return Err(Error::UnknownTopic { name: self.partition.topic.clone() });
+        }
+        let queue = route.queue(self.partition.partition)?;
+        let Some(last) = records.last() else { return Err(Error::invalid_record("the batch is empty")) };
+        let now = context.node.clock().wall();
+        let bytes = self.validate(records, queue.limits(), now)?;
+
+        if let BufferFullPolicy::Block(timeout) = policy {
+            context.wait_for_sync_backlog(timeout)?;
+        }
+        let mut buffer = accumulator.allocate_buffer(bytes, context.config.batch_size, policy, reservation)?;
+        encode(records, now, &mut buffer.builder)?;
+        let batch = queue.send_conditional(buffer, route.compression, self.next)?;
+
+        // A batch has fewer than 2^31 records.
+        let count = u32::try_from(records.len()).unwrap_or(u32::MAX);
+        self.next = AppendCondition::AfterOwnBatch { offset: self.next_offset().plus(count.into()) };
+        Ok(Delivery::new(batch, count - 1, last.timestamp.unwrap_or(now)))
+    }
+
+    fn check_usable(&self) -> Result<()> {
+        self.producer.accumulator.check_open()?;
+        match self.producer.context.last_failure() {
+            None => Ok(()),
+            Some(conflict @ Error::AppendConflict { .. }) => Err(conflict),
+            Some(cause) => Err(Error::Request(RequestError::AppenderFailed { cause: Arc::new(cause) })),
+        }
+    }
+
+    /// Checks `records` against the topic's limits, and returns a buffer size that suffices for them.
+    fn validate(&self, records: &[Record<'_>], limits: &BatchLimits, now: Timestamp) -> Result<u64> {
+        let clock = &**self.producer.context.node.clock();
+        for (index, record) in (0..).zip(records) {
+            if record.key.is_none() && limits.requires_keys() {
+                return Err(Error::Request(RequestError::NullKey { index }));
+            }
+            limits.check_record(record.key.is_some(), record.timestamp, clock)?;
+        }
+        let limit = limits.max_batch_bytes();
+        let max_size = max_batch_size(records);
+        if max_size <= limit {
+            return Ok(max_size);
+        }
+        let mut batch = BatchBuilder::new();
+        encode(records, now, &mut batch)?;
+        let size = batch.size_bytes() as u64;
+        if size <= limit { Ok(size) } else { Err(Error::BatchTooLarge { size, limit }) }
+    }
+}
+
+impl fmt::Debug for Appender {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Appender").field("partition", &self.partition).field("next", &self.next).finish_non_exhaustive()
+    }
+}
+
+/// Returns an upper bound on the size of a batch of `records`.
+fn max_batch_size(records: &[Record<'_>]) -> u64 {
+    HEADER_BYTES as u64 + records.iter().map(Record::max_encoded_size).sum::<u64>()
+}
+
+fn encode(records: &[Record<'_>], now: Timestamp, batch: &mut BatchBuilder) -> Result<()> {
+    batch.default_timestamp(now);
+    for record in records {
+        batch.push(record)?;
+    }
+    Ok(())
+}
