@@ -97,10 +97,7 @@ fn clean(world: &World, rng: &mut Rng, process: &Process) -> Result<()> {
         };
     }
     let partition = log.partition((CLEANED, 0))?;
-    let offset = rng.between(partition.log_start_offset().0, partition.high_watermark().0);
-    #[cfg(feature = "tiering")]
-    if let Some(tier) = &mut world.model.lock().tier {
-        tier.deleted_below = tier.deleted_below.max(taffrail::Offset(offset));
-    }
-    partition.delete_records(Some(taffrail::Offset(offset))).map(drop)
+    let offset = taffrail::Offset(rng.between(partition.log_start_offset().0, partition.high_watermark().0));
+    world.model.lock().partitions.get_mut(&(CLEANED, 0)).unwrap().allow_deletion(offset);
+    partition.delete_records(Some(offset)).map(drop)
 }

@@ -46,11 +46,12 @@ pub(crate) fn read_committed(
     next
 }
 
-/// The record or transaction marker at one offset.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The record, transaction marker or empty batch at one offset.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(crate) offset: Offset,
     pub(crate) id: Option<usize>,
+    pub(crate) is_empty_batch: bool,
     leader_epoch: Option<LeaderEpoch>,
     /// The producer of a transactional record or a marker.
     transaction: Option<ProducerId>,
@@ -79,11 +80,21 @@ impl Entry {
         let mut entries = Vec::new();
         for batch in batches {
             let header = batch.header();
+            let offset = header.base_offset();
+            if header.record_count() == 0 && offsets.contains(&offset) {
+                entries.push(Self {
+                    offset,
+                    is_empty_batch: true,
+                    leader_epoch: header.leader_epoch(),
+                    ..Self::default()
+                });
+            }
             let transaction = if header.is_transactional() { header.producer_id() } else { None };
             let records = batch.records().filter(|record| offsets.contains(&record.offset()));
             entries.extend(records.map(|record| Self {
                 offset: record.offset(),
                 id: record_id(&record),
+                is_empty_batch: false,
                 leader_epoch: header.leader_epoch(),
                 transaction,
                 control: batch.control(),
@@ -136,6 +147,7 @@ impl CommittedLog {
         assert_eq!(entry.offset, self.end(), "committed offsets have a gap");
         let mut decided = Vec::new();
         let status = match (entry.transaction, &entry.control) {
+            _ if entry.is_empty_batch => Status::Marker,
             (None, _) => Status::Visible,
             (Some(producer), None) => {
                 self.open_transactions.entry(producer).or_default().push(self.entries.len());

@@ -17,6 +17,10 @@ struct Sent {
     committed_at: Option<Offset>,
     /// Whether the producer was told that the record was not written.
     has_failed: bool,
+    /// For an appender's record, the only offset at which it may be committed.
+    required_offset: Option<Offset>,
+    /// The same appender's previous record, which must be committed first.
+    predecessor: Option<usize>,
 }
 
 #[derive(Debug, Default)]
@@ -43,11 +47,37 @@ impl History {
     /// Adds a record that is about to be sent, and returns its id.
     pub(crate) fn send(&mut self, partition: PartitionId, producer: u64, transaction: Option<usize>) -> usize {
         let id = self.records.len();
-        self.records.push(Sent { partition, producer, transaction, committed_at: None, has_failed: false });
+        self.records.push(Sent {
+            partition,
+            producer,
+            transaction,
+            committed_at: None,
+            has_failed: false,
+            required_offset: None,
+            predecessor: None,
+        });
         if let Some(transaction) = transaction {
             self.transactions[transaction].records.push(id);
         }
         id
+    }
+
+    /// Like [`Self::send`], for the record of an appender.
+    pub(crate) fn append(
+        &mut self,
+        partition: PartitionId,
+        appender: u64,
+        offset: Offset,
+        predecessor: Option<usize>,
+    ) -> usize {
+        let id = self.send(partition, appender, None);
+        self.records[id].required_offset = Some(offset);
+        self.records[id].predecessor = predecessor;
+        id
+    }
+
+    pub(crate) fn is_committed(&self, id: usize) -> bool {
+        self.records[id].committed_at.is_some()
     }
 
     /// Checks a record that the high watermark has passed. Its transaction, if any, may still be open.
@@ -59,6 +89,10 @@ impl History {
         sent.committed_at = Some(offset);
         let previous = self.latest.insert((sent.producer, partition), id);
         assert!(previous < Some(id), "reordered: record {id} follows {previous:?}: {sent:?}");
+        if let Some(required) = sent.required_offset {
+            let is_in_place = offset == required && previous == sent.predecessor;
+            assert!(is_in_place, "unmet condition: record {id} follows {previous:?}: {sent:?}");
+        }
     }
 
     /// Checks an acknowledgement with `Acks::All`.

@@ -18,6 +18,7 @@
 //! `simulation` runs the main loop, and `world` holds the state that the actors share.
 //!
 //! - Actors: `producers`, `transactions`, `readers`, `groups`, `admin`, `reassignments` and `voters`.
+//!   Two of every seven seeds also run `appenders`, as do all from 10,000,000,000 on.
 //! - Faults: `faults`, `corruption` and `rollback`. `protection` keeps them from destroying the last copy of a
 //!   record. `scenarios` adds directed faults, also beyond that limit. `outage` restarts only a majority at the end.
 //! - Checks: `observer` and `replicas` build one `committed_log` per partition and compare all replicas with it.
@@ -34,6 +35,7 @@
 #![expect(clippy::cast_possible_truncation, clippy::cast_possible_wrap, reason = "simulated values are small")]
 
 mod admin;
+mod appenders;
 mod committed_log;
 mod corruption;
 mod faults;
@@ -97,6 +99,10 @@ const COMMON_EVENTS: &[&str] = &[
     "elections from the eligible leaders",
     "diverging followers",
     "acknowledged records",
+    "conditional appends",
+    "append conflicts",
+    "takeovers",
+    "end offsets",
     "polls with records",
     "transactions committed",
     "transactions aborted",
@@ -140,6 +146,8 @@ const RARE_EVENTS: &[&str] = &[
     "in-doubt deliveries",
     "in-doubt transaction commits",
     "producers fenced",
+    "mismatches with an unknown outcome",
+    "deletions from any node",
     "partitions lost",
     "reader out-of-range errors",
     "compacted records",

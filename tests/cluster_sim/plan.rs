@@ -8,7 +8,7 @@ use taffrail::config::{
 };
 use taffrail::{LogBuilder, TopicConfig};
 
-use crate::rng::Rng;
+use crate::rng::{Rng, has_appenders};
 use crate::support::broken_disk::BrokenDisk;
 #[cfg(feature = "tiering")]
 use crate::tier::plan::TierPlan;
@@ -24,6 +24,8 @@ pub(crate) type PartitionId = (&'static str, u32);
 
 pub(crate) const EVENT_PARTITIONS: [PartitionId; 2] = [(EVENTS, 0), (EVENTS, 1)];
 pub(crate) const USER_PARTITIONS: [PartitionId; 3] = [(EVENTS, 0), (EVENTS, 1), (CLEANED, 0)];
+/// The partition of the appenders, if the run has any.
+pub(crate) const WAL: PartitionId = ("wal", 0);
 
 pub(crate) const fn millis(count: u64) -> Duration {
     Duration::from_millis(count)
@@ -45,6 +47,20 @@ pub(crate) enum LastingFaultKind {
     Frozen,
     /// One file operation does not return, while the node's other threads continue.
     Blocked,
+}
+
+/// How long [`WAL`] keeps the producer state of its appenders.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AppenderPlan {
+    Lasting,
+    /// The state expires at once, so that a leader often cannot recognize a retry.
+    Expiring,
+}
+
+impl AppenderPlan {
+    pub(crate) const fn new(seed: u64) -> Self {
+        if seed.is_multiple_of(2) { Self::Lasting } else { Self::Expiring }
+    }
 }
 
 /// The optional background work of the nodes.
@@ -89,6 +105,7 @@ pub(crate) struct Plan {
     pub(crate) protects_replicas: bool,
     pub(crate) journal: JournalConfig,
     pub(crate) upkeep: Upkeep,
+    pub(crate) appenders: Option<AppenderPlan>,
     /// If set, this fault replaces the random ones.
     pub(crate) lasting_fault: Option<LastingFault>,
     #[cfg(feature = "tiering")]
@@ -132,6 +149,7 @@ impl Plan {
             duration: millis(rng.between(1_500, 4_500)),
             protects_replicas: true,
             upkeep: Upkeep { scrubs: matches!(seed % 11, 3 | 5 | 8), balances_leaders: matches!(seed % 11, 5 | 8 | 9) },
+            appenders: has_appenders(seed).then_some(AppenderPlan::new(seed)),
             lasting_fault: None,
             #[cfg(feature = "tiering")]
             tier: TierPlan::new(seed),
@@ -154,7 +172,7 @@ impl Plan {
     /// Returns the partitions of the user topics and the internal topics.
     pub(crate) fn partitions(&self) -> impl Iterator<Item = PartitionId> {
         let internal = (0..self.internal_partitions).flat_map(|index| INTERNAL_TOPICS.map(|topic| (topic, index)));
-        USER_PARTITIONS.into_iter().chain(internal)
+        USER_PARTITIONS.into_iter().chain(internal).chain(self.appenders.map(|_| WAL))
     }
 
     pub(crate) fn replication_factor_of(&self, topic: &str) -> usize {
@@ -171,6 +189,11 @@ impl Plan {
 
     pub(crate) fn has_retention(&self, topic: &str) -> bool {
         topic == CLEANED && self.cleanup_policy.deletes()
+    }
+
+    /// Returns whether retention or a client can advance the topic's log start offset.
+    pub(crate) fn deletes_records(&self, topic: &str) -> bool {
+        self.has_retention(topic) || topic == WAL.0
     }
 
     pub(crate) fn configure_cluster(&self, config: ClusterConfig) -> ClusterConfig {
@@ -215,7 +238,9 @@ impl Plan {
         let config = self.with_small_segments(match topic {
             CLEANED if self.is_compacted(topic) => config.cleanup_policy(CleanupPolicy::Compact),
             CLEANED => config.retention(Retention::forever().bytes(1_000)),
-            _ => config.partitions(EVENT_PARTITIONS.len() as u32),
+            EVENTS => config.partitions(EVENT_PARTITIONS.len() as u32),
+            _ if self.appenders == Some(AppenderPlan::Expiring) => config.producer_id_expiration(millis(1)),
+            _ => config,
         });
         #[cfg(feature = "tiering")]
         if let Some(tier) = &self.tier {

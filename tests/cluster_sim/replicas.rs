@@ -14,7 +14,7 @@ use taffrail::{Error, Offset, Partition, ReadOptions};
 use crate::committed_log::{CommittedLog, Entry, Status, local_log_start, read_committed};
 use crate::history::History;
 use crate::model::Damage;
-use crate::plan::{INTERNAL_TOPICS, PartitionId, Plan};
+use crate::plan::{INTERNAL_TOPICS, PartitionId, Plan, WAL};
 use crate::trace::Trace;
 
 /// The nodes that may have lost records.
@@ -58,6 +58,10 @@ pub(crate) struct PartitionModel {
     plan: Plan,
     /// The committed log: everything that the high watermark has ever passed.
     pub(crate) log: CommittedLog,
+    /// The highest high watermark that any replica has published.
+    pub(crate) visible_end: Offset,
+    /// The highest offset that was passed to `delete_records`.
+    pub(crate) deleted_below: Offset,
     pub(crate) replicas: BTreeMap<u32, Replica>,
     /// The latest partition epoch that each replica has applied, by node id.
     pub(crate) applied_epochs: BTreeMap<u32, u32>,
@@ -81,6 +85,8 @@ impl PartitionModel {
             id,
             plan,
             log,
+            visible_end: Offset::ZERO,
+            deleted_below: Offset::ZERO,
             replicas,
             applied_epochs,
             damage_since_open,
@@ -117,6 +123,10 @@ impl PartitionModel {
             }
         }
         None
+    }
+
+    pub(crate) fn allow_deletion(&mut self, before: Offset) {
+        self.deleted_below = self.deleted_below.max(before);
     }
 
     /// Stops checking the replica on `node`. Returns `false` if there was none.
@@ -266,11 +276,12 @@ impl PartitionModel {
             );
             replica.checked = high_watermark;
             replica.end = end;
+            self.visible_end = self.visible_end.max(high_watermark);
             // On a corrupt replica, skip the records that are already in the committed log. Otherwise, this check would
             // find the corruption before the node does.
             let is_corrupt = damaged.get(&node) == Some(&Damage::Corruption);
             let checked = if is_corrupt { checked.max(self.log.end().min(high_watermark)) } else { checked };
-            let first = if self.plan.has_retention(id.0) { checked.max(start) } else { checked };
+            let first = if self.plan.deletes_records(id.0) { checked.max(start) } else { checked };
             // The evicted records are compared when they are uploaded, and on each replica at the end.
             let local_start = local_log_start(partition);
             let first = if local_start > start { first.max(local_start) } else { first };
@@ -327,10 +338,12 @@ impl PartitionModel {
         &mut self,
         place: fmt::Arguments<'_>,
         offsets: Range<Offset>,
-        entries: Vec<Entry>,
+        mut entries: Vec<Entry>,
         history: &mut History,
     ) {
         let id = self.id;
+        // Elsewhere, an empty batch is what compaction has left of one with records.
+        entries.retain(|entry| id == WAL || !entry.is_empty_batch);
         let is_compacted = self.plan.is_compacted(id.0);
         for entry in self.log.required_entries(offsets, IsolationLevel::ReadUncommitted, is_compacted) {
             let position = entries.binary_search_by_key(&entry.offset, |entry| entry.offset);
@@ -409,7 +422,7 @@ impl PartitionModel {
         trace: &mut Trace,
     ) {
         let id = self.id;
-        let start = if self.plan.has_retention(id.0) { copy.log_start_offset() } else { Offset::ZERO };
+        let start = if self.plan.deletes_records(id.0) { copy.log_start_offset() } else { Offset::ZERO };
         let end = self.log.end();
         let entries =
             Entry::read(copy, start..end).unwrap_or_else(|error| panic!("cannot read {id:?} {place}: {error}"));

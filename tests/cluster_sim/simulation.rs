@@ -13,11 +13,12 @@ use parking_lot::Mutex;
 use taffrail::clock::MonotonicTime;
 
 use crate::admin::Admin;
+use crate::appenders::AppenderActor;
 use crate::faults::FaultInjector;
 use crate::groups::{Member, SharedGroup};
 use crate::lasting_faults::{self, LastingFaultInjector};
 use crate::model::{Process, SharedModel};
-use crate::plan::{CLEANED, EVENTS, INTERNAL_TOPICS, Plan, millis};
+use crate::plan::{CLEANED, EVENTS, INTERNAL_TOPICS, Plan, WAL, millis};
 use crate::producers::ProducerActor;
 use crate::readers::ReaderActor;
 use crate::reassignments::ReassignmentAdmin;
@@ -137,6 +138,9 @@ fn start(plan: Plan, model: &SharedModel) -> World {
     for topic in [EVENTS, CLEANED] {
         cluster.create_topic(topic, plan.topic_config(topic));
     }
+    if plan.appenders.is_some() {
+        cluster.create_topic(WAL.0, plan.topic_config(WAL.0));
+    }
     // The first use of each coordinator creates its topic.
     let log = cluster.log(0);
     log.transactional_producer("setup").open().unwrap();
@@ -184,6 +188,11 @@ fn create_actors(world: &World, group: &SharedGroup) -> Vec<Mutex<Scheduled>> {
         actors.push(("the store's fault injector", Box::new(StoreFaultInjector)));
         actors.push(("the client that asks for uploads", Box::new(Archiver)));
         actors.push(("the client that disables tiers", Box::<TierAdmin>::default()));
+    }
+    if plan.appenders.is_some() {
+        for _ in 0..2 {
+            actors.push(("an appender", Box::<AppenderActor>::default()));
+        }
     }
     let schedule =
         |(name, actor)| Scheduled { name, actor, rng: Rng::seeded(rng.next_seed()), next_step: MonotonicTime(0) };

@@ -55,6 +55,8 @@ const RARE_EVENTS: &[&str] = &[
 ];
 
 const COMMON_EVENTS: &[&str] = &[
+    "conditional appends",
+    "append conflicts",
     "power losses",
     "kills",
     "closes",

@@ -29,6 +29,7 @@ impl World {
         self.drain_commits();
         self.errors_allowed = false;
         self.ensure_all_topics();
+        self.finish_appenders();
         self.finish_open_txns();
         self.produce_to_all_partitions();
         self.commit_to_all_partitions();

@@ -17,6 +17,7 @@
 //! a model of the allowed outcomes.
 //!
 //! - Actors: `producers`, `transactions`, `readers`, `groups`, `admin`, `retention` and `compaction`.
+//!   Two of every seven seeds also run `appenders`, as do all from 10,000,000,000 on.
 //! - Group members: `members`, `polls`, `commits`, `txn_offsets`, `assignment` and `listener`.
 //! - Faults: `faults` and `restart`.
 //! - Models: `model`, `topic_model`, `txn_model` and `group_model`.
@@ -28,6 +29,7 @@
 #![expect(clippy::cast_possible_truncation, clippy::cast_possible_wrap, reason = "simulated values are small")]
 
 mod admin;
+mod appenders;
 mod assignment;
 mod commits;
 mod compaction;

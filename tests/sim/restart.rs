@@ -109,6 +109,9 @@ impl World {
 
     /// Opens the log, retrying after injected faults, and checks the recovered state.
     pub(super) fn open_log(&mut self) {
+        if let Some(appenders) = &mut self.appenders {
+            appenders.on_restart();
+        }
         let mut attempt = 0;
         // A restart ends all injected faults. The exception is the final phase, which tests restarts on a full disk and
         // therefore keeps the capacity limit.

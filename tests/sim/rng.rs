@@ -48,3 +48,8 @@ impl Rng {
         self.0.u64(..)
     }
 }
+
+/// Returns whether the run with this seed has appenders.
+pub(super) const fn has_appenders(seed: u64) -> bool {
+    matches!(seed % 7, 2 | 3) || seed >= 10_000_000_000
+}

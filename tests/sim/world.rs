@@ -13,6 +13,7 @@ use taffrail::types::TopicId;
 use taffrail::{Error, Log, Offset, Partition, Timestamp};
 
 use super::RunReport;
+use super::appenders::Appenders;
 use super::faults::ScheduledCrash;
 use super::group_model::GroupModel;
 use super::groups::GroupActor;
@@ -21,7 +22,7 @@ use super::plan::Plan;
 use super::producers::ProducerActor;
 use super::readers::ReaderActor;
 use super::retention::ActivePin;
-use super::rng::Rng;
+use super::rng::{Rng, has_appenders};
 use super::trace::Trace;
 use super::transactions::TxnProducerActor;
 
@@ -40,6 +41,7 @@ pub(super) struct World {
     pub(super) log: Option<Log>,
     pub(super) producers: Vec<ProducerActor>,
     pub(super) txn_producers: Vec<TxnProducerActor>,
+    pub(super) appenders: Option<Appenders>,
     pub(super) readers: Vec<ReaderActor>,
     pub(super) groups: Vec<GroupActor>,
     /// The number of group consumers opened so far.
@@ -112,6 +114,7 @@ impl World {
             log: None,
             producers,
             txn_producers,
+            appenders: has_appenders(seed).then(|| Appenders::new(seed)),
             readers,
             groups,
             consumer_count: 0,
@@ -138,6 +141,8 @@ impl World {
             if !has_stepped {
                 self.step();
             }
+            self.restart_if_crashed();
+            self.step_appenders();
             self.restart_if_crashed();
             self.check_invariants();
             // The checks perform storage operations too, so they can trigger a scheduled crash.

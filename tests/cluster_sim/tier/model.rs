@@ -58,8 +58,6 @@ pub(crate) struct TierModel {
     pub(crate) store: Store,
     output: OutputChecker,
     partitions: BTreeMap<PartitionId, PartitionOffsets>,
-    /// The highest offset that was passed to `delete_records` for the [`CLEANED`] topic.
-    pub(crate) deleted_below: Offset,
     /// Whether a client has asked to disable the remote storage of the [`CLEANED`] topic.
     pub(crate) was_disabled: bool,
 }
@@ -81,14 +79,7 @@ impl TierModel {
     pub(crate) fn new(plan: Plan) -> Option<Self> {
         let store = Store::new(plan.tier?);
         let partitions = plan.partitions().map(|id| (id, PartitionOffsets::default())).collect();
-        Some(Self {
-            plan,
-            store,
-            output: OutputChecker::default(),
-            partitions,
-            deleted_below: Offset::ZERO,
-            was_disabled: false,
-        })
+        Some(Self { plan, store, output: OutputChecker::default(), partitions, was_disabled: false })
     }
 
     pub(crate) fn check(
@@ -142,7 +133,7 @@ impl TierModel {
     }
 
     fn check_log_starts(&self, id: PartitionId, partition: &PartitionModel) {
-        let max_start = self.max_log_start(id);
+        let max_start = self.max_log_start(id).max(partition.deleted_below);
         if let Some(manifest) = self.store.manifest(id) {
             let start = manifest.offsets.start;
             assert!(start <= max_start, "lost records: the manifest of {id:?} starts at {start}, after {max_start}");
@@ -162,7 +153,7 @@ impl TierModel {
         }
     }
 
-    /// Returns the highest log start offset for which there has been a reason.
+    /// Returns the highest log start offset for which there has been a reason other than `delete_records`.
     fn max_log_start(&self, id: PartitionId) -> Offset {
         if !self.plan.has_retention(id.0) {
             return Offset::ZERO;
@@ -170,7 +161,7 @@ impl TierModel {
         let known = &self.partitions[&(CLEANED, 0)];
         let expired = Offset(known.max_log_end.0.saturating_sub(RETENTION_BYTES / MAX_RECORD_BYTES));
         let disabled = if self.was_disabled { known.max_tiered } else { Offset::ZERO };
-        expired.max(disabled).max(self.deleted_below)
+        expired.max(disabled)
     }
 }
 

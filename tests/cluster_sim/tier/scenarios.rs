@@ -337,7 +337,9 @@ impl Scenario {
             return;
         }
         for object in objects.iter().filter(|object| object.partition.topic == EVENTS) {
-            for entry in Entry::decode(&object.batches, &object.offsets) {
+            for entry in
+                Entry::decode(&object.batches, &object.offsets).into_iter().filter(|entry| !entry.is_empty_batch)
+            {
                 let replaced = self.uploaded.insert(entry.offset, entry);
                 assert!(replaced.is_none(), "lost records: {} replaces {replaced:?}", object.key);
             }
@@ -382,7 +384,8 @@ impl Scenario {
     fn visible_records(&self, partition: &Partition) -> BTreeMap<Offset, usize> {
         let offsets = Offset::ZERO..partition.log_end_offset();
         if !self.is_compacted {
-            let entries = Entry::read(partition, offsets.clone()).unwrap();
+            let mut entries = Entry::read(partition, offsets.clone()).unwrap();
+            entries.retain(|entry| !entry.is_empty_batch);
             assert!(entries.iter().eq(self.uploaded.values()), "lost records: {entries:?} differ from the uploads");
         }
         let mut visible = BTreeMap::new();
