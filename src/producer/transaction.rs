@@ -323,6 +323,11 @@ impl TransactionalProducer {
         if has_txn_ended && let Err(actual_reason) = self.verify_identity() {
             error = actual_reason;
         }
+        self.on_commit_rejected(error)
+    }
+
+    /// Updates the session for the reason why a commit failed, and returns the error to report.
+    fn on_commit_rejected(&mut self, error: Error) -> Error {
         match &error {
             Error::Transaction(TransactionError::TransactionTimedOut { .. } | TransactionError::TransactionAborted) => {
                 self.state = SessionState::NeedsReinit;
@@ -400,6 +405,10 @@ impl TransactionalProducer {
             return Err(self.handle_commit_failure(error));
         }
         if !self.txn_manager.has_partitions() {
+            // There is nothing to write, but success tells the application that it still owns the transactional id.
+            if let Err(error) = self.verify_identity() {
+                return Err(self.on_commit_rejected(error));
+            }
             self.txn_manager.end();
             return Ok(());
         }
@@ -646,9 +655,10 @@ impl Transaction<'_> {
     ///
     /// After these errors, the transaction is aborted and none of its records are visible:
     ///
-    /// - [`Error::TransactionAbortable`] if a send failed.
+    /// - [`Error::TransactionAbortable`] if a send failed, or if the transaction is empty and the coordinator is
+    ///   unavailable.
     /// - [`TransactionError::TransactionTimedOut`] if the transaction exceeded its timeout.
-    /// - [`Error::ProducerFenced`] if another producer acquired the transactional id.
+    /// - [`Error::ProducerFenced`] if another producer acquired the transactional id, even if the transaction is empty.
     /// - [`TransactionError::TransactionAborted`] if the coordinator aborted it and no longer knows the reason, or
     ///   if its only batch was lost before it was synced.
     ///

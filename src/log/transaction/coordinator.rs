@@ -118,8 +118,14 @@ impl TransactionCoordinator {
                     self.runtime.confirm_leadership(context, received_at).await?;
                     return Err(error);
                 }
-                // A verification writes nothing, so a replaced coordinator could confirm a transaction that has ended.
-                Ok(reply) if matches!(request, TxnRequest::VerifyPartitions { .. }) => {
+                // A verification writes nothing, so a replaced coordinator could confirm a transaction that has ended,
+                // or a producer that is fenced.
+                Ok(reply)
+                    if matches!(
+                        request,
+                        TxnRequest::VerifyPartitions { .. } | TxnRequest::AddPartitions { partitions: [], .. }
+                    ) =>
+                {
                     self.runtime.confirm_leadership(context, received_at).await?;
                     return Ok(reply);
                 }

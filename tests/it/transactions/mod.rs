@@ -2,6 +2,7 @@
 
 mod atomicity;
 mod concurrency;
+mod empty;
 mod offset_tracking;
 mod offsets;
 mod revoked_offsets;
