@@ -30,7 +30,7 @@ use super::{
 };
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::{FetchDecision, FetchPosition, FollowerAction};
-use crate::error::{ClusterError, Error, Result};
+use crate::error::{ClusterError, Error, RequestError, Result};
 use crate::partition::{CatchUpPoint, LogState, Partition, TruncateMode};
 #[cfg(feature = "tiering")]
 use crate::tiering::bucket::RestartPoint;
@@ -306,7 +306,7 @@ impl Follower {
             return Ok(false);
         }
         keep_rank(&log.partition, offset)?;
-        log.partition.truncate_fully_and_start_at(offset)?;
+        log.partition.restart_at_leader_start(offset)?;
         Ok(true)
     }
 
@@ -445,7 +445,8 @@ impl Follower {
     }
 
     fn on_error(&mut self, log: &ReplicatedLog, error: &Error, now: MonotonicTime) {
-        let is_routine = error.is_transient() && !matches!(error, Error::Io { .. });
+        let needs_attention = matches!(error, Error::Io { .. } | Error::Request(RequestError::OffsetPinned { .. }));
+        let is_routine = error.is_transient() && !needs_attention;
         if !is_routine && !self.has_logged_error {
             self.has_logged_error = true;
             trace::warn(log.partition.path(), || format!("failed to replicate from the leader, retrying: {error}"));
@@ -548,7 +549,7 @@ impl Follower {
             return Ok(false);
         }
         keep_rank(&log.partition, matching_end)?;
-        log.partition.truncate_fully_and_start_at(log_start)?;
+        log.partition.restart_at_leader_start(log_start)?;
         log.record_truncation(&before, matching_end, self.epoch);
         Ok(true)
     }

@@ -231,6 +231,10 @@ impl PartitionHandle {
     /// Protects the records at and after `offset` from retention, manual deletion and compaction until the pin is
     /// dropped.
     ///
+    /// In a cluster, a pin protects only this node's replica. If the leader deletes records that this follower has yet
+    /// to copy, the follower keeps the pinned ones, logs a warning, and stays out of sync until no pin is below its
+    /// high watermark.
+    ///
     /// # Errors
     ///
     /// See [`Partition::pin`] for the details and errors.

@@ -206,6 +206,16 @@ impl Partition {
         self.inner.published.set_observer(observer);
     }
 
+    /// Like [`Self::truncate_fully_and_start_at`], for a follower that skips the records that its leader has deleted.
+    /// Fails while it has pinned ones.
+    pub(crate) fn restart_at_leader_start(&self, offset: Offset) -> Result<()> {
+        let _removal = self.inner.lock_removals()?;
+        self.inner.retention.check_unpinned(offset)?;
+        self.inner.lock_writer()?.truncate_fully_and_start_at(offset)?;
+        self.inner.published.notify();
+        Ok(())
+    }
+
     /// Durably discards a follower's records, leader epochs and producer state, and continues with an empty log at
     /// `offset`. A crash leaves either that log or a prefix of the old one.
     pub(crate) fn truncate_fully_and_start_at(&self, offset: Offset) -> Result<()> {

@@ -110,13 +110,19 @@ impl PartitionRetention {
         }
         let requested = offset.unwrap_or_else(|| self.published.high_watermark());
         self.check_deletable(requested)?;
-        if let Some(pinned) = self.pins.min_offset()
-            && pinned < requested
-        {
-            return Err(Error::Request(RequestError::OffsetPinned { pinned, requested }));
-        }
+        self.check_unpinned(requested)?;
         self.advance_log_start(writer, requested)?;
         Ok(self.published.view().log_start())
+    }
+
+    /// Fails if a committed record below `requested` is pinned. The caller must hold the removal lock.
+    pub(crate) fn check_unpinned(&self, requested: Offset) -> Result<()> {
+        match self.pins.min_offset() {
+            Some(pinned) if pinned < requested.min(self.published.high_watermark()) => {
+                Err(Error::Request(RequestError::OffsetPinned { pinned, requested }))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Implements [`crate::Partition::delete_segments_while`].

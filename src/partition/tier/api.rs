@@ -230,6 +230,7 @@ impl Partition {
         }
         let mut writer = inner.lock_writer()?;
         writer.check_follower()?;
+        inner.retention.check_unpinned(point.manifest.log_start)?;
         writer.restart_from_tier(&point.manifest, producers).map_err(|error| inner.health.poison(error))?;
         drop(writer);
         self.set_manifest(point.prefix.tier, Arc::clone(&point.manifest), None);

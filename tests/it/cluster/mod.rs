@@ -11,6 +11,7 @@ mod groups;
 mod lag;
 mod leader_balance;
 mod network;
+mod pins;
 mod producer;
 mod reassignment;
 mod repair;
