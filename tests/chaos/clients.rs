@@ -23,7 +23,7 @@ pub(crate) const PARTITIONS: u32 = 3;
 /// The id of the last record of each partition.
 pub(crate) const END_RECORD_ID: u64 = 0;
 /// The size of the range from which each process takes its record and transaction ids.
-const IDS_PER_PROCESS: u64 = 1_000_000_000;
+pub(crate) const IDS_PER_PROCESS: u64 = 1_000_000_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The settings that differ between processes.

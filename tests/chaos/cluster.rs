@@ -17,6 +17,7 @@ use crate::clients::{Clients, END_RECORD_ID, INPUT, OUTPUT, Options, PARTITIONS}
 use crate::history::{Event, History};
 use crate::node::{self, CHECK_INTERVAL, CLIENT, NODES, NodeProcess, SERVERS};
 use crate::proxy::{Link, Proxy};
+use crate::registers;
 use crate::support::WATCHDOG;
 
 /// The user topics and the internal topics.
@@ -105,6 +106,22 @@ impl Cluster {
         self.wait_for_event("the history is complete", started, is_last);
         assert_eq!(self.log.cluster().unwrap().describe().unwrap().possible_loss, []);
         checker::check(&self.history.events())
+    }
+
+    /// Creates the topic that the clients in [`registers`] wait for.
+    pub(crate) fn create_registers(&mut self) {
+        let config = TopicConfig::new().partitions(PARTITIONS).replication_factor(3).segment_bytes(32 << 10);
+        self.log.create_topic(registers::TOPIC, config).unwrap();
+        self.wait_for_registers();
+    }
+
+    /// Waits until each register has been written again.
+    pub(crate) fn wait_for_registers(&mut self) {
+        let started = Instant::now();
+        for index in 0..PARTITIONS {
+            let is_write = |_, event| matches!(event, Event::Replaced { register, .. } if register == index);
+            self.wait_for_event(&format!("register {index} is written"), started, is_write);
+        }
     }
 
     pub(crate) fn directory(&self, node: u32) -> PathBuf {

@@ -39,7 +39,11 @@ pub(crate) enum Fault {
 }
 
 impl Fault {
-    const ALL: [Self; 10] = [
+    /// The kills, pauses and cut links.
+    pub(crate) const OUTAGES: [Self; 7] =
+        [Self::Kill, Self::Stop, Self::Isolate, Self::BlockInbound, Self::BlockOutbound, Self::CutLink, Self::KillAll];
+
+    pub(crate) const ALL: [Self; 10] = [
         Self::Kill,
         Self::Stop,
         Self::Isolate,
@@ -73,10 +77,11 @@ pub(crate) struct Round {
 
 /// Returns an endless sequence of rounds, in cycles that each inject every fault once. A fault that has a target node
 /// hits the active controller in every other cycle, and is brief in every third.
-pub(crate) fn schedule(seed: u64) -> impl Iterator<Item = Round> {
+pub(crate) fn schedule(faults: &[Fault], seed: u64) -> impl Iterator<Item = Round> {
     let mut rng = Rng::with_seed(seed);
-    let mut faults = Fault::ALL.to_vec();
+    let mut faults = faults.to_vec();
     if let Ok(name) = std::env::var("CHAOS_FAULT") {
+        faults = Fault::ALL.to_vec();
         faults.retain(|fault| format!("{fault:?}") == name);
         assert!(!faults.is_empty(), "CHAOS_FAULT must be one of {:?}", Fault::ALL);
     }

@@ -56,6 +56,12 @@ events! {
     Processed,
     /// The reader at the end of the test has received a record. `transaction` is 0 in the input.
     FinalRead { partition: u32, offset: u64, id: u64, transaction: u64 },
+    Reading { register: u32, id: u64 },
+    Read { register: u32, id: u64, value: u64 },
+    /// A client is about to set a register to `id`, on the condition that its value is `from`.
+    Replacing { register: u32, id: u64, from: u64 },
+    Replaced { register: u32, id: u64 },
+    Conflicted { register: u32, id: u64 },
     /// A client has received an error.
     Failed,
     /// The node cannot complete a round trip to any other node until it is `Reconnected`.

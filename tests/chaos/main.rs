@@ -18,7 +18,7 @@
 //! | `CHAOS_DISK_CYCLES` | How often the test in `disk_faults` injects each of its faults. Default: 1. |
 //!
 //! The test in `disk_faults` puts each node on a loop-mounted ext4 volume, and breaks those. It needs Linux and root,
-//! so it runs only with `--ignored`.
+//! so it runs only with `--ignored`. So do the tests of `registers`, which need Go, and run half as many rounds.
 //!
 //! A failed test keeps the nodes' directories and the history, which includes the `tracing` events of nodes 1 to 3.
 #![cfg(unix)]
@@ -38,6 +38,7 @@ mod history;
 mod node;
 mod pauses;
 mod proxy;
+mod registers;
 #[cfg(feature = "tracing")]
 mod subscriber;
 #[cfg(target_os = "linux")]
@@ -51,6 +52,7 @@ use checker::Anomaly;
 use cluster::Cluster;
 use faults::{Fault, Round};
 use pauses::Pauses;
+use registers::Writer;
 use support::env_count;
 
 #[test]
@@ -61,7 +63,7 @@ fn faults_lose_duplicate_and_reorder_nothing() {
     println!("CHAOS_ROUNDS={rounds} CHAOS_SEED={seed}");
     let mut cluster = Cluster::start(Acks::All);
     let mut pauses = Pauses::default();
-    for (number, round) in (1..=rounds).zip(faults::schedule(seed)) {
+    for (number, round) in (1..=rounds).zip(faults::schedule(&Fault::ALL, seed)) {
         let started = Instant::now();
         cluster.history.recorder().note(format_args!("round {number}: {round:?}"));
         round.run(&mut cluster);
@@ -90,4 +92,41 @@ fn checker_reports_loss_with_acks_leader() {
     let report = cluster.finish();
     println!("with Acks::Leader, as expected: {report}");
     assert!(report.count(Anomaly::Lost) > 0);
+}
+
+#[test]
+#[ignore = "needs Go"]
+fn registers_with_appenders_are_linearizable() {
+    node::run_if_child_with(Acks::All, |log, recorder, options| {
+        registers::start(log, recorder, options, Writer::Appender)
+    });
+    let rounds = env_count("CHAOS_ROUNDS", 10).div_ceil(2);
+    let mut cluster = Cluster::start(Acks::All);
+    cluster.create_registers();
+    for (number, round) in (1..=rounds).zip(faults::schedule(&Fault::OUTAGES, env_count("CHAOS_SEED", 0))) {
+        cluster.history.recorder().note(format_args!("round {number}: {round:?}"));
+        round.run(&mut cluster);
+        cluster.wait_for_registers();
+        println!("round {number}: {round}");
+    }
+    assert!(registers::is_linearizable(&cluster.history.events()));
+}
+
+/// Tests the checker with a real anomaly: the write of an isolated leader overwrites those of its successor.
+#[test]
+#[ignore = "needs Go"]
+fn registers_with_producers_are_not_linearizable() {
+    node::run_if_child_with(Acks::All, |log, recorder, options| {
+        registers::start(log, recorder, options, Writer::Producer)
+    });
+    let mut cluster = Cluster::start(Acks::All);
+    cluster.create_registers();
+    for seed in 0..20 {
+        Round { fault: Fault::Isolate, targets_controller: false, is_brief: false, seed }.run(&mut cluster);
+        cluster.wait_for_registers();
+        if !registers::is_linearizable(&cluster.history.events()) {
+            return;
+        }
+    }
+    panic!("the checker accepted the history");
 }

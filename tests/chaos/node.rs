@@ -100,6 +100,11 @@ impl Drop for NodeProcess {
 
 /// In a child process, runs a node and its clients, and never returns.
 pub(crate) fn run_if_child(acks: Acks) {
+    run_if_child_with(acks, |_, _, _| {});
+}
+
+/// Like [`run_if_child`], with a function that starts further clients.
+pub(crate) fn run_if_child_with(acks: Acks, start_clients: fn(&Log, &Recorder, Options)) {
     let Some(input) = child::enter() else { return };
     let (node, process, ports): (u32, u64, Vec<u16>) = serde_json::from_str(&input).unwrap();
     let recorder = Recorder::in_child(node);
@@ -119,6 +124,7 @@ pub(crate) fn run_if_child(acks: Acks) {
     }
     let options = Options { node, process, acks, send_interval: Duration::from_millis(150), padding_bytes: 0 };
     let mut clients = Clients::start(&log, &recorder, options);
+    start_clients(&log, &recorder, options);
     loop {
         match commands.recv().unwrap().split(' ').collect::<Vec<_>>()[..] {
             ["stop-producer"] => clients.stop_producer(),
