@@ -12,15 +12,14 @@ use std::time::{Duration, Instant};
 use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::ClusterConfig;
 use taffrail::types::NodeId;
-use taffrail::{Acks, Log, Producer, Record, TopicConfig};
+use taffrail::{Acks, Log, Record, TopicConfig};
 
 use crate::data::{RecordSource, batch_bytes};
 use crate::measure::Workload;
+use crate::producer::{self, RECORD_BYTES, TOPIC};
 
 pub(crate) const IDLE_ROW: &str = "idle cluster";
 const IDLE_PARTITIONS: u32 = 1000;
-const TOPIC: &str = "events";
-const RECORD_BYTES: usize = 1024;
 const VOTER: NodeId = NodeId(1);
 /// Nodes shut down in this order. The only voter runs the controller, so it must outlast the others.
 const NODES: [NodeId; 3] = [NodeId(3), NodeId(2), VOTER];
@@ -60,11 +59,10 @@ impl Cluster {
         Self { nodes }
     }
 
-    fn producer(&self, on: ProducerNode) -> Producer {
+    fn node(&self, on: ProducerNode) -> &Log {
         let leader = self.nodes[0].describe_topic(TOPIC).expect("failed to describe the topic").assignments[0].leader;
         let index = NODES.iter().position(|id| (Some(*id) == leader) == (on == ProducerNode::Leader));
-        let node = &self.nodes[index.expect("the partition has no leader")];
-        node.producer().acks(Acks::All).open().expect("failed to open the producer")
+        &self.nodes[index.expect("the partition has no leader")]
     }
 
     fn assert_fully_replicated(&self) {
@@ -76,36 +74,35 @@ impl Cluster {
 
 /// Sends 1 KiB records to one partition without waiting. The final flush is included in the time.
 pub(crate) fn send(directory: &Path, on: ProducerNode, records: usize) -> Workload {
-    with_producer(directory, on, move |producer, source| {
+    with_node(directory, on, move |log, source| {
+        let producer = log.producer().acks(Acks::All).open().expect("failed to open the producer");
+        let started = Instant::now();
         for _ in 0..records {
             producer.send(TOPIC, Record::new(source.next_record())).expect("failed to send a record");
         }
         producer.flush().expect("failed to flush the producer");
+        started.elapsed()
     })
 }
 
 /// Sends 1 KiB records on the leader's node, and waits until each is committed.
 pub(crate) fn send_and_wait(directory: &Path, records: usize) -> Workload {
-    with_producer(directory, ProducerNode::Leader, move |producer, source| {
-        for _ in 0..records {
-            let delivery = producer.send(TOPIC, Record::new(source.next_record())).expect("failed to send a record");
-            delivery.wait().expect("failed to commit a record");
-        }
-    })
+    with_node(directory, ProducerNode::Leader, move |log, source| producer::send_and_wait(log, source, records))
 }
 
-/// Times `run` on a new cluster in each round.
-fn with_producer(directory: &Path, on: ProducerNode, run: impl Fn(&Producer, &mut RecordSource) + 'static) -> Workload {
+/// Calls `run`, which returns its own time, on a new cluster in each round.
+pub(crate) fn with_node(
+    directory: &Path,
+    on: ProducerNode,
+    run: impl Fn(&Log, &mut RecordSource) -> Duration + 'static,
+) -> Workload {
     let path = directory.join("cluster");
     let mut source = RecordSource::new(RECORD_BYTES);
     Box::new(move || {
         let cluster = Cluster::start(&path, 1);
-        let producer = cluster.producer(on);
-        let started = Instant::now();
-        run(&producer, &mut source);
-        let elapsed = started.elapsed();
+        let elapsed = run(cluster.node(on), &mut source);
         cluster.assert_fully_replicated();
-        drop((producer, cluster));
+        drop(cluster);
         fs::remove_dir_all(&path).expect("failed to remove the directory");
         elapsed
     })

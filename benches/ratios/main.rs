@@ -21,6 +21,7 @@
     reason = "casts only compute displayed rates and small indexes"
 )]
 
+mod appender;
 mod arguments;
 mod cluster;
 mod compaction;

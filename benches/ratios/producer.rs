@@ -8,7 +8,7 @@ use std::fs::File;
 use std::hint::black_box;
 use std::io::Write as _;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use taffrail::config::Durability;
 use taffrail::{Log, Record, TopicConfig};
@@ -44,6 +44,17 @@ pub(crate) fn send(directory: &Path, partitions: u32, records: usize, idempotent
         std::fs::remove_dir_all(&path).expect("failed to remove the directory");
         elapsed
     })
+}
+
+/// Sends 1 KiB records without linger, and waits until each is committed. Returns the time taken.
+pub(crate) fn send_and_wait(log: &Log, source: &mut RecordSource, records: usize) -> Duration {
+    let producer = log.producer().open().expect("failed to open the producer");
+    let started = Instant::now();
+    for _ in 0..records {
+        let delivery = producer.send(TOPIC, Record::new(source.next_record())).expect("failed to send a record");
+        delivery.wait().expect("failed to commit a record");
+    }
+    started.elapsed()
 }
 
 /// Writes the same records to `files` plain files, in blocks of the producer's batch size.

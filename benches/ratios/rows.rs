@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use taffrail::storage::ReadMode;
 use tempfile::TempDir;
 
+use crate::appender::{self, Writer};
 use crate::arguments::Arguments;
 use crate::cluster::{self, ProducerNode};
 use crate::contention::{self, Background, Foreground};
@@ -34,7 +35,7 @@ pub(crate) fn all(arguments: &Arguments) -> Vec<Row> {
     };
     let batches = arguments.full_or_quick(2000, 500);
     let flushes = arguments.full_or_quick(300, 70);
-    vec![
+    let mut rows = vec![
         append("append 1 KiB batch 100", 1024, 100, append_bytes),
         append("append 1 KiB batch 1", 1024, 1, append_bytes),
         append("append 100 B batch 100", 100, 100, append_bytes),
@@ -90,6 +91,31 @@ pub(crate) fn all(arguments: &Arguments) -> Vec<Row> {
         replicated_row("replicated 1 KiB", ProducerNode::Leader, log_bytes / 1024, noise),
         replicated_row("replicated 1 KiB remote", ProducerNode::Follower, log_bytes / 1024, noise),
         replicated_latency_row(arguments.full_or_quick(4000, 2000), noise),
+    ];
+    rows.extend(appender_rows(arguments));
+    rows
+}
+
+/// Compares conditional appends with plain sends. In a latency row, a ratio of 0.83 means 1.2 times the latency.
+fn appender_rows(arguments: &Arguments) -> [Row; 6] {
+    let row = |name, on, [conditional, plain]: [Writer; 2], records: usize| {
+        let subject = if arguments.noise { plain } else { conditional };
+        let workload = move |write| in_temp_dir(move |path: PathBuf| appender::run(&path, on, write, records));
+        let prepare =
+            move || Comparison { units: records as u64, subject: workload(subject), baseline: workload(plain) };
+        Row { name, unit: Unit::Operations, rounds: (9, 5), prepare: Box::new(prepare) }
+    };
+    let one_by_one: [Writer; 2] = [appender::append_and_wait, producer::send_and_wait];
+    let pipelined: [Writer; 2] = [appender::append_pipelined, appender::send_pipelined];
+    let round_trips = arguments.full_or_quick(4000, 2000);
+    let records = arguments.full_or_quick(240_000, 60_000);
+    [
+        row("appender latency", None, one_by_one, records),
+        row("appender latency replicated", Some(ProducerNode::Leader), one_by_one, round_trips),
+        row("appender latency remote", Some(ProducerNode::Follower), one_by_one, round_trips),
+        row("appender pipelined", None, pipelined, records),
+        row("appender pipelined replicated", Some(ProducerNode::Leader), pipelined, records),
+        row("appender pipelined remote", Some(ProducerNode::Follower), pipelined, records),
     ]
 }
 
