@@ -98,9 +98,10 @@ fn checker_reports_loss_with_acks_leader() {
 #[ignore = "needs Go"]
 fn registers_with_appenders_are_linearizable() {
     node::run_if_child_with(Acks::All, |log, recorder, options| {
-        registers::start(log, recorder, options, Writer::Appender)
+        registers::start(log, recorder, options, Writer::Appender);
     });
     let rounds = env_count("CHAOS_ROUNDS", 10).div_ceil(2);
+    registers::build_checker();
     let mut cluster = Cluster::start(Acks::All);
     cluster.create_registers();
     for (number, round) in (1..=rounds).zip(faults::schedule(&Fault::OUTAGES, env_count("CHAOS_SEED", 0))) {
@@ -117,8 +118,9 @@ fn registers_with_appenders_are_linearizable() {
 #[ignore = "needs Go"]
 fn registers_with_producers_are_not_linearizable() {
     node::run_if_child_with(Acks::All, |log, recorder, options| {
-        registers::start(log, recorder, options, Writer::Producer)
+        registers::start(log, recorder, options, Writer::Producer);
     });
+    registers::build_checker();
     let mut cluster = Cluster::start(Acks::All);
     cluster.create_registers();
     for seed in 0..20 {

@@ -1,7 +1,7 @@
 //! A database with one compare-and-set register per partition, and the check that its history is linearizable.
 //!
 //! Every node reads all registers, and writes to those whose partition it believes it leads. Each write has a unique
-//! value. The checker is [Porcupine](https://github.com/anishathalye/porcupine), which the program in `porcupine/` runs.
+//! value. The checker is [Porcupine](https://github.com/anishathalye/porcupine); see `porcupine/main.go`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};
@@ -128,6 +128,11 @@ impl Client {
         self.last_id += 1;
         self.last_id
     }
+}
+
+/// Compiles the checker, which would take much longer beside a busy cluster.
+pub(crate) fn build_checker() {
+    assert_eq!(run_porcupine(&[]), "Ok");
 }
 
 pub(crate) fn is_linearizable(events: &[(u32, Event)]) -> bool {
