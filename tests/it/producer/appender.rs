@@ -189,3 +189,22 @@ fn failed_write_or_sync_ends_the_appender() {
         assert!(!read(&fixture).0.contains('x'));
     }
 }
+
+#[test]
+fn lookups_verification_and_compaction_skip_takeovers() {
+    let fixture = ClientFixture::new(Mode::Local);
+    let log = &fixture.log;
+    log.create_topic("wal", TopicConfig::new().cleanup_policy(CleanupPolicy::Compact)).unwrap();
+    let mut old = log.appender(WAL).open().unwrap();
+    old.append(&[Record::new("a").key("")]).unwrap().wait().unwrap();
+    let mut new = log.appender(WAL).open().unwrap();
+
+    let partition = log.partition(WAL).unwrap();
+    assert_eq!(partition.offset_for_timestamp(fixture.now()).unwrap().unwrap().offset, Offset(1));
+    assert_eq!(partition.last().unwrap().unwrap().offset(), Offset(1));
+    partition.roll().unwrap();
+    assert!(partition.verify().unwrap().is_empty());
+    log.compact(WAL).unwrap();
+    new.append(&[Record::new("b").key("k")]).unwrap().wait().unwrap();
+    assert_eq!(read(&fixture).0, "ab");
+}
