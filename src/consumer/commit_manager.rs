@@ -262,6 +262,7 @@ impl CommitManager {
         let _ = fetcher.refresh_metadata();
         let member = session.identity_for_transaction();
         let OffsetsWithTopicIds { offsets, topic_ids } = self.uncommitted_offsets(fetcher.assignment_mut());
+        fetcher.assignment_mut().mark_records_in_transaction();
         TransactionOffsets {
             group: session.group().to_owned(),
             member,

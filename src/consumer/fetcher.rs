@@ -32,7 +32,7 @@ use super::position::{FetchPosition, OffsetResetPolicy, Position, StartOffset};
 #[cfg(feature = "tiering")]
 use super::prefetch::remote_lookups::RemoteLookups;
 use super::ready_set::ReadySet;
-use super::subscription_state::{Buffered, PartitionSelector, SubscriptionState, TopicPartitionState};
+use super::subscription_state::{Buffered, PartitionSelector, ReturnedRecords, SubscriptionState, TopicPartitionState};
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;
 use crate::error::{ClusterError, Error, ProtocolError, RequestError, Result};
@@ -747,7 +747,7 @@ impl Fetcher {
         let state = self.assignment.state_mut(index);
         let has_visible_records = fetched.records().next().is_some();
         if has_visible_records {
-            state.has_returned_records = true;
+            state.returned_records = ReturnedRecords::New;
             let records = ConsumerRecords::new(Arc::clone(&state.topic), state.partition_index, start, fetched);
             return FetchOutcome::Records(records);
         }

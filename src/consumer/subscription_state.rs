@@ -84,6 +84,16 @@ impl PartitionSelector<'_> {
     }
 }
 
+/// The records of a partition that polls have returned since the last seek.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReturnedRecords {
+    None,
+    /// All were returned before the consumer last passed its offsets to a transaction.
+    InTransaction,
+    /// Some were returned since.
+    New,
+}
+
 /// Fetch state of one assigned partition.
 #[derive(Debug)]
 pub(super) struct TopicPartitionState {
@@ -93,8 +103,7 @@ pub(super) struct TopicPartitionState {
     topic_id: TopicId,
     source: PartitionSource,
     pub(super) fetch_position: FetchPosition,
-    /// Whether a poll has returned records since the last seek.
-    pub(super) has_returned_records: bool,
+    pub(super) returned_records: ReturnedRecords,
     /// The group's committed offset, if known.
     pub(super) committed: Option<Position>,
     pub(super) paused: bool,
@@ -376,7 +385,7 @@ impl TopicPartitionState {
         self.topic_id = topic.id;
         self.source = PartitionSource::open(topic, route);
         self.fetch_position = FetchPosition::Earliest;
-        self.has_returned_records = false;
+        self.returned_records = ReturnedRecords::None;
         self.prefetch = Prefetch::default();
         self.committed = None;
     }
@@ -435,10 +444,19 @@ impl SubscriptionState {
         &mut self.states[index]
     }
 
-    /// Like `set_position`, but also clears `has_returned_records`.
+    /// Records that the offsets of all returned records were passed to a transaction.
+    pub(super) fn mark_records_in_transaction(&mut self) {
+        for state in &mut self.states {
+            if state.returned_records == ReturnedRecords::New {
+                state.returned_records = ReturnedRecords::InTransaction;
+            }
+        }
+    }
+
+    /// Like `set_position`, but also clears `returned_records`.
     pub(super) fn seek(&mut self, index: usize, position: FetchPosition) {
         self.set_position(index, position);
-        self.states[index].has_returned_records = false;
+        self.states[index].returned_records = ReturnedRecords::None;
     }
 
     /// Moves a position, and discards what was fetched for the old one.
@@ -622,7 +640,7 @@ impl SubscriptionState {
             topic_id: topic.id,
             source: PartitionSource::open(topic, route),
             fetch_position,
-            has_returned_records: false,
+            returned_records: ReturnedRecords::None,
             committed: None,
             paused: false,
             prefetch: Prefetch::default(),

@@ -10,7 +10,7 @@
 
 use super::committed_offset::PartitionOffsets;
 use super::position::Position;
-use super::subscription_state::{SubscriptionState, TopicPartitionState};
+use super::subscription_state::{ReturnedRecords, SubscriptionState, TopicPartitionState};
 use crate::log::group::state_machine::TxnOffsetsStatus;
 use crate::types::TopicPartition;
 
@@ -70,10 +70,12 @@ impl TxnOffsetTracker {
         let accepted_offsets = self.pending.as_ref().filter(|pending| pending.status.is_accepted());
         for state in assignment.states() {
             let Some(position) = state.uncommitted_position() else { continue };
-            if !state.has_returned_records || !is_revoked(state) {
+            if state.returned_records == ReturnedRecords::None || !is_revoked(state) {
                 continue;
             }
-            let is_in_transaction = accepted_offsets.is_some_and(|offsets| offsets.covers(state, position));
+            // After an abort, the consumer reads the same records again, up to the same position.
+            let is_in_transaction = state.returned_records == ReturnedRecords::InTransaction
+                && accepted_offsets.is_some_and(|offsets| offsets.covers(state, position));
             if !is_in_transaction {
                 self.revoked_before_commit = Some(state.topic_partition());
                 return;

@@ -214,3 +214,18 @@ fn revocation_without_uncommitted_records_is_allowed(mode: Mode) {
         }
     }
 }
+
+#[test]
+fn offsets_of_an_aborted_transaction_do_not_cover_records_that_are_read_again() {
+    let (fixture, mut producer, mut consumer) = setup(Mode::Local);
+    let transaction = producer.begin().unwrap();
+    assert_eq!(process(&fixture, &mut consumer, &transaction, 10), 10);
+    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
+    transaction.abort().unwrap();
+    consumer.seek_to_committed(PartitionSelector::All).unwrap();
+    let transaction = producer.begin().unwrap();
+    assert_eq!(process(&fixture, &mut consumer, &transaction, 10), 10);
+    let _second = add_second_member(&fixture, &mut consumer, |first| drop(first.try_poll().unwrap()));
+    let result = transaction.send_offsets(consumer.transaction_offsets());
+    assert!(matches!(result, Err(Error::Group(GroupError::RevokedBeforeCommit { .. }))), "{result:?}");
+}
