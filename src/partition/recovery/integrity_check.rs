@@ -191,7 +191,11 @@ impl<'a> IntegrityCheck<'a> {
             }
         }
         let has_all_writes = report.clean_shutdown || (self.writes == UnsyncedWrites::Survived && report.is_intact());
-        if !has_all_writes && let Some(writer) = &self.dir.manifest {
+        // An empty active segment can be missing without any loss.
+        let has_all_segments = self.manifest.active_base_offset() <= active_base;
+        if !(has_all_writes && has_all_segments)
+            && let Some(writer) = &self.dir.manifest
+        {
             // The manifest may list data that is gone. Durably stop expecting that data before the log grows again.
             writer.retract_lost(&self.manifest, state.segment_sizes(), state.end)?;
         }

@@ -407,13 +407,15 @@ impl LocalLog {
             self.files.directory_dirty = true;
         }
         let now = self.clock.monotonic();
+        let first_base = self.published.view().segments.first().map(|first| first.base_offset());
         let mut result = Ok(());
         for segment in deleted {
             self.pending_deletes.add(segment, now);
             self.delete_sequence += 1;
             let base = segment.base_offset();
             trace::debug(&self.dir.path, || format!("deleting segment at offset {base}"));
-            self.files.saved_tails.expire(&self.dir, |other| other == base);
+            // The tails of quarantined segments precede the whole log.
+            self.files.saved_tails.expire(&self.dir, |other| other == base || Some(other) < first_base);
             if let Err(error) = segment.mark_deleted(self.delete_sequence) {
                 self.may_have_stray_segments = true;
                 if result.is_ok() {

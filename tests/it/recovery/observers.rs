@@ -600,3 +600,18 @@ fn first_file_of_a_forgotten_partition_does_not_block_its_name() {
     storage.set_contents("/log/u-0/history.taffrail", &storage.contents(FLAGS).unwrap()).unwrap();
     log.create_topic("u", TopicConfig::new()).unwrap();
 }
+
+#[test]
+fn power_loss_does_not_bring_back_the_entry_of_a_deleted_empty_segment() {
+    let (storage, log) = log_with_sealed_segment(CleanupPolicy::Delete);
+    log.close().unwrap();
+    Damage::Delete.apply(&storage, "/log/t-0/00000000000000000003.log");
+    let storage = reboot(&storage);
+    for seed in 0..30 {
+        let storage = storage.snapshot();
+        let log = builder(&storage).open().unwrap();
+        send_three(&log);
+        log.close().unwrap();
+        assert_verifies(&storage.crash(seed), "/log", "");
+    }
+}
