@@ -78,6 +78,12 @@ pub(crate) fn may_lose_outcome(oracle: &Oracle<'_>) -> bool {
         || oracle.plan.topics.iter().any(|topic| may_lose_tail(oracle, &topic.name))
 }
 
+/// Like [`may_lose_record`], for a marker that was never synced.
+pub(crate) fn may_lose_unsynced_marker(oracle: &Oracle<'_>, name: &TopicPartition) -> bool {
+    let Some(damage) = oracle.damage else { return false };
+    oracle.stop == Stop::Kill && resembles_interrupted_write(damage, &name.to_string())
+}
+
 fn may_lose_tail(oracle: &Oracle<'_>, topic: &str) -> bool {
     let Some(damage) = oracle.damage else { return false };
     let directory = damage.directory();

@@ -90,6 +90,8 @@ pub(crate) struct Model {
     pub(crate) variables: BTreeMap<Variable, Vec<Option<u64>>>,
     pub(crate) next_id: RecordId,
     pub(crate) has_lost_power: bool,
+    /// The damaged indexes that no repair has followed. The log rebuilds an index only when it needs it.
+    pub(crate) damaged_indexes: Vec<String>,
 }
 
 impl Model {

@@ -41,6 +41,7 @@ impl Oracle<'_> {
     fn is_justified(&self, report: &Report) -> bool {
         match (&report.subject, self.damage) {
             (Subject::UnreplayedJournal, None) => self.stop == Stop::PowerLoss,
+            (Subject::DerivedFile, None) => self.model.damaged_indexes.iter().any(|path| report.text.contains(path)),
             (_, None) => false,
             (Subject::Partition(name), Some(damage)) => match damage.directory().parse::<TopicPartition>() {
                 Ok(damaged) if !damaged.topic.starts_with("__") => damaged.topic == name.topic,
@@ -132,7 +133,8 @@ impl Oracle<'_> {
 
     /// Under `Os`, a power loss can remove a transaction's marker like any other record.
     fn may_lack_markers(&self, name: &TopicPartition) -> bool {
-        self.model.partitions[name].durability == Durability::Os && self.model.has_lost_power
+        self.model.partitions[name].durability == Durability::Os
+            && (self.model.has_lost_power || exemptions::may_lose_unsynced_marker(self, name))
     }
 
     fn is_obsolete(&self, name: &TopicPartition, sent: &Sent, seen: &PartitionView) -> bool {

@@ -336,6 +336,9 @@ impl World {
                 log.close().unwrap();
                 log = self.machine.open(&self.current.directory).unwrap();
             }
+            let damaged = self.current.damage.iter().map(|damage| damage.path.display().to_string());
+            let indexes = damaged.filter(|path| path.ends_with(".index") || path.ends_with(".timeindex"));
+            self.current.model.damaged_indexes.extend(indexes);
             return Some(self.resume(log, reports));
         }
         reports.retain(|report| report.subject != Subject::Log);
@@ -364,7 +367,9 @@ impl World {
         self.oracle().check(&view);
         self.oracle().check_loss_is_confined(&view);
         let has_loss = view.reports.iter().any(|report| report.subject != Subject::DerivedFile);
-        if has_loss || exemptions::may_lose_outcome(&self.oracle()) {
+        let oracle = self.oracle();
+        let may_lack_marker = view.partitions.keys().any(|name| exemptions::may_lose_unsynced_marker(&oracle, name));
+        if has_loss || may_lack_marker || exemptions::may_lose_outcome(&oracle) {
             self.current.model.transactions.fill(Outcome::Damaged);
         }
         if view.warns_of(&Subject::Log) {
