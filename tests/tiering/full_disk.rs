@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
 use taffrail::config::{DiskQuota, QuotaPolicy, TieringConfig};
+use taffrail::storage::{Fault, OperationKind};
 use taffrail::testkit::LogTestExt as _;
-use taffrail::{CleanupPolicy, Log, Record, Result, Retention, TopicConfig};
+use taffrail::{CleanupPolicy, Log, Offset, Record, Result, Retention, TopicConfig};
 
-use crate::fixture::{Fixture, TOPIC};
+use crate::fixture::{Fixture, TOPIC, append};
 use crate::support::cluster::TestCluster;
 
 const RESERVE_BYTES: u64 = 1 << 20;
@@ -155,4 +156,25 @@ fn small_appends_do_not_keep_a_large_segment_on_a_full_disk() {
         log.tick();
     }
     panic!("large appends did not resume");
+}
+
+#[test]
+fn tier_that_is_replaced_on_a_full_disk_keeps_the_log_start() {
+    let mut fixture = Fixture::new();
+    let config = TopicConfig::new().remote_storage(true).set("remote.log.delete.on.disable", "true").unwrap();
+    let log = fixture.open(config.clone());
+    append(&log, 0..3);
+    log.partition((TOPIC, 0)).unwrap().delete_records(Some(Offset(1))).unwrap();
+    fixture.run(&log, 3);
+    fixture.storage.fail_when(|operation| {
+        let needs_space = operation.kind == OperationKind::Create && operation.path.starts_with("/log/events-0");
+        needs_space.then_some(Fault::NoSpace)
+    });
+    for is_enabled in [false, true] {
+        log.set_topic_config(TOPIC, config.clone().remote_storage(is_enabled)).unwrap();
+        fixture.run(&log, 3);
+    }
+    fixture.storage = Arc::new(fixture.storage.kill());
+    let log = fixture.open(config);
+    assert_eq!(log.partition((TOPIC, 0)).unwrap().log_start_offset(), Offset(1));
 }

@@ -118,6 +118,11 @@ impl TierFiles {
     /// Durably stores `current`, and marks all other tiers as former ones.
     pub(super) fn save(&mut self, current: Option<TierFile>) -> Result<()> {
         self.refresh()?;
+        if let Some(current) = current
+            && self.get(current.id).is_none()
+        {
+            self.create(current)?;
+        }
         let mut saved = Vec::new();
         for &file in &self.files {
             let wanted = match current {
@@ -132,19 +137,22 @@ impl TierFiles {
                 saved.push(wanted);
             }
         }
-        if let Some(current) = current
-            && !saved.contains(&current)
-        {
-            self.is_durable = false;
-            let path = self.directory.join(current.name());
-            self.storage.create(&path, 0).map_err(|error| Error::io("create", &path, error))?;
-            saved.push(current);
-        }
         self.files = saved;
         if !self.is_durable {
             sync_directory(&*self.storage, &self.directory)?;
             self.is_durable = true;
         }
+        Ok(())
+    }
+
+    /// Creates `file` durably, so that a crash cannot leave only former tiers.
+    fn create(&mut self, file: TierFile) -> Result<()> {
+        self.is_durable = false;
+        let path = self.directory.join(file.name());
+        self.storage.create(&path, 0).map_err(|error| Error::io("create", &path, error))?;
+        self.files.push(file);
+        sync_directory(&*self.storage, &self.directory)?;
+        self.is_durable = true;
         Ok(())
     }
 

@@ -75,6 +75,7 @@ pub(crate) fn save_tier_flag(dir: &PartitionDir) -> Result<()> {
     if dir.tier.is_flag_stored() {
         return Ok(());
     }
+    dir.tier.mark_flag_unknown();
     let is_written = skip_if_disk_full(dir.write_flags(dir.stored_flags()?))?;
     if is_written {
         dir.tier.mark_flag_stored();

@@ -82,10 +82,11 @@ pub(crate) struct TierTracker {
 pub(crate) struct CompactionSuspension(Arc<()>);
 
 /// The bit in the partition's flags that requires the tier file.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 struct Flag {
     wanted: bool,
-    stored: bool,
+    /// `None` after a failed write. That or any later write of the flags may have changed the bit.
+    stored: Option<bool>,
 }
 
 impl TierTracker {
@@ -94,7 +95,7 @@ impl TierTracker {
             state: Mutex::new(None),
             files: Mutex::new(TierFiles::new(storage, directory, entries)),
             synced_offset: Mutex::new(TierFile::synced_offset(entries).unwrap_or_default()),
-            flag: Mutex::new(Flag::default()),
+            flag: Mutex::new(Flag { wanted: false, stored: Some(false) }),
             is_read_replica: AtomicBool::new(false),
             has_conflict: AtomicBool::new(false),
             initial_tier: TierFile::find(entries).map(|file| file.id),
@@ -166,7 +167,7 @@ impl TierTracker {
         // Recovery lowers `Offset::MAX` to the local log start offset.
         self.configure(config, if is_lost { Offset::ZERO } else { Offset::MAX });
         let is_same_tier = self.id() == self.initial_tier;
-        *self.flag.lock() = Flag { wanted: is_lost || (was_required && is_same_tier), stored: was_required };
+        *self.flag.lock() = Flag { wanted: is_lost || (was_required && is_same_tier), stored: Some(was_required) };
     }
 
     /// Applies `config` in memory. A tier that has no file yet starts at `log_start`.
@@ -230,6 +231,10 @@ impl TierTracker {
             synced_offset,
             is_former: false,
         });
+        if file.is_none() && !self.is_flag_stored() {
+            // The flags still require a file. Without the old one, the next tier's would count as lost.
+            return Ok(());
+        }
         let result = files.save(file);
         let Some(file) = file else { return result };
         match result {
@@ -286,11 +291,15 @@ impl TierTracker {
 
     pub(super) fn is_flag_stored(&self) -> bool {
         let flag = self.flag.lock();
-        flag.stored == flag.wanted
+        flag.stored == Some(flag.wanted)
+    }
+
+    pub(super) fn mark_flag_unknown(&self) {
+        self.flag.lock().stored = None;
     }
 
     pub(super) fn mark_flag_stored(&self) {
         let mut flag = self.flag.lock();
-        flag.stored = flag.wanted;
+        flag.stored = Some(flag.wanted);
     }
 }
