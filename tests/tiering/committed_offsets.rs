@@ -130,6 +130,20 @@ fn restore_warns_for_as_long_as_stuck_output_is_behind() {
 }
 
 #[test]
+fn offsets_wait_only_once_for_the_same_stuck_output() {
+    let (fixture, log) = start(topic(10));
+    block_output(&fixture);
+    process(&log, 0);
+    fixture.run(&log, 15);
+    process(&log, 1);
+    fixture.run(&log, 45);
+    assert_eq!(Restored::rehearse(&fixture), Restored { committed: 2, output: 0, may_skip_input: true });
+    fixture.store.intercept(|_| None);
+    fixture.run(&log, 10);
+    assert_eq!(Restored::rehearse(&fixture), Restored::exactly(2));
+}
+
+#[test]
 fn offsets_stop_waiting_for_output_that_will_not_be_uploaded() {
     let changes: [fn(&Log); 3] = [
         |log| assert_eq!(log.partition((TOPIC, 0)).unwrap().delete_records(None).unwrap(), Offset(1)),

@@ -80,11 +80,13 @@ pub(crate) struct OutputWait {
     barrier: Arc<OutputBarrier>,
     /// The round that covers all objects in the manifest, if any has needed one during this claim.
     round: Option<u64>,
+    /// The latest round that was waited for, or 0. If it is unfinished, the wait has timed out.
+    awaited_round: u64,
 }
 
 impl OutputWait {
     pub(crate) fn new(barrier: &Arc<OutputBarrier>, claimed: &Manifest) -> Self {
-        let mut wait = Self { barrier: Arc::clone(barrier), round: None };
+        let mut wait = Self { barrier: Arc::clone(barrier), round: None, awaited_round: 0 };
         if claimed.may_be_ahead_of_output {
             let round = barrier.request_round();
             barrier.make_urgent(round);
@@ -102,6 +104,12 @@ impl OutputWait {
         let is_first = self.round.is_none();
         let round = self.barrier.request_round();
         self.round = Some(round);
+        if self.awaited_round > self.barrier.rounds().finished {
+            // The output is still stuck, and the manifest says so already.
+            self.barrier.make_urgent(round);
+            return;
+        }
+        self.awaited_round = round;
         // The output normally has the same interval, so starting its uploads sooner would only add requests.
         let hasten = async {
             let is_urgent =
