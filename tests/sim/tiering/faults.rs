@@ -16,6 +16,8 @@ use crate::rng::Rng;
 use crate::trace::Trace;
 use crate::world::World;
 
+const MAX_DOWNLOADS: u32 = 10;
+
 /// Decides what is wrong with the store.
 pub(super) struct StoreFaults {
     rng: Rng,
@@ -169,10 +171,24 @@ impl World {
             return;
         }
         if self.trace.step > self.plan.steps {
-            run_until_idle(self.log(), &self.clock);
+            self.await_offsets_download();
         } else {
             self.errors_allowed = true;
         }
+    }
+
+    /// A coordinator reloads on the first request after a download, and can then find another corrupt batch.
+    fn await_offsets_download(&mut self) {
+        for _ in 0..MAX_DOWNLOADS {
+            run_until_idle(self.log(), &self.clock);
+            let mut results = self.groups.iter().map(|group| self.log().describe_group(group.name));
+            if !results.any(|result| matches!(result, Err(Error::Tier { .. }))) {
+                return;
+            }
+            self.trace.log("a group waits for a download");
+            self.advance_clock(Duration::from_secs(1));
+        }
+        panic!("the committed offsets were not downloaded: {:?}", self.log().background_errors());
     }
 
     /// Repairs the store, and lets the log retry. Requests that have timed out may still arrive.
@@ -184,6 +200,7 @@ impl World {
         let longest_backoff = Duration::from_secs(5);
         self.advance_clock(longest_backoff);
         run_until_idle(self.log(), &self.clock);
+        self.expect_offsets_download();
         self.check_invariants();
     }
 }
