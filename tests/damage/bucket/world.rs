@@ -8,6 +8,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use taffrail::cluster::DataLoss;
 use taffrail::storage::{MemoryStorage, Storage as _};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{CleanupPolicy, Result, Retention, TopicConfig};
 
 use super::census::{Census, directory_of};
@@ -216,6 +217,13 @@ impl<'a> World<'a> {
         self.stop(&nodes, Stop::Kill);
     }
 
+    /// Returns whether a running replica is still empty, although the partition is not.
+    fn has_yet_to_copy(&self, node: u32) -> bool {
+        let Some(log) = self.nodes.running.get(&node) else { return false };
+        let replica = log.raw_partition(self.plan.topic.name(), 0);
+        !self.oracle.required.is_empty() && replica.is_ok_and(|replica| replica.log_end_offset().0 == 0)
+    }
+
     fn damage_disks(&mut self, nodes: &[u32], fault: DiskFault) {
         // The snapshot of a cluster does not fit the log that has replaced it.
         if fault == DiskFault::OldDisk && self.snapshot.disks.len() != self.nodes.select(Who::Everyone).len() {
@@ -237,7 +245,8 @@ impl<'a> World<'a> {
         if matches!(fault, DiskFault::OldDisk | DiskFault::EmptyDisk | DiskFault::MissingDirectory) {
             self.oracle.has_forgotten_uploads = true;
         }
-        let affects_all_replicas = self.oracle.census.local.keys().all(|node| nodes.contains(node));
+        let affects_all_replicas =
+            self.oracle.census.local.keys().all(|node| nodes.contains(node) || self.has_yet_to_copy(*node));
         self.accept_damage();
         if resembles_compaction {
             self.oracle.release(|record, census| !census.is_available(record));
