@@ -26,6 +26,8 @@ pub(super) struct Census {
     pub(super) listed: Records,
     /// Those of them that `metadata` leads to.
     pub(super) restorable: Records,
+    /// The prefixes whose manifest is readable.
+    pub(super) manifests: Vec<String>,
     /// The offsets of the manifest that `metadata` leads to.
     pub(super) offsets: Option<Range<u64>>,
 }
@@ -42,6 +44,7 @@ impl Census {
         for prefix in store.prefixes() {
             let mut manifest = fields(&format!("{prefix}manifest")).map(|fields| Manifest::parse(&prefix, fields));
             if let Some(manifest) = &mut manifest {
+                census.manifests.push(prefix.clone());
                 for page in manifest.pages.iter().filter_map(|key| fields(key)) {
                     manifest.objects.extend(objects_in_page(&prefix, page));
                 }

@@ -54,6 +54,12 @@ pub(super) fn forgotten_everywhere(oracle: &Oracle, record: &Record) -> bool {
     oracle.has_forgotten_uploads && is_beyond_manifest && !oracle.census.is_local(record)
 }
 
+/// Only the manifest shows that a tier which a user deletes has records that an old copy of the log has never had.
+pub(super) fn deleted_without_manifest(record: &Record, disabled: &[String], before: &Census, after: &Census) -> bool {
+    let is_unprotected = |prefix: &String| disabled.contains(prefix) && !before.manifests.contains(prefix);
+    before.prefixes(record).into_iter().any(is_unprotected) && after.prefixes(record).is_empty()
+}
+
 /// "Only `segments.taffrail` tells a short segment from a compacted one", unless the bucket can restore the records.
 /// Returns whether a crash has left that file without the size of a sealed segment.
 pub(super) fn loss_resembles_compaction(disk: &MemoryStorage, directory: &Path) -> bool {

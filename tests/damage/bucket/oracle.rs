@@ -102,13 +102,24 @@ impl Oracle {
         }
         self.uploaded.extend(after.restorable.difference(&before.restorable));
         self.release(exemptions::cut_after_uploads);
+        for record in &self.foreign {
+            if exemptions::deleted_without_manifest(record, &self.disabled, &before, after) {
+                self.required.remove(record);
+            }
+        }
         for record in &self.required {
             let is_unlisted = before.listed.contains(record) && !after.listed.contains(record);
             let is_unreachable = before.restorable.contains(record) && !after.restorable.contains(record);
             let is_disabled = before.prefixes(record).iter().any(|prefix| self.disabled.contains(prefix));
             let may_delete = is_disabled && !self.foreign.contains(record);
             assert!(may_delete || !(is_unlisted || is_unreachable), "the bucket's copy was destroyed: {record:?}");
-            if self.topic == Topic::Plain && !self.announced.is_empty() && !after.restorable.contains(record) {
+            // A repair can download foreign records. Users may then delete them from the disk, but not from the bucket.
+            let is_wanted = !(self.foreign.contains(record) && self.released_foreign.contains(record));
+            if is_wanted
+                && self.topic == Topic::Plain
+                && !self.announced.is_empty()
+                && !after.restorable.contains(record)
+            {
                 let has_evicted = |node| after.local.get(&node).is_some_and(|rest| rest.iter().all(|it| it > record));
                 let is_evicted =
                     before.holders(record).into_iter().any(has_evicted) && !after.set_aside.contains(record);
@@ -117,7 +128,7 @@ impl Oracle {
             if after.is_available(record) || after.set_aside.contains(record) || after.cut.contains(record) {
                 continue;
             }
-            if before.is_local(record) {
+            if is_wanted && before.is_local(record) {
                 let is_exempt = exemptions::may_evict(self, record, &before.holders(record), sightings);
                 assert!(is_exempt, "the last local copy was destroyed, but the bucket cannot restore it: {record:?}");
             }
