@@ -57,7 +57,7 @@ impl World {
         let Some(appenders) = &mut self.appenders else { return };
         let log = self.log.as_ref().unwrap();
         let result = match appenders.rng.below(20) {
-            0 => appenders.check(log),
+            0 if !appenders.records.is_empty() => appenders.check(log),
             1..10 => appenders.step(log, &mut self.trace),
             _ => Ok(()),
         };

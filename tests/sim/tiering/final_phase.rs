@@ -256,6 +256,6 @@ impl World {
 }
 
 /// Returns whether the disk has a corrupt batch. Uploads stop there, and a standalone log has no copy to repair it from.
-fn is_corrupt(partition: &Partition) -> bool {
+pub(super) fn is_corrupt(partition: &Partition) -> bool {
     !partition.verify().unwrap().is_empty()
 }

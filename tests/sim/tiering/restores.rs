@@ -10,6 +10,7 @@ use taffrail::testkit::bucket::ListedPartition;
 use taffrail::tiering::RestoreMode;
 use taffrail::{Error, Log, LogBuilder, Offset, Partition, ReadOptions, Result, TopicPartition};
 
+use super::final_phase::is_corrupt;
 use super::run_until_idle;
 use crate::groups::group_config;
 use crate::world::{DIRECTORY, World};
@@ -129,6 +130,11 @@ impl World {
         let manifests = self.user_manifests();
         if manifests.is_empty() {
             // The log starts to upload committed offsets only while it has a tiered topic.
+            return;
+        }
+        // All groups share this partition, whose uploads stop at a corrupt batch until the loss is acknowledged.
+        let offsets = self.log().raw_partition("__consumer_offsets", 0);
+        if self.model.has_corrupt_offsets && offsets.is_ok_and(|partition| is_corrupt(&partition)) {
             return;
         }
         for index in 0..self.groups.len() {
