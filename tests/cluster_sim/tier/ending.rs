@@ -33,6 +33,11 @@ pub(crate) fn check(world: &World) {
     if find_orphan().is_some() {
         world.count("runs that need the daily sweep");
         world.cluster.clock().advance(DAY);
+        let remaining = run_until_resolved(world, find_orphan);
+        if remaining.is_some() {
+            // A sweep that was under way during that jump of the clock has an older listing.
+            world.cluster.clock().advance(DAY);
+        }
         run_while(world, find_orphan);
     }
     check_restore(world, &group_offsets);
@@ -77,11 +82,19 @@ fn find_incomplete_manifest(world: &World) -> Option<String> {
 
 /// Runs the cluster for as long as `find_problem` finds one.
 fn run_while(world: &World, find_problem: impl Fn() -> Option<String>) {
+    if let Some(problem) = run_until_resolved(world, find_problem) {
+        let errors: Vec<_> = world.plan.nodes().map(|node| world.cluster.log(node).background_errors()).collect();
+        panic!("liveness: {problem}; the nodes report {errors:?}");
+    }
+}
+
+/// Returns the problem that remains at the time limit, if any.
+fn run_until_resolved(world: &World, find_problem: impl Fn() -> Option<String>) -> Option<String> {
     let deadline = world.cluster.now().after(TIME_LIMIT);
-    while let Some(problem) = find_problem() {
+    loop {
+        let problem = find_problem()?;
         if world.cluster.now() >= deadline {
-            let errors: Vec<_> = world.plan.nodes().map(|node| world.cluster.log(node).background_errors()).collect();
-            panic!("liveness: {problem}; the nodes report {errors:?}");
+            return Some(problem);
         }
         world.cluster.run_for(millis(50));
         world.model.lock().check();
