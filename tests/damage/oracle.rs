@@ -142,8 +142,13 @@ impl Oracle<'_> {
             let other = &self.model.partitions[name].records[id];
             other.key == sent.key && self.model.outcome(other) != Outcome::Aborted
         };
+        // Damage may have moved the replacement since the compaction.
+        let original_offset = |id, found| self.model.partitions[name].records[id].offset.or(Some(found));
         self.may_be_aborted(name, sent)
-            || seen.records.iter().any(|(id, record)| Some(record.offset) > sent.offset && can_replace(id))
+            || seen
+                .records
+                .iter()
+                .any(|(id, record)| original_offset(id, record.offset) > sent.offset && can_replace(id))
     }
 
     /// Checks that the records of each transaction are visible together, and only after a commit.
