@@ -225,7 +225,8 @@ fn offset_commits_leave_room_to_delete_a_topic(disk: &Disk) {
     send(&log, "t", 20).unwrap();
     disk.fill(0);
     let commits = (0..1_000).take_while(|_| commit(&log, "wide", 0).is_ok()).count();
-    assert!((50..1_000).contains(&commits), "{commits} commits");
+    // A copy-on-write file system can use two new blocks of the reserve for each commit.
+    assert!((25..1_000).contains(&commits), "{commits} commits");
     log.delete_topic("t").unwrap();
     disk.maintain(&log);
     commit(&log, "wide", 0).unwrap();
