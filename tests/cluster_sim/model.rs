@@ -59,6 +59,8 @@ pub(crate) struct Model {
     pub(crate) processes: BTreeMap<u32, Process>,
     /// The nodes whose replicas may lack committed records, by node id.
     pub(crate) damaged: BTreeMap<u32, Damage>,
+    #[cfg_attr(not(feature = "tiering"), allow(dead_code, reason = "only the checks of the bucket read it"))]
+    pub(crate) has_had_rollback: bool,
     #[cfg(feature = "tiering")]
     pub(crate) tier: Option<TierModel>,
 }
@@ -158,6 +160,7 @@ impl SharedModel {
             partitions,
             processes,
             damaged,
+            has_had_rollback: false,
             #[cfg(feature = "tiering")]
             tier: TierModel::new(plan),
         })))

@@ -60,6 +60,7 @@ impl DiskCopies {
         world.count("rollbacks");
         world.cluster.restore(node, copies[index].storage.snapshot());
         let model = &mut *world.model.lock();
+        model.has_had_rollback = true;
         model.metadata.on_rollback(node, &copies[index].identities, &mut model.trace);
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::LogTestExt as _;
 use taffrail::tiering::RestoreMode;
-use taffrail::{Log, Offset};
+use taffrail::{Error, Log, Offset};
 
 use super::model::Store;
 use crate::admin::TEMPORARY;
@@ -25,6 +25,13 @@ pub(crate) fn check(world: &World) {
     }
     let group_offsets = final_offsets(world, GROUP);
     upload_everything(world);
+    if passes_for_old_cluster(world) {
+        world.count("clusters that pass for old copies");
+        check_bucket_stays_unchanged(world);
+        return;
+    }
+    // A partition may have changed its leader between the uploads.
+    run_while(world, || find_incomplete_manifest(world));
     let find_orphan = || {
         let orphans = world.model.lock().tier().store.checker.orphans();
         let orphan = orphans.into_iter().find(|key| !is_reported_as_kept(world, key))?;
@@ -58,12 +65,42 @@ fn upload_everything(world: &World) {
             if error.to_string().contains(&format!("contradicts the log of {TEMPORARY}")) {
                 world.cluster.log(node).delete_topic(TEMPORARY).unwrap();
             }
+            if passes_for_old_cluster(world) {
+                return None;
+            }
             Some(format!("node {node} fails to upload: {error}"))
         });
     }
     world.model.lock().check();
-    // A partition may have changed its leader between those calls.
-    run_while(world, || find_incomplete_manifest(world));
+}
+
+/// Returns whether all uploads have stopped because an old disk led [`TEMPORARY`]. A controller that has just started
+/// cannot tell that from a whole cluster of old disks.
+fn passes_for_old_cluster(world: &World) -> bool {
+    let errors: Vec<_> = world.plan.nodes().flat_map(|node| world.cluster.log(node).background_errors()).collect();
+    let model = &mut *world.model.lock();
+    if !model.has_had_rollback {
+        return false;
+    }
+    let manifests = &model.tier().store.checker.listing().partitions;
+    errors.iter().any(|error| {
+        let Error::Tier { location, detail, .. } = error else { return false };
+        let listed = manifests.iter().find(|listed| location.ends_with(&listed.key));
+        let is_temporary = listed.is_some_and(|listed| listed.name.topic == TEMPORARY);
+        is_temporary && detail.contains("changes nothing in the bucket")
+    })
+}
+
+fn check_bucket_stays_unchanged(world: &World) {
+    let sequences_after = |duration| -> Vec<u64> {
+        world.cluster.run_for(duration);
+        let model = &mut *world.model.lock();
+        model.check();
+        model.tier().store.checker.listing().partitions.iter().map(|listed| listed.sequence).collect()
+    };
+    let before = sequences_after(millis(1_000));
+    assert_eq!(sequences_after(TIME_LIMIT), before, "a cluster that may be an old copy changes a manifest");
+    restore(&world.cluster, &world.model.lock().tier().store);
 }
 
 fn find_incomplete_manifest(world: &World) -> Option<String> {
