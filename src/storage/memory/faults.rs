@@ -12,7 +12,7 @@ use std::sync::Arc;
 pub enum Fault {
     /// The disk is full ([`io::ErrorKind::StorageFull`]). A prefix of a write may have been written.
     NoSpace,
-    /// The disk reports an I/O error. Any part of a write may have been written.
+    /// The disk reports an I/O error. Any part of a write may have been written, except all but a single bit.
     Io,
     /// A `write` or `extend` fails with [`io::ErrorKind::WriteZero`] after writing this many bytes.
     ShortWrite(u64),

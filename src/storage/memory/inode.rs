@@ -139,6 +139,17 @@ impl Change {
         }
     }
 
+    /// Returns whether writing only these disjoint `parts` over zeros omits exactly one set bit.
+    pub(super) fn differs_in_one_bit_from(&self, parts: &[Range<u64>]) -> bool {
+        let written_bits: u64 = parts.iter().map(|part| self.slice(part.clone()).set_bit_count()).sum();
+        self.set_bit_count() == written_bits + 1
+    }
+
+    fn set_bit_count(&self) -> u64 {
+        let Self::Write { bytes, .. } = self else { return 0 };
+        bytes.iter().map(|byte| u64::from(byte.count_ones())).sum()
+    }
+
     /// Applies all, part or none of the change, according to `outcome`.
     fn apply_with_outcome(&self, content: &mut Content, outcome: ChangeOutcome, outcomes: &mut CrashOutcomes) {
         match outcome {

@@ -302,7 +302,13 @@ impl SimulatedMachine {
 
     /// Applies the parts of `change`, which covers `range`, that are written before `fault` occurs.
     fn write_partially(&mut self, inode: u64, change: &Change, range: &Range<u64>, fault: Fault) {
-        for part in self.partially_written_ranges(fault, range.end - range.start) {
+        let len = range.end - range.start;
+        let mut parts = self.partially_written_ranges(fault, len);
+        // That would be the same file as after a successful write and a flipped bit, which recovery must report.
+        if fault == Fault::Io && change.differs_in_one_bit_from(&parts) {
+            parts = vec![0..len];
+        }
+        for part in parts {
             self.change_inode(inode, change.slice(part));
         }
     }

@@ -568,6 +568,22 @@ fn failed_write_of_a_value_that_holds_a_batch_is_cut() {
 }
 
 #[test]
+fn flipped_bit_that_clears_the_last_base_offset_does_not_pass_for_a_failed_write() {
+    let (storage, log) = empty_log(CleanupPolicy::Delete);
+    set_durability(&log, Durability::Os);
+    send_three(&log);
+    let storage = storage.kill();
+    let mut segment = storage.contents(SEGMENT).unwrap().to_vec();
+    let last_batch = segment.len() / 3 * 2;
+    assert_eq!(segment[last_batch..][..8], 2_u64.to_be_bytes());
+    segment[last_batch + 7] = 0;
+    storage.set_contents(SEGMENT, &segment).unwrap();
+    let log = builder(&storage).open().unwrap();
+    let read = log.partition(("t", 0)).and_then(|partition| partition.read(Offset(0), ReadOptions::new()));
+    assert!(matches!(read, Err(taffrail::Error::PartitionOffline { .. })), "{read:?}");
+}
+
+#[test]
 fn repair_accepts_a_loss_that_only_a_leftover_index_shows() {
     let (storage, log) = log_with_sealed_segment(CleanupPolicy::Delete);
     send_three(&log);
