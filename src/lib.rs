@@ -71,8 +71,8 @@
 //!   positions and enums.
 //! - `metrics`: topic and consumer group statistics through the `metrics` crate.
 //! - `cli`: the `taffrail` [command-line tool][guide::cli].
-//! - `testkit`: in-memory storage with fault injection, and conformance suites for [`storage::Storage`], [`Transport`],
-//!   [`Replication`] and object stores.
+//! - `testkit`: in-memory storage with fault injection, a cluster in virtual time, and conformance suites for
+//!   [`storage::Storage`], [`Transport`], [`Replication`] and object stores.
 //!
 //! All features enable `log`, except the codecs, `tracing`, `serde` and `testkit`.
 //!

@@ -81,8 +81,9 @@ const ALLOWED_IN_CLI: &[&str] =
     &["std::fs", "std::net", "rustls", "thread::spawn", "thread::Builder", "SystemTime", "Instant"];
 
 /// The public structs that never gain a field, because they are complete values or mirror a file format.
+/// `Faults` is hidden from applications.
 const EXHAUSTIVE_STRUCTS: &[&str] =
-    &["ClockReading", "EndTxnMarker", "EntryId", "Position", "ReplicaKey", "TopicPartition"];
+    &["ClockReading", "EndTxnMarker", "EntryId", "Faults", "Position", "ReplicaKey", "TopicPartition"];
 
 const MAX_ROOT_EXPORTS: usize = 40;
 const MAX_FOLDER_ENTRIES: usize = 25;

@@ -1,4 +1,7 @@
-//! Conformance suites for the traits that an application can implement. Requires the `testkit` feature.
+//! A cluster for an application's tests, and conformance suites for the traits that an application can implement.
+//! Requires the `testkit` feature.
+//!
+//! To test an application under kills, power loss and cut links, run it on a [`TestCluster`].
 //!
 //! To test a custom [`Storage`](crate::storage::Storage), run [`storage_suite`]:
 //!
@@ -47,6 +50,8 @@
 //! ```
 
 #[cfg(feature = "cluster")]
+mod cluster;
+#[cfg(feature = "cluster")]
 mod log_ext;
 #[cfg(feature = "cluster")]
 mod multi_voter;
@@ -80,6 +85,11 @@ pub mod group_records;
 #[cfg(feature = "internals")]
 pub mod messages;
 
+#[cfg(feature = "cluster")]
+#[doc(hidden)]
+pub use cluster::{Faults, Network, World};
+#[cfg(feature = "cluster")]
+pub use cluster::{TestCluster, TestClusterBuilder};
 #[cfg(feature = "cluster")]
 pub use log_ext::LogTestExt;
 #[cfg(feature = "cluster")]

@@ -15,7 +15,6 @@ pub(crate) mod consumers;
 pub(crate) mod damage;
 pub(crate) mod hooked_storage;
 pub(crate) mod kafka;
-mod network;
 pub(crate) mod on_disk;
 pub(crate) mod oracle;
 pub(crate) mod pipeline;

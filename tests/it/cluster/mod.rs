@@ -17,6 +17,7 @@ mod reassignment;
 mod repair;
 mod replication;
 mod scrubbing;
+mod test_cluster;
 mod topic_id;
 mod transactions;
 mod trust;

@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use taffrail::clock::MonotonicTime;
-use taffrail::cluster::transport::Frame;
+use crate::clock::MonotonicTime;
+use crate::cluster::transport::Frame;
+use crate::types::NodeId;
 
 /// The faults on all links. Without faults, each frame takes 1 ms.
 #[derive(Clone, Copy, Debug, Default)]
+#[doc(hidden)]
 pub struct Faults {
     pub drop_percent: u64,
     pub duplicate_percent: u64,
@@ -23,30 +25,31 @@ impl Faults {
 #[derive(Debug)]
 struct InFlight {
     arrival: MonotonicTime,
-    from: u32,
+    from: NodeId,
     frame: Frame,
 }
 
 #[derive(Debug, Default)]
+#[doc(hidden)]
 pub struct Network {
     pub faults: Faults,
     /// The links that drop the frames sent on them, as (sender, destination).
-    pub blocked: BTreeSet<(u32, u32)>,
+    pub blocked: BTreeSet<(NodeId, NodeId)>,
     pub frames_sent: usize,
     pub bytes_sent: usize,
     /// The links that hold back their frames, as (sender, destination), with the time at which they release them.
-    pub clogged: BTreeMap<(u32, u32), MonotonicTime>,
+    pub clogged: BTreeMap<(NodeId, NodeId), MonotonicTime>,
     random_state: u64,
     /// The frames in flight to each node, in the order in which they arrive.
-    inboxes: BTreeMap<u32, VecDeque<InFlight>>,
+    inboxes: BTreeMap<NodeId, VecDeque<InFlight>>,
 }
 
 impl Network {
-    pub fn new(seed: u64, faults: Faults) -> Self {
-        Self { faults, random_state: seed, ..Self::default() }
+    pub(super) fn new(seed: u64) -> Self {
+        Self { random_state: seed, ..Self::default() }
     }
 
-    pub fn send(&mut self, from: u32, to: u32, frame: Frame, now: MonotonicTime) {
+    pub fn send(&mut self, from: NodeId, to: NodeId, frame: Frame, now: MonotonicTime) {
         self.frames_sent += 1;
         self.bytes_sent += frame.len();
         if self.blocked.contains(&(from, to)) || self.random() % 100 < self.faults.drop_percent {
@@ -59,7 +62,7 @@ impl Network {
     }
 
     /// Returns a frame that has arrived at `node`, and its sender.
-    pub fn receive(&mut self, node: u32, now: MonotonicTime) -> Option<(u32, Frame)> {
+    pub(super) fn receive(&mut self, node: NodeId, now: MonotonicTime) -> Option<(NodeId, Frame)> {
         let inbox = self.inboxes.get_mut(&node)?;
         if inbox.front()?.arrival > now {
             return None;
@@ -68,19 +71,19 @@ impl Network {
         Some((first.from, first.frame))
     }
 
-    pub fn next_arrival(&self, node: u32) -> Option<MonotonicTime> {
+    pub(super) fn next_arrival(&self, node: NodeId) -> Option<MonotonicTime> {
         Some(self.inboxes.get(&node)?.front()?.arrival)
     }
 
     /// Returns the next number of the `SplitMix64` generator.
-    pub fn random(&mut self) -> u64 {
+    pub(super) fn random(&mut self) -> u64 {
         self.random_state = self.random_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.random_state ^ (self.random_state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         mixed ^ (mixed >> 31)
     }
 
-    fn enqueue(&mut self, from: u32, to: u32, frame: Frame, now: MonotonicTime, max_delay_ms: u64) {
+    fn enqueue(&mut self, from: NodeId, to: NodeId, frame: Frame, now: MonotonicTime, max_delay_ms: u64) {
         let departure = self.clogged.get(&(from, to)).map_or(now, |until| now.max(*until));
         let arrival = departure.after(Duration::from_millis(1 + self.random() % (max_delay_ms + 1)));
         let inbox = self.inboxes.entry(to).or_default();
