@@ -409,11 +409,7 @@ impl Node {
     /// Returns a topic, which must have `partition` if one is given. If either is unknown, catches up with the
     /// controller's metadata and looks again. Only the controller can tell that a topic does not exist.
     pub(crate) fn find_topic(&self, name: &str, partition: Option<u32>) -> Result<Arc<Topic>> {
-        if let Ok(topic) = self.find_known_topic(name, partition) {
-            return Ok(topic);
-        }
-        self.sync_metadata()?;
-        self.find_known_topic(name, partition)
+        self.scheduler.block_on(self.find_topic_async(name, partition))?
     }
 
     /// Like [`Self::find_topic`], but does not block the thread.
