@@ -221,8 +221,9 @@ impl Reader {
     /// An empty result means that the timeout expired or the [waker](Self::waker) interrupted the wait. The timeout
     /// limits only waiting: even `Duration::ZERO` skips aborted transactions to reach the available records after them.
     ///
-    /// In a cluster, an unreachable leader or an election is not an error: the poll keeps waiting for records. A zero
-    /// timeout does not wait for records from other nodes.
+    /// In a cluster, an unreachable leader or an election is not an error: the poll keeps waiting for records, as in
+    /// Kafka. To tell an idle partition from an unavailable one, call [`Log::end_offset`](crate::Log::end_offset). A
+    /// zero timeout does not wait for records from other nodes.
     ///
     /// # Errors
     ///
