@@ -6,12 +6,16 @@
 //! because of the jump until the jump has lasted for an hour. The jump is then *confirmed*, and the new time is
 //! trusted.
 
+use std::any::Any;
 use std::fmt;
-use std::sync::OnceLock;
+use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crate::types::Timestamp;
+use crate::util::sync::StaticMutex;
 
 /// A point on the monotonic clock, in nanoseconds since an arbitrary origin. Only differences are meaningful.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -115,7 +119,7 @@ impl JumpDetector {
 }
 
 /// A source of wall-clock and monotonic time.
-pub trait Clock: Send + Sync + fmt::Debug + 'static {
+pub trait Clock: Any + Send + Sync + fmt::Debug {
     /// Returns the wall-clock time, which may jump forwards or backwards.
     fn wall(&self) -> Timestamp;
 
@@ -183,10 +187,13 @@ impl From<Timestamp> for SystemTime {
 
 /// A clock that is advanced manually, for tests and simulation.
 ///
-/// Blocking calls measure their timeouts on this clock. With no records available,
-/// `Consumer::poll` blocks until the clock is advanced past the timeout or the consumer is
-/// woken through `Consumer::waker`. Use `Consumer::try_poll` if
-/// the same thread polls and advances the clock.
+/// Blocking calls measure their timeouts on this clock. In a log with background threads, they wait until you advance
+/// it. Without background threads, **a blocked call advances the clock itself**, and ticks the other nodes of a cluster
+/// that share it. An idle `poll` with a timeout of one second thus returns one second later on this clock.
+///
+/// The call leaves the test's other threads time to act. It advances the clock no faster than real time for two
+/// seconds, and only then skips ahead to its timeout. If another thread was the last to advance the clock, or created
+/// it, the call first waits a second for that thread. `testkit::TestCluster` has none of these delays.
 ///
 /// ```
 /// use std::time::Duration;
@@ -196,23 +203,39 @@ impl From<Timestamp> for SystemTime {
 /// clock.advance(Duration::from_millis(5));
 /// assert_eq!(clock.wall(), Timestamp(1_005));
 /// ```
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct ManualClock {
     wall: AtomicI64,
     monotonic: AtomicU64,
+    users: AssertUnwindSafe<StaticMutex<ClockUsers>>,
+}
+
+#[derive(Debug)]
+struct ClockUsers {
+    /// The thread that last advanced the clock, or else the one that created it.
+    driver: ThreadId,
+    nodes: Vec<Weak<dyn Tick>>,
+}
+
+/// A node of a cluster that runs only when it is ticked.
+#[cfg_attr(not(feature = "log"), allow(dead_code, reason = "used by `log`"))]
+pub(crate) trait Tick: Send + Sync {
+    fn tick(&self);
 }
 
 impl ManualClock {
     /// Creates a clock with the given wall-clock time.
     #[must_use]
     pub fn at(wall: Timestamp) -> Self {
-        Self { wall: AtomicI64::new(wall.0), monotonic: AtomicU64::new(0) }
+        let users = StaticMutex::new(ClockUsers { driver: thread::current().id(), nodes: Vec::new() });
+        Self { wall: AtomicI64::new(wall.0), monotonic: AtomicU64::new(0), users: AssertUnwindSafe(users) }
     }
 
     /// Advances both clocks by `duration`.
     pub fn advance(&self, duration: Duration) {
         let millis = i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+        self.users.lock().driver = thread::current().id();
         self.wall.fetch_add(millis, Ordering::SeqCst);
         self.monotonic.fetch_add(nanos, Ordering::SeqCst);
     }
@@ -222,6 +245,35 @@ impl ManualClock {
     /// A log treats this as a [clock jump](crate::clock). Use [`advance`](Self::advance) to make records expire.
     pub fn set_wall(&self, wall: Timestamp) {
         self.wall.store(wall.0, Ordering::SeqCst);
+    }
+}
+
+#[cfg_attr(not(feature = "log"), allow(dead_code, reason = "used by `log`"))]
+impl ManualClock {
+    pub(crate) fn downcast(clock: &dyn Clock) -> Option<&Self> {
+        let clock: &dyn Any = clock;
+        clock.downcast_ref()
+    }
+
+    pub(crate) fn is_driven_by_current_thread(&self) -> bool {
+        self.users.lock().driver == thread::current().id()
+    }
+
+    pub(crate) fn add_node(&self, node: Weak<dyn Tick>) {
+        let nodes = &mut self.users.lock().nodes;
+        nodes.retain(|node| node.strong_count() > 0);
+        nodes.push(node);
+    }
+
+    /// Returns the nodes that use this clock, in the order in which they were opened.
+    pub(crate) fn nodes(&self) -> Vec<Arc<dyn Tick>> {
+        self.users.lock().nodes.iter().filter_map(Weak::upgrade).collect()
+    }
+}
+
+impl Default for ManualClock {
+    fn default() -> Self {
+        Self::at(Timestamp(0))
     }
 }
 

@@ -14,6 +14,7 @@ use super::consumer_records::ConsumerRecords;
 use super::fetcher::{FetchBound, FetchOutcome, Fetcher};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
+use crate::log::runtime::clock_driver::ClockDriver;
 use crate::log::runtime::scheduler::NodeListenerGuard;
 
 /// A client that the poll loop can drive.
@@ -90,7 +91,7 @@ pub(super) fn poll_to(fetcher: &mut Fetcher, bound: &FetchBound, timeout: Durati
 /// Polls until records are available, `timeout` expires or the waker interrupts the wait.
 pub(super) fn poll(client: &mut impl Pollable, timeout: Duration) -> Result<ConsumerRecords> {
     let deadline = client.fetcher().now().after(timeout);
-    let mut waiter = PollWaiter::default();
+    let mut waiter = PollWaiter { listener: None, driver: ClockDriver::until(deadline) };
     loop {
         client.fetcher().clear_skip_limits();
         match client.poll_once()? {
@@ -128,9 +129,9 @@ pub(super) fn try_poll(client: &mut impl Pollable) -> Result<ConsumerRecords> {
 }
 
 /// Holds the listener for the duration of one poll.
-#[derive(Default)]
 struct PollWaiter {
     listener: Option<NodeListener>,
+    driver: ClockDriver,
 }
 
 /// Raises the fetcher's signal on topic changes and at shutdown, until it is dropped.
@@ -152,6 +153,6 @@ impl PollWaiter {
             return;
         }
         let wake_at = fetcher.next_check(deadline);
-        fetcher.node().scheduler().wait(fetcher.signal(), wake_at);
+        fetcher.node().scheduler().wait_with(fetcher.signal(), wake_at, &mut self.driver);
     }
 }

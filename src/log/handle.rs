@@ -157,7 +157,7 @@ impl LogBuilder {
     /// [more][crate::guide::architecture#the-node].
     ///
     /// If disabled, the log never starts a thread and the application must call [`Log::tick`]. Blocking calls also run
-    /// scheduled tasks while they wait.
+    /// scheduled tasks while they wait, and advance a [`ManualClock`](crate::clock::ManualClock).
     #[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::architecture#the-node]: crate#cargo-features")]
     pub const fn background_threads(mut self, enabled: bool) -> Self {
         self.background_threads = enabled;
@@ -681,7 +681,7 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Self::end_offset`].
+    /// Returns the errors of [`Self::end_offset`], or [`Error::InvalidConfig`] without background threads.
     #[cfg(feature = "async")]
     pub async fn end_offset_async(&self, partition: impl Into<TopicPartition>) -> Result<Offset> {
         self.node().scheduler().run_for_client(records::end_offset(Arc::clone(self.node()), partition.into())).await?
@@ -705,7 +705,7 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Self::delete_records`].
+    /// Returns the errors of [`Self::delete_records`], or [`Error::InvalidConfig`] without background threads.
     #[cfg(feature = "async")]
     pub async fn delete_records_async(&self, partition: impl Into<TopicPartition>, before: Offset) -> Result<Offset> {
         let deletion = records::delete(Arc::clone(self.node()), partition.into(), before);

@@ -15,6 +15,7 @@ use super::partition_queue::PartitionQueue;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result, TransactionError};
 use crate::log::manager::local_topics::Topic;
+use crate::log::runtime::clock_driver::ClockDriver;
 use crate::log::runtime::executor::BoxFuture;
 use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::partition::BatchLimits;
@@ -109,6 +110,7 @@ impl RecordAccumulator {
         let signal = sync::Arc::new(Signal::new());
         // Until these guards are dropped, both the pool and the scheduler raise the signal.
         let _listeners = (self.context.buffer_pool.listen(&signal), self.context.node.scheduler().listen(&signal));
+        let mut driver = ClockDriver::until(deadline);
         loop {
             self.check_open()?;
             // If the node has failed, no batch will complete and free its memory, so stop waiting.
@@ -116,7 +118,7 @@ impl RecordAccumulator {
             if let Some(buffer) = self.reclaim_buffer(bytes, batch_size) {
                 return Ok(Some(buffer));
             }
-            let timed_out = !self.context.node.scheduler().wait(&signal, deadline);
+            let timed_out = !self.context.node.scheduler().wait_with(&signal, deadline, &mut driver);
             if timed_out {
                 return Ok(self.reclaim_buffer(bytes, batch_size));
             }

@@ -1,12 +1,18 @@
 //! Makes each call that waits during each lasting fault. It must keep its timeout, and either succeed or fail.
 
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
+use taffrail::clock::{Clock, ManualClock, SystemClock};
 use taffrail::config::GroupConfig;
+use taffrail::partition::ReadOptions;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::{
-    Consumer, ErrorKind, Log, Offset, Producer, Reader, Record, Result, StartOffset, TopicConfig, TransactionalProducer,
+    ClusterConfig, Consumer, ErrorKind, InProcessNetwork, Log, LogBuilder, NodeId, Offset, Producer, Reader, Record,
+    Result, StartOffset, TopicConfig, TransactionalProducer,
 };
 
 use crate::support::WATCHDOG;
@@ -71,6 +77,9 @@ const CALLS: &[Call] = &[
     // A reader waits for a leader as it does for records.
     ("poll of a reader", SHORT, |c| Some(c.reader.poll(SHORT).map(drop))),
     ("seek_to_end", LONG, |c| Some(c.reader.seek_to_end("t"))),
+    ("idle poll", SHORT, |c| Some(c.reader.poll(SHORT).map(drop))),
+    ("poll_to", SHORT, |c| Some(c.reader.poll_to(PARTITION, Offset(9), SHORT).map(drop))),
+    ("read", SHORT, |c| Some(read_at_end(&c.log))),
     ("wait", LONG, |c| Some(c.producer.send("t", Record::new("v")).unwrap().wait().map(drop))),
     // The next call gets the result of this record.
     ("wait_timeout", SHORT, |c| {
@@ -83,6 +92,11 @@ const CALLS: &[Call] = &[
     ("begin", LONG, |c| Some(c.transactional.begin().map(drop))),
     ("producer", LONG, |c| Some(c.log.producer().open().map(drop))),
     ("transactional_producer", LONG, |c| Some(c.log.transactional_producer("b").open().map(drop))),
+    ("appender", LONG, |c| Some(c.log.appender(PARTITION).delivery_timeout(LONG).open().map(drop))),
+    ("end_offset", LONG, |c| Some(c.log.end_offset(PARTITION).map(drop))),
+    ("delete_records", LONG, |c| Some(c.log.delete_records(PARTITION, Offset(0)).map(drop))),
+    ("end_offset_async", SHORT, |c| poll_future(c.log.end_offset_async(PARTITION))),
+    ("delete_records_async", SHORT, |c| poll_future(c.log.delete_records_async(PARTITION, Offset(0)))),
     ("create_topic", LONG, |c| Some(c.log.create_topic("new", TopicConfig::new()).map(drop))),
     ("add_partitions", LONG, |c| Some(c.log.add_partitions("t", 2).map(drop))),
     ("describe_topic", LONG, |c| Some(c.log.describe_topic("t").map(drop))),
@@ -103,6 +117,18 @@ fn poll(consumer: &mut Consumer) -> Option<Result<()>> {
         Ok(records) if records.is_empty() => None,
         result => Some(result.map(drop)),
     }
+}
+
+fn poll_future(future: impl Future<Output = Result<Offset>>) -> Option<Result<()>> {
+    match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(result) => Some(result.map(drop)),
+        Poll::Pending => None,
+    }
+}
+
+fn read_at_end(log: &Log) -> Result<()> {
+    let partition = log.partition(PARTITION)?;
+    partition.read(partition.log_end_offset(), ReadOptions::new().max_wait(SHORT)).map(drop)
 }
 
 fn run_transaction(producer: &mut TransactionalProducer) -> Result<()> {
@@ -190,6 +216,77 @@ fn calls_on_a_broken_disk() {
             assert!(call(&mut clients).is_some(), "{name} hides fault {index}");
         }
     }
+}
+
+fn manual_builder(clock: &Arc<ManualClock>, storage: &MemoryStorage) -> LogBuilder {
+    Log::builder("data").storage(storage.shared()).clock(clock.clone()).seed(1).background_threads(false)
+}
+
+/// Starts three nodes that share a manual clock. Nobody advances it or calls `tick`.
+fn start_manual_nodes(network: &InProcessNetwork) -> [Log; 3] {
+    let clock = Arc::default();
+    let config = ClusterConfig::new("test", [NodeId(1)]).offsets_topic_partitions(1).transaction_topic_partitions(1);
+    let config = config.shutdown_timeout(SHORT);
+    let logs = [1, 2, 3].map(|id| {
+        let storage = MemoryStorage::new(1);
+        let builder = || manual_builder(&clock, &storage).seed(id.into());
+        if id == 1 {
+            builder().format(NodeId(id), &config).unwrap();
+        }
+        builder().cluster(NodeId(id), config.clone(), network.join(NodeId(id))).open().unwrap()
+    });
+    logs[1].cluster().unwrap().wait_for_nodes(3, 10 * LONG).unwrap();
+    logs
+}
+
+/// Makes each call on a healthy log, and returns the names of those that fail.
+fn failing_calls(log: Log) -> Vec<&'static str> {
+    let mut clients = Clients::open(log);
+    let mut failing = Vec::new();
+    for (name, _, call) in CALLS {
+        let result = (0..MAX_ATTEMPTS).find_map(|_| call(&mut clients));
+        if result.expect(name).is_err() {
+            failing.push(*name);
+        }
+    }
+    clients.log.close().unwrap();
+    failing
+}
+
+#[test]
+fn manual_clock_gives_the_results_of_the_system_clock() {
+    let builder = || manual_builder(&Arc::default(), &MemoryStorage::new(1));
+    let expected = failing_calls(builder().clock(Arc::new(SystemClock)).open().unwrap());
+    assert_eq!(failing_calls(builder().open().unwrap()), expected);
+}
+
+#[test]
+fn manual_clock_lets_a_blocked_call_run_the_other_nodes() {
+    let logs = start_manual_nodes(&InProcessNetwork::new());
+    let expected =
+        ["poll_to", "send to an unknown topic", "end_offset_async", "delete_records_async", "wait_for_nodes"];
+    assert_eq!(failing_calls(logs[1].clone()), expected);
+}
+
+#[test]
+fn manual_clock_lets_a_call_time_out_on_an_isolated_node() {
+    let network = InProcessNetwork::new();
+    let logs = start_manual_nodes(&network);
+    network.disconnect(NodeId(2));
+    assert_retriable(&[logs[1].create_topic("t", TopicConfig::new()).map(drop)]);
+}
+
+#[test]
+fn manual_clock_advances_by_the_timeout_of_an_idle_poll_on_any_thread() {
+    let clock = Arc::default();
+    let log = manual_builder(&clock, &MemoryStorage::new(1)).open().unwrap();
+    let mut clients = Clients::open(log);
+    let timeout = Duration::from_secs(600);
+    let deadline = clock.monotonic().after(timeout);
+    std::thread::scope(|scope| {
+        scope.spawn(|| assert!(clients.member.poll(timeout).unwrap().is_empty()));
+    });
+    assert_eq!(clock.monotonic(), deadline);
 }
 
 #[test]

@@ -40,10 +40,7 @@ impl<T: 'static> ClientThread<T> {
     ) -> Result<Self> {
         let env = Arc::clone(scheduler.env());
         env.check_open()?;
-        if !scheduler.has_background_threads() {
-            let reason = "must be enabled to use futures or delivery callbacks".to_owned();
-            return Err(Error::InvalidConfig { setting: "background_threads", reason });
-        }
+        check_background_threads(scheduler)?;
         let (jobs, receiver) = unbounded::<Job<T>>();
         let spawned = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
             let Some(mut state) = init() else { return };
@@ -90,6 +87,14 @@ impl<T: 'static> ClientThread<T> {
         let was_raised = signal.wait(timeout);
         !was_raised
     }
+}
+
+fn check_background_threads(scheduler: &Scheduler) -> Result<()> {
+    if scheduler.has_background_threads() {
+        return Ok(());
+    }
+    let reason = "must be enabled to use futures or delivery callbacks".to_owned();
+    Err(Error::InvalidConfig { setting: "background_threads", reason })
 }
 
 #[cfg(feature = "async")]
@@ -216,6 +221,7 @@ mod futures {
             }
 
             self.env().check_open()?;
+            super::check_background_threads(self)?;
             let output = Arc::new(Completion::new());
             let guard = Guard { output: Arc::clone(&output), result: None };
             let task = self.executor().spawn(async move {

@@ -33,6 +33,7 @@ pub(crate) mod background_errors;
 pub(crate) mod backoff;
 pub(crate) mod client_tasks;
 pub(crate) mod client_thread;
+pub(crate) mod clock_driver;
 pub(crate) mod completion;
 pub(crate) mod environment;
 pub(crate) mod executor;

@@ -32,13 +32,14 @@ use std::thread::{JoinHandle, ThreadId};
 use std::time::Duration;
 
 use super::client_tasks::ClientTasks;
+use super::clock_driver::ClockDriver;
 use super::completion::Completion;
 use super::environment::Environment;
 use super::executor::{Executor, MAX_SCANS, join_all};
 use super::next_deadline::earlier;
 use super::scheduled_task::ScheduledTask;
 use super::thread_wait::ThreadWait;
-use crate::clock::{Clock, ClockReading, MonotonicTime};
+use crate::clock::{Clock, ClockReading, ManualClock, MonotonicTime, Tick};
 use crate::error::{Error, Result};
 use crate::log::manager::flush_queue::FlushQueue;
 use crate::util::sync::{self, Event, Mutex, Signal, signal_waker};
@@ -187,6 +188,11 @@ impl Scheduler {
             }
         }));
         if !self.background_threads {
+            if tasks.network.is_some()
+                && let Some(clock) = self.manual_clock()
+            {
+                clock.add_node(Arc::<Self>::downgrade(self));
+            }
             return Ok(());
         }
         let result = self.start_threads(tasks);
@@ -337,8 +343,13 @@ impl Scheduler {
     }
 
     /// Blocks until `signal` is raised or `deadline` passes, and returns `true` if it was raised. Without background
-    /// threads, runs scheduled tasks while waiting.
+    /// threads, runs scheduled tasks while waiting, and advances a manual clock.
     pub(crate) fn wait(&self, signal: &Signal, deadline: MonotonicTime) -> bool {
+        self.wait_with(signal, deadline, &mut ClockDriver::until(deadline))
+    }
+
+    /// Like [`Self::wait`], for a call that waits many times.
+    pub(crate) fn wait_with(&self, signal: &Signal, deadline: MonotonicTime, driver: &mut ClockDriver) -> bool {
         if self.background_threads {
             return signal.wait(deadline.since(self.env.clock().monotonic()));
         }
@@ -349,7 +360,11 @@ impl Scheduler {
                 Some(next_tick) => next_tick.min(deadline),
                 None => deadline,
             };
-            let was_raised = self.wait_or_receive(signal, wake_at.since(now));
+            let sleep = |timeout| self.wait_or_receive(signal, timeout);
+            let was_raised = match self.manual_clock() {
+                Some(clock) => driver.step(clock, now, wake_at, &sleep),
+                None => sleep(wake_at.since(now)),
+            };
             if was_raised {
                 return true;
             }
@@ -357,6 +372,10 @@ impl Scheduler {
                 return false;
             }
         }
+    }
+
+    fn manual_clock(&self) -> Option<&ManualClock> {
+        ManualClock::downcast(&**self.env.clock())
     }
 
     /// Waits for `signal` or, in a cluster, for a frame. Returns `true` if the signal was raised.
@@ -397,12 +416,13 @@ impl Scheduler {
         let signal = sync::Arc::new(Signal::new());
         let waker = signal_waker(&signal);
         let _listener = self.listen(&signal);
+        let mut driver = ClockDriver::new();
         loop {
             if poll(&mut Context::from_waker(&waker)).is_ready() {
                 return Ok(());
             }
             self.env.check_open()?;
-            self.wait(&signal, MonotonicTime(u64::MAX));
+            self.wait_with(&signal, MonotonicTime(u64::MAX), &mut driver);
         }
     }
 
@@ -691,6 +711,12 @@ impl Scheduler {
                 trace::error(self.env.directory(), || "a background thread panicked");
             }
         }
+    }
+}
+
+impl Tick for Scheduler {
+    fn tick(&self) {
+        Self::tick(self);
     }
 }
 

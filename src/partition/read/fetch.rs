@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::raw_fetch::{AbortedRange, RawFetch};
+use crate::clock::{Clock as _, SystemClock};
 #[cfg(doc)]
 use crate::error::{ClusterError, DataError};
 use crate::error::{Error, Result};
@@ -90,6 +91,8 @@ impl ReadOptions {
     }
 
     /// Sets how long [`Partition::read`] waits if no records are available (`fetch.max.wait.ms`). Default: zero.
+    ///
+    /// The wait ends after this much real time even if the partition's clock stands still.
     #[doc(alias = "fetch.max.wait.ms")]
     pub const fn max_wait(mut self, wait: Duration) -> Self {
         self.max_wait = wait;
@@ -622,14 +625,18 @@ impl Partition {
     /// Blocks until `offset` is readable, reading it would fail, or the wait times out. Requests a background flush of
     /// any unsynced records. If their flush deadline passes during the wait, flushes them on the calling thread.
     fn wait_for_data(&self, offset: Offset, options: ReadOptions) -> Result<()> {
-        let deadline = self.inner.clock.monotonic().after(options.max_wait);
+        let start = self.inner.clock.monotonic();
+        let real_start = SystemClock.monotonic();
+        let deadline = start.after(options.max_wait);
         loop {
             let ready = || self.is_ready_to_read(offset, options);
             let mut flush_is_due = false;
             // Runs before each sleep, and returns `None` to end the wait.
             let remaining = || {
                 self.expedite_flush();
-                let now = self.inner.clock.monotonic();
+                // Real time counts too, because a test's clock may stand still.
+                let waited = SystemClock.monotonic().since(real_start).min(options.max_wait);
+                let now = self.inner.clock.monotonic().max(start.after(waited));
                 let mut wake_at = deadline;
                 flush_is_due = false;
                 if let Some(flush_at) = self.inner.flusher.state().flush_deadline()

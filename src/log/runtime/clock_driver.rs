@@ -1,0 +1,68 @@
+//! Advances a manual clock for a blocked call, which would otherwise wait for ever.
+//!
+//! A call cannot know whether another thread is about to end its wait, so it first sleeps in real time. That affects
+//! only how long it takes: without other threads, the clock takes the same steps in every run.
+
+use std::time::Duration;
+
+use crate::clock::{Clock, ManualClock, MonotonicTime};
+
+/// How long a call leaves the clock to the thread that last advanced it.
+const TAKEOVER_DELAY: Duration = Duration::from_secs(1);
+/// How long a call with a timeout sleeps before it skips ahead.
+const MAX_SLEEP: Duration = Duration::from_secs(2);
+/// The longest step in a cluster, and thus the time that a frame takes.
+const CLUSTER_STEP: Duration = Duration::from_millis(5);
+
+/// The state of one blocked call.
+pub(crate) struct ClockDriver {
+    max_sleep: Duration,
+    /// The real time that the call has slept since another thread advanced the clock.
+    slept: Duration,
+}
+
+impl ClockDriver {
+    /// Creates the driver of a call that ends by its own timers.
+    pub(crate) const fn new() -> Self {
+        Self { max_sleep: MAX_SLEEP, slept: Duration::ZERO }
+    }
+
+    /// Creates the driver of a call that ends at `deadline`. If that is never, the clock does not skip ahead, because
+    /// everything in the log would expire.
+    pub(crate) const fn until(deadline: MonotonicTime) -> Self {
+        let max_sleep = if deadline.0 == u64::MAX { Duration::MAX } else { MAX_SLEEP };
+        Self { max_sleep, slept: Duration::ZERO }
+    }
+
+    /// Lets `clock` advance from `now` towards `wake_at`, unless the caller is woken first. `sleep` blocks for up to
+    /// the given real time. Like this method, it returns `true` if the caller was woken.
+    pub(super) fn step(
+        &mut self,
+        clock: &ManualClock,
+        now: MonotonicTime,
+        wake_at: MonotonicTime,
+        sleep: &dyn Fn(Duration) -> bool,
+    ) -> bool {
+        let max_step = if clock.nodes().is_empty() { TAKEOVER_DELAY } else { CLUSTER_STEP };
+        // Whole milliseconds keep the wall clock in step with the monotonic one.
+        let millis = wake_at.0.saturating_sub(now.0).div_ceil(1_000_000);
+        let step = Duration::from_millis(millis).min(max_step);
+        let real_time = step.min(self.max_sleep.saturating_sub(self.slept));
+        let was_woken = sleep(real_time);
+        if clock.monotonic() != now {
+            self.slept = Duration::ZERO;
+            return was_woken;
+        }
+        if was_woken {
+            return true;
+        }
+        self.slept += real_time;
+        if clock.is_driven_by_current_thread() || self.slept >= TAKEOVER_DELAY {
+            clock.advance(step);
+            for node in clock.nodes() {
+                node.tick();
+            }
+        }
+        false
+    }
+}
