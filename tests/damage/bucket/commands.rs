@@ -158,7 +158,14 @@ impl World<'_> {
             let assigned: Vec<_> = log.partition_states(name)?[0].replicas.iter().map(|node| node.0).collect();
             self.oracle.disable_tier(if self.nodes.is_cluster() { &assigned } else { &[0] }, self.store.prefixes());
         }
-        self.configure(log, |config| config.remote_storage(!was_enabled).set("remote.log.delete.on.disable", "true"))
+        let toggled = self
+            .configure(log, |config| config.remote_storage(!was_enabled).set("remote.log.delete.on.disable", "true"));
+        if was_enabled {
+            // Uploaded records can leave the disks while the command waits for a leader.
+            let after = self.census();
+            self.oracle.release(|record, before| before.restorable.contains(record) && !after.is_local(record));
+        }
+        toggled
     }
 
     fn recreate_topic(&mut self, log: &Log) -> Result<()> {

@@ -144,7 +144,7 @@ impl<'a> World<'a> {
         }
     }
 
-    fn census(&self) -> Census {
+    pub(super) fn census(&self) -> Census {
         Census::take(self.plan.topic, &self.nodes.disks(), &self.store)
     }
 
