@@ -153,6 +153,7 @@ impl World<'_> {
     fn toggle_tier(&mut self, log: &Log) -> Result<()> {
         let name = self.plan.topic.name();
         let was_enabled = log.describe_topic(name)?.config.get_remote_storage();
+        let uploaded = self.oracle.uploaded.clone();
         if was_enabled {
             self.oracle.foreign.retain(|_| self.has_old_metadata);
             let assigned: Vec<_> = log.partition_states(name)?[0].replicas.iter().map(|node| node.0).collect();
@@ -164,6 +165,10 @@ impl World<'_> {
             // Uploaded records can leave the disks while the command waits for a leader.
             let after = self.census();
             self.oracle.release(|record, before| before.restorable.contains(record) && !after.is_local(record));
+        }
+        let is_enabled = log.describe_topic(name).is_ok_and(|topic| topic.config.get_remote_storage());
+        if was_enabled && is_enabled {
+            self.oracle.uploaded = uploaded;
         }
         toggled
     }
@@ -355,8 +360,12 @@ impl World<'_> {
         self.oracle.foreign.clear();
         self.oracle.release(|record, census| exemptions::given_up_by_restore(record, census, &report));
         // The old log keeps running for a while.
+        let stored_before = self.census().stored;
         self.nodes.run_for(SECOND);
         self.check();
+        // Without a manifest, nothing shows that an object which it writes now is not part of the new log's history.
+        let census = &self.oracle.census;
+        self.has_started_over |= census.offsets.is_none() && census.stored != stored_before;
         self.nodes.replace_all(disk);
         self.accept_damage();
         self.nodes.start(0).unwrap();

@@ -153,6 +153,11 @@ impl<'a> World<'a> {
         announced.retain(|seen| Some(seen.node) == self.nodes.leader() && self.nodes.running.contains_key(&seen.node));
         self.nodes.run_for(MOMENT);
         self.acknowledge_elections();
+        if !self.oracle.announced.is_empty() {
+            // The log can rewrite an outdated object.
+            let damaged = self.store.damaged_keys();
+            self.oracle.announced.retain(|seen| damaged.contains(&seen.key));
+        }
         self.oracle.check(&self.census(), &self.store.sightings());
         self.oracle.announced = announced;
         if let Some(Ok(leader)) = self.nodes.leader_log().map(|log| log.partition(self.name()))
