@@ -127,7 +127,6 @@ const RARE_EVENTS: &[&str] = &[
     "rollbacks",
     "rollbacks of two replicas",
     "rollbacks of a sole voter",
-    "restarts of only a majority",
     "power losses at the end of a move",
     "power losses with several unsynced metadata batches",
     "nodes of another cluster",
@@ -180,9 +179,11 @@ fn run(plan: Plan) -> (Trace, Option<String>) {
 
 #[test]
 fn invariants_hold_under_faults() {
+    let untiered_events: &[&str] = if env_count("SIM_TIERED", 0) == 0 { &["restarts of only a majority"] } else { &[] };
     let required = [
         (DEFAULT_SEED_COUNT, COMMON_EVENTS),
         (500, RARE_EVENTS),
+        (500, untiered_events),
         #[cfg(feature = "tiering")]
         (DEFAULT_SEED_COUNT, tier::COMMON_EVENTS),
         #[cfg(feature = "tiering")]
