@@ -56,6 +56,11 @@ impl World {
         Arc::clone(&self.running.lock()[&id].process.skew)
     }
 
+    /// Pauses or resumes a node.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the node is not running.
     pub fn set_paused(&self, id: NodeId, is_paused: bool) {
         self.running.lock().get_mut(&id).expect("the node should be running").is_paused = is_paused;
     }
