@@ -152,6 +152,14 @@ impl World {
     /// Returns whether a client's read failed because of the store. Panics if no fault explains that.
     pub(crate) fn is_injected_store_error(&self, error: &Error) -> bool {
         let Some(tier) = &self.tier else { return false };
+        if let Error::Tier { location, problem: TierProblem::Unavailable, .. } = error
+            && location.contains("__consumer_offsets")
+            && self.model.has_corrupt_offsets
+            && self.errors_allowed
+        {
+            // A poll returns the error of a coordinator that waits for a download.
+            return true;
+        }
         let is_possible = match error {
             Error::Tier { problem, .. } => matches!(
                 problem,
