@@ -12,7 +12,8 @@ use std::sync::Arc;
 pub enum Fault {
     /// The disk is full ([`io::ErrorKind::StorageFull`]). A prefix of a write may have been written.
     NoSpace,
-    /// The disk reports an I/O error. Any part of a write may have been written, except all but a single bit.
+    /// The disk reports an I/O error. Any part of a write may have been written. The missing part is never a single
+    /// set bit, which would look like corruption.
     Io,
     /// A `write` or `extend` fails with [`io::ErrorKind::WriteZero`] after writing this many bytes.
     ShortWrite(u64),

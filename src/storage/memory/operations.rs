@@ -304,7 +304,7 @@ impl SimulatedMachine {
     fn write_partially(&mut self, inode: u64, change: &Change, range: &Range<u64>, fault: Fault) {
         let len = range.end - range.start;
         let mut parts = self.partially_written_ranges(fault, len);
-        // That would be the same file as after a successful write and a flipped bit, which recovery must report.
+        // A write that lacks one bit looks like a complete write with a flipped bit, which recovery must report.
         if fault == Fault::Io && change.differs_in_one_bit_from(&parts) {
             parts = vec![0..len];
         }
