@@ -25,10 +25,12 @@
 //!   [`FetchBound`].
 
 use std::sync::Arc;
+use std::task::Poll;
 
 use super::consumer_records::ConsumerRecords;
 use super::membership::MembershipManager;
 use super::position::{FetchPosition, OffsetResetPolicy, Position, StartOffset};
+use super::position_validation::{self, PositionValidator};
 #[cfg(feature = "tiering")]
 use super::prefetch::remote_lookups::RemoteLookups;
 use super::ready_set::ReadySet;
@@ -104,6 +106,7 @@ pub(super) struct Fetcher {
     last_error_partition: Option<TopicPartition>,
     /// Set while a reader polls up to an offset.
     bound: Option<FetchBound>,
+    validator: PositionValidator,
 }
 
 /// Restricts fetches to the records of one partition that are below `end`.
@@ -148,6 +151,7 @@ impl Fetcher {
             membership: None,
             last_error_partition: None,
             bound: None,
+            validator: PositionValidator::default(),
         }
     }
 
@@ -441,13 +445,48 @@ impl Fetcher {
         self.bound = bound;
     }
 
-    /// Returns whether the position is known to be at or after the end of `bound`.
+    /// Returns whether the position is known to be valid, and at or after the end of `bound`.
     pub(super) fn has_reached(&self, bound: &FetchBound) -> Result<bool> {
+        let Some((index, position)) = self.position_at_end(bound)? else { return Ok(false) };
+        Ok(position_validation::is_known_valid(&self.assignment.states()[index], position))
+    }
+
+    /// Returns the partition's index and position, if that is at or after the end of `bound`.
+    fn position_at_end(&self, bound: &FetchBound) -> Result<Option<(usize, Position)>> {
         let index = self.index_of(&bound.partition.topic, bound.partition.partition)?;
         let state = &self.assignment.states()[index];
-        // The next fetch must report a deletion.
-        let has_reached = matches!(state.fetch_position, FetchPosition::At(position) if position.offset >= bound.end);
-        Ok(has_reached && !state.is_deleted())
+        match state.fetch_position {
+            // The next fetch must report a deletion.
+            _ if state.is_deleted() => Ok(None),
+            FetchPosition::At(position) if position.offset >= bound.end => Ok(Some((index, position))),
+            _ => Ok(None),
+        }
+    }
+
+    /// Like [`Self::fetch`], but only validates a position at the end of `bound`, and then returns empty records.
+    pub(super) fn fetch_to(&mut self, bound: &FetchBound) -> Result<FetchOutcome> {
+        self.refresh_metadata()?;
+        if self.has_reached(bound)? {
+            return Ok(FetchOutcome::Records(ConsumerRecords::default()));
+        }
+        let Some((index, position)) = self.position_at_end(bound)? else {
+            return match self.fetch()? {
+                FetchOutcome::Idle if self.position_at_end(bound)?.is_some() => Ok(FetchOutcome::Retry),
+                outcome => Ok(outcome),
+            };
+        };
+        let waker = signal_waker(self.signal());
+        match self.validator.poll(&self.node, self.assignment.state_mut(index), position, &waker) {
+            Poll::Pending => Ok(FetchOutcome::Idle),
+            Poll::Ready(Ok(())) => Ok(FetchOutcome::Retry),
+            Poll::Ready(Err(error)) => {
+                let result = self.handle_fetch_error(index, error);
+                if result.is_err() {
+                    self.last_error_partition = Some(bound.partition.clone());
+                }
+                result
+            }
+        }
     }
 
     fn is_outside_bound(&self, index: usize) -> bool {

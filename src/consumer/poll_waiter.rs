@@ -54,12 +54,7 @@ impl Pollable for BoundedPoll<'_> {
     }
 
     fn poll_once(&mut self) -> Result<FetchOutcome> {
-        match self.fetcher.fetch()? {
-            FetchOutcome::Retry | FetchOutcome::Idle if self.fetcher.has_reached(self.bound)? => {
-                Ok(FetchOutcome::Records(ConsumerRecords::default()))
-            }
-            outcome => Ok(outcome),
-        }
+        self.fetcher.fetch_to(self.bound)
     }
 
     fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime {

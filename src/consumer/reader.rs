@@ -273,7 +273,9 @@ impl Reader {
     /// - [`Error::TimedOut`] if no record arrives within `timeout`, for example because the leader is unreachable, the
     ///   partition is paused, or a transaction below `end` is still open. The call can be repeated.
     /// - [`RequestError::NotAssigned`] if the partition is not assigned to this reader.
-    /// - Any error of [`Reader::poll`].
+    /// - Any error of [`Reader::poll`]. [`Error::LogTruncation`] and a position beyond the log are reported even if the
+    ///   position has reached `end`. After an election or a seek, that check needs the leader, and can fail like
+    ///   [`Log::end_offset`](crate::Log::end_offset).
     pub fn poll_to(
         &mut self,
         partition: impl Into<TopicPartition>,

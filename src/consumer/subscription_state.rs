@@ -138,6 +138,8 @@ pub(super) struct Prefetch {
     /// Changes with each seek, so that the result of an identical offset lookup from before the seek is discarded.
     pub(super) lookup_id: u64,
     pub(super) has_lookup_failed: bool,
+    /// A position that the leader of this epoch has confirmed.
+    pub(super) validated: Option<(Position, LeaderEpoch)>,
     /// While this is set, the partition is fetched from its leader, because a fetch from a follower has failed. The
     /// leader's first successful response after this time clears it.
     pub(super) use_leader_until: Option<MonotonicTime>,

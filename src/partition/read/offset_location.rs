@@ -75,6 +75,12 @@ impl AppendCounter {
 }
 
 impl Partition {
+    /// Returns whether the log reaches `offset`, with a record of `last_epoch` before it if that is given.
+    pub(crate) fn has_position(&self, offset: Offset, last_epoch: Option<LeaderEpoch>) -> bool {
+        let (view, offsets) = self.inner.published.load();
+        offset <= offsets.log_end && find_truncation(&view, offsets, offset, last_epoch).is_none()
+    }
+
     /// Locates `offset`, clamped between the log start offset and the last stable offset. `epoch` is the leader epoch
     /// of the preceding record, if known.
     pub(crate) fn locate(&self, offset: Offset, epoch: Option<LeaderEpoch>) -> Result<OffsetLocation> {

@@ -8,7 +8,12 @@ use taffrail::{Error, Offset, Reader};
 use super::{append, begin_with_records, create_topic};
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 
-local_and_remote!(poll_stops_at_any_offset, poll_reaches_the_end_of_an_empty_log, unreached_offset_is_a_timeout);
+local_and_remote!(
+    poll_stops_at_any_offset,
+    poll_reaches_the_end_of_an_empty_log,
+    unreached_offset_is_a_timeout,
+    position_beyond_the_log_is_reported
+);
 
 fn read_to(reader: &mut Reader, end: u64) -> Vec<u64> {
     let mut offsets = Vec::new();
@@ -74,4 +79,15 @@ fn unreached_offset_is_a_timeout(mode: Mode) {
     assert!(reader.poll_to(("t", 0), Offset(1), Duration::MAX).unwrap().unwrap().is_empty());
     let unassigned = reader.poll_to(("t", 1), Offset(0), Duration::ZERO);
     assert!(matches!(unassigned, Err(Error::Request(RequestError::NotAssigned { .. }))));
+}
+
+fn position_beyond_the_log_is_reported(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "t", 1);
+    append(&fixture, "t", 0, 3);
+    let mut reader = fixture.log.reader().topics(["t"]).open().unwrap();
+    reader.seek(("t", 0), Offset(3)).unwrap();
+    assert!(read_to(&mut reader, 2).is_empty());
+    reader.seek(("t", 0), Offset(4)).unwrap();
+    let result = reader.poll_to(("t", 0), Offset(3), Duration::from_secs(5));
+    assert!(matches!(result, Err(Error::OffsetOutOfRange { requested: Offset(4), .. })), "{result:?}");
 }

@@ -1,0 +1,90 @@
+//! Checks a position against the leader's log without fetching from it (KIP-320).
+//!
+//! Every fetch makes this check. A bounded poll that has reached its end does not fetch, but must still report that the
+//! records that it has returned are no longer in the log.
+
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker, ready};
+
+use super::position::Position;
+use super::subscription_state::TopicPartitionState;
+use crate::error::{Error, Result};
+use crate::log::fetch::partition_client::RetryPolicy;
+use crate::log::fetch::read_service::{LocateSpec, PartitionQuery};
+use crate::log::manager::local_topics::Target;
+use crate::log::node::Node;
+use crate::log::runtime::executor::BoxFuture;
+use crate::types::TopicPartition;
+use crate::util::sync::Mutex;
+
+/// Asks the leaders about a reader's positions, one at a time. A request outlives a poll that times out.
+#[derive(Default)]
+pub(super) struct PositionValidator {
+    pending: Option<PendingValidation>,
+}
+
+struct PendingValidation {
+    query: PartitionQuery<Position>,
+    /// The mutex only makes the reader `Sync`.
+    future: Mutex<BoxFuture<'static, Result<()>>>,
+}
+
+impl PositionValidator {
+    /// Starts or continues the validation of `position`, and records a success in `state`.
+    pub(super) fn poll(
+        &mut self,
+        node: &Arc<Node>,
+        state: &mut TopicPartitionState,
+        position: Position,
+        waker: &Waker,
+    ) -> Poll<Result<()>> {
+        let epoch = state.route()?.state.leader_epoch;
+        let mut query = PartitionQuery::new(state.topic_id(), state.partition_index, position);
+        query.leader_epoch = Some(epoch);
+        let pending = match &mut self.pending {
+            Some(pending) if pending.query == query => pending,
+            other => {
+                let future = Box::pin(validate(Arc::clone(node), state.topic_partition(), query));
+                other.insert(PendingValidation { query, future: Mutex::new(future) })
+            }
+        };
+        let result = ready!(pending.future.lock().as_mut().poll(&mut Context::from_waker(waker)));
+        self.pending = None;
+        if result.is_ok() {
+            state.prefetch.validated = Some((position, epoch));
+        }
+        Poll::Ready(result)
+    }
+}
+
+/// Returns whether the log of the latest known leader has `position`, as far as this node can tell without a request.
+pub(super) fn is_known_valid(state: &TopicPartitionState, position: Position) -> bool {
+    let Ok(route) = state.route() else { return false };
+    if let Target::Local(replica) = route.target() {
+        return replica.partition().has_position(position.offset, position.leader_epoch);
+    }
+    // Committed records can disappear only with an election.
+    let epoch = route.state.leader_epoch;
+    position.leader_epoch == Some(epoch) || state.prefetch.validated == Some((position, epoch))
+}
+
+async fn validate(node: Arc<Node>, partition: TopicPartition, query: PartitionQuery<Position>) -> Result<()> {
+    let Position { offset, leader_epoch } = query.spec;
+    let spec = LocateSpec { offset, last_epoch: leader_epoch, cached_offset: Some(offset) };
+    let queries = [PartitionQuery::new(query.topic_id, query.partition, Some(spec))];
+    let mut results = node.partitions().stats(&queries, RetryPolicy::UntilApiTimeout).await;
+    let result = results.pop().ok_or(Error::Internal { reason: "a position check has no result" })?;
+    let location = result?.location;
+    if let (Some(epoch), Some(divergent_offset)) = (leader_epoch, location.truncated_at) {
+        return Err(Error::LogTruncation { partition, epoch, position: offset, divergent_offset });
+    }
+    if offset > location.log_end_offset {
+        return Err(Error::OffsetOutOfRange {
+            partition,
+            requested: offset,
+            log_start_offset: location.log_start_offset,
+            log_end_offset: location.log_end_offset,
+        });
+    }
+    Ok(())
+}
