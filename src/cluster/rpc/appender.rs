@@ -109,10 +109,9 @@ impl LeaderAppender {
         let partition = replica.partition().name().partition;
         let query =
             PartitionQuery { topic_id: options.topic_id, partition, leader_epoch: options.leader_epoch, spec: () };
-        let producer_id = header.producer_id();
-        let mismatch = Mismatch { replica: Arc::clone(replica), query, producer_id, expected, actual };
+        let mismatch = Mismatch { replica: Arc::clone(replica), query, header: *header, expected, actual };
         let reads = Arc::clone(&self.reads);
-        let task = self.reads.executor().spawn(async move { Err(mismatch.into_error(&reads).await) });
+        let task = self.reads.executor().spawn(async move { mismatch.resolve(&reads).await });
         Ok(Box::pin(task))
     }
 

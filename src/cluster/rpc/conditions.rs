@@ -1,17 +1,21 @@
 //! The conditions of appenders' batches: their encoding, and the leader's response if one is not met.
 //!
-//! [`Error::LogEndOffsetMismatch`] says only that this attempt wrote nothing. An earlier one may have, because the
-//! producer state that identifies a duplicate can expire or be deleted. [`Error::AppendConflict`] says that another
-//! batch is committed in the batch's place.
+//! The producer state that identifies a duplicate can expire, and its snapshots keep only the last batch. The leader
+//! therefore reads what is committed in the batch's place. It acknowledges the batch itself, and reports another's as
+//! [`Error::AppendConflict`]. [`Error::LogEndOffsetMismatch`] says only that this attempt wrote nothing.
 
 use std::sync::Arc;
 
+use crate::config::TimestampType;
 use crate::error::{ClusterError, Error, Result};
 use crate::log::fetch::read_service::{PartitionQuery, ReadService};
+use crate::log::produce::Acknowledgement;
 use crate::log::replica::Replica;
 use crate::partition::{AppendCondition, Partition, ReadOptions};
 use crate::protocol::ProduceCondition;
-use crate::types::{IsolationLevel, Offset, ProducerId};
+use crate::record::header::BatchHeader;
+use crate::types::{IsolationLevel, Offset};
+use crate::util::mutants;
 
 const FENCE: i8 = 0;
 const AT: i8 = 1;
@@ -39,27 +43,40 @@ pub(super) fn decode_condition(condition: &ProduceCondition) -> Result<AppendCon
 pub(super) struct Mismatch {
     pub(super) replica: Arc<Replica>,
     pub(super) query: PartitionQuery<()>,
-    pub(super) producer_id: Option<ProducerId>,
+    pub(super) header: BatchHeader,
     pub(super) expected: Offset,
     pub(super) actual: Offset,
 }
 
 impl Mismatch {
-    /// Returns the error for the appender, once it is certain that no other leader would accept the batch.
-    pub(super) async fn into_error(self, reads: &ReadService) -> Error {
-        let Self { producer_id, expected, actual, .. } = self;
+    /// Returns the result for the appender, once it is certain that no other leader would accept the batch.
+    pub(super) async fn resolve(self, reads: &ReadService) -> Result<Acknowledgement> {
+        let Self { expected, actual, .. } = self;
         let partition = self.replica.partition().clone();
         let name = partition.name().clone();
         if self.confirm(reads).await.is_err() {
             // The appender retries after this error, and knows that nothing was written.
-            return Error::Cluster(ClusterError::NotLeader { partition: name });
+            return Err(Error::Cluster(ClusterError::NotLeader { partition: name }));
         }
-        let is_taken = reads.executor().run_scan(move || is_taken_by_another(&partition, expected, producer_id)).await;
-        if is_taken {
-            Error::AppendConflict { partition: name, expected, log_end_offset: actual }
-        } else {
-            Error::LogEndOffsetMismatch { expected, actual }
+        match reads.executor().run_scan(move || committed_header(&partition, expected)).await {
+            Some(stored) if stored.producer_id() != self.header.producer_id() => {
+                Err(Error::AppendConflict { partition: name, expected, log_end_offset: actual })
+            }
+            Some(stored) if self.is_duplicate_of(&stored) => {
+                let has_append_time = stored.timestamp_type() == TimestampType::LogAppendTime;
+                let append_time = if has_append_time { stored.max_timestamp() } else { None };
+                Ok(Acknowledgement { base_offset: expected, append_time })
+            }
+            _ => Err(Error::LogEndOffsetMismatch { expected, actual }),
         }
+    }
+
+    fn is_duplicate_of(&self, stored: &BatchHeader) -> bool {
+        mutants::inject!(CLUSTER_END_CHECKED_BEFORE_DUPLICATE, return false);
+        mutants::inject!(CLUSTER_CONFLICT_AFTER_WRITE, return false);
+        stored.base_offset() == self.expected
+            && stored.producer_epoch() == self.header.producer_epoch()
+            && stored.base_sequence() == self.header.base_sequence()
     }
 
     async fn confirm(&self, reads: &ReadService) -> Result<()> {
@@ -73,13 +90,12 @@ impl Mismatch {
     }
 }
 
-/// Returns `true` if `offset` belongs to a committed batch of another producer, and `false` if that is unknown.
-fn is_taken_by_another(partition: &Partition, offset: Offset, producer_id: Option<ProducerId>) -> bool {
+/// Returns the header of the committed batch that contains `offset`, or `None` if its writer is unknown.
+fn committed_header(partition: &Partition, offset: Offset) -> Option<BatchHeader> {
     let options = ReadOptions::new().isolation_level(IsolationLevel::ReadUncommitted).max_bytes(1);
-    let Ok(fetched) = partition.try_read(offset, options) else { return false };
-    let Some(batch) = fetched.batches().iter().next() else { return false };
-    let header = batch.header();
+    let fetched = partition.try_read(offset, options).ok()?;
+    let header = *fetched.batches().iter().next()?.header();
     // An empty batch without a producer stands for records that are gone.
     let has_known_writer = header.record_count() > 0 || header.producer_id().is_some();
-    header.base_offset() <= offset && has_known_writer && header.producer_id() != producer_id
+    (header.base_offset() <= offset && has_known_writer).then_some(header)
 }

@@ -79,9 +79,39 @@ fn retry_returns_the_original_offsets_after_a_takeover() {
 }
 
 #[test]
-fn written_batch_is_no_conflict_after_its_producer_has_expired() {
-    for result in retry_committed_batches(TopicConfig::new().producer_id_expiration(SECOND)) {
-        assert_eq!(result.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+fn retry_returns_the_original_offsets_after_its_producer_has_expired() {
+    let results = retry_committed_batches(TopicConfig::new().producer_id_expiration(SECOND));
+    assert_eq!(results.map(Result::unwrap), [Offset(1), Offset(2)]);
+}
+
+#[test]
+fn reader_at_the_end_reports_lost_records() {
+    for new_records in 0..3 {
+        let (cluster, [leader, second, third]) =
+            start(TopicConfig::new().min_insync_replicas(1).unclean_leader_election(true));
+        let mut appender = take_over(&cluster, CLIENT);
+        cluster.kill(third);
+        cluster.isolate(second);
+        cluster.run_for(60 * SECOND);
+        append(&mut appender, "lost").wait().unwrap();
+        append(&mut appender, "lost").wait().unwrap();
+        let mut reader = cluster.log(CLIENT).reader().partitions([WAL]).open().unwrap();
+        let mut read_to_end = || {
+            let end = cluster.log(CLIENT).end_offset(WAL)?;
+            while reader.poll_to(WAL, end, 3 * SECOND)?.is_some() {}
+            Ok(())
+        };
+        read_to_end().unwrap();
+
+        cluster.kill(leader);
+        cluster.heal();
+        cluster.wait_for_new_leader("wal", 0, leader);
+        let mut appender = take_over(&cluster, CLIENT);
+        for _ in 0..new_records {
+            append(&mut appender, "new").wait().unwrap();
+        }
+        let result = read_to_end();
+        assert!(matches!(result, Err(Error::LogTruncation { divergent_offset: Offset(1), .. })), "{result:?}");
     }
 }
 
