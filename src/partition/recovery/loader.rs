@@ -133,6 +133,10 @@ impl LogLoader<'_> {
         let stored_flags = flags_file.map(|file| file.flags);
         let requires_findings = flags_file.is_some_and(|file| file.requires_findings);
         let cause = self.cause(&contents);
+        if cause == RecoveryCause::Reopen {
+            // After a failed write, the file may have another log start offset than the one that was read from memory.
+            skip_if_disk_full(self.dir.save_staged_checkpoint(CheckpointKind::LogStart))?;
+        }
         let integrity = IntegrityCheck::start(self.dir, &contents, cause, requires_findings)?;
         let expected = integrity.expect(&mut contents, checkpoints, stored_flags)?;
         let obsolete = split_off_obsolete(&mut contents.segment_files, expected.log_start);
