@@ -61,7 +61,7 @@ impl Partition {
         let verdict = if inner.settings.is_compacted() {
             self.compare_keys(&local, &mut copy)?
         } else {
-            compare_segment_ends(&local, &mut copy)?
+            self.compare_gaps(&local, &mut copy)?
         };
         let writer = inner.lock_writer()?;
         if writer.rewind_count() != rewind_count {
@@ -78,6 +78,17 @@ impl Partition {
         inner.dir.corruption.mark_incomplete();
         inner.published.notify();
         inner.dir.check_downloaded()
+    }
+
+    /// Compares a log that is not compacted, but may have been earlier.
+    fn compare_gaps(&self, local: &LocalCopy, copy: &mut UploadedCopy) -> Result<Verdict> {
+        let Some(gap) = last_uploaded_gap(local, copy)? else { return Ok(Verdict::Whole) };
+        let cleaned_offset = self.inner.lock_writer()?.metadata().cleaned_offset;
+        if Some(gap) >= cleaned_offset {
+            return Ok(Verdict::Lacks(gap));
+        }
+        copy.offsets.start = copy.offsets.start.max(local.view.local_log_start);
+        self.compare_keys(local, copy)
     }
 
     fn compare_keys(&self, local: &LocalCopy, copy: &mut UploadedCopy) -> Result<Verdict> {
@@ -120,16 +131,16 @@ enum Verdict {
     Unknown,
 }
 
-/// Looks for uploaded batches between the segments of a log that is not compacted.
-fn compare_segment_ends(local: &LocalCopy, copy: &mut UploadedCopy) -> Result<Verdict> {
-    for segment in local.view.segments.iter() {
+/// Returns the start of the last gap between segments in which the copy has batches.
+fn last_uploaded_gap(local: &LocalCopy, copy: &mut UploadedCopy) -> Result<Option<Offset>> {
+    for segment in local.view.segments.iter().rev() {
         let end = local.segment_end(segment.base_offset()).min(copy.offsets.end);
         let start = segment.end_offset_before(Offset::MAX)?.max(copy.offsets.start);
         if start < end && copy.read(start)?.up_to(end).batches.is_ok_and(|batches| !batches.is_empty()) {
-            return Ok(Verdict::Lacks(start));
+            return Ok(Some(start));
         }
     }
-    Ok(Verdict::Whole)
+    Ok(None)
 }
 
 /// Looks for a lost transaction marker. Compaction removes one only after all records of its transaction.
