@@ -16,13 +16,15 @@ const SLACK_SECS: u64 = 20;
 const MAX_POLL_INTERVAL_SECS: u64 = 30;
 
 impl World {
-    /// Completes all pending commits by committing synchronously on every member.
+    /// Completes all pending commits by committing synchronously on every member. Also polls, which reports the
+    /// failures of other requests that ran in the background.
     pub(super) fn drain_commits(&mut self) {
         for group_index in 0..self.groups.len() {
             for member_index in 0..self.groups[group_index].members.len() {
                 self.check_member_positions(group_index, member_index);
                 self.commit_sync(group_index, member_index);
             }
+            self.poll_all_members(group_index);
         }
     }
 
