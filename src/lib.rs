@@ -179,7 +179,7 @@ pub use self::{
     config::TopicConfig,
     consumer::{Consumer, ConsumerRecord, ConsumerRecords, Reader, StartOffset},
     log::handle::{Log, LogBuilder},
-    producer::{Delivery, Producer, RecordMetadata, TransactionalProducer},
+    producer::{Appender, Delivery, Producer, RecordMetadata, TransactionalProducer},
 };
 
 #[cfg(feature = "cluster")]

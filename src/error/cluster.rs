@@ -62,8 +62,8 @@ pub enum ClusterError {
         /// The affected partition.
         partition: TopicPartition,
     },
-    /// A new leader does not know the partition's high watermark yet (KIP-207).
-    #[error("the new leader of {partition} does not know its high watermark yet; retry")]
+    /// The leader cannot confirm the partition's high watermark, because it is new (KIP-207) or cannot reach its peers.
+    #[error("the leader of {partition} cannot confirm its high watermark: it is new or isolated; retry")]
     #[doc(alias = "OFFSET_NOT_AVAILABLE")]
     #[non_exhaustive]
     OffsetNotAvailable {

@@ -74,7 +74,10 @@ impl AppenderBuilder {
         if let Some(offset) = start.offset()
             && offset > Offset::MAX
         {
-            return Err(Error::InvalidConfig { setting: "at", reason: format!("must be below 2^63, got {offset}") });
+            return Err(Error::InvalidConfig {
+                setting: "position",
+                reason: format!("must be below 2^63, got {offset}"),
+            });
         }
         let topic = builder.node.find_topic(&partition.topic, Some(partition.partition))?;
         let largest_batch = BatchLimits::new(&topic.config.partition_config()).max_batch_bytes();
