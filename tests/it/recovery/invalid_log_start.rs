@@ -1,11 +1,12 @@
-//! Tests recovery when the checkpointed log start offset is beyond the log end offset.
+//! Tests recovery when the checkpointed log start offset is wrong, for example beyond the log end offset.
 //!
 //! Applying such an offset would delete every record. In a checkpoint without a checksum, one corrupt digit is enough
 //! to cause this. Recovery therefore quarantines the segments instead of deleting them, by adding `.kept` to their
 //! names.
 
-use taffrail::storage::MemoryStorage;
-use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record};
+use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::testkit::LogTestExt;
+use taffrail::{BatchBuilder, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
 
 const CHECKPOINT: &str = "data/wal-0/log-start-offset-checkpoint";
 
@@ -111,5 +112,28 @@ fn interrupted_deletion_is_completed_without_quarantine() {
                 break;
             }
         }
+    }
+}
+
+#[test]
+fn failed_deletion_does_not_take_effect_after_a_reopen() {
+    const WAL: (&str, u32) = ("wal", 0);
+    let open_log = |storage: &MemoryStorage| {
+        Log::builder("data").storage(storage.shared()).background_threads(false).open().unwrap()
+    };
+    let log_start = |log: &Log| log.raw_partition("wal", 0).unwrap().log_start_offset();
+    for fault_point in 0.. {
+        let storage = MemoryStorage::new(1);
+        let log = open_log(&storage);
+        log.create_topic("wal", TopicConfig::new()).unwrap();
+        append(&log.raw_partition("wal", 0).unwrap(), 3);
+        storage.fail_from(storage.operation_count() + fault_point, Fault::SyncFailure);
+        if log.delete_records(WAL, Offset(2)).is_ok() {
+            break;
+        }
+        storage.clear_faults();
+        log.reopen_partition(WAL).unwrap();
+        let start = log_start(&log);
+        assert_eq!(log_start(&open_log(&storage.kill())), start, "fault at {fault_point}");
     }
 }
