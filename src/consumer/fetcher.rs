@@ -30,7 +30,7 @@ use std::task::Poll;
 use super::consumer_records::ConsumerRecords;
 use super::membership::MembershipManager;
 use super::position::{FetchPosition, OffsetResetPolicy, Position, StartOffset};
-use super::position_validation::{self, PositionValidator};
+use super::prefetch::position_validation::{self, PositionValidator};
 #[cfg(feature = "tiering")]
 use super::prefetch::remote_lookups::RemoteLookups;
 use super::ready_set::ReadySet;

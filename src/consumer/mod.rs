@@ -42,7 +42,6 @@ mod membership;
 mod poll_waiter;
 mod position;
 mod position_initializer;
-mod position_validation;
 mod prefetch;
 mod reader;
 mod ready_set;

@@ -8,6 +8,7 @@
 //! A stale leader may wrongly report that a position is beyond the log end or was truncated. Such an error is buffered
 //! as *unconfirmed*, and is returned only after a lookup has confirmed that the node is still the leader.
 
+pub(super) mod position_validation;
 #[cfg(feature = "tiering")]
 pub(super) mod remote_lookups;
 

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
-use super::position::Position;
-use super::subscription_state::TopicPartitionState;
+use crate::consumer::position::Position;
+use crate::consumer::subscription_state::TopicPartitionState;
 use crate::error::{Error, Result};
 use crate::log::fetch::partition_client::RetryPolicy;
 use crate::log::fetch::read_service::{LocateSpec, PartitionQuery};
@@ -19,7 +19,7 @@ use crate::util::sync::Mutex;
 
 /// Asks the leaders about a reader's positions, one at a time. A request outlives a poll that times out.
 #[derive(Default)]
-pub(super) struct PositionValidator {
+pub(in crate::consumer) struct PositionValidator {
     pending: Option<PendingValidation>,
 }
 
@@ -31,7 +31,7 @@ struct PendingValidation {
 
 impl PositionValidator {
     /// Starts or continues the validation of `position`, and records a success in `state`.
-    pub(super) fn poll(
+    pub(in crate::consumer) fn poll(
         &mut self,
         node: &Arc<Node>,
         state: &mut TopicPartitionState,
@@ -58,7 +58,7 @@ impl PositionValidator {
 }
 
 /// Returns whether the log of the latest known leader has `position`, as far as this node can tell without a request.
-pub(super) fn is_known_valid(state: &TopicPartitionState, position: Position) -> bool {
+pub(in crate::consumer) fn is_known_valid(state: &TopicPartitionState, position: Position) -> bool {
     let Ok(route) = state.route() else { return false };
     if let Target::Local(replica) = route.target() {
         return replica.partition().has_position(position.offset, position.leader_epoch);
