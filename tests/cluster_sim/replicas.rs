@@ -424,8 +424,16 @@ impl PartitionModel {
         let id = self.id;
         let start = if self.plan.deletes_records(id.0) { copy.log_start_offset() } else { Offset::ZERO };
         let end = self.log.end();
-        let entries =
-            Entry::read(copy, start..end).unwrap_or_else(|error| panic!("cannot read {id:?} {place}: {error}"));
+        let entries = match Entry::read(copy, start..end) {
+            Ok(entries) => entries,
+            // The cluster runs during a remote read, and a new leader adopts the log start offset of the manifest.
+            Err(Error::OffsetOutOfRange { .. })
+                if self.plan.deletes_records(id.0) && copy.log_start_offset() > start =>
+            {
+                return self.check_copy(place, copy, history, trace);
+            }
+            Err(error) => panic!("cannot read {id:?} {place}: {error}"),
+        };
         self.compare_entries(place, start..end, entries, history);
         let mut offsets = Vec::new();
         let mut latest = BTreeMap::new();
