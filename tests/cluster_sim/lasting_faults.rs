@@ -4,26 +4,23 @@
 //! injector repeats a *round*: it writes to every partition, reads the records back, commits an offset and commits a
 //! transaction. It repairs the disk only after enough rounds have succeeded, and fails the run if they do not.
 
-use std::cell::RefCell;
 use std::sync::Arc;
-use std::sync::mpsc::{self, Receiver, Sender};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use taffrail::clock::MonotonicTime;
 use taffrail::storage::Storage;
 use taffrail::testkit::LogTestExt as _;
 use taffrail::types::IsolationLevel::ReadUncommitted;
-use taffrail::{Error, Offset, Partition, ReadOptions};
+use taffrail::{Error, Offset};
 
 use crate::committed_log::local_log_start;
 use crate::model::{Damage, Process};
 use crate::plan::{EVENTS, LastingFault, LastingFaultKind, PartitionId, Plan, USER_PARTITIONS, millis};
 use crate::protection;
 use crate::rng::Rng;
+use crate::support::blocked_read::BlockedRead;
 use crate::support::broken_disk::BrokenDisk;
 use crate::support::cluster::{Faults, active_nodes};
-use crate::support::hooked_storage::{HookPoint, HookedStorage};
 use crate::world::{Actor, World};
 
 /// The faults, which consecutive seeds take in turn, and their events.
@@ -145,7 +142,9 @@ impl LastingFaultInjector {
             LastingFaultKind::KeptFull => storage.set_disk_full(),
             LastingFaultKind::Frozen => world.cluster.pause(node),
             LastingFaultKind::Blocked => {
-                self.blocked_read = BlockedRead::start(world.cluster.log(node).raw_partition(EVENTS, 0).unwrap());
+                let replica = world.cluster.log(node).raw_partition(EVENTS, 0).unwrap();
+                let start = local_log_start(&replica);
+                self.blocked_read = BlockedRead::start(replica, start);
                 if self.blocked_read.is_none() {
                     return false;
                 }
@@ -281,54 +280,5 @@ pub(crate) fn storage_wrapper(plan: &Plan) -> fn(Arc<dyn Storage>) -> Arc<dyn St
     match plan.lasting_fault {
         Some(LastingFault { kind: LastingFaultKind::Blocked, .. }) => BlockedRead::wrap_storage,
         _ => |storage| storage,
-    }
-}
-
-thread_local! {
-    /// On the thread of a [`BlockedRead`], the channels to report that it is blocked and to wait for its release.
-    static GATE: RefCell<Option<(Sender<()>, Receiver<()>)>> = const { RefCell::new(None) };
-}
-
-/// A thread that is blocked in a file operation, without holding a lock. The simulation stays deterministic, because it
-/// waits whenever that thread runs.
-struct BlockedRead {
-    thread: JoinHandle<()>,
-    release: Sender<()>,
-}
-
-impl BlockedRead {
-    fn wrap_storage(inner: Arc<dyn Storage>) -> Arc<dyn Storage> {
-        let storage = HookedStorage::new(inner);
-        storage.set_hook(HookPoint::BeforeRead, |_| {
-            if let Some((blocked, released)) = GATE.take() {
-                blocked.send(()).unwrap();
-                released.recv().unwrap_err();
-            }
-            Ok(())
-        });
-        storage.shared()
-    }
-
-    /// Returns `None` if the replica has no record to read.
-    fn start(replica: Partition) -> Option<Self> {
-        let start = local_log_start(&replica);
-        let read = move || replica.try_read(start, ReadOptions::new().max_bytes(1).isolation_level(ReadUncommitted));
-        // Load the segment's index on this thread, because that takes a lock.
-        read().ok()?.records().next()?;
-        let (blocked, has_blocked) = mpsc::channel();
-        let (release, released) = mpsc::channel();
-        let thread = std::thread::spawn(move || {
-            GATE.set(Some((blocked, released)));
-            // The read exists only to block in the storage, so its result does not matter.
-            let _ = read();
-            GATE.take();
-        });
-        has_blocked.recv().expect("the read should reach the storage");
-        Some(Self { thread, release })
-    }
-
-    fn finish(self) {
-        drop(self.release);
-        self.thread.join().unwrap();
     }
 }

@@ -6,6 +6,7 @@
 #![allow(dead_code, unreachable_pub, reason = "each test binary uses only some of these helpers")]
 
 pub(crate) mod bad_blocks;
+pub(crate) mod blocked_read;
 pub(crate) mod broken_disk;
 pub(crate) mod child;
 pub(crate) mod clients;
