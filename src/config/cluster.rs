@@ -60,8 +60,8 @@ impl ClusterConfig {
             voters: voters.into_iter().collect(),
             election_timeout: Duration::from_secs(1),
             metadata_snapshot_interval: Self::DEFAULT_SNAPSHOT_INTERVAL,
-            heartbeat_interval: Duration::from_secs(2),
-            session_timeout: Duration::from_secs(9),
+            heartbeat_interval: Duration::from_millis(500),
+            session_timeout: Duration::from_secs(3),
             max_replica_lag: Duration::from_secs(30),
             max_fetch_wait: Duration::from_millis(500),
             request_timeout: Duration::from_secs(30),
@@ -101,16 +101,18 @@ impl ClusterConfig {
         self
     }
 
-    /// Sets the interval between this node's heartbeats to the controller.
-    /// Default: 2 s. Kafka: `broker.heartbeat.interval.ms`.
+    /// Sets the interval between this node's heartbeats to the controller. It is shortened if necessary, so that a
+    /// session spans at least six heartbeats.
+    /// Default: 500 ms. Kafka: `broker.heartbeat.interval.ms`.
     #[doc(alias = "broker.heartbeat.interval.ms")]
     pub const fn heartbeat_interval(mut self, duration: Duration) -> Self {
         self.heartbeat_interval = duration;
         self
     }
 
-    /// Sets how long the controller waits for a heartbeat before it fences a node and elects other leaders.
-    /// Default: 9 s. Kafka: `broker.session.timeout.ms`.
+    /// Sets how long the controller waits for a heartbeat before it fences a node and elects other leaders. It waits
+    /// only a third of this time if the node refuses connections from a majority of the voters.
+    /// Default: 3 s. Kafka: `broker.session.timeout.ms`.
     #[doc(alias = "broker.session.timeout.ms")]
     pub const fn session_timeout(mut self, duration: Duration) -> Self {
         self.session_timeout = duration;
@@ -347,6 +349,25 @@ impl ClusterConfig {
         let has_duplicates = distinct_ids.len() < self.voters.len();
         let ids_fit_in_i32 = self.voters.iter().all(|id| i32::try_from(id.0).is_ok());
         has_valid_count && !has_duplicates && ids_fit_in_i32
+    }
+}
+
+/// The timeouts that follow from the settings.
+#[cfg(feature = "cluster")]
+impl ClusterConfig {
+    /// Returns the time between heartbeats. Even a session that is shortened to a third spans two of them.
+    pub(crate) fn effective_heartbeat_interval(&self) -> Duration {
+        self.heartbeat_interval.min(self.session_timeout / 6)
+    }
+
+    /// Returns how long a stopping node waits for a step that it can do without.
+    pub(crate) const fn stop_timeout(&self) -> Duration {
+        self.heartbeat_interval.saturating_mul(4)
+    }
+
+    /// Returns how long to wait for a node that may be down, but otherwise needs its disk to respond.
+    pub(crate) fn disk_request_timeout(&self) -> Duration {
+        self.session_timeout.saturating_mul(3).min(self.request_timeout)
     }
 }
 

@@ -1010,7 +1010,7 @@ impl Log {
     /// also applies retention and the disk quota.
     ///
     /// A node of a cluster first waits up to [`ClusterConfig::shutdown_timeout()`] for its clients' pending requests.
-    /// It then waits up to one heartbeat interval for the controller to move its partition leaderships to other nodes.
+    /// It then waits up to four heartbeat intervals for the controller to move its leaderships to other nodes.
     /// With several voters, the second wait lasts up to two election timeouts if that is longer. If the node is the
     /// active controller, it also hands that role over to another voter.
     ///

@@ -40,6 +40,7 @@ mod committed_log;
 mod corruption;
 mod faults;
 mod groups;
+mod hints;
 mod history;
 mod lasting_faults;
 mod metadata;

@@ -16,6 +16,7 @@ use crate::admin::Admin;
 use crate::appenders::AppenderActor;
 use crate::faults::FaultInjector;
 use crate::groups::{Member, SharedGroup};
+use crate::hints::HintInjector;
 use crate::lasting_faults::{self, LastingFaultInjector};
 use crate::model::{Process, SharedModel};
 use crate::plan::{CLEANED, EVENTS, INTERNAL_TOPICS, Plan, WAL, millis};
@@ -89,6 +90,7 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
         world.cluster.run_for(millis(50));
     }
     let Simulation { actors, world } = Arc::into_inner(ManuallyDrop::into_inner(simulation)).unwrap();
+    world.cluster.set_refusals([]);
     check_partitions(&world);
     group.check_final_offsets(&world);
     transactions::check_final_offsets(&world);
@@ -193,6 +195,9 @@ fn create_actors(world: &World, group: &SharedGroup) -> Vec<Mutex<Scheduled>> {
         for _ in 0..2 {
             actors.push(("an appender", Box::<AppenderActor>::default()));
         }
+    }
+    if plan.seed % 3 > 0 {
+        actors.push(("the injector of hints", Box::new(HintInjector)));
     }
     let schedule =
         |(name, actor)| Scheduled { name, actor, rng: Rng::seeded(rng.next_seed()), next_step: MonotonicTime(0) };

@@ -361,3 +361,12 @@ fn close_ends_recv_and_handshakes_and_frees_the_port() {
     assert_closed(&outgoing);
     assert!(node.set_peer(NodeId(1), "localhost:1").is_err());
 }
+
+#[test]
+fn idle_transport_notices_that_a_stopped_peer_refuses_connections() {
+    let [first, second] = start(builder);
+    assert_connected(&first, &second);
+    assert!(!first.is_refusing(NodeId(1)));
+    drop(second);
+    wait_until(&first, |_| first.is_refusing(NodeId(1)));
+}

@@ -150,6 +150,12 @@ impl TestCluster {
         self.inner.world().network().clogged.insert((NodeId(from), NodeId(to)), self.now().after(duration));
     }
 
+    /// Sets the links, as (sender, destination), on which the sender's transport reports a refused connection.
+    pub fn set_refusals(&self, links: impl IntoIterator<Item = (u32, u32)>) {
+        self.inner.world().network().refusals =
+            links.into_iter().map(|(from, to)| (NodeId(from), NodeId(to))).collect();
+    }
+
     /// Blocks all links to and from a node.
     pub fn isolate(&self, id: u32) {
         self.inner.isolate(NodeId(id));

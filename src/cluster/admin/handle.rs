@@ -81,8 +81,8 @@ impl Cluster {
     /// Brings an offline partition back by electing a replica that is not in sync. **This can lose committed records.**
     ///
     /// Among the replicas on active nodes, the one with the most recent records is elected. A replica that does not
-    /// respond within [`ClusterConfig::session_timeout()`] is skipped. Returns the offsets that may be lost, or `None`
-    /// if the partition has a leader and no such election was needed.
+    /// respond within three times [`ClusterConfig::session_timeout()`], or within the request timeout, is skipped.
+    /// Returns the offsets that may be lost, or `None` if the partition has a leader and no such election was needed.
     ///
     /// Equivalent to Kafka's `electLeaders` with `ElectionType.UNCLEAN`. The
     /// [guide](crate::guide::clusters#unclean-elections) describes the consequences.

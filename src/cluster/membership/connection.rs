@@ -57,6 +57,11 @@ impl ControllerConnection {
         self.locator.check_voters(&self.router)
     }
 
+    /// Returns the other active nodes that refuse connections, according to the transport.
+    pub(super) fn refusing_nodes(&self) -> Vec<NodeId> {
+        self.locator.refusing_nodes(&self.router)
+    }
+
     /// Keeps track of the active controller until the future is dropped.
     pub(super) async fn track_controller(self: Arc<Self>) {
         self.locator.run(&self.executor, &self.router).await;

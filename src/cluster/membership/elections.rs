@@ -189,11 +189,11 @@ impl Elections {
         logs
     }
 
-    /// Asks one node about its logs. Gives up when the node is fenced or restarts, or after one session timeout.
+    /// Asks one node about its logs. Gives up when the node is fenced or restarts, or after a timeout.
     async fn query(&self, node: NodeId, node_epoch: u64, request: &ReplicaLogInfoRequest) -> Vec<ReplicaLogInfo> {
         let config = self.connection.config();
         let executor = self.connection.executor();
-        let deadline = executor.now().after(config.session_timeout);
+        let deadline = executor.now().after(config.disk_request_timeout());
         let response = async {
             loop {
                 match self.router.call(node, request, deadline).await {

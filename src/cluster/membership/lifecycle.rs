@@ -176,7 +176,7 @@ impl Lifecycle {
             }
             let sent_at = executor.now();
             let version = self.publisher.ready_version();
-            let next_heartbeat = sent_at.after(config.heartbeat_interval);
+            let next_heartbeat = sent_at.after(config.effective_heartbeat_interval());
             let wanted_fence = self.wants_fence();
             let result = self.heartbeat(node_epoch, sent_at.after(config.session_timeout / 2)).await;
             match &result {
@@ -229,6 +229,7 @@ impl Lifecycle {
             stored_version: self.publisher.stored_version(),
             want_fence: self.wants_fence(),
             want_shut_down: self.is_shutting_down.load(Ordering::Acquire),
+            refusing_nodes: self.connection.refusing_nodes(),
         };
         let response = self.connection.call(&request, deadline).await?;
         check_error_field(response.error)?;

@@ -415,6 +415,12 @@ impl ControllerLocator {
         known
     }
 
+    pub(super) fn refusing_nodes(&self, router: &Router) -> Vec<NodeId> {
+        let mut nodes = self.feed.image().active_nodes();
+        nodes.retain(|&node| node != self.env.node_id() && router.transport().is_refusing(node));
+        nodes
+    }
+
     /// Returns the non-voters to ask in this round. They can name the controller even if all `voters` were replaced.
     fn other_nodes(&self, voters: &[NodeId], round: usize) -> Vec<NodeId> {
         let mut nodes = Vec::new();

@@ -60,6 +60,10 @@ impl ControllerService {
         &self.host
     }
 
+    pub(crate) fn voters(&self) -> Vec<NodeId> {
+        self.connection.locator().voters()
+    }
+
     pub(super) fn metadata_changed(&self) -> &Notify {
         self.feed.changed()
     }

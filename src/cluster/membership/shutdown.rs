@@ -26,7 +26,7 @@ pub(super) async fn hand_over(
     let voters = locator.voters();
     // With several voters, allow time for a controller election, which may coincide with the shutdown.
     let election_time = if voters.len() > 1 { config.election_timeout.saturating_mul(2) } else { Duration::ZERO };
-    let timeout = config.heartbeat_interval.max(election_time).min(config.shutdown_timeout);
+    let timeout = config.stop_timeout().max(election_time).min(config.shutdown_timeout);
     let deadline = executor.now().after(timeout);
 
     // This node is still running, so it counts towards the majority even after it has announced its shutdown.

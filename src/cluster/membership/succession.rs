@@ -75,7 +75,7 @@ impl Succession {
         let executor = Arc::clone(self.connection.executor());
         let log_manager = Arc::clone(&self.log_manager);
         // The node must stop even if its disk does not respond.
-        let deadline = executor.now().after(self.connection.config().heartbeat_interval);
+        let deadline = executor.now().after(self.connection.config().stop_timeout());
         executor.spawn_control(self.notify_own_cluster()).detach();
         let marked = executor.run_blocking(move || mark_superseded(log_manager.log_dir()));
         executor.timeout_at(deadline, marked).await;

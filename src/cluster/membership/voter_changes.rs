@@ -146,7 +146,8 @@ async fn invite(connection: &ControllerConnection, image: &MetadataImage, node_i
     if image.active_node_epoch(node_id).is_none() {
         return Err(reject("it is not an active node of the cluster; start it first".to_owned()));
     }
-    match connection.call_node(node_id, &JoinQuorumRequest::default(), connection.config().session_timeout).await {
+    let timeout = connection.config().disk_request_timeout();
+    match connection.call_node(node_id, &JoinQuorumRequest::default(), timeout).await {
         Ok(response) => Ok(ReplicaKey { node_id, directory_id: response.directory_id }),
         Err(error) if is_unavailable(&error) => Err(error),
         Err(error) => Err(reject(error.to_string())),

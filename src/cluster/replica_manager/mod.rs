@@ -132,7 +132,7 @@ impl ReplicaManager {
             router: Arc::clone(&self.router),
             registry: Arc::clone(&self.registry),
             queues: Arc::clone(&self.controller_queues),
-            request_timeout: self.config.request_timeout.min(self.config.session_timeout),
+            request_timeout: self.config.disk_request_timeout(),
             unreachable: SortedSet::new(),
             #[cfg(feature = "tiering")]
             downloads: crate::util::collections::SortedMap::new(),

@@ -138,6 +138,16 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
     fn is_duplicate(&self) -> bool {
         false
     }
+
+    /// Returns `true` if the latest attempt to connect to `node` was refused, which suggests that its process has
+    /// ended. A timeout does not count. The default is `false`.
+    ///
+    /// This is only a hint, and no guarantee depends on it. If a majority of the voters reports it, the controller
+    /// fences `node` after a third of its [session timeout](crate::ClusterConfig::session_timeout()) without a
+    /// heartbeat. The implementation must not block, or call back into the [`Log`](crate::Log).
+    fn is_refusing(&self, _node: NodeId) -> bool {
+        false
+    }
 }
 
 impl<T: Transport + ?Sized> Transport for Arc<T> {
@@ -167,5 +177,9 @@ impl<T: Transport + ?Sized> Transport for Arc<T> {
 
     fn is_duplicate(&self) -> bool {
         (**self).is_duplicate()
+    }
+
+    fn is_refusing(&self, node: NodeId) -> bool {
+        (**self).is_refusing(node)
     }
 }

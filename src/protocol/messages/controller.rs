@@ -66,6 +66,8 @@ structs! {
         want_shut_down: bool,
         /// The version of the metadata image that the node has stored in its directory.
         stored_version: u64 [tag 10000],
+        /// The nodes that refuse the sender's connections.
+        refusing_nodes: Vec<NodeId> [tag 10001],
     }
 
     struct BrokerHeartbeatResponse {

@@ -35,6 +35,8 @@ pub struct Network {
     pub faults: Faults,
     /// The links that drop the frames sent on them, as (sender, destination).
     pub blocked: BTreeSet<(NodeId, NodeId)>,
+    /// The links on which the sender's transport reports a refused connection, whether or not frames arrive.
+    pub refusals: BTreeSet<(NodeId, NodeId)>,
     pub frames_sent: usize,
     pub bytes_sent: usize,
     /// The links that hold back their frames, as (sender, destination), with the time at which they release them.

@@ -258,6 +258,10 @@ impl Transport for Process {
         }
         received
     }
+
+    fn is_refusing(&self, node: NodeId) -> bool {
+        self.world.network.lock().refusals.contains(&(self.id, node))
+    }
 }
 
 impl Clock for Process {

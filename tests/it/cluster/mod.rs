@@ -4,6 +4,8 @@ mod appender;
 mod controller;
 mod conversion;
 mod failing_disks;
+#[cfg(feature = "raft")]
+mod failover;
 mod fetching;
 mod follower_fetch;
 mod foreign_nodes;

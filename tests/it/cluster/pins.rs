@@ -19,6 +19,8 @@ fn follower_keeps_pinned_records_that_the_leader_deleted_while_it_was_disconnect
     let pin = replica.pin(Offset(0)).unwrap();
 
     cluster.isolate(follower);
+    // Let the waiting fetch end. Its response could otherwise deliver the next record once the link is back.
+    cluster.run_for(Duration::from_secs(1));
     send("b");
     cluster.log(0).delete_records(("t", 0), send("c")).unwrap();
     cluster.heal();

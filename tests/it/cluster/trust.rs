@@ -456,7 +456,7 @@ fn min_isr_killed_replicas_elect_a_leader_whether_they_are_fenced_or_register_fi
             send(&cluster, 0..5);
             // The session of node 1 expires first.
             cluster.kill(1);
-            cluster.run_for(3 * SECOND);
+            cluster.run_for(cluster.config().get_session_timeout() / 3);
             (2..=replicas).for_each(|node| cluster.kill(node));
             cluster.run_for(downtime);
             let running: Vec<_> = (1..=min_isr).collect();

@@ -48,7 +48,7 @@ pub(super) struct ClusterArguments {
     #[arg(long, requires = "node_id")]
     rack: Option<String>,
     /// Elect new leaders for a node's partitions after the node has been silent for this long
-    #[arg(long, value_name = "TIME", default_value = "9s", value_parser = super::parse_timeout, requires = "node_id")]
+    #[arg(long, value_name = "TIME", default_value = "3s", value_parser = super::parse_timeout, requires = "node_id")]
     session_timeout: Duration,
     /// How often this node takes back the leadership of the partitions that prefer it, or never
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = super::parse_interval, requires = "node_id")]
@@ -87,8 +87,7 @@ impl ClusterArguments {
         let creates_cluster = self.format && is_new && voters.contains(&id);
         let config = ClusterConfig::new(&self.cluster_id, voters)
             .session_timeout(self.session_timeout)
-            // Keep the ratio of Kafka's defaults: a heartbeat every 2 s, and a session timeout of 9 s.
-            .heartbeat_interval(self.session_timeout * 2 / 9)
+            .heartbeat_interval(self.session_timeout / 6)
             .leader_balance_interval(self.leader_balance_interval.0)
             .internal_topic_durability(durability);
         self.check_peers()?;

@@ -121,13 +121,15 @@ impl Handler {
             stored_version: request.stored_version,
             shutting_down: request.want_shut_down,
             wants_fence: request.want_fence,
+            refusing_nodes: request.refusing_nodes,
+            voters: self.service.voters(),
         };
-        let reply = self.service.execute(Command::Heartbeat(heartbeat)).await?;
-        let Reply::Heartbeat { is_fenced, .. } = reply else { return Err(UNEXPECTED_REPLY) };
         // A node epoch (Kafka's broker epoch) is the metadata version at which the node registered, so this checks that
         // the node has applied its own registration.
         let is_caught_up = heartbeat.metadata_version >= heartbeat.node_epoch;
         let should_shut_down = heartbeat.shutting_down;
+        let reply = self.service.execute(Command::Heartbeat(heartbeat)).await?;
+        let Reply::Heartbeat { is_fenced, .. } = reply else { return Err(UNEXPECTED_REPLY) };
         Ok(BrokerHeartbeatResponse { is_caught_up, is_fenced, should_shut_down, ..Default::default() })
     }
 

@@ -19,6 +19,9 @@ use crate::util::trace;
 
 /// Queued frames are combined into one write until they reach this size.
 const WRITE_BYTES: usize = 256 << 10;
+/// The number of writes that check a connection. If the peer has closed it, writes fail only after a round trip.
+const CHECK_WRITES: u32 = 10;
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Sends the frames of one [`Priority`] to one peer. Dropping it closes the connection.
 pub(super) struct Link(Arc<Shared>);
@@ -44,6 +47,10 @@ struct State {
     error: Option<String>,
     /// The time since which the peer has rejected every attempt in favour of another process.
     duplicate_since: Option<MonotonicTime>,
+    /// Why the latest attempt to open a socket failed, if it did.
+    connect_error: Option<io::ErrorKind>,
+    /// The number of writes that remain of [`Link::check_connection`].
+    pending_checks: u32,
     is_writing: bool,
     should_skip_backoff: bool,
     is_closed: bool,
@@ -88,6 +95,15 @@ impl Link {
     /// Shortens the current reconnect backoff, because the peer is known to be running.
     pub(super) fn skip_backoff(&self) {
         self.0.update(|state| state.should_skip_backoff = true);
+    }
+
+    /// Finds out soon whether the peer has closed the connection, even if there is nothing to send.
+    pub(super) fn check_connection(&self) {
+        self.0.update(|state| state.pending_checks = CHECK_WRITES);
+    }
+
+    pub(super) fn was_refused(&self) -> bool {
+        self.0.state.lock().connect_error == Some(io::ErrorKind::ConnectionRefused)
     }
 
     /// Waits until the queued frames are written, if the connection is established.
@@ -196,7 +212,9 @@ impl Shared {
 
     fn connect_to(&self, address: SocketAddr) -> Result<FrameWriter, Rejection> {
         self.settings.check_security(address)?;
-        let socket = Arc::new(TcpStream::connect_timeout(&address, self.settings.connection_timeout)?);
+        let connected = TcpStream::connect_timeout(&address, self.settings.connection_timeout);
+        self.state.lock().connect_error = connected.as_ref().err().map(io::Error::kind);
+        let socket = Arc::new(connected?);
         // If the peer's address is local and nothing listens on it, the system can pick the same port as the source
         // port. The socket is then connected to itself, which counts as a refused connection.
         let is_own_socket = socket.local_addr()? == address;
@@ -233,7 +251,7 @@ impl Shared {
     fn write_until_closed(&self, mut writer: FrameWriter) -> io::Result<()> {
         loop {
             self.update(|state| state.is_writing = false);
-            let mut state = self.wait_and_lock(writer.keep_alive_interval(), |state| !state.queue.is_empty());
+            let mut state = self.wait_for_next_write(writer.keep_alive_interval());
             if state.is_closed {
                 return Ok(());
             }
@@ -246,6 +264,18 @@ impl Shared {
             // If the wait timed out, `frames` is empty, and this writes a keep-alive message.
             writer.write(&frames)?;
         }
+    }
+
+    /// Waits until there are frames to write or a keep-alive message is due, and returns the locked state.
+    fn wait_for_next_write(&self, keep_alive_interval: Duration) -> MutexGuard<'_, State> {
+        let mut state =
+            self.wait_and_lock(keep_alive_interval, |state| !state.queue.is_empty() || state.pending_checks > 0);
+        if state.pending_checks == 0 {
+            return state;
+        }
+        state.pending_checks -= 1;
+        drop(state);
+        self.wait_and_lock(CHECK_INTERVAL.min(keep_alive_interval), |state| !state.queue.is_empty())
     }
 
     /// Records the state of the connection, and logs it if it has changed.

@@ -142,6 +142,10 @@ impl Transport for TcpTransport {
     fn is_duplicate(&self) -> bool {
         self.peers.is_duplicate()
     }
+
+    fn is_refusing(&self, node: NodeId) -> bool {
+        self.peers.is_refusing(node)
+    }
 }
 
 impl Drop for TcpTransport {

@@ -206,6 +206,12 @@ impl Peers {
         self.duplicates.is_duplicate()
     }
 
+    pub(super) fn is_refusing(&self, node: NodeId) -> bool {
+        let state = self.state.read();
+        let Some(peer) = state.peers.get(&node) else { return false };
+        peer.outgoing[Priority::Control as usize].was_refused()
+    }
+
     pub(super) fn advertised_address(&self) -> Option<String> {
         self.settings.advertised_address.clone()
     }
@@ -277,6 +283,7 @@ impl Peers {
         let is_current = incoming.as_ref().is_ok_and(|current| current.connection_id == connection_id);
         if is_current {
             *incoming = Err(reason.to_owned());
+            peer.outgoing[priority as usize].check_connection();
         }
         is_current
     }

@@ -297,7 +297,7 @@ pub(crate) enum ReplicaCondition {
 }
 
 /// The state that a node reports in a heartbeat.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Heartbeat {
     pub(crate) node: NodeId,
     pub(crate) node_epoch: u64,
@@ -309,4 +309,8 @@ pub(crate) struct Heartbeat {
     pub(crate) shutting_down: bool,
     /// Fences the node until a heartbeat without this flag.
     pub(crate) wants_fence: bool,
+    /// The nodes that refuse this node's connections.
+    pub(crate) refusing_nodes: Vec<NodeId>,
+    /// The current voters, according to the controller. Only their `refusing_nodes` count.
+    pub(crate) voters: Vec<NodeId>,
 }

@@ -71,7 +71,7 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
         Command::RegisterNode { registration, previous_run } => {
             membership::register(image, now, registration, previous_run)
         }
-        Command::Heartbeat(heartbeat) => membership::heartbeat(image, now, heartbeat),
+        Command::Heartbeat(heartbeat) => membership::heartbeat(image, now, &heartbeat),
         Command::FenceExpiredNodes => Ok((membership::fence_expired(image, now), Reply::Done)),
         Command::AlterReassignments { targets, throttle } => reassignment::alter(image, &targets, throttle),
         Command::CordonNode { node, is_cordoned } => reassignment::cordon(image, node, is_cordoned),

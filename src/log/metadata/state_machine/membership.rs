@@ -145,15 +145,16 @@ fn holds_replicas(image: &MetadataImage, node: NodeId) -> bool {
     image.count_partitions(&|partition| partition.state.replicas.contains(&node)) > 0
 }
 
-pub(super) fn heartbeat(image: &mut MetadataImage, now: MonotonicTime, heartbeat: Heartbeat) -> ControllerResult {
+pub(super) fn heartbeat(image: &mut MetadataImage, now: MonotonicTime, heartbeat: &Heartbeat) -> ControllerResult {
     let id = heartbeat.node;
     let node = image.node_in_epoch(id, heartbeat.node_epoch)?.clone();
-    let status = status_after_heartbeat(&node, &heartbeat);
+    let status = status_after_heartbeat(&node, heartbeat);
     if status == NodeStatus::ShutDown {
         image.sessions.end(id);
     } else {
         image.sessions.renew(&node.registration, now);
     }
+    image.sessions.record_refusals(heartbeat);
     // Internal topics that were created while the cluster had few nodes need more replicas later. Heartbeats that do
     // not change the status serve as the periodic trigger for adding those replicas.
     let mut events = if status == node.status { grow_internal_topics(image) } else { set_status(image, &[id], status) };
@@ -179,9 +180,9 @@ fn status_after_heartbeat(node: &NodeImage, heartbeat: &Heartbeat) -> NodeStatus
 
 /// Fences all expired nodes in one step, so that none of them is elected to replace another.
 pub(super) fn fence_expired(image: &mut MetadataImage, now: MonotonicTime) -> Vec<Event> {
-    image.sessions.end_expired(now);
     let mut expired = image.active_nodes();
-    expired.retain(|node| !image.sessions.is_live(*node, now));
+    expired.retain(|node| image.sessions.must_fence(*node, now));
+    image.sessions.end_expired(now);
     if expired.is_empty() { Vec::new() } else { set_status(image, &expired, NodeStatus::Fenced) }
 }
 

@@ -1,6 +1,8 @@
 //! Registered nodes and their heartbeat sessions.
 
-use super::Registration;
+use std::time::Duration;
+
+use super::{Heartbeat, Registration};
 use crate::clock::MonotonicTime;
 use crate::types::NodeId;
 use crate::util::collections::{SortedMap, SortedSet};
@@ -33,50 +35,119 @@ pub(crate) enum NodeStatus {
     ShutDown = 2,
 }
 
-/// The time at which each node's session expires. Sessions exist only in the memory of the active controller.
+/// The nodes' sessions, which exist only in the memory of the active controller.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Sessions {
-    deadlines: SortedMap<NodeId, MonotonicTime>,
-    /// The nodes that are only presumed to be running, because they have not contacted this controller yet.
-    presumed: SortedSet<NodeId>,
+pub(super) struct Sessions(SortedMap<NodeId, Session>);
+
+/// What the controller has learned about a node since its latest heartbeat.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Session {
+    timeout: Duration,
+    deadline: MonotonicTime,
+    /// The time at which the node is fenced if it is [`Liveness::Refusing`]. The session still lasts until `deadline`,
+    /// because refused connections do not prove that another process may take the node's id.
+    early_deadline: MonotonicTime,
+    /// Whether the node is only presumed to be running, because it has not contacted this controller yet.
+    is_presumed: bool,
+    /// The voters whose connections the node refuses.
+    refused_voters: SortedSet<NodeId>,
+    liveness: Liveness,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Liveness {
+    Reachable,
+    /// The node refuses the connections of a majority of the voters.
+    Refusing,
+    FencedEarly,
 }
 
 impl Sessions {
     pub(super) fn renew(&mut self, registration: &Registration, now: MonotonicTime) {
-        self.deadlines.insert(registration.id, now.after(registration.session_timeout));
-        self.presumed.remove(&registration.id);
+        self.0.insert(registration.id, Session::new(registration, now));
     }
 
     /// Starts a session for a node that is presumed to be running, although it has not contacted this controller yet.
     pub(super) fn presume(&mut self, registration: &Registration, now: MonotonicTime) {
-        self.renew(registration, now);
-        self.presumed.insert(registration.id);
+        self.0.insert(registration.id, Session { is_presumed: true, ..Session::new(registration, now) });
     }
 
-    /// Makes the node's session, if it has one, expire no later than `latest`.
-    pub(super) fn expire_by(&mut self, node: NodeId, latest: MonotonicTime) {
-        if let Some(deadline) = self.deadlines.get_mut(&node) {
-            *deadline = latest.min(*deadline);
+    /// Shortens a session that has just started, because the node has already been unresponsive for `silence`.
+    pub(super) fn shorten(&mut self, node: NodeId, silence: Duration, now: MonotonicTime) {
+        let Some(session) = self.0.get_mut(&node) else { return };
+        let remaining = session.timeout.saturating_sub(silence).max(session.timeout / 2);
+        session.deadline = now.after(remaining);
+        session.early_deadline = now.after(session.early_deadline.since(now).saturating_sub(silence));
+    }
+
+    /// Replaces the refused connections that the sender of `heartbeat` has reported before.
+    pub(super) fn record_refusals(&mut self, heartbeat: &Heartbeat) {
+        let Heartbeat { node: sender, refusing_nodes, voters, .. } = heartbeat;
+        if !voters.contains(sender) {
+            return;
+        }
+        for (node, session) in &mut self.0 {
+            if session.liveness == Liveness::FencedEarly {
+                continue;
+            }
+            if refusing_nodes.contains(node) {
+                session.refused_voters.insert(*sender);
+            } else {
+                session.refused_voters.remove(sender);
+            }
+            let count = voters.iter().filter(|voter| session.refused_voters.contains(*voter)).count();
+            session.liveness = if count > voters.len() / 2 { Liveness::Refusing } else { Liveness::Reachable };
         }
     }
 
     pub(super) fn is_presumed(&self, node: NodeId) -> bool {
-        self.presumed.contains(&node)
+        self.0.get(&node).is_some_and(|session| session.is_presumed)
     }
 
     pub(super) fn end(&mut self, node: NodeId) {
-        self.deadlines.remove(&node);
+        self.0.remove(&node);
     }
 
+    /// Clears the deadlines that have passed. The caller fences their nodes.
     pub(super) fn end_expired(&mut self, now: MonotonicTime) {
-        self.deadlines.retain(|_, deadline| now < *deadline);
+        self.0.retain(|_, session| now < session.deadline);
+        for session in self.0.values_mut() {
+            if session.next_deadline() <= now {
+                session.liveness = Liveness::FencedEarly;
+            }
+        }
     }
 
     pub(super) fn is_live(&self, node: NodeId, now: MonotonicTime) -> bool {
-        self.deadlines.get(&node).is_some_and(|deadline| now < *deadline)
+        self.0.get(&node).is_some_and(|session| now < session.deadline)
+    }
+
+    pub(super) fn must_fence(&self, node: NodeId, now: MonotonicTime) -> bool {
+        self.0.get(&node).is_none_or(|session| session.next_deadline() <= now)
     }
 
     pub(super) fn next_deadline(&self) -> Option<MonotonicTime> {
-        self.deadlines.values().min().copied()
+        self.0.values().map(Session::next_deadline).min()
+    }
+}
+
+impl Session {
+    fn new(registration: &Registration, now: MonotonicTime) -> Self {
+        let timeout = registration.session_timeout;
+        Self {
+            timeout,
+            deadline: now.after(timeout),
+            early_deadline: now.after(timeout / 3),
+            is_presumed: false,
+            refused_voters: SortedSet::new(),
+            liveness: Liveness::Reachable,
+        }
+    }
+
+    const fn next_deadline(&self) -> MonotonicTime {
+        match self.liveness {
+            Liveness::Refusing => self.early_deadline,
+            Liveness::Reachable | Liveness::FencedEarly => self.deadline,
+        }
     }
 }

@@ -345,11 +345,7 @@ impl MetadataImage {
     /// failed nodes. At least half of the session timeout remains, so that a running node has time to find the new
     /// controller.
     pub(crate) fn shorten_session(&mut self, id: NodeId, silence: Duration, now: MonotonicTime) {
-        if let Some(node) = self.nodes.get(&id) {
-            let timeout = node.registration.session_timeout;
-            let remaining = timeout.saturating_sub(silence).max(timeout / 2);
-            self.sessions.expire_by(id, now.after(remaining));
-        }
+        self.sessions.shorten(id, silence, now);
     }
 
     pub(crate) fn topic(&self, name: &str) -> Option<&TopicImage> {

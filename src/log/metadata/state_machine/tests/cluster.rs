@@ -148,7 +148,7 @@ impl Cluster {
             metadata_version,
             stored_version: metadata_version,
             shutting_down,
-            wants_fence: false,
+            ..Heartbeat::default()
         }))
         .unwrap()
     }
