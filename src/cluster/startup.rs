@@ -98,6 +98,7 @@ fn start_member(
         loaded.options.config.clone(),
         Arc::clone(scheduler),
         Arc::clone(router),
+        Arc::clone(disk),
         loaded.options.replication.clone(),
         #[cfg(feature = "tiering")]
         Arc::clone(log_manager),

@@ -64,7 +64,7 @@ impl Server {
         Connection::new(&self.shared, session)
     }
 
-    /// Returns `true` while the node of a cluster is fenced because its disk does not respond.
+    /// Returns `true` while other nodes of a cluster take over from this one because its disk does not respond.
     ///
     /// Connections then end with [`Disconnect::DiskStalled`], except for those whose threads are blocked on the disk.
     /// Shut down their sockets from another thread, so that the clients move to the new leaders without a timeout.

@@ -7,7 +7,11 @@
 //!   write succeeds, or the disk is only full, the affected replicas handle the failure (`replica/write_health.rs`).
 //! - The node is *stalled* if an operation does not return, or if the executor's ordinary tasks have stopped running.
 //!   Heartbeats are [control tasks](Executor::spawn_control), which continue meanwhile.
+//!
+//! Shorter stalls are only reported. The controller compares the nodes, and may declare one disk *slow*
+//! (`log/metadata/state_machine/membership/slow_disks.rs`). Such a node is not fenced.
 
+mod history;
 mod storage;
 
 use std::io::{self, IoSlice};
@@ -16,20 +20,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use self::history::{History, Sample};
 use self::storage::{Activity, MonitoredStorage};
 use super::rejoin_backoff::{PROBE_INTERVAL, RejoinBackoff};
 use crate::error::{is_out_of_descriptors, is_out_of_space};
+use crate::log::metadata::state_machine::{DiskSpeed, DiskVerdict};
 use crate::log::runtime::executor::{Executor, Task, race};
 use crate::storage::Storage;
 use crate::storage::directory::probe_directory;
 use crate::util::sync::{Mutex, Notify};
 use crate::util::trace;
 
-/// The number of times per `max_replica_lag` that the monitor checks for a stall.
-const SAMPLES_PER_MAX_LAG: u32 = 12;
-/// The number of consecutive samples without progress that make a stall. The rest of `max_replica_lag` is left for
-/// fencing the node, which may need a new controller.
-const STALL_SAMPLES: u32 = 8;
+/// Half of the shortest stall that the monitor must notice.
+const MAX_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(1);
 /// The pause after an error that turned out to be harmless. It limits the rate of test writes.
 const PAUSE_AFTER_PROBE: Duration = Duration::from_millis(250);
@@ -38,8 +41,11 @@ pub(crate) struct DiskMonitor {
     storage: Arc<dyn Storage>,
     directory: PathBuf,
     activity: Arc<Activity>,
+    /// Held while an error is checked.
+    check_lock: Mutex<()>,
     /// Held during a test write.
     probe_lock: Mutex<()>,
+    history: Mutex<History>,
     is_broken: AtomicBool,
     is_stalled: AtomicBool,
     changed: Notify,
@@ -52,7 +58,9 @@ impl DiskMonitor {
             storage: Arc::new(MonitoredStorage { inner, activity: Arc::clone(&activity) }),
             directory: directory.to_owned(),
             activity,
+            check_lock: Mutex::new(()),
             probe_lock: Mutex::new(()),
+            history: Mutex::default(),
             is_broken: AtomicBool::new(false),
             is_stalled: AtomicBool::new(false),
             changed: Notify::default(),
@@ -65,15 +73,19 @@ impl DiskMonitor {
     }
 
     pub(crate) fn start(self: &Arc<Self>, executor: &Arc<Executor>, max_replica_lag: Duration) {
+        let twelfth_of_lag = (max_replica_lag / 12).max(MIN_SAMPLE_INTERVAL);
         let detector = StallDetector {
             executor: Arc::clone(executor),
-            activity: Arc::clone(&self.activity),
-            interval: (max_replica_lag / SAMPLES_PER_MAX_LAG).max(MIN_SAMPLE_INTERVAL),
+            monitor: Arc::clone(self),
+            interval: twelfth_of_lag.min(MAX_SAMPLE_INTERVAL),
+            test_write: None,
             task: executor.spawn(async {}),
             samples_without_io: 0,
             samples_without_tasks: 0,
         };
-        executor.spawn_control(Arc::clone(self).watch_stalls(detector)).detach();
+        // The rest of `max_replica_lag` is left for fencing the node, which may need a new controller.
+        let max_stall = 8 * twelfth_of_lag;
+        executor.spawn_control(Arc::clone(self).watch_stalls(detector, max_stall)).detach();
         executor.spawn(Arc::clone(self).watch_errors(Arc::clone(executor))).detach();
     }
 
@@ -82,7 +94,39 @@ impl DiskMonitor {
         self.is_broken() || self.is_stalled()
     }
 
-    pub(crate) fn is_stalled(&self) -> bool {
+    pub(crate) fn speed(&self) -> DiskSpeed {
+        self.history.lock().speed()
+    }
+
+    /// Returns `true` while the controller routes around this node.
+    pub(crate) fn is_slow(&self) -> bool {
+        self.history.lock().verdict == DiskVerdict::Slow
+    }
+
+    /// Adopts the controller's answer to a heartbeat.
+    pub(crate) fn set_verdict(&self, verdict: DiskVerdict) {
+        let previous = std::mem::replace(&mut self.history.lock().verdict, verdict);
+        if verdict == previous {
+            return;
+        }
+        if verdict == DiskVerdict::Slow {
+            trace::error(
+                &self.directory,
+                || "the disk keeps stalling, so this node leaves each ISR that is large enough without it; check the disk",
+            );
+        } else if previous == DiskVerdict::Slow {
+            trace::info(&self.directory, || "the disk no longer counts as slow");
+        }
+        self.changed.notify();
+    }
+
+    /// Returns `true` if other nodes have taken over from this one, which may be too blocked to tell its clients.
+    #[cfg(feature = "wire")]
+    pub(crate) fn must_refuse_clients(&self) -> bool {
+        self.is_stalled() || self.history.lock().is_slow_and_blocked()
+    }
+
+    fn is_stalled(&self) -> bool {
         self.is_stalled.load(Ordering::Acquire)
     }
 
@@ -90,14 +134,14 @@ impl DiskMonitor {
         self.is_broken.load(Ordering::Acquire)
     }
 
-    /// Fires when the result of [`Self::has_failed`] may have changed.
+    /// Fires when the result of [`Self::has_failed`] or [`Self::is_slow`] may have changed.
     pub(crate) const fn changed(&self) -> &Notify {
         &self.changed
     }
 
     /// If an operation has failed since the previous call, tests whether the disk is broken. The test can block.
     pub(crate) fn check_errors(&self) {
-        let _guard = self.probe_lock.lock();
+        let _guard = self.check_lock.lock();
         if self.has_failed() {
             return;
         }
@@ -115,6 +159,7 @@ impl DiskMonitor {
 
     /// Fails if the disk is broken. A lack of space or of file descriptors does not count.
     fn probe(&self) -> io::Result<()> {
+        let _guard = self.probe_lock.lock();
         let result = probe_directory(&*self.storage, &self.directory, |file| {
             file.write(0, &[IoSlice::new(&[0])])?;
             file.sync()
@@ -161,20 +206,22 @@ impl DiskMonitor {
     }
 
     /// Sets `is_stalled` when a stall begins, and clears it after the stall has ended and a backoff has passed.
-    async fn watch_stalls(self: Arc<Self>, mut detector: StallDetector) {
+    async fn watch_stalls(self: Arc<Self>, mut detector: StallDetector, max_stall: Duration) {
         let executor = Arc::clone(&detector.executor);
         let mut backoff = RejoinBackoff::default();
         loop {
             // Wait for a stall to begin.
-            while detector.next_sample().await < STALL_SAMPLES {}
+            while detector.next_sample().await < max_stall {}
             trace::error(&self.directory, || {
-                let duration = detector.interval * STALL_SAMPLES;
-                format!("asking to be fenced because a thread has been blocked for {duration:?}; check the disk")
+                format!("asking to be fenced because a thread has been blocked for {max_stall:?}; check the disk")
             });
             self.set(&self.is_stalled, true);
             // Wait for the stall to end.
-            while detector.next_sample().await >= STALL_SAMPLES {}
-            executor.sleep_until(backoff.on_failure(executor.now())).await;
+            while detector.next_sample().await >= max_stall {}
+            let rejoin_at = backoff.on_failure(executor.now());
+            while executor.now() < rejoin_at {
+                detector.next_sample().await;
+            }
             trace::info(&self.directory, || "the node is no longer blocked");
             backoff.on_recovery(executor.now());
             self.set(&self.is_stalled, false);
@@ -186,8 +233,10 @@ impl DiskMonitor {
 /// than time, so that a pause of the whole process does not look like a stall.
 struct StallDetector {
     executor: Arc<Executor>,
-    activity: Arc<Activity>,
+    monitor: Arc<DiskMonitor>,
     interval: Duration,
+    /// Returns whether the write succeeded within one interval.
+    test_write: Option<Task<bool>>,
     /// An empty task. If it has not finished by the next sample, the executor's ordinary tasks are blocked.
     task: Task<()>,
     samples_without_io: u32,
@@ -195,10 +244,11 @@ struct StallDetector {
 }
 
 impl StallDetector {
-    /// Waits for one interval. Returns the number of consecutive samples in which the same work was blocked.
-    async fn next_sample(&mut self) -> u32 {
+    /// Waits for one interval. Returns for how long the same work has been blocked.
+    async fn next_sample(&mut self) -> Duration {
         self.executor.sleep(self.interval).await;
-        let is_io_blocked = self.activity.sample();
+        let is_io_blocked = self.monitor.activity.sample();
+        self.update_history(is_io_blocked);
         if is_io_blocked {
             self.samples_without_io = self.samples_without_io.saturating_add(1);
         } else {
@@ -211,6 +261,37 @@ impl StallDetector {
             self.samples_without_tasks = 0;
             self.task = self.executor.spawn(async {});
         }
-        self.samples_without_io.max(self.samples_without_tasks)
+        self.interval.saturating_mul(self.samples_without_io.max(self.samples_without_tasks))
+    }
+
+    /// Records a sample, and starts the next test write if the controller wants one.
+    fn update_history(&mut self, is_io_blocked: bool) {
+        let test_result = self.test_write.as_ref().and_then(Task::try_take);
+        if test_result.is_some() {
+            self.test_write = None;
+        }
+        let sample = match test_result {
+            _ if is_io_blocked => Sample::Blocked,
+            Some(true) => Sample::PassedTest,
+            Some(false) | None => Sample::Untested,
+        };
+        let mut history = self.monitor.history.lock();
+        history.record(sample);
+        // A slow disk is tested too, or it would seem to recover whenever it is idle.
+        let needs_test = history.verdict != DiskVerdict::Normal;
+        drop(history);
+        if needs_test && self.test_write.is_none() {
+            self.test_write = Some(self.start_test_write());
+        }
+    }
+
+    fn start_test_write(&self) -> Task<bool> {
+        let executor = Arc::clone(&self.executor);
+        let monitor = Arc::clone(&self.monitor);
+        let deadline = executor.now().after(self.interval);
+        self.executor.spawn_control(async move {
+            let result = executor.run_scan(move || monitor.probe()).await;
+            result.is_ok() && executor.now() <= deadline
+        })
     }
 }

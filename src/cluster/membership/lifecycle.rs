@@ -13,7 +13,7 @@ use crate::clock::MonotonicTime;
 use crate::cluster::disk_monitor::DiskMonitor;
 use crate::error::{ClusterError, Error, ProtocolError, Result};
 use crate::log::manager::log_manager::LogManager;
-use crate::log::metadata::state_machine::{PreviousRun, Registration};
+use crate::log::metadata::state_machine::{DiskVerdict, PreviousRun, Registration};
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::race;
 use crate::protocol::{BrokerHeartbeatRequest, BrokerRegistrationRequest, FindControllerRequest, Listener};
@@ -230,9 +230,11 @@ impl Lifecycle {
             want_fence: self.wants_fence(),
             want_shut_down: self.is_shutting_down.load(Ordering::Acquire),
             refusing_nodes: self.connection.refusing_nodes(),
+            disk_speed: self.disk.speed() as i8,
         };
         let response = self.connection.call(&request, deadline).await?;
         check_error_field(response.error)?;
+        self.disk.set_verdict(DiskVerdict::from_code(response.disk_verdict));
         Ok(response.is_fenced)
     }
 }

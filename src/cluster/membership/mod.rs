@@ -245,7 +245,7 @@ impl ClusterMember {
                 return error;
             }
             drop(image);
-            let _publisher_task = executor.spawn(Arc::clone(&self.publisher).run());
+            let _publisher_task = executor.spawn(Arc::clone(&self.publisher).run(Arc::clone(&self.disk)));
             // The controller adds only an active node to the quorum.
             if self.wait_for_active_nodes(1, MonotonicTime(u64::MAX)).await.is_ok() {
                 voter_changes::replace_lost_identity(&self.env, &self.connection, self.service.host()).await;
@@ -284,14 +284,14 @@ impl ClusterMember {
         &self.service
     }
 
-    /// Returns `true` while a thread has been waiting for the disk for most of `max_replica_lag`.
+    /// Returns `true` while other nodes replace this one, and a thread is still waiting for the disk.
     #[cfg(feature = "wire")]
     pub(crate) fn is_stalled(&self) -> bool {
-        self.disk.is_stalled()
+        self.disk.must_refuse_clients()
     }
 
     pub(crate) fn readiness(&self) -> Readiness {
-        if self.lifecycle.wants_fence() {
+        if self.lifecycle.wants_fence() || self.disk.is_slow() {
             return Readiness::DiskFailed;
         }
         let quorum = self.quorum();

@@ -16,6 +16,7 @@ use super::address_book::registered_addresses;
 use super::connection::ControllerConnection;
 use super::replica_loader::ReplicaLoader;
 use crate::clock::MonotonicTime;
+use crate::cluster::disk_monitor::DiskMonitor;
 use crate::error::{Error, Result};
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::feed::MetadataFeed;
@@ -160,7 +161,7 @@ impl MetadataPublisher {
     }
 
     /// Applies each new image. Call this once [`Self::first_image`] has returned.
-    pub(super) async fn run(self: Arc<Self>) {
+    pub(super) async fn run(self: Arc<Self>, disk: Arc<DiskMonitor>) {
         let executor = self.connection.executor();
         // The replica reports that the controller has recorded since the previous round.
         let mut recorded = Vec::new();
@@ -168,6 +169,7 @@ impl MetadataPublisher {
             let image = self.feed.image();
             self.connection.locator().addresses().replace(registered_addresses(&image));
             let voters = self.connection.locator().voters();
+            let was_disk_slow = disk.is_slow();
             let version = image.version();
             let node_epoch = self.node_epoch(&image);
             let publisher = Arc::clone(&self);
@@ -190,7 +192,9 @@ impl MetadataPublisher {
                 let has_different_voters =
                     |quorum: &QuorumState| quorum.voters.iter().map(|voter| &voter.node_id).ne(&voters);
                 let voters_changed = self.connection.locator().until(&has_different_voters);
-                let changed = race(self.until_committed(version.saturating_add(1)), voters_changed);
+                // The replicas learn of a slow disk through their assignments.
+                let disk_changed = disk.changed().until_true(|| disk.is_slow() != was_disk_slow);
+                let changed = race(self.until_committed(version.saturating_add(1)), race(voters_changed, disk_changed));
                 executor.timeout_at(executor.now().after(wait), changed).await;
             }
             yield_now().await;

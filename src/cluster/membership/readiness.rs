@@ -12,7 +12,7 @@ use crate::types::{NodeId, TopicPartition};
 pub enum Readiness {
     /// The node has none of the problems below.
     Ready,
-    /// The node's disk returns errors or does not respond.
+    /// The node's disk returns errors, does not respond, or keeps stalling while those of the other nodes do not.
     DiskFailed,
     /// The node is not in contact with an active controller, so its metadata may be out of date.
     NoController,

@@ -22,6 +22,8 @@ pub(crate) struct Assignment {
     pub(crate) pending_removal: Option<PendingRemoval>,
     /// Whether the controller lists this replica as offline, which keeps it out of the ISR.
     pub(crate) is_offline: bool,
+    /// Whether the controller routes around this node, because its disk keeps stalling.
+    pub(crate) is_disk_slow: bool,
     /// The node epochs of the nodes that are neither fenced nor shutting down.
     pub(crate) active_nodes: Arc<ActiveNodes>,
     /// Set if this cluster uploads the partition to the object store.

@@ -447,7 +447,7 @@ impl ClusterReplica {
         if state.log.writes.start_probe(now) {
             self.controller.write_probes.push(self.id);
         }
-        // A replica "stands aside" if it is unwritable and the ISR is large enough without it.
+        // A replica "stands aside" if it is unwritable or slow, and the ISR is large enough without it.
         if !state.log.writes.stands_aside() {
             state.reported_unwritable_in = None;
             return;
@@ -841,6 +841,7 @@ impl State {
         let Assignment { node_id, state, min_isr, reassignment, active_nodes, .. } = assignment;
         let other_members = state.isr.iter().filter(|member| *member != node_id).count();
         self.log.writes.set_dispensable(other_members >= *min_isr as usize);
+        self.log.writes.set_disk_slow(assignment.is_disk_slow);
         let partition = &self.log.partition;
         match &mut self.role {
             Role::Leader(leader) => leader.set_assignment(assignment),

@@ -3,7 +3,7 @@
 //! After a failed write, the replica *stands aside*, provided that the other replicas meet the minimum ISR size. It
 //! asks the controller to remove it from the ISR, and to elect another leader if it is the leader. The replica keeps
 //! fetching, because a follower frees space by adopting the leader's log start offset. Its fetches tell the leader not
-//! to add it back to the ISR.
+//! to add it back to the ISR. A replica on a disk that the controller has declared slow does the same.
 //!
 //! The failure ends when a *probe*, a test write of the size that failed, succeeds. Catching up is not proof enough: if
 //! all replicas are full, there is nothing to copy, and the former leader would rejoin and be elected again.
@@ -18,6 +18,7 @@ use crate::util::trace;
 #[derive(Debug, Default)]
 pub(super) struct WriteHealth {
     failure: Option<Failure>,
+    is_disk_slow: bool,
     /// Whether the other members of the ISR are enough to commit records.
     is_dispensable: bool,
     backoff: RejoinBackoff,
@@ -35,7 +36,11 @@ struct Failure {
 
 impl WriteHealth {
     pub(super) const fn stands_aside(&self) -> bool {
-        self.failure.is_some() && self.is_dispensable
+        (self.failure.is_some() || self.is_disk_slow) && self.is_dispensable
+    }
+
+    pub(super) const fn set_disk_slow(&mut self, is_disk_slow: bool) {
+        self.is_disk_slow = is_disk_slow;
     }
 
     pub(super) const fn set_dispensable(&mut self, is_dispensable: bool) {

@@ -26,6 +26,7 @@ mod time_slice;
 use std::fmt;
 use std::sync::Arc;
 
+use super::disk_monitor::DiskMonitor;
 use super::replica::{Assignment, ClusterReplica, ControllerQueues, PartitionId, WorkQueue};
 use super::rpc::router::Router;
 use crate::cluster::replication::{ActiveNodes, IsrReplication, Replication, ReplicationContext};
@@ -74,6 +75,7 @@ pub(crate) struct ReplicaManager {
     config: ClusterConfig,
     scheduler: Arc<Scheduler>,
     router: Arc<Router>,
+    disk: Arc<DiskMonitor>,
     factory: ReplicationFactory,
     registry: Arc<Registry>,
     controller_queues: Arc<ControllerQueues>,
@@ -90,6 +92,7 @@ impl ReplicaManager {
         config: ClusterConfig,
         scheduler: Arc<Scheduler>,
         router: Arc<Router>,
+        disk: Arc<DiskMonitor>,
         factory: ReplicationFactory,
         #[cfg(feature = "tiering")] log_manager: Arc<LogManager>,
     ) -> Arc<Self> {
@@ -100,6 +103,7 @@ impl ReplicaManager {
             config,
             scheduler,
             router,
+            disk,
             factory,
             registry,
             controller_queues: Arc::default(),
@@ -246,6 +250,7 @@ impl ReplicaManager {
             reassignment: partition.reassignment.clone(),
             pending_removal: partition.pending_removal(topic.min_insync_replicas() as usize),
             is_offline: partition.offline_replicas.contains(&node_id),
+            is_disk_slow: self.disk.is_slow(),
             active_nodes: Arc::clone(active_nodes),
             #[cfg(feature = "tiering")]
             owned_tier: topic.owned_tier().map(|tier| PartitionPrefix { tier, partition: index }),

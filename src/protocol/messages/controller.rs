@@ -68,6 +68,8 @@ structs! {
         stored_version: u64 [tag 10000],
         /// The nodes that refuse the sender's connections.
         refusing_nodes: Vec<NodeId> [tag 10001],
+        /// A `DiskSpeed`.
+        disk_speed: i8 [tag 10002],
     }
 
     struct BrokerHeartbeatResponse {
@@ -76,6 +78,8 @@ structs! {
         is_caught_up: bool,
         is_fenced: bool = true,
         should_shut_down: bool,
+        /// A `DiskVerdict`.
+        disk_verdict: i8 [tag 10000],
     }
 
     struct AlterPartitionRequest {

@@ -19,6 +19,7 @@ mod reassignment;
 mod repair;
 mod replication;
 mod scrubbing;
+mod slow_disks;
 mod test_cluster;
 mod topic_id;
 mod transactions;

@@ -11,8 +11,8 @@ use crate::cluster::rpc::router::{RequestContext, Router};
 use crate::config::TopicConfig;
 use crate::error::{Error, ProtocolError, Result};
 use crate::log::metadata::state_machine::{
-    Command, Heartbeat, IsrChange, LogComparison, PRODUCER_ID_BLOCK_SIZE, PreviousRun, Registration, ReplicaCondition,
-    ReplicaLog, ReplicaReport, Reply, SettingChange, is_internal,
+    Command, DiskSpeed, Heartbeat, IsrChange, LogComparison, PRODUCER_ID_BLOCK_SIZE, PreviousRun, Registration,
+    ReplicaCondition, ReplicaLog, ReplicaReport, Reply, SettingChange, is_internal,
 };
 use crate::protocol::{
     AcknowledgeLossRequest, AcknowledgeLossResponse, AllocateProducerIdsRequest, AllocateProducerIdsResponse,
@@ -121,6 +121,7 @@ impl Handler {
             stored_version: request.stored_version,
             shutting_down: request.want_shut_down,
             wants_fence: request.want_fence,
+            disk: DiskSpeed::from_code(request.disk_speed),
             refusing_nodes: request.refusing_nodes,
             voters: self.service.voters(),
         };
@@ -129,8 +130,9 @@ impl Handler {
         let is_caught_up = heartbeat.metadata_version >= heartbeat.node_epoch;
         let should_shut_down = heartbeat.shutting_down;
         let reply = self.service.execute(Command::Heartbeat(heartbeat)).await?;
-        let Reply::Heartbeat { is_fenced, .. } = reply else { return Err(UNEXPECTED_REPLY) };
-        Ok(BrokerHeartbeatResponse { is_caught_up, is_fenced, should_shut_down, ..Default::default() })
+        let Reply::Heartbeat { is_fenced, disk, .. } = reply else { return Err(UNEXPECTED_REPLY) };
+        let disk_verdict = disk as i8;
+        Ok(BrokerHeartbeatResponse { is_caught_up, is_fenced, should_shut_down, disk_verdict, ..Default::default() })
     }
 
     async fn alter_partition(self, request: AlterPartitionRequest) -> Result<AlterPartitionResponse> {

@@ -135,7 +135,7 @@ pub(crate) enum Reply {
     Registered { node_epoch: u64 },
     /// The heartbeat was accepted. Images whose version is at least `metadata_version` include any changes that the
     /// heartbeat caused.
-    Heartbeat { is_fenced: bool, metadata_version: u64 },
+    Heartbeat { is_fenced: bool, metadata_version: u64, disk: DiskVerdict },
     /// The new state of each partition, in request order.
     PartitionsAltered { results: Vec<Result<PartitionState, IsrRejection>> },
     /// Images whose version is at least `metadata_version` reflect the reports.
@@ -309,8 +309,52 @@ pub(crate) struct Heartbeat {
     pub(crate) shutting_down: bool,
     /// Fences the node until a heartbeat without this flag.
     pub(crate) wants_fence: bool,
+    pub(crate) disk: DiskSpeed,
     /// The nodes that refuse this node's connections.
     pub(crate) refusing_nodes: Vec<NodeId>,
     /// The current voters, according to the controller. Only their `refusing_nodes` count.
     pub(crate) voters: Vec<NodeId>,
+}
+
+/// The recent speed of a node's disk. The discriminants are sent in heartbeats.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum DiskSpeed {
+    #[default]
+    Unknown = 0,
+    /// Test writes finish quickly, and few other operations have been blocked.
+    Responsive = 1,
+    /// Operations have been blocked for most of the last few seconds, and still are.
+    Stalling = 2,
+    /// A controller has declared the disk slow.
+    Slow = 3,
+}
+
+/// The controller's answer to a [`DiskSpeed`]. The discriminants are sent in the responses to heartbeats.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum DiskVerdict {
+    #[default]
+    Normal = 0,
+    NeedsTest = 1,
+    Slow = 2,
+}
+
+impl DiskSpeed {
+    pub(crate) const fn from_code(code: i8) -> Self {
+        match code {
+            1 => Self::Responsive,
+            2 => Self::Stalling,
+            3 => Self::Slow,
+            _ => Self::Unknown,
+        }
+    }
+}
+
+impl DiskVerdict {
+    pub(crate) const fn from_code(code: i8) -> Self {
+        match code {
+            1 => Self::NeedsTest,
+            2 => Self::Slow,
+            _ => Self::Normal,
+        }
+    }
 }

@@ -63,8 +63,8 @@ use crate::types::{NodeId, ProducerId, TopicId};
 pub(crate) use bucket::{BucketIdentity, BucketImage, TierEvent};
 pub(crate) use codec::missing_feature_error;
 pub(crate) use command::{
-    Command, Heartbeat, IsrChange, IsrRejection, LogComparison, PreviousRun, Registration, ReplicaCondition,
-    ReplicaLog, ReplicaReport, Reply, SettingChange,
+    Command, DiskSpeed, DiskVerdict, Heartbeat, IsrChange, IsrRejection, LogComparison, PreviousRun, Registration,
+    ReplicaCondition, ReplicaLog, ReplicaReport, Reply, SettingChange,
 };
 pub(crate) use history::MetadataPosition;
 pub(crate) use image::capacity::MAX_SNAPSHOT_BYTES;

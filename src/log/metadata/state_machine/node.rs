@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Heartbeat, Registration};
+use super::{DiskSpeed, Heartbeat, Registration};
 use crate::clock::MonotonicTime;
 use crate::types::NodeId;
 use crate::util::collections::{SortedMap, SortedSet};
@@ -52,6 +52,7 @@ struct Session {
     /// The voters whose connections the node refuses.
     refused_voters: SortedSet<NodeId>,
     liveness: Liveness,
+    disk: DiskSpeed,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,6 +101,16 @@ impl Sessions {
         }
     }
 
+    pub(super) fn set_disk_speed(&mut self, node: NodeId, speed: DiskSpeed) {
+        if let Some(session) = self.0.get_mut(&node) {
+            session.disk = speed;
+        }
+    }
+
+    pub(super) fn disk_speed(&self, node: NodeId) -> DiskSpeed {
+        self.0.get(&node).map_or(DiskSpeed::Unknown, |session| session.disk)
+    }
+
     pub(super) fn is_presumed(&self, node: NodeId) -> bool {
         self.0.get(&node).is_some_and(|session| session.is_presumed)
     }
@@ -141,6 +152,7 @@ impl Session {
             is_presumed: false,
             refused_voters: SortedSet::new(),
             liveness: Liveness::Reachable,
+            disk: DiskSpeed::Unknown,
         }
     }
 

@@ -12,17 +12,17 @@ fn node_is_fenced_until_it_has_caught_up() {
     // The node has caught up once its metadata version (the second argument) reaches its node epoch.
     assert_eq!(
         cluster.send_heartbeat(1, 1, /* shutting_down */ false),
-        Reply::Heartbeat { is_fenced: true, metadata_version: 2 }
+        Reply::Heartbeat { is_fenced: true, metadata_version: 2, disk: DiskVerdict::Normal }
     );
     assert_eq!(
         cluster.send_heartbeat(1, 2, /* shutting_down */ false),
-        Reply::Heartbeat { is_fenced: false, metadata_version: 4 }
+        Reply::Heartbeat { is_fenced: false, metadata_version: 4, disk: DiskVerdict::Normal }
     );
     // Delayed duplicates change nothing.
     assert_eq!(cluster.register(registration(1)).unwrap(), Reply::Registered { node_epoch: 2 });
     assert_eq!(
         cluster.send_heartbeat(1, 1, /* shutting_down */ false),
-        Reply::Heartbeat { is_fenced: false, metadata_version: 4 }
+        Reply::Heartbeat { is_fenced: false, metadata_version: 4, disk: DiskVerdict::Normal }
     );
 }
 

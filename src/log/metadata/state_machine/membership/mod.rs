@@ -14,12 +14,15 @@
 //! stopped cleanly (KIP-966). The controller decides this, because the node cannot tell whether it has lost data: a
 //! volume can drop unsynced writes without a reboot, and a directory can be an old copy.
 
+mod slow_disks;
+
 use std::time::Duration;
 
 use super::leadership::change_partitions;
 use super::reassignment::grow_internal_topics;
 use super::{
-    ControllerResult, Event, Heartbeat, MetadataImage, NodeImage, NodeStatus, PreviousRun, Registration, Reply,
+    ControllerResult, DiskSpeed, DiskVerdict, Event, Heartbeat, MetadataImage, NodeImage, NodeStatus, PreviousRun,
+    Registration, Reply,
 };
 use crate::clock::MonotonicTime;
 use crate::error::{ClusterError, Error, ProtocolError, Result};
@@ -155,16 +158,30 @@ pub(super) fn heartbeat(image: &mut MetadataImage, now: MonotonicTime, heartbeat
         image.sessions.renew(&node.registration, now);
     }
     image.sessions.record_refusals(heartbeat);
-    // Internal topics that were created while the cluster had few nodes need more replicas later. Heartbeats that do
-    // not change the status serve as the periodic trigger for adding those replicas.
-    let mut events = if status == node.status { grow_internal_topics(image) } else { set_status(image, &[id], status) };
+    let disk =
+        if node.registration.client_only { DiskVerdict::Normal } else { slow_disks::judge(image, id, heartbeat.disk) };
+    let speed = match (disk, heartbeat.disk) {
+        (DiskVerdict::Slow, _) => DiskSpeed::Slow,
+        (_, DiskSpeed::Slow) => DiskSpeed::Unknown,
+        (_, reported) => reported,
+    };
+    image.sessions.set_disk_speed(id, speed);
+    let mut events = if status != node.status {
+        set_status(image, &[id], status)
+    } else if disk == DiskVerdict::Slow && node.is_active() {
+        slow_disks::route_around(image, id, heartbeat.disk)
+    } else {
+        // Internal topics that were created while the cluster had few nodes need more replicas later. Heartbeats
+        // serve as the periodic trigger for adding those replicas.
+        grow_internal_topics(image)
+    };
     // A node epoch is the metadata version that first contains the registration, so the two are comparable.
     let has_stored_registration = heartbeat.stored_version >= node.epoch;
     if has_stored_registration && node.stored_epoch != node.epoch {
         events.push(Event::RegistrationStored { node: id });
     }
     let metadata_version = image.version_after(&events);
-    Ok((events, Reply::Heartbeat { is_fenced: status != NodeStatus::Active, metadata_version }))
+    Ok((events, Reply::Heartbeat { is_fenced: status != NodeStatus::Active, metadata_version, disk }))
 }
 
 fn status_after_heartbeat(node: &NodeImage, heartbeat: &Heartbeat) -> NodeStatus {

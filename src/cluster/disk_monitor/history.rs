@@ -1,0 +1,77 @@
+//! Derives the speed of a disk from its recent samples. Performs no I/O.
+//!
+//! The times in the comments apply to the default interval of 500 ms.
+
+use std::collections::VecDeque;
+
+use crate::log::metadata::state_machine::{DiskSpeed, DiskVerdict};
+
+/// The number of samples from which the speed is derived: 6 s.
+const WINDOW: usize = 12;
+/// The number of blocked samples in the window that make a disk stalling. Operations of up to 1 s cannot reach it.
+const MIN_BLOCKED_IF_STALLING: usize = 8;
+const MAX_BLOCKED_IF_RESPONSIVE: usize = 3;
+/// The number of quick test writes that make a disk responsive. They take longer than another node needs to notice the
+/// end of its stall, so disks that recover together never look different.
+const REQUIRED_TESTS: usize = 4;
+/// The number of samples that must contain those tests. The slack covers a change of the controller.
+const TEST_WINDOW: usize = 6;
+/// The number of samples without a stall after which a slow disk is used again: 30 s.
+const RECOVERY_SAMPLES: u32 = 60;
+
+/// What happened during one interval.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Sample {
+    /// An operation was running throughout.
+    Blocked,
+    /// A test write started and finished.
+    PassedTest,
+    Untested,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct History {
+    /// The newest sample comes first.
+    samples: VecDeque<Sample>,
+    samples_since_stall: u32,
+    pub(super) verdict: DiskVerdict,
+}
+
+impl History {
+    pub(super) fn record(&mut self, sample: Sample) {
+        self.samples.push_front(sample);
+        self.samples.truncate(WINDOW);
+        // A busy disk also has a single blocked sample now and then.
+        let is_stall = self.count(Sample::Blocked, 2) == 2;
+        self.samples_since_stall = if is_stall { 0 } else { self.samples_since_stall.saturating_add(1) };
+    }
+
+    pub(super) fn speed(&self) -> DiskSpeed {
+        if self.verdict == DiskVerdict::Slow && self.samples_since_stall < RECOVERY_SAMPLES {
+            return DiskSpeed::Slow;
+        }
+        let blocked = self.count(Sample::Blocked, WINDOW);
+        // However short a break between two stalls is, one sample shows it.
+        let is_blocked_now = self.count(Sample::Blocked, 2) > 0;
+        let has_passed_tests = self.count(Sample::PassedTest, TEST_WINDOW) >= REQUIRED_TESTS;
+        if is_blocked_now && blocked >= MIN_BLOCKED_IF_STALLING {
+            DiskSpeed::Stalling
+        } else if !is_blocked_now && has_passed_tests && blocked <= MAX_BLOCKED_IF_RESPONSIVE {
+            DiskSpeed::Responsive
+        } else {
+            DiskSpeed::Unknown
+        }
+    }
+
+    /// Returns `true` if the disk was declared slow, and one operation has now been blocked for 4 s.
+    #[cfg(feature = "wire")]
+    pub(super) fn is_slow_and_blocked(&self) -> bool {
+        let blocked = self.count(Sample::Blocked, MIN_BLOCKED_IF_STALLING);
+        self.verdict == DiskVerdict::Slow && blocked == MIN_BLOCKED_IF_STALLING
+    }
+
+    /// Returns how many of the `newest` samples equal `kind`.
+    fn count(&self, kind: Sample, newest: usize) -> usize {
+        self.samples.iter().take(newest).filter(|sample| **sample == kind).count()
+    }
+}

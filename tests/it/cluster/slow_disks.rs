@@ -1,0 +1,141 @@
+//! Disks that stall again and again, but never for long enough to have their nodes fenced.
+
+use std::time::Duration;
+
+use taffrail::cluster::Readiness;
+use taffrail::testkit::LogTestExt as _;
+use taffrail::types::PartitionState;
+use taffrail::{Offset, Record, TopicConfig};
+
+use crate::support::blocked_read::BlockedRead;
+use crate::support::cluster::{TestCluster, TestClusterBuilder};
+
+const SECOND: Duration = Duration::from_secs(1);
+const BREAK: Duration = Duration::from_millis(100);
+
+fn start(builder: TestClusterBuilder) -> TestCluster {
+    let cluster = builder.wrap_storage(BlockedRead::wrap_storage).start();
+    cluster.create_topic("t", TopicConfig::new().partitions(3));
+    write(&cluster);
+    cluster.run_for(SECOND);
+    cluster
+}
+
+fn write(cluster: &TestCluster) {
+    let producer = cluster.log(0).producer().open().unwrap();
+    for index in 0..3 {
+        producer.send("t", Record::new("v").partition(index)).unwrap().wait().unwrap();
+    }
+}
+
+/// Blocks an operation on each of `nodes` for `duration`, and then takes a short break.
+fn stall(cluster: &TestCluster, nodes: &[u32], duration: Duration) {
+    let block = |&node| BlockedRead::start(cluster.log(node).raw_partition("t", 0).unwrap(), Offset::ZERO).unwrap();
+    let reads: Vec<_> = nodes.iter().map(block).collect();
+    cluster.run_for(duration);
+    reads.into_iter().for_each(BlockedRead::finish);
+    cluster.run_for(BREAK);
+}
+
+fn states(cluster: &TestCluster, topic: &str) -> Vec<PartitionState> {
+    cluster.log(0).partition_states(topic).unwrap()
+}
+
+#[track_caller]
+fn assert_isr(cluster: &TestCluster, expected: &[u32]) {
+    for index in 0..3 {
+        assert_eq!(cluster.isr("t", index), expected);
+    }
+}
+
+#[test]
+fn slow_node_is_reported_and_stays_out_until_its_stalls_have_ended() {
+    for seconds in [2, 4, 12] {
+        let cluster = start(TestCluster::builder(3));
+        let readiness = || cluster.log(1).cluster().unwrap().readiness().unwrap();
+        for _ in 0..12 / seconds {
+            stall(&cluster, &[1], seconds * SECOND);
+        }
+        assert_isr(&cluster, &[2, 3]);
+        assert_eq!(readiness(), Readiness::DiskFailed);
+        let before = states(&cluster, "t");
+        for _ in 0..3 {
+            stall(&cluster, &[1], 15 * SECOND);
+        }
+        cluster.run_for(28 * SECOND);
+        assert_eq!(states(&cluster, "t"), before);
+        cluster.run_for(4 * SECOND);
+        assert_isr(&cluster, &[1, 2, 3]);
+        assert_eq!(readiness(), Readiness::Ready);
+    }
+}
+
+#[test]
+fn writes_do_not_wait_for_a_slow_node_that_has_caught_up() {
+    let cluster = start(TestCluster::builder(3));
+    stall(&cluster, &[1], 15 * SECOND);
+    cluster.pause(1);
+    let started = cluster.now();
+    write(&cluster);
+    assert!(cluster.now().since(started) < BREAK);
+}
+
+#[test]
+fn slow_node_keeps_the_partitions_that_need_it() {
+    let cluster = start(TestCluster::builder(3));
+    cluster.create_topic("single", TopicConfig::new().partitions(3).replication_factor(1));
+    cluster.create_topic("strict", TopicConfig::new().partitions(3).min_insync_replicas(3));
+    let before = ["single", "strict"].map(|topic| states(&cluster, topic));
+    stall(&cluster, &[1], 15 * SECOND);
+    assert_isr(&cluster, &[2, 3]);
+    assert_eq!(["single", "strict"].map(|topic| states(&cluster, topic)), before);
+
+    cluster.stop(2);
+    cluster.run_for(SECOND);
+    assert_isr(&cluster, &[1, 3]);
+}
+
+#[test]
+fn only_one_slow_node_is_left_out() {
+    let cluster = start(TestCluster::builder(3));
+    cluster.log(0).set_topic_config("t", TopicConfig::new().partitions(3).min_insync_replicas(1)).unwrap();
+    stall(&cluster, &[1], 15 * SECOND);
+    stall(&cluster, &[2], 15 * SECOND);
+    assert_isr(&cluster, &[2, 3]);
+}
+
+#[test]
+fn equally_slow_disks_cause_no_election() {
+    let cluster = start(TestCluster::builder(3));
+    let before = states(&cluster, "t");
+    for seconds in [1, 15, 3, 5, 8].repeat(2) {
+        stall(&cluster, &[1, 2, 3], seconds * SECOND);
+    }
+    assert_eq!(states(&cluster, "t"), before);
+}
+
+/// While a leader is stalled, its followers have nothing to write.
+#[test]
+fn idle_disk_does_not_count_as_fast_without_test_writes() {
+    let cluster = start(TestCluster::builder(3));
+    let clock = cluster.clock_skew(2);
+    cluster.storage(2).fail_when(move |_| {
+        clock.advance(SECOND / 5);
+        None
+    });
+    stall(&cluster, &[1], 15 * SECOND);
+    assert_isr(&cluster, &[1, 2, 3]);
+}
+
+#[cfg(feature = "raft")]
+#[test]
+fn slow_node_stays_out_when_the_controller_changes() {
+    let cluster = start(TestCluster::builder(3).voters([1, 2, 3]));
+    let controller = cluster.controller();
+    stall(&cluster, &[controller], 15 * SECOND);
+    cluster.pause(controller);
+    assert_ne!(cluster.controller(), controller);
+    cluster.resume(controller);
+    cluster.run_for(10 * SECOND);
+    assert!(!cluster.isr("t", 0).contains(&controller));
+}
