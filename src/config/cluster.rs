@@ -152,7 +152,7 @@ impl ClusterConfig {
         self
     }
 
-    /// Sets the initial delay before a failed request is retried.
+    /// Sets the initial delay before a failed request is retried. A producer retries sooner while a leader changes.
     /// Default: 100 ms. Kafka: `retry.backoff.ms`.
     #[doc(alias = "retry.backoff.ms")]
     pub const fn retry_backoff(mut self, duration: Duration) -> Self {

@@ -70,6 +70,14 @@ pub(crate) const fn is_routing_error(error: &Error) -> bool {
     )
 }
 
+/// Returns `true` if `error` can come from a new leader that has yet to apply its election.
+pub(crate) const fn is_leader_starting(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Cluster(ClusterError::NotLeader { .. }) | Error::Protocol(ProtocolError::UnknownLeaderEpoch { .. })
+    )
+}
+
 /// Makes one attempt of an operation against the given leader.
 type Attempt<'a, T> = Box<dyn FnMut(Leader) -> BoxFuture<'a, Result<T>> + Send + 'a>;
 

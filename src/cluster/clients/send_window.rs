@@ -25,7 +25,7 @@ use super::produce::{Destination, ProduceClient};
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::appender::Attempt;
 use crate::error::{ClusterError, DataError, Error, ErrorKind, ProtocolError, RequestError, Result, TransactionError};
-use crate::log::leader::{Leader, is_routing_error};
+use crate::log::leader::{Leader, is_leader_starting, is_routing_error};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::producer_ids::ProducerIdManager;
 use crate::log::produce::{Acknowledgement, ClosedBatch, SenderOptions};
@@ -71,6 +71,7 @@ pub(super) struct SendWindow {
     /// next batch is sent, or the two could be reordered.
     expired_attempt: Option<Attempt>,
     backoff: Backoff,
+    election_backoff: Backoff,
     retry_at: Option<MonotonicTime>,
     /// The latest reason for a retry, until a batch is acknowledged or the leader changes.
     last_error: Option<Error>,
@@ -134,6 +135,7 @@ impl SendWindow {
             last_acknowledged: None,
             expired_attempt: None,
             backoff: context.env.backoff(),
+            election_backoff: Backoff::after_election(),
             retry_at: None,
             last_error: None,
             final_error: None,
@@ -360,12 +362,14 @@ impl SendWindow {
 
     fn schedule_retry(&mut self, error: Error, now: MonotonicTime) {
         self.last_acknowledged = None;
-        self.retry_at = Some(now.after(self.backoff.next_delay()));
+        let backoff = if is_leader_starting(&error) { &mut self.election_backoff } else { &mut self.backoff };
+        self.retry_at = Some(now.after(backoff.next_delay()));
         self.last_error = Some(error);
     }
 
     fn reset_retries(&mut self) {
         self.backoff.reset();
+        self.election_backoff.reset();
         self.retry_at = None;
         self.last_error = None;
     }

@@ -31,6 +31,8 @@ use super::{
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::{FetchDecision, FetchPosition, FollowerAction};
 use crate::error::{ClusterError, Error, RequestError, Result};
+use crate::log::leader::is_leader_starting;
+use crate::log::runtime::backoff::Backoff;
 use crate::partition::{CatchUpPoint, LogState, Partition, TruncateMode};
 #[cfg(feature = "tiering")]
 use crate::tiering::bucket::RestartPoint;
@@ -39,7 +41,6 @@ use crate::util::{mutants, trace};
 
 /// The maximum number of bytes to fetch per partition and request. Kafka: `replica.fetch.max.bytes`.
 const MAX_FETCH_BYTES: u32 = 1 << 20;
-/// The first retry delay. It is short, because the usual error is that the leader has yet to apply the latest metadata.
 const MIN_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
 /// The time for which a follower serves consumers while its high watermark is stuck below its log end offset.
@@ -70,6 +71,7 @@ pub(super) struct Follower {
     refusal: Refusal,
     retry_at: Option<MonotonicTime>,
     backoff: Duration,
+    election_backoff: Backoff,
     has_logged_error: bool,
     /// Set while the high watermark is below the log end offset.
     awaiting_commit: Option<AwaitingCommit>,
@@ -114,6 +116,7 @@ impl Follower {
             refusal: Refusal::None,
             retry_at: None,
             backoff: MIN_BACKOFF,
+            election_backoff: Backoff::after_election(),
             has_logged_error: false,
             awaiting_commit: None,
             #[cfg(feature = "tiering")]
@@ -445,6 +448,9 @@ impl Follower {
     }
 
     fn on_error(&mut self, log: &ReplicatedLog, error: &Error, now: MonotonicTime) {
+        if is_leader_starting(error) {
+            self.backoff = self.election_backoff.next_delay();
+        }
         let needs_attention = matches!(error, Error::Io { .. } | Error::Request(RequestError::OffsetPinned { .. }));
         let is_routine = error.is_transient() && !needs_attention;
         if !is_routine && !self.has_logged_error {

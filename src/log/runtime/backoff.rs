@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 const INITIAL_DELAY: Duration = Duration::from_millis(20);
+const INITIAL_ELECTION_DELAY: Duration = Duration::from_millis(5);
 const MAX_DELAY: Duration = Duration::from_millis(250);
 
 /// Exponential backoff up to 250 ms (Kafka: `retry.backoff.ms` and `retry.backoff.max.ms`).
@@ -10,6 +11,8 @@ const MAX_DELAY: Duration = Duration::from_millis(250);
 pub(crate) struct Backoff {
     initial: Duration,
     delay: Duration,
+    /// Each delay grows by itself divided by this number.
+    growth_divisor: u32,
 }
 
 impl Backoff {
@@ -20,13 +23,18 @@ impl Backoff {
 
     /// Creates a backoff that starts at `initial`. If that exceeds the maximum delay, every delay equals `initial`.
     pub(crate) const fn starting_at(initial: Duration) -> Self {
-        Self { initial, delay: initial }
+        Self { initial, delay: initial, growth_divisor: 1 }
+    }
+
+    /// Creates a backoff for a new leader that is about to be ready. It adds at most 5 ms and a quarter to the pause.
+    pub(crate) const fn after_election() -> Self {
+        Self { growth_divisor: 4, ..Self::starting_at(INITIAL_ELECTION_DELAY) }
     }
 
     /// Returns the time to wait before the next retry.
     pub(crate) fn next_delay(&mut self) -> Duration {
         let delay = self.delay;
-        self.delay = delay.saturating_mul(2).min(MAX_DELAY).max(self.initial);
+        self.delay = delay.saturating_add(delay / self.growth_divisor).min(MAX_DELAY).max(self.initial);
         delay
     }
 

@@ -109,3 +109,21 @@ fn graceful_stop_pauses_writes_briefly() {
     assert_pause(other_voter, TestCluster::stop, SECOND / 5);
     assert_pause(TestCluster::controller, TestCluster::stop, SECOND / 5);
 }
+
+#[test]
+fn writes_resume_soon_after_a_late_leader_learns_of_its_election() {
+    for delay in [20, 110, 170].map(Duration::from_millis) {
+        let cluster = TestCluster::new(4);
+        cluster.create_topic("t", TopicConfig::new().replication_factor(3));
+        let leader = cluster.leader("t", 0);
+        let followers = cluster.followers("t", 0);
+        let producer = cluster.log(followers[1]).producer().open().unwrap();
+        producer.send("t", Record::new("a")).unwrap().wait().unwrap();
+        let stopped_at = cluster.now();
+        cluster.clog(0, followers[0], delay);
+        cluster.stop(leader);
+        producer.send("t", Record::new("b")).unwrap().wait().unwrap();
+        let pause = cluster.now().since(stopped_at);
+        assert!(pause <= delay * 5 / 4 + Duration::from_millis(25), "paused for {pause:?} with a delay of {delay:?}");
+    }
+}
