@@ -15,7 +15,7 @@
 //! | [`MetadataCache`] | the committed cluster metadata, without partition handles |
 //! | [`LocalTopics`] | the route to each partition: its leader and any local replica |
 //! | [`Peers`] | in a cluster, requests to and from other nodes |
-//! | [`LogManager`] | the log directory, checkpoints, the journal, the flush queue, the log cleaner and metrics |
+//! | [`LogManager`] | the log directory, checkpoints, the journal, flushes, writeback, the log cleaner and metrics |
 //! | `ReplicaManager` | in a cluster, the roles of the local replicas, fetch sessions and ISR changes |
 //! | [`ControllerClient`] | the controller and applying its metadata: `StandaloneController` or `ClusterMember` |
 //! | [`ReadService`] | offset lookups and statistics for the partitions that this node leads |
@@ -290,7 +290,11 @@ impl Node {
             coordinators: vec![Arc::downgrade(&self.groups) as _, Arc::downgrade(&self.transactions) as _],
             flush_queue: Arc::clone(self.log_manager.flush_queue()),
             network: self.peers().map(Peers::poller),
-            workers: vec![Arc::downgrade(&self.maintenance) as _, Arc::downgrade(self.log_manager.cleaner()) as _],
+            workers: vec![
+                Arc::downgrade(&self.maintenance) as _,
+                Arc::downgrade(self.log_manager.cleaner()) as _,
+                Arc::downgrade(self.log_manager.writeback()) as _,
+            ],
         })
     }
 

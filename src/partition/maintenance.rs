@@ -2,6 +2,7 @@
 //!
 //! A partition starts no threads, so its owner must call [`Partition::maintain`] regularly.
 
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::Partition;
@@ -10,6 +11,7 @@ use super::retention::cleanup_stall::CleanupStall;
 use super::retention::rules::{DeletedSegment, GroupProgress, RetentionPolicy};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
+use crate::segment::SegmentReader;
 use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
 use crate::types::{Offset, Timestamp};
 
@@ -202,6 +204,16 @@ impl Partition {
     /// checkpoint.
     pub(crate) fn snapshot_error(&self) -> Option<Error> {
         self.inner.dir.snapshot_error.lock().as_deref().cloned()
+    }
+
+    /// Returns the segments with new bytes that no sync is about to write to the disk.
+    pub(crate) fn segments_for_writeback(&self) -> Vec<Weak<SegmentReader>> {
+        if self.inner.settings.requires_sync() {
+            return Vec::new();
+        }
+        let view = self.inner.published.view();
+        let unsynced = view.segments.range(view.segment_index(self.synced_offset())..view.segments.len());
+        unsynced.filter(|segment| segment.needs_writeback()).map(Arc::downgrade).collect()
     }
 
     /// Returns the partition's current statistics.

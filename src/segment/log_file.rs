@@ -26,6 +26,9 @@ use crate::util::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 /// Chunk size for copying, zeroing or rewriting a range.
 const CHUNK_BYTES: u64 = 1 << 20;
+/// Writeback stops at a multiple of this size, which is the most that small appends make the page cache hold as one
+/// unit. The unit that receives appends thus stays dirty. A clean one could be evicted, and an append would reread it.
+const WRITEBACK_BYTES: u64 = 256 << 10;
 
 /// A `.log` file and the size up to which it can be read.
 #[derive(Debug)]
@@ -37,6 +40,8 @@ pub(super) struct LogFile {
     /// change while the segment is open.
     max_decompressed_bytes: AtomicUsize,
     size: AtomicU64,
+    /// The position from which [`Self::continue_writeback`] continues.
+    writeback_position: AtomicU64,
     /// See [`Self::mark_corrupt`].
     is_corrupt: AtomicBool,
 }
@@ -57,6 +62,7 @@ impl LogFile {
             config,
             max_decompressed_bytes,
             size: AtomicU64::new(size),
+            writeback_position: AtomicU64::new(size),
             is_corrupt: AtomicBool::new(false),
         }
     }
@@ -94,6 +100,20 @@ impl LogFile {
     /// Makes the first `size` bytes visible to readers.
     pub(super) fn publish_size(&self, size: u64) {
         self.size.store(size, Ordering::Release);
+    }
+
+    /// Returns the bytes that are ready for [`Self::continue_writeback`].
+    pub(super) fn writeback_range(&self) -> Option<Range<u64>> {
+        let start = self.writeback_position.load(Ordering::Relaxed);
+        let end = self.size() / WRITEBACK_BYTES * WRITEBACK_BYTES;
+        (start < end).then_some(start..end)
+    }
+
+    /// Starts to write the bytes that were appended since the last call to the disk.
+    pub(super) fn continue_writeback(&self) {
+        let Some(range) = self.writeback_range() else { return };
+        self.writeback_position.store(range.end, Ordering::Relaxed);
+        self.file().start_range_writeback(range);
     }
 
     pub(super) fn max_decompressed_bytes(&self) -> usize {

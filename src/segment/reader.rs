@@ -272,6 +272,15 @@ impl SegmentReader {
         self.log.files.log()
     }
 
+    pub(crate) fn needs_writeback(&self) -> bool {
+        self.log.writeback_range().is_some()
+    }
+
+    /// Starts to write the new bytes to the disk. This makes nothing durable, and can block.
+    pub(crate) fn continue_writeback(&self) {
+        self.log.continue_writeback();
+    }
+
     /// Opens the `.log` file again, for reads that use neither a memory map nor a cache.
     pub(crate) fn open_uncached(&self) -> std::io::Result<Arc<dyn StorageFile>> {
         let files = &self.log.files;

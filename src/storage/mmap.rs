@@ -225,14 +225,20 @@ impl AsRef<[u8]> for MmapLease<FileMap> {
     }
 }
 
-/// Starts to write the dirty pages of `file`, without waiting for them.
+/// Starts to write the dirty pages in a range of `file`, without waiting for them.
 #[cfg(target_os = "linux")]
-pub(super) fn start_writeback(file: &File) {
+pub(super) fn start_writeback(file: &File, range: Range<u64>) {
     use std::os::fd::AsRawFd;
 
+    // A length of 0 would stand for the rest of the file.
+    if range.is_empty() {
+        return;
+    }
+    let position = range.start.cast_signed();
+    let len = (range.end - range.start).cast_signed();
     // No `SYNC_FILE_RANGE_WAIT_*` flag is set, so the next sync still reports any writeback error.
     // SAFETY: the call takes no pointers, and `file` keeps the descriptor open.
-    let _ = unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
+    let _ = unsafe { libc::sync_file_range(file.as_raw_fd(), position, len, libc::SYNC_FILE_RANGE_WRITE) };
 }
 
 /// Wraps a lease in `Bytes` without copying. On Linux, returns `None` if any of its pages is not in memory, because

@@ -388,6 +388,14 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
     /// [`sync`](Self::sync) must report any failure. The default does nothing.
     fn start_writeback(&self) {}
 
+    /// Like [`start_writeback`](Self::start_writeback), for a range that is not expected to change again.
+    ///
+    /// A log calls this steadily for segments that it does not sync. The call may block, but should not delay writes
+    /// after the range. The default calls `start_writeback`.
+    fn start_range_writeback(&self, _range: Range<u64>) {
+        self.start_writeback();
+    }
+
     /// Returns the file length in bytes. This includes preallocated zeros, so it does not indicate where the log data
     /// ends.
     ///

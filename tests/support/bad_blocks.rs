@@ -238,6 +238,10 @@ impl StorageFile for File {
         self.inner.start_writeback();
     }
 
+    fn start_range_writeback(&self, range: Range<u64>) {
+        self.inner.start_range_writeback(range);
+    }
+
     fn len(&self) -> io::Result<u64> {
         self.inner.len()
     }

@@ -19,6 +19,8 @@ pub enum HookPoint {
     BeforeCreate,
     /// Before a hard link is created. The hook receives the path of the new link.
     BeforeLink,
+    /// Before a file is removed. The hook receives its current path.
+    BeforeRemove,
     /// Before a file is read.
     BeforeRead,
     /// Before a file is written.
@@ -42,11 +44,12 @@ pub struct Frozen {
 pub struct HookedStorage {
     inner: Arc<dyn Storage>,
     hooks: Arc<Mutex<BTreeMap<HookPoint, Hook>>>,
+    writebacks: Arc<Mutex<Vec<Range<u64>>>>,
 }
 
 impl HookedStorage {
     pub fn new(inner: Arc<dyn Storage>) -> Self {
-        Self { inner, hooks: Arc::default() }
+        Self { inner, hooks: Arc::default(), writebacks: Arc::default() }
     }
 
     pub fn shared(&self) -> Arc<dyn Storage> {
@@ -83,6 +86,11 @@ impl HookedStorage {
             });
         }
         Frozen { _sender: sender }
+    }
+
+    /// Returns the ranges of any files whose writeback was started since the last call.
+    pub fn take_writebacks(&self) -> Vec<Range<u64>> {
+        std::mem::take(&mut self.writebacks.lock().unwrap())
     }
 
     pub fn clear_hooks(&self) {
@@ -131,6 +139,7 @@ impl Storage for HookedStorage {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
+        self.run_hook(HookPoint::BeforeRemove, path)?;
         self.inner.remove(path)
     }
 
@@ -234,6 +243,11 @@ impl StorageFile for HookedFile {
         self.storage.run_hook(HookPoint::BeforeSync, &self.path)?;
         self.inner.sync()?;
         self.storage.run_hook(HookPoint::AfterSync, &self.path)
+    }
+
+    fn start_range_writeback(&self, range: Range<u64>) {
+        self.storage.writebacks.lock().unwrap().push(range.clone());
+        self.inner.start_range_writeback(range);
     }
 
     fn len(&self) -> io::Result<u64> {

@@ -263,6 +263,10 @@ impl StorageFile for MonitoredFile {
         self.inner.start_writeback();
     }
 
+    fn start_range_writeback(&self, range: Range<u64>) {
+        self.inner.start_range_writeback(range);
+    }
+
     fn release_range(&self, range: Range<u64>) {
         self.inner.release_range(range);
     }

@@ -431,6 +431,10 @@ impl StorageFile for ReservingFile {
         self.inner.start_writeback();
     }
 
+    fn start_range_writeback(&self, range: Range<u64>) {
+        self.inner.start_range_writeback(range);
+    }
+
     fn release_range(&self, range: Range<u64>) {
         self.inner.release_range(range);
     }

@@ -23,6 +23,7 @@ use super::log_cleaner::LogCleaner;
 use super::log_dir::{LogDir, METADATA_DIR};
 use super::metrics::LogMetrics;
 use super::space_reclaimer::SpaceReclaimer;
+use super::writeback::Writeback;
 use crate::config::{CleanerConfig, CorruptionPolicy, DiskQuota, JournalConfig, PartitionConfig};
 use crate::error::{CloseReason, Error, LogDirProblem, Result};
 use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, TopicImage, is_internal};
@@ -58,6 +59,7 @@ pub(crate) struct LogManager {
     needs_recovery: AtomicBool,
     topics: Arc<LocalTopics>,
     flush_queue: Arc<FlushQueue>,
+    writeback: Arc<Writeback>,
     journal: Arc<Journal>,
     /// The error from replaying the journal at startup. If it is set, the journal stays disabled.
     replay_error: OnceLock<Error>,
@@ -104,6 +106,7 @@ impl LogManager {
         let LogManagerOptions { cleaner, corruption_policy, journal, quota, reserve, .. } = options;
         let topics = Arc::new(LocalTopics::new(Arc::clone(&env), Arc::clone(&scheduler)));
         let flush_queue = Arc::new(FlushQueue::new());
+        let writeback = Arc::new(Writeback::new(Arc::clone(&topics), env.clock().monotonic()));
         let journal = Arc::new_cyclic(|weak| {
             let requester = flush_queue.checkpoint_requester(Weak::clone(weak));
             Journal::new(Arc::clone(&log_dir.storage), &log_dir.directory, journal, env.next_seed(), requester)
@@ -125,6 +128,7 @@ impl LogManager {
             needs_recovery: AtomicBool::new(false),
             topics,
             flush_queue,
+            writeback,
             journal,
             replay_error: OnceLock::new(),
             cleaner,
@@ -165,6 +169,10 @@ impl LogManager {
 
     pub(crate) const fn flush_queue(&self) -> &Arc<FlushQueue> {
         &self.flush_queue
+    }
+
+    pub(crate) const fn writeback(&self) -> &Arc<Writeback> {
+        &self.writeback
     }
 
     pub(crate) const fn cleaner(&self) -> &Arc<LogCleaner> {

@@ -25,3 +25,4 @@ pub(crate) mod store_checks;
 #[cfg(feature = "tiering")]
 mod tier_gauges;
 pub(crate) mod topic_import;
+pub(crate) mod writeback;

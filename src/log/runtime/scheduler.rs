@@ -3,6 +3,7 @@
 //! | Thread | Woken by | Work |
 //! |---|---|---|
 //! | flush (2) | a partition with unsynced data | syncs appends that no caller waits for |
+//! | writeback | a fixed interval | starts to write unsynced segments to the disk |
 //! | timer | a deadline or [`Scheduler::wake`] | runs scheduled tasks, the coordinators and the [`Executor`] |
 //! | cleaner | its backoff or throttle expiring, or the coordinators | compaction |
 //! | maintenance | a fixed interval | reconciliation, retention, checkpoints, metrics |

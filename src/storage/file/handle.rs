@@ -97,6 +97,10 @@ pub(super) struct FileHandle {
     methods: AccessMethods,
     /// Whether the file was writable when it was last opened.
     is_writable: AtomicBool,
+    /// Whether another thread writes the file back as it grows. Appends then leave the allocation of blocks to that
+    /// thread, because it can wait for the disk.
+    #[cfg(target_os = "linux")]
+    has_steady_writeback: AtomicBool,
     /// The value of the pool's logical clock when the file was last used.
     last_used: AtomicU64,
     /// The [`coarse_monotonic`] time from which a write checks the path again. A sync resets it to 0.
@@ -228,6 +232,8 @@ impl FileHandle {
             capacity,
             methods: AccessMethods { maps_reads, ..methods },
             is_writable: AtomicBool::new(is_writable),
+            #[cfg(target_os = "linux")]
+            has_steady_writeback: AtomicBool::new(false),
             last_used: AtomicU64::new(pool.current_tick()),
             next_path_check: AtomicU64::new(coarse_monotonic().after(PATH_CHECK_INTERVAL).0),
             changes: AtomicU64::new(0),
@@ -688,7 +694,7 @@ impl StorageFile for FileHandle {
         // Extending a truncated file would hide the truncation from the write.
         self.check_path_if_due(&writer).ok()?;
         #[cfg(target_os = "linux")]
-        if self.methods.preallocates {
+        if self.methods.preallocates && !self.has_steady_writeback.load(Ordering::Relaxed) {
             writer.allocate_blocks(target_len);
         }
         writer.append_zeros(target_len).ok()?;
@@ -800,7 +806,14 @@ impl StorageFile for FileHandle {
     fn start_writeback(&self) {
         // A closed file has no unsynced bytes.
         let Some(file) = self.file.read().clone() else { return };
-        crate::storage::mmap::start_writeback(&file);
+        crate::storage::mmap::start_writeback(&file, 0..self.mmap_slot.length());
+    }
+
+    #[cfg(target_os = "linux")]
+    fn start_range_writeback(&self, range: Range<u64>) {
+        self.has_steady_writeback.store(true, Ordering::Relaxed);
+        let Some(file) = self.file.read().clone() else { return };
+        crate::storage::mmap::start_writeback(&file, range);
     }
 
     fn len(&self) -> io::Result<u64> {

@@ -13,3 +13,4 @@ mod removed_files;
 #[cfg(target_os = "linux")]
 mod unreadable_pages;
 mod windows_rules;
+mod writeback;
