@@ -10,6 +10,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::error::{DataError, Error, Result};
 use crate::storage::Storage;
@@ -70,7 +71,7 @@ pub(crate) struct OffsetCheckpoints {
     /// Whether the previous process shut the log down cleanly.
     pub(crate) clean_shutdown: bool,
     /// Indexed by [`CheckpointKind`], in the order of its variants.
-    by_kind: [Mutex<CheckpointState>; 4],
+    by_kind: [CheckpointState; 4],
     /// Partitions whose directory this process started to create but has not finished.
     creating: Mutex<SortedSet<TopicPartition>>,
     /// The replicas that have been opened since the log started. `clean_shutdown` no longer applies to them.
@@ -81,9 +82,20 @@ pub(crate) struct OffsetCheckpoints {
 
 #[derive(Debug, Default)]
 struct CheckpointState {
-    entries: SortedMap<TopicPartition, Offset>,
-    /// Whether the entries may differ from the file.
-    is_dirty: bool,
+    entries: Mutex<SortedMap<TopicPartition, Offset>>,
+    /// Whether the entries may differ from the file, apart from those of a `write` in progress. It changes only under
+    /// the lock. Reading it needs none, so that a roll does not wait for another partition's `write`.
+    is_dirty: AtomicBool,
+}
+
+impl CheckpointState {
+    fn is_dirty(&self) -> bool {
+        self.is_dirty.load(Ordering::Acquire)
+    }
+
+    fn set_dirty(&self, is_dirty: bool) {
+        self.is_dirty.store(is_dirty, Ordering::Release);
+    }
 }
 
 impl OffsetCheckpoints {
@@ -95,7 +107,7 @@ impl OffsetCheckpoints {
         let log_start = read(CheckpointKind::LogStart);
         let high_watermark = read(CheckpointKind::HighWatermark);
         let cleaner = read(CheckpointKind::Cleaner);
-        let by_kind = [recovery_point?, log_start?, high_watermark?, cleaner?].map(Mutex::new);
+        let by_kind = [recovery_point?, log_start?, high_watermark?, cleaner?];
         Ok(Self {
             storage,
             directory: directory.to_owned(),
@@ -168,47 +180,47 @@ impl OffsetCheckpoints {
 
     /// Durably adds a recovery point of zero for each of `partitions` that has none.
     pub(crate) fn add_partitions<'a>(&self, partitions: impl Iterator<Item = &'a TopicPartition>) -> Result<()> {
-        let mut state = self.state(CheckpointKind::RecoveryPoint).lock();
-        let count = state.entries.len();
+        let mut entries = self.state(CheckpointKind::RecoveryPoint).entries.lock();
+        let count = entries.len();
         for partition in partitions {
-            state.entries.entry(partition.clone()).or_default();
+            entries.entry(partition.clone()).or_default();
         }
-        if state.entries.len() > count {
-            self.write_file(CheckpointKind::RecoveryPoint, &mut state)?;
+        if entries.len() > count {
+            self.write_file(CheckpointKind::RecoveryPoint, &entries)?;
         }
         Ok(())
     }
 
-    fn state(&self, kind: CheckpointKind) -> &Mutex<CheckpointState> {
+    fn state(&self, kind: CheckpointKind) -> &CheckpointState {
         &self.by_kind[kind as usize]
     }
 
     pub(crate) fn get(&self, kind: CheckpointKind, partition: &TopicPartition) -> Option<Offset> {
-        self.state(kind).lock().entries.get(partition).copied()
+        self.state(kind).entries.lock().get(partition).copied()
     }
 
     /// Sets an entry in memory. The next write of the file persists it.
     pub(crate) fn stage(&self, kind: CheckpointKind, partition: &TopicPartition, offset: Offset) {
-        let mut state = self.state(kind).lock();
-        if state.entries.get(partition) != Some(&offset) {
-            state.entries.insert(partition.clone(), offset);
-            state.is_dirty = true;
+        let mut entries = self.state(kind).entries.lock();
+        if entries.get(partition) != Some(&offset) {
+            entries.insert(partition.clone(), offset);
+            self.state(kind).set_dirty(true);
         }
     }
 
     /// Sets an entry and writes the file. On error the entry remains set in memory, and may or may not be on disk. The
     /// exception is a log start offset that cannot be written because the disk is full: its previous entry is restored.
     pub(crate) fn write(&self, kind: CheckpointKind, partition: &TopicPartition, offset: Offset) -> Result<()> {
-        let mut state = self.state(kind).lock();
-        if state.entries.get(partition) == Some(&offset) && !state.is_dirty {
+        let mut entries = self.state(kind).entries.lock();
+        if entries.get(partition) == Some(&offset) && !self.state(kind).is_dirty() {
             return Ok(());
         }
-        let previous = state.entries.insert(partition.clone(), offset);
-        let result = self.write_file(kind, &mut state);
+        let previous = entries.insert(partition.clone(), offset);
+        let result = self.write_file(kind, &entries);
         if kind == CheckpointKind::LogStart && result.as_ref().is_err_and(lacked_space) {
             match previous {
-                Some(previous) => state.entries.insert(partition.clone(), previous),
-                None => state.entries.remove(partition),
+                Some(previous) => entries.insert(partition.clone(), previous),
+                None => entries.remove(partition),
             };
         }
         result
@@ -220,10 +232,10 @@ impl OffsetCheckpoints {
         self.closed_uncleanly.lock().remove(partition);
         self.creating.lock().remove(partition);
         for kind in CheckpointKind::ALL {
-            let mut state = self.state(kind).lock();
-            let removed = state.entries.remove(partition);
+            let mut entries = self.state(kind).entries.lock();
+            let removed = entries.remove(partition);
             if removed.is_some() {
-                state.is_dirty = true;
+                self.state(kind).set_dirty(true);
             }
         }
     }
@@ -231,10 +243,12 @@ impl OffsetCheckpoints {
     /// Removes the entries of all partitions that do not satisfy `filter`, in memory.
     pub(crate) fn retain(&self, filter: &dyn Fn(&TopicPartition) -> bool) {
         for kind in CheckpointKind::ALL {
-            let mut state = self.state(kind).lock();
-            let count = state.entries.len();
-            state.entries.retain(|partition, _| filter(partition));
-            state.is_dirty |= state.entries.len() < count;
+            let mut entries = self.state(kind).entries.lock();
+            let count = entries.len();
+            entries.retain(|partition, _| filter(partition));
+            if entries.len() < count {
+                self.state(kind).set_dirty(true);
+            }
         }
     }
 
@@ -248,23 +262,26 @@ impl OffsetCheckpoints {
 
     /// Writes one file if it has unsaved changes.
     pub(crate) fn save_file(&self, kind: CheckpointKind) -> Result<()> {
-        let mut state = self.state(kind).lock();
-        if state.is_dirty {
-            self.write_file(kind, &mut state)?;
+        if !self.state(kind).is_dirty() {
+            return Ok(());
+        }
+        let entries = self.state(kind).entries.lock();
+        if self.state(kind).is_dirty() {
+            self.write_file(kind, &entries)?;
         }
         Ok(())
     }
 
-    fn write_file(&self, kind: CheckpointKind, state: &mut CheckpointState) -> Result<()> {
-        state.is_dirty = true;
-        let bytes = line_checksum::add(&OffsetCheckpoint::render(&state.entries));
-        write_atomically(&*self.storage, &self.directory.join(kind.file_name()), &bytes)?;
-        state.is_dirty = false;
-        Ok(())
+    /// The caller holds the lock of `entries`.
+    fn write_file(&self, kind: CheckpointKind, entries: &SortedMap<TopicPartition, Offset>) -> Result<()> {
+        let bytes = line_checksum::add(&OffsetCheckpoint::render(entries));
+        let result = write_atomically(&*self.storage, &self.directory.join(kind.file_name()), &bytes);
+        self.state(kind).set_dirty(result.is_err());
+        result
     }
 }
 
 fn read_state(storage: &dyn Storage, kind: CheckpointKind, path: &Path) -> Result<CheckpointState> {
     let entries = kind.read(storage, path)?.unwrap_or_default();
-    Ok(CheckpointState { entries, is_dirty: false })
+    Ok(CheckpointState { entries: Mutex::new(entries), is_dirty: AtomicBool::new(false) })
 }

@@ -420,7 +420,10 @@ impl PartitionRetention {
         let deletion = writer.prepare_deletion(self.count_unchanged(planned).min(sealed_count), start)?;
         drop(writer);
         self.persist_deletion(&deletion, previous_start)?;
+        // Freeing a file is slow, so keep the segments until the writer lock is released.
+        let previous_view = self.published.view();
         self.writer.lock().complete_deletion(&deletion);
+        drop(previous_view);
         Ok(())
     }
 

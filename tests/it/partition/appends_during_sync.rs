@@ -1,12 +1,14 @@
-//! Appends that arrive while a roll or a deletion waits for an fsync.
+//! Appends that arrive while a roll or a deletion waits for the disk.
 
 use std::sync::mpsc;
 
 use taffrail::storage::MemoryStorage;
-use taffrail::{BatchBuilder, Offset, Partition, ReadOptions, Record};
+use taffrail::{
+    BatchBuilder, ClusterConfig, InProcessNetwork, Log, NodeId, Offset, Partition, ReadOptions, Record, TopicConfig,
+};
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
-use crate::support::wait_until;
+use crate::support::{WATCHDOG, wait_until};
 
 fn append(partition: &Partition) {
     let mut batch = BatchBuilder::new();
@@ -50,4 +52,45 @@ fn records_appended_during_a_deletion_are_kept() {
             assert_eq!(partition.read(Offset(3), ReadOptions::default()).unwrap().records().count(), 1, "{file}");
         }
     }
+}
+
+#[test]
+fn append_does_not_wait_for_the_removal_of_a_segment() {
+    let storage = HookedStorage::new(MemoryStorage::new(1).shared());
+    let partition = Partition::builder("t-0").storage(storage.shared()).open().unwrap();
+    append(&partition);
+    let mut pending = Some(partition.clone());
+    storage.set_non_reentrant_hook(HookPoint::BeforeRemove, move |path| {
+        if let Some(partition) = pending.take_if(|_| path.to_string_lossy().contains(".log.")) {
+            let handle = std::thread::spawn(move || append(&partition));
+            wait_until("the append", || handle.is_finished());
+        }
+    });
+    partition.delete_records(None).unwrap();
+    assert_eq!(partition.log_end_offset(), Offset(2));
+}
+
+#[test]
+fn roll_of_a_replica_does_not_wait_for_the_checkpoint_of_another() {
+    let storage = HookedStorage::new(MemoryStorage::new(1).shared());
+    let config = ClusterConfig::new("cluster", [NodeId(1)]);
+    let builder = || Log::builder("/log").storage(storage.shared());
+    builder().format(NodeId(1), &config).unwrap();
+    let log = builder().cluster(NodeId(1), config, InProcessNetwork::new().join(NodeId(1))).open().unwrap();
+    log.cluster().unwrap().wait_for_nodes(1, WATCHDOG).unwrap();
+    log.create_topic("t", TopicConfig::new().partitions(2).replication_factor(1)).unwrap();
+    let producer = log.producer().open().unwrap();
+    let [trimmed, rolled] = [0, 1].map(|index| {
+        producer.send("t", Record::new("value").partition(index)).unwrap().wait().unwrap();
+        log.partition(("t", index)).unwrap()
+    });
+    let mut pending = Some(rolled.clone());
+    storage.set_non_reentrant_hook(HookPoint::BeforeSync, move |path| {
+        if let Some(partition) = pending.take_if(|_| path.to_string_lossy().contains("log-start-offset-checkpoint")) {
+            let handle = std::thread::spawn(move || partition.roll().unwrap());
+            wait_until("the roll", || handle.is_finished());
+        }
+    });
+    trimmed.delete_records(None).unwrap();
+    assert_eq!(rolled.stats().segments, 2);
 }
