@@ -514,6 +514,9 @@ impl Log {
     /// Existing handles to its partitions return [`Error::Closed`] afterwards. Records that were already fetched stay
     /// valid until they are dropped. In a cluster, other nodes delete their replicas when they learn of the change.
     ///
+    /// The deletion is durable when this returns, but the files are removed in the background, unless background
+    /// threads are disabled. Closing the log and creating a topic with the same name both wait for that.
+    ///
     /// # Errors
     ///
     /// - [`Error::UnknownTopic`] if the topic does not exist.

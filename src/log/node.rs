@@ -347,8 +347,9 @@ impl Node {
         if let Some(peers) = self.peers() {
             peers.shut_down();
         }
-        if let Some(member) = self.controller.cluster() {
-            member.close(reason);
+        match self.controller.mode() {
+            ControllerMode::Standalone(controller) => controller.close(),
+            ControllerMode::Cluster(member) => member.close(reason),
         }
         // Wait for any running admin operation. Later ones fail because the node is marked as closed.
         let result = self.controller.exclusively(&|| self.log_manager.close(reason));

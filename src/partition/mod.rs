@@ -459,11 +459,14 @@ impl Components {
         if self.health.status() == Status::Closed {
             return Ok(());
         }
+        // The records of a deleted topic are synced only if an acknowledgement waits for that.
+        let is_discarded = reason == CloseReason::TopicDeleted && !self.flusher.needs_flush();
         let result = match self.health.check_open() {
+            Ok(()) if is_discarded => writer.discard(),
             Ok(()) => writer.shut_down(),
             Err(error) => Err(error),
         };
-        if result.is_ok() {
+        if result.is_ok() && !is_discarded {
             timestamp_cache::save(&self.dir, &self.published.view().segments);
             #[cfg(feature = "tiering")]
             if let Err(error) = self.dir.tier.save_tiered_offset() {

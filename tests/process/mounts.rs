@@ -10,6 +10,7 @@ use taffrail::{Log, TopicConfig};
 use crate::mapped_writes;
 use crate::support::child;
 use crate::support::on_disk::{assert_locked, names, open_partition, open_with_topic, send, values};
+use crate::support::wait_until;
 
 /// Runs `body` with a temporary directory, in a process whose mounts end with it.
 fn with_private_mounts(body: impl FnOnce(&Path)) {
@@ -80,7 +81,7 @@ fn topic_on_a_mount_point_can_be_recreated_and_fails_when_unmounted() {
         log.create_topic("t", TopicConfig::new()).unwrap();
         send(&log, "old").unwrap();
         log.delete_topic("t").unwrap();
-        assert!(names(&directory).is_empty());
+        wait_until("the files are removed", || names(&directory).is_empty());
         log.create_topic("t", TopicConfig::new()).unwrap();
         send(&log, "new").unwrap();
         assert_eq!(values(&log), ["new"]);

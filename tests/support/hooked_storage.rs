@@ -250,6 +250,10 @@ impl StorageFile for HookedFile {
         self.inner.start_range_writeback(range);
     }
 
+    fn release(&self) {
+        self.inner.release();
+    }
+
     fn len(&self) -> io::Result<u64> {
         self.inner.len()
     }

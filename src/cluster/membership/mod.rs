@@ -521,7 +521,7 @@ impl Membership for ClusterMember {
     }
 
     fn close(&self, reason: CloseReason) {
-        self.publisher.with_loader(|loader| loader.close_withheld(reason, |_| true));
+        self.publisher.close(reason);
     }
 }
 

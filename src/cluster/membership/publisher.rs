@@ -17,7 +17,7 @@ use super::connection::ControllerConnection;
 use super::replica_loader::ReplicaLoader;
 use crate::clock::MonotonicTime;
 use crate::cluster::disk_monitor::DiskMonitor;
-use crate::error::{Error, Result};
+use crate::error::{CloseReason, Error, Result};
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::state_machine::{MetadataImage, ReplicaCondition, ReplicaReport};
@@ -129,6 +129,10 @@ impl MetadataPublisher {
     /// Runs `operation` while no image is being applied.
     pub(super) fn with_loader<T>(&self, operation: impl FnOnce(&mut ReplicaLoader) -> T) -> T {
         operation(&mut self.loader.lock())
+    }
+
+    pub(super) fn close(&self, reason: CloseReason) {
+        self.with_loader(|loader| loader.close(&self.cache.image(), reason));
     }
 
     /// Reports replicas that may have lost data. Returns a metadata version that reflects the reports.

@@ -30,7 +30,7 @@ use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, Replica
 use crate::log::replica::Replica;
 use crate::log::runtime::environment::Environment;
 use crate::partition::Partition;
-use crate::types::{NodeId, Offset};
+use crate::types::{NodeId, Offset, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::{sync, trace};
 
@@ -44,6 +44,8 @@ pub(super) struct ReplicaLoader {
     withheld: SortedMap<PartitionId, Withheld>,
     /// Whether directories of deleted topics or removed replicas may exist.
     has_strays: bool,
+    /// The deleted topics whose files were last seen being removed in the background. They are strays after that.
+    removals: SortedSet<TopicId>,
     /// Whether some partition may not have its topic's configuration.
     has_stale_config: bool,
     /// Whether the position of the latest image has yet to be written to `node.taffrail`.
@@ -74,6 +76,7 @@ impl ReplicaLoader {
             node_epoch: None,
             withheld,
             has_strays: true,
+            removals: SortedSet::new(),
             has_stale_config: false,
             has_stale_position: false,
         }
@@ -143,7 +146,8 @@ impl ReplicaLoader {
     pub(super) fn needs_retry(&self) -> bool {
         let has_stale_state =
             self.has_stale_position || self.state.may_have_lost_data || !self.state.incomplete.is_empty();
-        self.has_strays || self.has_stale_config || has_stale_state || !self.withheld.is_empty()
+        let has_obsolete_files = self.has_strays || !self.removals.is_empty();
+        has_obsolete_files || self.has_stale_config || has_stale_state || !self.withheld.is_empty()
     }
 
     /// Applies and publishes `image`, skipping unchanged topics. `recorded` lists the replica reports that the
@@ -218,8 +222,17 @@ impl ReplicaLoader {
         self.replicas.apply_image(image, None);
     }
 
+    /// Closes the withheld replicas, and finishes the deletions that are in progress. `image` was applied last.
+    pub(super) fn close(&mut self, image: &MetadataImage, reason: CloseReason) {
+        self.close_withheld(reason, |_| true);
+        self.log_manager.removals().wait_for_all();
+        if !self.removals.is_empty() && self.env.failure().is_none() {
+            self.remove_strays(image);
+        }
+    }
+
     /// Closes the withheld replicas that `select` returns `true` for.
-    pub(super) fn close_withheld(&mut self, reason: CloseReason, select: impl Fn(&PartitionId) -> bool) {
+    fn close_withheld(&mut self, reason: CloseReason, select: impl Fn(&PartitionId) -> bool) {
         self.withheld.retain(|id, replica| {
             if !select(id) {
                 return true;
@@ -351,9 +364,12 @@ impl ReplicaLoader {
             }
         }
         self.close_withheld(CloseReason::ReplicaRemoved, |id| withheld.contains(id));
+        let removals = self.log_manager.removals_in_progress(image);
+        self.has_strays |= self.removals.iter().any(|id| !removals.contains(id));
+        self.removals = removals;
         if self.has_strays || !withheld.is_empty() {
             let result = self.log_manager.remove_strays(image, &|id, name| {
-                let Some(topic) = image.topic_by_id(id) else { return true };
+                let Some(topic) = image.topic_by_id(id) else { return !self.removals.contains(&id) };
                 topic.name == name.topic && self.is_unassigned(image, (id, name.partition))
             });
             self.has_strays = result.is_err();

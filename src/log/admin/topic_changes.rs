@@ -63,6 +63,7 @@ impl Admin<'_> {
             _ => 0,
         };
         if current_count == 0 {
+            failures.extend(guard.finish_deletion(topic));
             self.groups.delete_offsets_for_topic(topic)?;
         }
         if current_count < total

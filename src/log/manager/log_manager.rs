@@ -22,6 +22,7 @@ use super::local_topics::{LocalTopics, Route, Topic, Topics};
 use super::log_cleaner::LogCleaner;
 use super::log_dir::{LogDir, METADATA_DIR};
 use super::metrics::LogMetrics;
+use super::removal_queue::RemovalQueue;
 use super::space_reclaimer::SpaceReclaimer;
 use super::writeback::Writeback;
 use crate::config::{CleanerConfig, CorruptionPolicy, DiskQuota, JournalConfig, PartitionConfig};
@@ -37,7 +38,7 @@ use crate::storage::checkpoint::skip_if_disk_full;
 use crate::storage::directory::file_exists;
 use crate::storage::directory_names::DirectoryNames;
 use crate::types::{Offset, TopicId, TopicPartition};
-use crate::util::collections::SortedMap;
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::trace;
 
 /// The error for each topic whose partitions could not be updated to match the metadata, by topic name.
@@ -68,6 +69,7 @@ pub(crate) struct LogManager {
     quota: Option<Arc<QuotaUsage>>,
     reserve: Arc<DiskReserve>,
     reclaimer: Arc<SpaceReclaimer>,
+    removals: Arc<RemovalQueue>,
     metrics: LogMetrics,
     #[cfg(feature = "tiering")]
     tier: Option<Arc<CatalogGate>>,
@@ -114,7 +116,14 @@ impl LogManager {
         let cleaner = Arc::new(LogCleaner::new(Arc::clone(&env), Arc::clone(&topics), cleaner));
         let metrics = LogMetrics::new(Arc::clone(&topics));
         let quota = quota.map(|quota| Arc::new(QuotaUsage::new(quota)));
-        let reclaimer = SpaceReclaimer::new(Arc::clone(&env), Arc::clone(&topics), quota.clone(), Arc::clone(&reserve));
+        let removals = Arc::new(RemovalQueue::new());
+        let reclaimer = SpaceReclaimer::new(
+            Arc::clone(&env),
+            Arc::clone(&topics),
+            quota.clone(),
+            Arc::clone(&reserve),
+            Arc::clone(&removals),
+        );
         #[cfg(feature = "tiering")]
         if let Some(partition) = &metadata_partition {
             partition.set_disk_full_handler(Arc::downgrade(reclaimer.evictor()) as _);
@@ -136,6 +145,7 @@ impl LogManager {
             quota,
             reserve,
             reclaimer: Arc::new(reclaimer),
+            removals,
             metrics,
             #[cfg(feature = "tiering")]
             downloader: options.tier.as_ref().map(|tier| Downloader::new(&tier.remote)),
@@ -185,6 +195,10 @@ impl LogManager {
 
     pub(crate) fn reserve(&self) -> &DiskReserve {
         &self.reserve
+    }
+
+    pub(crate) fn removals(&self) -> &RemovalQueue {
+        &self.removals
     }
 
     pub(crate) fn reclaimer(&self) -> &SpaceReclaimer {
@@ -303,8 +317,8 @@ impl LogManager {
         }
     }
 
-    /// Stops publishing a deleted topic and closes its partitions.
-    pub(crate) fn close_topic(&self, name: &str, id: TopicId) {
+    /// Stops publishing a deleted topic, closes its partitions, and starts to remove their files in the background.
+    pub(crate) fn close_topic(self: &Arc<Self>, name: &str, id: TopicId) {
         self.topics.forget_unavailable(id);
         let mut topics = Topics::clone(&self.topics.snapshot());
         let is_published = topics.get(name).is_some_and(|topic| topic.id == id);
@@ -313,15 +327,53 @@ impl LogManager {
         }
         let Some(topic) = topics.remove(name) else { return };
         self.metrics.publish_topic_deletion(&topic, topics);
-        for partition in topic.local_partitions() {
-            // Errors do not matter, because the files are about to be deleted.
-            let _ = partition.close_with_reason(CloseReason::TopicDeleted);
+        let partitions: Vec<_> = topic.local_partitions().collect();
+        // Errors do not matter, because the files are about to be deleted.
+        self.scheduler.parallel_map(&partitions, |partition| partition.close_with_reason(CloseReason::TopicDeleted));
+        if self.scheduler.has_background_threads() && self.env.check_open().is_ok() {
+            self.start_removal(&topic);
         }
     }
 
-    /// Closes the partitions of a deleted topic and durably removes their directories.
+    fn start_removal(self: &Arc<Self>, topic: &Topic) {
+        let needs_thread =
+            self.removals.add(topic.id, topic.local_partitions().map(|partition| partition.name().clone()));
+        if !needs_thread {
+            return;
+        }
+        let manager = Arc::clone(self);
+        let spawned = self.scheduler.spawn("taffrail-remove", move |_| manager.run_removals());
+        if spawned.is_err() {
+            // The caller's next step removes the files.
+            self.removals.clear();
+        }
+    }
+
+    fn run_removals(&self) {
+        self.removals.drain(|id, name| {
+            // The last step of the deletion tries again after an error, and reports it.
+            let _ = self.empty_deleted_partition(id, name);
+        });
+    }
+
+    fn empty_deleted_partition(&self, id: TopicId, name: &TopicPartition) -> Result<()> {
+        if self.log_dir.read_topic_id(name)? == Some(id) {
+            self.log_dir.empty_partition(name)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the deleted topics whose files are being removed in the background. First waits for those whose names
+    /// `image` has reused.
+    pub(crate) fn removals_in_progress(&self, image: &MetadataImage) -> SortedSet<TopicId> {
+        for topic in image.topics() {
+            self.removals.wait_for_topic(&topic.name);
+        }
+        self.removals.topics()
+    }
+
+    /// Durably removes the directories of a closed topic that is not among the [`Self::removals_in_progress`].
     pub(crate) fn remove_topic(&self, name: &str, id: TopicId, partitions: u32) -> Result<()> {
-        self.close_topic(name, id);
         let indexes: Vec<u32> = (0..partitions).collect();
         let results = self.scheduler.parallel_map(&indexes, |index| self.remove_partition(name, id, *index));
         for result in results {

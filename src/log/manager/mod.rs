@@ -16,6 +16,7 @@ pub(crate) mod maintenance;
 pub(crate) mod metrics;
 #[cfg(any(feature = "tiering", feature = "tools"))]
 pub(crate) mod new_log;
+pub(crate) mod removal_queue;
 pub(crate) mod retention;
 pub(crate) mod retention_loss;
 pub(crate) mod scrubber;

@@ -33,6 +33,7 @@ use super::disk_reserve::DiskReserve;
 use super::eviction::Evictor;
 use super::local_topics::LocalTopics;
 use super::metrics::report_compaction_metrics;
+use super::removal_queue::RemovalQueue;
 use crate::clock::ClockReading;
 use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::is_internal;
@@ -59,6 +60,7 @@ pub(crate) struct SpaceReclaimer {
     topics: Arc<LocalTopics>,
     quota: Option<Arc<QuotaUsage>>,
     reserve: Arc<DiskReserve>,
+    removals: Arc<RemovalQueue>,
     /// Whether an append has failed for lack of space since the last maintenance.
     has_failed_append: AtomicBool,
     /// The number of bytes that all passes have freed.
@@ -101,6 +103,7 @@ impl SpaceReclaimer {
         topics: Arc<LocalTopics>,
         quota: Option<Arc<QuotaUsage>>,
         reserve: Arc<DiskReserve>,
+        removals: Arc<RemovalQueue>,
     ) -> Self {
         Self {
             #[cfg(feature = "tiering")]
@@ -109,6 +112,7 @@ impl SpaceReclaimer {
             topics,
             quota,
             reserve,
+            removals,
             has_failed_append: AtomicBool::new(false),
             freed_bytes: AtomicU64::new(0),
             pass_lock: Mutex::new(()),
@@ -322,6 +326,10 @@ impl DiskFullHandler for SpaceReclaimer {
         // In a cluster, a pass would delay the executor's other tasks. The append is retried after the maintenance.
         if self.env.appends_on_executor() {
             return false;
+        }
+        let has_removed_files = self.removals.wait_for_all();
+        if has_removed_files {
+            return true;
         }
         let is_over_quota = matches!(error, Error::Io { source, .. } if source.kind() == io::ErrorKind::QuotaExceeded);
         let fits_quota = || is_over_quota && self.quota().is_some_and(|usage| usage.has_room_for(bytes));

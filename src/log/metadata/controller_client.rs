@@ -111,8 +111,8 @@ impl ControllerClient {
         race(by_followers, by_controller).await
     }
 
-    /// Updates a standalone log's partitions to match the metadata, if an earlier update failed, and reports the
-    /// controller's background errors. Does nothing in a cluster, where the [`Membership`] does both by itself.
+    /// Updates a standalone log's partitions to match the metadata, if an earlier update did not finish, and reports
+    /// the controller's background errors. Does nothing in a cluster, where the [`Membership`] does both by itself.
     pub(crate) fn reconcile(&self) {
         if let ControllerMode::Standalone(controller) = &self.mode
             && let Ok(mut admin) = controller.lock()
@@ -161,6 +161,6 @@ pub(crate) trait Membership: Any + Send + Sync {
     fn exclusively(&self, operation: &dyn Fn() -> Result<()>) -> Result<()>;
 
     /// Closes the withheld replicas, which are open but not yet allowed to lead or follow. The log manager closes
-    /// the others.
+    /// the others. Also finishes the deletions of topics that are in progress.
     fn close(&self, reason: CloseReason);
 }

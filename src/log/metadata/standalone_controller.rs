@@ -12,7 +12,7 @@ use std::sync::Arc;
 use super::cache::MetadataCache;
 use super::internal_topics::internal_topic_config;
 use super::quorum_controller::QuorumController;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::log::manager::log_manager::{LogManager, TopicErrors};
 use crate::log::manager::topic_import::{TopicImport, find_imports};
 use crate::log::metadata::state_machine::{Action, Command, MetadataImage, Reply, is_internal};
@@ -26,7 +26,7 @@ use crate::util::collections::SortedSet;
 use crate::util::sync::{self, Mutex, MutexGuard};
 use crate::util::trace;
 
-/// The metadata image that the local partitions match, or `None` if the last reconciliation failed.
+/// The metadata image that the local partitions match, or `None` if the last reconciliation did not finish.
 type ReconciledImage = Option<sync::Arc<MetadataImage>>;
 
 /// A controller that runs on the calling thread.
@@ -94,6 +94,15 @@ impl StandaloneController {
     /// Adds the failure of the latest metadata snapshot, if any, to the background errors.
     pub(crate) fn report_snapshot_error(&self) {
         self.controller.lock().report_snapshot_error(self.env.background_errors());
+    }
+
+    /// Finishes the pending deletions when the log closes. A failure is logged, and left to the next open.
+    pub(crate) fn close(&self) {
+        let _admin_guard = self.lock_even_if_closed();
+        self.log_manager.removals().wait_for_all();
+        if self.env.failure().is_none() {
+            self.remove_deleted_topics();
+        }
     }
 
     /// Acquires the admin lock. Fails if the node is closed.
@@ -206,7 +215,7 @@ impl StandaloneController {
             let next = actions.into_iter().find(|Action::DeleteTopicDirs { id, .. }| !attempted.contains(id));
             let Some(Action::DeleteTopicDirs { name, id, partitions }) = next else { break };
             attempted.insert(id);
-            if let Err(error) = self.finish_deletion(&name, id, partitions) {
+            if let Err(error) = self.continue_deletion(&name, id, partitions) {
                 trace::warn(self.env.directory(), || {
                     format!("failed to finish deleting topic {name}, will retry: {error}")
                 });
@@ -216,7 +225,13 @@ impl StandaloneController {
         failures
     }
 
-    fn finish_deletion(&self, name: &str, id: TopicId, partitions: u32) -> Result<()> {
+    /// Leaves the deletion pending while the files are being removed in the background.
+    fn continue_deletion(&self, name: &str, id: TopicId, partitions: u32) -> Result<()> {
+        self.log_manager.close_topic(name, id);
+        let in_progress = self.log_manager.removals_in_progress(&self.metadata.image());
+        if in_progress.contains(&id) {
+            return Ok(());
+        }
         self.log_manager.remove_topic(name, id, partitions)?;
         self.call(Command::CompleteDeletion { id })?;
         Ok(())
@@ -247,6 +262,12 @@ impl AdminGuard<'_> {
         }
     }
 
+    /// Finishes the deletion of an earlier topic with this name, if there is one.
+    pub(crate) fn finish_deletion(&mut self, topic: &str) -> TopicErrors {
+        self.controller.log_manager.removals().wait_for_topic(topic);
+        self.reconcile()
+    }
+
     /// Updates the local partitions unless they already match the metadata. Returns an error for each topic that could
     /// not be updated. The next call retries those topics.
     pub(crate) fn reconcile(&mut self) -> TopicErrors {
@@ -257,6 +278,12 @@ impl AdminGuard<'_> {
         let mut failures = self.controller.remove_deleted_topics();
         let image = metadata.image();
         log_manager.apply_image(&image, &mut failures);
+        if failures.values().any(Error::is_disk_full) {
+            let has_removed_files = log_manager.removals().wait_for_all();
+            if has_removed_files {
+                return self.reconcile();
+            }
+        }
         #[cfg(feature = "tiering")]
         if let Some(error) = failures.values().find(|error| error.is_disk_full()) {
             let has_evicted = log_manager.reclaimer().evictor().free_space(/* bytes */ 0, error);
@@ -267,10 +294,9 @@ impl AdminGuard<'_> {
         if failures.is_empty() {
             // All partitions are open now, including any that startup had to skip.
             log_manager.set_needs_recovery(false);
-            *self.reconciled = Some(image);
-        } else {
-            *self.reconciled = None;
         }
+        let is_finished = failures.is_empty() && image.pending_deletions().is_empty();
+        *self.reconciled = is_finished.then_some(image);
         failures
     }
 }

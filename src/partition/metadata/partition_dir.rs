@@ -719,6 +719,13 @@ impl PartitionDir {
         }
     }
 
+    /// Keeps the log from marking its shutdown as clean until the partition is deleted.
+    pub(crate) fn record_unclean_close(&self) {
+        if let CheckpointStore::Log { checkpoints } = &self.store {
+            checkpoints.record_close(&self.name, /* needs_recovery */ true);
+        }
+    }
+
     /// Writes the clean-shutdown file if unmanaged. A log writes its own after closing all partitions.
     ///
     /// If a full disk has left the leader epoch checkpoint out of date, the shutdown is not marked as clean.

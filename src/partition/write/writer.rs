@@ -1434,6 +1434,13 @@ impl Writer {
         Ok(())
     }
 
+    /// Replaces [`Self::shut_down`] if the files are about to be deleted.
+    pub(crate) fn discard(&mut self) -> Result<()> {
+        self.dir.record_unclean_close();
+        // The journal must not wait for this partition, nor be replayed into what is left of it.
+        self.journal.remove_token(&self.dir)
+    }
+
     fn record_clean_shutdown(&mut self) -> Result<()> {
         // Recovery may have been unable to save its list of corrupt and lost data, because the disk was full.
         self.dir.save_findings()?;

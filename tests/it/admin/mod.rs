@@ -8,5 +8,6 @@ mod late_commits;
 mod metadata_model;
 mod recreated_topics;
 mod stats;
+mod topic_deletion;
 mod topic_names;
 mod topics;

@@ -10,7 +10,7 @@ use taffrail::testkit::LogTestExt as _;
 use taffrail::{BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
-use crate::support::repository;
+use crate::support::{repository, wait_until};
 
 // Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(reader_receives_produced_records_in_order, producer_uses_current_topic_config);
@@ -61,7 +61,9 @@ fn delete_topic_removes_directories() {
     assert!(matches!(log.partition(("orders", 0)), Err(Error::UnknownTopic { .. })));
     assert!(matches!(partition.read(Offset(0), ReadOptions::default()), Err(Error::Closed { .. })));
     assert_eq!(fetched.iter().next().unwrap().value_str(), Some("a"), "fetched data must stay readable");
-    assert!(!temp_dir.path().join("orders-0").exists() && !temp_dir.path().join("orders-1").exists());
+    wait_until("the directories are removed", || {
+        !temp_dir.path().join("orders-0").exists() && !temp_dir.path().join("orders-1").exists()
+    });
     log.create_topic("orders", TopicConfig::new()).unwrap();
     assert!(values(&log.raw_partition("orders", 0).unwrap()).is_empty());
 }

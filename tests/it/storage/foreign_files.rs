@@ -44,7 +44,7 @@ fn delete_and_recreate(path: &Path, remaining: &[&str]) {
             fs::write(path.join(format!("t-0/{:020}.{suffix}", 9)), "old").unwrap();
         }
         log.delete_topic("t").unwrap();
-        assert_eq!(names(&path.join("t-0")), remaining);
+        wait_until("the files are removed", || names(&path.join("t-0")) == remaining);
         if is_reopened {
             log.close().unwrap();
             assert_eq!(Verifier::new(path).verify().unwrap().problems, []);
