@@ -1,4 +1,4 @@
-//! Memory maps, writeback and fork detection.
+//! Memory maps, writeback, asynchronous reads and fork detection.
 //!
 //! # Soundness
 //!
@@ -239,6 +239,99 @@ pub(super) fn start_writeback(file: &File, range: Range<u64>) {
     // No `SYNC_FILE_RANGE_WAIT_*` flag is set, so the next sync still reports any writeback error.
     // SAFETY: the call takes no pointers, and `file` keeps the descriptor open.
     let _ = unsafe { libc::sync_file_range(file.as_raw_fd(), position, len, libc::SYNC_FILE_RANGE_WRITE) };
+}
+
+/// A context of Linux's asynchronous I/O, with room for one request.
+#[cfg(target_os = "linux")]
+pub(super) struct AioContext(libc::c_ulong);
+
+/// Linux's `struct iocb`. The default is a read without options.
+#[cfg(target_os = "linux")]
+#[derive(Default)]
+#[repr(C)]
+struct AioRequest {
+    data: u64,
+    key_and_rw_flags: u64,
+    opcode: u16,
+    priority: i16,
+    descriptor: i32,
+    buffer: u64,
+    len: u64,
+    position: u64,
+    reserved: u64,
+    flags: u32,
+    event_descriptor: u32,
+}
+
+/// Linux's `struct io_event`.
+#[cfg(target_os = "linux")]
+#[derive(Default)]
+#[repr(C)]
+struct AioEvent {
+    data: u64,
+    request: u64,
+    result: i64,
+    secondary_result: i64,
+}
+
+#[cfg(target_os = "linux")]
+impl AioContext {
+    const REQUESTS: libc::c_long = 1;
+
+    /// Returns `None` if the system does not allow another context.
+    pub(super) fn new() -> Option<Self> {
+        let mut id: libc::c_ulong = 0;
+        // SAFETY: `id` is valid for writes.
+        let status = unsafe { libc::syscall(libc::SYS_io_setup, Self::REQUESTS, &raw mut id) };
+        if status == 0 { Some(Self(id)) } else { None }
+    }
+
+    /// Submits a read and waits for it. Returns the context with the result, or `None` if the context has failed.
+    pub(super) fn read(
+        self,
+        file: &File,
+        buffer: &mut [u8],
+        position: u64,
+    ) -> Option<(Self, rustix::io::Result<usize>)> {
+        use std::os::fd::AsRawFd;
+
+        let mut request = AioRequest {
+            descriptor: file.as_raw_fd(),
+            len: buffer.len() as u64,
+            buffer: buffer.as_mut_ptr().expose_provenance() as u64,
+            position,
+            ..AioRequest::default()
+        };
+        let requests = [&raw mut request];
+        // SAFETY: the request is valid, and `buffer` stays borrowed until the read has ended, because this function
+        // either receives its event or drops the context, which waits for it.
+        let submitted = unsafe { libc::syscall(libc::SYS_io_submit, self.0, Self::REQUESTS, requests.as_ptr()) };
+        if submitted != Self::REQUESTS {
+            return None;
+        }
+        let mut event = AioEvent::default();
+        let no_timeout = std::ptr::null::<libc::timespec>();
+        // SAFETY: `event` is valid for writes, and at most one event is requested.
+        let received = unsafe {
+            libc::syscall(libc::SYS_io_getevents, self.0, Self::REQUESTS, Self::REQUESTS, &raw mut event, no_timeout)
+        };
+        if received != Self::REQUESTS {
+            return None;
+        }
+        let result = match usize::try_from(event.result) {
+            Ok(count) => Ok(count),
+            Err(_) => Err(rustix::io::Errno::from_raw_os_error(i32::try_from(-event.result).ok()?)),
+        };
+        Some((self, result))
+    }
+}
+
+#[cfg(target_os = "linux")]
+impl Drop for AioContext {
+    fn drop(&mut self) {
+        // SAFETY: the call takes no pointers, and the context is not used again.
+        unsafe { libc::syscall(libc::SYS_io_destroy, self.0) };
+    }
 }
 
 /// Wraps a lease in `Bytes` without copying. On Linux, returns `None` if any of its pages is not in memory, because
