@@ -42,8 +42,14 @@ impl UnstableTransactions {
     }
 
     /// Takes the completed transactions from `replayed`, because snapshots do not store them.
-    pub(crate) fn restore_unreplicated(&mut self, replayed: Self) {
+    pub(crate) fn restore_unreplicated(&mut self, replayed: Self, snapshot_offset: Offset) {
         self.unreplicated = replayed.unreplicated;
+        for &first_offset in &replayed.ongoing {
+            if !self.ongoing.contains(&first_offset) {
+                // The marker is unreadable, so assume the last offset that it can have.
+                self.complete(first_offset, Offset(snapshot_offset.0.saturating_sub(1)));
+            }
+        }
     }
 
     /// Prunes transactions whose marker is below `high_watermark`, and returns the last stable offset.
@@ -78,5 +84,15 @@ mod tests {
         let last_stable =
             [3, 5, 6, 7, 8].map(|high_watermark| transactions.update_last_stable(Offset(high_watermark)).0);
         assert_eq!(last_stable, [0, 0, 6, 6, 8]);
+    }
+
+    #[test]
+    fn transaction_with_an_unreadable_marker_is_unstable_up_to_the_snapshot() {
+        let mut replayed = UnstableTransactions::default();
+        replayed.begin(Offset(3));
+        let mut transactions = UnstableTransactions::default();
+        transactions.restore_unreplicated(replayed, Offset(9));
+        assert_eq!(transactions.update_last_stable(Offset(8)), Offset(3));
+        assert_eq!(transactions.update_last_stable(Offset(9)), Offset(9));
     }
 }

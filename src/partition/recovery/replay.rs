@@ -421,32 +421,34 @@ fn restore_uncommitted(
         return Ok(());
     }
     let mut replayed = ProducerState::default();
-    let has_marker = replay_range(&mut replayed, readers, range.clone(), now)?;
-    if has_marker {
+    let may_have_marker = replay_range(&mut replayed, readers, range.clone(), now)?;
+    if may_have_marker {
         // A marker's transaction may have started below the high watermark, so replay again from an earlier snapshot.
         let (snapshot_offset, snapshot) = snapshots.read_newest(dir, range.start)?.unwrap_or_default();
         replayed = snapshot;
         replay_range(&mut replayed, readers, snapshot_offset..range.end, now)?;
     }
-    producers.restore_from_replay(replayed);
+    producers.restore_from_replay(replayed, range.end);
     Ok(())
 }
 
-/// Applies the batches in `range` to `producers`. Returns whether any of them is a transaction marker.
+/// Applies the batches in `range` to `producers`. Returns whether the range has a transaction marker, or offsets that
+/// could not be read.
 pub(crate) fn replay_range(
     producers: &mut ProducerState,
     readers: &SegmentList,
     range: Range<Offset>,
     now: Timestamp,
 ) -> Result<bool> {
-    let mut has_marker = false;
+    let mut may_have_marker = false;
     for reader in readers.range(segment_index(readers, range.start)..readers.len()) {
-        reader.for_each_batch(range.start, range.end, &mut |header, bytes| {
-            has_marker |= header.is_control();
+        let skipped = reader.for_each_batch(range.start, range.end, &mut |header, bytes| {
+            may_have_marker |= header.is_control();
             producers.apply(header, parse_control_record(header, bytes), now);
         })?;
+        may_have_marker |= !skipped.is_empty();
     }
-    Ok(has_marker)
+    Ok(may_have_marker)
 }
 
 pub(crate) fn readers_of(segments: &[Segment]) -> Vec<Arc<SegmentReader>> {

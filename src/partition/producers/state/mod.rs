@@ -341,9 +341,9 @@ impl ProducerState {
     }
 
     /// Adds the completed transactions and recent batches that a snapshot omits. `replayed` is the result of replaying
-    /// part of the log up to the snapshot's offset.
-    pub(crate) fn restore_from_replay(&mut self, replayed: Self) {
-        self.transactions.restore_unreplicated(replayed.transactions);
+    /// part of the log up to `snapshot_offset`.
+    pub(crate) fn restore_from_replay(&mut self, replayed: Self, snapshot_offset: Offset) {
+        self.transactions.restore_unreplicated(replayed.transactions, snapshot_offset);
         let last_batch = |entry: &ProducerStateEntry| entry.recent_batches.last().map(|batch| batch.last_offset);
         for (id, replayed) in replayed.entries {
             if let Some(entry) = self.entries.get_mut(&id)
