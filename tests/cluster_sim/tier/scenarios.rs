@@ -29,7 +29,8 @@ use crate::support::cluster::TestCluster;
 const DATA_NODES: [u32; 3] = [1, 2, 3];
 /// The time for which the store keeps failing while a scenario waits for something.
 const FAULT_TIME: Duration = Duration::from_millis(700);
-const TIME_LIMIT: Duration = Duration::from_secs(30);
+/// A download that has found the manifest unusable is repeated only after 30 s.
+const TIME_LIMIT: Duration = Duration::from_secs(60);
 
 /// Runs one of the scenarios for some seeds.
 pub(crate) fn run(plan: Plan, tier: TierPlan, model: &SharedModel) {
