@@ -80,8 +80,9 @@ pub(crate) struct Outcome {
 }
 
 impl Outcome {
-    pub(crate) const HEADING: &str = "| Row | Events/s | p50 ms | p99 ms | p99.9 ms | Stall ms | CPU µs/event | Notes |\n\
-                                      |---|--:|--:|--:|--:|--:|--:|---|";
+    pub(crate) const HEADING: &str = "\
+        | Row | Events/s | p50 ms | p99 ms | p99.9 ms | Stall ms | CPU µs/event | Notes |\n\
+        |---|--:|--:|--:|--:|--:|--:|---|";
 
     pub(crate) fn latency_ms(&self, percentile: f64) -> f64 {
         self.microseconds.value_at_percentile(percentile) as f64 / 1e3
