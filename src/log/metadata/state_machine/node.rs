@@ -76,7 +76,7 @@ impl Sessions {
     /// Shortens a session that has just started, because the node has already been unresponsive for `silence`.
     pub(super) fn shorten(&mut self, node: NodeId, silence: Duration, now: MonotonicTime) {
         let Some(session) = self.0.get_mut(&node) else { return };
-        let remaining = session.timeout.saturating_sub(silence).max(session.timeout / 2);
+        let remaining = session.timeout.saturating_sub(silence).max(session.timeout / 3);
         session.deadline = now.after(remaining);
         session.early_deadline = now.after(session.early_deadline.since(now).saturating_sub(silence));
     }

@@ -342,7 +342,7 @@ impl MetadataImage {
 
     /// Shortens a node's session by `silence`, the time for which the node has already been unresponsive. A new
     /// controller uses this for the node of the previous controller, which would otherwise be fenced later than other
-    /// failed nodes. At least half of the session timeout remains, so that a running node has time to find the new
+    /// failed nodes. At least a third of the session timeout remains, so that a running node has time to find the new
     /// controller.
     pub(crate) fn shorten_session(&mut self, id: NodeId, silence: Duration, now: MonotonicTime) {
         self.sessions.shorten(id, silence, now);
