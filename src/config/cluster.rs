@@ -34,6 +34,7 @@ pub struct ClusterConfig {
     pub(crate) transaction_topic_partitions: u32,
     pub(crate) internal_topic_durability: Durability,
     pub(crate) fetch_from_followers: bool,
+    pub(crate) io_threads: Option<usize>,
     pub(crate) leader_balance_interval: Option<Duration>,
 }
 
@@ -72,6 +73,7 @@ impl ClusterConfig {
             transaction_topic_partitions: 50,
             internal_topic_durability: Durability::Auto,
             fetch_from_followers: false,
+            io_threads: None,
             leader_balance_interval: Some(Duration::from_secs(300)),
         }
     }
@@ -203,6 +205,16 @@ impl ClusterConfig {
         self
     }
 
+    /// Sets the number of threads that append and replicate records in parallel, from 1 to 1,024. Threads that wait for
+    /// the disk do not count towards it.
+    /// Default: the number of cores. Kafka: `num.io.threads` and `num.replica.fetchers`.
+    #[doc(alias = "num.io.threads")]
+    #[doc(alias = "num.replica.fetchers")]
+    pub const fn io_threads(mut self, count: usize) -> Self {
+        self.io_threads = Some(count);
+        self
+    }
+
     /// Sets how often this node takes back the leadership of up to 1,000 partitions whose preferred replica it holds.
     /// The interval must be at least 1 ms, and `None` disables this.
     /// Default: 5 minutes. Kafka: `auto.leader.rebalance.enable` and `leader.imbalance.check.interval.seconds`.
@@ -311,6 +323,12 @@ impl ClusterConfig {
         self.fetch_from_followers
     }
 
+    /// Returns the value of [`io_threads`](Self::io_threads()), or `None` if it follows the number of cores.
+    #[must_use]
+    pub const fn get_io_threads(&self) -> Option<usize> {
+        self.io_threads
+    }
+
     /// Returns the value of [`leader_balance_interval`](Self::leader_balance_interval()).
     #[must_use]
     pub const fn get_leader_balance_interval(&self) -> Option<Duration> {
@@ -327,6 +345,9 @@ impl ClusterConfig {
         }
         if self.leader_balance_interval.is_some_and(|interval| interval < Duration::from_millis(1)) {
             return Err(invalid_setting("leader_balance_interval", "must be at least 1 ms"));
+        }
+        if self.io_threads.is_some_and(|count| !(1..=1024).contains(&count)) {
+            return Err(invalid_setting("io_threads", "must be from 1 to 1,024"));
         }
         if self.metadata_snapshot_interval == 0 {
             return Err(invalid_setting("metadata_snapshot_interval", "must not be zero"));

@@ -56,7 +56,9 @@ pub(crate) fn open(root: &Path, node: u32, ports: &[u16]) -> (Log, u16) {
     let builder = builder.reconnect_backoff(Duration::from_millis(20), Duration::from_millis(100));
     let transport = builder.bind("127.0.0.1:0").unwrap();
     let port = transport.local_addr().port();
-    let builder = Log::builder(directory(root, node)).cluster(NodeId(node), cluster_config(), transport);
+    // Every run covers both a single worker and many, as leaders and as followers.
+    let config = cluster_config().io_threads(if node.is_multiple_of(2) { 1 } else { 8 });
+    let builder = Log::builder(directory(root, node)).cluster(NodeId(node), config, transport);
     let groups = GroupConfig::new().session_timeout(3 * SESSION_TIMEOUT).heartbeat_interval(SESSION_TIMEOUT / 2);
     (builder.groups(groups).client_only(node == CLIENT).open().unwrap(), port)
 }

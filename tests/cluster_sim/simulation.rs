@@ -118,6 +118,7 @@ fn start(plan: Plan, model: &SharedModel) -> World {
     let shared = model.clone();
     let cluster = TestCluster::builder(plan.nodes().end - 1)
         .seed(plan.seed)
+        .interleave_workers(!plan.seed.is_multiple_of(7))
         .voters(0..plan.initial_voters)
         .wrap_storage(lasting_faults::storage_wrapper(&plan))
         .config(|config| plan.configure_cluster(config))

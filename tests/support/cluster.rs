@@ -40,6 +40,11 @@ impl TestClusterBuilder {
         Self { faults, ..self }
     }
 
+    /// Sets whether the seed reorders and delays the reads and writes of partitions.
+    pub fn interleave_workers(self, enabled: bool) -> Self {
+        Self { inner: self.inner.interleave_workers(enabled), ..self }
+    }
+
     /// Sets the initial voters of the metadata quorum. Node 0 runs even if it is not among them.
     pub fn voters(self, ids: impl IntoIterator<Item = u32>) -> Self {
         self.config(|config| config.voters(ids.into_iter().map(NodeId)))

@@ -130,7 +130,7 @@ impl ProduceClient {
         Arc::new(PendingRequest { exchange, _task: task })
     }
 
-    /// Appends a batch to a local leader, or queues a copy for a remote one. Never waits for another node.
+    /// Queues a copy of a batch for its leader. Never waits for the disk or another node.
     /// The returned `Attempt` is a future for the leader's acknowledgement.
     pub(super) fn send(&self, to: Destination<'_>, batch: &mut BatchBuilder) -> Attempt {
         let attempt = match &to.leader.replica {
@@ -145,7 +145,8 @@ impl ProduceClient {
                     #[cfg(feature = "wire")]
                     recompression: None,
                 };
-                self.appender.append(replica, batch, options)
+                let records = batch.encode().map(Bytes::copy_from_slice);
+                records.and_then(|records| self.appender.append(replica, records, to.is_pipelined, options))
             }
             None => self.send_remote(to, batch),
         };

@@ -200,7 +200,7 @@ impl SendWindow {
             if let Some(leader) = &leader {
                 self.send_queued(leader, cx);
             }
-            // A leader on this node can respond at once, which makes room for another round.
+            // A leader on this node can reject a batch at once, which makes room for another round.
             let made_progress = self.process_head(now);
             if !made_progress {
                 return;

@@ -15,9 +15,11 @@
 //!
 //! # Locking
 //!
-//! One lock guards the role and the replication protocol, and is acquired before the partition's locks. A follower
-//! holds it while it changes its log, so no response is applied after a role change. A leader does not hold it during
-//! appends or reads.
+//! One lock guards the role and the replication protocol, and is acquired before the partition's locks. The executor's
+//! tasks take it, so it is not held during appends, truncations or reads.
+//!
+//! A follower's jobs instead share the *write gate*, which is acquired first. A role change or a recovery closes the
+//! gate, so no response is applied after it. A failure does not wait for the gate, but the recovery that follows does.
 
 use std::any::Any;
 use std::future::poll_fn;
@@ -28,28 +30,31 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use super::assignment::Assignment;
-use super::follower::Follower;
+use super::follower::{Follower, NeedsWorker};
 use super::leader::{LeaderReplica, SessionLink};
+use super::replica_io::ReplicaIo;
 use super::replicated_log::{Divergence, PartitionFetch, PartitionResponse, ReplicatedLog, view};
 use super::work_queue::{PartitionId, WorkQueue};
 use super::write_health::WriteHealth;
 #[cfg(feature = "tiering")]
 use super::{tier::TierAccess, tier_claim::TierClaim};
 use crate::clock::MonotonicTime;
-use crate::cluster::replication::{FetchDecision, IsrChange, IsrOutcome, PartitionMetadata, Replication};
+use crate::cluster::replication::{IsrChange, IsrOutcome, PartitionMetadata, Replication};
 use crate::error::{ClusterError, Error, ProtocolError, Result};
 use crate::log::metadata::state_machine::PendingRemoval;
 use crate::log::replica::{Replica, ReplicaRole};
 use crate::log::runtime::executor::{Executor, LazyTimer, current_waker};
+use crate::log::runtime::job_queue::Job;
 use crate::log::runtime::next_deadline::earlier;
+use crate::log::runtime::partition_workers::PartitionWorkers;
 #[cfg(feature = "tiering")]
 use crate::log::tier::catalog_gate::CatalogGate;
-use crate::partition::{AppendTicket, Partition, ReadLimit, ReadOptions, ScrubCursor, ScrubStep};
+use crate::partition::{AppendTicket, Partition, RawFetch, ReadLimit, ReadOptions, ScrubCursor, ScrubStep};
 #[cfg(feature = "tiering")]
 use crate::tiering::bucket::RestartPoint;
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset};
 use crate::util::sort::sort_by_key;
-use crate::util::sync::{Mutex, Notify};
+use crate::util::sync::{Mutex, Notify, RwLock};
 use crate::util::trace;
 
 /// The delay before the next poll if the replication protocol returns a deadline that has already passed. It prevents a
@@ -63,12 +68,23 @@ pub(crate) struct ClusterReplica {
     partition: Partition,
     executor: Arc<Executor>,
     controller: Arc<ControllerQueues>,
+    io: ReplicaIo,
+    write_gate: RwLock<()>,
     state: Mutex<State>,
     /// The result of the latest scrub by [`Self::is_intact_source`].
     last_scrub: Mutex<Option<ScrubResult>>,
     changed: Notify,
     /// Wakes [`Self::run`].
     waker: OnceLock<Waker>,
+}
+
+/// What a fetcher does with a partition in its next request.
+pub(crate) enum FetchStep {
+    Fetch(PartitionFetch),
+    /// The partition must not be in the session.
+    Forget,
+    /// Like `Forget`, until the job has truncated the log. The fetcher must keep the job.
+    Truncate(Job<()>),
 }
 
 /// The replicas that need a request to the controller, a repair or a probe.
@@ -105,8 +121,7 @@ struct State {
     /// Whether the replica has given up its leadership since it became corrupt. It does so only once. Otherwise, if all
     /// replicas were corrupt, they would pass the leadership around forever.
     has_given_up_leadership: bool,
-    /// Set while `replay_after_repair` holds the partition's writer lock. A follower does not fetch meanwhile, because
-    /// its append would block the fetcher that it shares with other partitions.
+    /// Set while `replay_after_repair` holds the partition's writer lock. A follower does not fetch meanwhile.
     is_replaying: bool,
     /// Whether the next recovery should discard the log.
     should_discard: bool,
@@ -130,7 +145,7 @@ struct WatchedOffsets {
 enum Role {
     Inactive,
     Leader(Box<LeaderReplica>),
-    Follower(Follower),
+    Follower(Box<Follower>),
     /// The replica may have lost records. It takes no role until the controller knows this and it has recovered.
     Failed,
 }
@@ -147,6 +162,7 @@ impl ClusterReplica {
         partition: Partition,
         replication: Box<dyn Replication>,
         executor: Arc<Executor>,
+        workers: &Arc<PartitionWorkers>,
         controller: Arc<ControllerQueues>,
     ) -> Self {
         let log = ReplicatedLog {
@@ -173,6 +189,8 @@ impl ClusterReplica {
         });
         Self {
             id,
+            io: ReplicaIo::new(workers, partition.high_watermark()),
+            write_gate: RwLock::new(()),
             partition,
             executor,
             controller,
@@ -189,6 +207,10 @@ impl ClusterReplica {
 
     pub(crate) const fn partition(&self) -> &Partition {
         &self.partition
+    }
+
+    pub(crate) const fn io(&self) -> &ReplicaIo {
+        &self.io
     }
 
     pub(super) const fn changed(&self) -> &Notify {
@@ -255,6 +277,7 @@ impl ClusterReplica {
         state.notified = offsets;
         drop(guard);
         if has_changed || waiters_must_fail {
+            self.io.record_high_watermark(offsets.high_watermark, now);
             self.changed.notify();
         }
 
@@ -288,6 +311,7 @@ impl ClusterReplica {
     /// Becomes or remains the leader. A new leader epoch is synced to disk.
     pub(crate) fn lead(&self, assignment: &Assignment) {
         let epoch = assignment.state.leader_epoch;
+        let _gate = self.write_gate.write();
         let mut state = self.state.lock();
         #[cfg(feature = "tiering")]
         if let Some(claim) = state.required_claim(assignment) {
@@ -332,8 +356,11 @@ impl ClusterReplica {
         let mut state = self.state.lock();
         let is_following_in_epoch = matches!(&state.role, Role::Follower(follower) if follower.epoch() == epoch);
         if !is_following_in_epoch {
+            drop(state);
+            let _gate = self.stop_writes();
+            state = self.state.lock();
             let role = match fetcher {
-                Some(fetcher) => Role::Follower(Follower::new(epoch, fetcher)),
+                Some(fetcher) => Role::Follower(Box::new(Follower::new(epoch, fetcher))),
                 None => Role::Inactive,
             };
             state.set_role(role);
@@ -350,11 +377,19 @@ impl ClusterReplica {
 
     /// Stops leading or following.
     pub(crate) fn resign(&self) {
+        let _gate = self.stop_writes();
         let mut state = self.state.lock();
         state.set_role(Role::Inactive);
         state.assignment = None;
         drop(state);
         self.publish_role();
+    }
+
+    /// Waits for the running writes of either role, and keeps the write gate closed until the result is dropped.
+    fn stop_writes(&self) -> impl Sized {
+        let gate = self.write_gate.write();
+        self.partition.become_follower();
+        gate
     }
 
     /// Notifies the waiters of a role change. Polls first, so that the high watermark is up to date before clients see
@@ -400,6 +435,8 @@ impl ClusterReplica {
         let has_leader = state.assignment.as_ref().is_some_and(|assignment| assignment.state.leader.is_some());
         let should_discard = state.should_discard;
         drop(state);
+        // Wait for the jobs that began before the failure.
+        drop(self.write_gate.write());
         if let Err(error) = self.partition.recover() {
             if error.is_not_found() {
                 self.state.lock().log.writes.on_failure(
@@ -588,7 +625,9 @@ impl ClusterReplica {
     /// After a repair, rebuilds the partition state that was derived from the corrupt data. Blocks while it reads the
     /// log.
     pub(crate) fn replay_after_repair(&self) {
+        let gate = self.write_gate.write();
         self.state.lock().is_replaying = true;
+        drop(gate);
         // A failure poisons the partition, which the next poll handles.
         let _ = self.partition.replay_after_repair();
         let mut state = self.state.lock();
@@ -597,7 +636,7 @@ impl ClusterReplica {
         // the update or the fetch.
         match &mut state.role {
             Role::Leader(leader) => self.partition.update_high_watermark(leader.high_watermark()),
-            Role::Follower(follower) => follower.back_off(self.id, self.executor.now()),
+            Role::Follower(follower) => follower.retry_after_pause(self.id, self.executor.now()),
             Role::Inactive | Role::Failed => {}
         }
         self.wake();
@@ -682,44 +721,97 @@ impl ClusterReplica {
         }
     }
 
-    /// Returns the records and offset updates that have not been sent to `follower` yet, if any. The first batch may
-    /// exceed `max_bytes`.
-    pub(crate) fn read_for(&self, follower: NodeId, max_bytes: usize) -> Result<Option<PartitionResponse>> {
-        let prepared = self.with_leader(None, |leader, log| Ok(leader.prepare_response(&log.partition, follower)))?;
-        let Some((fetch, mut response)) = prepared else { return Ok(None) };
+    /// Returns the fetch of `follower` and a response without records, if there is anything new to send. Pass both to
+    /// [`Self::complete_response`].
+    pub(crate) fn prepare_response(&self, follower: NodeId) -> Result<Option<(PartitionFetch, PartitionResponse)>> {
+        self.with_leader(None, |leader, log| Ok(leader.prepare_response(&log.partition, follower)))
+    }
+
+    /// Reads the records for a follower. The first batch may exceed `max_bytes`. Blocks on the disk.
+    pub(crate) fn read_for(&self, fetch: &PartitionFetch, max_bytes: usize) -> Result<RawFetch> {
         let offset = fetch.position.offset;
-        if response.summary.decision == FetchDecision::Serve && offset != response.summary.log_end_offset {
-            let options = ReadOptions::new()
-                .up_to(ReadLimit::LogEnd)
-                .isolation_level(IsolationLevel::ReadUncommitted)
-                .max_bytes(max_bytes.min(fetch.max_bytes as usize));
-            let mut fetched = self.partition.read_local_raw(offset, None, options)?;
-            fetched.fill_gap(offset..Offset::MAX);
-            response.records = fetched.records;
-        }
+        let options = ReadOptions::new()
+            .up_to(ReadLimit::LogEnd)
+            .isolation_level(IsolationLevel::ReadUncommitted)
+            .max_bytes(max_bytes.min(fetch.max_bytes as usize));
+        let mut fetched = self.partition.read_local_raw(offset, None, options)?;
+        fetched.fill_gap(offset..Offset::MAX);
+        Ok(fetched)
+    }
+
+    /// Completes a response whose records have been read. `fetch` must still be the follower's latest.
+    pub(crate) fn complete_response(
+        &self,
+        follower: NodeId,
+        fetch: &PartitionFetch,
+        mut response: PartitionResponse,
+    ) -> Result<PartitionResponse> {
         // The horizon is the offset below which compaction may have removed tombstones. Read it after the records, so
         // that it covers every tombstone that is missing from them.
         response.tombstone_horizon = self.partition.tombstone_horizon();
-        if response.changes_position() {
-            // Check the leader epoch again. If it has ended, the log may have been truncated and refilled before the
-            // read.
-            self.with_leader(Some(fetch.leader_epoch), |leader, _| {
+        // Check the leader epoch again. If it has ended, the log may have been truncated and refilled before the read.
+        self.with_leader(Some(fetch.leader_epoch), |leader, _| {
+            if response.changes_position() {
                 leader.complete_fetch(follower);
-                Ok(())
-            })?;
-        }
-        Ok(Some(response))
+            }
+            Ok(response)
+        })
     }
 
     // The follower
 
-    /// Returns the fetch that `fetcher` should send, or `None` if the partition must not be in its session.
-    pub(crate) fn next_fetch(&self, fetcher: &Arc<WorkQueue>) -> Option<PartitionFetch> {
-        self.with_follower(|follower, log| follower.next_fetch(log, fetcher, self.executor.now()))?
+    /// Returns what `fetcher` should do with this partition. Also starts to advance the log start offset, if it can.
+    pub(crate) fn next_fetch(self: &Arc<Self>, fetcher: &Arc<WorkQueue>) -> FetchStep {
+        let next = self.with_follower(|follower, log| {
+            follower.start_deletion(log, || self.io.deletions.submit(self.job(Self::advance_log_start)));
+            follower.next_fetch(log, fetcher, self.executor.now())
+        });
+        match next {
+            Some(Ok(Some(fetch))) => FetchStep::Fetch(fetch),
+            Some(Ok(None)) | None => FetchStep::Forget,
+            Some(Err(NeedsWorker)) => FetchStep::Truncate(self.io.writes.submit(self.job(Self::write_queued_change))),
+        }
     }
 
-    pub(crate) fn on_fetch_response(&self, fetch: &PartitionFetch, response: Result<PartitionResponse>) {
-        self.with_follower(|follower, log| follower.on_response(log, fetch, response, self.executor.now()));
+    /// Applies a response. If that needs the disk, returns the job that does it, which the caller must keep.
+    pub(crate) fn on_fetch_response(
+        self: &Arc<Self>,
+        fetch: &PartitionFetch,
+        response: Result<PartitionResponse>,
+    ) -> Option<Job<()>> {
+        let now = self.executor.now();
+        let NeedsWorker =
+            self.with_follower(|follower, log| follower.on_response(log, fetch, response, now)).flatten()?;
+        Some(self.io.writes.submit(self.job(Self::write_queued_change)))
+    }
+
+    /// Returns a follower's job, which calls `write` inside the write gate. It does not keep the replica open.
+    fn job(self: &Arc<Self>, write: fn(&Self)) -> impl FnOnce() + use<> {
+        let replica = Arc::downgrade(self);
+        move || {
+            if let Some(replica) = replica.upgrade() {
+                let _gate = replica.write_gate.read();
+                write(&replica);
+            }
+        }
+    }
+
+    fn write_queued_change(&self) {
+        let Some(mut write) = self.with_follower(Follower::begin_write).flatten() else { return };
+        let result = write.run();
+        let state = &mut *self.state.lock();
+        match &mut state.role {
+            Role::Follower(follower) => follower.end_write(&mut state.log, write, result, self.executor.now()),
+            // The replica has failed meanwhile.
+            _ => state.log.last_truncation = write.log.last_truncation,
+        }
+        self.wake();
+    }
+
+    fn advance_log_start(&self) {
+        let Some(target) = self.with_follower(|follower, log| follower.deletion_target(log)) else { return };
+        let result = self.partition.follow_log_start_offset(target);
+        self.with_follower(|follower, log| follower.end_deletion(log, target, result, self.executor.now()));
     }
 
     /// Returns the committed records that this follower refuses to truncate, unless an earlier call returned them.
@@ -969,6 +1061,11 @@ impl Replica {
         let partition = replica.partition().clone();
         let changed = replica.changed().clone();
         Self::with_role(partition, changed, replica)
+    }
+
+    /// Returns the queues for the reads and writes of tasks. Fails in a standalone log.
+    pub(crate) fn io(&self) -> Result<&ReplicaIo> {
+        self.cluster().map(ClusterReplica::io).ok_or(Error::Internal { reason: "a standalone replica has no workers" })
     }
 
     /// Returns the replication state, or `None` in a standalone log.

@@ -3,7 +3,9 @@
 mod assignment;
 mod cluster_replica;
 mod follower;
+mod follower_writer;
 mod leader;
+mod replica_io;
 mod replicated_log;
 #[cfg(feature = "tiering")]
 mod tier;
@@ -15,7 +17,7 @@ mod work_queue;
 mod write_health;
 
 pub(crate) use assignment::Assignment;
-pub(crate) use cluster_replica::{ClusterReplica, ControllerQueues};
+pub(crate) use cluster_replica::{ClusterReplica, ControllerQueues, FetchStep};
 pub(crate) use leader::SessionLink;
 pub(crate) use replicated_log::{Divergence, PartitionFetch, PartitionResponse};
 #[cfg(feature = "tiering")]

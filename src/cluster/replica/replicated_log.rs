@@ -35,6 +35,34 @@ impl ReplicatedLog {
         if self.partition.needs_repair() { Offset::ZERO } else { self.partition.synced_offset() }
     }
 
+    pub(super) fn detach(&self) -> DetachedLog {
+        DetachedLog {
+            id: self.id,
+            partition: self.partition.clone(),
+            last_truncation: self.last_truncation.clone(),
+            accepted_loss_epoch: self.accepted_loss_epoch,
+            stands_aside: self.writes.stands_aside(),
+            leader_log_start: None,
+            #[cfg(feature = "tiering")]
+            tier: self.tier.clone(),
+        }
+    }
+}
+
+/// A copy of the parts of a [`ReplicatedLog`] that a follower needs while it writes without the replica's lock.
+pub(super) struct DetachedLog {
+    pub(super) id: PartitionId,
+    pub(super) partition: Partition,
+    pub(super) last_truncation: Option<Truncation>,
+    pub(super) accepted_loss_epoch: Option<LeaderEpoch>,
+    pub(super) stands_aside: bool,
+    /// The log start offset to adopt, if the write has learned one.
+    pub(super) leader_log_start: Option<Offset>,
+    #[cfg(feature = "tiering")]
+    pub(super) tier: TierAccess,
+}
+
+impl DetachedLog {
     /// Records that the log was truncated from the state `before` to `end`, to match the leader of `leader_epoch`.
     pub(super) fn record_truncation(&mut self, before: &LogState, end: Offset, leader_epoch: LeaderEpoch) {
         let offsets = end..before.log_end;
@@ -55,7 +83,7 @@ impl ReplicatedLog {
 }
 
 /// The records that a follower removed because the leader of `leader_epoch` did not have them.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Truncation {
     pub(super) leader_epoch: LeaderEpoch,
     pub(super) last_record_epoch: Option<LeaderEpoch>,

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::replicated_log::ReplicatedLog;
+use super::replicated_log::DetachedLog;
 use super::tier::{LeaderTier, receive_fault};
 use super::work_queue::WorkQueue;
 use crate::cluster::replication::FetchResponse;
@@ -68,7 +68,7 @@ impl TierFollower {
     }
 
     /// Returns `true` if the follower should restart although the leader can still serve it.
-    pub(super) fn prefers_restart(&self, log: &ReplicatedLog, leader: LeaderTier) -> bool {
+    pub(super) fn prefers_restart(&self, log: &DetachedLog, leader: LeaderTier) -> bool {
         let offsets = log.partition.log_state();
         if leader.tiered_offset <= offsets.log_end
             || log.tier.gate.is_none()
@@ -95,7 +95,7 @@ impl TierFollower {
     /// Returns a point from which the leader of `epoch` can serve this follower, or works towards one.
     pub(super) fn prepare_restart(
         &mut self,
-        log: &ReplicatedLog,
+        log: &DetachedLog,
         fetcher: &Arc<WorkQueue>,
         epoch: LeaderEpoch,
         leader: LeaderTier,
@@ -124,7 +124,7 @@ impl TierFollower {
 }
 
 impl Download {
-    fn start(log: &ReplicatedLog, fetcher: &Arc<WorkQueue>, prefix: PartitionPrefix) -> Result<Self> {
+    fn start(log: &DetachedLog, fetcher: &Arc<WorkQueue>, prefix: PartitionPrefix) -> Result<Self> {
         let gate = log.tier.gate(&log.partition)?;
         let executor = Arc::clone(gate.remote.executor());
         let fetcher = Arc::clone(fetcher);
@@ -152,7 +152,7 @@ fn may_rely_on_bucket(partition: &Partition, leader: LeaderTier) -> bool {
 }
 
 /// Returns `None` if the partition is compacted, or if this node or the leader's has yet to apply the current tier id.
-fn shared_prefix(log: &ReplicatedLog, leader: LeaderTier) -> Option<PartitionPrefix> {
+fn shared_prefix(log: &DetachedLog, leader: LeaderTier) -> Option<PartitionPrefix> {
     if log.partition.config().cleanup_policy.compacts() {
         return None;
     }

@@ -7,7 +7,7 @@
 //! 2. The fetch waits until a replica has something to send. That replica adds its partition id to the `changed` queue
 //!    of the [`SessionLink`], which is the part of the session that the replicas share. A follower that has a new
 //!    position to report ends the wait with a separate *interrupt* request.
-//! 3. The queued partitions are read. A partition that a reassignment throttles may be postponed.
+//! 3. The workers read the queued partitions. A partition that a reassignment throttles may be postponed.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -16,11 +16,13 @@ use std::time::Duration;
 use super::messages::{decode_fetch, encode_response, next_session_epoch, require};
 use super::registry::Registry;
 use super::throttle::Throttle;
-use super::time_slice::TimeSlice;
 use crate::clock::MonotonicTime;
 use crate::cluster::replica::{ClusterReplica, PartitionFetch, PartitionId, PartitionResponse, SessionLink, WorkQueue};
+use crate::cluster::replication::FetchDecision;
+use crate::cluster::rpc::session_reads::{FinishedRead, KeptReads, SessionReads};
 use crate::error::{Error, ProtocolError, Result};
 use crate::log::runtime::executor::{Executor, race, yield_now};
+use crate::partition::RawFetch;
 use crate::protocol::{FetchRequest, FetchResponse, FetchableTopicResponse, group_by_topic};
 use crate::types::NodeId;
 use crate::util::collections::SortedMap;
@@ -35,14 +37,34 @@ const MAX_THROTTLE_WAIT: Duration = Duration::from_secs(1);
 /// two round trips.
 const OFFSET_UPDATE_DELAY: Duration = Duration::from_millis(10);
 
-type Responses = SortedMap<PartitionId, Result<PartitionResponse>>;
+type Reads = SessionReads<PartitionId, Draft>;
+
+/// A response whose records are being read.
+struct Draft {
+    fetch: PartitionFetch,
+    response: PartitionResponse,
+}
+
+#[derive(Default)]
+struct Responses {
+    by_partition: SortedMap<PartitionId, Result<PartitionResponse>>,
+    /// Whether the responses must be sent at once, because they have more than offset updates.
+    are_urgent: bool,
+}
+
+impl Responses {
+    fn insert(&mut self, id: PartitionId, response: Result<PartitionResponse>) {
+        self.are_urgent |= response.as_ref().map_or(true, PartitionResponse::changes_position);
+        self.by_partition.insert(id, response);
+    }
+}
 
 /// Serves the followers' fetches. Each registered node has at most one session.
 pub(crate) struct FetchSessions {
     executor: Arc<Executor>,
     registry: Arc<Registry>,
     state: Mutex<State>,
-    throttle: Mutex<Throttle>,
+    throttle: Arc<Mutex<Throttle>>,
 }
 
 #[derive(Default)]
@@ -54,7 +76,7 @@ struct State {
 
 impl FetchSessions {
     pub(super) fn new(executor: Arc<Executor>, registry: Arc<Registry>) -> Self {
-        Self { executor, registry, state: Mutex::default(), throttle: Mutex::default() }
+        Self { executor, registry, state: Mutex::default(), throttle: Arc::default() }
     }
 
     /// Sets the nodes that may fetch, and their latest known epochs.
@@ -89,7 +111,8 @@ impl FetchSessions {
         }
         let session = self.find_or_create(from, node_epoch, &request)?;
         let previous_response = session.begin_fetch(request.session_epoch)?;
-        let mut responses = self.update_partitions(&session.link, &request, fetches);
+        let mut reads = session.reads.lock().resume(request.max_bytes.clamp(1, MAX_RESPONSE_BYTES) as usize);
+        let mut responses = self.update_partitions(&session.link, &request, fetches, &mut reads);
         // The follower built this request after it received the previous response, and removed any partition that it
         // had stopped following. It therefore still followed the remaining partitions when that response was sent.
         // Record that time, which the replicas use to confirm that they were still the leaders then.
@@ -98,11 +121,17 @@ impl FetchSessions {
         }
         // Let the replicas' tasks advance their high watermarks from the new positions before the response is built.
         yield_now().await;
-        self.wait_for_responses(&session, &request, &mut responses).await?;
+        self.wait_for_responses(&session, &request, &mut reads, &mut responses).await?;
+        for id in reads.keys() {
+            session.link.changed.push(id);
+        }
+        *session.reads.lock() = reads.keep(&self.executor);
         session.end_fetch(request.session_epoch, self.executor.now());
 
-        let partitions =
-            responses.into_iter().map(|((topic_id, index), response)| (topic_id, encode_response(index, response)));
+        let partitions = responses
+            .by_partition
+            .into_iter()
+            .map(|((topic_id, index), response)| (topic_id, encode_response(index, response)));
         let mut topics = Vec::new();
         for (topic_id, partitions) in group_by_topic(partitions) {
             topics.push(FetchableTopicResponse { topic_id, partitions, ..Default::default() });
@@ -143,6 +172,7 @@ impl FetchSessions {
             progress: Mutex::new(Progress { next_epoch: Some(0), ..Progress::default() }),
             interrupted: Notify::default(),
             throttled: WorkQueue::default(),
+            reads: Mutex::default(),
         });
         let replaced = state.sessions.insert(from, Arc::clone(&session));
         if let Some(replaced) = replaced {
@@ -157,14 +187,25 @@ impl FetchSessions {
         link: &Arc<SessionLink>,
         request: &FetchRequest,
         fetches: Vec<(PartitionId, PartitionFetch)>,
+        reads: &mut Reads,
     ) -> Responses {
+        // The follower takes every response as the answer to its latest fetch, so reads for an earlier one must end.
+        let mut cancel_read = |id| {
+            if reads.contains(id) {
+                reads.cancel_if(|other, _| other == id);
+            }
+        };
         for topic in &request.forgotten_topics_data {
-            for replica in topic.partitions.iter().filter_map(|index| self.registry.get((topic.topic_id, *index))) {
-                replica.forget(link.follower);
+            for id in topic.partitions.iter().map(|index| (topic.topic_id, *index)) {
+                cancel_read(id);
+                if let Some(replica) = self.registry.get(id) {
+                    replica.forget(link.follower);
+                }
             }
         }
-        let mut errors = Responses::new();
+        let mut errors = Responses::default();
         for (id, fetch) in fetches {
+            cancel_read(id);
             let result = self.replica(id).and_then(|replica| replica.on_fetch(link, fetch));
             if let Err(error) = result {
                 errors.insert(id, Err(error));
@@ -179,20 +220,21 @@ impl FetchSessions {
         &self,
         session: &Session,
         request: &FetchRequest,
+        reads: &mut Reads,
         responses: &mut Responses,
     ) -> Result<()> {
         let mut deadline = self.executor.now().after(request.max_wait);
-        let max_bytes = request.max_bytes.clamp(1, MAX_RESPONSE_BYTES) as usize;
         let is_interrupted = || session.is_interrupted(request.session_epoch);
-        let has_errors = !responses.is_empty();
         loop {
-            session.resume_throttled(self.executor.now());
-            let is_urgent = self.read_changed(session, max_bytes, responses).await?;
             let now = self.executor.now();
-            if is_urgent || has_errors || is_interrupted() || now >= deadline {
-                return session.check_open();
+            session.resume_throttled(now);
+            self.collect_reads(session, reads, responses)?;
+            self.serve_changed(session, reads, responses);
+            if responses.are_urgent || is_interrupted() || now >= deadline {
+                reads.wait_for_fast(&self.executor).await;
+                return self.collect_reads(session, reads, responses);
             }
-            if !responses.is_empty() {
+            if !responses.by_partition.is_empty() {
                 deadline = deadline.min(now.after(OFFSET_UPDATE_DELAY));
             }
             let interrupted = session.interrupted.until_true(is_interrupted);
@@ -201,71 +243,112 @@ impl FetchSessions {
                 Some(resume_at) => resume_at.min(deadline),
                 None => deadline,
             };
-            self.executor.timeout_at(wake_at, race(session.link.changed.ready(), interrupted)).await;
+            let has_work = race(session.link.changed.ready(), reads.wait_for_any());
+            self.executor.timeout_at(wake_at, race(has_work, interrupted)).await;
         }
     }
 
-    /// Reads the partitions that changed. Returns `true` if the response must be sent at once, because it has more than
-    /// offset updates. Partitions that do not fit in `max_bytes` stay at the front of the queue, so none can starve.
-    async fn read_changed(&self, session: &Session, mut max_bytes: usize, responses: &mut Responses) -> Result<bool> {
-        let mut is_urgent = false;
+    /// Adds the finished reads to `responses`. A skipped partition is queued before those that were served, so none can
+    /// starve. Fails if the session was replaced, because the replicas then have the positions of its successor.
+    fn collect_reads(&self, session: &Session, reads: &mut Reads, responses: &mut Responses) -> Result<()> {
+        session.check_open()?;
+        for FinishedRead { key: id, query: Draft { fetch, mut response }, result } in reads.take_finished() {
+            let Some(result) = result else {
+                session.link.changed.push(id);
+                continue;
+            };
+            let completed = result.and_then(|fetched| {
+                response.records = fetched.records;
+                self.replica(id)?.complete_response(session.link.follower, &fetch, response)
+            });
+            responses.insert(id, completed);
+        }
+        Ok(())
+    }
+
+    /// Responds to the partitions that changed, or starts to read them.
+    fn serve_changed(&self, session: &Session, reads: &mut Reads, responses: &mut Responses) {
+        if !reads.has_room() {
+            return;
+        }
         let configured_rate = self.configured_rate(session.link.follower);
-        let mut slice = TimeSlice::start(&self.executor);
         for id in session.link.changed.drain() {
-            slice.pause_if_expired().await;
-            session.check_open()?;
-            if responses.get(&id).is_some_and(Result::is_err) {
+            if reads.contains(id) || responses.by_partition.get(&id).is_some_and(Result::is_err) {
                 continue;
             }
-            let response =
-                self.replica(id).and_then(|replica| self.read(session, &replica, max_bytes, configured_rate));
-            match response {
-                Ok(None) => continue,
-                Ok(Some(response)) => {
-                    is_urgent |= response.changes_position();
-                    max_bytes = max_bytes.saturating_sub(response.records.len());
-                    responses.insert(id, Ok(response));
-                }
-                Err(error) => {
-                    is_urgent = true;
-                    responses.insert(id, Err(error));
-                }
-            }
-            if max_bytes == 0 {
-                break;
+            if let Some(response) = self.serve(session, id, configured_rate, reads).transpose() {
+                responses.insert(id, response);
             }
         }
-        Ok(is_urgent)
     }
 
-    /// Reads one partition, or postpones that if the follower is throttled.
-    fn read(
+    /// Returns the response for one partition if it needs no records. Otherwise starts a read, or postpones that if the
+    /// follower is throttled.
+    fn serve(
         &self,
         session: &Session,
-        replica: &ClusterReplica,
-        max_bytes: usize,
+        id: PartitionId,
         configured_rate: Option<NonZeroU64>,
+        reads: &mut Reads,
     ) -> Result<Option<PartitionResponse>> {
         let follower = session.link.follower;
-        let Some(rate) = replica.throttle_for(follower, configured_rate) else {
-            return replica.read_for(follower, max_bytes);
-        };
-        let now = self.executor.now();
-        let allowance = self.throttle.lock().allowance(rate, now);
-        if allowance == 0 {
-            let resume_at = self.throttle.lock().empty_at(rate).min(now.after(MAX_THROTTLE_WAIT));
-            session.postpone(replica.id(), resume_at);
+        let replica = self.replica(id)?;
+        let limit = replica.throttle_for(follower, configured_rate).map(|rate| RateLimit {
+            executor: Arc::clone(&self.executor),
+            throttle: Arc::clone(&self.throttle),
+            rate,
+        });
+        if let Some(resume_at) = limit.as_ref().and_then(RateLimit::paused_until) {
+            session.postpone(id, resume_at);
             return Ok(None);
         }
-        let response = replica.read_for(follower, max_bytes.min(allowance))?;
-        if let Some(response) = &response {
-            self.throttle.lock().record(response.records.len(), rate, now);
+        let Some((fetch, response)) = replica.prepare_response(follower)? else { return Ok(None) };
+        let offset = fetch.position.offset;
+        if response.summary.decision != FetchDecision::Serve || offset == response.summary.log_end_offset {
+            return replica.complete_response(follower, &fetch, response).map(Some);
         }
-        Ok(response)
+        let queue = Arc::clone(replica.io().follower_reads(offset, response.summary.high_watermark));
+        reads.start(id, Draft { fetch, response }, &queue, move |max_bytes| match limit {
+            Some(limit) => limit.read(&replica, &fetch, max_bytes),
+            None => Some(replica.read_for(&fetch, max_bytes)),
+        });
+        Ok(None)
     }
 
     fn replica(&self, id: PartitionId) -> Result<Arc<ClusterReplica>> {
         self.registry.get(id).ok_or(Error::Protocol(ProtocolError::UnknownTopicId { id: id.0 }))
+    }
+}
+
+/// The throttle of one partition.
+struct RateLimit {
+    executor: Arc<Executor>,
+    throttle: Arc<Mutex<Throttle>>,
+    rate: NonZeroU64,
+}
+
+impl RateLimit {
+    /// Returns the time of the next attempt, if nothing may be sent now.
+    fn paused_until(&self) -> Option<MonotonicTime> {
+        let now = self.executor.now();
+        let throttle = self.throttle.lock();
+        if throttle.allowance(self.rate, now) > 0 {
+            return None;
+        }
+        Some(throttle.empty_at(self.rate).min(now.after(MAX_THROTTLE_WAIT)))
+    }
+
+    /// Reads as much as the rate allows. Returns `None` if other reads have used up the allowance.
+    fn read(&self, replica: &ClusterReplica, fetch: &PartitionFetch, max_bytes: usize) -> Option<Result<RawFetch>> {
+        let allowance = self.throttle.lock().allowance(self.rate, self.executor.now());
+        if allowance == 0 {
+            return None;
+        }
+        let result = replica.read_for(fetch, max_bytes.min(allowance));
+        if let Ok(fetched) = &result {
+            self.throttle.lock().record(fetched.records.len(), self.rate, self.executor.now());
+        }
+        Some(result)
     }
 }
 
@@ -278,6 +361,7 @@ struct Session {
     interrupted: Notify,
     /// The partitions that wait for the throttle.
     throttled: WorkQueue,
+    reads: Mutex<KeptReads<PartitionId, Draft>>,
 }
 
 #[derive(Default)]

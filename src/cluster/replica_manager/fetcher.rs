@@ -6,17 +6,22 @@ use super::fetch_sessions::MAX_RESPONSE_BYTES;
 use super::messages::{decode_response, encode_fetch, next_session_epoch};
 use super::partition_map::PartitionMap;
 use super::registry::Registry;
-use super::time_slice::TimeSlice;
-use crate::cluster::replica::{PartitionFetch, WorkQueue};
+use crate::cluster::replica::{FetchStep, PartitionFetch, WorkQueue};
 use crate::cluster::rpc::router::Router;
 use crate::config::ClusterConfig;
 use crate::error::Result;
 use crate::log::runtime::executor::{Executor, race};
+use crate::log::runtime::job_queue::{Job, wait_for_fast_jobs};
 use crate::protocol::{
     FetchRequest, FetchResponse, FetchTopic, ForgottenTopic, InterruptFetchRequest, ReplicaFetchRequest, ReplicaState,
     group_by_topic,
 };
 use crate::types::NodeId;
+
+/// The size of the unwritten records from which the fetcher asks only for [`SMALL_RESPONSE_BYTES`]. It does not stop,
+/// because the other partitions may be healthy. Each partition holds at most one response.
+const MAX_UNWRITTEN_BYTES: usize = 32 << 20;
+const SMALL_RESPONSE_BYTES: u32 = 64 << 10;
 
 /// Fetches all partitions that one other node leads, with one request in flight, like Kafka's `ReplicaFetcherThread`.
 pub(super) struct ReplicaFetcher {
@@ -28,6 +33,13 @@ pub(super) struct ReplicaFetcher {
     pub(super) registry: Arc<Registry>,
     /// The partitions to add, update or remove in the next request.
     pub(super) changed: Arc<WorkQueue>,
+    /// The writes that may not have finished. They outlive the session.
+    pub(super) writes: Vec<PendingWrite>,
+}
+
+pub(super) struct PendingWrite {
+    job: Job<()>,
+    bytes: usize,
 }
 
 #[derive(Default)]
@@ -41,7 +53,7 @@ struct Session {
 }
 
 impl ReplicaFetcher {
-    pub(super) async fn run(self) {
+    pub(super) async fn run(mut self) {
         loop {
             self.changed.ready().await;
             let mut session = Session { node_epoch: self.registry.node_epoch(), ..Session::default() };
@@ -56,47 +68,58 @@ impl ReplicaFetcher {
 
     /// Fetches until a request fails, no partitions are left, or this node registers with the controller again and so
     /// gets a new node epoch.
-    async fn run_session(&self, session: &mut Session) -> Result<()> {
+    async fn run_session(&mut self, session: &mut Session) -> Result<()> {
         loop {
-            let request = self.next_request(session).await;
+            let request = self.next_request(session);
             if session.partitions.is_empty() || session.node_epoch != self.registry.node_epoch() {
                 return Ok(());
             }
             let response = self.send(request).await?;
             session.id = response.session_id;
             session.epoch = next_session_epoch(session.epoch);
-            let mut slice = TimeSlice::start(&self.executor);
             for topic in response.responses {
                 for data in topic.partitions {
-                    slice.pause_if_expired().await;
                     let id = (topic.topic_id, data.partition_index);
                     if let Some(replica) = self.registry.get(id)
                         && let Some(fetch) = session.partitions.get(id)
                     {
-                        replica.on_fetch_response(fetch, decode_response(data));
+                        let bytes = data.records.len();
+                        if let Some(job) = replica.on_fetch_response(fetch, decode_response(data)) {
+                            self.writes.push(PendingWrite { job, bytes });
+                        }
                     }
                 }
             }
+            let jobs = self.writes.iter_mut().map(|write| &mut write.job).collect();
+            wait_for_fast_jobs(&self.executor, jobs).await;
         }
     }
 
-    async fn next_request(&self, session: &mut Session) -> FetchRequest {
+    fn next_request(&mut self, session: &mut Session) -> FetchRequest {
         let mut updated = Vec::new();
         let mut forgotten = Vec::new();
-        let mut slice = TimeSlice::start(&self.executor);
         for id in self.changed.drain() {
-            slice.pause_if_expired().await;
-            if let Some(fetch) = self.registry.get(id).and_then(|replica| replica.next_fetch(&self.changed)) {
-                session.partitions.insert(id, fetch);
-                let (topic_id, index) = id;
-                updated.push((topic_id, encode_fetch(index, &fetch)));
-            } else {
-                let was_in_session = session.partitions.remove(id).is_some();
-                if was_in_session {
-                    forgotten.push(id);
+            let step = match self.registry.get(id) {
+                Some(replica) => replica.next_fetch(&self.changed),
+                None => FetchStep::Forget,
+            };
+            match step {
+                FetchStep::Fetch(fetch) => {
+                    session.partitions.insert(id, fetch);
+                    let (topic_id, index) = id;
+                    updated.push((topic_id, encode_fetch(index, &fetch)));
+                    continue;
                 }
+                FetchStep::Truncate(job) => self.writes.push(PendingWrite { job, bytes: 0 }),
+                FetchStep::Forget => {}
+            }
+            let was_in_session = session.partitions.remove(id).is_some();
+            if was_in_session {
+                forgotten.push(id);
             }
         }
+        self.writes.retain(|write| !write.job.is_finished());
+        let unwritten_bytes: usize = self.writes.iter().map(|write| write.bytes).sum();
         let mut topics = Vec::new();
         for (topic_id, partitions) in group_by_topic(updated) {
             topics.push(FetchTopic { topic_id, partitions, ..Default::default() });
@@ -108,7 +131,7 @@ impl ReplicaFetcher {
         FetchRequest {
             max_wait: self.config.max_fetch_wait,
             min_bytes: 1,
-            max_bytes: MAX_RESPONSE_BYTES,
+            max_bytes: if unwritten_bytes < MAX_UNWRITTEN_BYTES { MAX_RESPONSE_BYTES } else { SMALL_RESPONSE_BYTES },
             session_id: session.id,
             session_epoch: session.epoch,
             topics,

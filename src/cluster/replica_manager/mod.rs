@@ -21,7 +21,6 @@ mod tests;
 pub(crate) mod throttle;
 #[cfg(feature = "tiering")]
 mod tier_claims;
-mod time_slice;
 
 use std::fmt;
 use std::sync::Arc;
@@ -168,7 +167,8 @@ impl ReplicaManager {
         let context = ReplicationContext::new(self.env.node_id(), name, self.config.max_replica_lag);
         let replication = (self.factory.0)(&context);
         let queues = Arc::clone(&self.controller_queues);
-        let replica = Arc::new(ClusterReplica::new(id, partition, replication, Arc::clone(executor), queues));
+        let workers = self.scheduler.partition_workers();
+        let replica = Arc::new(ClusterReplica::new(id, partition, replication, Arc::clone(executor), workers, queues));
         #[cfg(feature = "tiering")]
         replica.connect_tier(self.log_manager.tier().cloned());
         let task = executor.spawn(Arc::clone(&replica).run());
@@ -276,6 +276,7 @@ impl ReplicaManager {
             router: Arc::clone(&self.router),
             registry: Arc::clone(&self.registry),
             changed: Arc::clone(&changed),
+            writes: Vec::new(),
         };
         executor.spawn(fetcher.run()).detach();
         changed

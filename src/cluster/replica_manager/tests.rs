@@ -8,11 +8,12 @@ use super::fetch_sessions::FetchSessions;
 use super::messages::{decode_response, encode_fetch};
 use super::registry::Registry;
 use crate::clock::{ManualClock, MonotonicTime};
-use crate::cluster::replica::{Assignment, ClusterReplica, PartitionFetch};
+use crate::cluster::replica::{Assignment, ClusterReplica, FetchStep, PartitionFetch};
 use crate::cluster::replication::{FetchPosition, IsrReplication, ReplicationContext};
 use crate::error::{ClusterError, Error, ProtocolError, Result};
 use crate::log::replica::Replica;
 use crate::log::runtime::executor::{Executor, Task};
+use crate::log::runtime::partition_workers::PartitionWorkers;
 use crate::partition::{AppendTicket, LogContext, OffsetCheckpoints, Partition};
 use crate::protocol::{FetchPartitionData, FetchRequest, FetchResponse, FetchTopic, ForgottenTopic, ReplicaState};
 use crate::record::{BatchBuilder, Record};
@@ -32,6 +33,7 @@ const SECOND: Duration = Duration::from_secs(1);
 struct Fixture {
     clock: Arc<ManualClock>,
     executor: Arc<Executor>,
+    registry: Arc<Registry>,
     sessions: Arc<FetchSessions>,
     replicas: [Arc<Replica>; 3],
 }
@@ -41,6 +43,7 @@ impl Fixture {
         let clock = Arc::new(ManualClock::at(Timestamp(0)));
         let storage = MemoryStorage::new(0).shared();
         let executor = Executor::new(Arc::clone(&clock) as _, || {});
+        let workers = PartitionWorkers::new(&executor);
         let registry = Arc::new(Registry::default());
         storage.create_directory(Path::new("/log")).unwrap();
         let checkpoints = Arc::new(
@@ -57,16 +60,22 @@ impl Fixture {
             let builder = Partition::builder(format!("/log/orders-{index}")).storage(Arc::clone(&storage));
             let partition = builder.in_log(context).open().unwrap();
             let isr = IsrReplication::new(&ReplicationContext::new(LEADER, partition.name().clone(), 30 * SECOND));
-            let replica =
-                ClusterReplica::new((TOPIC, index), partition, Box::new(isr), Arc::clone(&executor), Arc::default());
+            let replica = ClusterReplica::new(
+                (TOPIC, index),
+                partition,
+                Box::new(isr),
+                Arc::clone(&executor),
+                &workers,
+                Arc::default(),
+            );
             let replica = Arc::new(replica);
             registry.insert(Arc::clone(&replica), executor.spawn(Arc::clone(&replica).run()));
             replica.lead(&assignment(|_| {}));
             Replica::in_cluster(replica)
         });
-        let sessions = Arc::new(FetchSessions::new(Arc::clone(&executor), registry));
+        let sessions = Arc::new(FetchSessions::new(Arc::clone(&executor), Arc::clone(&registry)));
         sessions.set_node_epochs([LEADER, FOLLOWER, BYSTANDER].map(|node| (node, NODE_EPOCH)).into());
-        Self { clock, executor, sessions, replicas }
+        Self { clock, executor, registry, sessions, replicas }
     }
 
     fn advance(&self, duration: Duration) -> MonotonicTime {
@@ -279,14 +288,19 @@ fn response_from_before_a_role_change_is_ignored() {
     let fetcher = Arc::default();
     source.append(0);
     let data = source.fetch(request(0, &[(0, 0)])).remove(0);
-    let replica = node.replicas[0].cluster().unwrap();
-    let [stale, current] = [6, 7].map(|epoch| {
+    let replica = node.registry.get((TOPIC, 0)).unwrap();
+    let follow = |epoch| {
         let assignment = assignment(|state| (state.leader, state.leader_epoch) = (Some(FOLLOWER), LeaderEpoch(epoch)));
         replica.follow(&assignment, Some(Arc::clone(&fetcher)));
-        replica.next_fetch(&fetcher).unwrap()
-    });
+        let FetchStep::Fetch(fetch) = replica.next_fetch(&fetcher) else { panic!("the follower should fetch") };
+        fetch
+    };
+    let stale = follow(6);
+    let _queued_before_change = replica.on_fetch_response(&stale, decode_response(data.clone())).unwrap();
+    let current = follow(7);
     for (fetch, log_end) in [(stale, 0), (current, 1), (current, 1)] {
-        replica.on_fetch_response(&fetch, decode_response(data.clone()));
+        let _job = replica.on_fetch_response(&fetch, decode_response(data.clone()));
+        node.advance(Duration::ZERO);
         assert_eq!(replica.partition().log_end_offset(), Offset(log_end));
     }
 }

@@ -1,5 +1,5 @@
 //! Appends batches to the partitions that this node leads. They come from producers on this node, from producers on
-//! other nodes, and from Kafka clients. The last two arrive as bytes, which are *untrusted* until they are validated.
+//! other nodes, and from Kafka clients. All arrive as bytes, which are *untrusted* until they are validated.
 //!
 //! Before the first batch of a transaction is appended to a partition, the transaction coordinator must *verify* that
 //! the partition belongs to the transaction (KIP-890). Meanwhile, the partition holds a *verification guard* for the
@@ -12,15 +12,15 @@ use bytes::Bytes;
 
 use super::conditions::Mismatch;
 use crate::clock::MonotonicTime;
-use crate::error::{Error, RequestError, Result, TransactionError};
+use crate::error::{ClusterError, Error, RequestError, Result, TransactionError};
 use crate::log::fetch::read_service::{PartitionQuery, ReadService};
 use crate::log::produce::Acknowledgement;
 use crate::log::replica::Replica;
 use crate::log::runtime::executor::BoxFuture;
+use crate::log::runtime::job_queue::Job;
 use crate::log::state_machine::ProducerIdentity;
 use crate::log::transaction::client::TransactionClient;
 use crate::partition::{AppendCondition, AppendInfo, AppendOrigin, AppendPreconditions, DecompressionSlots, Partition};
-use crate::record::builder::BatchBuilder;
 use crate::record::control::TransactionVersion;
 use crate::record::header::BatchHeader;
 #[cfg(feature = "wire")]
@@ -29,8 +29,8 @@ use crate::types::{Acks, LeaderEpoch, Sequence, TopicId};
 
 /// Validates and appends batches, verifies their transactions, and waits for the required acknowledgement.
 ///
-/// A batch is appended before the call returns. The exception is a batch that starts a transaction in its partition,
-/// which is appended later, after the transaction coordinator has responded.
+/// The partition's worker appends the batches of this crate's producers, in order. A Kafka client's connection appends
+/// on its own thread. A batch that starts a transaction in its partition first waits for the transaction coordinator.
 #[derive(Clone)]
 pub(crate) struct LeaderAppender {
     reads: Arc<ReadService>,
@@ -74,27 +74,25 @@ impl LeaderAppender {
         Self { reads, transactions, decompression_slots }
     }
 
-    /// Appends a batch from a producer on this node. It is copied only if it must wait for the coordinator.
+    /// Queues the append of a batch. `is_pipelined` means that the producer sent it before its previous batch was
+    /// acknowledged.
     pub(crate) fn append(
         &self,
         replica: &Arc<Replica>,
-        batch: &mut BatchBuilder,
+        batch: Bytes,
+        is_pipelined: bool,
         options: AppendOptions,
     ) -> Result<Attempt> {
-        check_replicas(replica, options.acks)?;
-        let partition = replica.partition();
-        if options.transactional_id.is_some() {
-            let header = batch.seal(None)?;
-            if let Some(start) = TransactionStart::of(partition, header) {
-                let batch = Bytes::copy_from_slice(batch.encode()?);
-                return Ok(self.start_transaction(replica, batch, start, options));
-            }
-        }
-        match partition.append_sealed(batch, AppendOrigin::VerifiedClient, options.preconditions()) {
-            Ok(appended) => Ok(acknowledge(replica, &appended, options.acks)),
-            Err(error) if options.condition.is_some() => self.reject(replica, batch.seal(None)?, &options, error),
-            Err(error) => Err(error),
-        }
+        // A follower's queue may be blocked, and the producer should look for the leader meanwhile.
+        replica.check_leader(options.leader_epoch)?;
+        let appender = self.clone();
+        let leader = Arc::clone(replica);
+        let job =
+            queue_append(replica, batch.len(), move || appender.append_now(&leader, batch, is_pipelined, options))?;
+        Ok(Box::pin(async move {
+            let attempt = job.await?;
+            attempt.await
+        }))
     }
 
     /// Returns the result for a batch whose append failed with `error`. An unmet condition is confirmed first.
@@ -115,9 +113,8 @@ impl LeaderAppender {
         Ok(Box::pin(task))
     }
 
-    /// Appends an untrusted batch. `is_pipelined` means that the producer sent it before its previous batch was
-    /// acknowledged.
-    pub(crate) fn append_encoded(
+    /// The job of [`Self::append`].
+    fn append_now(
         &self,
         replica: &Arc<Replica>,
         batch: Bytes,
@@ -173,12 +170,18 @@ impl LeaderAppender {
         options: AppendOptions,
     ) -> Attempt {
         let appender = self.clone();
-        let batch = UnverifiedBatch { replica: Arc::clone(replica), batch, start, options };
+        let replica = Arc::clone(replica);
         let task = self.reads.executor().spawn(async move {
-            let Some(result) = appender.verify_and_append(vec![batch], TransactionVersion::V2).await.pop() else {
-                return Err(Error::Internal { reason: "a verified batch has no result" });
-            };
-            let attempt = result?;
+            let id = options.transactional_id.as_deref().unwrap_or_default();
+            let partitions = [(options.topic_id, replica.partition())];
+            let version = TransactionVersion::V2;
+            let guard = appender
+                .transactions
+                .verify_for_append(id, start.producer, &partitions, version, options.deadline)
+                .await?;
+            let batch = UnverifiedBatch { replica: Arc::clone(&replica), batch, start, options };
+            let attempt = queue_append(&replica, batch.batch.len(), move || batch.append(&appender, version))?.await?;
+            drop(guard);
             attempt.await
         });
         Box::pin(task)
@@ -233,6 +236,7 @@ impl LeaderAppender {
     }
 
     /// Confirms with the coordinator that the batches of one producer are part of its transaction, and appends them.
+    #[cfg(feature = "wire")]
     async fn verify_and_append(
         &self,
         batches: Vec<UnverifiedBatch>,
@@ -291,6 +295,18 @@ impl UnverifiedBatch {
             result => result,
         }
     }
+}
+
+/// Passes the append of a batch of `bytes` to the partition's worker.
+fn queue_append(
+    replica: &Replica,
+    bytes: usize,
+    append: impl FnOnce() -> Result<Attempt> + Send + 'static,
+) -> Result<Job<Result<Attempt>>> {
+    // The producer retries after this error, and knows that nothing was written.
+    let overloaded =
+        || Error::Cluster(ClusterError::LeaderNotAvailable { partition: replica.partition().name().clone() });
+    replica.io()?.submit_append(bytes, append).ok_or_else(overloaded)
 }
 
 /// Checks that `replica` can accept an untrusted batch, and returns the batch's header.

@@ -13,19 +13,21 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use super::consumer_sessions::{FetchSession, SessionCache};
+use super::session_reads::{FinishedRead, SessionReads};
+use crate::clock::MonotonicTime;
 use crate::error::{ClusterError, Error, ProtocolError, Result};
 use crate::log::fetch::read_service::{FetchSpec, PartitionQuery, ReadService};
 use crate::log::leader::is_routing_error;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::replica::Replica;
 use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::Executor;
+use crate::log::runtime::executor::{Executor, race};
 use crate::partition::{AbortedRange, RawFetch, ReadOptions};
 use crate::protocol::{
     AbortedTransaction, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse, FetchableTopicResponse,
 };
 use crate::types::{IsolationLevel, NodeId, Offset, TopicId};
-use crate::util::collections::SortedMap;
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
 
 pub(crate) const MAX_PARTITIONS_PER_REQUEST: usize = 100_000;
@@ -60,50 +62,140 @@ impl FetchService {
         let Ok(mut session) = self.sessions.begin(&owner, /* uses_topic_ids */ true, &mut request) else {
             return Err(Error::Protocol(ProtocolError::InvalidFetchSession));
         };
-        let mut responses = self.read_ready(&mut session, &request);
-        if responses.is_empty() && !request.max_wait.is_zero() {
-            let parked = self.parked.park(client, session.waker());
-            while responses.is_empty() && !parked.is_evicted() && self.executor.now() < deadline {
-                session.wait(deadline).await;
-                responses = self.read_ready(&mut session, &request);
+        let mut reads = session.reads.resume((request.max_bytes as usize).clamp(1, MAX_FETCH_BYTES));
+        reads.cancel_if(|slot, read| ConsumerRead::of(&mut session, slot, &request) != Some(*read));
+        let mut fetch =
+            Fetch { service: self, request, session, reads, results: Vec::new(), answered: SortedSet::new() };
+        fetch.advance();
+        if fetch.results.is_empty() && !fetch.request.max_wait.is_zero() {
+            let parked = self.parked.park(client, fetch.session.waker());
+            while fetch.results.is_empty() && !parked.is_evicted() && self.executor.now() < deadline {
+                race(fetch.reads.wait_for_any(), fetch.session.wait(deadline)).await;
+                fetch.advance();
             }
         }
-        let session_id = self.sessions.finish(session);
-        Ok(FetchResponse { session_id, responses, ..FetchResponse::default() })
+        Ok(fetch.finish().await)
     }
+}
 
-    /// Reads the ready partitions until the size limit is reached (KIP-74), and returns the results to send.
-    fn read_ready(&self, session: &mut FetchSession, request: &FetchRequest) -> Vec<FetchableTopicResponse> {
-        let mut remaining = (request.max_bytes as usize).clamp(1, MAX_FETCH_BYTES);
-        let mut responses = Vec::new();
-        for slot in session.take_ready() {
-            if remaining == 0 {
-                session.mark_ready(slot);
+/// A request that is being served.
+struct Fetch<'a> {
+    service: &'a FetchService,
+    request: FetchRequest,
+    session: FetchSession,
+    reads: SessionReads<usize, ConsumerRead>,
+    results: Vec<FetchableTopicResponse>,
+    /// The slots that `results` covers.
+    answered: SortedSet<usize>,
+}
+
+impl Fetch<'_> {
+    /// Collects the finished reads, and starts to read the ready partitions unless the size limit is reached (KIP-74).
+    fn advance(&mut self) {
+        self.collect_reads();
+        let now = self.service.executor.now();
+        for slot in self.session.take_ready() {
+            if !self.reads.has_room() || self.reads.contains(slot) || self.answered.contains(&slot) {
+                self.session.mark_ready(slot);
                 continue;
             }
-            let Some(partition) = session.partition(slot) else { continue };
-            let query = to_query(partition.topic.id, &partition.request);
-            let result = read(&self.topics, &query, request.isolation_level, remaining);
-            // A suspended partition is not read again until the consumer lists it with a new position.
-            partition.is_suspended = needs_consumer_action(&query, &result);
-            // The consumer may have asked for a result even without records. Hold back a routing error if the request
-            // can wait, because new metadata may resolve it.
-            let is_expected = partition.expects_result && (result.is_ok() || request.max_wait.is_zero());
-            let should_send = partition.is_suspended || is_expected;
-            if let Ok(fetched) = &result {
-                partition.expects_result = false;
-                remaining = remaining.saturating_sub(fetched.records.len());
-            }
-            // Two changes do not mark the slot as ready: a follower can stop replicating, and the cause of an error can
-            // go away. Check such a slot again later.
-            if query.spec.from_follower || result.is_err() {
-                session.recheck_later(slot);
-            }
-            if should_send {
-                session.respond(slot, partition_data(query.partition, result), &mut responses);
+            let Some(read) = ConsumerRead::of(&mut self.session, slot, &self.request) else { continue };
+            if let Some(result) = self.start_read(slot, read, now).transpose() {
+                self.on_result(slot, &read.query, result);
             }
         }
-        responses
+    }
+
+    /// Returns the result if it needs no records, and otherwise passes the read to a worker.
+    fn start_read(&mut self, slot: usize, read: ConsumerRead, now: MonotonicTime) -> Result<Option<RawFetch>> {
+        let topics = &self.service.topics;
+        let FetchSpec { offset, last_epoch, max_bytes, .. } = read.query.spec;
+        let options = ReadOptions::new().isolation_level(read.isolation);
+        read.with_replica(topics, |replica| {
+            if let Some(fetched) = replica.partition().read_raw_at_end(offset, last_epoch, options)? {
+                return Ok(Some(fetched));
+            }
+            let topics = Arc::clone(topics);
+            self.reads.start(slot, read, replica.io()?.consumer_reads(offset, now), move |room| {
+                let options = options.max_bytes(max_bytes.min(room));
+                Some(read.with_replica(&topics, |replica| replica.partition().read_raw(offset, last_epoch, options)))
+            });
+            Ok(None)
+        })
+    }
+
+    fn collect_reads(&mut self) {
+        for FinishedRead { key: slot, query: read, result } in self.reads.take_finished() {
+            match result {
+                Some(result) => self.on_result(slot, &read.query, result),
+                None => self.session.mark_ready(slot),
+            }
+        }
+    }
+
+    fn on_result(&mut self, slot: usize, query: &PartitionQuery<FetchSpec>, result: Result<RawFetch>) {
+        let Some(partition) = self.session.partition(slot) else { return };
+        // A suspended partition is not read again until the consumer lists it with a new position.
+        partition.is_suspended = needs_consumer_action(query, &result);
+        // The consumer may have asked for a result even without records. Hold back a routing error if the request can
+        // wait, because new metadata may resolve it.
+        let is_expected = partition.expects_result && (result.is_ok() || self.request.max_wait.is_zero());
+        let should_send = partition.is_suspended || is_expected;
+        if result.is_ok() {
+            partition.expects_result = false;
+        }
+        // Two changes do not mark the slot as ready: a follower can stop replicating, and the cause of an error can go
+        // away. Check such a slot again later.
+        if query.spec.from_follower || result.is_err() {
+            self.session.recheck_later(slot);
+        }
+        if should_send {
+            self.answered.insert(slot);
+            self.session.respond(slot, partition_data(query.partition, result), &mut self.results);
+        }
+    }
+
+    /// Builds the response, and leaves the slow reads for the next request.
+    async fn finish(mut self) -> FetchResponse {
+        let FetchService { executor, sessions, .. } = self.service;
+        self.reads.wait_for_fast(executor).await;
+        self.collect_reads();
+        // Without a session, a partition that always misses the response would starve.
+        while self.session.id().is_none() && self.reads.has_room() && self.reads.keys().next().is_some() {
+            self.reads.wait_for_any().await;
+            self.collect_reads();
+        }
+        for slot in self.reads.keys() {
+            self.session.mark_ready(slot);
+        }
+        self.session.reads = self.reads.keep(executor);
+        let session_id = sessions.finish(self.session);
+        FetchResponse { session_id, responses: self.results, ..FetchResponse::default() }
+    }
+}
+
+/// Everything in a request that determines the result for one partition.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ConsumerRead {
+    query: PartitionQuery<FetchSpec>,
+    isolation: IsolationLevel,
+}
+
+impl ConsumerRead {
+    /// Returns `None` if the slot is free.
+    fn of(session: &mut FetchSession, slot: usize, request: &FetchRequest) -> Option<Self> {
+        let partition = session.partition(slot)?;
+        Some(Self { query: to_query(partition.topic.id, &partition.request), isolation: request.isolation_level })
+    }
+
+    /// Calls `read` with the local replica, if that may serve the consumer.
+    fn with_replica<T>(&self, topics: &LocalTopics, read: impl FnOnce(&Replica) -> Result<T>) -> Result<T> {
+        if self.query.spec.from_follower {
+            let replica = follower(&self.query, topics)?;
+            read(&replica)
+        } else {
+            self.query.read(topics, read)
+        }
     }
 }
 
@@ -155,23 +247,6 @@ fn follower(query: &PartitionQuery<FetchSpec>, topics: &LocalTopics) -> Result<A
     }
     replica.check_readable_follower(query.leader_epoch)?;
     Ok(Arc::clone(replica))
-}
-
-fn read(
-    topics: &LocalTopics,
-    query: &PartitionQuery<FetchSpec>,
-    isolation: IsolationLevel,
-    remaining_bytes: usize,
-) -> Result<RawFetch> {
-    let FetchSpec { offset, last_epoch, max_bytes, from_follower } = query.spec;
-    let options = ReadOptions::new().isolation_level(isolation).max_bytes(max_bytes.min(remaining_bytes));
-    let read = |replica: &Replica| replica.partition().read_raw(offset, last_epoch, options);
-    if from_follower {
-        let replica = follower(query, topics)?;
-        read(&replica)
-    } else {
-        query.read(topics, read)
-    }
 }
 
 /// Returns whether the consumer can act on a result. Such a result suspends its partition.

@@ -7,4 +7,5 @@ pub(crate) mod fetch_service;
 pub(crate) mod group_messages;
 pub(crate) mod handlers;
 pub(crate) mod router;
+pub(crate) mod session_reads;
 mod stats_messages;

@@ -15,6 +15,7 @@ use crate::log::leader::is_routing_error;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{Executor, race};
+use crate::log::runtime::job_queue::Job;
 use crate::log::transaction::coordinator::wait_limit;
 use crate::log::transaction::marker_write::MarkerWrite;
 use crate::log::transaction::request::TxnRequest;
@@ -26,6 +27,7 @@ use crate::util::{mutants, trace};
 
 /// Partitions, by their current leader.
 type Destinations = SortedMap<Option<NodeId>, Vec<(TopicId, TopicPartition)>>;
+type MarkerJob = Job<Result<MarkerWrite>>;
 type MarkerResults = Vec<(TopicPartition, Result<()>)>;
 
 /// Sends the markers of this node's coordinator. Also writes markers from any coordinator to the partitions that this
@@ -186,16 +188,12 @@ impl MarkerChannel {
         }
         let mut results = Vec::new();
         for ((_, name), write) in partitions.into_iter().zip(writes) {
-            let result = match write {
-                Ok(write) => write.committed().await,
-                Err(error) => Err(error),
-            };
-            results.push((name, result));
+            results.push((name, committed(write).await));
         }
         results
     }
 
-    fn append(&self, marker: TxnMarkerEntry, topic_id: TopicId, name: &TopicPartition) -> Result<MarkerWrite> {
+    fn append(&self, marker: TxnMarkerEntry, topic_id: TopicId, name: &TopicPartition) -> Result<MarkerJob> {
         let topic = self.topics.get(&name.topic)?;
         let now = self.env.now();
         if topic.id != topic_id {
@@ -208,10 +206,19 @@ impl MarkerChannel {
         if replica.partition().open_transaction_epoch(marker.producer.id).is_none() {
             replica.check_min_isr()?;
         }
-        let write = MarkerWrite::start(&self.groups, marker, replica, Some(epoch), now)?;
-        write.request_flush();
-        Ok(write)
+        let groups = Arc::clone(&self.groups);
+        let leader = Arc::clone(replica);
+        Ok(replica.io()?.writes.submit(move || {
+            let write = MarkerWrite::start(&groups, marker, &leader, Some(epoch), now)?;
+            write.request_flush();
+            Ok(write)
+        }))
     }
+}
+
+async fn committed(job: Result<MarkerJob>) -> Result<()> {
+    let write = job?.await?;
+    write.committed().await
 }
 
 fn to_request(marker: TxnMarkerEntry, partitions: &[(TopicId, TopicPartition)]) -> WriteTxnMarkersRequest {

@@ -1,13 +1,14 @@
 //! Runs the futures that wait for other nodes.
 //!
 //! Retries, long polls and requests with several steps are written as `async` functions. The executor has no threads:
-//! the timer thread, the network thread or a caller of `Log::tick` polls the tasks that are ready. Only one thread does
-//! so at a time, in the order in which the tasks were woken, so a run without background threads is deterministic.
+//! the timer thread, the network thread, a partition worker or a caller of `Log::tick` polls the tasks that are ready.
+//! Only one thread does so at a time, in the order in which the tasks were woken, so a run without background threads
+//! is deterministic.
 //!
-//! A task delays all others while it runs. It must pass slow work to [`Executor::run_blocking`]. Appends are
-//! the exception, because a hand-off to another thread would cost more than the write. An append can still stall, for
-//! example in the fsync of a segment roll. With background threads, the *control tasks* that handle heartbeats and the
-//! metadata quorum therefore have a queue of their own, which another thread can run in the meantime.
+//! A task delays all others while it runs. It must pass appends and fetches to a `JobQueue`, and other slow work to
+//! [`Executor::run_blocking`]. The coordinators' appends are the exception, and can stall. With background threads, the
+//! *control tasks* that handle heartbeats and the metadata quorum therefore have a queue of their own, which another
+//! thread can run in the meantime.
 //!
 //! # Terms
 //!
@@ -17,6 +18,7 @@
 //! - The *blocking pool* is a set of threads that the scheduler provides for slow disk operations.
 
 use std::any::Any;
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::fmt;
 use std::future::poll_fn;
@@ -614,6 +616,18 @@ impl<T> Future for JoinAll<'_, T> {
     }
 }
 
+thread_local! {
+    /// Set during [`defer_polling`]: whether a woken task waits for a thread to poll it.
+    static NEEDS_POLL: Cell<Option<bool>> = const { Cell::new(None) };
+}
+
+/// Runs `work` without waking the driver for the tasks that it wakes. Returns `true` if the caller must poll them.
+pub(super) fn defer_polling(work: impl FnOnce()) -> bool {
+    NEEDS_POLL.set(Some(false));
+    work();
+    NEEDS_POLL.take() == Some(true)
+}
+
 /// The tasks that have been woken.
 struct RunQueue {
     state: Mutex<RunQueueState>,
@@ -625,15 +639,24 @@ struct RunQueueState {
     ready: VecDeque<Arc<TaskCell>>,
     /// Whether a thread holds the `Runner` of this queue.
     has_runner: bool,
+    /// Whether the driver has been woken since the runner was last released.
+    is_driver_woken: bool,
 }
 
 impl RunQueue {
     fn push(&self, task: Arc<TaskCell>) {
         let mut state = self.state.lock();
-        let was_idle = state.ready.is_empty() && !state.has_runner;
         state.ready.push_back(task);
+        if state.has_runner {
+            return;
+        }
+        if NEEDS_POLL.get().is_some() {
+            NEEDS_POLL.set(Some(true));
+            return;
+        }
+        let was_driver_woken = std::mem::replace(&mut state.is_driver_woken, true);
         drop(state);
-        if was_idle {
+        if !was_driver_woken {
             (self.wake_driver)();
         }
     }
@@ -661,8 +684,12 @@ impl Runner<'_> {
 
 impl Drop for Runner<'_> {
     fn drop(&mut self) {
-        self.0.state.lock().has_runner = false;
-        if self.0.needs_runner() {
+        let mut state = self.0.state.lock();
+        let has_ready_tasks = !state.ready.is_empty();
+        state.has_runner = false;
+        state.is_driver_woken = has_ready_tasks;
+        drop(state);
+        if has_ready_tasks {
             (self.0.wake_driver)();
         }
     }

@@ -20,7 +20,8 @@
 //! | Kind | May block on | Used for |
 //! |---|---|---|
 //! | control task | nothing | futures that must continue while the disk stalls: heartbeats and the quorum |
-//! | `Task` | an append | all other futures, such as requests to other nodes |
+//! | `Task` | a coordinator's append | all other futures, such as requests to other nodes |
+//! | `JobQueue` job | one partition | the appends and reads that tasks need in a cluster |
 //! | blocking job | the disk | the slow steps of a task. A *scan* is a job of which only a few run at once |
 //! | `ScheduledTask` | an append | deadlines: linger times, group heartbeats and the coordinators' timers |
 //! | slow `ScheduledTask` | callbacks | lag monitors, each on its own thread |
@@ -37,7 +38,9 @@ pub(crate) mod clock_driver;
 pub(crate) mod completion;
 pub(crate) mod environment;
 pub(crate) mod executor;
+pub(crate) mod job_queue;
 pub(crate) mod next_deadline;
+pub(crate) mod partition_workers;
 #[cfg(feature = "tiering")]
 pub(crate) mod request_pool;
 pub(crate) mod scheduled_task;

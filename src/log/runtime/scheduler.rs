@@ -12,6 +12,7 @@
 //! | network (in a cluster) | a frame | dispatches it, then runs the [`Executor`] |
 //! | standby (in a cluster) | a fixed interval | runs control tasks if the timer or network thread waits for the disk |
 //! | blocking (5, in a cluster) | [`Executor::run_blocking`] | slow disk operations |
+//! | io, slow (in a cluster) | a job | the appends and reads of the [`PartitionWorkers`], then the [`Executor`] |
 //!
 //! *Control tasks* handle heartbeats and the metadata quorum, so they must keep running while the disk stalls.
 //! *Reconciliation* updates the local partitions to match the metadata. A *frame* is a message from another node.
@@ -39,6 +40,7 @@ use super::completion::Completion;
 use super::environment::Environment;
 use super::executor::{Executor, MAX_SCANS, join_all};
 use super::next_deadline::earlier;
+use super::partition_workers::PartitionWorkers;
 use super::scheduled_task::ScheduledTask;
 use super::thread_wait::ThreadWait;
 use crate::clock::{Clock, ClockReading, ManualClock, MonotonicTime, Tick};
@@ -129,6 +131,7 @@ pub(crate) struct Scheduler {
     client_tasks: ClientTasks,
     node_tasks: OnceLock<NodeTasks>,
     executor: Arc<Executor>,
+    partition_workers: Arc<PartitionWorkers>,
     /// Raises the signals passed to `listen`.
     listeners: Arc<Event>,
     timer_waker: Arc<TimerWaker>,
@@ -168,6 +171,7 @@ impl Scheduler {
             background_threads,
             client_tasks: ClientTasks::default(),
             node_tasks: OnceLock::new(),
+            partition_workers: PartitionWorkers::new(&executor),
             executor,
             listeners,
             timer_waker,
@@ -239,6 +243,10 @@ impl Scheduler {
 
     pub(crate) const fn executor(&self) -> &Arc<Executor> {
         &self.executor
+    }
+
+    pub(crate) const fn partition_workers(&self) -> &Arc<PartitionWorkers> {
+        &self.partition_workers
     }
 
     /// Gives all tasks `timeout` to finish the work that needs other nodes. They do so concurrently, so that an
@@ -619,6 +627,10 @@ impl Scheduler {
             let queue = Arc::clone(&tasks.flush_queue);
             self.spawn("taffrail-flush", move |scheduler| queue.run(&**scheduler.env.clock()))?;
         }
+        if let Some(cluster) = self.env.cluster() {
+            let cores = || std::thread::available_parallelism().map_or(1, usize::from);
+            self.partition_workers.start_threads(self, cluster.io_threads.unwrap_or_else(cores))?;
+        }
         if let Some(network) = self.network() {
             let jobs = self.executor.enable_blocking_pool();
             for jobs in std::iter::repeat_n(jobs, BLOCKING_THREADS) {
@@ -686,6 +698,7 @@ impl Scheduler {
     /// Stops the executor, the network and the threads, and joins the threads.
     fn stop_threads(&self) {
         self.stopping.store(true, Ordering::Release);
+        self.partition_workers.stop_threads();
         self.executor.shut_down();
         if let Some(network) = self.network() {
             network.close();

@@ -225,7 +225,9 @@ impl ProducerStateManager {
     /// Writes a snapshot at the log end offset and prunes old ones, if the partition may have had a producer.
     pub(crate) fn write_snapshot(&mut self, flags: PartitionFlags) {
         if flags.has_producers && self.published.log_end() > Offset::ZERO {
-            self.files.snapshots.write(&self.dir, self.published.log_end(), &self.producers.lock());
+            // Tasks that serve other partitions take this lock, so it must not be held during the write.
+            let producers = self.producers.lock().clone();
+            self.files.snapshots.write(&self.dir, self.published.log_end(), &producers);
             self.prune_snapshots();
             self.record_txn_index_checksum(flags);
         }

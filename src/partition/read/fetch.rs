@@ -538,24 +538,21 @@ impl Partition {
         epoch: Option<LeaderEpoch>,
         options: ReadOptions,
     ) -> Result<RawFetch> {
+        self.with_view(|view, offsets| read_view_raw(self.name(), view, offsets, offset, epoch, options))
+    }
+
+    /// Returns the result of [`Self::read_raw`] if no record is visible at `offset`. Never reads from the disk.
+    pub(crate) fn read_raw_at_end(
+        &self,
+        offset: Offset,
+        epoch: Option<LeaderEpoch>,
+        options: ReadOptions,
+    ) -> Result<Option<RawFetch>> {
         self.with_view(|view, offsets| {
-            check_epoch(self.name(), view, offsets, offset, epoch)?;
-            check_range(self.name(), view, offsets, offset)?;
-            let fetched = read_segments(view, offsets, offset, options, Decoding::ChecksumOnly)?;
-            let aborted = if fetched.may_have_aborted_batches(options.isolation_level) {
-                collect_aborted_transactions(view, &fetched)?
-            } else {
-                Vec::new()
-            };
-            Ok(RawFetch {
-                aborted,
-                records: fetched.batches.into_bytes(),
-                next_offset: fetched.next_offset,
-                leader_epoch: fetched.leader_epoch,
-                high_watermark: offsets.high_watermark,
-                last_stable_offset: offsets.last_stable,
-                log_start_offset: view.log_start(),
-            })
+            if offset < options.max_offset(offsets).max(view.local_log_start) {
+                return Ok(None);
+            }
+            read_view_raw(self.name(), view, offsets, offset, epoch, options).map(Some)
         })
     }
 
@@ -680,6 +677,34 @@ pub(crate) fn read_view(
         fetched.aborted = aborted_batches(transactions, &fetched);
     }
     Ok(fetched)
+}
+
+/// Like [`read_view`], but checks the reader's epoch, and does not decode the batches.
+fn read_view_raw(
+    partition: &TopicPartition,
+    view: &LogSegments,
+    offsets: LogOffsets,
+    offset: Offset,
+    epoch: Option<LeaderEpoch>,
+    options: ReadOptions,
+) -> Result<RawFetch> {
+    check_epoch(partition, view, offsets, offset, epoch)?;
+    check_range(partition, view, offsets, offset)?;
+    let fetched = read_segments(view, offsets, offset, options, Decoding::ChecksumOnly)?;
+    let aborted = if fetched.may_have_aborted_batches(options.isolation_level) {
+        collect_aborted_transactions(view, &fetched)?
+    } else {
+        Vec::new()
+    };
+    Ok(RawFetch {
+        aborted,
+        records: fetched.batches.into_bytes(),
+        next_offset: fetched.next_offset,
+        leader_epoch: fetched.leader_epoch,
+        high_watermark: offsets.high_watermark,
+        last_stable_offset: offsets.last_stable,
+        log_start_offset: view.log_start(),
+    })
 }
 
 /// Reads from the first segment in `view` that has batches at or after `offset`.

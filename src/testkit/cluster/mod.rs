@@ -68,6 +68,7 @@ impl TestCluster {
         TestClusterBuilder {
             data_nodes,
             seed: 0,
+            interleaves_workers: false,
             config,
             customize: Box::new(|_, builder| builder),
             new_disk: MemoryStorage::new,
@@ -206,6 +207,9 @@ impl TestCluster {
         let process = self.world.new_process(id, self.storage(id));
         let builder = self.log_builder(id).clock(process.clone()).cluster(id, config, Arc::clone(&process));
         let log = (self.options.customize)(id, builder.client_only(id == NodeId(0))).open()?;
+        if self.options.interleaves_workers {
+            log.node().scheduler().partition_workers().interleave(self.world.random());
+        }
         self.world.add_node(log, process);
         Ok(())
     }
@@ -240,6 +244,7 @@ type StartHook<T> = Box<dyn Fn(NodeId, T) -> T + Send + Sync>;
 pub struct TestClusterBuilder {
     data_nodes: u32,
     seed: u64,
+    interleaves_workers: bool,
     config: ClusterConfig,
     customize: StartHook<LogBuilder>,
     new_disk: fn(u64) -> MemoryStorage,
@@ -283,6 +288,11 @@ impl TestClusterBuilder {
 /// For this repository's tests. Not part of the public API.
 #[doc(hidden)]
 impl TestClusterBuilder {
+    /// Sets whether the seed reorders and delays the reads and writes of partitions.
+    pub fn interleave_workers(self, interleaves_workers: bool) -> Self {
+        Self { interleaves_workers, ..self }
+    }
+
     pub fn disks(self, new_disk: fn(u64) -> MemoryStorage, wrap_storage: StartHook<Arc<dyn Storage>>) -> Self {
         Self { new_disk, wrap_storage, ..self }
     }

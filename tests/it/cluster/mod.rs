@@ -10,6 +10,7 @@ mod fetching;
 mod follower_fetch;
 mod foreign_nodes;
 mod groups;
+mod isolation;
 mod lag;
 mod leader_balance;
 mod network;

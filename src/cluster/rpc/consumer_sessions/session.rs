@@ -14,6 +14,8 @@ use std::task::{Wake, Waker};
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
+use crate::cluster::rpc::fetch_service::ConsumerRead;
+use crate::cluster::rpc::session_reads::KeptReads;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::runtime::executor::Executor;
 use crate::protocol::{FetchPartition, FetchPartitionData, FetchRequest, FetchableTopicResponse};
@@ -45,6 +47,8 @@ pub(crate) struct FetchSession {
     /// The slots that become ready at `next_recheck`. See [`Self::recheck_later`].
     slots_to_recheck: SortedSet<usize>,
     next_recheck: MonotonicTime,
+    /// The reads that missed the previous response, by slot.
+    pub(crate) reads: KeptReads<usize, ConsumerRead>,
 }
 
 /// A topic as a request identifies it: by name, or by id with an empty name.
@@ -95,6 +99,7 @@ impl FetchSession {
             topics_version: None,
             slots_to_recheck: SortedSet::new(),
             next_recheck: MonotonicTime::default(),
+            reads: KeptReads::default(),
         };
         if id.is_some() {
             session.start_watching();
@@ -102,7 +107,7 @@ impl FetchSession {
         session
     }
 
-    pub(super) const fn id(&self) -> Option<i32> {
+    pub(crate) const fn id(&self) -> Option<i32> {
         self.id
     }
 

@@ -106,7 +106,7 @@ impl ProduceHandler {
                 reason: "cannot produce to an internal topic",
             });
         }
-        self.appender.append_encoded(topic.replica(data.index)?, data.records, data.is_pipelined, options)
+        self.appender.append(topic.replica(data.index)?, data.records, data.is_pipelined, options)
     }
 }
 

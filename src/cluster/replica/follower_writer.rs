@@ -1,0 +1,413 @@
+//! Changes a follower's log to match the leader's. The module `follower` defines the terms.
+//!
+//! A follower does not truncate below its high watermark. A leader that asks for this has lost committed records, and
+//! the follower may have their last copy. The follower stops replicating instead, and reports the divergence. It
+//! continues only after an unclean election or an operator's acknowledgement of the loss, and then saves the affected
+//! segments as `.kept` files before it truncates.
+
+use std::ops::Range;
+#[cfg(feature = "tiering")]
+use std::sync::Arc;
+
+use super::replicated_log::{DetachedLog, Divergence, PartitionResponse, keep_records, view};
+#[cfg(feature = "tiering")]
+use super::{
+    tier::LeaderTier,
+    tier_follower::{Restart, TierFollower, endangers_last_copy},
+    work_queue::WorkQueue,
+};
+use crate::cluster::replication::{FetchDecision, FollowerAction};
+use crate::error::{ClusterError, Error, Result};
+use crate::partition::{CatchUpPoint, LogState, Partition, TruncateMode};
+#[cfg(feature = "tiering")]
+use crate::tiering::bucket::RestartPoint;
+use crate::types::{LeaderEpoch, Offset};
+use crate::util::{mutants, trace};
+
+pub(super) const POSITION_VIOLATION: Error = Error::Cluster(ClusterError::ReplicationViolation {
+    reason: "the `Replication` implementation returned a fetch position that does not match the log",
+});
+
+/// One change to a follower's log, with everything that it needs.
+pub(super) struct Write {
+    pub(super) writer: Box<FollowerWriter>,
+    pub(super) log: DetachedLog,
+    pub(super) before: LogState,
+    pub(super) change: Change,
+}
+
+pub(super) enum Change {
+    /// Takes the action that the replication protocol has chosen for a response.
+    Response {
+        response: PartitionResponse,
+        action: FollowerAction,
+    },
+    Rewind(Offset),
+}
+
+impl Write {
+    /// Changes the log. Blocks on the disk.
+    pub(super) fn run(&mut self) -> Result<NextFetch> {
+        match &self.change {
+            Change::Response { response, action } => self.writer.apply(&mut self.log, &self.before, response, *action),
+            Change::Rewind(offset) => {
+                let is_truncated = self.writer.truncate(&self.log, *offset)?;
+                if is_truncated { Ok(NextFetch::Immediately) } else { Err(POSITION_VIOLATION) }
+            }
+        }
+    }
+
+    pub(super) fn record_bytes(&self) -> u64 {
+        match &self.change {
+            Change::Response { response, .. } => response.records.len() as u64,
+            Change::Rewind(_) => 0,
+        }
+    }
+}
+
+/// The part of a follower's state that its writes use.
+#[derive(Debug)]
+pub(super) struct FollowerWriter {
+    epoch: LeaderEpoch,
+    refusal: Refusal,
+    #[cfg(feature = "tiering")]
+    fetcher: Arc<WorkQueue>,
+    #[cfg(feature = "tiering")]
+    pub(super) tier: TierFollower,
+}
+
+/// Whether a follower has refused to truncate committed records in its epoch.
+#[derive(Debug)]
+enum Refusal {
+    None,
+    Unreported(Divergence),
+    Reported,
+}
+
+/// When to fetch again after a response.
+pub(super) enum NextFetch {
+    Immediately,
+    /// Immediately, because the fetch has news other than its position.
+    EvenIfUnchanged,
+    /// The follower has made no progress, so an immediate fetch would only get the same response.
+    AfterBackoff,
+    /// Once the restart point has arrived from the object store.
+    #[cfg(feature = "tiering")]
+    AfterDownload,
+}
+
+impl FollowerWriter {
+    pub(super) fn new(epoch: LeaderEpoch, #[cfg(feature = "tiering")] fetcher: Arc<WorkQueue>) -> Self {
+        Self {
+            epoch,
+            refusal: Refusal::None,
+            #[cfg(feature = "tiering")]
+            fetcher,
+            #[cfg(feature = "tiering")]
+            tier: TierFollower::default(),
+        }
+    }
+
+    pub(super) const fn has_unreported_divergence(&self) -> bool {
+        matches!(self.refusal, Refusal::Unreported(_))
+    }
+
+    pub(super) fn take_divergence(&mut self) -> Option<Divergence> {
+        let Refusal::Unreported(divergence) = &self.refusal else { return None };
+        let divergence = divergence.clone();
+        self.refusal = Refusal::Reported;
+        Some(divergence)
+    }
+
+    /// Takes the action that the replication protocol chooses for a response. The application can supply the protocol,
+    /// so the match guards check that the action agrees with the response.
+    fn apply(
+        &mut self,
+        log: &mut DetachedLog,
+        before: &LogState,
+        response: &PartitionResponse,
+        action: FollowerAction,
+    ) -> Result<NextFetch> {
+        let summary = &response.summary;
+        #[cfg(feature = "tiering")]
+        if let Some(next) = self.apply_tiered(log, response, action)? {
+            return Ok(next);
+        }
+        let partition = &log.partition;
+        let mut next = NextFetch::Immediately;
+        match action {
+            FollowerAction::Append { high_watermark, log_start_offset }
+                if summary.decision == FetchDecision::Serve
+                    && high_watermark <= summary.high_watermark
+                    && log_start_offset <= summary.log_start_offset =>
+            {
+                let stored = self.store(log, response);
+                // Update the offsets even if a write failed. A follower with a full disk frees space by advancing
+                // its log start offset.
+                partition.update_high_watermark(high_watermark);
+                partition.set_fully_replicated_offset(response.fully_replicated_offset);
+                log.leader_log_start = Some(log_start_offset);
+                #[cfg(feature = "tiering")]
+                self.follow_tier(log, response.tier);
+                next = stored?;
+            }
+            FollowerAction::Truncate { offset } => {
+                let is_truncated = self.truncate(log, offset)?;
+                if !is_truncated {
+                    return Ok(NextFetch::AfterBackoff);
+                }
+                log.record_truncation(before, partition.log_end_offset(), self.epoch);
+            }
+            FollowerAction::Restart { offset } if offset <= summary.log_end_offset => {
+                let is_restarted = self.restart(log, offset)?;
+                if !is_restarted {
+                    return Ok(NextFetch::AfterBackoff);
+                }
+                partition.raise_tombstone_horizon(response.tombstone_horizon)?;
+                log.record_truncation(before, partition.log_end_offset(), self.epoch);
+            }
+            FollowerAction::Retry => return Ok(NextFetch::AfterBackoff),
+            FollowerAction::Append { .. } | FollowerAction::Restart { .. } => {
+                return Err(Error::Cluster(ClusterError::ReplicationViolation {
+                    reason: "the `Replication` implementation returned an action that contradicts the leader's \
+                             response",
+                }));
+            }
+        }
+        if !response.changes_position() {
+            return Ok(next);
+        }
+        let after = log.partition.log_state();
+        let has_moved = view(&after).fetch_position() != view(before).fetch_position();
+        if has_moved { Ok(next) } else { Ok(NextFetch::AfterBackoff) }
+    }
+
+    /// Stores the tombstone horizon, the records and the catch-up point of a response.
+    fn store(&self, log: &DetachedLog, response: &PartitionResponse) -> Result<NextFetch> {
+        let partition = &log.partition;
+        let was_log_discarded = adopt_tombstone_horizon(partition, response.tombstone_horizon)?;
+        if was_log_discarded {
+            return Ok(NextFetch::Immediately);
+        }
+        if !response.records.is_empty() {
+            match partition.append_from_leader(&response.records, self.epoch) {
+                Ok(_) => {}
+                // Recovery cannot count the records in an unreadable tail, so the log can end inside a batch.
+                Err(Error::LogEndOffsetMismatch { expected, .. }) if partition.is_unreadable_from(expected) => {
+                    remove_unreadable_tail(partition, expected)?;
+                    return Ok(NextFetch::Immediately);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        // `required` is the point that this follower must reach to have caught up. The leader repeats it in each
+        // response until the follower has reached it.
+        let Some(point) = response.required else { return Ok(NextFetch::Immediately) };
+        let offsets = partition.log_state();
+        if offsets.durable < point.offset || log.stands_aside {
+            return Ok(NextFetch::Immediately);
+        }
+        if partition.caught_up_epoch(&offsets, offsets.durable) < Some(point.epoch) {
+            partition.record_catch_up(point)?;
+            return Ok(NextFetch::EvenIfUnchanged);
+        }
+        Ok(NextFetch::Immediately)
+    }
+
+    /// Removes the records at and after `offset`, which the leader lacks. Returns `false` if the follower must keep
+    /// them, because they are committed.
+    fn truncate(&mut self, log: &DetachedLog, offset: Offset) -> Result<bool> {
+        let may_remove = self.prepare_removal(log, offset)?;
+        if !may_remove {
+            return Ok(false);
+        }
+        let offsets = log.partition.log_state();
+        let rank = log.partition.caught_up_epoch(&offsets, offsets.log_end);
+        let removes_all_epochs = offset <= offsets.local_log_start;
+        if removes_all_epochs || log.partition.caught_up_epoch(&offsets, offset) < rank {
+            keep_rank(&log.partition, offset)?;
+        }
+        // A truncation below the local log moves the log start offset, which must not pass the uploaded records.
+        let offset = if offset < offsets.local_log_start { offset.min(offsets.log_start) } else { offset };
+        log.partition.truncate_whole_batches(offset, TruncateMode::Force)?;
+        Ok(true)
+    }
+
+    /// Continues with an empty log at `offset`. Returns `false` if the follower must keep records from there on.
+    fn restart(&mut self, log: &DetachedLog, offset: Offset) -> Result<bool> {
+        let may_remove = self.prepare_removal(log, offset)?;
+        if !may_remove {
+            return Ok(false);
+        }
+        keep_rank(&log.partition, offset)?;
+        log.partition.restart_at_leader_start(offset)?;
+        Ok(true)
+    }
+
+    /// Returns `true` if the records at and after `offset` may be removed. Saves them first if they may be committed.
+    fn prepare_removal(&mut self, log: &DetachedLog, offset: Offset) -> Result<bool> {
+        let partition = &log.partition;
+        let offsets = partition.log_state();
+        if offset >= offsets.log_end {
+            return Ok(true);
+        }
+        let caught_up_epoch = partition.caught_up_epoch(&offsets, offsets.log_end);
+        // An unclean election or an operator may have accepted a loss since this replica last caught up.
+        let is_loss_accepted = caught_up_epoch < log.accepted_loss_epoch;
+        if is_loss_accepted {
+            // Records above the high watermark are kept too, because they may have been committed elsewhere.
+            keep_records(partition, offset, self.epoch)?;
+        } else if offset < offsets.high_watermark {
+            mutants::inject!(CLUSTER_TRUNCATES_COMMITTED, return Ok(true));
+            self.refuse_truncation(partition, offset..offsets.high_watermark);
+            return Ok(false);
+        }
+        Ok(true)
+    }
+
+    fn refuse_truncation(&mut self, partition: &Partition, offsets: Range<Offset>) {
+        if !matches!(self.refusal, Refusal::None) {
+            return;
+        }
+        trace::error(partition.path(), || {
+            format!(
+                "stopping this replica, because the leader of epoch {} lacks the committed offsets {offsets:?}; this \
+                 may be their last copy, so elect this replica or acknowledge the loss",
+                self.epoch
+            )
+        });
+        self.refusal = Refusal::Unreported(Divergence { leader_epoch: self.epoch, offsets });
+    }
+}
+
+#[cfg(feature = "tiering")]
+impl FollowerWriter {
+    /// Records the offsets of a leader whose log this one matches.
+    fn follow_tier(&mut self, log: &mut DetachedLog, leader: Option<LeaderTier>) {
+        self.tier.set_matching_leader(leader);
+        if let Some(leader) = leader {
+            log.leader_log_start = log.leader_log_start.min(Some(leader.log_start));
+        }
+    }
+
+    /// Replaces an action that ignores the tier, because the replication protocol sees only the local logs. Returns
+    /// `None` if the action applies as it is.
+    fn apply_tiered(
+        &mut self,
+        log: &mut DetachedLog,
+        response: &PartitionResponse,
+        action: FollowerAction,
+    ) -> Result<Option<NextFetch>> {
+        self.tier.set_matching_leader(None);
+        let Some(leader) = response.tier else {
+            self.tier.cancel_restart();
+            return Ok(None);
+        };
+        let summary = &response.summary;
+        self.tier.follow_evidence(&log.partition, leader);
+        let is_required = match action {
+            FollowerAction::Restart { .. } if endangers_last_copy(&log.partition, leader, summary.log_start_offset) => {
+                return Ok(Some(NextFetch::AfterBackoff));
+            }
+            // An ordinary restart would move the log start offset, and delete history if this replica were elected.
+            FollowerAction::Restart { offset } if leader.log_start < offset && offset <= summary.log_end_offset => {
+                let has_evicted = leader.log_start < summary.log_start_offset;
+                if offset < log.partition.log_end_offset() || !has_evicted {
+                    let is_empty = self.start_over(log, offset, leader.log_start)?;
+                    if is_empty {
+                        log.partition.raise_tombstone_horizon(response.tombstone_horizon)?;
+                    }
+                    return Ok(Some(NextFetch::AfterBackoff));
+                }
+                true
+            }
+            FollowerAction::Append { .. } if self.tier.prefers_restart(log, leader) => false,
+            _ => {
+                self.tier.cancel_restart();
+                return Ok(None);
+            }
+        };
+        match self.tier.prepare_restart(log, &self.fetcher, self.epoch, leader, summary)? {
+            Restart::Requested => return Ok(Some(NextFetch::AfterDownload)),
+            Restart::NotReady if is_required => {}
+            Restart::NotReady => return Ok(None),
+            Restart::Ready(point) => {
+                let is_restarted = self.restart_from_tier(log, &point)?;
+                if is_restarted {
+                    log.partition.raise_tombstone_horizon(response.tombstone_horizon)?;
+                    log.leader_log_start = Some(leader.log_start);
+                    return Ok(Some(NextFetch::EvenIfUnchanged));
+                }
+            }
+        }
+        Ok(Some(NextFetch::AfterBackoff))
+    }
+
+    /// Continues with an empty log at the leader's `log_start`. Returns `false` if the follower must keep the records
+    /// from `matching_end` on.
+    fn start_over(&mut self, log: &mut DetachedLog, matching_end: Offset, log_start: Offset) -> Result<bool> {
+        let before = log.partition.log_state();
+        let may_remove = self.prepare_removal(log, matching_end)?;
+        if !may_remove {
+            return Ok(false);
+        }
+        keep_rank(&log.partition, matching_end)?;
+        log.partition.restart_at_leader_start(log_start)?;
+        log.record_truncation(&before, matching_end, self.epoch);
+        Ok(true)
+    }
+
+    /// Continues at the end of the manifest. Returns `false` if the follower must keep records that differ from it.
+    fn restart_from_tier(&mut self, log: &mut DetachedLog, point: &RestartPoint) -> Result<bool> {
+        let before = log.partition.log_state();
+        let matching_end = before.matching_end(&point.manifest);
+        let may_remove = self.prepare_removal(log, matching_end)?;
+        if !may_remove {
+            return Ok(false);
+        }
+        keep_rank(&log.partition, matching_end)?;
+        log.partition.restart_from_tier(point)?;
+        log.record_truncation(&before, matching_end, self.epoch);
+        Ok(true)
+    }
+}
+
+/// Stores the epoch in which the replica has caught up, before the records from `offset` on are removed. A leader never
+/// makes a follower remove records that are needed to be caught up, so the shorter log keeps the same rank in an
+/// election.
+fn keep_rank(partition: &Partition, offset: Offset) -> Result<()> {
+    let offsets = partition.log_state();
+    let Some(epoch) = partition.caught_up_epoch(&offsets, offsets.log_end) else { return Ok(()) };
+    partition.record_catch_up(CatchUpPoint { epoch, offset: offset.min(offsets.log_end) })
+}
+
+/// Removes the offsets from `start` on, so that they are fetched again. A compacted log is discarded, because the
+/// leader may have removed tombstones among them.
+fn remove_unreadable_tail(partition: &Partition, start: Offset) -> Result<()> {
+    if partition.config().cleanup_policy.compacts() {
+        partition.discard_log()
+    } else {
+        partition.truncate_at_corruption(start)
+    }
+}
+
+/// Adopts the leader's tombstone horizon. Returns `true` if the log had to be discarded, so that it is copied again.
+///
+/// The leader raises the horizon only to an offset up to which every replica has synced its log. A log that ends
+/// earlier has therefore lost data, for example because it was restored from an old copy. It cannot be kept, because it
+/// may have records whose tombstones or transaction markers the leader no longer has.
+fn adopt_tombstone_horizon(partition: &Partition, horizon: Offset) -> Result<bool> {
+    if horizon <= partition.tombstone_horizon() {
+        return Ok(false);
+    }
+    let end = partition.log_end_offset();
+    let must_discard = Offset::ZERO < end && end < horizon;
+    if must_discard {
+        trace::warn(partition.path(), || {
+            format!("copying the log again, because the leader may have removed tombstones at offsets {end}..{horizon}")
+        });
+        partition.discard_log()?;
+    }
+    partition.raise_tombstone_horizon(horizon)?;
+    Ok(must_discard)
+}

@@ -1,0 +1,129 @@
+//! The queues through which tasks read and write one replica.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use crate::clock::MonotonicTime;
+use crate::log::runtime::job_queue::{Job, JobQueue};
+use crate::log::runtime::partition_workers::{PartitionWorkers, Speed};
+use crate::types::Offset;
+use crate::util::sync::Mutex;
+
+/// The size of the queued batches from which a leader rejects further ones.
+const MAX_QUEUED_BYTES: usize = 32 << 20;
+/// Records count as recent for one to two of these periods after their commit.
+const RECENT_PERIOD: Duration = Duration::from_millis(250);
+
+/// Each kind of work has its own queue, so that a reader of old records delays neither commits nor the readers of
+/// recent records.
+#[derive(Debug)]
+pub(crate) struct ReplicaIo {
+    /// A leader's appends, and a follower's appends and truncations.
+    pub(crate) writes: Arc<JobQueue>,
+    /// A follower's advances of its log start offset.
+    pub(super) deletions: Arc<JobQueue>,
+    followers: ReadQueues,
+    consumers: ReadQueues,
+    queued_bytes: Arc<AtomicUsize>,
+    recent: Mutex<RecentOffsets>,
+}
+
+impl ReplicaIo {
+    pub(super) fn new(workers: &Arc<PartitionWorkers>, high_watermark: Offset) -> Self {
+        Self {
+            writes: JobQueue::new(workers, Speed::Fast),
+            deletions: JobQueue::new(workers, Speed::Slow),
+            followers: ReadQueues::new(workers),
+            consumers: ReadQueues::new(workers),
+            queued_bytes: Arc::default(),
+            recent: Mutex::new(RecentOffsets::starting_at(high_watermark)),
+        }
+    }
+
+    /// Queues the append of a batch of `bytes`. Returns `None` if too much is queued already.
+    pub(crate) fn submit_append<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        append: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<Job<T>> {
+        let queued = self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let reservation = Reservation { total: Arc::clone(&self.queued_bytes), bytes };
+        if queued >= MAX_QUEUED_BYTES {
+            return None;
+        }
+        Some(self.writes.submit_or_run(move || {
+            drop(reservation);
+            append()
+        }))
+    }
+
+    pub(crate) fn follower_reads(&self, offset: Offset, high_watermark: Offset) -> &Arc<JobQueue> {
+        self.followers.select(offset, high_watermark)
+    }
+
+    pub(crate) fn consumer_reads(&self, offset: Offset, now: MonotonicTime) -> &Arc<JobQueue> {
+        let mut recent = self.recent.lock();
+        recent.advance(now);
+        self.consumers.select(offset, recent.previous_start)
+    }
+
+    pub(super) fn record_high_watermark(&self, high_watermark: Offset, now: MonotonicTime) {
+        let mut recent = self.recent.lock();
+        recent.advance(now);
+        recent.high_watermark = high_watermark;
+    }
+}
+
+#[derive(Debug)]
+struct ReadQueues {
+    tail: Arc<JobQueue>,
+    backlog: Arc<JobQueue>,
+}
+
+impl ReadQueues {
+    fn new(workers: &Arc<PartitionWorkers>) -> Self {
+        Self { tail: JobQueue::new(workers, Speed::Fast), backlog: JobQueue::new(workers, Speed::Slow) }
+    }
+
+    fn select(&self, offset: Offset, tail_start: Offset) -> &Arc<JobQueue> {
+        if offset < tail_start { &self.backlog } else { &self.tail }
+    }
+}
+
+/// The high watermark now, and at the start of the current and the previous [`RECENT_PERIOD`].
+#[derive(Debug)]
+struct RecentOffsets {
+    high_watermark: Offset,
+    current_start: Offset,
+    previous_start: Offset,
+    period_end: MonotonicTime,
+}
+
+impl RecentOffsets {
+    const fn starting_at(offset: Offset) -> Self {
+        Self { high_watermark: offset, current_start: offset, previous_start: offset, period_end: MonotonicTime(0) }
+    }
+
+    fn advance(&mut self, now: MonotonicTime) {
+        if now < self.period_end {
+            return;
+        }
+        let was_idle = now.since(self.period_end) >= RECENT_PERIOD;
+        self.previous_start = if was_idle { self.high_watermark } else { self.current_start };
+        self.current_start = self.high_watermark;
+        self.period_end = now.after(RECENT_PERIOD);
+    }
+}
+
+/// Counts towards a total until it is dropped.
+struct Reservation {
+    total: Arc<AtomicUsize>,
+    bytes: usize,
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,179 @@
+//! The reads that the workers perform for one fetch session.
+//!
+//! A response does not wait for its slowest partition. A read that misses it continues, and goes into a later one.
+//!
+//! The size of a read is unknown until it ends. The reads therefore share a budget, which is the room left in the
+//! response, and those that find it used up are *skipped*. A session thus holds at most one response, and one more read
+//! for each worker.
+
+use std::future::poll_fn;
+use std::mem;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Poll;
+use std::time::Duration;
+
+use crate::error::Result;
+use crate::log::runtime::executor::{Executor, Task};
+use crate::log::runtime::job_queue::{Job, JobQueue, wait_for_fast_jobs};
+use crate::partition::RawFetch;
+use crate::util::collections::SortedSet;
+use crate::util::sync::Mutex;
+
+/// The time for which reads are kept between requests. Their results can keep deleted segments on disk.
+const RETENTION: Duration = Duration::from_secs(5);
+
+/// The reads of a session during a request. `K` identifies a partition, and `Q` describes what was asked of it.
+pub(crate) struct SessionReads<K, Q> {
+    /// The reads whose results have not been taken, oldest first.
+    reads: Vec<Read<K, Q>>,
+    keys: SortedSet<K>,
+    /// The number of bytes that the response can still take. Its last batch may exceed that.
+    room: usize,
+    /// `room`, minus the results that have not been taken.
+    budget: Arc<AtomicUsize>,
+}
+
+struct Read<K, Q> {
+    key: K,
+    query: Q,
+    job: Job<Option<Result<RawFetch>>>,
+}
+
+pub(crate) struct FinishedRead<K, Q> {
+    pub(crate) key: K,
+    pub(crate) query: Q,
+    /// `None` if the read was skipped.
+    pub(crate) result: Option<Result<RawFetch>>,
+}
+
+impl<K, Q> Default for SessionReads<K, Q> {
+    fn default() -> Self {
+        Self { reads: Vec::new(), keys: SortedSet::new(), room: 0, budget: Arc::default() }
+    }
+}
+
+impl<K: Copy + Ord + Send + Sync + 'static, Q: Send + Sync + 'static> SessionReads<K, Q> {
+    pub(crate) const fn has_room(&self) -> bool {
+        self.room > 0
+    }
+
+    pub(crate) fn contains(&self, key: K) -> bool {
+        self.keys.contains(&key)
+    }
+
+    pub(crate) fn keys(&self) -> impl Iterator<Item = K> {
+        self.reads.iter().map(|read| read.key)
+    }
+
+    /// Starts a read of a partition that has none. `read` receives its size limit, and may return `None` to skip.
+    pub(crate) fn start(
+        &mut self,
+        key: K,
+        query: Q,
+        queue: &Arc<JobQueue>,
+        read: impl FnOnce(usize) -> Option<Result<RawFetch>> + Send + 'static,
+    ) {
+        let budget = Arc::clone(&self.budget);
+        let job = queue.submit_skippable(move || {
+            let max_bytes = budget.load(Ordering::Relaxed);
+            if max_bytes == 0 {
+                return None;
+            }
+            let result = read(max_bytes)?;
+            budget.update(Ordering::Relaxed, Ordering::Relaxed, |bytes| bytes.saturating_sub(size(&result)));
+            Some(result)
+        });
+        self.keys.insert(key);
+        self.reads.push(Read { key, query, job });
+    }
+
+    /// Cancels the reads whose results would no longer answer the client's latest request.
+    pub(crate) fn cancel_if(&mut self, mut is_outdated: impl FnMut(K, &Q) -> bool) {
+        for read in self.reads.extract_if(.., |read| is_outdated(read.key, &read.query)) {
+            self.keys.remove(&read.key);
+        }
+    }
+
+    /// Takes the finished reads that fit in the response, and lets the others use the room that is left.
+    pub(crate) fn take_finished(&mut self) -> Vec<FinishedRead<K, Q>> {
+        let mut finished = Vec::new();
+        let mut candidates = self.reads.extract_if(.., |read| read.job.is_finished());
+        while self.room > 0 {
+            let Some(Read { key, query, job }) = candidates.next() else { break };
+            let result = job.try_take().flatten();
+            self.room = self.room.saturating_sub(result.as_ref().map_or(0, size));
+            self.keys.remove(&key);
+            finished.push(FinishedRead { key, query, result });
+        }
+        self.budget.store(self.room, Ordering::Relaxed);
+        finished
+    }
+
+    /// Waits until some read has finished.
+    pub(crate) async fn wait_for_any(&self) {
+        poll_fn(|context| {
+            for read in &self.reads {
+                if read.job.poll_finished(context).is_ready() {
+                    return Poll::Ready(());
+                }
+            }
+            Poll::Pending
+        })
+        .await;
+    }
+
+    /// Briefly waits for the reads that can still go into the response.
+    pub(crate) async fn wait_for_fast(&mut self, executor: &Executor) {
+        if self.has_room() {
+            let jobs = self.reads.iter_mut().map(|read| &mut read.job).collect();
+            wait_for_fast_jobs(executor, jobs).await;
+        }
+    }
+
+    /// Keeps the remaining reads for the next request. If that is late, they are dropped, so the caller must remember
+    /// that their partitions need a read.
+    pub(crate) fn keep(self, executor: &Arc<Executor>) -> KeptReads<K, Q> {
+        if self.reads.is_empty() {
+            return KeptReads(None);
+        }
+        let reads = Arc::new(Mutex::new(self));
+        let expiring = Arc::clone(&reads);
+        let timers = Arc::clone(executor);
+        let expiry = executor.spawn(async move {
+            timers.sleep(RETENTION).await;
+            *expiring.lock() = Self::default();
+        });
+        KeptReads(Some(ExpiringReads { reads, _expiry: expiry }))
+    }
+}
+
+/// The reads of a session between requests.
+pub(crate) struct KeptReads<K, Q>(Option<ExpiringReads<K, Q>>);
+
+struct ExpiringReads<K, Q> {
+    reads: Arc<Mutex<SessionReads<K, Q>>>,
+    _expiry: Task<()>,
+}
+
+impl<K, Q> Default for KeptReads<K, Q> {
+    fn default() -> Self {
+        Self(None)
+    }
+}
+
+impl<K, Q> KeptReads<K, Q> {
+    /// Takes the reads, for a response of `max_bytes`. Call [`SessionReads::take_finished`] before starting more.
+    pub(crate) fn resume(&mut self, max_bytes: usize) -> SessionReads<K, Q> {
+        let mut reads = match self.0.take() {
+            Some(kept) => mem::take(&mut *kept.reads.lock()),
+            None => SessionReads::default(),
+        };
+        reads.room = max_bytes;
+        reads
+    }
+}
+
+fn size(result: &Result<RawFetch>) -> usize {
+    result.as_ref().map_or(0, |fetched| fetched.records.len())
+}

@@ -1,0 +1,233 @@
+//! The reads and writes that tasks pass to the [`PartitionWorkers`].
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::future::poll_fn;
+use std::mem;
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use super::executor::Executor;
+use super::partition_workers::{PartitionWorkers, Speed};
+use crate::util::sync::Mutex;
+
+/// The longest that a message for many partitions waits for the last of them. The rest follow in a later message.
+pub(crate) const MAX_STRAGGLER_WAIT: Duration = Duration::from_millis(5);
+/// The duration from which a job counts as slow.
+const SLOW_JOB: Duration = Duration::from_millis(3);
+
+/// Runs jobs one at a time, in the order of their submission. A job that blocks delays no other queue.
+pub(crate) struct JobQueue {
+    workers: Arc<PartitionWorkers>,
+    /// The speed to assume even if the latest job was fast.
+    best_speed: Speed,
+    state: Mutex<QueueState>,
+}
+
+struct QueueState {
+    jobs: VecDeque<Weak<dyn Run>>,
+    /// Whether the queue has a worker, or waits for one.
+    is_scheduled: bool,
+    /// The speed of the latest job.
+    speed: Speed,
+}
+
+impl JobQueue {
+    pub(crate) fn new(workers: &Arc<PartitionWorkers>, best_speed: Speed) -> Arc<Self> {
+        let state = Mutex::new(QueueState { jobs: VecDeque::new(), is_scheduled: false, speed: Speed::Fast });
+        Arc::new(Self { workers: Arc::clone(workers), best_speed, state })
+    }
+
+    /// Queues `work`, and never runs it during this call. It does not finish if the node closes first.
+    pub(crate) fn submit<T: Send + 'static>(self: &Arc<Self>, work: impl FnOnce() -> T + Send + 'static) -> Job<T> {
+        self.submit_boxed(Box::new(work), |_| true)
+    }
+
+    /// Like [`Self::submit`], but a node without background threads runs `work` at once instead of in the next tick.
+    pub(crate) fn submit_or_run<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Job<T> {
+        if self.workers.are_concurrent() {
+            return self.submit(work);
+        }
+        let state = Mutex::new(JobState { stage: Stage::Finished(Some(work())), waker: None });
+        Job { cell: Arc::new(JobCell { state, has_done_io: |_| true }), speed: Speed::Fast }
+    }
+
+    /// Like [`Self::submit`], for work that returns `None` if it has skipped its I/O, and so says nothing about speed.
+    pub(crate) fn submit_skippable<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce() -> Option<T> + Send + 'static,
+    ) -> Job<Option<T>> {
+        self.submit_boxed(Box::new(work), Option::is_some)
+    }
+
+    fn submit_boxed<T: Send + 'static>(self: &Arc<Self>, work: Work<T>, has_done_io: fn(&T) -> bool) -> Job<T> {
+        let state = Mutex::new(JobState { stage: Stage::Queued(work), waker: None });
+        let cell = Arc::new(JobCell { state, has_done_io });
+        let speed = self.push(Arc::downgrade(&cell) as _);
+        Job { cell, speed }
+    }
+
+    /// Adds a job, and returns the speed to expect of it.
+    fn push(self: &Arc<Self>, job: Weak<dyn Run>) -> Speed {
+        let mut state = self.state.lock();
+        if state.jobs.len() == state.jobs.capacity() {
+            // Cancelled jobs must not pile up behind one that is blocked.
+            state.jobs.retain(|job| job.strong_count() > 0);
+        }
+        state.jobs.push_back(job);
+        let was_scheduled = mem::replace(&mut state.is_scheduled, true);
+        let speed = state.speed;
+        drop(state);
+        if !was_scheduled {
+            self.workers.schedule(Arc::clone(self), speed.min(self.best_speed));
+        }
+        speed
+    }
+
+    /// Runs the oldest job, and schedules the queue again if it has more. `elapsed` returns the time since this call.
+    pub(super) fn run_next(self: &Arc<Self>, elapsed: &dyn Fn() -> Duration) {
+        let job = self.state.lock().jobs.pop_front();
+        let has_done_io = match job.as_ref().and_then(Weak::upgrade) {
+            Some(job) => job.run(),
+            None => false,
+        };
+        let mut state = self.state.lock();
+        if has_done_io {
+            state.speed = if elapsed() < SLOW_JOB { Speed::Fast } else { Speed::Slow };
+        }
+        if state.jobs.is_empty() {
+            state.is_scheduled = false;
+            return;
+        }
+        let speed = state.speed;
+        drop(state);
+        self.workers.schedule(Arc::clone(self), speed.min(self.best_speed));
+    }
+}
+
+impl fmt::Debug for JobQueue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("JobQueue").finish_non_exhaustive()
+    }
+}
+
+/// A handle to a job, which resolves to its output. Dropping it frees the job at once, unless it is running.
+#[must_use = "dropping the handle cancels the job"]
+pub(crate) struct Job<T> {
+    cell: Arc<JobCell<T>>,
+    /// `Slow` if the job is not worth delaying a message for.
+    speed: Speed,
+}
+
+impl<T> Job<T> {
+    pub(crate) fn is_finished(&self) -> bool {
+        self.cell.state.lock().stage.is_finished()
+    }
+
+    /// Waits for the output without taking it.
+    pub(crate) fn poll_finished(&self, context: &Context<'_>) -> Poll<()> {
+        let mut state = self.cell.state.lock();
+        if state.stage.is_finished() {
+            return Poll::Ready(());
+        }
+        if !state.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
+            state.waker = Some(context.waker().clone());
+        }
+        Poll::Pending
+    }
+
+    /// Takes the output if the job has finished.
+    pub(crate) fn try_take(&self) -> Option<T> {
+        match &mut self.cell.state.lock().stage {
+            Stage::Finished(output) => output.take(),
+            Stage::Queued(_) | Stage::Running => None,
+        }
+    }
+}
+
+impl<T> Future for Job<T> {
+    type Output = T;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
+        ready!(self.poll_finished(context));
+        self.try_take().map_or(Poll::Pending, Poll::Ready)
+    }
+}
+
+impl<T> fmt::Debug for Job<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Job").finish_non_exhaustive()
+    }
+}
+
+/// Waits up to [`MAX_STRAGGLER_WAIT`] for the jobs that are expected to be fast. No job is waited for twice.
+pub(crate) async fn wait_for_fast_jobs<T: Send>(executor: &Executor, mut jobs: Vec<&mut Job<T>>) {
+    jobs.retain(|job| job.speed == Speed::Fast);
+    if jobs.is_empty() {
+        return;
+    }
+    // The newest job usually finishes last, so the task is woken only once.
+    let all_finished = poll_fn(|context| {
+        while let Some(job) = jobs.last() {
+            ready!(job.poll_finished(context));
+            jobs.pop();
+        }
+        Poll::Ready(())
+    });
+    executor.timeout_at(executor.now().after(MAX_STRAGGLER_WAIT), all_finished).await;
+    for job in jobs {
+        job.speed = Speed::Slow;
+    }
+}
+
+type Work<T> = Box<dyn FnOnce() -> T + Send>;
+
+struct JobCell<T> {
+    state: Mutex<JobState<T>>,
+    has_done_io: fn(&T) -> bool,
+}
+
+struct JobState<T> {
+    stage: Stage<T>,
+    waker: Option<Waker>,
+}
+
+enum Stage<T> {
+    Queued(Work<T>),
+    Running,
+    /// The output, until it is taken.
+    Finished(Option<T>),
+}
+
+impl<T> Stage<T> {
+    const fn is_finished(&self) -> bool {
+        matches!(self, Self::Finished(_))
+    }
+}
+
+trait Run: Send + Sync {
+    /// Runs the job, and returns `false` if it has skipped its I/O.
+    fn run(&self) -> bool;
+}
+
+impl<T: Send> Run for JobCell<T> {
+    fn run(&self) -> bool {
+        let stage = mem::replace(&mut self.state.lock().stage, Stage::Running);
+        let Stage::Queued(work) = stage else { return false };
+        let output = work();
+        let has_done_io = (self.has_done_io)(&output);
+        let mut state = self.state.lock();
+        state.stage = Stage::Finished(Some(output));
+        let waker = state.waker.take();
+        drop(state);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+        has_done_io
+    }
+}

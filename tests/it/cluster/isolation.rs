@@ -1,0 +1,231 @@
+//! Tests that a partition whose file operations block delays no other partition.
+//!
+//! The nodes have real threads, and one regular worker each. The operations stay blocked until the other partition has
+//! been served, so no result depends on speed.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use taffrail::storage::MemoryStorage;
+use taffrail::testkit::LogTestExt as _;
+use taffrail::{ClusterConfig, InProcessNetwork, Log, NodeId, Offset, Producer, Reader, Record, TopicConfig};
+
+use crate::support::hooked_storage::{HookPoint, HookedStorage};
+
+const TIME_LIMIT: Duration = Duration::from_secs(30);
+const NEVER: Duration = Duration::from_secs(3600);
+/// The nodes with replicas. Each leads one partition of each topic.
+const SERVERS: [usize; 3] = [0, 1, 2];
+const CLIENT: usize = 3;
+const PARTITIONS: u32 = 3;
+
+/// A cluster with the topics `history`, which gets blocked, and `live`.
+struct Cluster {
+    network: InProcessNetwork,
+    disks: Vec<HookedStorage>,
+    logs: Vec<Log>,
+}
+
+impl Cluster {
+    fn start() -> Self {
+        let disks = (0..=CLIENT).map(|_| HookedStorage::new(MemoryStorage::new(0).shared())).collect();
+        let mut cluster = Self { network: InProcessNetwork::new(), disks, logs: Vec::new() };
+        Log::builder("/log").storage(cluster.disks[0].shared()).format(NodeId(0), &config()).unwrap();
+        cluster.logs = (0..=CLIENT).map(|node| cluster.open(node)).collect();
+        cluster.logs[0].cluster().unwrap().wait_for_nodes(4, TIME_LIMIT).unwrap();
+        for topic in ["history", "live"] {
+            cluster.logs[0].create_topic(topic, TopicConfig::new().partitions(PARTITIONS)).unwrap();
+            wait_until(|| cluster.logs.iter().all(|log| log.partition_states(topic).is_ok()));
+        }
+        cluster
+    }
+
+    fn open(&self, node: usize) -> Log {
+        let id = NodeId(node.try_into().unwrap());
+        let builder = Log::builder("/log").storage(self.disks[node].shared()).disk_reserve_bytes(16 << 10);
+        builder.cluster(id, config(), self.network.join(id)).client_only(node == CLIENT).open().unwrap()
+    }
+
+    fn producer(&self, node: usize) -> Producer {
+        self.logs[node].producer().open().unwrap()
+    }
+
+    /// Blocks an operation on the segments of `history`.
+    fn block(&self, nodes: &[usize], point: HookPoint) -> Blockade {
+        let (sender, receiver) = crossbeam_channel::unbounded::<()>();
+        let blocked = Arc::new(AtomicUsize::new(0));
+        for &node in nodes {
+            let receiver = receiver.clone();
+            let blocked = Arc::clone(&blocked);
+            self.disks[node].set_hook(point, move |path| {
+                let path = path.to_string_lossy();
+                if path.contains("history-") && path.contains(".log") {
+                    blocked.fetch_add(1, Ordering::SeqCst);
+                    receiver.recv().unwrap_err();
+                }
+                Ok(())
+            });
+        }
+        Blockade { _sender: sender, blocked }
+    }
+
+    /// Writes and reads each partition of `live` from each node.
+    fn use_live_topic(&self) {
+        for (node, log) in self.logs.iter().enumerate() {
+            write(&self.producer(node), "live");
+            read(&mut log.reader().topics(["live"]).open().unwrap(), 3 * (node + 1));
+        }
+    }
+}
+
+struct Blockade {
+    _sender: crossbeam_channel::Sender<()>,
+    blocked: Arc<AtomicUsize>,
+}
+
+impl Blockade {
+    /// Waits until `count` operations are blocked, and releases them after `work` has finished.
+    fn outlast(self, count: usize, work: impl FnOnce() + Send) {
+        wait_until(|| self.blocked.load(Ordering::SeqCst) >= count);
+        let (finished, receiver) = mpsc::channel();
+        thread::scope(|scope| {
+            scope.spawn(move || {
+                work();
+                finished.send(()).unwrap();
+            });
+            let result = receiver.recv_timeout(TIME_LIMIT);
+            drop(self);
+            result.expect("the work should not wait for the blocked partitions");
+        });
+    }
+}
+
+/// No failover or timeout may come to the rescue.
+fn config() -> ClusterConfig {
+    let config = ClusterConfig::new("test", [NodeId(0)]).offsets_topic_partitions(1).transaction_topic_partitions(1);
+    config.io_threads(1).session_timeout(NEVER).max_replica_lag(NEVER).shutdown_timeout(Duration::from_secs(1))
+}
+
+#[track_caller]
+fn wait_until(condition: impl Fn() -> bool) {
+    let start = Instant::now();
+    while !condition() {
+        assert!(start.elapsed() < TIME_LIMIT, "the condition should become true");
+        thread::sleep(Duration::from_millis(1));
+    }
+}
+
+fn send(producer: &Producer, topic: &str) -> Vec<taffrail::Delivery> {
+    (0..PARTITIONS).map(|index| producer.send(topic, Record::new("a").partition(index)).unwrap()).collect()
+}
+
+fn write(producer: &Producer, topic: &str) {
+    for delivery in send(producer, topic) {
+        delivery.wait().unwrap();
+    }
+}
+
+fn read(reader: &mut Reader, count: usize) {
+    let mut received = 0;
+    while received < count {
+        received += reader.poll(Duration::from_millis(100)).unwrap().iter().count();
+    }
+    assert_eq!(received, count);
+}
+
+#[test]
+fn blocked_appends_of_leaders_delay_no_other_partition() {
+    let cluster = Cluster::start();
+    let producer = cluster.producer(1);
+    let blockade = cluster.block(&SERVERS, HookPoint::BeforeWrite);
+    send(&producer, "history");
+    blockade.outlast(3, || cluster.use_live_topic());
+    producer.flush().unwrap();
+}
+
+#[test]
+fn blocked_appends_of_followers_delay_neither_other_partitions_nor_metadata() {
+    let cluster = Cluster::start();
+    let producer = cluster.producer(CLIENT);
+    let blockade = cluster.block(&[1], HookPoint::BeforeWrite);
+    send(&producer, "history");
+    blockade.outlast(3, || {
+        cluster.use_live_topic();
+        cluster.logs[1].create_topic("new", TopicConfig::new().partitions(PARTITIONS)).unwrap();
+        write(&cluster.producer(1), "new");
+    });
+    producer.flush().unwrap();
+}
+
+#[test]
+fn blocked_reads_for_in_sync_followers_delay_no_other_partition() {
+    let cluster = Cluster::start();
+    let producer = cluster.producer(CLIENT);
+    let blockade = cluster.block(&SERVERS, HookPoint::BeforeRead);
+    send(&producer, "history");
+    blockade.outlast(3, || cluster.use_live_topic());
+    producer.flush().unwrap();
+}
+
+#[test]
+fn blocked_reads_for_a_follower_that_catches_up_delay_no_other_partition() {
+    let mut cluster = Cluster::start();
+    cluster.logs[2].clone().close().unwrap();
+    write(&cluster.producer(CLIENT), "history");
+    let blockade = cluster.block(&[0, 1], HookPoint::BeforeRead);
+    cluster.logs[2] = cluster.open(2);
+    blockade.outlast(3, || {
+        wait_until(|| cluster.logs[2].partition_states("live").is_ok());
+        wait_until(|| cluster.logs[0].partition_states("live").unwrap().iter().all(|state| state.isr.len() == 3));
+        cluster.use_live_topic();
+    });
+    for index in 0..PARTITIONS {
+        wait_until(|| cluster.logs[2].raw_partition("history", index).unwrap().log_end_offset() == Offset(1));
+    }
+}
+
+#[test]
+fn blocked_reads_of_a_consumer_do_not_even_delay_its_other_partitions() {
+    let cluster = Cluster::start();
+    write(&cluster.producer(CLIENT), "history");
+    let mut reader = cluster.logs[CLIENT].reader().topics(["history", "live"]).open().unwrap();
+    let blockade = cluster.block(&SERVERS, HookPoint::BeforeRead);
+    while blockade.blocked.load(Ordering::SeqCst) < 3 {
+        assert!(reader.poll(Duration::from_millis(1)).unwrap().is_empty());
+    }
+    blockade.outlast(3, || {
+        cluster.use_live_topic();
+        read(&mut reader, 12);
+    });
+    read(&mut reader, 3);
+}
+
+#[test]
+fn blocked_transaction_markers_delay_no_other_partition() {
+    let cluster = Cluster::start();
+    let mut producer = cluster.logs[CLIENT].transactional_producer("id").open().unwrap();
+    let transaction = producer.begin().unwrap();
+    for index in 0..PARTITIONS {
+        transaction.send("history", Record::new("a").partition(index)).unwrap().wait().unwrap();
+    }
+    let blockade = cluster.block(&SERVERS, HookPoint::BeforeWrite);
+    thread::scope(|scope| {
+        scope.spawn(|| blockade.outlast(3, || cluster.use_live_topic()));
+        transaction.commit().unwrap();
+    });
+}
+
+#[test]
+fn blocked_first_batch_of_a_transaction_delays_no_other_partition() {
+    let cluster = Cluster::start();
+    let mut producer = cluster.logs[CLIENT].transactional_producer("id").open().unwrap();
+    let transaction = producer.begin().unwrap();
+    let blockade = cluster.block(&SERVERS, HookPoint::BeforeWrite);
+    transaction.send("history", Record::new("a")).unwrap();
+    thread::scope(|scope| {
+        scope.spawn(|| blockade.outlast(1, || cluster.use_live_topic()));
+        transaction.commit().unwrap();
+    });
+}
