@@ -13,7 +13,7 @@ use super::clients::reads::ReadClient;
 use super::clients::retention_holds::ClusterHoldingGroups;
 use super::clients::send_window::SendContext;
 use super::rpc::handlers;
-use super::rpc::handlers::produce::ProduceHandler;
+use super::rpc::handlers::produce::{Continuations, ProduceHandler};
 use super::rpc::router::Router;
 use super::transaction::routing::ClusterTransactions;
 use crate::cluster::rpc::appender::LeaderAppender;
@@ -109,6 +109,7 @@ impl Peers for ClusterPeers {
             executor: Arc::clone(self.scheduler.executor()),
             topics: Arc::clone(&self.topics),
             appender: self.appender(reads, transactions),
+            continuations: Continuations::new(&self.router),
         };
         handler.register(&self.router);
     }

@@ -55,6 +55,7 @@ apis! {
     10000: PartitionStatsRequest => PartitionStatsResponse, 0..=0, flexible 0;
     10001: ConditionalProduceRequest => ConditionalProduceResponse, 13..=13, flexible 9;
     10002: AdvanceLogStartRequest => AdvanceLogStartResponse, 0..=0, flexible 0;
+    10003: ProduceResultsRequest => ProduceResultsResponse, 13..=13, flexible 9;
 
     // Replication
     10400: ReplicaFetchRequest => ReplicaFetchResponse, 18..=18, flexible 12;

@@ -1,7 +1,7 @@
 //! Sends one producer's batches to their leaders. Batches that are ready for the same node share a request.
 
 use std::future::ready;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,10 +12,11 @@ use crate::cluster::rpc::router::Router;
 use crate::error::{ClusterError, Error, Result};
 use crate::log::leader::Leader;
 use crate::log::produce::Acknowledgement;
-use crate::log::runtime::executor::{Executor, Task};
+use crate::log::runtime::executor::{Executor, Task, yield_now};
 use crate::partition::AppendCondition;
 use crate::protocol::{
-    ConditionalProduceRequest, PartitionProduceData, ProduceRequest, ProduceResponse, TopicProduceData, encode_acks,
+    ConditionalProduceRequest, PartitionProduceData, ProduceRequest, ProduceResponse, ProduceResultsRequest,
+    TopicProduceData, encode_acks,
 };
 use crate::record::builder::BatchBuilder;
 use crate::types::{Acks, NodeId, TopicId};
@@ -36,7 +37,7 @@ pub(crate) struct ProduceClient {
     acks: Acks,
     transactional_id: Option<Arc<str>>,
     /// The latest request to each node, to which batches can be added until it is sent.
-    latest: Mutex<SortedMap<RequestKey, Weak<PendingRequest>>>,
+    latest: Mutex<SortedMap<NodeId, Weak<PendingRequest>>>,
 }
 
 /// Where and how to send a batch.
@@ -48,17 +49,6 @@ pub(super) struct Destination<'a> {
     pub(super) condition: Option<AppendCondition>,
     /// Whether the batch before this one has not been acknowledged.
     pub(super) is_pipelined: bool,
-    /// Whether the batch was sent before. Retries go in separate requests, so that a stalled partition does not keep
-    /// delaying the others.
-    pub(super) is_retry: bool,
-}
-
-/// Batches can share a request only if they have the same key.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct RequestKey {
-    node: NodeId,
-    /// See [`Destination::is_retry`].
-    is_retry: bool,
 }
 
 impl ProduceClient {
@@ -74,11 +64,6 @@ impl ProduceClient {
     }
 
     fn send_remote(&self, to: Destination<'_>, batch: &mut BatchBuilder) -> Result<Attempt> {
-        // Once one batch of a request has a result, the leader waits only briefly for the others and then fails them
-        // with a timeout. A batch that was waiting for replication is already in the log, so its retry could create
-        // duplicates. A batch may therefore share a request only if it is idempotent, or if it does not wait for
-        // replication.
-        let can_share = self.acks != Acks::All || batch.seal(None)?.producer_id().is_some();
         let data = PartitionProduceData {
             index: to.partition,
             records: Bytes::copy_from_slice(batch.encode()?),
@@ -87,8 +72,8 @@ impl ProduceClient {
             condition: to.condition.map(encode_condition),
         };
         let mut latest = self.latest.lock();
-        let latest = latest.entry(RequestKey { node: to.leader.node, is_retry: to.is_retry }).or_default();
-        if can_share && let Some(request) = latest.upgrade() {
+        let latest = latest.entry(to.leader.node).or_default();
+        if let Some(request) = latest.upgrade() {
             let mut unsent = request.exchange.unsent.lock();
             if let Some(batches) = unsent.as_mut()
                 && batches.has_room(&data)
@@ -123,9 +108,15 @@ impl ProduceClient {
             } else {
                 router.call(to, &request, deadline).await
             };
-            // This cannot fail, because only this task sets the response.
-            let _ = shared.response.set(response);
-            shared.responded.notify();
+            let mut next = shared.publish(response);
+            while let Some(continuation) = next {
+                // Let the calls that wait for a slot go first.
+                yield_now().await;
+                let results = router.call(to, &ProduceResultsRequest { continuation }, deadline).await;
+                // The error says nothing about the batches, so they keep their timeouts, whose outcome is unknown.
+                let Ok(results) = results else { return shared.abandon_pending() };
+                next = shared.publish(Ok(results.produce));
+            }
         });
         Arc::new(PendingRequest { exchange, _task: task })
     }
@@ -166,8 +157,46 @@ struct PendingRequest {
 struct Exchange {
     /// The batches to send, or `None` once the task has taken them.
     unsent: Mutex<Option<RequestBatches>>,
-    response: OnceLock<Result<ProduceResponse>>,
+    /// The latest response.
+    response: Mutex<Option<Result<ProduceResponse>>>,
     responded: Notify,
+}
+
+impl Exchange {
+    /// Stores a response, and returns its continuation if batches are still pending.
+    fn publish(&self, response: Result<ProduceResponse>) -> Option<u64> {
+        let continuation = response.as_ref().ok().and_then(|response| response.continuation);
+        *self.response.lock() = Some(response);
+        self.responded.notify();
+        continuation
+    }
+
+    /// Makes the latest response final.
+    fn abandon_pending(&self) {
+        if let Some(Ok(response)) = &mut *self.response.lock() {
+            response.continuation = None;
+        }
+        self.responded.notify();
+    }
+
+    /// Returns `None` while the batch is pending.
+    fn acknowledgement(&self, position: Position) -> Result<Option<Acknowledgement>> {
+        let response = self.response.lock();
+        let Some(response) = &*response else { return Ok(None) };
+        let response = response.as_ref().map_err(Clone::clone)?;
+        let missing =
+            || Error::Cluster(ClusterError::InvalidRequest { reason: "a produce response omits a batch".to_owned() });
+        let topic = response.responses.get(position.topic).ok_or_else(missing)?;
+        let result = topic.partition_responses.get(position.batch).ok_or_else(missing)?;
+        match &result.error {
+            Some(Error::Cluster(ClusterError::RequestTimedOut { .. })) if response.continuation.is_some() => Ok(None),
+            Some(error) => Err(error.clone()),
+            None => {
+                let base_offset = result.base_offset.ok_or_else(missing)?;
+                Ok(Some(Acknowledgement { base_offset, append_time: result.log_append_time }))
+            }
+        }
+    }
 }
 
 /// The indexes of a topic in a request, and of a batch in that topic. The response has the same order.
@@ -182,22 +211,7 @@ impl PendingRequest {
         let request = Arc::clone(self);
         Box::pin(async move {
             let exchange = &request.exchange;
-            let response = match exchange.responded.until(|| exchange.response.get()).await {
-                Ok(response) => response,
-                Err(error) => return Err(error.clone()),
-            };
-            let missing = || {
-                Error::Cluster(ClusterError::InvalidRequest { reason: "a produce response omits a batch".to_owned() })
-            };
-            let topic = response.responses.get(position.topic).ok_or_else(missing)?;
-            let result = topic.partition_responses.get(position.batch).ok_or_else(missing)?;
-            if let Some(error) = &result.error {
-                return Err(error.clone());
-            }
-            Ok(Acknowledgement {
-                base_offset: result.base_offset.ok_or_else(missing)?,
-                append_time: result.log_append_time,
-            })
+            exchange.responded.until(|| exchange.acknowledgement(position).transpose()).await
         })
     }
 }

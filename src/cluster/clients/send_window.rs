@@ -444,7 +444,6 @@ impl SendWindow {
                     leader,
                     condition: batch.records.condition(),
                     is_pipelined,
-                    is_retry: batch.is_in_doubt,
                 };
                 let attempt = self.context.client.send(destination, batch.records.builder());
                 batch.progress = Progress::InFlight { attempt, epoch: leader.epoch, is_pipelined };

@@ -77,6 +77,17 @@ structs! {
     struct ProduceResponse {
         responses: Vec<TopicProduceResponse>,
         throttle_time: Duration [versions 1..=13],
+        /// Set if the batches that have timed out are still pending, and a [`ProduceResultsRequest`] can wait for them.
+        continuation: Option<u64> [tag 10000],
+    }
+
+    struct ProduceResultsRequest {
+        continuation: u64,
+    }
+
+    /// Replaces the previous response.
+    struct ProduceResultsResponse {
+        produce: ProduceResponse,
     }
 
     struct TopicProduceResponse {

@@ -413,12 +413,31 @@ fn slow_partition_does_not_delay_others_in_the_same_request() {
         cluster.pause(follower);
         let slow = send(&producer, "a");
         let fast = producer.send("fast", Record::new("b").partition(partition)).unwrap();
-        cluster.run_for(SECOND / 2);
-        assert!(matches!((slow.try_wait(), fast.try_wait()), (None, Some(Ok(_)))));
+        for duration in [SECOND / 50, SECOND] {
+            cluster.run_for(duration);
+            assert!(matches!((slow.try_wait(), fast.try_wait()), (None, Some(Ok(_)))));
+        }
         cluster.resume(follower);
         slow.wait().unwrap();
         assert_eq!(replica_values(&cluster, [leader]), ["a"]);
     }
+}
+
+#[test]
+fn requests_for_a_stalled_partition_do_not_use_up_the_calls_to_its_leader() {
+    let (cluster, [leader, follower, _]) = start();
+    cluster.create_topic("fast", TopicConfig::new().partitions(6).replication_factor(1));
+    let partition = (0..6).find(|index| cluster.leader("fast", *index) == leader).unwrap();
+    let producers: Vec<_> = (0..260).map(|_| unbatched(&cluster, 0).open().unwrap()).collect();
+    cluster.pause(follower);
+    let slow: Vec<_> = producers[1..].iter().map(|producer| send(producer, "a")).collect();
+    cluster.run_for(SECOND / 2);
+    let fast = producers[0].send("fast", Record::new("b").partition(partition)).unwrap();
+    cluster.run_for(SECOND / 50);
+    assert!(matches!(fast.try_wait(), Some(Ok(_))));
+    cluster.resume(follower);
+    assert!(slow.into_iter().all(|delivery| delivery.wait().is_ok()));
+    assert_eq!(cluster.values(leader, TOPIC, 0).len(), 259);
 }
 
 #[test]

@@ -2,9 +2,13 @@
 //!
 //! A request may have several batches for one partition. They are appended in order, and their results are returned in
 //! the same order.
+//!
+//! A response does not wait for its slowest partition. If batches are still pending, it has a *continuation*: an id with
+//! which the producer asks for the remaining results.
 
 use std::future::{poll_fn, ready};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -17,27 +21,36 @@ use crate::error::{ClusterError, Error, Result};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::state_machine::is_internal;
 use crate::log::produce::Acknowledgement;
-use crate::log::runtime::executor::Executor;
+use crate::log::runtime::executor::{Executor, Task};
+use crate::log::runtime::job_queue::MAX_STRAGGLER_WAIT;
 use crate::protocol::{
     ConditionalProduceRequest, ConditionalProduceResponse, PartitionProduceData, PartitionProduceResponse,
-    ProduceRequest, ProduceResponse, TopicProduceData, TopicProduceResponse, decode_acks,
+    ProduceRequest, ProduceResponse, ProduceResultsRequest, ProduceResultsResponse, TopicProduceData,
+    TopicProduceResponse, decode_acks,
 };
 use crate::types::{NodeId, TopicId};
+use crate::util::collections::SortedMap;
+use crate::util::sync::Mutex;
 
-/// The time that a response waits for the remaining batches once the first batch has a result. Batches that are still
-/// pending then fail with a timeout.
-const MAX_RESULT_DELAY: Duration = Duration::from_millis(250);
+/// The longest wait for a new result. A node can have only so many calls outstanding, and those for a stalled partition
+/// must not keep all of them.
+const MAX_RESPONSE_DELAY: Duration = Duration::from_millis(250);
+/// The limit on the requests that wait for their producers to continue them.
+const MAX_CONTINUATIONS: usize = 4096;
 
 pub(crate) struct ProduceHandler {
     pub(crate) node: NodeId,
     pub(crate) executor: Arc<Executor>,
     pub(crate) topics: Arc<LocalTopics>,
     pub(crate) appender: LeaderAppender,
+    pub(crate) continuations: Arc<Continuations>,
 }
 
 impl ProduceHandler {
     pub(crate) fn register(self, router: &Router) {
         let handler = Arc::new(self);
+        let resuming = Arc::clone(&handler);
+        router.register(move |_, request: ProduceResultsRequest| Arc::clone(&resuming).resume(request.continuation));
         let conditional = Arc::clone(&handler);
         router.register(move |context, request: ConditionalProduceRequest| {
             let response = Arc::clone(&conditional).handle(request.produce, context.deadline);
@@ -80,21 +93,28 @@ impl ProduceHandler {
             }
             topics.push(PendingTopic { topic_id, batches });
         }
+        Ok(self.respond(PendingRequest { topics, batch_count: count, result_count: 0, deadline }).await)
+    }
 
-        // Wait for the first result. The other batches then get at most `MAX_RESULT_DELAY` more.
-        self.executor.timeout_at(deadline, poll_fn(|context| poll_results(&mut topics, 1, context))).await;
-        let deadline = deadline.min(self.executor.now().after(MAX_RESULT_DELAY));
-        self.executor.timeout_at(deadline, poll_fn(|context| poll_results(&mut topics, count, context))).await;
+    async fn resume(self: Arc<Self>, continuation: u64) -> Result<ProduceResultsResponse> {
+        let expired = Error::Cluster(ClusterError::RequestTimedOut { node: self.node });
+        let request = self.continuations.take(continuation).ok_or(expired)?;
+        Ok(ProduceResultsResponse { produce: self.respond(request).await })
+    }
 
-        let mut responses = Vec::with_capacity(topics.len());
-        for PendingTopic { topic_id, batches } in topics {
-            let mut partition_responses = Vec::with_capacity(batches.len());
-            for batch in batches {
-                partition_responses.push(batch.into_response(self.node));
-            }
-            responses.push(TopicProduceResponse { topic_id, partition_responses, ..TopicProduceResponse::default() });
+    /// Waits for a new result, and then briefly for the others.
+    async fn respond(&self, mut request: PendingRequest) -> ProduceResponse {
+        let PendingRequest { batch_count, result_count, deadline, .. } = request;
+        request.wait(&self.executor, result_count + 1, MAX_RESPONSE_DELAY).await;
+        request.wait(&self.executor, batch_count, MAX_STRAGGLER_WAIT).await;
+        if self.continuations.is_full() {
+            request.wait(&self.executor, batch_count, deadline.since(self.executor.now())).await;
         }
-        Ok(ProduceResponse { responses, ..ProduceResponse::default() })
+        let mut response = request.to_response(self.node);
+        if request.result_count < batch_count && self.executor.now() < deadline {
+            response.continuation = Some(self.continuations.insert(&self.executor, request));
+        }
+        response
     }
 
     fn append(&self, data: PartitionProduceData, mut options: AppendOptions) -> Result<Attempt> {
@@ -107,6 +127,76 @@ impl ProduceHandler {
             });
         }
         self.appender.append(topic.replica(data.index)?, data.records, data.is_pipelined, options)
+    }
+}
+
+/// The requests that have had a response, but still have pending batches.
+pub(crate) struct Continuations {
+    next_id: AtomicU64,
+    /// Each request, and the task that drops it at its deadline.
+    requests: Mutex<SortedMap<u64, (PendingRequest, Task<()>)>>,
+}
+
+impl Continuations {
+    pub(crate) fn new(router: &Router) -> Arc<Self> {
+        // An id from before a restart must not return the results of another request.
+        Arc::new(Self { next_id: AtomicU64::new(router.incarnation() / 2), requests: Mutex::default() })
+    }
+
+    fn is_full(&self) -> bool {
+        self.requests.lock().len() >= MAX_CONTINUATIONS
+    }
+
+    fn insert(self: &Arc<Self>, executor: &Arc<Executor>, request: PendingRequest) -> u64 {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let continuations = Arc::clone(self);
+        let timers = Arc::clone(executor);
+        let deadline = request.deadline;
+        let expiry = executor.spawn(async move {
+            timers.sleep_until(deadline).await;
+            continuations.take(id);
+        });
+        self.requests.lock().insert(id, (request, expiry));
+        id
+    }
+
+    fn take(&self, id: u64) -> Option<PendingRequest> {
+        let (request, _expiry) = self.requests.lock().remove(&id)?;
+        Some(request)
+    }
+}
+
+struct PendingRequest {
+    topics: Vec<PendingTopic>,
+    batch_count: usize,
+    result_count: usize,
+    deadline: MonotonicTime,
+}
+
+impl PendingRequest {
+    /// Waits up to `timeout` until `required` batches have a result.
+    async fn wait(&mut self, executor: &Executor, required: usize, timeout: Duration) {
+        let deadline = self.deadline.min(executor.now().after(timeout));
+        executor.timeout_at(deadline, poll_fn(|context| self.poll_results(required, context))).await;
+    }
+
+    fn poll_results(&mut self, required: usize, context: &mut Context<'_>) -> Poll<()> {
+        for batch in self.topics.iter_mut().flat_map(|topic| &mut topic.batches) {
+            if batch.result.is_pending() {
+                batch.result = batch.attempt.as_mut().poll(context);
+                self.result_count += usize::from(batch.result.is_ready());
+            }
+        }
+        if self.result_count >= required { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    fn to_response(&self, node: NodeId) -> ProduceResponse {
+        let responses = self.topics.iter().map(|topic| TopicProduceResponse {
+            topic_id: topic.topic_id,
+            partition_responses: topic.batches.iter().map(|batch| batch.to_response(node)).collect(),
+            ..TopicProduceResponse::default()
+        });
+        ProduceResponse { responses: responses.collect(), ..ProduceResponse::default() }
     }
 }
 
@@ -123,9 +213,9 @@ struct PendingBatch {
 }
 
 impl PendingBatch {
-    fn into_response(self, node: NodeId) -> PartitionProduceResponse {
+    fn to_response(&self, node: NodeId) -> PartitionProduceResponse {
         let mut response = PartitionProduceResponse { index: self.index, ..PartitionProduceResponse::default() };
-        match self.result {
+        match self.result.clone() {
             Poll::Ready(Ok(Acknowledgement { base_offset, append_time })) => {
                 response.base_offset = Some(base_offset);
                 response.log_append_time = append_time;
@@ -135,20 +225,6 @@ impl PendingBatch {
         }
         response
     }
-}
-
-/// Polls the unfinished batches, and is ready once `required` batches have a result.
-fn poll_results(topics: &mut [PendingTopic], required: usize, context: &mut Context<'_>) -> Poll<()> {
-    let mut finished = 0;
-    for batch in topics.iter_mut().flat_map(|topic| &mut topic.batches) {
-        if batch.result.is_pending() {
-            batch.result = batch.attempt.as_mut().poll(context);
-        }
-        if batch.result.is_ready() {
-            finished += 1;
-        }
-    }
-    if finished >= required { Poll::Ready(()) } else { Poll::Pending }
 }
 
 #[cfg(all(test, not(loom)))]

@@ -192,6 +192,11 @@ impl Router {
         call.run(self.backoff(), attempt)
     }
 
+    /// Returns a random id for this run of the node.
+    pub(crate) const fn incarnation(&self) -> u64 {
+        self.incarnation
+    }
+
     pub(crate) fn transport(&self) -> &Arc<dyn Transport> {
         &self.transport
     }
