@@ -6,9 +6,9 @@ use super::codes;
 use super::context::RequestContext;
 use super::security::Operation;
 use crate::error::{ClusterError, Error, Result};
-use crate::log::fetch::read_service::PartitionQuery;
 #[cfg(feature = "tiering")]
 use crate::log::fetch::read_service::remote_search::RemoteSearch;
+use crate::log::fetch::read_service::{LookupSource, PartitionQuery};
 use crate::log::manager::local_topics::Topic;
 use crate::log::metadata::state_machine::is_internal;
 use crate::partition::{OffsetAndTimestamp, Partition};
@@ -57,9 +57,13 @@ pub(super) async fn list_offsets(context: RequestContext, request: ListOffsetsRe
 
     let isolation = request.isolation_level;
     // A lookup that depends on the end of the log succeeds only if the leader's end offsets are up to date.
-    let uses_end = |timestamp| !matches!(timestamp, EARLIEST_TIMESTAMP | EARLIEST_LOCAL_TIMESTAMP);
+    let source = |timestamp| match timestamp {
+        EARLIEST_TIMESTAMP | EARLIEST_LOCAL_TIMESTAMP => LookupSource::Start,
+        LATEST_TIMESTAMP | LATEST_TIERED_TIMESTAMP => LookupSource::End,
+        _ => LookupSource::Records,
+    };
     let find = move |partition: &Partition, timestamp| find_offset(partition, timestamp, isolation);
-    let results = context.node().reads().look_up(&queries, uses_end, find).await;
+    let results = context.node().reads().look_up(&queries, source, find).await;
     #[cfg(feature = "tiering")]
     let results = {
         let start_search = |partition, timestamp, local: &_| remote_search(partition, timestamp, *local);

@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::LogTestExt as _;
-use taffrail::{ClusterConfig, InProcessNetwork, Log, NodeId, Offset, Producer, Reader, Record, TopicConfig};
+use taffrail::{
+    ClusterConfig, InProcessNetwork, Log, NodeId, Offset, Producer, Reader, Record, Timestamp, TopicConfig,
+};
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 
@@ -227,5 +229,19 @@ fn blocked_first_batch_of_a_transaction_delays_no_other_partition() {
     thread::scope(|scope| {
         scope.spawn(|| blockade.outlast(1, || cluster.use_live_topic()));
         transaction.commit().unwrap();
+    });
+}
+
+#[test]
+fn blocked_searches_by_time_keep_no_other_reader_from_starting() {
+    let cluster = Cluster::start();
+    write(&cluster.producer(CLIENT), "history");
+    let blockade = cluster.block(&SERVERS, HookPoint::BeforeRead);
+    thread::scope(|scope| {
+        for _ in 0..2 {
+            let mut reader = cluster.logs[CLIENT].reader().topics(["history"]).open().unwrap();
+            scope.spawn(move || reader.seek_to_time(("history", 0), Timestamp(1)).unwrap());
+        }
+        blockade.outlast(2, || cluster.use_live_topic());
     });
 }

@@ -81,6 +81,16 @@ pub(crate) enum OffsetSpec {
     StartUpload,
 }
 
+/// What the result of an offset lookup depends on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LookupSource {
+    /// An offset that is valid even on a leader that has been replaced.
+    Start,
+    End,
+    /// The records, up to the end of the log.
+    Records,
+}
+
 /// The position to fetch from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FetchSpec {
@@ -137,21 +147,26 @@ impl ReadService {
         isolation: IsolationLevel,
     ) -> Vec<Result<Offset>> {
         let find = move |partition: &Partition, spec| find_offset(partition, spec, isolation);
-        let depends_on_end = |spec| matches!(spec, OffsetSpec::Latest | OffsetSpec::Time(_));
-        let results = self.look_up(queries, depends_on_end, find).await;
+        let source = |spec| match spec {
+            OffsetSpec::Earliest | OffsetSpec::PendingUpload | OffsetSpec::StartUpload => LookupSource::Start,
+            OffsetSpec::Latest => LookupSource::End,
+            OffsetSpec::Time(_) => LookupSource::Records,
+        };
+        let results = self.look_up(queries, source, find).await;
         #[cfg(feature = "tiering")]
         let results = self.search_remote_offsets(queries, results).await;
         results
     }
 
-    /// Calls `find` with the local leader of each query. `depends_on_end` tells whether a query's result depends on the
-    /// end of the log. Such a query fails unless the leader's high watermark is known to be up to date.
+    /// Calls `find` with the local leader of each query. A query that depends on the end of the log fails unless the
+    /// leader's high watermark is known to be up to date.
     pub(crate) async fn look_up<T: Copy + Send + Sync + 'static, R: Send + 'static>(
         &self,
         queries: &[PartitionQuery<T>],
-        depends_on_end: fn(T) -> bool,
+        source: fn(T) -> LookupSource,
         find: impl Fn(&Partition, T) -> Result<R> + Send + 'static,
     ) -> Vec<Result<R>> {
+        let depends_on_end = move |spec| source(spec) != LookupSource::Start;
         let look_up = move |replica: &Replica, spec| {
             if depends_on_end(spec) {
                 mutants::inject!(CLUSTER_LATEST_GOES_BACKWARDS, return find(replica.partition(), spec));
@@ -159,7 +174,12 @@ impl ReadService {
             }
             find(replica.partition(), spec)
         };
-        let mut results = self.read_each(queries, look_up).await;
+        let mut results = if queries.iter().any(|query| source(query.spec) == LookupSource::Records) {
+            self.read_each(queries, look_up).await
+        } else {
+            // These offsets are in memory, so they need not wait for the searches of other clients.
+            queries.iter().map(|query| query.read(&self.topics, |replica| look_up(replica, query.spec))).collect()
+        };
         mutants::inject!(CLUSTER_LATEST_FROM_STALE_LEADER, return results);
         self.confirm(queries, &mut results, |spec, _| depends_on_end(*spec)).await;
         results
