@@ -127,3 +127,38 @@ impl Drop for Reservation {
         self.total.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+    use crate::clock::ManualClock;
+    use crate::log::runtime::executor::Executor;
+
+    /// Returns queues whose jobs never run.
+    fn stalled_queues() -> ReplicaIo {
+        let workers = PartitionWorkers::new(&Executor::new(Arc::new(ManualClock::default()), || {}));
+        workers.interleave(/* seed */ 0);
+        ReplicaIo::new(&workers, Offset(100))
+    }
+
+    #[test]
+    fn stalled_leader_holds_a_bounded_size_of_batches_and_frees_abandoned_ones() {
+        let io = stalled_queues();
+        let mut jobs: Vec<_> = (0..100).filter_map(|_| io.submit_append(1 << 20, || ())).collect();
+        assert_eq!(jobs.len(), 32);
+        jobs.pop();
+        assert!(io.submit_append(64 << 20, || ()).is_some());
+    }
+
+    #[test]
+    fn reader_of_recent_records_does_not_queue_behind_a_reader_of_old_ones() {
+        let io = stalled_queues();
+        let at = |millis| MonotonicTime(0).after(Duration::from_millis(millis));
+        let waits_for_replay =
+            |offset, now| Arc::ptr_eq(io.consumer_reads(Offset(offset), now), io.consumer_reads(Offset(0), now));
+        io.record_high_watermark(Offset(110), at(5_000));
+        assert!(waits_for_replay(99, at(5_000)));
+        assert!(!waits_for_replay(100, at(5_300)));
+        assert!(waits_for_replay(100, at(6_000)));
+    }
+}

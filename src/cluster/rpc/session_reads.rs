@@ -177,3 +177,32 @@ impl<K, Q> KeptReads<K, Q> {
 fn size(result: &Result<RawFetch>) -> usize {
     result.as_ref().map_or(0, |fetched| fetched.records.len())
 }
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+    use crate::clock::ManualClock;
+    use crate::log::runtime::partition_workers::{PartitionWorkers, Speed};
+
+    #[test]
+    fn session_reads_no_more_than_one_response_and_drops_what_nobody_collects() {
+        for (pause, expected) in [(Duration::ZERO, 3), (RETENTION, 0)] {
+            let clock = Arc::new(ManualClock::default());
+            let executor = Executor::new(Arc::clone(&clock) as _, || {});
+            let queue = JobQueue::new(&PartitionWorkers::new(&executor), Speed::Fast);
+            let mut reads = KeptReads::default().resume(250);
+            assert!(reads.take_finished().is_empty());
+            for key in 0..10 {
+                reads.start(key, (), &queue, |_| {
+                    Some(Ok(RawFetch { records: vec![0; 100].into(), ..RawFetch::default() }))
+                });
+            }
+            let mut kept = reads.keep(&executor);
+            executor.run(executor.now());
+            clock.advance(pause);
+            executor.run(executor.now());
+            let finished = kept.resume(usize::MAX).take_finished();
+            assert_eq!(finished.iter().filter(|read| read.result.is_some()).count(), expected);
+        }
+    }
+}

@@ -1,5 +1,7 @@
 //! Kafka clients of a node whose disk is full or frozen.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use taffrail::cluster::transport::InProcessNetwork;
@@ -13,7 +15,7 @@ use super::client::Client;
 use super::{Broker, batch, batch_with, fetch, produce};
 use crate::support::broken_disk::BrokenDisk;
 use crate::support::cluster::active_nodes;
-use crate::support::hooked_storage::HookedStorage;
+use crate::support::hooked_storage::{HookPoint, HookedStorage};
 use crate::support::{WATCHDOG, wait_until};
 
 /// More than the space that a partition with one record has allocated.
@@ -117,4 +119,46 @@ fn leader_that_freezes_under_a_kafka_client_is_fenced_and_accepts_no_more_client
     let fetched = fetch(&mut Client::connect(&servers[state().leader.unwrap().0 as usize]), "orders", 0);
     assert_eq!(fetched.values, ["a", "c"], "{fetched:?} from {:?}", state());
     server.accept("192.0.2.1").unwrap();
+}
+
+#[test]
+fn blocked_partition_delays_no_kafka_client_of_another() {
+    let config = ClusterConfig::new("test", [NodeId(0)]).session_timeout(10 * WATCHDOG).io_threads(1);
+    let network = InProcessNetwork::new();
+    let disks = [0, 1].map(|seed| HookedStorage::new(MemoryStorage::new(seed).shared()));
+    let builder = |id: u32| Log::builder("/log").storage(disks[id as usize].shared()).disk_reserve_bytes(0);
+    builder(0).format(NodeId(0), &config).unwrap();
+    let logs = [0, 1].map(|id| {
+        let builder = builder(id).advertised_address(format!("node-{id}"), 9092);
+        builder.cluster(NodeId(id), config.clone(), network.join(NodeId(id))).open().unwrap()
+    });
+    let servers = logs.each_ref().map(|log| Server::builder(log).build().unwrap());
+    logs[0].cluster().unwrap().wait_for_nodes(2, WATCHDOG).unwrap();
+    let connect =
+        |topic| Client::connect(&servers[logs[0].partition_states(topic).unwrap()[0].leader.unwrap().0 as usize]);
+    for topic in ["history", "live"] {
+        logs[0].create_topic(topic, TopicConfig::new().replication_factor(2).retention(Retention::forever())).unwrap();
+        wait_until("the leader accepts records", || produce(&mut connect(topic), topic, &batch("a")).is_ok());
+    }
+
+    std::thread::scope(|scope| {
+        let (_release_on_drop, released) = crossbeam_channel::unbounded::<()>();
+        let blocked = Arc::new(AtomicUsize::new(0));
+        for disk in &disks {
+            let released = released.clone();
+            let blocked = Arc::clone(&blocked);
+            disk.set_hook(HookPoint::BeforeRead, move |path| {
+                if path.to_string_lossy().contains("history-") {
+                    blocked.fetch_add(1, Ordering::SeqCst);
+                    released.recv().unwrap_err();
+                }
+                Ok(())
+            });
+        }
+        scope.spawn(|| fetch(&mut connect("history"), "history", 0));
+        scope.spawn(|| produce(&mut connect("history"), "history", &batch("b")));
+        wait_until("the reads for the client and the follower block", || blocked.load(Ordering::SeqCst) >= 2);
+        assert_eq!(produce(&mut connect("live"), "live", &batch("b")), Ok(1));
+        assert_eq!(fetch(&mut connect("live"), "live", 0).values, ["a", "b"]);
+    });
 }
