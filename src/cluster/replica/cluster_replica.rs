@@ -797,7 +797,10 @@ impl ClusterReplica {
     }
 
     fn write_queued_change(&self) {
-        let Some(mut write) = self.with_follower(Follower::begin_write).flatten() else { return };
+        let Some(mut write) = self.with_follower(Follower::begin_write).flatten() else {
+            self.wake();
+            return;
+        };
         let result = write.run();
         let state = &mut *self.state.lock();
         match &mut state.role {
@@ -812,6 +815,7 @@ impl ClusterReplica {
         let Some(target) = self.with_follower(|follower, log| follower.deletion_target(log)) else { return };
         let result = self.partition.follow_log_start_offset(target);
         self.with_follower(|follower, log| follower.end_deletion(log, target, result, self.executor.now()));
+        self.wake();
     }
 
     /// Returns the committed records that this follower refuses to truncate, unless an earlier call returned them.
@@ -836,9 +840,11 @@ impl ClusterReplica {
             return None;
         }
         let Role::Follower(follower) = &mut state.role else { return None };
-        // Wake the replica's task, because the operation may set a new deadline.
-        self.wake();
-        Some(operation(follower, &mut state.log))
+        let output = operation(follower, &mut state.log);
+        if follower.has_deadline() {
+            self.wake();
+        }
+        Some(output)
     }
 }
 

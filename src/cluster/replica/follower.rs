@@ -145,6 +145,11 @@ impl Follower {
         self.writer.as_mut()?.take_divergence()
     }
 
+    /// Returns `true` if [`Self::poll`] must be called even though the partition does not change.
+    pub(super) const fn has_deadline(&self) -> bool {
+        self.retry_at.is_some() || self.recheck_pins_at.is_some()
+    }
+
     /// Returns `true` while a change to the log is queued or running.
     const fn is_writing(&self) -> bool {
         self.queued.is_some() || self.writer.is_none()
@@ -312,6 +317,8 @@ impl Follower {
             || response.tombstone_horizon > log.partition.tombstone_horizon();
         self.queued = Some(QueuedChange::Response { offset, response });
         if needs_disk {
+            let high_watermark = log.partition.high_watermark();
+            self.awaiting_commit.get_or_insert(AwaitingCommit { high_watermark, since: now });
             return Some(NeedsWorker);
         }
         let mut write = self.begin_write(log)?;

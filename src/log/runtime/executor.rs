@@ -621,11 +621,12 @@ thread_local! {
     static NEEDS_POLL: Cell<Option<bool>> = const { Cell::new(None) };
 }
 
-/// Runs `work` without waking the driver for the tasks that it wakes. Returns `true` if the caller must poll them.
-pub(super) fn defer_polling(work: impl FnOnce()) -> bool {
+/// Runs `work` without waking the driver for the tasks that it wakes. Also returns whether the caller must poll them.
+pub(super) fn defer_polling<T>(work: impl FnOnce() -> T) -> (T, bool) {
     NEEDS_POLL.set(Some(false));
-    work();
-    NEEDS_POLL.take() == Some(true)
+    let output = work();
+    let needs_poll = NEEDS_POLL.take() == Some(true);
+    (output, needs_poll)
 }
 
 /// The tasks that have been woken.

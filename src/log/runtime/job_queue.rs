@@ -84,13 +84,14 @@ impl JobQueue {
         let speed = state.speed;
         drop(state);
         if !was_scheduled {
-            self.workers.schedule(Arc::clone(self), speed.min(self.best_speed));
+            self.schedule(speed.min(self.best_speed));
         }
         speed
     }
 
-    /// Runs the oldest job, and schedules the queue again if it has more. `elapsed` returns the time since this call.
-    pub(super) fn run_next(self: &Arc<Self>, elapsed: &dyn Fn() -> Duration) {
+    /// Runs the oldest job. `elapsed` returns the time since this call. If there are more jobs, returns the speed with
+    /// which the caller must schedule the queue again.
+    pub(super) fn run_next(&self, elapsed: &dyn Fn() -> Duration) -> Option<Speed> {
         let job = self.state.lock().jobs.pop_front();
         let has_done_io = match job.as_ref().and_then(Weak::upgrade) {
             Some(job) => job.run(),
@@ -102,11 +103,13 @@ impl JobQueue {
         }
         if state.jobs.is_empty() {
             state.is_scheduled = false;
-            return;
+            return None;
         }
-        let speed = state.speed;
-        drop(state);
-        self.workers.schedule(Arc::clone(self), speed.min(self.best_speed));
+        Some(state.speed.min(self.best_speed))
+    }
+
+    pub(super) fn schedule(self: &Arc<Self>, speed: Speed) {
+        self.workers.schedule(Arc::clone(self), speed);
     }
 }
 

@@ -19,13 +19,13 @@ use super::scheduler::Scheduler;
 use crate::clock::{Clock, MonotonicTime, SystemClock};
 use crate::error::Result;
 use crate::util::random::Random;
-use crate::util::sync::{Mutex, Signal};
+use crate::util::sync::{Mutex, MutexGuard, Signal};
 
 const SLOW_POOL_SIZE: usize = 16;
 /// The number of blocked threads that a pool replaces. Beyond that, the whole disk has probably stalled.
 const MAX_SPARE_THREADS: usize = 64;
 /// The time that work waits for a busy worker before another one joins in.
-const RAMP_UP_DELAY: Duration = Duration::from_micros(200);
+const RAMP_UP_DELAY: Duration = Duration::from_micros(500);
 /// The interval at which an idle thread checks on work that waits.
 const WATCH_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_IDLE_TIME: Duration = Duration::from_secs(30);
@@ -60,8 +60,8 @@ impl PartitionWorkers {
     /// Starts the first thread of each pool. Up to `count` workers will run fast jobs.
     pub(super) fn start_threads(&self, scheduler: &Arc<Scheduler>, count: usize) -> Result<()> {
         let pools = self.pools.get_or_init(|| Pools {
-            fast: Pool::new(scheduler, "taffrail-io", count, Duration::from_millis(1)),
-            slow: Pool::new(scheduler, "taffrail-slow", SLOW_POOL_SIZE, Duration::from_millis(100)),
+            fast: Pool::new(scheduler, Speed::Fast, count),
+            slow: Pool::new(scheduler, Speed::Slow, SLOW_POOL_SIZE),
         });
         for pool in [&pools.fast, &pools.slow] {
             pool.spawn(scheduler, &mut pool.state.lock())?;
@@ -105,7 +105,9 @@ impl PartitionWorkers {
             for _ in 0..delay.yields {
                 yield_now().await;
             }
-            queue.run_next(&|| delay.time);
+            if let Some(speed) = queue.run_next(&|| delay.time) {
+                queue.schedule(speed);
+            }
         }));
     }
 }
@@ -133,6 +135,7 @@ impl Delay {
 /// While work waits, some thread is arriving or watching, unless the limit on threads has been reached.
 struct Pool {
     scheduler: Weak<Scheduler>,
+    speed: Speed,
     thread_name: &'static str,
     /// The limit on the running jobs that are not blocked.
     size: usize,
@@ -175,9 +178,13 @@ enum Step {
 }
 
 impl Pool {
-    fn new(scheduler: &Arc<Scheduler>, thread_name: &'static str, size: usize, blocked_after: Duration) -> Arc<Self> {
+    fn new(scheduler: &Arc<Scheduler>, speed: Speed, size: usize) -> Arc<Self> {
+        let (thread_name, blocked_after) = match speed {
+            Speed::Fast => ("taffrail-io", Duration::from_millis(1)),
+            Speed::Slow => ("taffrail-slow", Duration::from_millis(100)),
+        };
         let scheduler = Arc::downgrade(scheduler);
-        Arc::new(Self { scheduler, thread_name, size, blocked_after, state: Mutex::default() })
+        Arc::new(Self { scheduler, speed, thread_name, size, blocked_after, state: Mutex::default() })
     }
 
     fn push(self: &Arc<Self>, queue: Arc<JobQueue>) {
@@ -266,17 +273,7 @@ impl Pool {
             }
 
             match step {
-                Step::Run(queue, start) => {
-                    let elapsed = || SystemClock.monotonic().since(start);
-                    let has_woken_tasks = defer_polling(|| {
-                        executor.catch_panic(|| queue.run_next(&elapsed));
-                    });
-                    state = self.state.lock();
-                    state.end_job(start);
-                    if has_woken_tasks {
-                        state.queue_poll(start);
-                    }
-                }
+                Step::Run(queue, start) => state = self.run_job(executor, queue, start),
                 Step::PollTasks => {
                     executor.call_then_poll_tasks(|| ());
                     state = self.state.lock();
@@ -299,6 +296,25 @@ impl Pool {
             }
         }
         state.threads -= 1;
+    }
+
+    /// Runs the next job of `queue`, and queues the work that follows from it. Returns with the lock held, so that the
+    /// calling thread can take that work without another being woken.
+    fn run_job(&self, executor: &Executor, queue: Arc<JobQueue>, start: MonotonicTime) -> MutexGuard<'_, State> {
+        let elapsed = || SystemClock.monotonic().since(start);
+        let (next, has_woken_tasks) = defer_polling(|| executor.catch_panic(|| queue.run_next(&elapsed)).flatten());
+        if let Some(speed) = next.filter(|speed| *speed != self.speed) {
+            queue.schedule(speed);
+        }
+        let mut state = self.state.lock();
+        state.end_job(start);
+        if has_woken_tasks {
+            state.queue_poll(start);
+        }
+        if next == Some(self.speed) && !state.is_closed {
+            state.ready.push_back((Work::NextJob(queue), start));
+        }
+        state
     }
 }
 
