@@ -45,8 +45,12 @@ impl Residency {
             }
             let mut states = [0; CHUNK_PAGES];
             let page_count = file_pages.saturating_sub(first_page).min(CHUNK_PAGES);
-            let Ok(()) = query(first_page, &mut states[..page_count]) else { return false };
-            self.results[chunk].store(now | leading_resident(&states) as u64, Ordering::Relaxed);
+            // A reader at the end of the file has no use for the earlier pages, and comes back after every append.
+            let skipped = if pages.end == file_pages { needed.start } else { 0 };
+            let Ok(()) = query(first_page + skipped, &mut states[skipped..page_count]) else { return false };
+            if skipped == 0 {
+                self.results[chunk].store(now | leading_resident(&states) as u64, Ordering::Relaxed);
+            }
             let needed_states = &states[needed];
             if leading_resident(needed_states) < needed_states.len() {
                 return false;
