@@ -4,7 +4,7 @@
 //! cargo bench --bench isolation
 //! ```
 //!
-//! Three nodes run in this process. The topic `live` gets one record at a time, and is never slowed. Meanwhile, the topic
+//! Three nodes run in this process. The topic `live` gets one record at a time, and is never slowed. The topic
 //! `history` is idle, replayed or written. In a slow row, each of its reads or writes takes 10 ms, as a disk seek does.
 
 mod storage;

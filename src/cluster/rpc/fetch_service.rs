@@ -65,7 +65,7 @@ impl FetchService {
         let mut reads = session.reads.resume((request.max_bytes as usize).clamp(1, MAX_FETCH_BYTES));
         reads.cancel_if(|slot, read| ConsumerRead::of(&mut session, slot, &request) != Some(*read));
         let mut fetch =
-            Fetch { service: self, request, session, reads, results: Vec::new(), answered: SortedSet::new() };
+            Fetch { service: self, request, session, reads, results: Vec::new(), included: SortedSet::new() };
         fetch.advance();
         if fetch.results.is_empty() && !fetch.request.max_wait.is_zero() {
             let parked = self.parked.park(client, fetch.session.waker());
@@ -86,7 +86,7 @@ struct Fetch<'a> {
     reads: SessionReads<usize, ConsumerRead>,
     results: Vec<FetchableTopicResponse>,
     /// The slots that `results` covers.
-    answered: SortedSet<usize>,
+    included: SortedSet<usize>,
 }
 
 impl Fetch<'_> {
@@ -95,7 +95,7 @@ impl Fetch<'_> {
         self.collect_reads();
         let now = self.service.executor.now();
         for slot in self.session.take_ready() {
-            if !self.reads.has_room() || self.reads.contains(slot) || self.answered.contains(&slot) {
+            if !self.reads.has_room() || self.reads.contains(slot) || self.included.contains(&slot) {
                 self.session.mark_ready(slot);
                 continue;
             }
@@ -150,7 +150,7 @@ impl Fetch<'_> {
             self.session.recheck_later(slot);
         }
         if should_send {
-            self.answered.insert(slot);
+            self.included.insert(slot);
             self.session.respond(slot, partition_data(query.partition, result), &mut self.results);
         }
     }

@@ -3,7 +3,7 @@
 //! A request may have several batches for one partition. They are appended in order, and their results are returned in
 //! the same order.
 //!
-//! A response does not wait for its slowest partition. If batches are still pending, it has a *continuation*: an id with
+//! A response does not wait for its slowest partition. If batches are pending, it has a *continuation*: an id with
 //! which the producer asks for the remaining results.
 
 use std::future::{poll_fn, ready};
