@@ -71,9 +71,9 @@ fn run_clients(logs: &[Log], directory: &Path, load: Load) -> Result<Outcome> {
         let sender = scope.spawn(|| produce(&producer, load, started));
         let last_node = &logs[logs.len() - 1];
         let late_group = load.catch_up_at.map(|time| scope.spawn(move || catch_up(last_node, directory, load, time)));
-        let consumed = consume(&mut consumer, load, &mut recorder);
+        let result = consume(&mut consumer, load, &mut recorder);
         let sent = sender.join().map_err(|_| "the producer panicked")??;
-        consumed?;
+        result?;
         assert_eq!(recorder.events(), sent, "the group must read each event once");
         let mut outcome = recorder.finish();
         if let Some(late_group) = late_group {

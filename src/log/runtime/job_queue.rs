@@ -220,8 +220,8 @@ trait Run: Send + Sync {
 
 impl<T: Send> Run for JobCell<T> {
     fn run(&self) -> bool {
-        let stage = mem::replace(&mut self.state.lock().stage, Stage::Running);
-        let Stage::Queued(work) = stage else { return false };
+        let previous = mem::replace(&mut self.state.lock().stage, Stage::Running);
+        let Stage::Queued(work) = previous else { return false };
         let output = work();
         let has_done_io = (self.has_done_io)(&output);
         let mut state = self.state.lock();
