@@ -62,8 +62,14 @@ fn upload_everything(world: &World) {
         run_while(world, || {
             let error = world.cluster.log(node).upload(millis(500)).err()?;
             // No invariant keeps the faults within what this topic tolerates, so its leader can be an old copy.
-            if error.to_string().contains(&format!("contradicts the log of {TEMPORARY}")) {
-                world.cluster.log(node).delete_topic(TEMPORARY).unwrap();
+            // The committed offsets wait for that leader's uploads, even if it is on another node.
+            let mut errors = vec![error.clone()];
+            errors.extend(world.plan.nodes().flat_map(|node| world.cluster.log(node).background_errors()));
+            let contradiction = format!("contradicts the log of {TEMPORARY}");
+            let is_old_copy = errors.iter().any(|error| error.to_string().contains(&contradiction));
+            if is_old_copy {
+                let deleted = world.cluster.log(node).delete_topic(TEMPORARY);
+                assert!(matches!(deleted, Ok(()) | Err(taffrail::Error::UnknownTopic { .. })), "{deleted:?}");
             }
             if passes_for_old_cluster(world) {
                 return None;
