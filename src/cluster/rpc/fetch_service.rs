@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::task::Waker;
 
-use super::consumer_sessions::{FetchSession, SessionCache};
+use super::consumer_sessions::{ConsumerRead, FetchSession, SessionCache};
 use super::session_reads::{FinishedRead, SessionReads};
 use crate::clock::MonotonicTime;
 use crate::error::{ClusterError, Error, ProtocolError, Result};
@@ -26,7 +26,7 @@ use crate::partition::{AbortedRange, RawFetch, ReadOptions};
 use crate::protocol::{
     AbortedTransaction, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse, FetchableTopicResponse,
 };
-use crate::types::{IsolationLevel, NodeId, Offset, TopicId};
+use crate::types::{NodeId, Offset, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
 
@@ -63,7 +63,7 @@ impl FetchService {
             return Err(Error::Protocol(ProtocolError::InvalidFetchSession));
         };
         let mut reads = session.reads.resume((request.max_bytes as usize).clamp(1, MAX_FETCH_BYTES));
-        reads.cancel_if(|slot, read| ConsumerRead::of(&mut session, slot, &request) != Some(*read));
+        reads.cancel_if(|slot, read| requested_read(&mut session, slot, &request) != Some(*read));
         let mut fetch =
             Fetch { service: self, request, session, reads, results: Vec::new(), included: SortedSet::new() };
         fetch.advance();
@@ -99,7 +99,7 @@ impl Fetch<'_> {
                 self.session.mark_ready(slot);
                 continue;
             }
-            let Some(read) = ConsumerRead::of(&mut self.session, slot, &self.request) else { continue };
+            let Some(read) = requested_read(&mut self.session, slot, &self.request) else { continue };
             if let Some(result) = self.start_read(slot, read, now).transpose() {
                 self.on_result(slot, &read.query, result);
             }
@@ -111,14 +111,16 @@ impl Fetch<'_> {
         let topics = &self.service.topics;
         let FetchSpec { offset, last_epoch, max_bytes, .. } = read.query.spec;
         let options = ReadOptions::new().isolation_level(read.isolation);
-        read.with_replica(topics, |replica| {
+        with_replica(&read.query, topics, |replica| {
             if let Some(fetched) = replica.partition().read_raw_at_end(offset, last_epoch, options)? {
                 return Ok(Some(fetched));
             }
             let topics = Arc::clone(topics);
             self.reads.start(slot, read, replica.io()?.consumer_reads(offset, now), move |room| {
                 let options = options.max_bytes(max_bytes.min(room));
-                Some(read.with_replica(&topics, |replica| replica.partition().read_raw(offset, last_epoch, options)))
+                Some(with_replica(&read.query, &topics, |replica| {
+                    replica.partition().read_raw(offset, last_epoch, options)
+                }))
             });
             Ok(None)
         })
@@ -174,28 +176,23 @@ impl Fetch<'_> {
     }
 }
 
-/// Everything in a request that determines the result for one partition.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ConsumerRead {
-    query: PartitionQuery<FetchSpec>,
-    isolation: IsolationLevel,
+/// Returns `None` if the slot is free.
+fn requested_read(session: &mut FetchSession, slot: usize, request: &FetchRequest) -> Option<ConsumerRead> {
+    let partition = session.partition(slot)?;
+    Some(ConsumerRead { query: to_query(partition.topic.id, &partition.request), isolation: request.isolation_level })
 }
 
-impl ConsumerRead {
-    /// Returns `None` if the slot is free.
-    fn of(session: &mut FetchSession, slot: usize, request: &FetchRequest) -> Option<Self> {
-        let partition = session.partition(slot)?;
-        Some(Self { query: to_query(partition.topic.id, &partition.request), isolation: request.isolation_level })
-    }
-
-    /// Calls `read` with the local replica, if that may serve the consumer.
-    fn with_replica<T>(&self, topics: &LocalTopics, read: impl FnOnce(&Replica) -> Result<T>) -> Result<T> {
-        if self.query.spec.from_follower {
-            let replica = follower(&self.query, topics)?;
-            read(&replica)
-        } else {
-            self.query.read(topics, read)
-        }
+/// Calls `read` with the local replica, if that may serve the consumer.
+fn with_replica<T>(
+    query: &PartitionQuery<FetchSpec>,
+    topics: &LocalTopics,
+    read: impl FnOnce(&Replica) -> Result<T>,
+) -> Result<T> {
+    if query.spec.from_follower {
+        let replica = follower(query, topics)?;
+        read(&replica)
+    } else {
+        query.read(topics, read)
     }
 }
 

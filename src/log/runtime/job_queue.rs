@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use super::executor::Executor;
-use super::partition_workers::{PartitionWorkers, Speed};
+use super::partition_workers::{PartitionWorkers, SerialJobs, Speed};
 use crate::util::sync::Mutex;
 
 /// The longest that a message for many partitions waits for the last of them. The rest follow in a later message.
@@ -84,14 +84,14 @@ impl JobQueue {
         let speed = state.speed;
         drop(state);
         if !was_scheduled {
-            self.schedule(speed.min(self.best_speed));
+            self.workers.schedule(Arc::clone(self) as _, speed.min(self.best_speed));
         }
         speed
     }
+}
 
-    /// Runs the oldest job. `elapsed` returns the time since this call. If there are more jobs, returns the speed with
-    /// which the caller must schedule the queue again.
-    pub(super) fn run_next(&self, elapsed: &dyn Fn() -> Duration) -> Option<Speed> {
+impl SerialJobs for JobQueue {
+    fn run_next(&self, elapsed: &dyn Fn() -> Duration) -> Option<Speed> {
         let job = self.state.lock().jobs.pop_front();
         let has_done_io = match job.as_ref().and_then(Weak::upgrade) {
             Some(job) => job.run(),
@@ -108,8 +108,8 @@ impl JobQueue {
         Some(state.speed.min(self.best_speed))
     }
 
-    pub(super) fn schedule(self: &Arc<Self>, speed: Speed) {
-        self.workers.schedule(Arc::clone(self), speed);
+    fn schedule(self: Arc<Self>, speed: Speed) {
+        self.workers.schedule(Arc::clone(&self) as _, speed);
     }
 }
 

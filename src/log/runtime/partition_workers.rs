@@ -1,6 +1,6 @@
 //! The threads that read and write the partitions of a node in a cluster.
 //!
-//! Any free worker takes the next job of any [`JobQueue`]. There are two pools, so that the queues whose jobs wait for
+//! Any free worker takes the next job of any `JobQueue`. There are two pools, so that the queues whose jobs wait for
 //! the disk do not hold up those that the page cache serves. A job can also block without warning. Its thread then no
 //! longer counts towards the size of its pool, and a spare thread takes its place.
 //!
@@ -14,10 +14,8 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use super::executor::{Executor, defer_polling, yield_now};
-use super::job_queue::JobQueue;
-use super::scheduler::Scheduler;
 use crate::clock::{Clock, MonotonicTime, SystemClock};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::util::random::Random;
 use crate::util::sync::{Mutex, MutexGuard, Signal};
 
@@ -38,7 +36,24 @@ pub(crate) enum Speed {
     Fast,
 }
 
-/// Runs the jobs of all [`JobQueue`]s of a node.
+/// A queue whose jobs run one at a time.
+pub(super) trait SerialJobs: Send + Sync {
+    /// Runs the oldest job. `elapsed` returns the time since this call. If there are more jobs, returns the speed with
+    /// which the caller must schedule the queue again.
+    fn run_next(&self, elapsed: &dyn Fn() -> Duration) -> Option<Speed>;
+
+    /// Passes the queue to [`PartitionWorkers::schedule`].
+    fn schedule(self: Arc<Self>, speed: Speed);
+}
+
+/// Starts threads, and joins them when the node closes.
+pub(super) trait ThreadSpawner: Send + Sync {
+    fn spawn_worker(self: Arc<Self>, name: &str, run: Box<dyn FnOnce(&Executor) + Send>) -> Result<()>;
+
+    fn report_failed_spawn(&self, error: &Error);
+}
+
+/// Runs the jobs of all `JobQueue`s of a node.
 pub(crate) struct PartitionWorkers {
     executor: Arc<Executor>,
     /// Unset without background threads.
@@ -58,13 +73,13 @@ impl PartitionWorkers {
     }
 
     /// Starts the first thread of each pool. Up to `count` workers will run fast jobs.
-    pub(super) fn start_threads(&self, scheduler: &Arc<Scheduler>, count: usize) -> Result<()> {
+    pub(super) fn start_threads(&self, spawner: &Arc<dyn ThreadSpawner>, count: usize) -> Result<()> {
         let pools = self.pools.get_or_init(|| Pools {
-            fast: Pool::new(scheduler, Speed::Fast, count),
-            slow: Pool::new(scheduler, Speed::Slow, SLOW_POOL_SIZE),
+            fast: Pool::new(spawner, Speed::Fast, count),
+            slow: Pool::new(spawner, Speed::Slow, SLOW_POOL_SIZE),
         });
         for pool in [&pools.fast, &pools.slow] {
-            pool.spawn(scheduler, &mut pool.state.lock())?;
+            pool.spawn(spawner, &mut pool.state.lock())?;
         }
         Ok(())
     }
@@ -89,7 +104,7 @@ impl PartitionWorkers {
     }
 
     /// Has the next job of `queue` run.
-    pub(super) fn schedule(&self, queue: Arc<JobQueue>, speed: Speed) {
+    pub(super) fn schedule(&self, queue: Arc<dyn SerialJobs>, speed: Speed) {
         match (self.pools.get(), speed) {
             (Some(pools), Speed::Fast) => pools.fast.push(queue),
             (Some(pools), Speed::Slow) => pools.slow.push(queue),
@@ -97,7 +112,7 @@ impl PartitionWorkers {
         }
     }
 
-    fn spawn_task(&self, queue: Arc<JobQueue>) {
+    fn spawn_task(&self, queue: Arc<dyn SerialJobs>) {
         let delay = self.delays.lock().as_mut().map(Delay::random).unwrap_or_default();
         let executor = Arc::clone(&self.executor);
         self.executor.spawn_detached(Box::pin(async move {
@@ -134,7 +149,7 @@ impl Delay {
 ///
 /// While work waits, some thread is arriving or watching, unless the limit on threads has been reached.
 struct Pool {
-    scheduler: Weak<Scheduler>,
+    spawner: Weak<dyn ThreadSpawner>,
     speed: Speed,
     thread_name: &'static str,
     /// The limit on the running jobs that are not blocked.
@@ -164,30 +179,30 @@ struct State {
 }
 
 enum Work {
-    NextJob(Arc<JobQueue>),
+    NextJob(Arc<dyn SerialJobs>),
     /// Polls the tasks that earlier jobs have woken.
     PollTasks,
 }
 
 /// What a thread does next.
 enum Step {
-    Run(Arc<JobQueue>, MonotonicTime),
+    Run(Arc<dyn SerialJobs>, MonotonicTime),
     PollTasks,
     Watch,
     Sleep,
 }
 
 impl Pool {
-    fn new(scheduler: &Arc<Scheduler>, speed: Speed, size: usize) -> Arc<Self> {
+    fn new(spawner: &Arc<dyn ThreadSpawner>, speed: Speed, size: usize) -> Arc<Self> {
         let (thread_name, blocked_after) = match speed {
             Speed::Fast => ("taffrail-io", Duration::from_millis(1)),
             Speed::Slow => ("taffrail-slow", Duration::from_millis(100)),
         };
-        let scheduler = Arc::downgrade(scheduler);
-        Arc::new(Self { scheduler, speed, thread_name, size, blocked_after, state: Mutex::default() })
+        let spawner = Arc::downgrade(spawner);
+        Arc::new(Self { spawner, speed, thread_name, size, blocked_after, state: Mutex::default() })
     }
 
-    fn push(self: &Arc<Self>, queue: Arc<JobQueue>) {
+    fn push(self: &Arc<Self>, queue: Arc<dyn SerialJobs>) {
         let now = SystemClock.monotonic();
         let mut state = self.state.lock();
         if state.is_closed {
@@ -234,18 +249,18 @@ impl Pool {
             return Some(signal);
         }
         if state.threads < self.size + MAX_SPARE_THREADS && now >= state.retry_spawn_at {
-            let scheduler = self.scheduler.upgrade()?;
-            if let Err(error) = self.spawn(&scheduler, state) {
+            let spawner = self.spawner.upgrade()?;
+            if let Err(error) = self.spawn(&spawner, state) {
                 state.retry_spawn_at = now.after(SPAWN_RETRY_DELAY);
-                scheduler.env().background_errors().report("add a partition worker", &error);
+                spawner.report_failed_spawn(&error);
             }
         }
         None
     }
 
-    fn spawn(self: &Arc<Self>, scheduler: &Arc<Scheduler>, state: &mut State) -> Result<()> {
+    fn spawn(self: &Arc<Self>, spawner: &Arc<dyn ThreadSpawner>, state: &mut State) -> Result<()> {
         let pool = Arc::clone(self);
-        scheduler.spawn(self.thread_name, move |scheduler| pool.run_thread(scheduler.executor()))?;
+        Arc::clone(spawner).spawn_worker(self.thread_name, Box::new(move |executor| pool.run_thread(executor)))?;
         state.threads += 1;
         state.arriving += 1;
         Ok(())
@@ -300,11 +315,11 @@ impl Pool {
 
     /// Runs the next job of `queue`, and queues the work that follows from it. Returns with the lock held, so that the
     /// calling thread can take that work without another being woken.
-    fn run_job(&self, executor: &Executor, queue: Arc<JobQueue>, start: MonotonicTime) -> MutexGuard<'_, State> {
+    fn run_job(&self, executor: &Executor, queue: Arc<dyn SerialJobs>, start: MonotonicTime) -> MutexGuard<'_, State> {
         let elapsed = || SystemClock.monotonic().since(start);
         let (next, has_woken_tasks) = defer_polling(|| executor.catch_panic(|| queue.run_next(&elapsed)).flatten());
         if let Some(speed) = next.filter(|speed| *speed != self.speed) {
-            queue.schedule(speed);
+            Arc::clone(&queue).schedule(speed);
         }
         let mut state = self.state.lock();
         state.end_job(start);

@@ -40,7 +40,7 @@ use super::completion::Completion;
 use super::environment::Environment;
 use super::executor::{Executor, MAX_SCANS, join_all};
 use super::next_deadline::earlier;
-use super::partition_workers::PartitionWorkers;
+use super::partition_workers::{PartitionWorkers, ThreadSpawner};
 use super::scheduled_task::ScheduledTask;
 use super::thread_wait::ThreadWait;
 use crate::clock::{Clock, ClockReading, ManualClock, MonotonicTime, Tick};
@@ -629,7 +629,8 @@ impl Scheduler {
         }
         if let Some(cluster) = self.env.cluster() {
             let cores = || std::thread::available_parallelism().map_or(1, usize::from);
-            self.partition_workers.start_threads(self, cluster.io_threads.unwrap_or_else(cores))?;
+            let spawner: Arc<dyn ThreadSpawner> = Arc::clone(self) as _;
+            self.partition_workers.start_threads(&spawner, cluster.io_threads.unwrap_or_else(cores))?;
         }
         if let Some(network) = self.network() {
             let jobs = self.executor.enable_blocking_pool();
@@ -726,6 +727,16 @@ impl Scheduler {
                 trace::error(self.env.directory(), || "a background thread panicked");
             }
         }
+    }
+}
+
+impl ThreadSpawner for Scheduler {
+    fn spawn_worker(self: Arc<Self>, name: &str, run: Box<dyn FnOnce(&Executor) + Send>) -> Result<()> {
+        self.spawn(name, |scheduler| run(&scheduler.executor))
+    }
+
+    fn report_failed_spawn(&self, error: &Error) {
+        self.env.background_errors().report("add a partition worker", error);
     }
 }
 

@@ -12,6 +12,6 @@ mod tests;
 #[cfg(feature = "wire")]
 pub(crate) use cache::SessionError;
 pub(crate) use cache::{FINAL_EPOCH, INITIAL_EPOCH, NO_SESSION, SessionCache, next_epoch};
-pub(crate) use session::FetchSession;
+pub(crate) use session::{ConsumerRead, FetchSession};
 #[cfg(feature = "wire")]
 pub(crate) use session::{ReportedOffsets, SessionTopic};

@@ -14,8 +14,8 @@ use std::task::{Wake, Waker};
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
-use crate::cluster::rpc::fetch_service::ConsumerRead;
 use crate::cluster::rpc::session_reads::KeptReads;
+use crate::log::fetch::read_service::{FetchSpec, PartitionQuery};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::runtime::executor::Executor;
 use crate::protocol::{FetchPartition, FetchPartitionData, FetchRequest, FetchableTopicResponse};
@@ -49,6 +49,13 @@ pub(crate) struct FetchSession {
     next_recheck: MonotonicTime,
     /// The reads that missed the previous response, by slot.
     pub(crate) reads: KeptReads<usize, ConsumerRead>,
+}
+
+/// Everything in a request that determines the result for one partition.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ConsumerRead {
+    pub(crate) query: PartitionQuery<FetchSpec>,
+    pub(crate) isolation: IsolationLevel,
 }
 
 /// A topic as a request identifies it: by name, or by id with an empty name.
