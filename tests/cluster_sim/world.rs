@@ -67,10 +67,24 @@ impl World {
         let node = process.node;
         self.log(format_args!("{call} on node {node}: {:?}", result.as_ref().map(drop)));
         if let Err(error) = &result {
-            assert!(!is_unexpected(error), "unexpected error: {call} on node {node}: {error:?}");
+            let is_explained = !is_unexpected(error) || self.is_damage_in_deleted_records(error);
+            assert!(is_explained, "unexpected error: {call} on node {node}: {error:?}");
         }
         self.model.lock().check();
         Some(result)
+    }
+
+    /// Returns whether `error` reports injected damage that cannot be repaired, because another replica has already
+    /// deleted those records.
+    fn is_damage_in_deleted_records(&self, error: &Error) -> bool {
+        let Error::Corrupt { path, offsets, .. } = error else { return false };
+        let model = self.model.lock();
+        model.partitions.iter().any(|((topic, index), partition)| {
+            path.starts_with(format!("/log/{topic}-{index}"))
+                && self.plan.deletes_records(topic)
+                && partition.replicas.keys().any(|node| model.damaged.contains_key(node))
+                && partition.replicas.values().any(|replica| replica.partition.log_start_offset() > offsets.start)
+        })
     }
 
     /// Like [`Self::outcome`], but also returns `None` for an error.
