@@ -34,6 +34,25 @@ impl WorkQueue {
         }
     }
 
+    /// Puts distinct partitions before all others, in the given order, even if they are already queued.
+    pub(crate) fn prepend(&self, ids: impl Iterator<Item = PartitionId>) {
+        let mut order: VecDeque<_> = ids.collect();
+        if order.is_empty() {
+            return;
+        }
+        let mut members: SortedSet<_> = order.iter().copied().collect();
+        let mut entries = self.entries.lock();
+        for &id in &entries.order {
+            let is_new = members.insert(id);
+            if is_new {
+                order.push_back(id);
+            }
+        }
+        *entries = Entries { order, members };
+        drop(entries);
+        self.pushed.notify();
+    }
+
     /// Removes partitions as the iterator advances. Those added after this call stay in the queue.
     pub(crate) fn drain(&self) -> impl Iterator<Item = PartitionId> + Send {
         let count = self.entries.lock().order.len();

@@ -122,9 +122,8 @@ impl FetchSessions {
         // Let the replicas' tasks advance their high watermarks from the new positions before the response is built.
         yield_now().await;
         self.wait_for_responses(&session, &request, &mut reads, &mut responses).await?;
-        for id in reads.keys() {
-            session.link.changed.push(id);
-        }
+        // The partitions that have missed this response come first in the next, so that none can starve.
+        session.link.changed.prepend(reads.keys());
         *session.reads.lock() = reads.keep(&self.executor);
         session.end_fetch(request.session_epoch, self.executor.now());
 
@@ -248,8 +247,8 @@ impl FetchSessions {
         }
     }
 
-    /// Adds the finished reads to `responses`. A skipped partition is queued before those that were served, so none can
-    /// starve. Fails if the session was replaced, because the replicas then have the positions of its successor.
+    /// Adds the finished reads to `responses`. Fails if the session was replaced, because the
+    /// replicas then have the positions of its successor.
     fn collect_reads(&self, session: &Session, reads: &mut Reads, responses: &mut Responses) -> Result<()> {
         session.check_open()?;
         for FinishedRead { key: id, query: Draft { fetch, mut response }, result } in reads.take_finished() {
