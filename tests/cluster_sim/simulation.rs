@@ -197,7 +197,7 @@ fn create_actors(world: &World, group: &SharedGroup) -> Vec<Mutex<Scheduled>> {
             actors.push(("an appender", Box::<AppenderActor>::default()));
         }
     }
-    if plan.seed % 3 > 0 {
+    if !plan.seed.is_multiple_of(3) {
         actors.push(("the injector of hints", Box::new(HintInjector)));
     }
     let schedule =
