@@ -122,10 +122,10 @@ impl<M> MmapLease<M> {
         self.mapping.map()
     }
 
-    /// Returns how many bytes of the map are within the file.
+    /// Returns how many bytes of the map can be leased. This excludes the preallocated end of the file.
     #[cfg(target_os = "linux")]
-    pub(super) fn mapped_file_len(&self) -> u64 {
-        self.mapping.extent.length().min(self.mapping.len)
+    pub(super) fn mapped_stable_len(&self) -> u64 {
+        self.mapping.extent.stable_end().max(self.range.end).min(self.mapping.len)
     }
 
     /// Returns the leased range, which lies within both the map and the file.

@@ -349,7 +349,7 @@ fn is_resident(lease: &MmapLease<FileMap>) -> bool {
     let page_bytes = page_bytes();
     let Range { start, end } = lease.range();
     let pages = map.clamp_to_map(start) / page_bytes..map.clamp_to_map(end).div_ceil(page_bytes);
-    let file_pages = map.clamp_to_map(lease.mapped_file_len()).div_ceil(page_bytes);
+    let file_pages = map.clamp_to_map(lease.mapped_stable_len()).div_ceil(page_bytes);
     map.residency.contains(pages, file_pages, |first_page, states| {
         let address = map.raw.as_mut_ptr().wrapping_add(first_page * page_bytes);
         // SAFETY: the call does not access the pages, and `states` has one byte for each of them.
