@@ -129,7 +129,8 @@ impl ProducerBuilder {
     ///
     /// In a cluster, a batch waits for up to 5 ms while the producer has unacknowledged batches, so that requests grow
     /// with the load. A batch also stays open while an earlier batch for its partition is waiting to be sent. If more
-    /// than half of the buffer memory is in use, it stays open until the earlier batch is acknowledged.
+    /// than half of the buffer memory is in use, or more than 32 batches are unacknowledged, it stays open until the
+    /// earlier batch is acknowledged.
     #[doc(alias = "linger.ms")]
     pub fn linger(mut self, linger: Duration) -> Self {
         self.config.linger = linger;

@@ -74,6 +74,10 @@ impl<Q> LingerQueue<Q> {
         state.open.is_empty() && state.in_flight.is_empty()
     }
 
+    pub(super) fn in_flight_count(&self) -> usize {
+        self.state.lock().in_flight.len()
+    }
+
     /// Inserts a batch opened at `now`. Returns its id, and whether the deadline moved earlier.
     ///
     /// Returns `None` if the queue is closed.

@@ -44,6 +44,10 @@ use crate::types::{Acks, Compression, Timestamp, TopicPartition};
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
+/// With more batches in flight, a producer pipelines only those that are full or waited on, as in Nagle's algorithm.
+/// Every batch has a fixed cost, so a queue of nearly empty ones would add more latency than it saves.
+const BUSY_BATCHES: usize = 32;
+
 /// A producer's state for one partition.
 pub(super) struct PartitionQueue {
     pub(super) context: Arc<ProducerContext>,
@@ -374,13 +378,13 @@ impl PartitionQueue {
         result
     }
 
-    /// Returns `true` if earlier batches are waiting to be sent, or are in flight while memory is running out.
+    /// Returns `true` if earlier batches are waiting to be sent, or are in flight while the producer is busy.
     fn is_congested(&self, sender: &dyn PartitionSender) -> bool {
         if sender.is_idle() {
             return false;
         }
         let pool = &self.context.buffer_pool;
-        sender.has_backlog() || pool.used() > pool.limit() / 2
+        sender.has_backlog() || pool.used() > pool.limit() / 2 || self.linger_queue.in_flight_count() > BUSY_BATCHES
     }
 
     /// Spawns a task that flushes a batch once the partition is no longer congested.
