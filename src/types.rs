@@ -483,8 +483,24 @@ named_variants!(Acks { None = "0", Leader = "1", All = "all" | "-1" });
 /// assert_eq!(id.to_string(), "ASNFZ4mrze_-3LqYdlQyEA");
 /// # Ok::<(), taffrail::Error>(())
 /// ```
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct TopicId(pub [u8; 16]);
+
+impl Ord for TopicId {
+    /// Compares the bytes in order.
+    #[inline]
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        // Comparing the arrays would call `memcmp` in every step of a lookup.
+        u128::from_be_bytes(self.0).cmp(&u128::from_be_bytes(other.0))
+    }
+}
+
+impl PartialOrd for TopicId {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 impl fmt::Display for TopicId {
     /// Formats the id as Kafka does: 22 characters of unpadded base64url.

@@ -63,10 +63,18 @@ pub(crate) fn group_by_topic<K: PartialEq, T>(
     entries: impl IntoIterator<Item = (K, T)>,
 ) -> impl Iterator<Item = (K, Vec<T>)> {
     let mut topics: Vec<(K, Vec<T>)> = Vec::new();
+    let entries = entries.into_iter();
+    // Most messages have one topic.
+    let (mut capacity, _) = entries.size_hint();
     for (topic, entry) in entries {
         match topics.last_mut() {
             Some((last, partitions)) if *last == topic => partitions.push(entry),
-            _ => topics.push((topic, vec![entry])),
+            _ => {
+                let mut partitions = Vec::with_capacity(capacity);
+                partitions.push(entry);
+                topics.push((topic, partitions));
+                capacity = 1;
+            }
         }
     }
     topics.into_iter()

@@ -14,6 +14,7 @@ use crate::clock::MonotonicTime;
 use crate::error::Error;
 use crate::log::produce::{BatchSender, ClosedBatch, PartitionSender};
 use crate::log::runtime::executor::{BoxFuture, LazyTimer, Task, current_waker};
+use crate::log::runtime::next_deadline::earlier;
 use crate::types::{TopicId, TopicPartition};
 use crate::util::sync::{Mutex, Notify};
 
@@ -29,12 +30,14 @@ struct State {
     task: Option<Task<()>>,
     /// Wakes the background task. It is a no-op waker until that task is first polled.
     task_waker: Waker,
+    /// The time at which the timer of that task expires, if it is running.
+    timer_deadline: Option<MonotonicTime>,
 }
 
 impl BatchSender for SendContext {
     fn for_partition(self: Arc<Self>, topic_id: TopicId, partition: TopicPartition) -> Arc<dyn PartitionSender> {
         let window = SendWindow::new(&self, topic_id, partition);
-        let state = Mutex::new(State { window, task: None, task_waker: Waker::noop().clone() });
+        let state = Mutex::new(State { window, task: None, task_waker: Waker::noop().clone(), timer_deadline: None });
         Arc::new(ClusterSender { context: self, state, progressed: Notify::default() })
     }
 }
@@ -42,14 +45,13 @@ impl BatchSender for SendContext {
 impl PartitionSender for ClusterSender {
     fn send(self: Arc<Self>, batch: Box<dyn ClosedBatch>, deadline: MonotonicTime) {
         let mut state = self.state.lock();
-        let State { window, task, task_waker } = &mut *state;
-        let previous_deadline = window.deadline();
+        let State { window, task, task_waker, timer_deadline } = &mut *state;
         window.push(batch, deadline);
         self.poll_window(window, task_waker);
         if task.is_none() {
             let run = Self::run(Arc::downgrade(&self), Arc::clone(&self.context));
             *task = Some(self.context.executor.spawn(run));
-        } else if window.deadline() != previous_deadline {
+        } else if earlier(window.deadline(), *timer_deadline) != *timer_deadline {
             // The task must reset its timer.
             task_waker.wake_by_ref();
         }
@@ -98,6 +100,7 @@ impl ClusterSender {
             if let Some(deadline) = state.window.deadline() {
                 timer.wake_by(deadline, cx);
             }
+            state.timer_deadline = timer.deadline();
             Poll::Pending
         })
         .await;

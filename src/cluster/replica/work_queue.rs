@@ -59,6 +59,10 @@ impl WorkQueue {
         std::iter::from_fn(|| self.pop()).take(count)
     }
 
+    pub(crate) fn take_all(&self) -> VecDeque<PartitionId> {
+        std::mem::take(&mut *self.entries.lock()).order
+    }
+
     /// Waits until the queue is not empty.
     pub(crate) async fn ready(&self) {
         self.pushed.until(|| self.entries.lock().order.front().copied()).await;

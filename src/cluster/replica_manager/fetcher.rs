@@ -96,9 +96,10 @@ impl ReplicaFetcher {
     }
 
     fn next_request(&mut self, session: &mut Session) -> FetchRequest {
-        let mut updated = Vec::new();
+        let changed = self.changed.take_all();
+        let mut updated = Vec::with_capacity(changed.len());
         let mut forgotten = Vec::new();
-        for id in self.changed.drain() {
+        for id in changed {
             let step = match self.registry.get(id) {
                 Some(replica) => replica.next_fetch(&self.changed),
                 None => FetchStep::Forget,

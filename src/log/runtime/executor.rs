@@ -514,11 +514,15 @@ impl<'a> LazyTimer<'a> {
         Self { sleep: executor.sleep_until(MonotonicTime(0)) }
     }
 
+    /// Returns the time at which the task will be woken, or `None` if the timer has expired.
+    pub(crate) fn deadline(&self) -> Option<MonotonicTime> {
+        if self.sleep.executor.now() < self.sleep.deadline { Some(self.sleep.deadline) } else { None }
+    }
+
     /// Wakes the task of `context` no later than `deadline`. All calls must come from the same task.
     pub(crate) fn wake_by(&mut self, deadline: MonotonicTime, context: &mut Context<'_>) {
         let executor = self.sleep.executor;
-        let is_pending = executor.now() < self.sleep.deadline;
-        if is_pending && self.sleep.deadline <= deadline {
+        if self.deadline().is_some_and(|current| current <= deadline) {
             return;
         }
         self.sleep = executor.sleep_until(deadline);
