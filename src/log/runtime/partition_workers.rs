@@ -7,6 +7,10 @@
 //! Waking a thread costs more than a small append. One worker therefore takes all jobs for as long as it keeps up, and
 //! then polls the tasks that they have woken.
 //!
+//! For the same reason, the workers of the fast pool take turns as the *network thread*, which receives the frames of
+//! other nodes (the leader/followers pattern). It may give up that role to run the jobs that the frames have caused, but
+//! only while an idle thread watches. That one takes over unless the first is back in time.
+//!
 //! Without background threads, each job runs as a task of the executor.
 
 use std::collections::VecDeque;
@@ -26,6 +30,8 @@ const MAX_SPARE_THREADS: usize = 64;
 const RAMP_UP_DELAY: Duration = Duration::from_micros(500);
 /// The interval at which an idle thread checks on work that waits.
 const WATCH_INTERVAL: Duration = Duration::from_millis(1);
+/// The time after which a job no longer counts towards the size of its pool.
+const STALLED_AFTER: Duration = Duration::from_millis(100);
 const MAX_IDLE_TIME: Duration = Duration::from_secs(30);
 const SPAWN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -46,9 +52,15 @@ pub(super) trait SerialJobs: Send + Sync {
     fn schedule(self: Arc<Self>, speed: Speed);
 }
 
-/// Starts threads, and joins them when the node closes.
-pub(super) trait ThreadSpawner: Send + Sync {
-    fn spawn_worker(self: Arc<Self>, name: &str, run: Box<dyn FnOnce(&Executor) + Send>) -> Result<()>;
+/// What the workers need from their node.
+pub(super) trait WorkerHost: Send + Sync {
+    /// Starts a thread, which is joined when the node closes.
+    fn spawn_worker(self: Arc<Self>, name: &str, run: Box<dyn FnOnce(&dyn WorkerHost) + Send>) -> Result<()>;
+
+    fn executor(&self) -> &Executor;
+
+    /// Waits a limited time for frames, and polls the tasks that they wake.
+    fn receive_frames(&self, on_first_frame: &mut dyn FnMut());
 
     fn report_failed_spawn(&self, error: &Error);
 }
@@ -72,14 +84,16 @@ impl PartitionWorkers {
         Arc::new(Self { executor: Arc::clone(executor), pools: OnceLock::new(), delays: Mutex::new(None) })
     }
 
-    /// Starts the first thread of each pool. Up to `count` workers will run fast jobs.
-    pub(super) fn start_threads(&self, spawner: &Arc<dyn ThreadSpawner>, count: usize) -> Result<()> {
+    /// Starts the first threads of each pool. Up to `count` workers will run fast jobs.
+    pub(super) fn start_threads(&self, host: &Arc<dyn WorkerHost>, count: usize) -> Result<()> {
         let pools = self.pools.get_or_init(|| Pools {
-            fast: Pool::new(spawner, Speed::Fast, count),
-            slow: Pool::new(spawner, Speed::Slow, SLOW_POOL_SIZE),
+            fast: Pool::new(host, Speed::Fast, count),
+            slow: Pool::new(host, Speed::Slow, SLOW_POOL_SIZE),
         });
         for pool in [&pools.fast, &pools.slow] {
-            pool.spawn(spawner, &mut pool.state.lock())?;
+            for _ in 0..pool.min_threads {
+                pool.spawn(host, &mut pool.state.lock())?;
+            }
         }
         Ok(())
     }
@@ -149,11 +163,12 @@ impl Delay {
 ///
 /// While work waits, some thread is arriving or watching, unless the limit on threads has been reached.
 struct Pool {
-    spawner: Weak<dyn ThreadSpawner>,
+    host: Weak<dyn WorkerHost>,
     speed: Speed,
     thread_name: &'static str,
-    /// The limit on the running jobs that are not blocked.
+    /// The limit on the running jobs that have not stalled. It is exceeded only while all of them are blocked.
     size: usize,
+    min_threads: usize,
     /// The time after which a job counts as blocked.
     blocked_after: Duration,
     state: Mutex<State>,
@@ -165,7 +180,11 @@ struct State {
     ready: VecDeque<(Work, MonotonicTime)>,
     /// Whether `ready` contains [`Work::PollTasks`].
     is_poll_queued: bool,
-    /// The start times of the running jobs.
+    /// Set while the pool needs a network thread and has none. An idle thread then starts no other work.
+    network_unattended_since: Option<MonotonicTime>,
+    /// The time at which work was last added to `ready`.
+    last_push: MonotonicTime,
+    /// The start times of the running jobs. Handling frames and polling tasks count as jobs.
     running: Vec<MonotonicTime>,
     threads: usize,
     /// The number of threads that are about to look for work.
@@ -188,18 +207,29 @@ enum Work {
 enum Step {
     Run(Arc<dyn SerialJobs>, MonotonicTime),
     PollTasks,
+    ReceiveFrames,
     Watch,
     Sleep,
 }
 
+/// What a thread did in its previous step.
+#[derive(Clone, Copy)]
+enum Role {
+    Idle,
+    Worker,
+    Network,
+}
+
 impl Pool {
-    fn new(spawner: &Arc<dyn ThreadSpawner>, speed: Speed, size: usize) -> Arc<Self> {
-        let (thread_name, blocked_after) = match speed {
-            Speed::Fast => ("taffrail-io", Duration::from_millis(1)),
-            Speed::Slow => ("taffrail-slow", Duration::from_millis(100)),
+    fn new(host: &Arc<dyn WorkerHost>, speed: Speed, size: usize) -> Arc<Self> {
+        let (thread_name, min_threads, blocked_after) = match speed {
+            Speed::Fast => ("taffrail-io", 2, Duration::from_millis(1)),
+            Speed::Slow => ("taffrail-slow", 1, STALLED_AFTER),
         };
-        let spawner = Arc::downgrade(spawner);
-        Arc::new(Self { spawner, speed, thread_name, size, blocked_after, state: Mutex::default() })
+        let host = Arc::downgrade(host);
+        let network_unattended_since = (speed == Speed::Fast).then_some(MonotonicTime(0));
+        let state = Mutex::new(State { network_unattended_since, ..State::default() });
+        Arc::new(Self { host, speed, thread_name, size, min_threads, blocked_after, state })
     }
 
     fn push(self: &Arc<Self>, queue: Arc<dyn SerialJobs>) {
@@ -209,6 +239,7 @@ impl Pool {
             return;
         }
         state.ready.push_back((Work::NextJob(queue), now));
+        state.last_push = now;
         let recruit = self.recruit(&mut state, now);
         drop(state);
         if let Some(signal) = recruit {
@@ -230,15 +261,23 @@ impl Pool {
         state.running.iter().filter(|start| now.since(**start) < self.blocked_after).count()
     }
 
+    /// A job that seems blocked may only have been preempted. More threads would make that worse, so it keeps its place
+    /// for [`STALLED_AFTER`], as long as another job is active.
+    fn has_room(&self, state: &State, now: MonotonicTime) -> bool {
+        state.running.iter().filter(|start| now.since(**start) < STALLED_AFTER).count() < self.size
+    }
+
     fn needs_another_worker(&self, state: &State, now: MonotonicTime) -> bool {
+        if let Some(since) = state.network_unattended_since {
+            return now.since(since) >= RAMP_UP_DELAY;
+        }
         let Some((_, queued_at)) = state.ready.front() else { return false };
-        let active = self.active_jobs(state, now);
-        active == 0 || (active < self.size && now.since(*queued_at) >= RAMP_UP_DELAY)
+        self.active_jobs(state, now) == 0 || (self.has_room(state, now) && now.since(*queued_at) >= RAMP_UP_DELAY)
     }
 
     /// Finds a thread to take or watch the waiting work, if one is needed. The caller must raise the returned signal.
     fn recruit(self: &Arc<Self>, state: &mut State, now: MonotonicTime) -> Option<Arc<Signal>> {
-        if state.ready.is_empty() || state.arriving > 0 {
+        if !state.has_waiting_work() || state.arriving > 0 {
             return None;
         }
         if state.is_watched && !self.needs_another_worker(state, now) {
@@ -249,38 +288,62 @@ impl Pool {
             return Some(signal);
         }
         if state.threads < self.size + MAX_SPARE_THREADS && now >= state.retry_spawn_at {
-            let spawner = self.spawner.upgrade()?;
-            if let Err(error) = self.spawn(&spawner, state) {
+            let host = self.host.upgrade()?;
+            if let Err(error) = self.spawn(&host, state) {
                 state.retry_spawn_at = now.after(SPAWN_RETRY_DELAY);
-                spawner.report_failed_spawn(&error);
+                host.report_failed_spawn(&error);
             }
         }
         None
     }
 
-    fn spawn(self: &Arc<Self>, spawner: &Arc<dyn ThreadSpawner>, state: &mut State) -> Result<()> {
+    fn spawn(self: &Arc<Self>, host: &Arc<dyn WorkerHost>, state: &mut State) -> Result<()> {
         let pool = Arc::clone(self);
-        Arc::clone(spawner).spawn_worker(self.thread_name, Box::new(move |executor| pool.run_thread(executor)))?;
+        Arc::clone(host).spawn_worker(self.thread_name, Box::new(move |host| pool.run_thread(host)))?;
         state.threads += 1;
         state.arriving += 1;
         Ok(())
     }
 
-    fn run_thread(self: &Arc<Self>, executor: &Executor) {
+    /// Decides what the thread with `signal` does next, and records that in `state`.
+    fn next_step(&self, state: &mut State, role: Role, signal: &Arc<Signal>, now: MonotonicTime) -> Step {
+        let may_work = match role {
+            Role::Idle => state.network_unattended_since.is_none() && self.needs_another_worker(state, now),
+            Role::Worker => self.active_jobs(state, now) == 0 || self.has_room(state, now),
+            Role::Network => self.active_jobs(state, now) == 0 && (state.is_watched || state.arriving > 0),
+        };
+        if may_work && let Some((work, _)) = state.ready.pop_front() {
+            if matches!(role, Role::Network) {
+                state.network_unattended_since = Some(now);
+            }
+            return state.begin_work(work, now);
+        }
+        let attends_network = match role {
+            Role::Idle => state.network_unattended_since.is_some() && self.needs_another_worker(state, now),
+            Role::Worker => state.network_unattended_since.is_some(),
+            Role::Network => true,
+        };
+        if attends_network {
+            state.network_unattended_since = None;
+            return Step::ReceiveFrames;
+        }
+        state.begin_wait(signal, now)
+    }
+
+    fn run_thread(self: &Arc<Self>, host: &dyn WorkerHost) {
+        let executor = host.executor();
         let signal = Arc::new(Signal::new());
         let mut state = self.state.lock();
         state.arriving -= 1;
-        let mut was_working = false;
+        let mut role = Role::Idle;
         while !state.is_closed {
             let now = SystemClock.monotonic();
-            let may_work = if was_working {
-                self.active_jobs(&state, now) < self.size
-            } else {
-                self.needs_another_worker(&state, now)
+            let step = self.next_step(&mut state, role, &signal, now);
+            role = match step {
+                Step::Run(..) | Step::PollTasks => Role::Worker,
+                Step::ReceiveFrames => Role::Network,
+                Step::Watch | Step::Sleep => Role::Idle,
             };
-            let work = if may_work { state.ready.pop_front() } else { None };
-            was_working = work.is_some();
-            let step = state.begin_step(work.map(|(work, _)| work), &signal, now);
             let recruit = self.recruit(&mut state, now);
             drop(state);
             if let Some(signal) = recruit {
@@ -292,8 +355,9 @@ impl Pool {
                 Step::PollTasks => {
                     executor.call_then_poll_tasks(|| ());
                     state = self.state.lock();
-                    state.arriving -= 1;
+                    state.end_job(now);
                 }
+                Step::ReceiveFrames => state = self.receive_frames(host),
                 Step::Watch => {
                     signal.wait(WATCH_INTERVAL);
                     state = self.state.lock();
@@ -304,13 +368,28 @@ impl Pool {
                     let was_woken = signal.wait(MAX_IDLE_TIME);
                     state = self.state.lock();
                     state.end_sleep(&signal);
-                    if !was_woken && state.ready.is_empty() && state.threads > 1 {
+                    if !was_woken && !state.has_waiting_work() && state.threads > self.min_threads {
                         break;
                     }
                 }
             }
         }
         state.threads -= 1;
+    }
+
+    /// Handles the next frames. Returns with the lock held, like [`Self::run_job`].
+    fn receive_frames(&self, host: &dyn WorkerHost) -> MutexGuard<'_, State> {
+        let mut start = None;
+        host.receive_frames(&mut || {
+            let now = SystemClock.monotonic();
+            self.state.lock().running.push(now);
+            start = Some(now);
+        });
+        let mut state = self.state.lock();
+        if let Some(start) = start {
+            state.end_job(start);
+        }
+        state
     }
 
     /// Runs the next job of `queue`, and queues the work that follows from it. Returns with the lock held, so that the
@@ -334,28 +413,30 @@ impl Pool {
 }
 
 impl State {
-    /// Records that the thread with `signal` does `work`, or else waits.
-    fn begin_step(&mut self, work: Option<Work>, signal: &Arc<Signal>, now: MonotonicTime) -> Step {
+    fn has_waiting_work(&self) -> bool {
+        !self.ready.is_empty() || self.network_unattended_since.is_some()
+    }
+
+    fn begin_work(&mut self, work: Work, now: MonotonicTime) -> Step {
+        self.running.push(now);
         match work {
-            Some(Work::NextJob(queue)) => {
-                self.running.push(now);
-                Step::Run(queue, now)
-            }
-            Some(Work::PollTasks) => {
+            Work::NextJob(queue) => Step::Run(queue, now),
+            Work::PollTasks => {
                 self.is_poll_queued = false;
-                // This thread can take the jobs that the tasks submit.
-                self.arriving += 1;
                 Step::PollTasks
             }
-            None => {
-                self.idle.push(Arc::clone(signal));
-                if self.ready.is_empty() || self.is_watched {
-                    return Step::Sleep;
-                }
-                self.is_watched = true;
-                Step::Watch
-            }
         }
+    }
+
+    /// Makes the thread with `signal` idle. A busy pool stays watched, so that a new job need not wake a thread.
+    fn begin_wait(&mut self, signal: &Arc<Signal>, now: MonotonicTime) -> Step {
+        self.idle.push(Arc::clone(signal));
+        let is_busy = self.has_waiting_work() || now.since(self.last_push) < WATCH_INTERVAL;
+        if self.is_watched || !is_busy {
+            return Step::Sleep;
+        }
+        self.is_watched = true;
+        Step::Watch
     }
 
     fn end_job(&mut self, start: MonotonicTime) {

@@ -9,7 +9,7 @@
 //! | maintenance | a fixed interval | reconciliation, retention, checkpoints, metrics |
 //! | removal (on demand) | the deletion of a topic | removes its files |
 //! | lag (one per lag monitor) | its interval or a response | checks and alert callbacks |
-//! | network (in a cluster) | a frame | dispatches it, then runs the [`Executor`] |
+//! | network (one of io) | a frame | dispatches it, then runs the [`Executor`] |
 //! | standby (in a cluster) | a fixed interval | runs control tasks if the timer or network thread waits for the disk |
 //! | blocking (5, in a cluster) | [`Executor::run_blocking`] | slow disk operations |
 //! | io, slow (in a cluster) | a job | the appends and reads of the [`PartitionWorkers`], then the [`Executor`] |
@@ -40,7 +40,7 @@ use super::completion::Completion;
 use super::environment::Environment;
 use super::executor::{Executor, MAX_SCANS, join_all};
 use super::next_deadline::earlier;
-use super::partition_workers::{PartitionWorkers, ThreadSpawner};
+use super::partition_workers::{PartitionWorkers, WorkerHost};
 use super::scheduled_task::ScheduledTask;
 use super::thread_wait::ThreadWait;
 use crate::clock::{Clock, ClockReading, ManualClock, MonotonicTime, Tick};
@@ -102,14 +102,14 @@ pub(crate) trait NetworkPoller: Send + Sync {
 
     /// Like [`Self::poll`], but continues until no frames or tasks are left. Frames that have queued up are dispatched
     /// together, so that one request or response can carry the changes that all of them cause.
-    fn poll_until_idle(&self, timeout: Duration);
+    fn poll_until_idle(&self, timeout: Duration, on_first_frame: &mut dyn FnMut());
 
     /// Like [`Self::poll`], but does not run the tasks that the frame wakes.
     fn receive(&self, timeout: Duration);
 
     /// While [`Self::poll_until_idle`] runs tasks, returns a number that changes whenever that method receives frames.
     /// If the number stays the same, the standby thread concludes that the network thread is stuck in a task. The
-    /// number is meaningful only if a single thread calls `poll_until_idle`.
+    /// number is meaningful only if one thread at a time calls `poll_until_idle`.
     fn current_dispatch(&self) -> Option<u64>;
 
     /// Interrupts [`Self::poll`] at shutdown.
@@ -627,12 +627,7 @@ impl Scheduler {
             let queue = Arc::clone(&tasks.flush_queue);
             self.spawn("taffrail-flush", move |scheduler| queue.run(&**scheduler.env.clock()))?;
         }
-        if let Some(cluster) = self.env.cluster() {
-            let cores = || std::thread::available_parallelism().map_or(1, usize::from);
-            let spawner: Arc<dyn ThreadSpawner> = Arc::clone(self) as _;
-            self.partition_workers.start_threads(&spawner, cluster.io_threads.unwrap_or_else(cores))?;
-        }
-        if let Some(network) = self.network() {
+        if self.network().is_some() {
             let jobs = self.executor.enable_blocking_pool();
             for jobs in std::iter::repeat_n(jobs, BLOCKING_THREADS) {
                 self.spawn("taffrail-block", move |scheduler| {
@@ -641,11 +636,10 @@ impl Scheduler {
                     }
                 })?;
             }
-            self.spawn("taffrail-net", move |scheduler| {
-                while !scheduler.stopping.load(Ordering::Acquire) {
-                    network.poll_until_idle(NETWORK_THREAD_WAIT);
-                }
-            })?;
+            let cores = || std::thread::available_parallelism().map_or(1, usize::from);
+            let count = self.env.cluster().and_then(|cluster| cluster.io_threads).unwrap_or_else(cores);
+            let host: Arc<dyn WorkerHost> = Arc::clone(self) as _;
+            self.partition_workers.start_threads(&host, count)?;
         }
         self.spawn("taffrail-timer", Self::timer_loop)?;
         if let Some(network) = self.network() {
@@ -730,9 +724,19 @@ impl Scheduler {
     }
 }
 
-impl ThreadSpawner for Scheduler {
-    fn spawn_worker(self: Arc<Self>, name: &str, run: Box<dyn FnOnce(&Executor) + Send>) -> Result<()> {
-        self.spawn(name, |scheduler| run(&scheduler.executor))
+impl WorkerHost for Scheduler {
+    fn spawn_worker(self: Arc<Self>, name: &str, run: Box<dyn FnOnce(&dyn WorkerHost) + Send>) -> Result<()> {
+        self.spawn(name, |scheduler| run(scheduler))
+    }
+
+    fn executor(&self) -> &Executor {
+        &self.executor
+    }
+
+    fn receive_frames(&self, on_first_frame: &mut dyn FnMut()) {
+        if let Some(network) = self.network() {
+            network.poll_until_idle(NETWORK_THREAD_WAIT, on_first_frame);
+        }
     }
 
     fn report_failed_spawn(&self, error: &Error) {

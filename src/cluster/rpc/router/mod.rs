@@ -500,8 +500,12 @@ impl NetworkPoller for Router {
         true
     }
 
-    fn poll_until_idle(&self, timeout: Duration) {
+    fn poll_until_idle(&self, timeout: Duration, on_first_frame: &mut dyn FnMut()) {
         let mut first_frame = self.transport.recv(timeout);
+        if first_frame.is_none() {
+            return;
+        }
+        on_first_frame();
         // Another thread watches `dispatch_sequence` through `current_dispatch`, to detect that this thread is stuck.
         // Adding 1 makes the value odd until the end of this call. Adding 2 in each round shows progress and keeps it
         // odd.
