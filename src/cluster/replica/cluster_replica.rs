@@ -29,11 +29,15 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::assignment::Assignment;
 use super::follower::{Follower, NeedsWorker};
 use super::leader::{LeaderReplica, SessionLink};
+use super::memory_budget::MemoryBudget;
 use super::replica_io::ReplicaIo;
 use super::replicated_log::{Divergence, PartitionFetch, PartitionResponse, ReplicatedLog, view};
+use super::tail_cache::CachedBatch;
 use super::work_queue::{PartitionId, WorkQueue};
 use super::write_health::WriteHealth;
 #[cfg(feature = "tiering")]
@@ -49,10 +53,11 @@ use crate::log::runtime::next_deadline::earlier;
 use crate::log::runtime::partition_workers::PartitionWorkers;
 #[cfg(feature = "tiering")]
 use crate::log::tier::catalog_gate::CatalogGate;
-use crate::partition::{AppendTicket, Partition, RawFetch, ReadLimit, ReadOptions, ScrubCursor, ScrubStep};
+use crate::partition::{AppendTicket, Partition, RawFetch, ReadOptions, ScrubCursor, ScrubStep};
+use crate::record::header::BatchHeader;
 #[cfg(feature = "tiering")]
 use crate::tiering::bucket::RestartPoint;
-use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset};
+use crate::types::{LeaderEpoch, NodeId, Offset};
 use crate::util::sort::sort_by_key;
 use crate::util::sync::{Mutex, Notify, RwLock};
 use crate::util::trace;
@@ -69,6 +74,8 @@ pub(crate) struct ClusterReplica {
     executor: Arc<Executor>,
     controller: Arc<ControllerQueues>,
     io: ReplicaIo,
+    /// The budget of all tail caches of the node.
+    cache_budget: Arc<MemoryBudget>,
     write_gate: RwLock<()>,
     state: Mutex<State>,
     /// The result of the latest scrub by [`Self::is_intact_source`].
@@ -163,6 +170,7 @@ impl ClusterReplica {
         replication: Box<dyn Replication>,
         executor: Arc<Executor>,
         workers: &Arc<PartitionWorkers>,
+        cache_budget: Arc<MemoryBudget>,
         controller: Arc<ControllerQueues>,
     ) -> Self {
         let log = ReplicatedLog {
@@ -190,6 +198,7 @@ impl ClusterReplica {
         Self {
             id,
             io: ReplicaIo::new(workers, partition.high_watermark()),
+            cache_budget,
             write_gate: RwLock::new(()),
             partition,
             executor,
@@ -290,7 +299,9 @@ impl ClusterReplica {
         match &mut state.role {
             Role::Leader(leader) => {
                 leader.confirm_removal(&state.log, &self.controller.confirmations);
-                leader.poll(&mut state.log, &self.controller.isr_changes, now)
+                let cache_expiry = leader.tail.expire(now);
+                let deadline = leader.poll(&mut state.log, &self.controller.isr_changes, now);
+                earlier(cache_expiry, deadline)
             }
             Role::Follower(follower) => {
                 if follower.has_unreported_divergence() {
@@ -727,14 +738,42 @@ impl ClusterReplica {
         self.with_leader(None, |leader, log| Ok(leader.prepare_response(&log.partition, follower)))
     }
 
+    /// Keeps a batch that was just written in memory, if there is room.
+    pub(crate) fn cache_batch(&self, ticket: AppendTicket, batch: Bytes) {
+        let Ok(header) = BatchHeader::parse(&batch) else { return };
+        let Some(reservation) = self.cache_budget.reserve(batch.len()) else { return };
+        let mut state = self.state.lock();
+        // A pending append is still in the log, because this replica has been the leader ever since.
+        if let Role::Leader(leader) = &mut state.role
+            && header.leader_epoch() == Some(leader.epoch())
+            && self.partition.poll_committed(ticket).is_none()
+        {
+            let batch = CachedBatch::new(&header, batch, reservation);
+            leader.tail.push(batch, leader.high_watermark(), self.executor.now());
+            self.wake();
+        }
+    }
+
+    /// Returns the result of [`Partition::read_raw`] if this replica leads, and has all of the records in memory.
+    pub(crate) fn read_cached(
+        &self,
+        offset: Offset,
+        last_epoch: Option<LeaderEpoch>,
+        options: ReadOptions,
+    ) -> Option<RawFetch> {
+        let state = self.state.lock();
+        let Role::Leader(leader) = &state.role else { return None };
+        // The read from the log reports any error.
+        let mut fetched = self.partition.plan_raw_read(offset, last_epoch, options).ok()?;
+        fetched.records = leader.tail.read(offset..fetched.next_offset, options.isolation_level, options.max_bytes)?;
+        fetched.leader_epoch = Some(leader.epoch());
+        Some(fetched)
+    }
+
     /// Reads the records for a follower. The first batch may exceed `max_bytes`. Blocks on the disk.
     pub(crate) fn read_for(&self, fetch: &PartitionFetch, max_bytes: usize) -> Result<RawFetch> {
         let offset = fetch.position.offset;
-        let options = ReadOptions::new()
-            .up_to(ReadLimit::LogEnd)
-            .isolation_level(IsolationLevel::ReadUncommitted)
-            .max_bytes(max_bytes.min(fetch.max_bytes as usize));
-        let mut fetched = self.partition.read_local_raw(offset, None, options)?;
+        let mut fetched = self.partition.read_local_raw(offset, None, fetch.read_options(max_bytes))?;
         fetched.fill_gap(offset..Offset::MAX);
         Ok(fetched)
     }

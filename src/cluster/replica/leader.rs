@@ -18,6 +18,7 @@ use bytes::Bytes;
 
 use super::assignment::Assignment;
 use super::replicated_log::{PartitionFetch, PartitionResponse, ReplicatedLog, view};
+use super::tail_cache::TailCache;
 #[cfg(feature = "tiering")]
 use super::tier::LeaderTier;
 use super::work_queue::{PartitionId, WorkQueue};
@@ -62,6 +63,7 @@ pub(super) struct LeaderReplica {
     confirmed_epoch: Option<u32>,
     /// The reason why the latest output of the replication protocol was rejected, if it was.
     violation: Option<&'static str>,
+    pub(super) tail: TailCache,
 }
 
 impl LeaderReplica {
@@ -129,6 +131,7 @@ impl LeaderReplica {
             remaining_isr: Vec::new(),
             confirmed_epoch: None,
             violation: None,
+            tail: TailCache::default(),
         }
     }
 

@@ -5,8 +5,10 @@ mod cluster_replica;
 mod follower;
 mod follower_writer;
 mod leader;
+mod memory_budget;
 mod replica_io;
 mod replicated_log;
+mod tail_cache;
 #[cfg(feature = "tiering")]
 mod tier;
 #[cfg(feature = "tiering")]
@@ -19,7 +21,9 @@ mod write_health;
 pub(crate) use assignment::Assignment;
 pub(crate) use cluster_replica::{ClusterReplica, ControllerQueues, FetchStep};
 pub(crate) use leader::SessionLink;
+pub(crate) use memory_budget::MemoryBudget;
 pub(crate) use replicated_log::{Divergence, PartitionFetch, PartitionResponse};
+pub(crate) use tail_cache::MAX_CACHED_BYTES;
 #[cfg(feature = "tiering")]
 pub(crate) use tier::LeaderTier;
 #[cfg(feature = "tiering")]

@@ -1,9 +1,9 @@
 //! The queues through which tasks read and write one replica.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use super::memory_budget::MemoryBudget;
 use crate::clock::MonotonicTime;
 use crate::log::runtime::job_queue::{Job, JobQueue};
 use crate::log::runtime::partition_workers::{PartitionWorkers, Speed};
@@ -25,7 +25,7 @@ pub(crate) struct ReplicaIo {
     pub(super) deletions: Arc<JobQueue>,
     followers: ReadQueues,
     consumers: ReadQueues,
-    queued_bytes: Arc<AtomicUsize>,
+    queued_bytes: Arc<MemoryBudget>,
     recent: Mutex<RecentOffsets>,
 }
 
@@ -36,7 +36,7 @@ impl ReplicaIo {
             deletions: JobQueue::new(workers, Speed::Slow),
             followers: ReadQueues::new(workers),
             consumers: ReadQueues::new(workers),
-            queued_bytes: Arc::default(),
+            queued_bytes: MemoryBudget::new(MAX_QUEUED_BYTES),
             recent: Mutex::new(RecentOffsets::starting_at(high_watermark)),
         }
     }
@@ -47,11 +47,7 @@ impl ReplicaIo {
         bytes: usize,
         append: impl FnOnce() -> T + Send + 'static,
     ) -> Option<Job<T>> {
-        let queued = self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let reservation = Reservation { total: Arc::clone(&self.queued_bytes), bytes };
-        if queued >= MAX_QUEUED_BYTES {
-            return None;
-        }
+        let reservation = self.queued_bytes.reserve(bytes)?;
         Some(self.writes.submit_or_run(move || {
             drop(reservation);
             append()
@@ -113,18 +109,6 @@ impl RecentOffsets {
         self.previous_start = if was_idle { self.high_watermark } else { self.current_start };
         self.current_start = self.high_watermark;
         self.period_end = now.after(RECENT_PERIOD);
-    }
-}
-
-/// Counts towards a total until it is dropped.
-struct Reservation {
-    total: Arc<AtomicUsize>,
-    bytes: usize,
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 

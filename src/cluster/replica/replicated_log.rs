@@ -10,8 +10,8 @@ use super::work_queue::PartitionId;
 use super::write_health::WriteHealth;
 use crate::cluster::replication::{FetchDecision, FetchPosition, FetchResponse, LogView, Replication};
 use crate::error::Result;
-use crate::partition::{CatchUpPoint, LogState, Partition};
-use crate::types::{LeaderEpoch, Offset};
+use crate::partition::{CatchUpPoint, LogState, Partition, ReadLimit, ReadOptions};
+use crate::types::{IsolationLevel, LeaderEpoch, Offset};
 use crate::util::trace;
 
 /// A partition and the protocol that replicates it.
@@ -115,6 +115,16 @@ pub(crate) struct PartitionFetch {
     pub(crate) stays_out_of_isr: bool,
     /// The fault that the follower has seen in the bucket, as the request encodes it.
     pub(crate) tier_fault: Option<Offset>,
+}
+
+impl PartitionFetch {
+    /// Returns the options of the leader's read, for a response that has room for `max_bytes`.
+    pub(crate) fn read_options(&self, max_bytes: usize) -> ReadOptions {
+        ReadOptions::new()
+            .up_to(ReadLimit::LogEnd)
+            .isolation_level(IsolationLevel::ReadUncommitted)
+            .max_bytes(max_bytes.min(self.max_bytes as usize))
+    }
 }
 
 /// One partition of the leader's response.

@@ -7,13 +7,16 @@
 //! 2. The fetch waits until a replica has something to send. That replica adds its partition id to the `changed` queue
 //!    of the [`SessionLink`], which is the part of the session that the replicas share. A follower that has a new
 //!    position to report ends the wait with a separate *interrupt* request.
-//! 3. The workers read the queued partitions. A partition that a reassignment throttles may be postponed.
+//! 3. The queued partitions are read, from memory or by the workers. A partition that a reassignment throttles may be
+//!    postponed.
 
+use std::mem;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::messages::{decode_fetch, encode_response, next_session_epoch, require};
+use super::pending_responses::{OFFSET_UPDATE_DELAY, PendingResponses};
 use super::registry::Registry;
 use super::throttle::Throttle;
 use crate::clock::MonotonicTime;
@@ -32,10 +35,6 @@ use crate::util::sync::{Mutex, Notify};
 pub(super) const MAX_RESPONSE_BYTES: u32 = 8 << 20;
 /// A throttled partition is checked again after at most this time, because its rate may have been raised.
 const MAX_THROTTLE_WAIT: Duration = Duration::from_secs(1);
-/// The time to wait for records before sending a response that has only offset updates, such as a new high watermark.
-/// If that response were sent at once, the next append of a synchronous producer would find no fetch waiting, and take
-/// two round trips.
-const OFFSET_UPDATE_DELAY: Duration = Duration::from_millis(10);
 
 type Reads = SessionReads<PartitionId, Draft>;
 
@@ -43,20 +42,6 @@ type Reads = SessionReads<PartitionId, Draft>;
 struct Draft {
     fetch: PartitionFetch,
     response: PartitionResponse,
-}
-
-#[derive(Default)]
-struct Responses {
-    by_partition: SortedMap<PartitionId, Result<PartitionResponse>>,
-    /// Whether the responses must be sent at once, because they have more than offset updates.
-    are_urgent: bool,
-}
-
-impl Responses {
-    fn insert(&mut self, id: PartitionId, response: Result<PartitionResponse>) {
-        self.are_urgent |= response.as_ref().map_or(true, PartitionResponse::changes_position);
-        self.by_partition.insert(id, response);
-    }
 }
 
 /// Serves the followers' fetches. Each registered node has at most one session.
@@ -104,6 +89,7 @@ impl FetchSessions {
         let node_epoch = require(replica.replica_epoch, "node epoch")?;
         let mut fetches = Vec::new();
         for topic in &request.topics {
+            fetches.reserve(topic.partitions.len());
             for fetch in &topic.partitions {
                 let id = (topic.topic_id, fetch.partition);
                 fetches.push((id, decode_fetch(fetch)?));
@@ -112,7 +98,8 @@ impl FetchSessions {
         let session = self.find_or_create(from, node_epoch, &request)?;
         let previous_response = session.begin_fetch(request.session_epoch)?;
         let mut reads = session.reads.lock().resume(request.max_bytes.clamp(1, MAX_RESPONSE_BYTES) as usize);
-        let mut responses = self.update_partitions(&session.link, &request, fetches, &mut reads);
+        let mut responses = mem::take(&mut *session.offset_updates.lock());
+        self.update_partitions(&session.link, &request, fetches, &mut reads, &mut responses);
         // The follower built this request after it received the previous response, and removed any partition that it
         // had stopped following. It therefore still followed the remaining partitions when that response was sent.
         // Record that time, which the replicas use to confirm that they were still the leaders then.
@@ -125,12 +112,13 @@ impl FetchSessions {
         // The partitions that have missed this response come first in the next, so that none can starve.
         session.link.changed.prepend(reads.keys());
         *session.reads.lock() = reads.keep(&self.executor);
-        session.end_fetch(request.session_epoch, self.executor.now());
+        let now = self.executor.now();
+        let due = responses.take(now);
+        *session.offset_updates.lock() = responses;
+        session.end_fetch(request.session_epoch, now);
 
-        let partitions = responses
-            .by_partition
-            .into_iter()
-            .map(|((topic_id, index), response)| (topic_id, encode_response(index, response)));
+        let partitions =
+            due.into_iter().map(|((topic_id, index), response)| (topic_id, encode_response(index, response)));
         let mut topics = Vec::new();
         for (topic_id, partitions) in group_by_topic(partitions) {
             topics.push(FetchableTopicResponse { topic_id, partitions, ..Default::default() });
@@ -172,6 +160,7 @@ impl FetchSessions {
             interrupted: Notify::default(),
             throttled: WorkQueue::default(),
             reads: Mutex::default(),
+            offset_updates: Mutex::default(),
         });
         let replaced = state.sessions.insert(from, Arc::clone(&session));
         if let Some(replaced) = replaced {
@@ -180,15 +169,16 @@ impl FetchSessions {
         Ok(session)
     }
 
-    /// Applies the request's changes to the session, and returns the errors.
+    /// Applies the request's changes to the session, and adds the errors to `responses`.
     fn update_partitions(
         &self,
         link: &Arc<SessionLink>,
         request: &FetchRequest,
         fetches: Vec<(PartitionId, PartitionFetch)>,
         reads: &mut Reads,
-    ) -> Responses {
-        // The follower takes every response as the answer to its latest fetch, so reads for an earlier one must end.
+        responses: &mut PendingResponses,
+    ) {
+        // The follower takes every response as the answer to its latest fetch, so all work for an earlier one must end.
         let mut cancel_read = |id| {
             if reads.contains(id) {
                 reads.cancel_if(|other, _| other == id);
@@ -197,30 +187,29 @@ impl FetchSessions {
         for topic in &request.forgotten_topics_data {
             for id in topic.partitions.iter().map(|index| (topic.topic_id, *index)) {
                 cancel_read(id);
+                responses.remove(id);
                 if let Some(replica) = self.registry.get(id) {
                     replica.forget(link.follower);
                 }
             }
         }
-        let mut errors = Responses::default();
         for (id, fetch) in fetches {
             cancel_read(id);
+            responses.remove(id);
             let result = self.replica(id).and_then(|replica| replica.on_fetch(link, fetch));
             if let Err(error) = result {
-                errors.insert(id, Err(error));
+                responses.insert(id, Err(error), self.executor.now());
             }
         }
-        errors
     }
 
-    /// Adds the partitions that change to `responses`, until it is time to respond. On entry, `responses` has only the
-    /// errors of [`Self::update_partitions`].
+    /// Adds the partitions that change to `responses`, until it is time to respond.
     async fn wait_for_responses(
         &self,
         session: &Session,
         request: &FetchRequest,
         reads: &mut Reads,
-        responses: &mut Responses,
+        responses: &mut PendingResponses,
     ) -> Result<()> {
         let mut deadline = self.executor.now().after(request.max_wait);
         let is_interrupted = || session.is_interrupted(request.session_epoch);
@@ -229,11 +218,11 @@ impl FetchSessions {
             session.resume_throttled(now);
             self.collect_reads(session, reads, responses)?;
             self.serve_changed(session, reads, responses);
-            if responses.are_urgent || is_interrupted() || now >= deadline {
+            if responses.are_urgent() || is_interrupted() || now >= deadline {
                 reads.wait_for_fast(&self.executor).await;
                 return self.collect_reads(session, reads, responses);
             }
-            if !responses.by_partition.is_empty() {
+            if !responses.is_empty() {
                 deadline = deadline.min(now.after(OFFSET_UPDATE_DELAY));
             }
             let interrupted = session.interrupted.until_true(is_interrupted);
@@ -249,7 +238,7 @@ impl FetchSessions {
 
     /// Adds the finished reads to `responses`. Fails if the session was replaced, because the
     /// replicas then have the positions of its successor.
-    fn collect_reads(&self, session: &Session, reads: &mut Reads, responses: &mut Responses) -> Result<()> {
+    fn collect_reads(&self, session: &Session, reads: &mut Reads, responses: &mut PendingResponses) -> Result<()> {
         session.check_open()?;
         for FinishedRead { key: id, query: Draft { fetch, mut response }, result } in reads.take_finished() {
             let Some(result) = result else {
@@ -260,28 +249,29 @@ impl FetchSessions {
                 response.records = fetched.records;
                 self.replica(id)?.complete_response(session.link.follower, &fetch, response)
             });
-            responses.insert(id, completed);
+            responses.insert(id, completed, self.executor.now());
         }
         Ok(())
     }
 
     /// Responds to the partitions that changed, or starts to read them.
-    fn serve_changed(&self, session: &Session, reads: &mut Reads, responses: &mut Responses) {
+    fn serve_changed(&self, session: &Session, reads: &mut Reads, responses: &mut PendingResponses) {
         if !reads.has_room() {
             return;
         }
         let configured_rate = self.configured_rate(session.link.follower);
-        for id in session.link.changed.drain() {
-            if reads.contains(id) || responses.by_partition.get(&id).is_some_and(Result::is_err) {
+        let now = self.executor.now();
+        for id in session.link.changed.take_all() {
+            if reads.contains(id) || responses.has_error(id) {
                 continue;
             }
             if let Some(response) = self.serve(session, id, configured_rate, reads).transpose() {
-                responses.insert(id, response);
+                responses.insert(id, response, now);
             }
         }
     }
 
-    /// Returns the response for one partition if it needs no records. Otherwise starts a read, or postpones that if the
+    /// Returns the response for one partition if it needs no worker. Otherwise starts a read, or postpones that if the
     /// follower is throttled.
     fn serve(
         &self,
@@ -301,10 +291,17 @@ impl FetchSessions {
             session.postpone(id, resume_at);
             return Ok(None);
         }
-        let Some((fetch, response)) = replica.prepare_response(follower)? else { return Ok(None) };
+        let Some((fetch, mut response)) = replica.prepare_response(follower)? else { return Ok(None) };
         let offset = fetch.position.offset;
         if response.summary.decision != FetchDecision::Serve || offset == response.summary.log_end_offset {
             return replica.complete_response(follower, &fetch, response).map(Some);
+        }
+        if limit.is_none() && offset >= response.summary.high_watermark {
+            let cached = reads.read_now(|room| replica.read_cached(offset, None, fetch.read_options(room)));
+            if let Some(fetched) = cached {
+                response.records = fetched.records;
+                return replica.complete_response(follower, &fetch, response).map(Some);
+            }
         }
         let queue = Arc::clone(replica.io().follower_reads(offset, response.summary.high_watermark));
         reads.start(id, Draft { fetch, response }, &queue, move |max_bytes| match limit {
@@ -361,6 +358,8 @@ struct Session {
     /// The partitions that wait for the throttle.
     throttled: WorkQueue,
     reads: Mutex<KeptReads<PartitionId, Draft>>,
+    /// The responses that the previous fetch has held back.
+    offset_updates: Mutex<PendingResponses>,
 }
 
 #[derive(Default)]

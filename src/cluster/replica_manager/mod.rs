@@ -13,6 +13,7 @@ mod fetch_sessions;
 mod fetcher;
 mod messages;
 mod partition_map;
+mod pending_responses;
 mod registry;
 mod repairer;
 mod reporter;
@@ -26,7 +27,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::disk_monitor::DiskMonitor;
-use super::replica::{Assignment, ClusterReplica, ControllerQueues, PartitionId, WorkQueue};
+use super::replica::{
+    Assignment, ClusterReplica, ControllerQueues, MAX_CACHED_BYTES, MemoryBudget, PartitionId, WorkQueue,
+};
 use super::rpc::router::Router;
 use crate::cluster::replication::{ActiveNodes, IsrReplication, Replication, ReplicationContext};
 use crate::config::ClusterConfig;
@@ -78,6 +81,7 @@ pub(crate) struct ReplicaManager {
     factory: ReplicationFactory,
     registry: Arc<Registry>,
     controller_queues: Arc<ControllerQueues>,
+    cache_budget: Arc<MemoryBudget>,
     sessions: Arc<FetchSessions>,
     /// The work queue of the fetcher for each leader.
     fetchers: Mutex<SortedMap<NodeId, Arc<WorkQueue>>>,
@@ -106,6 +110,7 @@ impl ReplicaManager {
             factory,
             registry,
             controller_queues: Arc::default(),
+            cache_budget: MemoryBudget::new(MAX_CACHED_BYTES),
             sessions,
             fetchers: Mutex::default(),
             #[cfg(feature = "tiering")]
@@ -167,8 +172,17 @@ impl ReplicaManager {
         let context = ReplicationContext::new(self.env.node_id(), name, self.config.max_replica_lag);
         let replication = (self.factory.0)(&context);
         let queues = Arc::clone(&self.controller_queues);
+        let cache_budget = Arc::clone(&self.cache_budget);
         let workers = self.scheduler.partition_workers();
-        let replica = Arc::new(ClusterReplica::new(id, partition, replication, Arc::clone(executor), workers, queues));
+        let replica = Arc::new(ClusterReplica::new(
+            id,
+            partition,
+            replication,
+            Arc::clone(executor),
+            workers,
+            cache_budget,
+            queues,
+        ));
         #[cfg(feature = "tiering")]
         replica.connect_tier(self.log_manager.tier().cloned());
         let task = executor.spawn(Arc::clone(&replica).run());

@@ -66,6 +66,7 @@ impl Fixture {
                 Box::new(isr),
                 Arc::clone(&executor),
                 &workers,
+                super::MemoryBudget::new(0),
                 Arc::default(),
             );
             let replica = Arc::new(replica);

@@ -149,12 +149,15 @@ impl LeaderAppender {
         };
         #[cfg(feature = "wire")]
         let batch = converted.as_deref().unwrap_or(batch);
-        let appended = replica.partition().append_encoded(
+        let (appended, stored) = replica.partition().append_encoded(
             batch,
             AppendOrigin::VerifiedClient,
             options.preconditions(),
             &self.decompression_slots,
         )?;
+        if let (Some(leader), Some(stored)) = (replica.cluster(), stored) {
+            leader.cache_batch(appended.ticket(), stored.into());
+        }
         Ok(acknowledge(replica, &appended, options.acks))
     }
 

@@ -106,7 +106,7 @@ impl Fetch<'_> {
         }
     }
 
-    /// Returns the result if it needs no records, and otherwise passes the read to a worker.
+    /// Returns the result if it needs no disk access, and otherwise passes the read to a worker.
     fn start_read(&mut self, slot: usize, read: ConsumerRead, now: MonotonicTime) -> Result<Option<RawFetch>> {
         let topics = &self.service.topics;
         let FetchSpec { offset, last_epoch, max_bytes, .. } = read.query.spec;
@@ -114,6 +114,15 @@ impl Fetch<'_> {
         with_replica(&read.query, topics, |replica| {
             if let Some(fetched) = replica.partition().read_raw_at_end(offset, last_epoch, options)? {
                 return Ok(Some(fetched));
+            }
+            // The cache is for consumers that follow the log. A new session starts from the stored records.
+            if self.request.session_epoch > 0 {
+                let cached = self.reads.read_now(|room| {
+                    replica.cluster()?.read_cached(offset, last_epoch, options.max_bytes(max_bytes.min(room)))
+                });
+                if cached.is_some() {
+                    return Ok(cached);
+                }
             }
             let topics = Arc::clone(topics);
             self.reads.start(slot, read, replica.io()?.consumer_reads(offset, now), move |room| {

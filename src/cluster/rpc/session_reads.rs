@@ -28,6 +28,8 @@ pub(crate) struct SessionReads<K, Q> {
     /// The reads whose results have not been taken, oldest first.
     reads: Vec<Read<K, Q>>,
     keys: SortedSet<K>,
+    /// The size limit of the response.
+    max_bytes: usize,
     /// The number of bytes that the response can still take. Its last batch may exceed that.
     room: usize,
     /// `room`, minus the results that have not been taken.
@@ -49,7 +51,7 @@ pub(crate) struct FinishedRead<K, Q> {
 
 impl<K, Q> Default for SessionReads<K, Q> {
     fn default() -> Self {
-        Self { reads: Vec::new(), keys: SortedSet::new(), room: 0, budget: Arc::default() }
+        Self { reads: Vec::new(), keys: SortedSet::new(), max_bytes: 0, room: 0, budget: Arc::default() }
     }
 }
 
@@ -64,6 +66,20 @@ impl<K: Copy + Ord + Send + Sync + 'static, Q: Send + Sync + 'static> SessionRea
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = K> {
         self.reads.iter().map(|read| read.key)
+    }
+
+    /// Performs a read that needs no worker, if the response has room. `read` receives its size limit.
+    pub(crate) fn read_now(&mut self, read: impl FnOnce(usize) -> Option<RawFetch>) -> Option<RawFetch> {
+        // Leave the last half of the room to the workers, so that recent records cannot starve older ones.
+        let available = self.room.saturating_sub(self.max_bytes / 2);
+        if available == 0 {
+            return None;
+        }
+        let fetched = read(available)?;
+        let size = fetched.records.len();
+        self.room = self.room.saturating_sub(size);
+        self.budget.update(Ordering::Relaxed, Ordering::Relaxed, |bytes| bytes.saturating_sub(size));
+        Some(fetched)
     }
 
     /// Starts a read of a partition that has none. `read` receives its size limit, and may return `None` to skip.
@@ -169,6 +185,7 @@ impl<K, Q> KeptReads<K, Q> {
             Some(kept) => mem::take(&mut *kept.reads.lock()),
             None => SessionReads::default(),
         };
+        reads.max_bytes = max_bytes;
         reads.room = max_bytes;
         reads
     }

@@ -541,6 +541,27 @@ impl Partition {
         self.with_view(|view, offsets| read_view_raw(self.name(), view, offsets, offset, epoch, options))
     }
 
+    /// Makes the checks of [`Self::read_local_raw`], and returns the offsets of a read of all visible records. The caller
+    /// supplies those records, their epoch and their aborted transactions.
+    pub(crate) fn plan_raw_read(
+        &self,
+        offset: Offset,
+        epoch: Option<LeaderEpoch>,
+        options: ReadOptions,
+    ) -> Result<RawFetch> {
+        self.with_view(|view, offsets| {
+            check_epoch(self.name(), view, offsets, offset, epoch)?;
+            check_range(self.name(), view, offsets, offset)?;
+            Ok(RawFetch {
+                next_offset: options.max_offset(offsets).max(offset),
+                high_watermark: offsets.high_watermark,
+                last_stable_offset: offsets.last_stable,
+                log_start_offset: view.log_start(),
+                ..RawFetch::default()
+            })
+        })
+    }
+
     /// Returns the result of [`Self::read_raw`] if no record is visible at `offset`. Never reads from the disk.
     pub(crate) fn read_raw_at_end(
         &self,

@@ -60,7 +60,7 @@ fn batch_appended_locally_can_be_sent_to_another_leader() {
         batch.push(&Record::new("v").timestamp(Timestamp(NOW.0 + 5))).unwrap();
         for is_retry in [false, true] {
             let first = local.append_sealed(&mut batch, AppendOrigin::Client, AppendPreconditions::default()).unwrap();
-            let second = remote
+            let (second, _) = remote
                 .append_encoded(
                     batch.encode().unwrap(),
                     AppendOrigin::Client,

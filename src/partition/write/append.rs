@@ -147,7 +147,7 @@ impl Partition {
         self.seal_and_append(origin, expected, batch)
     }
 
-    /// Appends one encoded batch from an untrusted client.
+    /// Appends one encoded batch from an untrusted client. If its records were written, also returns it as it is stored.
     ///
     /// # Errors
     ///
@@ -160,12 +160,14 @@ impl Partition {
         origin: AppendOrigin,
         expected: AppendPreconditions,
         slots: &DecompressionSlots,
-    ) -> Result<AppendInfo<'_>> {
+    ) -> Result<(AppendInfo<'_>, Option<Vec<u8>>)> {
         let inner = &*self.inner;
         inner.health.check_writable()?;
         let validator = LogValidator { settings: &inner.settings, clock: &*inner.clock, slots };
         let ValidatedBatch { header, mut bytes, append_time } = validator.validate(batch)?;
-        self.append_bytes(ProducerCheck::Batch(origin), expected, &header, &mut bytes, append_time)
+        let appended = self.append_bytes(ProducerCheck::Batch(origin), expected, &header, &mut bytes, append_time)?;
+        let is_written = !appended.duplicate && expected.condition != Some(AppendCondition::Fence);
+        Ok((appended, is_written.then_some(bytes)))
     }
 
     /// Converts an untrusted batch to another codec, for [`Self::append_encoded`].

@@ -164,11 +164,17 @@ fn blocked_appends_of_followers_delay_neither_other_partitions_nor_metadata() {
 #[test]
 fn blocked_reads_for_in_sync_followers_delay_no_other_partition() {
     let cluster = Cluster::start();
-    let producer = cluster.producer(CLIENT);
+    let mut producer = cluster.logs[CLIENT].transactional_producer("id").open().unwrap();
+    let transaction = producer.begin().unwrap();
+    for index in 0..PARTITIONS {
+        transaction.send("history", Record::new("a").partition(index)).unwrap().wait().unwrap();
+    }
     let blockade = cluster.block(&SERVERS, HookPoint::BeforeRead);
-    send(&producer, "history");
-    blockade.outlast(3, || cluster.use_live_topic());
-    producer.flush().unwrap();
+    thread::scope(|scope| {
+        // A leader does not keep markers in memory.
+        scope.spawn(|| transaction.commit().unwrap());
+        blockade.outlast(3, || cluster.use_live_topic());
+    });
 }
 
 #[test]

@@ -1,0 +1,36 @@
+//! A limit on the size of the batches that replicas hold in memory.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+#[derive(Debug)]
+pub(crate) struct MemoryBudget {
+    max_bytes: usize,
+    used_bytes: AtomicUsize,
+}
+
+impl MemoryBudget {
+    pub(crate) fn new(max_bytes: usize) -> Arc<Self> {
+        Arc::new(Self { max_bytes, used_bytes: AtomicUsize::new(0) })
+    }
+
+    /// Returns `None` if the budget is used up. The last reservation may exceed it.
+    pub(super) fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
+        let used_before = self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let reservation = Reservation { budget: Arc::clone(self), bytes };
+        if used_before < self.max_bytes { Some(reservation) } else { None }
+    }
+}
+
+/// Uses a part of a budget until it is dropped.
+#[derive(Debug)]
+pub(super) struct Reservation {
+    budget: Arc<MemoryBudget>,
+    bytes: usize,
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.budget.used_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
