@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use crate::clock::MonotonicTime;
 use crate::error::Result;
+use crate::log::runtime::job_queue::JobQueue;
 use crate::partition::{AppendTicket, Partition};
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::sync::Notify;
@@ -56,6 +57,11 @@ impl Replica {
     #[inline]
     pub(crate) const fn can_lose_leadership(&self) -> bool {
         self.role.is_some()
+    }
+
+    /// Returns the queue through which tasks write to the partition, or `None` in a standalone log.
+    pub(crate) fn write_queue(&self) -> Option<&Arc<JobQueue>> {
+        self.role().map(ReplicaRole::write_queue)
     }
 
     /// Fails unless this replica is the leader, in the `expected` epoch if one is given.
@@ -132,6 +138,8 @@ impl Replica {
 
 /// The role of a replica in a cluster. [`Replica`] documents the methods that it forwards.
 pub(crate) trait ReplicaRole: Any + fmt::Debug + Send + Sync {
+    fn write_queue(&self) -> &Arc<JobQueue>;
+
     fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<()>;
 
     fn check_readable_follower(&self, expected: Option<LeaderEpoch>) -> Result<()>;

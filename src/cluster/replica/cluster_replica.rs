@@ -48,7 +48,7 @@ use crate::error::{ClusterError, Error, ProtocolError, Result};
 use crate::log::metadata::state_machine::PendingRemoval;
 use crate::log::replica::{Replica, ReplicaRole};
 use crate::log::runtime::executor::{Executor, LazyTimer, current_waker};
-use crate::log::runtime::job_queue::Job;
+use crate::log::runtime::job_queue::{Job, JobQueue};
 use crate::log::runtime::next_deadline::earlier;
 use crate::log::runtime::partition_workers::PartitionWorkers;
 #[cfg(feature = "tiering")]
@@ -1040,6 +1040,10 @@ impl State {
 }
 
 impl ReplicaRole for ClusterReplica {
+    fn write_queue(&self) -> &Arc<JobQueue> {
+        &self.io.writes
+    }
+
     fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<()> {
         self.with_leader(expected, |_, _| Ok(()))
     }

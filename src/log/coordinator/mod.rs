@@ -1,6 +1,7 @@
 //! The code that the group coordinator and the transaction coordinator share.
 
 pub(crate) mod runtime;
+mod shard_append;
 pub(crate) mod shard_driver;
 pub(crate) mod shard_loader;
 pub(crate) mod state_machine_runner;

@@ -398,6 +398,10 @@ impl<K: CoordinatorKind> ShardTask<K> {
         let executor = self.runtime.scheduler.executor();
         loop {
             self.wait_until_can_commit(replica, epoch).await;
+            if let Some(queue) = replica.write_queue() {
+                // An append of the unloaded shard may still be running, and the load must include it.
+                queue.submit_or_run(|| ()).await;
+            }
             let partition = replica.partition().clone();
             match executor.run_scan(move || load_shard(&partition)).await {
                 Ok(loaded) => {
@@ -513,6 +517,9 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> CoordinatorContext<M, 
 
     /// Completes the pending writes whose result is known, without blocking.
     pub(crate) fn poll_writes(&mut self, now: ClockReading) {
+        if self.driver.has_running_append() {
+            self.step(now, Input::PollAppend);
+        }
         for write in std::mem::take(&mut self.pending_writes) {
             let Some(replica) = self.driver.replica() else { return };
             match replica.poll_committed(write.ticket) {

@@ -17,7 +17,8 @@
 //!
 //! In a standalone log (one without a cluster), a command loads the shard if necessary. If a disk failure has poisoned
 //! the partition, the partition is reopened first. In a cluster, the `CoordinatorRuntime` loads the shard for one
-//! leader epoch, and appends fail in any other epoch.
+//! leader epoch, and appends fail in any other epoch. A partition worker runs each append there, and the first step
+//! after it has finished returns the `PendingWrite`.
 //!
 //! A transaction marker ([`Input::Marker`]) is a separate batch. It waits until all earlier batches are committed, and
 //! later commands queue up after it.
@@ -26,6 +27,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 
+use super::shard_append::{AppendOutcome, ShardAppend};
 use super::shard_loader::{LoadedShard, load_shard};
 use super::state_machine_runner::{EventBatch, StateMachineRunner};
 use super::txn_marker::{MarkerResponder, TxnMarkerEntry};
@@ -35,10 +37,11 @@ use crate::log::manager::log_cleaner::LogCleaner;
 use crate::log::replica::Replica;
 use crate::log::runtime::background_errors::BackgroundErrors;
 use crate::log::runtime::completion::Completion;
+use crate::log::runtime::job_queue::Job;
 use crate::log::state_machine::{CoordinatorRecord, CoordinatorShard, ProducerIdentity};
-use crate::partition::{AppendOrigin, AppendPreconditions, AppendTicket, Partition};
+use crate::partition::{AppendTicket, Partition};
 use crate::record::builder::{BatchBuilder, Record};
-use crate::types::{LeaderEpoch, Offset, Sequence, TopicPartition};
+use crate::types::{LeaderEpoch, Offset, Sequence, Timestamp, TopicPartition};
 use crate::util::sync::Notify;
 use crate::util::{mutants, trace};
 
@@ -54,6 +57,8 @@ pub(crate) enum Input<C, R> {
     Command(C, Responder<R>),
     /// Load the shard unless it is already loaded.
     Load,
+    /// Continue after a worker's append, if it has finished.
+    PollAppend,
     /// A [`PendingWrite`] was committed or failed.
     WriteDone(WriteToken, Result<()>),
     /// Append a transaction marker.
@@ -106,13 +111,21 @@ enum ShardSource {
 struct ActiveShard<M: CoordinatorShard<Reply = Result<R>>, R> {
     replica: Arc<Replica>,
     runner: StateMachineRunner<M, Responder<R>>,
-    /// A marker that is waiting for earlier writes, followed by the requests that arrived after it.
+    /// A marker that is not appended yet, followed by the requests that arrived after it.
     queue: VecDeque<QueuedRequest<M::Command, R>>,
-    builder: BatchBuilder,
+    /// Kept between appends to reuse its buffer.
+    builder: Option<Box<BatchBuilder>>,
+    running_append: Option<RunningAppend>,
     epoch: LeaderEpoch,
     /// The corruption that was skipped while loading.
     load_errors: Vec<Error>,
     repair_version: u64,
+}
+
+/// An append on a partition worker. `Replica::changed` fires once it has an outcome.
+struct RunningAppend {
+    _job: Job<()>,
+    outcome: Arc<Completion<AppendOutcome>>,
 }
 
 enum QueuedRequest<C, R> {
@@ -253,7 +266,11 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         }
     }
 
-    /// Returns `true` while a marker waits for earlier writes. New commands then queue behind it.
+    pub(crate) fn has_running_append(&self) -> bool {
+        self.active.as_ref().is_some_and(|active| active.running_append.is_some())
+    }
+
+    /// Returns `true` while a marker waits to be appended. New commands then queue behind it.
     pub(crate) fn has_waiting_marker(&self) -> bool {
         self.active.as_ref().is_some_and(|active| !active.queue.is_empty())
     }
@@ -315,8 +332,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
                 Ok(()) => self.on_committed(token.end_offset),
                 Err(error) => self.fail(&error),
             },
-            // The write was made before the shard was reloaded, so its requests have already failed.
-            Input::WriteDone(..) => {}
+            // Any other write was made before the shard was reloaded, so its requests have already failed.
+            Input::WriteDone(..) | Input::PollAppend => {}
             Input::Marker(marker, responder) => match self.ensure_loaded(now, &mut writes) {
                 Ok(()) => self.submit_marker(marker, responder),
                 Err(error) => responder.complete(Err(error)),
@@ -375,7 +392,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
             replica,
             runner: StateMachineRunner::for_partition(shard, end_offset, now),
             queue: VecDeque::new(),
-            builder: BatchBuilder::new(),
+            builder: None,
+            running_append: None,
             epoch,
             load_errors,
             repair_version,
@@ -456,21 +474,13 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     /// Appends the batches and markers that are ready, and sends committed replies. Adds the new pending writes to
     /// `writes`.
     fn drain(&mut self, now: ClockReading, writes: &mut Vec<PendingWrite>) {
-        loop {
-            if let Some((marker, responder)) = self.process_queue(now) {
-                if let Some(write) = self.write_marker(now, marker, &responder) {
-                    writes.push(write);
+        while let Some(active) = &mut self.active {
+            match active.next_outcome(now, &*self.clock) {
+                Ok(Some(outcome)) => {
+                    let write = self.finish_append(outcome);
+                    writes.extend(write);
                 }
-                continue;
-            }
-            let Some(active) = &mut self.active else { break };
-            let Some(batch) = active.runner.next_batch() else { break };
-            match self.append(&batch) {
-                Ok((end_offset, ticket)) => {
-                    if let Some(write) = self.track_write(end_offset, ticket) {
-                        writes.push(write);
-                    }
-                }
+                Ok(None) => break,
                 Err(error) => self.fail(&error),
             }
         }
@@ -481,52 +491,78 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         }
     }
 
-    /// Submits queued commands up to the next marker, and returns that marker if all earlier writes are committed.
-    fn process_queue(&mut self, now: ClockReading) -> Option<(TxnMarkerEntry, MarkerResponder)> {
+    fn finish_append(&mut self, outcome: AppendOutcome) -> Option<PendingWrite> {
         let active = self.active.as_mut()?;
-        while let Some(next) = active.queue.front() {
-            if matches!(next, QueuedRequest::Marker(..)) && !active.runner.is_fully_committed() {
-                break;
+        let ticket = match outcome {
+            AppendOutcome::Batch { builder, result: Ok(ticket) } => {
+                self.cleaner.on_internal_append(builder.size_bytes() as u64);
+                active.builder = Some(builder);
+                ticket
             }
-            match active.queue.pop_front()? {
-                QueuedRequest::Command(command, responder) => active.submit(now, command, responder),
-                QueuedRequest::Marker(marker, responder) => return Some((marker, responder)),
+            AppendOutcome::Batch { result: Err(error), .. } => {
+                self.fail(&error);
+                return None;
             }
-        }
-        None
-    }
-
-    /// Appends a transaction marker and applies it to the shard.
-    fn write_marker(
-        &mut self,
-        now: ClockReading,
-        marker: TxnMarkerEntry,
-        responder: &MarkerResponder,
-    ) -> Option<PendingWrite> {
-        let active = self.active.as_mut()?;
-        // `write` appends two markers if it must first abort an earlier transaction. The shard applies each of them,
-        // and waits for the last one to be committed.
-        let mut last_append = None;
-        let result = marker.write(active.replica.partition(), Some(active.epoch), now, |appended, txn_result| {
-            let offsets = appended.offsets.clone();
-            if offsets.is_empty() {
-                return; // The partition already has this marker.
+            AppendOutcome::Marker { appended, result } => {
+                let QueuedRequest::Marker(entry, responder) = active.queue.pop_front()? else {
+                    unreachable!("a marker stays first in the queue until it is appended");
+                };
+                for marker in &appended {
+                    active.runner.on_marker_appended(marker.offsets.clone(), entry.producer, marker.result);
+                }
+                responder.complete(result);
+                appended.last()?.ticket
             }
-            last_append = Some((offsets.end, appended.ticket()));
-            active.runner.on_marker_appended(offsets, marker.producer, txn_result);
-        });
-        responder.complete(result);
-        let (end_offset, ticket) = last_append?;
-        self.track_write(end_offset, ticket)
-    }
-
-    /// Appends `batch`, and returns its end offset and the ticket for awaiting its commit.
-    fn append(&mut self, batch: &EventBatch<M::Event>) -> Result<(Offset, AppendTicket)> {
-        let Some(ActiveShard { replica, builder, epoch, .. }) = &mut self.active else {
-            return Err(Error::Internal { reason: "the coordinator shard is not loaded" });
         };
+        self.track_write(ticket.end(), ticket)
+    }
+}
+
+impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
+    /// Starts the next append unless one is running. Returns the outcome of an append that has finished.
+    fn next_outcome(&mut self, now: ClockReading, clock: &dyn Clock) -> Result<Option<AppendOutcome>> {
+        if self.running_append.is_none() {
+            let Some(append) = self.next_append(now, clock)? else { return Ok(None) };
+            let epoch = self.epoch;
+            let partition = self.replica.partition().clone();
+            let Some(queue) = self.replica.write_queue() else { return Ok(Some(append.run(&partition, epoch))) };
+            let outcome = Arc::new(Completion::new());
+            let sender = Arc::clone(&outcome);
+            let changed = self.replica.changed().clone();
+            let job = queue.submit_or_run(move || {
+                sender.complete(append.run(&partition, epoch));
+                changed.notify();
+            });
+            self.running_append = Some(RunningAppend { _job: job, outcome });
+        }
+        let Some(running) = &self.running_append else { return Ok(None) };
+        let outcome = running.outcome.try_take();
+        if outcome.is_some() {
+            self.running_append = None;
+        }
+        Ok(outcome)
+    }
+
+    /// Submits queued commands up to the next marker. Returns that marker if all earlier writes are committed, and
+    /// otherwise the next batch, if one is ready.
+    fn next_append(&mut self, now: ClockReading, clock: &dyn Clock) -> Result<Option<ShardAppend>> {
+        let is_command = |request: &mut _| matches!(request, &mut QueuedRequest::Command(..));
+        while let Some(QueuedRequest::Command(command, responder)) = self.queue.pop_front_if(is_command) {
+            self.submit(now, command, responder);
+        }
+        if let Some(QueuedRequest::Marker(marker, _)) = self.queue.front()
+            && self.runner.is_fully_committed()
+        {
+            return Ok(Some(ShardAppend::Marker(*marker, now)));
+        }
+        let Some(batch) = self.runner.next_batch() else { return Ok(None) };
+        self.encode(&batch, clock.wall()).map(Some)
+    }
+
+    fn encode(&mut self, batch: &EventBatch<M::Event>, timestamp: Timestamp) -> Result<ShardAppend> {
+        let mut builder = self.builder.take().unwrap_or_default();
         builder.clear();
-        builder.default_timestamp(self.clock.wall());
+        builder.default_timestamp(timestamp);
         if let Some(producer) = batch.producer {
             builder.producer(producer.id, producer.epoch, Sequence(0));
             builder.transactional(true);
@@ -539,18 +575,9 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
             };
             builder.push(&record)?;
         }
-        let expected = AppendPreconditions::in_epoch(Some(*epoch));
-        let appended = replica.partition().append_sealed(builder, AppendOrigin::Coordinator, expected)?;
-        self.cleaner.on_internal_append(builder.size_bytes() as u64);
-        // If another writer appended to the partition, the offsets that the shard has recorded are wrong.
-        if appended.offsets.start != batch.base_offset {
-            return Err(Error::LogEndOffsetMismatch { expected: batch.base_offset, actual: appended.offsets.start });
-        }
-        Ok((appended.offsets.end, appended.ticket()))
+        Ok(ShardAppend::Batch { builder, base_offset: batch.base_offset })
     }
-}
 
-impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
     /// Returns whether the shard was loaded without records that the object store has.
     fn is_outdated(&self) -> bool {
         self.repair_version != self.replica.partition().repair_version()
