@@ -100,7 +100,6 @@ fn start_member(
         Arc::clone(router),
         Arc::clone(disk),
         loaded.options.replication.clone(),
-        #[cfg(feature = "tiering")]
         Arc::clone(log_manager),
     );
     handlers::replica_fetch::register(router, &replicas);

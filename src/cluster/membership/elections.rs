@@ -214,24 +214,26 @@ impl Elections {
     /// Describes the local replicas of offline partitions.
     async fn describe_logs(self: Arc<Self>, request: ReplicaLogInfoRequest) -> Result<ReplicaLogInfoResponse> {
         let is_current = |image: &MetadataImage| image.version() >= request.metadata_version;
-        self.publisher.wait_for(self.connection.request_deadline(), &is_current).await?;
+        let deadline = self.connection.request_deadline();
+        self.publisher.wait_for(deadline, &is_current).await?;
         let Some(node_epoch) = self.publisher.node_epoch(&self.publisher.image()) else {
             return Err(Error::Protocol(ProtocolError::NodeUnavailable { node: self.node_id }));
         };
         let mut logs = Vec::new();
         for partition in &request.partitions {
-            if let Some(log) = self.describe_log(partition, node_epoch) {
-                logs.push(log);
-            }
+            let log = self.connection.executor().timeout_at(deadline, self.describe_log(partition, node_epoch)).await;
+            logs.extend(log.ok_or(Error::TimedOut)?);
         }
         Ok(ReplicaLogInfoResponse { logs })
     }
 
     /// Returns `None` if this node has no usable replica of the partition, or if the partition has a leader.
-    fn describe_log(&self, offline: &OfflinePartition, node_epoch: u64) -> Option<ReplicaLogInfo> {
+    async fn describe_log(&self, offline: &OfflinePartition, node_epoch: u64) -> Option<ReplicaLogInfo> {
         let topic = self.topics.get_by_id(offline.topic_id).ok()?;
         let state = &topic.route(offline.partition).ok()?.state;
         let partition = topic.partition(offline.partition).ok()?;
+        // The log can change until the replica has given up its previous role.
+        topic.replica(offline.partition).ok()?.cluster()?.until_role_is_current().await;
         if state.leader.is_some() || !partition.is_writable() {
             return None;
         }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::work_queue::WorkQueue;
 use crate::cluster::replication::ActiveNodes;
 use crate::log::metadata::state_machine::{PendingRemoval, Reassignment};
 #[cfg(feature = "tiering")]
@@ -31,7 +32,19 @@ pub(crate) struct Assignment {
     pub(crate) owned_tier: Option<PartitionPrefix>,
 }
 
+/// An assignment, and what the replica needs to act on it.
+#[derive(Debug)]
+pub(crate) struct RoleChange {
+    pub(crate) assignment: Assignment,
+    /// The work queue of the task that fetches from the leader, if another node leads.
+    pub(crate) fetcher: Option<Arc<WorkQueue>>,
+}
+
 impl Assignment {
+    pub(super) fn is_leader(&self) -> bool {
+        self.state.leader == Some(self.node_id)
+    }
+
     /// Returns the replicas that remain once any running reassignment is complete.
     pub(super) fn target_replicas(&self) -> &[NodeId] {
         match &self.reassignment {

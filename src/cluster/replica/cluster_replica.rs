@@ -16,7 +16,7 @@
 //! # Locking
 //!
 //! One lock guards the role and the replication protocol, and is acquired before the partition's locks. The executor's
-//! tasks take it, so it is not held during appends, truncations or reads.
+//! tasks take it, so it is never held during a call to the disk, or while waiting for the partition's writer lock.
 //!
 //! A follower's jobs instead share the *write gate*, which is acquired first. A role change or a recovery closes the
 //! gate, so no response is applied after it. A failure does not wait for the gate, but the recovery that follows does.
@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::assignment::Assignment;
+use super::assignment::{Assignment, RoleChange};
 use super::follower::{Follower, NeedsWorker};
 use super::leader::{LeaderReplica, SessionLink};
 use super::memory_budget::MemoryBudget;
@@ -123,6 +123,9 @@ struct State {
     log: ReplicatedLog,
     role: Role,
     assignment: Option<Assignment>,
+    /// The latest assignment, while it waits for the disk. The replica acts on the previous one meanwhile, as it would
+    /// on a node whose metadata lags.
+    pending_change: Option<Arc<RoleChange>>,
     /// The offsets at the time when `poll` last woke the waiting tasks.
     notified: WatchedOffsets,
     /// Whether the replica has given up its leadership since it became corrupt. It does so only once. Otherwise, if all
@@ -187,6 +190,7 @@ impl ClusterReplica {
             log,
             role: Role::Inactive,
             assignment: None,
+            pending_change: None,
             notified: WatchedOffsets::default(),
             has_given_up_leadership: false,
             is_replaying: false,
@@ -299,6 +303,7 @@ impl ClusterReplica {
         match &mut state.role {
             Role::Leader(leader) => {
                 leader.confirm_removal(&state.log, &self.controller.confirmations);
+                leader.retry_catch_up(&mut state.log, &self.io.writes, now);
                 let cache_expiry = leader.tail.expire(now);
                 let deadline = leader.poll(&mut state.log, &self.controller.isr_changes, now);
                 earlier(cache_expiry, deadline)
@@ -313,94 +318,117 @@ impl ClusterReplica {
         }
     }
 
-    // Role changes. Only the thread that applies metadata calls these.
+    // Role changes
 
     pub(crate) fn has_assignment(&self, assignment: &Assignment) -> bool {
-        self.state.lock().assignment.as_ref() == Some(assignment)
+        let state = self.state.lock();
+        match &state.pending_change {
+            Some(change) => change.assignment == *assignment,
+            None => state.assignment.as_ref() == Some(assignment),
+        }
     }
 
-    /// Becomes or remains the leader. A new leader epoch is synced to disk.
-    pub(crate) fn lead(&self, assignment: &Assignment) {
-        let epoch = assignment.state.leader_epoch;
+    /// Applies a change within the current role and epoch, and keeps any other as pending. Never waits for the disk.
+    /// Returns `true` if the caller must arrange a call to [`Self::finish_role_change`].
+    pub(crate) fn start_role_change(&self, change: RoleChange) -> bool {
+        let mut state = self.state.lock();
+        if state.pending_change.is_some() || !state.has_role_for(&change.assignment) {
+            let replaced = state.pending_change.replace(Arc::new(change));
+            return replaced.is_none();
+        }
+        self.assign(&mut state, &change.assignment);
+        drop(state);
+        self.publish_role();
+        false
+    }
+
+    /// Applies the pending change, and any that replaces it meanwhile. Blocks on the disk.
+    pub(crate) fn finish_role_change(&self) {
         let _gate = self.write_gate.write();
+        loop {
+            let Some(change) = self.state.lock().pending_change.clone() else { return };
+            if change.assignment.is_leader() {
+                self.lead(&change.assignment);
+            } else {
+                self.follow(&change.assignment, change.fetcher.clone());
+            }
+            self.state.lock().pending_change.take_if(|latest| Arc::ptr_eq(latest, &change));
+            self.publish_role();
+        }
+    }
+
+    /// Waits until the role reflects all metadata that the node has applied.
+    pub(crate) async fn until_role_is_current(&self) {
+        self.changed.until_true(|| self.state.lock().pending_change.is_none()).await;
+    }
+
+    fn assign(&self, state: &mut State, assignment: &Assignment) {
+        // The controller lists a working replica as offline if a report about an earlier copy or failure arrived late.
+        // Only another report clears that.
+        if assignment.is_offline && !assignment.is_leader() && !matches!(state.role, Role::Failed) {
+            self.controller.failures.push(self.id);
+        }
+        state.assign(assignment, self.executor.now());
+    }
+
+    /// Becomes or remains the leader. The write gate must be closed.
+    fn lead(&self, assignment: &Assignment) {
         let mut state = self.state.lock();
         #[cfg(feature = "tiering")]
         if let Some(claim) = state.required_claim(assignment) {
-            self.wait_for_claim(&mut state, assignment, claim);
             drop(state);
-            self.publish_role();
+            self.wait_for_claim(assignment, claim);
             return;
         }
-        let is_new_epoch = match &state.role {
-            Role::Leader(leader) => leader.epoch() != epoch,
-            Role::Failed => false,
-            Role::Inactive | Role::Follower(_) => {
-                state.set_role(Role::Inactive);
-                true
-            }
-        };
-        // Beginning an epoch blocks on the disk, so the lock is released meanwhile.
-        if is_new_epoch {
-            drop(state);
-            let result = self.begin_epoch(assignment);
-            state = self.state.lock();
-            match result {
-                Ok(leader) => state.set_role(Role::Leader(Box::new(leader))),
-                Err(error) => self.fail(&mut state, &error),
-            }
+        if state.has_role_for(assignment) {
+            self.assign(&mut state, assignment);
+            return;
         }
-        state.assign(assignment, self.executor.now());
+        if !matches!(state.role, Role::Leader(_)) {
+            state.set_role(Role::Inactive);
+        }
         drop(state);
-        self.publish_role();
+        self.begin_epoch(assignment);
     }
 
-    fn begin_epoch(&self, assignment: &Assignment) -> Result<LeaderReplica> {
+    /// Syncs a new leader epoch to disk, and leads in it. The write gate must be closed.
+    fn begin_epoch(&self, assignment: &Assignment) {
         let epoch = assignment.state.leader_epoch;
         let is_only_replica = assignment.state.replicas.len() == 1;
-        LeaderReplica::begin_epoch(&self.partition, epoch, assignment.accepted_loss_epoch, is_only_replica)
+        let result =
+            LeaderReplica::begin_epoch(&self.partition, epoch, assignment.accepted_loss_epoch, is_only_replica);
+        let mut state = self.state.lock();
+        match result {
+            Ok(leader) => state.set_role(Role::Leader(Box::new(leader))),
+            Err(error) => self.fail(&mut state, &error),
+        }
+        self.assign(&mut state, assignment);
     }
 
-    /// Becomes or remains a follower. `fetcher` is the work queue of the task that fetches from the leader. It is
-    /// `None` if the partition has no leader, which makes the replica inactive.
-    pub(crate) fn follow(&self, assignment: &Assignment, fetcher: Option<Arc<WorkQueue>>) {
-        let epoch = assignment.state.leader_epoch;
+    /// Becomes or remains a follower, or becomes inactive if there is no `fetcher`. The write gate must be closed.
+    fn follow(&self, assignment: &Assignment, fetcher: Option<Arc<WorkQueue>>) {
+        self.partition.become_follower();
         let mut state = self.state.lock();
-        let is_following_in_epoch = matches!(&state.role, Role::Follower(follower) if follower.epoch() == epoch);
-        if !is_following_in_epoch {
-            drop(state);
-            let _gate = self.stop_writes();
-            state = self.state.lock();
+        if !state.has_role_for(assignment) {
             let role = match fetcher {
-                Some(fetcher) => Role::Follower(Box::new(Follower::new(epoch, fetcher))),
+                Some(fetcher) => Role::Follower(Box::new(Follower::new(assignment.state.leader_epoch, fetcher))),
                 None => Role::Inactive,
             };
             state.set_role(role);
         }
-        // The controller lists a working replica as offline if a report about an earlier copy or failure arrived late.
-        // Only another report clears that.
-        if assignment.is_offline && !matches!(state.role, Role::Failed) {
-            self.controller.failures.push(self.id);
-        }
-        state.assign(assignment, self.executor.now());
-        drop(state);
-        self.publish_role();
+        self.assign(&mut state, assignment);
     }
 
-    /// Stops leading or following.
+    /// Stops leading or following. Waits for the running writes of either role.
     pub(crate) fn resign(&self) {
-        let _gate = self.stop_writes();
+        let _gate = self.write_gate.write();
+        self.partition.become_follower();
         let mut state = self.state.lock();
         state.set_role(Role::Inactive);
         state.assignment = None;
+        state.pending_change = None;
         drop(state);
         self.publish_role();
-    }
-
-    /// Waits for the running writes of either role, and keeps the write gate closed until the result is dropped.
-    fn stop_writes(&self) -> impl Sized {
-        let gate = self.write_gate.write();
-        self.partition.become_follower();
-        gate
     }
 
     /// Notifies the waiters of a role change. Polls first, so that the high watermark is up to date before clients see
@@ -416,10 +444,10 @@ impl ClusterReplica {
     fn fail(&self, state: &mut State, cause: &Error) {
         if !matches!(state.role, Role::Failed) {
             trace::warn(self.partition.path(), || format!("taking the replica offline to recover it: {cause}"));
-            state.set_role(Role::Failed);
             self.controller.failures.push(self.id);
             self.wake();
         }
+        state.set_role(Role::Failed);
     }
 
     /// Returns `true` if the replica has failed, or if the controller lists it as offline.
@@ -436,6 +464,7 @@ impl ClusterReplica {
     /// Reopens a failed replica, which takes a role again with the next metadata. This node must already have applied
     /// metadata that reflects the failure.
     pub(crate) fn recover(&self) -> Result<()> {
+        self.finish_role_change();
         let state = self.state.lock();
         if !matches!(state.role, Role::Failed) {
             return Ok(());
@@ -841,6 +870,8 @@ impl ClusterReplica {
             return;
         };
         let result = write.run();
+        // Dropping the last snapshot of truncated segments removes their files, so it must outlive the lock.
+        let _snapshot = write.before.clone();
         let state = &mut *self.state.lock();
         match &mut state.role {
             Role::Follower(follower) => follower.end_write(&mut state.log, write, result, self.executor.now()),
@@ -902,8 +933,10 @@ impl ClusterReplica {
     }
 
     /// Keeps an elected replica inactive. The replication protocol learns of the election only when the replica leads.
-    fn wait_for_claim(&self, state: &mut State, assignment: &Assignment, claim: TierClaim) {
-        if state.tier_claim != Some(claim) {
+    fn wait_for_claim(&self, assignment: &Assignment, claim: TierClaim) {
+        self.partition.become_follower();
+        let mut state = self.state.lock();
+        if state.tier_claim != Some(claim) && !matches!(state.role, Role::Failed) {
             state.set_role(Role::Inactive);
             state.tier_claim = Some(claim);
             self.controller.tier_claims.push(self.id);
@@ -918,14 +951,15 @@ impl ClusterReplica {
 
     /// Runs [`TierClaim::adopt`]. Returns `None` if the replica no longer needs the claim.
     pub(crate) fn adopt_uploads(&self, claim: TierClaim, point: &RestartPoint) -> Result<Option<Offset>> {
-        let mut state = self.state.lock();
-        if state.tier_claim != Some(claim) {
+        let _gate = self.write_gate.write();
+        if self.tier_claim() != Some(claim) {
             return Ok(None);
         }
-        match claim.adopt(&state.log, point) {
+        match claim.adopt(&self.partition, point) {
             Ok(first_lost) => Ok(Some(first_lost)),
             Err(error) => {
                 if matches!(error, Error::Io { .. }) {
+                    let mut state = self.state.lock();
                     state.log.writes.on_failure(self.partition.path(), /* bytes */ 0, &error, self.executor.now());
                     self.wake();
                 }
@@ -936,24 +970,32 @@ impl ClusterReplica {
 
     /// Becomes the leader, unless the role has changed since the election. Blocks on the disk.
     pub(crate) fn lead_after_claim(&self, claim: TierClaim) {
-        // This thread does not apply the metadata, so it must hold the lock throughout.
-        let mut state = self.state.lock();
+        let _gate = self.write_gate.write();
+        let state = self.state.lock();
         if state.tier_claim != Some(claim) {
             return;
         }
         let Some(assignment) = state.assignment.clone() else { return };
-        match self.begin_epoch(&assignment) {
-            Ok(leader) => state.set_role(Role::Leader(Box::new(leader))),
-            Err(error) => self.fail(&mut state, &error),
-        }
-        state.assign(&assignment, self.executor.now());
         drop(state);
+        self.begin_epoch(&assignment);
         self.publish_role();
     }
 }
 
 impl State {
-    /// Replaces the role, unless the replica has failed.
+    /// Returns `true` if `assignment` needs neither another role nor another epoch.
+    fn has_role_for(&self, assignment: &Assignment) -> bool {
+        let epoch = assignment.state.leader_epoch;
+        match &self.role {
+            Role::Leader(leader) => assignment.is_leader() && leader.epoch() == epoch,
+            Role::Follower(follower) => !assignment.is_leader() && follower.epoch() == epoch,
+            Role::Inactive => false,
+            Role::Failed => true,
+        }
+    }
+
+    /// Replaces the role, unless the replica has failed. A leader that steps down without having failed must call
+    /// [`Partition::become_follower`] first.
     fn set_role(&mut self, role: Role) {
         #[cfg(feature = "tiering")]
         {
@@ -967,8 +1009,8 @@ impl State {
                 Role::Inactive | Role::Failed => {}
             }
         }
-        if !matches!(self.role, Role::Leader(_)) {
-            self.log.partition.become_follower();
+        if matches!(self.role, Role::Failed) {
+            self.log.partition.abandon_leadership();
         }
     }
 

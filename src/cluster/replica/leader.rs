@@ -26,6 +26,7 @@ use crate::clock::MonotonicTime;
 use crate::cluster::replication::{Fetch, FetchDecision, FetchResponse, IsrChange, IsrOutcome, LeaderOutput};
 use crate::error::{ClusterError, Error, Result};
 use crate::log::metadata::state_machine::PendingRemoval;
+use crate::log::runtime::job_queue::{Job, JobQueue};
 use crate::log::runtime::next_deadline::earlier;
 use crate::partition::{CatchUpPoint, LogState, Partition};
 use crate::storage::checkpoint::skip_if_disk_full;
@@ -48,6 +49,7 @@ pub(super) struct LeaderReplica {
     /// Set while the disk is too full to store `caught_up_epoch`: the time of the next attempt. Nothing is committed
     /// until an attempt succeeds.
     retry_catch_up_at: Option<MonotonicTime>,
+    catch_up_attempt: Option<Job<Result<()>>>,
     /// The latest high watermark passed to the partition, which publishes it once the records below it are durable.
     high_watermark: Offset,
     /// Every assigned replica has synced the records below this offset.
@@ -100,15 +102,24 @@ impl LeaderReplica {
     }
 
     /// Tries again to store the catch-up point for which [`Self::begin_epoch`] found no disk space, if a retry is due.
-    fn retry_catch_up(&mut self, log: &mut ReplicatedLog, now: MonotonicTime) {
+    /// The retry stays due until its job has finished, so the replica keeps polling.
+    pub(super) fn retry_catch_up(&mut self, log: &mut ReplicatedLog, writes: &Arc<JobQueue>, now: MonotonicTime) {
         let Some(retry_at) = self.retry_catch_up_at else { return };
         if now < retry_at {
             return;
         }
         let point = CatchUpPoint { epoch: self.epoch(), offset: self.epoch_start_offset };
-        match log.partition.record_catch_up(point) {
-            Ok(()) => self.retry_catch_up_at = None,
-            Err(error) => {
+        let partition = log.partition.clone();
+        let attempt = match self.catch_up_attempt.take() {
+            Some(attempt) => attempt,
+            None => writes.submit_or_run(move || partition.record_catch_up_as_leader(point)),
+        };
+        match attempt.try_take() {
+            None => self.catch_up_attempt = Some(attempt),
+            Some(Ok(())) => self.retry_catch_up_at = None,
+            // This state is about to be replaced.
+            Some(Err(Error::Cluster(ClusterError::NotLeader { .. }))) => {}
+            Some(Err(error)) => {
                 log.writes.on_failure(log.partition.path(), /* bytes */ 0, &error, now);
                 self.retry_catch_up_at = Some(now.after(CATCH_UP_RETRY_INTERVAL));
             }
@@ -122,6 +133,7 @@ impl LeaderReplica {
             epoch_start_offset,
             caught_up_epoch,
             retry_catch_up_at: None,
+            catch_up_attempt: None,
             high_watermark: Offset::ZERO,
             fully_replicated_offset: Offset::ZERO,
             followers: SortedMap::new(),
@@ -286,7 +298,6 @@ impl LeaderReplica {
         isr_changes: &WorkQueue,
         now: MonotonicTime,
     ) -> Option<MonotonicTime> {
-        self.retry_catch_up(log, now);
         let mut offsets = log.partition.log_state();
         if !self.may_commit() {
             // Keep the protocol from advancing its own high watermark.

@@ -18,7 +18,7 @@ mod tier_follower;
 mod work_queue;
 mod write_health;
 
-pub(crate) use assignment::Assignment;
+pub(crate) use assignment::{Assignment, RoleChange};
 pub(crate) use cluster_replica::{ClusterReplica, ControllerQueues, FetchStep};
 pub(crate) use leader::SessionLink;
 pub(crate) use memory_budget::MemoryBudget;

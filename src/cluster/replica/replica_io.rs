@@ -23,6 +23,7 @@ pub(crate) struct ReplicaIo {
     pub(crate) writes: Arc<JobQueue>,
     /// A follower's advances of its log start offset.
     pub(super) deletions: Arc<JobQueue>,
+    pub(crate) role_changes: Arc<JobQueue>,
     followers: ReadQueues,
     consumers: ReadQueues,
     queued_bytes: Arc<MemoryBudget>,
@@ -34,6 +35,7 @@ impl ReplicaIo {
         Self {
             writes: JobQueue::new(workers, Speed::Fast),
             deletions: JobQueue::new(workers, Speed::Slow),
+            role_changes: JobQueue::new(workers, Speed::Slow),
             followers: ReadQueues::new(workers),
             consumers: ReadQueues::new(workers),
             queued_bytes: MemoryBudget::new(MAX_QUEUED_BYTES),

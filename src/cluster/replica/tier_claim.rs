@@ -1,6 +1,6 @@
 //! Makes the log of an unclean leader continue the uploaded records, so that those survive the election.
 
-use super::replicated_log::{ReplicatedLog, keep_records};
+use super::replicated_log::keep_records;
 use crate::error::{ClusterError, Error, Result};
 use crate::partition::{Destruction, LogState, Partition, TruncateMode};
 use crate::tiering::bucket::RestartPoint;
@@ -40,8 +40,7 @@ impl TierClaim {
     /// first offset that may be lost. Blocks on the disk, and can be repeated after an error or a crash.
     ///
     /// A compacted log downloads the records instead, and this fails until it has done so.
-    pub(super) fn adopt(self, log: &ReplicatedLog, point: &RestartPoint) -> Result<Offset> {
-        let partition = &log.partition;
+    pub(super) fn adopt(self, partition: &Partition, point: &RestartPoint) -> Result<Offset> {
         if partition.tiering().map(|tier| tier.id) != Some(self.prefix.tier) {
             // The node has failed to reconfigure the partition, and will retry that.
             return Err(Error::Cluster(ClusterError::LeaderNotAvailable { partition: partition.name().clone() }));

@@ -24,16 +24,16 @@ pub(crate) mod throttle;
 mod tier_claims;
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
 
 use super::disk_monitor::DiskMonitor;
 use super::replica::{
-    Assignment, ClusterReplica, ControllerQueues, MAX_CACHED_BYTES, MemoryBudget, PartitionId, WorkQueue,
+    Assignment, ClusterReplica, ControllerQueues, MAX_CACHED_BYTES, MemoryBudget, PartitionId, RoleChange, WorkQueue,
 };
 use super::rpc::router::Router;
 use crate::cluster::replication::{ActiveNodes, IsrReplication, Replication, ReplicationContext};
 use crate::config::ClusterConfig;
-#[cfg(feature = "tiering")]
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::state_machine::MetadataImage;
 use crate::log::replica::Replica;
@@ -52,6 +52,9 @@ use registry::Registry;
 use repairer::Repairer;
 pub(crate) use reporter::ControllerChannel;
 use reporter::Reporter;
+
+/// New metadata is published without the remaining role changes once none has finished for this long.
+const MAX_ROLE_CHANGE_WAIT: Duration = Duration::from_millis(250);
 
 /// Creates the replication protocol of one replica.
 #[derive(Clone)]
@@ -85,7 +88,6 @@ pub(crate) struct ReplicaManager {
     sessions: Arc<FetchSessions>,
     /// The work queue of the fetcher for each leader.
     fetchers: Mutex<SortedMap<NodeId, Arc<WorkQueue>>>,
-    #[cfg(feature = "tiering")]
     log_manager: Arc<LogManager>,
 }
 
@@ -97,7 +99,7 @@ impl ReplicaManager {
         router: Arc<Router>,
         disk: Arc<DiskMonitor>,
         factory: ReplicationFactory,
-        #[cfg(feature = "tiering")] log_manager: Arc<LogManager>,
+        log_manager: Arc<LogManager>,
     ) -> Arc<Self> {
         let registry = Arc::new(Registry::default());
         let sessions = Arc::new(FetchSessions::new(Arc::clone(scheduler.executor()), Arc::clone(&registry)));
@@ -113,7 +115,6 @@ impl ReplicaManager {
             cache_budget: MemoryBudget::new(MAX_CACHED_BYTES),
             sessions,
             fetchers: Mutex::default(),
-            #[cfg(feature = "tiering")]
             log_manager,
         })
     }
@@ -198,8 +199,8 @@ impl ReplicaManager {
         }
     }
 
-    /// Makes each replica a leader or a follower, as `image` specifies. Blocks until each new leader has synced its
-    /// leader epoch to disk.
+    /// Makes each replica a leader or a follower, as `image` specifies. Blocks until the roles have changed, except
+    /// those of stalled replicas.
     ///
     /// `node_epoch` (Kafka's broker epoch) is `None` if the image lacks this node's current registration. All replicas
     /// then resign: they stop leading and following.
@@ -221,7 +222,7 @@ impl ReplicaManager {
         self.sessions.set_node_epochs(node_epochs);
         self.sessions.set_configured_rates(rates);
         let active_nodes = Arc::new(active_nodes);
-        let mut leaders = Vec::new();
+        let mut changing = Vec::new();
         for replica in self.registry.replicas() {
             if node_epoch.is_none() {
                 replica.resign();
@@ -234,13 +235,47 @@ impl ReplicaManager {
             if replica.has_assignment(&assignment) {
                 continue;
             }
-            match assignment.state.leader {
-                Some(leader) if leader == self.env.node_id() => leaders.push((replica, assignment)),
-                Some(leader) => replica.follow(&assignment, Some(self.fetcher(leader))),
-                None => replica.follow(&assignment, None),
+            let fetcher = match assignment.state.leader {
+                Some(leader) if leader != self.env.node_id() => Some(self.fetcher(leader)),
+                _ => None,
+            };
+            let must_finish = replica.start_role_change(RoleChange { assignment, fetcher });
+            if must_finish {
+                changing.push(replica);
             }
         }
-        self.scheduler.parallel_map(&leaders, |(replica, assignment)| replica.lead(assignment));
+        self.finish_role_changes(changing);
+    }
+
+    /// Has the partition workers change the roles, and waits for as long as they make progress.
+    fn finish_role_changes(&self, replicas: Vec<Arc<ClusterReplica>>) {
+        let has_threads = self.scheduler.has_background_threads();
+        let (sender, finished) = mpsc::channel();
+        let mut jobs = Vec::new();
+        for replica in replicas {
+            // In a simulation, queued writes stand in for a stalled one.
+            if !has_threads && !replica.io().writes.is_busy() {
+                replica.finish_role_change();
+                continue;
+            }
+            let sender = sender.clone();
+            let queue = Arc::clone(&replica.io().role_changes);
+            jobs.push(queue.submit(move || {
+                replica.finish_role_change();
+                // This fails if the wait has ended.
+                let _ = sender.send(());
+            }));
+        }
+        drop(sender);
+        while has_threads && finished.recv_timeout(MAX_ROLE_CHANGE_WAIT).is_ok() {}
+        for job in jobs.into_iter().filter(|job| !job.is_finished()) {
+            let topics = Arc::clone(self.log_manager.topics());
+            self.scheduler.executor().spawn_detached(Box::pin(async move {
+                job.await;
+                // The tasks that work for leaders saw the partition's route before the replica had its role.
+                topics.notify_change();
+            }));
+        }
     }
 
     /// Returns the assignment of the local replica, or `None` if `image` has no replica of the partition on this node.

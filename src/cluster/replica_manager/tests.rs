@@ -8,7 +8,7 @@ use super::fetch_sessions::FetchSessions;
 use super::messages::{decode_response, encode_fetch};
 use super::registry::Registry;
 use crate::clock::{ManualClock, MonotonicTime};
-use crate::cluster::replica::{Assignment, ClusterReplica, FetchStep, PartitionFetch};
+use crate::cluster::replica::{Assignment, ClusterReplica, FetchStep, PartitionFetch, RoleChange, WorkQueue};
 use crate::cluster::replication::{FetchPosition, IsrReplication, ReplicationContext};
 use crate::error::{ClusterError, Error, ProtocolError, Result};
 use crate::log::replica::Replica;
@@ -28,6 +28,11 @@ const FOLLOWER: NodeId = NodeId(2);
 /// A registered node without replicas.
 const BYSTANDER: NodeId = NodeId(3);
 const SECOND: Duration = Duration::from_secs(1);
+
+fn assign(replica: &ClusterReplica, assignment: Assignment, fetcher: Option<Arc<WorkQueue>>) {
+    replica.start_role_change(RoleChange { assignment, fetcher });
+    replica.finish_role_change();
+}
 
 /// A node that leads three partitions.
 struct Fixture {
@@ -71,7 +76,7 @@ impl Fixture {
             );
             let replica = Arc::new(replica);
             registry.insert(Arc::clone(&replica), executor.spawn(Arc::clone(&replica).run()));
-            replica.lead(&assignment(|_| {}));
+            assign(&replica, assignment(|_| {}), None);
             Replica::in_cluster(replica)
         });
         let sessions = Arc::new(FetchSessions::new(Arc::clone(&executor), Arc::clone(&registry)));
@@ -267,10 +272,8 @@ fn waiting_appends_fail_when_the_isr_is_too_small_or_the_leader_resigns() {
         node.executor.spawn(async move { replica.committed(ticket).await })
     });
     node.advance(SECOND);
-    node.replicas[0]
-        .cluster()
-        .unwrap()
-        .lead(&assignment(|state| (state.isr, state.partition_epoch) = (vec![LEADER], 1)));
+    let alone = assignment(|state| (state.isr, state.partition_epoch) = (vec![LEADER], 1));
+    assign(node.replicas[0].cluster().unwrap(), alone, None);
     node.replicas[1].cluster().unwrap().resign();
     node.advance(SECOND);
     assert!(matches!(shrunk.try_take(), Some(Err(Error::Cluster(ClusterError::NotEnoughReplicasAfterAppend { .. })))));
@@ -292,7 +295,7 @@ fn response_from_before_a_role_change_is_ignored() {
     let replica = node.registry.get((TOPIC, 0)).unwrap();
     let follow = |epoch| {
         let assignment = assignment(|state| (state.leader, state.leader_epoch) = (Some(FOLLOWER), LeaderEpoch(epoch)));
-        replica.follow(&assignment, Some(Arc::clone(&fetcher)));
+        assign(&replica, assignment, Some(Arc::clone(&fetcher)));
         let FetchStep::Fetch(fetch) = replica.next_fetch(&fetcher) else { panic!("the follower should fetch") };
         fetch
     };

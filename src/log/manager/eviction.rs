@@ -70,8 +70,8 @@ impl Evictor {
 
 impl DiskFullHandler for Evictor {
     fn free_space(&self, bytes: u64, _error: &Error) -> bool {
-        // In a cluster, a pass would delay the executor's other tasks. The write is retried after the maintenance.
-        if self.env.appends_on_executor() {
+        // In a cluster, a worker must not wait for other partitions. The write is retried after the maintenance.
+        if self.env.cluster().is_some() {
             return false;
         }
         self.evict(bytes, /* is_full */ true, self.env.now().wall)

@@ -323,8 +323,8 @@ impl DiskFullHandler for SpaceReclaimer {
             }
         }
         self.has_failed_append.store(true, Ordering::Relaxed);
-        // In a cluster, a pass would delay the executor's other tasks. The append is retried after the maintenance.
-        if self.env.appends_on_executor() {
+        // In a cluster, a worker must not wait for other partitions. The append is retried after the maintenance.
+        if self.env.cluster().is_some() {
             return false;
         }
         let has_removed_files = self.removals.wait_for_all();

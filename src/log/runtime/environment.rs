@@ -71,11 +71,6 @@ impl Environment {
         self.cluster.is_some()
     }
 
-    /// Returns `true` if the executor's tasks append to partitions, so that a slow append delays its other tasks.
-    pub(crate) const fn appends_on_executor(&self) -> bool {
-        self.cluster.is_some()
-    }
-
     /// Returns a backoff that starts at the cluster's `retry_backoff`.
     pub(crate) fn backoff(&self) -> Backoff {
         match self.cluster() {

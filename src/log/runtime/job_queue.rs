@@ -40,6 +40,11 @@ impl JobQueue {
         Arc::new(Self { workers: Arc::clone(workers), best_speed, state })
     }
 
+    /// Returns `true` if a new job would have to wait for a worker to run earlier ones.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.workers.are_concurrent() && self.state.lock().is_scheduled
+    }
+
     /// Queues `work`, and never runs it during this call. It does not finish if the node closes first.
     pub(crate) fn submit<T: Send + 'static>(self: &Arc<Self>, work: impl FnOnce() -> T + Send + 'static) -> Job<T> {
         self.submit_boxed(Box::new(work), |_| true)

@@ -163,7 +163,7 @@ impl Scheduler {
                 }
             }
         });
-        if env.appends_on_executor() && background_threads {
+        if env.cluster().is_some() && background_threads {
             executor.enable_control_queue();
         }
         Self {

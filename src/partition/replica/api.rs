@@ -80,6 +80,17 @@ impl Partition {
         }
     }
 
+    /// Like [`Self::become_follower`], but an append in progress may still extend the log. The partition must therefore
+    /// be recovered before it takes another role.
+    pub(crate) fn abandon_leadership(&self) {
+        if let Some(role) = &self.inner.role
+            && role.leadership().is_some()
+        {
+            role.become_follower();
+            self.inner.published.notify();
+        }
+    }
+
     /// Returns the epoch in which this replica leads, or `None` if it is a follower or not replicated.
     pub(crate) fn leading_epoch(&self) -> Option<LeaderEpoch> {
         let role = self.inner.role.as_ref()?;
@@ -247,6 +258,15 @@ impl Partition {
     /// below that offset must be durable.
     pub(crate) fn record_catch_up(&self, point: CatchUpPoint) -> Result<()> {
         self.inner.lock_writer()?.update_replica_history(|history| history.caught_up = Some(point))
+    }
+
+    /// Like [`Self::record_catch_up`], but fails unless this replica still leads in `point.epoch`.
+    pub(crate) fn record_catch_up_as_leader(&self, point: CatchUpPoint) -> Result<()> {
+        let mut writer = self.inner.lock_writer()?;
+        if self.leading_epoch() != Some(point.epoch) {
+            return Err(Error::Cluster(ClusterError::NotLeader { partition: self.name().clone() }));
+        }
+        writer.update_replica_history(|history| history.caught_up = Some(point))
     }
 
     /// Returns the offset below which tombstones and transaction markers may have been removed from some replica.

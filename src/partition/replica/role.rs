@@ -11,7 +11,7 @@ use crate::util::sync::Mutex;
 /// The number of past leaderships that are remembered. Appends from older ones have an unknown outcome.
 const MAX_PAST_LEADERSHIPS: usize = 16;
 
-/// The role of a replicated partition. It changes only under the writer lock, but can be read without it.
+/// The role of a replicated partition. It can be read without the writer lock, but a leadership begins only under it.
 pub(crate) struct Role {
     state: Mutex<RoleState>,
     published: Arc<PublishedState>,

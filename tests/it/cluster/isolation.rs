@@ -56,6 +56,10 @@ impl Cluster {
 
     /// Blocks an operation on the segments of `history`.
     fn block(&self, nodes: &[usize], point: HookPoint) -> Blockade {
+        self.block_topic("history", nodes, point)
+    }
+
+    fn block_topic(&self, topic: &'static str, nodes: &[usize], point: HookPoint) -> Blockade {
         let (sender, receiver) = crossbeam_channel::unbounded::<()>();
         let blocked = Arc::new(AtomicUsize::new(0));
         for &node in nodes {
@@ -63,7 +67,7 @@ impl Cluster {
             let blocked = Arc::clone(&blocked);
             self.disks[node].set_hook(point, move |path| {
                 let path = path.to_string_lossy();
-                if path.contains("history-") && path.contains(".log") {
+                if path.contains(topic) && path.contains(".log") {
                     blocked.fetch_add(1, Ordering::SeqCst);
                     receiver.recv().unwrap_err();
                 }
@@ -250,4 +254,35 @@ fn blocked_searches_by_time_keep_no_other_reader_from_starting() {
         }
         blockade.outlast(2, || cluster.use_live_topic());
     });
+}
+
+#[test]
+fn blocked_coordinators_delay_no_other_partition() {
+    for topic in ["__consumer_offsets", "__transaction_state"] {
+        let cluster = Cluster::start();
+        let log = &cluster.logs[CLIENT];
+        write(&cluster.producer(CLIENT), "history");
+        let blockade = cluster.block_topic(topic, &SERVERS, HookPoint::BeforeWrite);
+        thread::scope(|scope| {
+            scope.spawn(|| blockade.outlast(1, || cluster.use_live_topic()));
+            log.transactional_producer("id").open().unwrap();
+            log.consumer("group").subscribe(["history"]).open().unwrap().poll(TIME_LIMIT).unwrap();
+        });
+    }
+}
+
+#[test]
+fn blocked_appends_delay_no_role_change_of_another_partition() {
+    let cluster = Cluster::start();
+    let producer = cluster.producer(CLIENT);
+    let blockade = cluster.block(&[0, 1], HookPoint::BeforeWrite);
+    send(&producer, "history");
+    // Both nodes block as the leader of one partition, and as a follower of node 2.
+    blockade.outlast(4, || {
+        cluster.logs[2].clone().close().unwrap();
+        write(&cluster.producer(CLIENT), "live");
+        cluster.logs[1].create_topic("new", TopicConfig::new().partitions(PARTITIONS).replication_factor(2)).unwrap();
+        write(&cluster.producer(1), "new");
+    });
+    producer.flush().unwrap();
 }
