@@ -85,6 +85,9 @@ pub mod group_records;
 #[cfg(feature = "internals")]
 pub mod messages;
 
+#[cfg(all(feature = "cluster", debug_assertions, not(loom)))]
+#[doc(hidden)]
+pub use crate::util::sync::disk_waits::find_disk_waits;
 #[cfg(feature = "cluster")]
 #[doc(hidden)]
 pub use cluster::{Faults, Network, World};

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crate::error::is_out_of_space;
 use crate::storage::{BootId, DirEntry, FileStorage, LockMode, Storage, StorageFile, StorageLock};
 use crate::types::Timestamp;
-use crate::util::sync::Notify;
+use crate::util::sync::{Notify, disk_waits};
 
 /// Tracks the running and the failed operations of a [`MonitoredStorage`], on all threads.
 ///
@@ -63,6 +63,7 @@ impl Activity {
 
     /// Counts an operation as running until the guard is dropped.
     fn start_operation(&self) -> RunningGuard<'_> {
+        disk_waits::on_disk_call();
         let running = &self.running[self.newer_group.load(Ordering::Relaxed)];
         running.fetch_add(1, Ordering::Relaxed);
         RunningGuard(running)

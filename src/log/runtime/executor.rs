@@ -6,9 +6,9 @@
 //! is deterministic.
 //!
 //! A task delays all others while it runs. It must pass appends and fetches to a `JobQueue`, and other slow work to
-//! [`Executor::run_blocking`]. The coordinators' appends are the exception, and can stall. With background threads, the
-//! *control tasks* that handle heartbeats and the metadata quorum therefore have a queue of their own, which another
-//! thread can run in the meantime.
+//! [`Executor::run_blocking`]. Nor may it acquire a lock that is held during such work, which `disk_waits` checks in
+//! tests. A task can still stall, for example on a page fault. With background threads, the *control tasks* that handle
+//! heartbeats and the metadata quorum therefore have a queue of their own, which another thread can run meanwhile.
 //!
 //! # Terms
 //!
@@ -35,7 +35,7 @@ use super::completion::Completion;
 use super::next_deadline::NextDeadline;
 use crate::clock::{Clock, MonotonicTime};
 use crate::util::collections::SortedMap;
-use crate::util::sync::{Mutex, Notify};
+use crate::util::sync::{Mutex, Notify, disk_waits};
 
 /// The number of polls after which a thread returns to its other work, such as receiving frames.
 const MAX_POLLS_PER_RUN: usize = 128;
@@ -240,7 +240,7 @@ impl Executor {
     /// waking the timer thread. The caller must hold no locks.
     pub(crate) fn call_then_poll_tasks<T>(&self, wake_tasks: impl FnOnce() -> T) -> T {
         let runner = self.queue.try_acquire_runner();
-        let output = wake_tasks();
+        let output = disk_waits::forbid(wake_tasks);
         self.poll_control_tasks();
         self.poll_ready_tasks(runner.as_ref());
         output
@@ -272,7 +272,7 @@ impl Executor {
         let Some(runner) = runner else { return };
         for _ in 0..MAX_POLLS_PER_RUN {
             let Some(task) = runner.pop() else { break };
-            self.poll_task(&task);
+            disk_waits::forbid(|| self.poll_task(&task));
         }
     }
 
@@ -435,7 +435,7 @@ impl<'a, T: Send + 'static> BlockingCall<'a, T> {
     ) -> Self {
         let output = Arc::new(Completion::new());
         let sender = Arc::clone(&output);
-        let job = Box::new(move || sender.complete(work()));
+        let job = Box::new(move || sender.complete(disk_waits::allow(work)));
         Self { submission: Some(submit(executor, job)), output }
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::executor::Executor;
 use super::partition_workers::{PartitionWorkers, SerialJobs, Speed};
-use crate::util::sync::Mutex;
+use crate::util::sync::{Mutex, disk_waits};
 
 /// The longest that a message for many partitions waits for the last of them. The rest follow in a later message.
 pub(crate) const MAX_STRAGGLER_WAIT: Duration = Duration::from_millis(5);
@@ -58,7 +58,7 @@ impl JobQueue {
         if self.workers.are_concurrent() {
             return self.submit(work);
         }
-        let state = Mutex::new(JobState { stage: Stage::Finished(Some(work())), waker: None });
+        let state = Mutex::new(JobState { stage: Stage::Finished(Some(disk_waits::allow(work))), waker: None });
         Job { cell: Arc::new(JobCell { state, has_done_io: |_| true }), speed: Speed::Fast }
     }
 
@@ -227,7 +227,7 @@ impl<T: Send> Run for JobCell<T> {
     fn run(&self) -> bool {
         let previous = mem::replace(&mut self.state.lock().stage, Stage::Running);
         let Stage::Queued(work) = previous else { return false };
-        let output = work();
+        let output = disk_waits::allow(work);
         let has_done_io = (self.has_done_io)(&output);
         let mut state = self.state.lock();
         state.stage = Stage::Finished(Some(output));

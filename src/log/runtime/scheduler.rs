@@ -46,7 +46,7 @@ use super::thread_wait::ThreadWait;
 use crate::clock::{Clock, ClockReading, ManualClock, MonotonicTime, Tick};
 use crate::error::{Error, Result};
 use crate::log::manager::flush_queue::FlushQueue;
-use crate::util::sync::{self, Event, Mutex, Signal, signal_waker};
+use crate::util::sync::{self, Event, Mutex, Signal, disk_waits, signal_waker};
 use crate::util::trace;
 
 /// The interval at which a task checks on a write or a response that no thread waits for.
@@ -453,7 +453,7 @@ impl Scheduler {
             }
         }
         let now = self.env.now();
-        self.run_expired_timers(now);
+        disk_waits::forbid(|| self.run_expired_timers(now));
         if !self.background_threads {
             tasks.flush_queue.tick(now.monotonic);
             self.executor.run(now.monotonic);

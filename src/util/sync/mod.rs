@@ -10,6 +10,8 @@
 //! [`Notify`] is the counterpart of [`Event`] for futures. [`ProcessLocal`] guards handles against `fork`.
 
 mod arc_cell;
+#[cfg(all(feature = "cluster", feature = "testkit", debug_assertions, not(loom)))]
+pub(crate) mod disk_waits;
 mod event;
 mod group_commit;
 #[cfg(feature = "log")]
@@ -23,9 +25,30 @@ pub(crate) use group_commit::GroupCommit;
 pub(crate) use notify::{Notify, NotifyGuard, signal_waker, token_waker};
 pub(crate) use process_local::ProcessLocal;
 
+/// Stands in for the module that finds waits for the disk in tests.
+#[cfg(not(all(feature = "cluster", feature = "testkit", debug_assertions, not(loom))))]
+pub(crate) mod disk_waits {
+    #[cfg(not(loom))]
+    pub(crate) use parking_lot::{Condvar, Mutex, MutexGuard};
+
+    #[cfg(feature = "log")]
+    pub(crate) fn forbid<T>(work: impl FnOnce() -> T) -> T {
+        work()
+    }
+
+    #[cfg(feature = "log")]
+    pub(crate) fn allow<T>(work: impl FnOnce() -> T) -> T {
+        work()
+    }
+
+    #[cfg(feature = "cluster")]
+    pub(crate) const fn on_disk_call() {}
+}
+
 #[cfg(not(loom))]
 mod primitives {
-    pub(crate) use parking_lot::{Condvar, Mutex, MutexGuard, RecursiveRwLock, RwLock};
+    pub(crate) use super::disk_waits::{Condvar, Mutex, MutexGuard};
+    pub(crate) use parking_lot::{RecursiveRwLock, RwLock};
     pub(crate) use std::sync::Arc;
     pub(crate) use std::sync::atomic;
 

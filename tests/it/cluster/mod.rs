@@ -3,6 +3,8 @@
 mod appender;
 mod controller;
 mod conversion;
+#[cfg(debug_assertions)]
+mod disk_waits;
 mod failing_disks;
 #[cfg(feature = "raft")]
 mod failover;

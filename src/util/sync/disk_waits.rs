@@ -1,0 +1,188 @@
+//! Finds the places where a thread that serves many partitions can wait for the disk: it calls the disk itself, or it
+//! acquires a mutex that is held during such a call elsewhere.
+//!
+//! As in Linux's lockdep, the wait need not happen to be found. A single-threaded test is therefore enough. Only debug
+//! builds with the feature `testkit` have this module, and it records nothing outside [`find_disk_waits`].
+
+use std::any::type_name;
+use std::backtrace::Backtrace;
+use std::cell::{Cell, RefCell};
+use std::mem;
+use std::ops::{Deref, DerefMut};
+use std::panic::Location;
+use std::time::Duration;
+
+use crate::util::collections::SortedMap;
+
+/// The type that a mutex guards. Unrelated mutexes share small types, so for those it is the file that locks it.
+type LockClass = &'static str;
+
+thread_local! {
+    static IS_RECORDING: Cell<bool> = const { Cell::new(false) };
+    static RECORDING: RefCell<Recording> = RefCell::default();
+}
+
+#[derive(Default)]
+struct Recording {
+    thread: Thread,
+    held_during_disk_calls: SortedMap<LockClass, Backtrace>,
+    /// The first backtrace of each kind of wait.
+    waits: SortedMap<&'static str, Backtrace>,
+}
+
+/// The thread that would run the current code if the node had background threads.
+#[derive(Default)]
+struct Thread {
+    is_shared: bool,
+    held: Vec<LockClass>,
+}
+
+impl Recording {
+    fn on_wait(&mut self, cause: &'static str) {
+        // Waiting for a mutex that is held during a disk call is as slow as the call.
+        for &class in &self.thread.held {
+            self.held_during_disk_calls.entry(class).or_insert_with(Backtrace::force_capture);
+        }
+        if self.thread.is_shared {
+            self.waits.entry(cause).or_insert_with(Backtrace::force_capture);
+        }
+    }
+}
+
+fn record<T>(change: impl FnOnce(&mut Recording) -> T) -> Option<T> {
+    if IS_RECORDING.get() { Some(RECORDING.with_borrow_mut(change)) } else { None }
+}
+
+/// Describes the waits that `workload` can cause on nodes without background threads. Runs it twice, because the first
+/// run shows which mutexes are held during disk calls.
+pub fn find_disk_waits(workload: impl Fn()) -> Vec<String> {
+    IS_RECORDING.set(true);
+    workload();
+    workload();
+    IS_RECORDING.set(false);
+    let Recording { waits, held_during_disk_calls, .. } = RECORDING.take();
+    let describe = |(cause, wait): (LockClass, Backtrace)| match held_during_disk_calls.get(&cause) {
+        Some(call) => format!("a wait for {cause}:\n{wait}which is held here:\n{call}"),
+        None => format!("a wait for {cause}:\n{wait}"),
+    };
+    waits.into_iter().map(describe).collect()
+}
+
+/// Runs work of a thread that serves many partitions.
+pub(crate) fn forbid<T>(work: impl FnOnce() -> T) -> T {
+    run_as(Thread { is_shared: true, held: Vec::new() }, work)
+}
+
+/// Runs work that has a thread to itself if the node has background threads.
+pub(crate) fn allow<T>(work: impl FnOnce() -> T) -> T {
+    run_as(Thread::default(), work)
+}
+
+fn run_as<T>(thread: Thread, work: impl FnOnce() -> T) -> T {
+    let previous = record(|recording| mem::replace(&mut recording.thread, thread));
+    let output = work();
+    if let Some(previous) = previous {
+        record(|recording| recording.thread = previous);
+    }
+    output
+}
+
+pub(crate) fn on_disk_call() {
+    record(|recording| recording.on_wait("the disk"));
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Mutex<T>(parking_lot::Mutex<T>);
+
+impl<T> Mutex<T> {
+    pub(crate) const fn new(value: T) -> Self {
+        Self(parking_lot::Mutex::new(value))
+    }
+
+    #[track_caller]
+    pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
+        MutexGuard { inner: self.0.lock(), _held: Held::after_wait(Self::class()) }
+    }
+
+    #[track_caller]
+    pub(crate) fn try_lock(&self) -> Option<MutexGuard<'_, T>> {
+        Some(MutexGuard { inner: self.0.try_lock()?, _held: Held::new(Self::class()) })
+    }
+
+    #[track_caller]
+    fn class() -> LockClass {
+        if size_of::<T>() <= 16 { Location::caller().file() } else { type_name::<T>() }
+    }
+}
+
+pub(crate) struct MutexGuard<'a, T> {
+    inner: parking_lot::MutexGuard<'a, T>,
+    _held: Option<Held>,
+}
+
+impl<T> Deref for MutexGuard<'_, T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.inner
+    }
+}
+
+impl<T> DerefMut for MutexGuard<'_, T> {
+    fn deref_mut(&mut self) -> &mut T {
+        &mut self.inner
+    }
+}
+
+/// Lists a mutex as held until it is dropped.
+struct Held(LockClass);
+
+impl Held {
+    fn new(class: LockClass) -> Option<Self> {
+        record(|recording| recording.thread.held.push(class))?;
+        Some(Self(class))
+    }
+
+    fn after_wait(class: LockClass) -> Option<Self> {
+        let can_wait_for_disk = record(|recording| recording.held_during_disk_calls.contains_key(&class))?;
+        if can_wait_for_disk {
+            record(|recording| recording.on_wait(class));
+        }
+        Self::new(class)
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        record(|recording| {
+            if let Some(index) = recording.thread.held.iter().rposition(|class| *class == self.0) {
+                recording.thread.held.remove(index);
+            }
+        });
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Condvar(parking_lot::Condvar);
+
+impl Condvar {
+    pub(crate) const fn new() -> Self {
+        Self(parking_lot::Condvar::new())
+    }
+
+    pub(crate) fn wait<T>(&self, guard: &mut MutexGuard<'_, T>) {
+        self.0.wait(&mut guard.inner);
+    }
+
+    pub(super) fn wait_for<T>(&self, guard: &mut MutexGuard<'_, T>, timeout: Duration) {
+        self.0.wait_for(&mut guard.inner, timeout);
+    }
+
+    pub(crate) fn notify_one(&self) {
+        self.0.notify_one();
+    }
+
+    pub(crate) fn notify_all(&self) {
+        self.0.notify_all();
+    }
+}
