@@ -103,6 +103,11 @@ impl DiskMonitor {
         self.history.lock().verdict == DiskVerdict::Slow
     }
 
+    /// Returns `true` if, according to the controller's latest answer, the disk of another node keeps stalling.
+    pub(crate) fn is_another_disk_stalling(&self) -> bool {
+        self.history.lock().verdict == DiskVerdict::NeedsTest
+    }
+
     /// Adopts the controller's answer to a heartbeat.
     pub(crate) fn set_verdict(&self, verdict: DiskVerdict) {
         let previous = std::mem::replace(&mut self.history.lock().verdict, verdict);

@@ -6,6 +6,9 @@
 //! 1. Wait for an input or for the controller's next timer.
 //! 2. Pass all queued inputs to the controller, which writes the metadata log and so may block.
 //! 3. Publish the resulting state of the quorum, send the outgoing messages, and wake the waiting callers.
+//!
+//! While a round is blocked, the task repeats its latest messages, so that a slow write causes no election. To the
+//! quorum, these are duplicates such as the network can produce, so they cannot affect its safety.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -20,7 +23,7 @@ use crate::clock::MonotonicTime;
 use crate::cluster::disk_monitor::DiskMonitor;
 use crate::error::{Error, LogDirProblem, ProtocolError, Result};
 use crate::log::manager::log_manager::LogManager;
-use crate::log::metadata::quorum::{ReplicaStatus, VoterChange};
+use crate::log::metadata::quorum::{QuorumStatus, ReplicaStatus, VoterChange};
 use crate::log::metadata::quorum_controller::{Input, Outbound, QuorumController, Responder};
 use crate::log::metadata::state_machine::{Command, Reply};
 use crate::log::runtime::completion::Completion;
@@ -30,12 +33,16 @@ use crate::protocol::{
     FindControllerRequest, FindControllerResponse, QuorumMessageRequest, QuorumReplica, QuorumState,
 };
 use crate::types::{LeaderEpoch, NodeId};
+use crate::util::collections::SortedMap;
 use crate::util::sync::{Mutex, Notify};
 use crate::util::trace;
 
 const MAX_QUEUED_INPUTS: usize = 4096;
 /// The pause before the metadata log is reloaded after a storage error.
 const RECOVERY_BACKOFF: Duration = Duration::from_millis(250);
+/// The number of election timeouts for which a blocked leader holds off an election, if no other disk is stalling.
+const BLOCKED_LEADER_TIMEOUTS: u32 = 3;
+const REPEATS_PER_TIMEOUT: u32 = 5;
 
 /// Runs the rounds of this node's controller. Nothing runs until the node has a metadata log.
 pub(crate) struct QuorumHost {
@@ -62,6 +69,8 @@ struct HostState {
     epoch: Option<LeaderEpoch>,
     /// Set while this node is the active controller.
     leadership: Option<QuorumState>,
+    /// The latest message to each follower of a leader, or to the leader of a follower.
+    latest_messages: SortedMap<NodeId, Bytes>,
 }
 
 impl QuorumHost {
@@ -262,16 +271,35 @@ impl QuorumHost {
                 controller
             };
             let mut round = pin!(executor.run_blocking(round));
-            let deadline = executor.now().after(self.connection.config().election_timeout);
-            if let Some(finished) = executor.timeout_at(deadline, round.as_mut()).await {
+            if let Some(finished) = self.hold_off_election(round.as_mut()).await {
                 controller = finished;
             } else {
-                // The disk has blocked the round for a whole election timeout.
                 self.withdraw_leadership();
                 controller = round.await;
                 self.publish_state(&mut controller);
             }
             yield_now().await;
+        }
+    }
+
+    /// Waits for `round`. Returns `None` if it takes so long that the other voters no longer wait for this one.
+    async fn hold_off_election<T>(&self, mut round: impl Future<Output = T> + Send + Unpin) -> Option<T> {
+        let executor = self.connection.executor();
+        let timeout = self.connection.config().election_timeout;
+        let give_up_at = executor.now().after(timeout.saturating_mul(BLOCKED_LEADER_TIMEOUTS));
+        loop {
+            let repeat_at = executor.now().after(timeout / REPEATS_PER_TIMEOUT);
+            if let Some(output) = executor.timeout_at(repeat_at, &mut round).await {
+                return Some(output);
+            }
+            let would_election_help = self.is_replaceable_leader() && !self.disk.is_another_disk_stalling();
+            if self.disk.has_failed() || self.disk.is_slow() || (would_election_help && repeat_at >= give_up_at) {
+                return executor.timeout_at(repeat_at.after(timeout), round).await;
+            }
+            let messages = self.state.lock().latest_messages.clone();
+            for (to, message) in messages {
+                self.send(to, message);
+            }
         }
     }
 
@@ -323,16 +351,33 @@ impl QuorumHost {
         // Publish a new epoch before sending a vote in it. Otherwise, this node could still report the old epoch to the
         // old leader's `confirm_leadership` after helping to elect a new leader.
         self.publish_state(controller);
+        self.keep_latest_messages(&controller.check_status(), &outbound);
         for Outbound { to, message } in outbound {
-            let connection = Arc::clone(&self.connection);
-            let request = QuorumMessageRequest { message };
-            let send = async move {
-                // Errors are ignored, because the quorum resends lost messages.
-                let _ = connection.call_node(to, &request, connection.config().election_timeout).await;
-            };
-            self.connection.executor().spawn_control(send).detach();
+            self.send(to, message);
         }
         self.round_finished.notify();
+    }
+
+    fn keep_latest_messages(&self, status: &QuorumStatus, outbound: &[Outbound]) {
+        let messages = &mut self.state.lock().latest_messages;
+        for Outbound { to, message } in outbound {
+            messages.insert(*to, message.clone());
+        }
+        if status.leader == Some(self.env.node_id()) {
+            messages.retain(|to, _| status.voters.iter().chain(&status.learners).any(|member| member.node_id == *to));
+        } else {
+            messages.retain(|to, _| status.leader == Some(*to));
+        }
+    }
+
+    fn send(&self, to: NodeId, message: Bytes) {
+        let connection = Arc::clone(&self.connection);
+        let request = QuorumMessageRequest { message };
+        let send = async move {
+            // Errors are ignored, because the quorum resends lost messages.
+            let _ = connection.call_node(to, &request, connection.config().election_timeout).await;
+        };
+        self.connection.executor().spawn_control(send).detach();
     }
 
     /// Copies the controller's status to where other tasks can read it: to `self.state`, and to the locator, which

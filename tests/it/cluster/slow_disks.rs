@@ -139,3 +139,41 @@ fn slow_node_stays_out_when_the_controller_changes() {
     cluster.run_for(10 * SECOND);
     assert!(!cluster.isr("t", 0).contains(&controller));
 }
+
+/// The leader's sync, and then those of the followers, outlast the election timeout. That needs real threads.
+#[cfg(feature = "raft")]
+#[test]
+fn slow_syncs_of_the_metadata_log_cause_no_election() {
+    use std::sync::Once;
+    use std::thread;
+
+    use taffrail::storage::MemoryStorage;
+    use taffrail::{ClusterConfig, InProcessNetwork, Log, NodeId};
+
+    use crate::support::WATCHDOG;
+    use crate::support::hooked_storage::{HookPoint, HookedStorage};
+
+    let nodes = [0, 1, 2].map(NodeId);
+    let config = ClusterConfig::new("test", nodes).shutdown_timeout(BREAK);
+    let network = InProcessNetwork::new();
+    let disks = nodes.map(|_| HookedStorage::new(MemoryStorage::new(0).shared()));
+    let logs = nodes.map(|id| {
+        let builder = || Log::builder("/log").storage(disks[id.0 as usize].shared()).disk_reserve_bytes(0);
+        builder().format(id, &config).unwrap();
+        builder().cluster(id, config.clone(), network.join(id)).open().unwrap()
+    });
+    let admin = logs[0].cluster().unwrap();
+    admin.wait_for_nodes(3, WATCHDOG).unwrap();
+    let before = admin.describe().unwrap();
+    for disk in &disks {
+        let first_sync = Once::new();
+        disk.set_hook(HookPoint::BeforeSync, move |path| {
+            if path.to_string_lossy().contains("metadata-0") {
+                first_sync.call_once(|| thread::sleep(5 * SECOND / 2));
+            }
+            Ok(())
+        });
+    }
+    logs[0].create_topic("t", TopicConfig::new()).unwrap();
+    assert_eq!(admin.describe().unwrap().quorum.epoch, before.quorum.epoch);
+}
