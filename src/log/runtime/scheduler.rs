@@ -58,8 +58,8 @@ const FLUSH_THREADS: usize = 2;
 const BLOCKING_THREADS: usize = 3 + MAX_SCANS;
 /// The longest that the network thread waits for a frame before it checks for shutdown.
 const NETWORK_THREAD_WAIT: Duration = Duration::from_millis(100);
-/// The interval at which the standby thread runs. A stalled disk delays control tasks by up to two intervals.
-const STANDBY_INTERVAL: Duration = Duration::from_millis(25);
+/// The interval at which the standby thread runs. A stalled task delays control tasks by up to two intervals.
+const STANDBY_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest that the standby thread waits for a frame while it replaces the network thread.
 const STANDBY_NETWORK_WAIT: Duration = Duration::from_millis(2);
 /// The longest that a blocking call waits for a frame if there is no network thread. The limit is short because raising

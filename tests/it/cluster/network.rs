@@ -75,3 +75,14 @@ fn node_is_reachable_again_after_each_kind_of_outage() {
         cluster.run_until("the node is active", || active_nodes(&cluster.log(0)) == [0, 1]);
     }
 }
+
+#[test]
+fn idle_cluster_sends_few_frames() {
+    let cluster = TestCluster::new(3);
+    cluster.create_topic("t", TopicConfig::new().partitions(3));
+    cluster.run_for(Duration::from_secs(5));
+    let before = cluster.frames_sent();
+    cluster.run_for(Duration::from_secs(10));
+    let per_second = (cluster.frames_sent() - before) / 10;
+    assert!(per_second <= 70, "{per_second} frames per second");
+}

@@ -324,7 +324,7 @@ impl Router {
         let id = first.call.correlation_id;
         let _guard = CallGuard { router: self, to, id };
         self.send(to, first);
-        let mut backoff = Backoff::new();
+        let mut backoff = Backoff::starting_at(self.with_peer(to, |peer| peer.first_probe_delay(request)));
         loop {
             let wake_at = self.executor.now().after(backoff.next_delay()).min(deadline);
             let outcome = poll_fn(|context| self.with_peer(to, |peer| peer.poll(id, context.waker())));

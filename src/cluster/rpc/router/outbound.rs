@@ -4,6 +4,7 @@
 //! outstanding, the caller sends *probes*, small frames that ask whether the request or its response was lost.
 
 use std::task::{Poll, Waker};
+use std::time::Duration;
 
 use super::envelope::{
     Body, CallId, Envelope, MAX_WINDOW_LEN, NO_SESSION, Query, RawRequest, RawResponse, Reply, VERSIONS, Window,
@@ -17,6 +18,8 @@ use crate::util::collections::SortedMap;
 /// heartbeats or replication. They also prevent a deadlock: some request handlers make calls themselves. With one
 /// shared limit, the calls waiting for those handlers could take every slot, leaving none for the handlers' own calls.
 pub(super) const MAX_CALLS_PER_API: usize = 256;
+const MIN_PROBE_DELAY: Duration = Duration::from_millis(20);
+const MAX_PROBE_DELAY: Duration = Duration::from_millis(300);
 
 /// The outstanding calls to one peer.
 pub(super) struct Outbound {
@@ -27,12 +30,15 @@ pub(super) struct Outbound {
     session: u64,
     next_id: u64,
     calls: SortedMap<u64, Call>,
+    /// How long the latest call with each API key took, or zero if one of its frames was lost.
+    durations: SortedMap<i16, Duration>,
     /// Set if the latest answer came from a node of another cluster.
     pub(super) foreign_cluster: Option<ClusterIdentity>,
 }
 
 struct Call {
     request: RawRequest,
+    started_at: MonotonicTime,
     deadline: MonotonicTime,
     /// The number of retransmissions. Each probe carries this number, and replies with an older number are ignored, so
     /// one loss causes one retransmission.
@@ -68,6 +74,7 @@ impl Outbound {
             session: NO_SESSION,
             next_id: 0,
             calls: SortedMap::new(),
+            durations: SortedMap::new(),
             foreign_cluster: None,
         }
     }
@@ -90,9 +97,16 @@ impl Outbound {
         }
         let id = self.next_id;
         self.next_id += 1;
-        self.calls.insert(id, Call { request: request.clone(), deadline, attempt: 0, outcome: None, waker: None });
+        let call = Call { request: request.clone(), started_at: now, deadline, attempt: 0, outcome: None, waker: None };
+        self.calls.insert(id, call);
         // A request needs a session. The peer opens one in reply to a probe, and `on_reply` then sends the request.
         if self.session == NO_SESSION { self.probe(id) } else { self.request(id, now) }
+    }
+
+    /// Returns the time until the first probe of a call. The long polls of an idle cluster thus need only one each.
+    pub(super) fn first_probe_delay(&self, request: &RawRequest) -> Duration {
+        let expected = self.durations.get(&request.api_key).copied().unwrap_or_default();
+        (expected * 3 / 5).clamp(MIN_PROBE_DELAY, MAX_PROBE_DELAY)
     }
 
     /// Returns a probe for a call, or `None` if it has finished.
@@ -128,6 +142,10 @@ impl Outbound {
         self.foreign_cluster = None;
         match reply {
             Reply::Response(response) => {
+                if let Some(call) = self.unfinished(id) {
+                    let duration = if call.attempt == 0 { now.since(call.started_at) } else { Duration::ZERO };
+                    self.durations.insert(call.request.api_key, duration);
+                }
                 if let Some(waker) = self.finish(id, Outcome::Response(response)) {
                     effects.wake.push(waker);
                 }
