@@ -14,7 +14,8 @@
 //! ```
 //!
 //! The first frame is overwritten after each sync. The whole file is overwritten when the list of segments changes, and
-//! the second frame is padded with zeros so that the file never shrinks.
+//! the second frame is padded with zeros so that the file never shrinks. It is written in whole pages, because the
+//! system must first read a page that is only partly overwritten, which would delay the append that starts a segment.
 //!
 //! These writes are not synced, so a power loss can leave an older version or none. An outdated file must not make
 //! recovery report deliberately removed data as lost. Segments are therefore *retracted* before they are truncated or
@@ -51,6 +52,7 @@ const VERSION: u16 = 1;
 const FIRST_FRAME_BYTES: usize = framed::HEADER_BYTES + 8;
 /// Enough for four million segments.
 const MAX_FILE_BYTES: u64 = 64 << 20;
+const PAGE_BYTES: usize = 4096;
 const MAX_BOOT_ID_BYTES: usize = 1024;
 /// The encoded size of a segment's base offset and size.
 const SEGMENT_ENTRY_BYTES: usize = 16;
@@ -82,7 +84,7 @@ pub(crate) fn manifest_for_copy(
     synced_offset: Offset,
 ) -> (&'static str, Vec<u8>) {
     let manifest = Manifest { log_start, has_contiguous_tail: true, ..Manifest::new(segments, synced_offset) };
-    (FILE_NAME, manifest.encode(0).concat())
+    (FILE_NAME, manifest.encode(|size| size).concat())
 }
 
 impl Manifest {
@@ -199,8 +201,8 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Returns the two frames, which together have at least `min_size` bytes.
-    fn encode(&self, min_size: usize) -> [Vec<u8>; 2] {
+    /// Returns the two frames, whose total size `pad` may increase.
+    fn encode(&self, pad: impl FnOnce(usize) -> usize) -> [Vec<u8>; 2] {
         let mut bytes = Vec::new();
         put_string(&self.boot_id, &mut bytes);
         bytes.extend(u32::try_from(self.segments.len()).unwrap_or(u32::MAX).to_be_bytes());
@@ -215,10 +217,8 @@ impl Manifest {
         bytes.extend(self.log_start.0.to_be_bytes());
         bytes.extend(self.boot_start.0.to_be_bytes());
         bytes.push(u8::from(self.has_contiguous_tail));
-        let padded_len = min_size.saturating_sub(FIRST_FRAME_BYTES + framed::HEADER_BYTES);
-        if bytes.len() < padded_len {
-            bytes.resize(padded_len, 0);
-        }
+        let overhead = FIRST_FRAME_BYTES + framed::HEADER_BYTES;
+        bytes.resize(pad(overhead + bytes.len()) - overhead, 0);
         [first_frame(self.synced_offset), framed::frame(VERSION, &bytes)]
     }
 }
@@ -389,7 +389,7 @@ impl ManifestWriter {
             file.truncate(0)?;
         }
         let size = usize::try_from(file.len()?).unwrap_or_default();
-        let [first, second] = manifest.encode(size);
+        let [first, second] = manifest.encode(|needed| needed.max(size).next_multiple_of(PAGE_BYTES));
         file.write(0, &[IoSlice::new(&first), IoSlice::new(&second)])?;
         Ok(file)
     }
