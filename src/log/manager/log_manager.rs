@@ -330,7 +330,7 @@ impl LogManager {
         let partitions: Vec<_> = topic.local_partitions().collect();
         // Errors do not matter, because the files are about to be deleted.
         self.scheduler.parallel_map(&partitions, |partition| partition.close_with_reason(CloseReason::TopicDeleted));
-        if self.scheduler.has_background_threads() && self.env.check_open().is_ok() {
+        if self.env.check_open().is_ok() {
             self.start_removal(&topic);
         }
     }
@@ -339,6 +339,10 @@ impl LogManager {
         let needs_thread =
             self.removals.add(topic.id, topic.local_partitions().map(|partition| partition.name().clone()));
         if !needs_thread {
+            return;
+        }
+        if !self.scheduler.has_background_threads() {
+            self.run_removals();
             return;
         }
         let manager = Arc::clone(self);
