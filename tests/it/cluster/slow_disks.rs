@@ -95,6 +95,22 @@ fn slow_node_keeps_the_partitions_that_need_it() {
     assert_isr(&cluster, &[1, 3]);
 }
 
+#[cfg(feature = "wire")]
+#[test]
+fn slow_node_refuses_kafka_clients_only_while_it_is_blocked() {
+    let advertise = |id, builder: taffrail::LogBuilder| builder.advertised_address(format!("node-{id}"), 9092);
+    let cluster = start(TestCluster::builder(3).customize(advertise));
+    let servers = [1, 2, 3].map(|id| taffrail::wire::Server::builder(&cluster.log(id)).build().unwrap());
+    let accepting = || servers.each_ref().map(|server| server.accept("192.0.2.1").is_ok());
+    let read = BlockedRead::start(cluster.log(1).raw_partition("t", 0).unwrap(), Offset::ZERO).unwrap();
+    cluster.run_for(12 * SECOND);
+    assert_eq!(accepting(), [false, true, true]);
+    assert!((0..3).all(|index| cluster.leader("t", index) != 1));
+    read.finish();
+    cluster.run_for(SECOND);
+    assert_eq!(accepting(), [true; 3]);
+}
+
 #[test]
 fn only_one_slow_node_is_left_out() {
     let cluster = start(TestCluster::builder(3));
