@@ -167,7 +167,11 @@ impl Repairer {
                         next_patch = Some(found);
                     }
                     Search::Discard(end) => repair.skip_to(end),
-                    Search::NotFound => return Ok(Some(wanted)),
+                    Search::NotFound => {
+                        // This removes the unfinished copy.
+                        self.executor.run_blocking(move || drop(repair)).await;
+                        return Ok(Some(wanted));
+                    }
                 },
                 RepairStep::Complete => break,
             }
