@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 mod addresses;
+mod certificates;
 mod cli;
 mod cloud;
 mod cluster_metrics;

@@ -9,6 +9,7 @@ mod export;
 mod monitoring;
 mod produce;
 mod runbook;
+mod security;
 mod serve;
 mod store_urls;
 mod tiering;

@@ -50,17 +50,17 @@ impl Http {
 }
 
 /// Starts a server whose stderr goes to a file, without waiting for it.
-fn spawn(workspace: &Workspace, options: &str) -> Running {
+pub(super) fn spawn(workspace: &Workspace, options: &str) -> Running {
     let mut command = workspace.command(&format!("serve data --listen 127.0.0.1:0 --max-connections 100 {options}"));
     Running(command.stderr(File::create(workspace.path("events")).unwrap()).spawn().unwrap())
 }
 
-fn client_address(server: &mut Running) -> String {
+pub(super) fn client_address(server: &mut Running) -> String {
     server.lines().next().unwrap().strip_prefix("listening on ").unwrap().to_owned()
 }
 
 /// Waits for an event that contains `text`, and returns all events.
-fn wait_for_event(workspace: &Workspace, text: &str) -> String {
+pub(super) fn wait_for_event(workspace: &Workspace, text: &str) -> String {
     let mut events = String::new();
     wait_until(text, || {
         events = fs::read_to_string(workspace.path("events")).unwrap();

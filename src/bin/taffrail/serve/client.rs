@@ -46,12 +46,13 @@ pub(super) fn serve(client: Client, mut connection: Connection, tls: Option<&Tls
     let poll_waker = PollWaker(mio::Waker::new(poll.registry(), WAKER)?);
     let waker = Waker::from(Arc::new(poll_waker));
     let context = &mut Context::from_waker(&waker);
-    let mut stream: Box<dyn Stream> = match tls {
+    let (mut stream, mut certificate): (Box<dyn Stream>, _) = match tls {
         Some(tls) => {
             let wait = |timeout| wait_for_socket(&socket, &mut poll, &mut events, timeout).map(|_| ());
-            Box::new(tls.accept(socket.clone(), &mut connection, context, wait)?)
+            let (stream, certificate) = tls.accept(socket.clone(), &mut connection, context, wait)?;
+            (Box::new(stream), certificate)
         }
-        None => Box::new(socket.clone()),
+        None => (Box::new(socket.clone()), None),
     };
     let mut unsent: Option<Output> = None;
     // Whether a read may return bytes. It is set again by each event of the socket.
@@ -59,6 +60,9 @@ pub(super) fn serve(client: Client, mut connection: Connection, tls: Option<&Tls
     // Whether the client has closed its sending side.
     let mut is_half_closed = false;
     loop {
+        if let Some(certificate) = &mut certificate {
+            certificate.check()?;
+        }
         // Read everything that has arrived before asking for responses, so that produce requests share an fsync.
         while let Poll::Ready(buffer) = connection.poll_input(context)?
             && is_readable

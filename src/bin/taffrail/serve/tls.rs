@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use parking_lot::RwLock;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::WebPkiClientVerifier;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{CertificateError, InvalidMessage, RootCertStore, ServerConfig, ServerConnection, StreamOwned};
 use taffrail::wire::{Connection, Disconnect};
 use x509_cert::Certificate;
@@ -20,7 +21,15 @@ use crate::Result;
 /// Limits how long a client without a valid certificate can occupy a connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(super) struct Tls(Arc<ServerConfig>);
+/// The server's current certificate and trusted authorities. Clones share them.
+#[derive(Clone)]
+pub(super) struct Tls(Arc<RwLock<Settings>>);
+
+#[derive(Clone)]
+struct Settings {
+    config: Arc<ServerConfig>,
+    verifier: Arc<dyn ClientCertVerifier>,
+}
 
 impl Tls {
     /// Parses the contents of PEM files. With `client_authorities`, clients need a certificate from one of them.
@@ -38,9 +47,33 @@ impl Tls {
             None => WebPkiClientVerifier::no_client_auth(),
         };
         let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-        let config = builder.with_client_cert_verifier(verifier).with_single_cert(chain, key);
-        let config = config.map_err(|error| format!("cannot use --tls-cert with --tls-key: {error}"))?;
-        Ok(Self(config.into()))
+        let config = builder.with_client_cert_verifier(Arc::clone(&verifier)).with_single_cert(chain, key);
+        let mut config = config.map_err(|error| format!("cannot use --tls-cert with --tls-key: {error}"))?;
+        // Disable session resumption, because it skips the verification of the client's certificate.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        let settings = Settings { config: Arc::new(config), verifier };
+        Ok(Self(Arc::new(RwLock::new(settings))))
+    }
+
+    /// Starts the session of a new client.
+    pub(super) fn session(&self) -> Result<ServerConnection> {
+        let config = Arc::clone(&self.0.read().config);
+        Ok(ServerConnection::new(config)?)
+    }
+
+    /// Returns the certificate of a client that has completed its handshake, if it has sent one.
+    pub(super) fn client_certificate(&self, session: &ServerConnection) -> Result<Option<ClientCertificate>> {
+        let Some([own, intermediates @ ..]) = session.peer_certificates() else { return Ok(None) };
+        let mut certificate = ClientCertificate {
+            tls: self.clone(),
+            subject: parse(own)?.tbs_certificate().subject().to_string(),
+            own: own.clone(),
+            intermediates: intermediates.to_vec(),
+            verification: None,
+        };
+        certificate.check()?;
+        Ok(Some(certificate))
     }
 
     /// Completes the handshake on a non-blocking socket, and makes the subject of the client's certificate the principal
@@ -51,9 +84,9 @@ impl Tls {
         connection: &mut Connection,
         context: &mut Context<'_>,
         mut wait: impl FnMut(Duration) -> io::Result<()>,
-    ) -> Result<StreamOwned<ServerConnection, S>> {
+    ) -> Result<(StreamOwned<ServerConnection, S>, Option<ClientCertificate>)> {
         let started_at = Instant::now();
-        let mut session = ServerConnection::new(Arc::clone(&self.0))?;
+        let mut session = self.session()?;
         while session.is_handshaking() {
             // Stop if the log is closed, or at the idle timeout.
             if let Poll::Ready(Err(reason)) = connection.poll_input(context) {
@@ -69,13 +102,66 @@ impl Tls {
                 wait(remaining.min(connection.timeout()))?;
             }
         }
-        if let Some([certificate, ..]) = session.peer_certificates() {
-            let certificate = Certificate::from_der(certificate)
-                .map_err(|error| format!("cannot read the client's certificate: {error}"))?;
-            connection.set_principal(certificate.tbs_certificate().subject().to_string());
+        let certificate = self.client_certificate(&session)?;
+        if let Some(certificate) = &certificate {
+            connection.set_principal(certificate.subject());
         }
-        Ok(StreamOwned::new(session, socket))
+        Ok((StreamOwned::new(session, socket), certificate))
     }
+}
+
+/// The certificate of a connected client, which must stay valid for as long as the connection is used.
+pub(super) struct ClientCertificate {
+    tls: Tls,
+    subject: String,
+    own: CertificateDer<'static>,
+    intermediates: Vec<CertificateDer<'static>>,
+    verification: Option<Verification>,
+}
+
+/// A successful verification. It holds until the verifier is replaced, or a certificate of the chain expires.
+struct Verification {
+    verifier: Arc<dyn ClientCertVerifier>,
+    valid_until: UnixTime,
+}
+
+impl ClientCertificate {
+    pub(super) fn subject(&self) -> &str {
+        &self.subject
+    }
+
+    /// Fails if a new handshake would reject the certificate. This is cheap enough to call for each request.
+    pub(super) fn check(&mut self) -> Result<()> {
+        let now = UnixTime::now();
+        let verifier = Arc::clone(&self.tls.0.read().verifier);
+        if let Some(previous) = &self.verification
+            && Arc::ptr_eq(&previous.verifier, &verifier)
+            && now <= previous.valid_until
+        {
+            return Ok(());
+        }
+        let verified = verifier.verify_client_cert(&self.own, &self.intermediates, now);
+        verified.map_err(|error| explain(io::Error::other(error)))?;
+        let mut valid_until = expiry(&self.own)?;
+        for intermediate in &self.intermediates {
+            let expires_at = expiry(intermediate)?;
+            // The verification cannot have relied on one that has already expired.
+            if expires_at >= now {
+                valid_until = valid_until.min(expires_at);
+            }
+        }
+        self.verification = Some(Verification { verifier, valid_until });
+        Ok(())
+    }
+}
+
+fn parse(certificate: &CertificateDer<'_>) -> Result<Certificate> {
+    Ok(Certificate::from_der(certificate).map_err(|error| format!("cannot read the client's certificate: {error}"))?)
+}
+
+fn expiry(certificate: &CertificateDer<'_>) -> Result<UnixTime> {
+    let not_after = parse(certificate)?.tbs_certificate().validity().not_after;
+    Ok(UnixTime::since_unix_epoch(not_after.to_unix_duration()))
 }
 
 fn client_verifier(authorities: &[u8], provider: Arc<CryptoProvider>) -> Result<Arc<dyn ClientCertVerifier>> {
