@@ -18,7 +18,9 @@ LIST_TOPICS = ["org.apache.kafka.tools.TopicCommand", "--list"]
 
 def secure_cluster(directory, nodes=1):
     taffrail("users", "set", directory / "users", USER, input="secret\n")
-    return Taffrail(directory, nodes, arguments=[*SERVER_TLS, "--users", directory / "users", "--admin", USER])
+    # There are no certificates for all of the node ids, so the nodes do not authenticate each other.
+    arguments = [*SERVER_TLS, "--users", directory / "users", "--admin", USER, "--insecure"]
+    return Taffrail(directory, nodes, arguments=arguments)
 
 
 def login(mechanism, user=USER, password="secret"):

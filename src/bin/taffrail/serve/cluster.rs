@@ -13,6 +13,7 @@ use taffrail::error::ClusterError;
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, LogBuilder};
 
+use super::security::SecurityArguments;
 use crate::Result;
 use crate::directory;
 use crate::interrupt::{CHECK_INTERVAL, Interrupt};
@@ -73,7 +74,7 @@ impl ClusterArguments {
         dir: &Path,
         mut builder: LogBuilder,
         durability: Durability,
-        is_insecure: bool,
+        security: &SecurityArguments,
         interrupt: &Interrupt,
     ) -> Result<Log> {
         let is_new = directory::is_unused(dir);
@@ -91,7 +92,7 @@ impl ClusterArguments {
             .leader_balance_interval(self.leader_balance_interval.0)
             .internal_topic_durability(durability);
         self.check_peers()?;
-        let transport = Arc::new(self.listen(id, is_insecure)?);
+        let transport = Arc::new(self.listen(id, security)?);
         if creates_cluster {
             Log::format(dir, id, &config)?;
         }
@@ -131,7 +132,7 @@ impl ClusterArguments {
         Ok(())
     }
 
-    fn listen(&self, id: NodeId, is_insecure: bool) -> Result<TcpTransport> {
+    fn listen(&self, id: NodeId, security: &SecurityArguments) -> Result<TcpTransport> {
         let Some((_, address)) = self.peers.iter().find(|(peer, _)| *peer == id) else {
             return Err(format!("--peers lacks node {id}").into());
         };
@@ -149,8 +150,12 @@ impl ClusterArguments {
         }
         if let Some(dir) = &self.peer_tls {
             builder = with_tls(builder, dir, id)?;
-        } else if is_insecure {
+        } else if security.insecure {
             builder = builder.allow_plaintext(true);
+        } else if security.authenticates_clients() {
+            return Err(
+                "any process could avoid authentication by joining as a node; add --peer-tls, or --insecure".into()
+            );
         } else {
             self.check_loopback()?;
         }

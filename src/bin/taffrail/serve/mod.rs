@@ -199,7 +199,7 @@ fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         .scrub_interval(arguments.scrub_interval.0)
         .scrub_bytes_per_second(arguments.scrub_rate.0)
         .advertised_address(host, port);
-    let log = cluster.open(dir, builder, arguments.durability, security.insecure, &interrupt)?;
+    let log = cluster.open(dir, builder, arguments.durability, security, &interrupt)?;
     let mut server = Server::builder(&log)
         .auto_create_topics(arguments.auto_create_topics)
         .topic_defaults(defaults)

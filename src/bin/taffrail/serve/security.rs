@@ -30,16 +30,19 @@ pub(super) struct SecurityArguments {
     /// [default: everyone]
     #[arg(long = "admin", value_name = "NAME", requires = "authentication")]
     admins: Vec<String>,
-    /// Allow addresses other than loopback without TLS and authentication
+    /// Allow addresses other than loopback without TLS and authentication, and authentication without --peer-tls
     #[arg(long)]
     pub(super) insecure: bool,
 }
 
 impl SecurityArguments {
+    pub(super) const fn authenticates_clients(&self) -> bool {
+        self.users.is_some() || self.tls_client_ca.is_some()
+    }
+
     /// Fails if other machines could use the log without authenticating, or read the traffic.
     pub(super) fn check_exposure(&self, addresses: &[SocketAddr]) -> Result<()> {
-        let is_authenticated = self.users.is_some() || self.tls_client_ca.is_some();
-        let is_protected = is_authenticated && self.tls_cert.is_some();
+        let is_protected = self.authenticates_clients() && self.tls_cert.is_some();
         if self.insecure || is_protected {
             return Ok(());
         }

@@ -59,3 +59,29 @@ fn is_served(stream: &mut (impl Read + Write)) -> bool {
     let started = sent.and_then(|()| stream.read_exact(&mut size));
     started.and_then(|()| stream.read_exact(&mut vec![0; u32::from_be_bytes(size) as usize])).is_ok()
 }
+
+/// Logs in with the password `secret`.
+fn log_in(address: &str, user: &str) -> Option<TcpStream> {
+    let mut socket = connect(address);
+    call(&mut socket, &Request::new(17, 1).string("PLAIN"));
+    let code = call(&mut socket, &Request::new(36, 0).bytes(format!("\0{user}\0secret").as_bytes())).i16();
+    (code == 0).then_some(socket)
+}
+
+#[test]
+fn node_that_authenticates_clients_must_authenticate_peers() {
+    let workspace = workspace();
+    fs::remove_dir_all(workspace.path("data")).unwrap();
+    workspace.set_password("ann", "secret");
+    let node = "--node-id 0 --peers 0=127.0.0.1:0";
+    for options in ["--users users", MUTUAL_TLS] {
+        workspace.fails(&format!("serve data --listen 127.0.0.1:0 {node} {options}"), "add --peer-tls, or --insecure");
+    }
+    assert!(!workspace.path("data").exists());
+    for option in ["--peer-tls .", "--insecure"] {
+        let (server, address) = start(&workspace, &format!("{node} --format --users users {option}"));
+        assert!(log_in(&address, "ann").is_some());
+        drop(server);
+        fs::remove_dir_all(workspace.path("data")).unwrap();
+    }
+}
