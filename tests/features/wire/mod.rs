@@ -8,6 +8,7 @@ mod fetch_sessions;
 mod fuzzing;
 mod groups;
 mod operator;
+mod permissions;
 mod quotas;
 mod records;
 mod scram;
@@ -187,13 +188,13 @@ fn metadata(client: &mut Client, topic: Option<&str>) -> Metadata {
 }
 
 /// Returns a `CreateTopics` request for one topic with the default replication factor.
-fn create_topic_request(name: &str, partitions: i32, setting: (&str, &str), validate_only: bool) -> Request {
+pub(crate) fn create_topic_request(name: &str, partitions: i32, setting: (&str, &str), validate_only: bool) -> Request {
     let topic = Request::new(19, 2).i32(1).string(name).i32(partitions).i16(-1).i32(0);
     topic.i32(1).string(setting.0).string(setting.1).i32(30_000).i8(validate_only.into())
 }
 
 /// Returns the error code from a response that has a throttle time, and one name with its error code.
-fn topic_error(mut response: Response) -> i16 {
+pub(crate) fn topic_error(mut response: Response) -> i16 {
     response.skip(8).string();
     response.i16()
 }

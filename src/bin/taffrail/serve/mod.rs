@@ -5,6 +5,7 @@
 
 mod client;
 mod cluster;
+mod grants;
 mod logging;
 mod monitoring;
 pub(crate) mod recover;
@@ -181,6 +182,7 @@ fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let groups = arguments.group_config()?;
     let tls = security.tls()?;
     let users = security.users()?;
+    let permissions = security.permissions()?;
     let cannot_listen = |error| format!("cannot listen on {listen}: {error}");
     let addresses: Vec<_> = listen.to_socket_addrs().map_err(cannot_listen)?.collect();
     security.check_exposure(&addresses)?;
@@ -209,8 +211,8 @@ fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         security.warn_about_unknown_admins(&users);
         server = server.users(users);
     }
-    if let Some(admins) = security.admins() {
-        server = server.authorizer(admins);
+    if let Some(permissions) = permissions {
+        server = server.authorizer(permissions);
     }
     let server = server.build()?;
     if max_connections < arguments.max_connections.get() {

@@ -4,9 +4,12 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use taffrail::wire::{Access, Authorizer, Operation, Resource, Users};
+use parking_lot::RwLock;
+use taffrail::wire::Users;
 
+use super::grants::{Grants, Permissions};
 use super::tls::Tls;
 use super::users;
 use crate::Result;
@@ -27,9 +30,12 @@ pub(super) struct SecurityArguments {
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_client_ca: Option<PathBuf>,
     /// Let only this user change the cluster; without --users, a certificate's subject such as CN=ann; can be repeated
-    /// [default: everyone]
+    /// [default: everyone, or nobody with --grants]
     #[arg(long = "admin", value_name = "NAME", requires = "authentication")]
     admins: Vec<String>,
+    /// Deny other users everything that this file does not grant, with lines such as: read,write topic orders-* ann
+    #[arg(long, value_name = "FILE", requires = "authentication")]
+    grants: Option<PathBuf>,
     /// Allow addresses other than loopback without TLS and authentication, and authentication without --peer-tls
     #[arg(long)]
     pub(super) insecure: bool,
@@ -68,8 +74,14 @@ impl SecurityArguments {
         }
     }
 
-    pub(super) fn admins(&self) -> Option<Admins> {
-        if self.admins.is_empty() { None } else { Some(Admins(self.admins.clone())) }
+    /// Returns `None` if everyone may do everything.
+    pub(super) fn permissions(&self) -> Result<Option<Permissions>> {
+        let grants = match &self.grants {
+            Some(path) => Some(Arc::new(RwLock::new(Grants::load(path)?))),
+            None if self.admins.is_empty() => return Ok(None),
+            None => None,
+        };
+        Ok(Some(Permissions { admins: self.admins.clone(), grants }))
     }
 
     pub(super) fn tls(&self) -> Result<Option<Tls>> {
@@ -84,20 +96,6 @@ impl SecurityArguments {
 
 pub(super) fn read(path: &Path) -> Result<Vec<u8>> {
     Ok(fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?)
-}
-
-/// The principals who may change the cluster. Everyone may describe it, and has full access to topics and groups.
-pub(super) struct Admins(Vec<String>);
-
-impl Authorizer for Admins {
-    fn authorize(&self, access: &Access<'_>) -> bool {
-        use Operation::{Create, Describe, DescribeConfigs, IdempotentWrite};
-        match (access.resource, access.operation) {
-            (Resource::Topic(_) | Resource::Group(_) | Resource::TransactionalId(_), _)
-            | (Resource::Cluster, Create | Describe | DescribeConfigs | IdempotentWrite) => true,
-            _ => self.0.iter().any(|admin| admin == access.principal),
-        }
-    }
 }
 
 /// A socket, with or without TLS.

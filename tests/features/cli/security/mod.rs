@@ -1,6 +1,7 @@
 //! Tests of who may use `taffrail serve`, and for what.
 
 mod expiry;
+mod grants;
 
 use std::fs;
 use std::io::{Read, Write};
