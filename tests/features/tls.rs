@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -11,14 +12,11 @@ use taffrail::cluster::transport::{TcpTransport, TcpTransportBuilder, TlsConfig}
 use taffrail::testkit::transport_suite;
 use taffrail::types::NodeId;
 
+use crate::certificates::{both_authorities, connect_and_let_expire, file, reissue, second_authority};
 use crate::tcp::{
     ANY_PORT, SHORT_TIMEOUT, TIMEOUT, assert_connected, builder, check_idle_connections, dial, expect_outgoing_error,
     expect_rejection, handshake, start, wait_until,
 };
-
-fn file(name: &str) -> Vec<u8> {
-    std::fs::read(format!("{}/tests/data/tls/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap()
-}
 
 fn config(name: &str) -> TlsConfig {
     TlsConfig::from_pem(file("ca.pem"), file(&format!("{name}.pem")), file(&format!("{name}.key"))).unwrap()
@@ -80,6 +78,33 @@ fn untrusted_certificate_is_rejected() {
 #[test]
 fn expired_certificate_is_rejected() {
     check_rejected(&builder(2).tls(config("node-2-expired")), "certificate has expired", "CertificateExpired");
+}
+
+#[test]
+fn connection_ends_when_its_certificate_expires() {
+    let [first, _second] = connect_and_let_expire("node-1", |short_lived| {
+        let [first, second] = start(|id| {
+            let chain = if id == 1 { short_lived.to_vec() } else { file("node-0.pem") };
+            builder(id).tls(TlsConfig::from_pem(both_authorities(), chain, file(&format!("node-{id}.key"))).unwrap())
+        });
+        second.send(NodeId(0), vec![1].into());
+        first.recv(TIMEOUT)?;
+        Some([first, second])
+    });
+    expect_outgoing_error(&first, 1, "certificate has expired");
+    expect_rejection(&first, "certificate has expired");
+}
+
+#[test]
+fn connection_ends_when_its_authority_is_removed() {
+    let [first, second] = start(secure);
+    first.set_tls(config("node-1")).unwrap_err();
+    assert_connected(&first, &second);
+    let chain = reissue("node-0", SystemTime::now() + Duration::from_secs(3600));
+    let trusting = |authorities| TlsConfig::from_pem(authorities, &chain, file("node-0.key")).unwrap();
+    first.set_tls(trusting(file("ca.pem"))).unwrap_err();
+    first.set_tls(trusting(second_authority())).unwrap();
+    expect_outgoing_error(&first, 1, "not from a trusted CA");
 }
 
 #[test]

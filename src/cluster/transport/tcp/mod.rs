@@ -95,6 +95,21 @@ impl TcpTransport {
         self.peers.set(node, &address.to_string())
     }
 
+    /// Replaces the certificates and the private key. Open connections continue, unless the new configuration does not
+    /// trust their peers.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::InvalidInput`] if the transport was built without TLS, or if the new certificate does not
+    /// name this node, has expired, or is not from one of the new CAs. The previous configuration then stays in use.
+    #[cfg(feature = "tls")]
+    pub fn set_tls(&self, config: TlsConfig) -> io::Result<()> {
+        let Settings { node, tls: Some(tls), .. } = &*self.peers.settings else {
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the transport was built without TLS"));
+        };
+        tls.replace(config, *node)
+    }
+
     /// Closes the connections to and from a node. Rejects new ones until [`Self::set_peer`] adds the node again, even
     /// if it is [allowed](TcpTransportBuilder::allow_nodes).
     pub fn remove_peer(&self, node: NodeId) {
@@ -210,7 +225,7 @@ impl TcpTransportBuilder {
     /// Encrypts all connections and authenticates both ends (Kafka: `ssl.client.auth=required`). Default: plaintext.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, config: TlsConfig) -> Self {
-        self.settings.tls = Some(config);
+        self.settings.tls = Some(tls::SharedTls::new(config));
         self
     }
 
@@ -277,7 +292,13 @@ impl TcpTransportBuilder {
         self.settings.validate()?;
         self.settings.check_security(listener.local_addr()?)?;
         let incarnation = Random::from_system().below(u64::MAX);
-        let settings = Arc::new(Settings { incarnation, ..self.settings });
+        let settings = Arc::new(Settings {
+            incarnation,
+            // The transports from clones of one builder must not replace each other's certificates.
+            #[cfg(feature = "tls")]
+            tls: self.settings.tls.map(|shared| tls::SharedTls::new(shared.current())),
+            ..self.settings
+        });
         let peers = Arc::new(Peers::new(Arc::clone(&settings)));
         for (node, address) in &self.peers {
             peers.set(*node, address)?;

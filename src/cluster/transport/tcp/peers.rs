@@ -28,7 +28,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 const MAX_PEERS: usize = 256;
 
 pub(super) struct Peers {
-    settings: Arc<Settings>,
+    pub(super) settings: Arc<Settings>,
     state: RwLock<State>,
     duplicates: Arc<DuplicateDetector>,
 }

@@ -19,7 +19,7 @@ pub(super) struct Settings {
     pub(super) advertised_address: Option<String>,
     pub(super) allowed_nodes: Vec<RangeInclusive<NodeId>>,
     #[cfg(feature = "tls")]
-    pub(super) tls: Option<super::tls::TlsConfig>,
+    pub(super) tls: Option<super::tls::SharedTls>,
     pub(super) allow_plaintext: bool,
     pub(super) connection_timeout: Duration,
     pub(super) initial_backoff: Duration,

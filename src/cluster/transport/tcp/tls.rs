@@ -6,13 +6,15 @@ use std::sync::Arc;
 
 use rustls::client::{Resumption, verify_server_name};
 use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, ClientConnection, InvalidMessage, RootCertStore, ServerConfig, ServerConnection};
 
 use super::socket::Socket;
 use crate::types::NodeId;
+use crate::util::sync::Mutex;
 
 /// The most encrypted bytes that one system call reads or writes.
 const SOCKET_BUFFER_BYTES: usize = 128 << 10;
@@ -41,6 +43,7 @@ const SOCKET_BUFFER_BYTES: usize = 128 << 10;
 pub struct TlsConfig {
     client: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
+    verifier: Arc<dyn ClientCertVerifier>,
     chain: Vec<CertificateDer<'static>>,
 }
 
@@ -79,7 +82,7 @@ impl TlsConfig {
         let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&TLS13])
             .map_err(invalid(unusable))?
-            .with_client_cert_verifier(verifier)
+            .with_client_cert_verifier(Arc::clone(&verifier))
             .with_single_cert(chain.clone(), key.clone_key())
             .map_err(invalid(unusable))?;
         let mut client = ClientConfig::builder_with_provider(provider)
@@ -91,25 +94,14 @@ impl TlsConfig {
         // Disable session resumption, because a resumed session would not notice that a certificate has expired.
         server.send_tls13_tickets = 0;
         client.resumption = Resumption::disabled();
-        Ok(Self { client: Arc::new(client), server: Arc::new(server), chain })
+        Ok(Self { client: Arc::new(client), server: Arc::new(server), verifier, chain })
     }
 
-    pub(super) fn check_own_certificate(&self, node: NodeId) -> io::Result<()> {
-        check_name(&self.chain, node)
-    }
-
-    /// Starts a session as the client of `destination`, or as the server if that is `None`.
-    pub(super) fn wrap(&self, socket: Arc<Socket>, destination: Option<NodeId>) -> io::Result<TlsStream> {
-        let mut session = if let Some(node) = destination {
-            let client = ClientConnection::new(Arc::clone(&self.client), name_of(node)?);
-            rustls::Connection::Client(client.map_err(io::Error::other)?)
-        } else {
-            let server = ServerConnection::new(Arc::clone(&self.server));
-            rustls::Connection::Server(server.map_err(io::Error::other)?)
-        };
-        session.set_buffer_limit(Some(SOCKET_BUFFER_BYTES));
-        let input = BufReader::with_capacity(SOCKET_BUFFER_BYTES, SharedSocket(Arc::clone(&socket)));
-        Ok(TlsStream { session, socket, input })
+    /// Checks that a node's certificate chain is trusted and valid now.
+    fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
+        let (own, intermediates) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
+        self.verifier.verify_client_cert(own, intermediates, UnixTime::now())?;
+        Ok(())
     }
 }
 
@@ -119,11 +111,52 @@ impl fmt::Debug for TlsConfig {
     }
 }
 
+/// The current [`TlsConfig`] of a transport, which its connections share.
+#[derive(Clone, Debug)]
+pub(super) struct SharedTls(Arc<Mutex<TlsConfig>>);
+
+impl SharedTls {
+    pub(super) fn new(config: TlsConfig) -> Self {
+        Self(Arc::new(Mutex::new(config)))
+    }
+
+    pub(super) fn current(&self) -> TlsConfig {
+        self.0.lock().clone()
+    }
+
+    /// Fails if the peers would reject `node` with the new certificate.
+    pub(super) fn replace(&self, config: TlsConfig, node: NodeId) -> io::Result<()> {
+        check_name(&config.chain, node)?;
+        config.verify(&config.chain).map_err(invalid("other nodes would reject the certificate"))?;
+        *self.0.lock() = config;
+        Ok(())
+    }
+
+    pub(super) fn check_own_certificate(&self, node: NodeId) -> io::Result<()> {
+        check_name(&self.current().chain, node)
+    }
+
+    /// Starts a session as the client of `destination`, or as the server if that is `None`.
+    pub(super) fn wrap(&self, socket: Arc<Socket>, destination: Option<NodeId>) -> io::Result<TlsStream> {
+        let mut session = if let Some(node) = destination {
+            let client = ClientConnection::new(self.current().client, name_of(node)?);
+            rustls::Connection::Client(client.map_err(io::Error::other)?)
+        } else {
+            let server = ServerConnection::new(self.current().server);
+            rustls::Connection::Server(server.map_err(io::Error::other)?)
+        };
+        session.set_buffer_limit(Some(SOCKET_BUFFER_BYTES));
+        let input = BufReader::with_capacity(SOCKET_BUFFER_BYTES, SharedSocket(Arc::clone(&socket)));
+        Ok(TlsStream { config: self.clone(), session, socket, input })
+    }
+}
+
 /// A TLS session on a socket. Reading also advances the TLS handshake.
 ///
 /// Unlike `rustls::Stream`, a read succeeds even while writes are blocked. Each call to `read` also reads from the
 /// socket at most once, which lets the caller enforce a deadline against a peer that sends one byte at a time.
 pub(super) struct TlsStream {
+    config: SharedTls,
     session: rustls::Connection,
     socket: Arc<Socket>,
     /// Buffers the socket, because `session` reads only 4 KiB at a time, and each read would otherwise be a system
@@ -144,6 +177,12 @@ impl TlsStream {
     /// any data.
     pub(super) fn check_peer_certificate(&self, node: NodeId) -> io::Result<()> {
         check_name(self.session.peer_certificates().unwrap_or_default(), node)
+    }
+
+    /// Fails if the peer's certificate has expired since the handshake, or if its CA is no longer trusted.
+    pub(super) fn verify_peer_again(&self) -> io::Result<()> {
+        let chain = self.session.peer_certificates().unwrap_or_default();
+        self.config.current().verify(chain).map_err(|error| explain(&error))
     }
 }
 
