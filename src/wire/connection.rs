@@ -364,7 +364,7 @@ impl Connection {
         let client_id = read_client_id(&mut frame, is_flexible)?;
         let state = match &api.handler {
             Some(handler) => {
-                if self.sasl != SaslState::Complete {
+                if self.sasl != SaslState::Complete || self.session.accounts().is_removed(&self.session.principal) {
                     return Err(Disconnect::Unauthenticated);
                 }
                 let context =

@@ -17,6 +17,7 @@ use crate::config::TopicConfig;
 use crate::error::{Error, Result};
 use crate::log::handle::Log;
 use crate::log::node::Node;
+use crate::util::sync::RwLock;
 
 /// Serves a [`Log`] to Kafka clients, like a broker without its sockets. Clones share their limits.
 ///
@@ -42,7 +43,7 @@ impl Server {
             auto_create_topics: false,
             topic_defaults: TopicConfig::new(),
             authenticator: None,
-            users: None,
+            users: RwLock::new(None),
             authorizer: None,
             max_request_bytes: 100 << 20,
             max_buffered_bytes: 256 << 20,
@@ -62,6 +63,14 @@ impl Server {
         let session = self.session(host.into());
         session.check_available()?;
         Connection::new(&self.shared, session)
+    }
+
+    /// Replaces the [`users`](ServerBuilder::users) of this server and its clones.
+    ///
+    /// The connections of a removed user end at their next request, unless the server has an [`Authenticator`]. A new
+    /// password applies only to later logins.
+    pub fn set_users(&self, users: Users) {
+        *self.config.users.write() = Some(Arc::new(users));
     }
 
     /// Returns `true` while other nodes of a cluster take over from this one because its disk does not respond.
@@ -133,7 +142,7 @@ impl ServerBuilder {
     /// This also admits the users that were created with Kafka's `AlterUserScramCredentials` request, which needs
     /// [`Operation::Alter`](super::Operation::Alter) on the cluster. That request cannot change `users`.
     pub fn users(mut self, users: Users) -> Self {
-        self.config.users = Some(users);
+        self.config.users = RwLock::new(Some(Arc::new(users)));
         self
     }
 

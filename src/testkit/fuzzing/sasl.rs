@@ -29,7 +29,8 @@ pub fn sasl(bytes: &[u8]) -> bool {
     let mechanisms = [SaslMechanism::Plain, SaslMechanism::ScramSha256, SaslMechanism::ScramSha512];
     let mechanism = mechanisms[usize::from(mechanism) % mechanisms.len()];
     let mut attacker = Attacker { target: target % 4, position, length, replacement, has_changed: false };
-    let accounts = Accounts { authenticator: None, users: Some(&USERS), image: Arc::new(MetadataImage::default()) };
+    let accounts =
+        Accounts { authenticator: None, users: Some(USERS.clone().into()), image: Arc::new(MetadataImage::default()) };
     let mut server = SaslState::new(&accounts);
     server.handshake(&accounts, &SaslHandshakeRequest { mechanism: mechanism.to_string() }, 1);
 

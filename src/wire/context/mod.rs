@@ -23,7 +23,7 @@ use crate::log::manager::local_topics::Topic;
 use crate::log::node::Node;
 use crate::log::runtime::executor::Executor;
 use crate::types::TopicId;
-use crate::util::sync::Mutex;
+use crate::util::sync::{Mutex, RwLock};
 
 /// The time that a request waits for other nodes. It is below the 30 s after which clients give up by default.
 const CALL_TIMEOUT: Duration = Duration::from_secs(25);
@@ -35,7 +35,7 @@ pub(super) struct ServerConfig {
     pub(super) auto_create_topics: bool,
     pub(super) topic_defaults: TopicConfig,
     pub(super) authenticator: Option<Box<dyn Authenticator>>,
-    pub(super) users: Option<Users>,
+    pub(super) users: RwLock<Option<Arc<Users>>>,
     pub(super) authorizer: Option<Box<dyn Authorizer>>,
     pub(super) max_request_bytes: usize,
     pub(super) max_buffered_bytes: usize,
@@ -62,7 +62,7 @@ impl Session {
     pub(super) fn accounts(&self) -> Accounts<'_> {
         Accounts {
             authenticator: self.config.authenticator.as_deref(),
-            users: self.config.users.as_ref(),
+            users: self.config.users.read().clone(),
             image: self.node.metadata().image(),
         }
     }

@@ -11,7 +11,7 @@ use crate::wire::security::Authenticator;
 /// All of a server's sources of users.
 pub(crate) struct Accounts<'a> {
     pub(crate) authenticator: Option<&'a dyn Authenticator>,
-    pub(crate) users: Option<&'a Users>,
+    pub(crate) users: Option<std::sync::Arc<Users>>,
     /// Has the users that clients have created.
     pub(crate) image: Arc<MetadataImage>,
 }
@@ -40,9 +40,16 @@ impl Accounts<'_> {
     /// Returns the credential for a login, or `None` if SCRAM is disabled. An unknown user gets a mock one, and so fails
     /// at the same step as a wrong password, after the same amount of hashing.
     pub(super) fn credential_or_mock(&self, user: &str, hash: ScramHash) -> Option<Credential> {
-        let mock = self.users?.mock_credential(user, hash);
+        let mock = self.users.as_ref()?.mock_credential(user, hash);
         let real = self.credentials(user).into_iter().find(|credential| credential.hash == hash);
         Some(real.unwrap_or(mock))
+    }
+
+    /// Returns whether a user who has logged in no longer exists. That cannot be known with an authenticator.
+    pub(crate) fn is_removed(&self, user: &str) -> bool {
+        let (Some(users), None) = (&self.users, self.authenticator) else { return false };
+        let is_stored = |hash| self.image.settings().get(setting_name(hash), user).is_some();
+        users.get(user).is_none() && !ScramHash::ALL.into_iter().any(is_stored)
     }
 
     /// Returns a user's credentials. A configured user hides one with the same name in the metadata.
@@ -55,12 +62,12 @@ impl Accounts<'_> {
     }
 
     pub(crate) fn configured_credentials(&self, user: &str) -> Option<&[Credential]> {
-        self.users?.get(user)
+        self.users.as_ref()?.get(user)
     }
 
     /// Returns the names of all users who have credentials.
     pub(crate) fn names(&self) -> SortedSet<&str> {
-        let mut names: SortedSet<_> = self.users.into_iter().flat_map(Users::names).collect();
+        let mut names: SortedSet<_> = self.users.as_deref().into_iter().flat_map(Users::names).collect();
         for hash in ScramHash::ALL {
             names.extend(self.image.settings().entities(setting_name(hash)).map(|(name, _)| name));
         }

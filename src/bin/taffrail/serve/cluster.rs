@@ -13,6 +13,7 @@ use taffrail::error::ClusterError;
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, LogBuilder};
 
+use super::reload::Reloader;
 use super::security::SecurityArguments;
 use crate::Result;
 use crate::directory;
@@ -76,6 +77,7 @@ impl ClusterArguments {
         durability: Durability,
         security: &SecurityArguments,
         interrupt: &Interrupt,
+        reloader: &mut Reloader,
     ) -> Result<Log> {
         let is_new = directory::is_unused(dir);
         let Some(id) = self.node_id.map(NodeId) else {
@@ -92,7 +94,7 @@ impl ClusterArguments {
             .leader_balance_interval(self.leader_balance_interval.0)
             .internal_topic_durability(durability);
         self.check_peers()?;
-        let transport = Arc::new(self.listen(id, security)?);
+        let transport = self.listen(id, security, reloader)?;
         if creates_cluster {
             Log::format(dir, id, &config)?;
         }
@@ -132,7 +134,7 @@ impl ClusterArguments {
         Ok(())
     }
 
-    fn listen(&self, id: NodeId, security: &SecurityArguments) -> Result<TcpTransport> {
+    fn listen(&self, id: NodeId, security: &SecurityArguments, reloader: &mut Reloader) -> Result<Arc<TcpTransport>> {
         let Some((_, address)) = self.peers.iter().find(|(peer, _)| *peer == id) else {
             return Err(format!("--peers lacks node {id}").into());
         };
@@ -149,8 +151,9 @@ impl ClusterArguments {
             builder = builder.allow_nodes(NodeId(0)..=NodeId(u32::MAX));
         }
         if let Some(dir) = &self.peer_tls {
-            builder = with_tls(builder, dir, id)?;
-        } else if security.insecure {
+            return bind_with_tls(builder, address, dir, id, reloader);
+        }
+        if security.insecure {
             builder = builder.allow_plaintext(true);
         } else if security.authenticates_clients() {
             return Err(
@@ -159,7 +162,7 @@ impl ClusterArguments {
         } else {
             self.check_loopback()?;
         }
-        builder.bind(address.as_str()).map_err(|error| format!("cannot listen for peers on {address}: {error}").into())
+        bind(builder, address)
     }
 
     /// Fails if a peer is on another machine. The transport repeats this check for names that do not resolve yet.
@@ -207,19 +210,45 @@ fn wait_for_nodes(log: &Log, node_count: usize, transport: &TcpTransport, interr
     Ok(())
 }
 
+fn bind(builder: TcpTransportBuilder, address: &str) -> Result<Arc<TcpTransport>> {
+    let transport = builder.bind(address).map_err(|error| format!("cannot listen for peers on {address}: {error}"))?;
+    Ok(Arc::new(transport))
+}
+
 #[cfg(feature = "tls")]
-fn with_tls(builder: TcpTransportBuilder, dir: &Path, id: NodeId) -> Result<TcpTransportBuilder> {
+fn bind_with_tls(
+    builder: TcpTransportBuilder,
+    address: &str,
+    dir: &Path,
+    id: NodeId,
+    reloader: &mut Reloader,
+) -> Result<Arc<TcpTransport>> {
+    use taffrail::cluster::transport::TlsConfig;
+
+    use super::reload::Validities;
     use super::security::read;
 
-    let authorities = read(&dir.join("ca.pem"))?;
-    let chain = read(&dir.join(format!("node-{id}.pem")))?;
-    let key = read(&dir.join(format!("node-{id}.key")))?;
-    let config = taffrail::cluster::transport::TlsConfig::from_pem(authorities, chain, key)?;
-    Ok(builder.tls(config))
+    let dir = dir.to_owned();
+    let load = move || -> Result<(TlsConfig, Validities)> {
+        let mut validities = Validities::default();
+        let chain = validities.read(&dir.join(format!("node-{id}.pem")))?;
+        let authorities = validities.read(&dir.join("ca.pem"))?;
+        let key = read(&dir.join(format!("node-{id}.key")))?;
+        Ok((TlsConfig::from_pem(authorities, chain, key)?, validities))
+    };
+    let (config, validities) = load()?;
+    let transport = bind(builder.tls(config), address)?;
+    let running = Arc::clone(&transport);
+    reloader.add_certificates("--peer-tls", validities, move || {
+        let (config, validities) = load()?;
+        running.set_tls(config)?;
+        Ok(validities)
+    });
+    Ok(transport)
 }
 
 #[cfg(not(feature = "tls"))]
-fn with_tls(_: TcpTransportBuilder, _: &Path, _: NodeId) -> Result<TcpTransportBuilder> {
+fn bind_with_tls(_: TcpTransportBuilder, _: &str, _: &Path, _: NodeId, _: &mut Reloader) -> Result<Arc<TcpTransport>> {
     Err("--peer-tls needs a build with the tls feature".into())
 }
 

@@ -9,6 +9,7 @@ mod grants;
 mod logging;
 mod monitoring;
 pub(crate) mod recover;
+mod reload;
 mod security;
 mod socket;
 mod tiering;
@@ -49,7 +50,8 @@ const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Serve a log to Kafka clients
 ///
 /// Creates the log if the directory is empty or does not exist. Prints a line when it is ready, and runs until Ctrl-C
-/// or SIGTERM. The options for new topics apply to the topics that clients create.
+/// or SIGTERM. SIGHUP reloads certificates, users and grants. The options for new topics apply to the topics that
+/// clients create.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     /// The log's directory
@@ -180,9 +182,10 @@ fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let Arguments { dir, listen, security, cluster, tiering, .. } = arguments;
     let defaults = arguments.topic_defaults()?;
     let groups = arguments.group_config()?;
-    let tls = security.tls()?;
+    let mut reloader = reload::Reloader::register()?;
+    let tls = security.tls(&mut reloader)?;
     let users = security.users()?;
-    let permissions = security.permissions()?;
+    let permissions = security.permissions(&mut reloader)?;
     let cannot_listen = |error| format!("cannot listen on {listen}: {error}");
     let addresses: Vec<_> = listen.to_socket_addrs().map_err(cannot_listen)?.collect();
     security.check_exposure(&addresses)?;
@@ -201,7 +204,7 @@ fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         .scrub_interval(arguments.scrub_interval.0)
         .scrub_bytes_per_second(arguments.scrub_rate.0)
         .advertised_address(host, port);
-    let log = cluster.open(dir, builder, arguments.durability, security, &interrupt)?;
+    let log = cluster.open(dir, builder, arguments.durability, security, &interrupt, &mut reloader)?;
     let mut server = Server::builder(&log)
         .auto_create_topics(arguments.auto_create_topics)
         .topic_defaults(defaults)
@@ -215,6 +218,8 @@ fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         server = server.authorizer(permissions);
     }
     let server = server.build()?;
+    security.make_users_reloadable(server.clone(), &mut reloader);
+    reloader.start()?;
     if max_connections < arguments.max_connections.get() {
         let clients = plural(max_connections, "client");
         tracing::warn!("the limit on open files allows only {clients}; see `ulimit -Hn`");

@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use taffrail::wire::Users;
+use taffrail::wire::{Server, Users};
 
 use super::grants::{Grants, Permissions};
+use super::reload::{Reloader, Validities};
 use super::tls::Tls;
 use super::users;
 use crate::Result;
@@ -65,6 +66,14 @@ impl SecurityArguments {
         self.users.as_deref().map(users::load).transpose()
     }
 
+    pub(super) fn make_users_reloadable(&self, server: Server, reloader: &mut Reloader) {
+        let Some(path) = self.users.clone() else { return };
+        reloader.add("--users", move || {
+            server.set_users(users::load(&path)?);
+            Ok(())
+        });
+    }
+
     /// Warns about each admin who is not in `users`. This is not an error, because users can be created later.
     pub(super) fn warn_about_unknown_admins(&self, users: &Users) {
         for admin in &self.admins {
@@ -75,23 +84,51 @@ impl SecurityArguments {
     }
 
     /// Returns `None` if everyone may do everything.
-    pub(super) fn permissions(&self) -> Result<Option<Permissions>> {
+    pub(super) fn permissions(&self, reloader: &mut Reloader) -> Result<Option<Permissions>> {
         let grants = match &self.grants {
-            Some(path) => Some(Arc::new(RwLock::new(Grants::load(path)?))),
+            Some(path) => Some(reloadable_grants(path.clone(), reloader)?),
             None if self.admins.is_empty() => return Ok(None),
             None => None,
         };
         Ok(Some(Permissions { admins: self.admins.clone(), grants }))
     }
 
-    pub(super) fn tls(&self) -> Result<Option<Tls>> {
-        let Some(chain_path) = &self.tls_cert else { return Ok(None) };
-        let Some(key_path) = &self.tls_key else { return Ok(None) };
-        let chain = read(chain_path)?;
-        let key = read(key_path)?;
-        let client_authorities = self.tls_client_ca.as_deref().map(read).transpose()?;
-        Ok(Some(Tls::new(&chain, &key, client_authorities.as_deref())?))
+    pub(super) fn tls(&self, reloader: &mut Reloader) -> Result<Option<Tls>> {
+        let (Some(chain), Some(key)) = (self.tls_cert.clone(), self.tls_key.clone()) else { return Ok(None) };
+        let client_authorities = self.tls_client_ca.clone();
+        let (tls, validities) = load_tls(&chain, &key, client_authorities.as_deref())?;
+        let current = tls.clone();
+        reloader.add_certificates("--tls-cert", validities, move || {
+            let (new, validities) = load_tls(&chain, &key, client_authorities.as_deref())?;
+            validities.check_own()?;
+            current.replace(&new);
+            Ok(validities)
+        });
+        Ok(Some(tls))
     }
+}
+
+fn reloadable_grants(path: PathBuf, reloader: &mut Reloader) -> Result<Arc<RwLock<Grants>>> {
+    let grants = Arc::new(RwLock::new(Grants::load(&path)?));
+    let current = Arc::clone(&grants);
+    reloader.add("--grants", move || {
+        let new = Grants::load(&path)?;
+        *current.write() = new;
+        Ok(())
+    });
+    Ok(grants)
+}
+
+fn load_tls(chain: &Path, key: &Path, client_authorities: Option<&Path>) -> Result<(Tls, Validities)> {
+    let mut validities = Validities::default();
+    let chain = validities.read(chain)?;
+    let key = read(key)?;
+    let client_authorities = match client_authorities {
+        Some(path) => Some(validities.read(path)?),
+        None => None,
+    };
+    let tls = Tls::new(&chain, &key, client_authorities.as_deref())?;
+    Ok((tls, validities))
 }
 
 pub(super) fn read(path: &Path) -> Result<Vec<u8>> {

@@ -56,6 +56,12 @@ impl Tls {
         Ok(Self(Arc::new(RwLock::new(settings))))
     }
 
+    /// Makes this and its clones use the certificates of `new`.
+    pub(super) fn replace(&self, new: &Self) {
+        let settings = new.0.read().clone();
+        *self.0.write() = settings;
+    }
+
     /// Starts the session of a new client.
     pub(super) fn session(&self) -> Result<ServerConnection> {
         let config = Arc::clone(&self.0.read().config);

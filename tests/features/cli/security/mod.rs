@@ -2,6 +2,8 @@
 
 mod expiry;
 mod grants;
+#[cfg(unix)]
+mod reload;
 
 use std::fs;
 use std::io::{Read, Write};

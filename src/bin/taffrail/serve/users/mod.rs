@@ -19,7 +19,7 @@ use crate::output::{Output, plural};
 /// Edit the file of users for serve --users
 ///
 /// The file has salted hashes instead of passwords. Give every node a copy of the same file. A node reads it when it
-/// starts.
+/// starts, and on SIGHUP.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     #[command(subcommand)]
@@ -129,7 +129,7 @@ fn convert(path: &Path, out: Output) -> Result<()> {
 fn save(replacement: Replacement, users: &Users, out: Output) -> Result<()> {
     replacement.finish(&users.encode())?;
     let count = users.names().count();
-    out.text(format_args!("saved {}; a running server needs a restart", plural(count, "user")))?;
+    out.text(format_args!("saved {}; a running server needs SIGHUP or a restart", plural(count, "user")))?;
     out.json(&json!({"users": count}))?;
     Ok(())
 }
