@@ -80,9 +80,16 @@ fn expired_certificate_is_rejected() {
     check_rejected(&builder(2).tls(config("node-2-expired")), "certificate has expired", "CertificateExpired");
 }
 
+fn send_until_disconnected(node: &TcpTransport, peer: u32) {
+    wait_until(node, |status| {
+        node.send(NodeId(peer), vec![1].into());
+        status.peers[&NodeId(peer)].outgoing_error.is_some()
+    });
+}
+
 #[test]
 fn connection_ends_when_its_certificate_expires() {
-    let [first, _second] = connect_and_let_expire("node-1", |short_lived| {
+    let [first, second] = connect_and_let_expire("node-1", |short_lived| {
         let [first, second] = start(|id| {
             let chain = if id == 1 { short_lived.to_vec() } else { file("node-0.pem") };
             builder(id).tls(TlsConfig::from_pem(both_authorities(), chain, file(&format!("node-{id}.key"))).unwrap())
@@ -91,7 +98,7 @@ fn connection_ends_when_its_certificate_expires() {
         first.recv(TIMEOUT)?;
         Some([first, second])
     });
-    expect_outgoing_error(&first, 1, "certificate has expired");
+    send_until_disconnected(&second, 0);
     expect_rejection(&first, "certificate has expired");
 }
 
@@ -104,6 +111,7 @@ fn connection_ends_when_its_authority_is_removed() {
     let trusting = |authorities| TlsConfig::from_pem(authorities, &chain, file("node-0.key")).unwrap();
     first.set_tls(trusting(file("ca.pem"))).unwrap_err();
     first.set_tls(trusting(second_authority())).unwrap();
+    send_until_disconnected(&first, 1);
     expect_outgoing_error(&first, 1, "not from a trusted CA");
 }
 

@@ -144,10 +144,6 @@ impl Connection {
             let now = SystemClock.monotonic();
             if now >= self.next_keep_alive && self.phase != Phase::Handshake {
                 self.next_keep_alive = now.after(self.keep_alive_interval);
-                #[cfg(feature = "tls")]
-                if let Some(tls) = &self.tls {
-                    tls.verify_peer_again()?;
-                }
                 self.exchange_keep_alive()?;
             }
             if now >= self.deadline {

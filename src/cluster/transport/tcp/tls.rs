@@ -3,6 +3,7 @@
 use std::fmt;
 use std::io::{self, BufReader, ErrorKind, IoSlice, Read, Write};
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustls::client::{Resumption, verify_server_name};
 use rustls::pki_types::pem::{self, PemObject};
@@ -13,11 +14,14 @@ use rustls::version::TLS13;
 use rustls::{ClientConfig, ClientConnection, InvalidMessage, RootCertStore, ServerConfig, ServerConnection};
 
 use super::socket::Socket;
+use crate::clock::{Clock as _, MonotonicTime, SystemClock};
 use crate::types::NodeId;
 use crate::util::sync::Mutex;
 
 /// The most encrypted bytes that one system call reads or writes.
 const SOCKET_BUFFER_BYTES: usize = 128 << 10;
+/// How long a connection relies on a verification of the peer's certificate.
+const VERIFICATION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The certificates and private key of one node, for [`TcpTransportBuilder::tls`](super::TcpTransportBuilder::tls).
 ///
@@ -147,7 +151,8 @@ impl SharedTls {
         };
         session.set_buffer_limit(Some(SOCKET_BUFFER_BYTES));
         let input = BufReader::with_capacity(SOCKET_BUFFER_BYTES, SharedSocket(Arc::clone(&socket)));
-        Ok(TlsStream { config: self.clone(), session, socket, input })
+        let next_verification = SystemClock.monotonic().after(VERIFICATION_INTERVAL);
+        Ok(TlsStream { config: self.clone(), next_verification, session, socket, input })
     }
 }
 
@@ -157,6 +162,7 @@ impl SharedTls {
 /// socket at most once, which lets the caller enforce a deadline against a peer that sends one byte at a time.
 pub(super) struct TlsStream {
     config: SharedTls,
+    next_verification: MonotonicTime,
     session: rustls::Connection,
     socket: Arc<Socket>,
     /// Buffers the socket, because `session` reads only 4 KiB at a time, and each read would otherwise be a system
@@ -180,9 +186,15 @@ impl TlsStream {
     }
 
     /// Fails if the peer's certificate has expired since the handshake, or if its CA is no longer trusted.
-    pub(super) fn verify_peer_again(&self) -> io::Result<()> {
+    fn verify_peer_if_due(&mut self) -> io::Result<()> {
+        let now = SystemClock.monotonic();
+        if now < self.next_verification || self.session.is_handshaking() {
+            return Ok(());
+        }
         let chain = self.session.peer_certificates().unwrap_or_default();
-        self.config.current().verify(chain).map_err(|error| explain(&error))
+        self.config.current().verify(chain).map_err(|error| explain(&error))?;
+        self.next_verification = now.after(VERIFICATION_INTERVAL);
+        Ok(())
     }
 }
 
@@ -201,6 +213,7 @@ impl Read for TlsStream {
         } else if self.session.is_handshaking() {
             self.flush()?;
         }
+        self.verify_peer_if_due()?;
         self.session.reader().read(buffer)
     }
 }
@@ -212,6 +225,7 @@ impl Write for TlsStream {
 
     fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         self.flush()?;
+        self.verify_peer_if_due()?;
         self.session.writer().write_vectored(slices)
     }
 
