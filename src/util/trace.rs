@@ -78,3 +78,21 @@ pub(crate) fn connection<M: Display>(node: crate::types::NodeId, error: Option<&
         tracing::info!(%node, %source, "{} established", subject());
     }
 }
+
+/// Events about the requests of Kafka clients. They have their own target, and the caller limits their rate.
+#[cfg(feature = "wire")]
+#[cfg_attr(
+    not(feature = "tracing"),
+    expect(unused_variables, reason = "only used when the `tracing` feature is enabled")
+)]
+pub(crate) mod audit {
+    pub(crate) fn change(message: &str) {
+        #[cfg(feature = "tracing")]
+        tracing::info!(target: "taffrail::audit", "{message}");
+    }
+
+    pub(crate) fn denial(message: &str) {
+        #[cfg(feature = "tracing")]
+        tracing::warn!(target: "taffrail::audit", "{message}");
+    }
+}

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::codes;
 use super::context::RequestContext;
+use super::context::audit::Change;
 use super::security::{Operation, Resource};
 use crate::cluster::membership::ClusterMember;
 use crate::config::TopicConfig;
@@ -56,7 +57,14 @@ pub(super) async fn execute(context: &RequestContext, topic: &str, command: Comm
 
 /// Like [`execute`], but returns the controller's reply.
 pub(super) async fn call(context: &RequestContext, topic: &str, command: Command) -> Result<Reply> {
-    match context.node().admin().execute_async(topic, command, context.deadline()).await {
+    let change = Change::start(context, describe(topic, &command));
+    let result = context.node().admin().execute_async(topic, command, context.deadline()).await;
+    if matches!(result, Ok(Reply::Conflict)) {
+        change.fail("another request changed the topic first");
+    } else {
+        change.finish(&result);
+    }
+    match result {
         Err(error @ Error::Protocol(ProtocolError::NodeUnavailable { .. })) => {
             Err(codes::with_message(&codes::REQUEST_TIMED_OUT, error))
         }
@@ -66,6 +74,25 @@ pub(super) async fn call(context: &RequestContext, topic: &str, command: Command
         }
         result => result,
     }
+}
+
+/// Describes the actions of a command for the audit log.
+fn describe(topic: &str, command: &Command) -> Vec<String> {
+    let action = match command {
+        Command::CreateTopic { .. } | Command::CreateAssignedTopic { .. } => format!("create topic {topic:?}"),
+        Command::DeleteTopic { .. } | Command::DeleteTopicById { .. } => format!("delete topic {topic:?}"),
+        Command::AddAssignedPartitions { total, .. } => format!("extend topic {topic:?} to {total} partitions"),
+        Command::UpdateTopicConfig { config, .. } => format!("configure topic {topic:?} with {:?}", config.settings()),
+        Command::ChangeSettings { changes } => return changes.iter().map(describe_setting).collect(),
+        other => format!("{other:?}"),
+    };
+    vec![action]
+}
+
+/// Omits the value, which can be secret.
+fn describe_setting(change: &SettingChange) -> String {
+    let verb = if change.value.is_some() { "set" } else { "remove" };
+    format!("{verb} {:?}", change.key)
 }
 
 /// Checks a command against a copy of this node's metadata, without running it.

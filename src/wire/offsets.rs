@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::codes;
 use super::context::RequestContext;
+use super::context::audit::Change;
 use super::security::Operation;
 use crate::error::{ClusterError, Error, Result};
 #[cfg(feature = "tiering")]
@@ -237,7 +238,12 @@ pub(super) async fn delete_records(context: RequestContext, request: DeleteRecor
         for query in &wanted.partitions {
             let partition_index = query.partition_index;
             let deleted = with_leader(&topic, partition_index, None, |partition| {
-                delete_before(&wanted.name, partition, query.offset)
+                let action =
+                    format!("delete the records of {}-{partition_index} before offset {}", wanted.name, query.offset);
+                let change = Change::start(&context, [action]);
+                let deleted = delete_before(&wanted.name, partition, query.offset);
+                change.finish(&deleted);
+                deleted
             });
             let result = match deleted {
                 Ok(start) => DeleteRecordsPartitionResult { partition_index, low_watermark: Some(start), error: None },

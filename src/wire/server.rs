@@ -17,7 +17,7 @@ use crate::config::TopicConfig;
 use crate::error::{Error, Result};
 use crate::log::handle::Log;
 use crate::log::node::Node;
-use crate::util::sync::RwLock;
+use crate::util::sync::{Mutex, RwLock};
 
 /// Serves a [`Log`] to Kafka clients, like a broker without its sockets. Clones share their limits.
 ///
@@ -45,6 +45,7 @@ impl Server {
             authenticator: None,
             users: RwLock::new(None),
             authorizer: None,
+            audit_limits: Mutex::default(),
             max_request_bytes: 100 << 20,
             max_buffered_bytes: 256 << 20,
             max_connections: 1024,

@@ -6,6 +6,7 @@
 use super::admin::Budget;
 use super::configs::topic::TopicSettings;
 use super::context::RequestContext;
+use super::context::audit::audited;
 use super::security::{Operation, Resource};
 use super::{admin, codes, configs};
 use crate::cluster::membership::ClusterMember;
@@ -426,7 +427,8 @@ impl Elections<'_> {
         if self.is_unclean
             && let Some(member) = ClusterMember::of(self.context.node().controller())
         {
-            member.elect_unclean_leader_async((topic_id, index), self.context.deadline()).await?;
+            let election = member.elect_unclean_leader_async((topic_id, index), self.context.deadline());
+            audited(self.context, format!("elect an unclean leader for {topic}-{index}"), election).await?;
             return Ok(());
         }
         let is_still_needed = self.check_needed(topic, index).is_ok();

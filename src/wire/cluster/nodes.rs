@@ -12,6 +12,7 @@ use crate::protocol::{
 };
 use crate::types::{NodeId, Offset};
 use crate::wire::context::RequestContext;
+use crate::wire::context::audit::audited;
 use crate::wire::security::{Operation, Resource};
 use crate::wire::{codes, metadata};
 
@@ -78,7 +79,8 @@ pub(in crate::wire) async fn add_raft_voter(
 /// Ignores the request's directory id and listeners, because the controller gets them from the running node.
 async fn add_voter(context: &RequestContext, request: &AddRaftVoterRequest) -> Result<()> {
     let operations = authorize_change(context, request.cluster_id.as_deref())?;
-    operations.add_voter(request.voter_id).await
+    let node = request.voter_id;
+    audited(context, format!("add voter {node}"), operations.add_voter(node)).await
 }
 
 pub(in crate::wire) async fn remove_raft_voter(
@@ -100,7 +102,7 @@ async fn remove_voter(context: &RequestContext, request: &RemoveRaftVoterRequest
         let reason = format!("the quorum has no node {node} with this directory id");
         return Err(codes::with_message(&codes::VOTER_NOT_FOUND, reason));
     }
-    operations.remove_voter(node).await
+    audited(context, format!("remove voter {node}"), operations.remove_voter(node)).await
 }
 
 pub(in crate::wire) async fn unregister_broker(
@@ -116,7 +118,8 @@ async fn unregister(context: &RequestContext, node: NodeId) -> Result<()> {
     if latest_image(context).await?.node(node).is_none() {
         return Err(codes::BROKER_ID_NOT_REGISTERED);
     }
-    match operations.execute(Command::UnregisterNode { node }).await {
+    let removal = operations.execute(Command::UnregisterNode { node });
+    match audited(context, format!("unregister node {node}"), removal).await {
         Err(Error::Cluster(ClusterError::InvalidReassignment { reason })) => Err(Error::invalid_request(reason)),
         result => result,
     }

@@ -1,11 +1,13 @@
 //! The server, client and request state that is passed to a handler.
 
+pub(super) mod audit;
 pub(super) mod quotas;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use self::audit::AuditLimits;
 use self::quotas::{Quota, QuotaType, QuotaUsage};
 use super::codes;
 use super::disconnect::Disconnect;
@@ -37,6 +39,7 @@ pub(super) struct ServerConfig {
     pub(super) authenticator: Option<Box<dyn Authenticator>>,
     pub(super) users: RwLock<Option<Arc<Users>>>,
     pub(super) authorizer: Option<Box<dyn Authorizer>>,
+    pub(super) audit_limits: Mutex<AuditLimits>,
     pub(super) max_request_bytes: usize,
     pub(super) max_buffered_bytes: usize,
     pub(super) max_connections: usize,
@@ -138,11 +141,12 @@ impl RequestContext {
         }
     }
 
-    /// Like [`Self::is_allowed`], but returns the error that Kafka has for this kind of resource.
+    /// Like [`Self::is_allowed`], but logs a denial, and returns the error that Kafka has for this kind of resource.
     pub(super) fn authorize(&self, operation: Operation, resource: Resource<'_>) -> Result<()> {
         if self.is_allowed(operation, resource) {
             return Ok(());
         }
+        audit::log_denial(self, operation, resource);
         match resource {
             Resource::Topic(_) => Err(codes::TOPIC_AUTHORIZATION_FAILED),
             Resource::Group(_) => Err(codes::GROUP_AUTHORIZATION_FAILED),

@@ -17,6 +17,7 @@ use crate::util::collections::SortedSet;
 use crate::wire::admin::concurrently;
 use crate::wire::codes;
 use crate::wire::context::RequestContext;
+use crate::wire::context::audit::audited;
 use crate::wire::security::{Operation, Resource};
 
 /// The `member_type` of a member that uses KIP-848.
@@ -194,7 +195,10 @@ pub(in crate::wire) async fn delete_groups(
     let groups = distinct(request.groups_names);
     let results = concurrently(&groups, |group_id| async {
         let result = match check_group(&context, Operation::Delete, group_id) {
-            Ok(()) => execute(&context, Command::DeleteGroup { group: group_id.clone() }).await,
+            Ok(()) => {
+                let deletion = execute(&context, Command::DeleteGroup { group: group_id.clone() });
+                audited(&context, format!("delete group {:?}", group_id.as_str()), deletion).await
+            }
             Err(error) => Err(error),
         };
         DeletableGroupResult { group_id: group_id.clone(), error: result.err().as_ref().map(to_code) }

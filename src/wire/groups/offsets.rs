@@ -22,6 +22,7 @@ use crate::types::{TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::wire::codes;
 use crate::wire::context::RequestContext;
+use crate::wire::context::audit::audited;
 use crate::wire::outcome::Outcome;
 use crate::wire::security::{Operation, Resource};
 
@@ -410,7 +411,9 @@ async fn delete(context: &RequestContext, request: OffsetDeleteRequest) -> Resul
             }
             result.partitions.push(PartitionError { partition_index, error });
         }
-        match execute(context, Command::DeleteOffsets { group: group.clone(), partitions: valid }).await {
+        let action = format!("delete {} offsets of topic {:?} from group {group:?}", valid.len(), result.name);
+        let deletion = execute(context, Command::DeleteOffsets { group: group.clone(), partitions: valid });
+        match audited(context, action, deletion).await {
             Ok(_) | Err(Error::UnknownGroup { .. }) => {}
             Err(
                 error @ Error::Group(

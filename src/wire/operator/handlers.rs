@@ -1,5 +1,6 @@
 //! Handles the requests for remote administration. [`respond`] authorizes each one before its handler runs.
 
+use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -19,19 +20,22 @@ use crate::log::metadata::state_machine::Command;
 use crate::partition::Partition;
 use crate::types::{NodeId, Offset, TopicPartition};
 use crate::wire::context::RequestContext;
-use crate::wire::security::Resource;
+use crate::wire::context::audit::audited;
+use crate::wire::security::{Operation, Resource};
 use crate::wire::{admin, codes};
 
-pub(in crate::wire) trait Handle: OperatorRequest {
+pub(in crate::wire) trait Handle: OperatorRequest + fmt::Debug {
     fn handle(self, context: &RequestContext) -> impl Future<Output = Result<Self::Value>> + Send;
 }
 
 pub(in crate::wire) async fn respond<R: Handle>(context: RequestContext, request: R) -> Response<R::Value> {
-    let result = if context.is_allowed(R::OPERATION, Resource::Cluster) {
-        request.handle(&context).await
-    } else {
+    let result = if context.authorize(R::OPERATION, Resource::Cluster).is_err() {
         let message = format!("user {} lacks the permission {:?} on the cluster", context.principal(), R::OPERATION);
         Err(codes::with_message(&codes::CLUSTER_AUTHORIZATION_FAILED, message))
+    } else if R::OPERATION == Operation::Describe {
+        request.handle(&context).await
+    } else {
+        audited(&context, format!("{request:?}"), request.handle(&context)).await
     };
     match result {
         Ok(value) => Response { failure: None, value },

@@ -17,6 +17,7 @@ use crate::util::collections::SortedSet;
 use crate::wire::admin::distinct_partitions;
 use crate::wire::codes;
 use crate::wire::context::RequestContext;
+use crate::wire::context::audit::audited;
 use crate::wire::offsets::with_leader;
 use crate::wire::security::{Operation, Resource};
 
@@ -178,8 +179,8 @@ pub(in crate::wire) async fn write_txn_markers(
     context: RequestContext,
     request: WriteTxnMarkersRequest,
 ) -> WriteTxnMarkersResponse {
-    let is_allowed = context.is_allowed(Operation::Alter, Resource::Cluster)
-        || context.is_allowed(Operation::ClusterAction, Resource::Cluster);
+    let is_allowed = context.is_allowed(Operation::ClusterAction, Resource::Cluster)
+        || context.authorize(Operation::Alter, Resource::Cluster).is_ok();
     let mut markers = Vec::with_capacity(request.markers.len());
     for marker in request.markers {
         let producer = ProducerIdentity { id: marker.producer_id, epoch: marker.producer_epoch };
@@ -212,6 +213,8 @@ async fn abort(context: &RequestContext, topic: &Topic, index: u32, producer: Pr
     let replica = topic.replica(index).map_err(|error| codes::for_partition(&error))?;
     let admin = context.node().txn_client().admin();
     let abort = admin.abort(context.node().groups().local_coordinator(), replica, producer, context.deadline());
+    let action = format!("abort the transaction of producer {} in {}-{index}", producer.id.0, topic.name);
+    let abort = audited(context, action, abort);
     match context.executor().timeout_at(context.deadline(), abort).await {
         Some(Ok(())) => Ok(()),
         Some(Err(Error::ProducerFenced { .. })) => Err(codes::INVALID_PRODUCER_EPOCH),

@@ -67,10 +67,8 @@ async fn init_transactional(
 
 /// Returns a new producer id for a producer without transactions.
 async fn init_idempotent(context: &RequestContext) -> Result<ProducerIdentity> {
-    if let Err(error) = context.authorize(Operation::IdempotentWrite, Resource::Cluster)
-        && !may_write_to_any_topic(context)
-    {
-        return Err(error);
+    if !may_write_to_any_topic(context) {
+        context.authorize(Operation::IdempotentWrite, Resource::Cluster)?;
     }
     let allocated = context.node().producer_ids().allocate_async(context.deadline()).await;
     let id = allocated.map_err(|_| codes::COORDINATOR_LOAD_IN_PROGRESS)?;

@@ -1,5 +1,6 @@
 //! Tests of who may use `taffrail serve`, and for what.
 
+mod audit;
 mod expiry;
 mod grants;
 #[cfg(unix)]

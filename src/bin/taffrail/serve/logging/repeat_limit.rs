@@ -48,7 +48,9 @@ impl<S: Subscriber> Layer<S> for RepeatLimit {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         let metadata = event.metadata();
         let is_summary = metadata.target() == module_path!();
-        if is_summary {
+        // The library limits these for each user. A shared limit would let one user hide the events of another.
+        let is_audit = metadata.target() == "taffrail::audit";
+        if is_summary || is_audit {
             return true;
         }
         // An event's name is the location of its macro. The library's events share their macros, and have a `source`.

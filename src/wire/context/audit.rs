@@ -1,0 +1,172 @@
+//! Logs who has changed what, and who was denied, at a bounded rate.
+//!
+//! Each user has a separate limit for each kind of event, so a flood hides neither the events of other users, nor
+//! successful changes behind failed ones.
+
+use std::fmt::{self, Display};
+use std::mem;
+use std::time::Duration;
+
+use super::RequestContext;
+use crate::clock::MonotonicTime;
+use crate::util::collections::SortedMap;
+use crate::util::trace;
+use crate::wire::security::{Operation, Resource};
+
+const INTERVAL: Duration = Duration::from_secs(10);
+/// The number of separate limits in an interval. Further users share theirs.
+const MAX_LIMITS: usize = 100;
+/// The length limit of each part of an event that a client can choose.
+const MAX_CHARACTERS: usize = 500;
+
+/// A change that a client has requested. It is logged when this is dropped, because it can take effect even if the
+/// client disconnects before its result is known.
+pub(in crate::wire) struct Change<'a> {
+    context: &'a RequestContext,
+    /// Each of these gets its own event.
+    actions: Vec<String>,
+    result: Option<Result<(), String>>,
+}
+
+impl<'a> Change<'a> {
+    pub(in crate::wire) fn start(context: &'a RequestContext, actions: impl Into<Vec<String>>) -> Self {
+        Self { context, actions: actions.into(), result: None }
+    }
+
+    pub(in crate::wire) fn finish<T>(mut self, result: &Result<T, impl Display>) {
+        self.result = Some(result.as_ref().map(|_| ()).map_err(ToString::to_string));
+    }
+
+    pub(in crate::wire) fn fail(mut self, reason: &str) {
+        self.result = Some(Err(reason.to_owned()));
+    }
+}
+
+impl Drop for Change<'_> {
+    fn drop(&mut self) {
+        let (kind, outcome) = match &self.result {
+            Some(Ok(())) => (Kind::Change, "done".to_owned()),
+            Some(Err(reason)) => (Kind::Failure, format!("failed: {reason}")),
+            None => (Kind::Change, "the request ended before its result was known".to_owned()),
+        };
+        for action in &self.actions {
+            log(self.context, kind, action, &outcome);
+        }
+    }
+}
+
+/// Runs `operation`, and logs it as a [`Change`].
+pub(in crate::wire) async fn audited<T, E: Display>(
+    context: &RequestContext,
+    action: String,
+    operation: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    let change = Change::start(context, [action]);
+    let result = operation.await;
+    change.finish(&result);
+    result
+}
+
+pub(super) fn log_denial(context: &RequestContext, operation: Operation, resource: Resource<'_>) {
+    log(context, Kind::Denial, &format_args!("{operation:?} on {resource:?}"), "denied");
+}
+
+fn log(context: &RequestContext, kind: Kind, action: &dyn Display, outcome: &str) {
+    let now = context.node().clock().monotonic();
+    let mut limits = context.config().audit_limits.lock();
+    let previous_counts = limits.end_interval_if_due(now);
+    let count = limits.count(context.principal(), kind);
+    drop(limits);
+
+    for ((user, kind), count) in previous_counts {
+        if count > kind.limit() {
+            let user = user.as_deref().map_or("other users".to_owned(), describe_user);
+            kind.emit(&format!("{user}: omitted {} of {count} {kind}", count - kind.limit()));
+        }
+    }
+    let event = if count <= kind.limit() {
+        format!("{}: {}", shorten(&action.to_string()), shorten(outcome))
+    } else if count == kind.limit() + 1 {
+        format!("omitting further {kind} for up to {INTERVAL:?}")
+    } else {
+        return;
+    };
+    kind.emit(&format!("{} at {}: {event}", describe_user(context.principal()), context.client_host()));
+}
+
+fn describe_user(name: &str) -> String {
+    shorten(&format!("user {name:?}"))
+}
+
+/// Returns the start of `text`, on one line.
+fn shorten(text: &str) -> String {
+    let start: String = text.chars().take(MAX_CHARACTERS).collect();
+    let ellipsis = if start.len() < text.len() { "..." } else { "" };
+    start.replace(char::is_control, " ") + ellipsis
+}
+
+/// The numbers of events by user and kind. `None` stands for the users beyond [`MAX_LIMITS`].
+type Counts = SortedMap<(Option<String>, Kind), u64>;
+
+/// Counts the events of a server's current interval.
+#[derive(Default)]
+pub(in crate::wire) struct AuditLimits {
+    interval_end: MonotonicTime,
+    counts: Counts,
+}
+
+impl AuditLimits {
+    /// Returns the counts of the interval that has ended, if any.
+    fn end_interval_if_due(&mut self, now: MonotonicTime) -> Counts {
+        if now < self.interval_end {
+            return Counts::new();
+        }
+        self.interval_end = now.after(INTERVAL);
+        mem::take(&mut self.counts)
+    }
+
+    /// Counts an event, and returns the new count.
+    fn count(&mut self, user: &str, kind: Kind) -> u64 {
+        let mut key = (Some(user.to_owned()), kind);
+        if self.counts.len() >= MAX_LIMITS && !self.counts.contains_key(&key) {
+            key = (None, kind);
+        }
+        let count = self.counts.entry(key).or_default();
+        *count += 1;
+        *count
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    Change,
+    Failure,
+    Denial,
+}
+
+impl Kind {
+    /// Returns the number of events that are logged per user and interval.
+    const fn limit(self) -> u64 {
+        match self {
+            Self::Change => 100,
+            Self::Failure | Self::Denial => 20,
+        }
+    }
+
+    fn emit(self, message: &str) {
+        match self {
+            Self::Change | Self::Failure => trace::audit::change(message),
+            Self::Denial => trace::audit::denial(message),
+        }
+    }
+}
+
+impl Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Change => "changes",
+            Self::Failure => "failed changes",
+            Self::Denial => "denials",
+        })
+    }
+}
