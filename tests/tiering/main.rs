@@ -13,6 +13,8 @@ mod evidence;
 mod fixture;
 mod full_disk;
 mod isolation;
+#[cfg(unix)]
+mod links;
 mod probe;
 mod read_replicas;
 mod reads;

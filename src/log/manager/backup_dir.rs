@@ -23,6 +23,7 @@ use crate::storage::directory::{
     sync_directory,
 };
 use crate::storage::directory_names::DirectoryNames;
+use crate::storage::untrusted::{check_no_links, is_plain_name};
 use crate::storage::{DirEntry, LockMode, Storage, StorageFile, StorageLock};
 use crate::types::{Offset, Timestamp};
 use crate::util::collections::SortedSet;
@@ -272,6 +273,7 @@ impl BackupDir {
     }
 
     fn lock(storage: &Arc<dyn Storage>, root: &Path) -> Result<Self> {
+        check_no_links(&**storage, root)?;
         let lock = acquire_lock(&**storage, &root.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
         Ok(Self { storage: Arc::clone(storage), root: root.to_owned(), _lock: lock })
     }
@@ -416,8 +418,11 @@ pub(crate) fn restore(storage: &Arc<dyn Storage>, root: &Path) -> Result<()> {
     dir.remove_durably(COMPLETE_FILE)
 }
 
-/// Rejects a backup whose files are not all in place.
-pub(crate) fn check_readable(root: &Path, entries: &[DirEntry]) -> Result<()> {
+/// Rejects a backup whose files are not all in place, or lead elsewhere.
+pub(crate) fn check_readable(storage: &dyn Storage, root: &Path, entries: &[DirEntry]) -> Result<()> {
+    if is_backup(entries) {
+        check_no_links(storage, root)?;
+    }
     if contains(entries, PENDING_FILE) {
         Err(invalid(root, LogDirProblem::PendingBackup))
     } else if is_unfinished(entries) {
@@ -464,13 +469,6 @@ fn check_empty_or_backup(storage: &dyn Storage, root: &Path) -> Result<()> {
     let entries = list_or_create(storage, root)?;
     let is_empty = entries.iter().all(|entry| entry.name == LOCK_FILE_NAME || entry.name == "lost+found");
     if is_empty || is_backup(&entries) { Ok(()) } else { Err(invalid(root, LogDirProblem::NotABackup)) }
-}
-
-/// Returns `false` for a name that could refer to something other than an entry of its directory.
-fn is_plain_name(name: &str) -> bool {
-    // On Windows, a colon follows a drive letter or precedes the name of a stream.
-    let separators: &[char] = if cfg!(windows) { &['/', '\\', ':'] } else { &['/'] };
-    !name.contains(separators) && name != "." && name != ".."
 }
 
 fn read_non_negative(reader: &mut FieldReader<'_>) -> std::result::Result<u64, String> {

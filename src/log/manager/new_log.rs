@@ -15,6 +15,7 @@ use crate::log::metadata::state_machine::{Command, MetadataImage};
 use crate::partition::{CheckpointKind, LogContext, OffsetCheckpoints, Partition};
 use crate::storage::Storage;
 use crate::storage::directory::{LOCK_FILE_NAME, file_exists, list, list_or_create, sync_directory};
+use crate::storage::untrusted::check_no_links;
 use crate::types::{NodeId, TopicId, TopicPartition};
 use crate::util::sync;
 
@@ -41,6 +42,7 @@ impl NewLog {
         if leftover_partitions(&**storage, directory, marker_file)?.is_none() {
             return Err(not_empty);
         }
+        check_no_links(&**storage, directory)?;
         let dir = LogDir::lock_for_replacement(Arc::clone(storage), directory)?;
         let leftovers = leftover_partitions(&**storage, directory, marker_file)?.ok_or(not_empty)?;
         let marker = dir.path(marker_file);

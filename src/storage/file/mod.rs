@@ -195,6 +195,19 @@ impl FileStorage {
         platform::is_sparse(&file)
     }
 
+    /// Fails if the last component of `path` exists, and is a symbolic link or a special file.
+    #[cfg(feature = "log")]
+    pub(crate) fn check_ordinary(&self, path: &Path) -> io::Result<()> {
+        match self.resolver.resolve(path)?.is_ordinary() {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(io::Error::other(
+                "it is a symbolic link or a special file, which could lead anywhere; remove it, or put its target there",
+            )),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
     pub(crate) fn open_file_count(&self) -> usize {
         self.pool.open_count()
     }

@@ -36,6 +36,7 @@ const KEYS_PER_LIST: usize = 1000;
 /// `flock` and must not cache directory entries. A request blocks for as long as the file system does.
 ///
 /// Reading needs no write permission. Writers remove the temporary files of crashed processes after an hour or two.
+/// Symbolic links inside the directory are refused.
 ///
 /// ```
 /// use std::sync::Arc;
@@ -86,8 +87,19 @@ impl DirectoryStore {
         if modified.is_some() { Ok(()) } else { Err(missing_root()) }
     }
 
+    /// Returns the path of a key or a prefix. Fails if it leads through a symbolic link, and so possibly out of the store.
+    fn path(&self, key: &str) -> io::Result<PathBuf> {
+        let mut path = self.root.clone();
+        for name in key.split_terminator('/') {
+            path.push(name);
+            let checked = self.storage.check_ordinary(&path);
+            checked.map_err(|error| io::Error::new(error.kind(), format!("cannot use {}: {error}", path.display())))?;
+        }
+        Ok(path)
+    }
+
     fn read(&self, key: &str, range: Range<u64>) -> io::Result<Option<Bytes>> {
-        let Some(file) = if_exists(self.storage.open_read_only(&self.root.join(key)))? else {
+        let Some(file) = if_exists(self.storage.open_read_only(&self.path(key)?))? else {
             self.check_root()?;
             return Ok(None);
         };
@@ -96,7 +108,7 @@ impl DirectoryStore {
 
     fn prepare_to_write(&self) -> io::Result<()> {
         self.check_root()?;
-        self.storage.create_directory(&self.staging)?;
+        self.storage.create_directory(&self.path(STAGING_DIRECTORY)?)?;
         let now = SystemClock.monotonic();
         let mut next_cleanup = self.next_cleanup.lock();
         if now < *next_cleanup {
@@ -134,7 +146,7 @@ impl DirectoryStore {
 
     /// Makes `temporary` the object `key` if `condition` holds, and returns whether it did. Requires the lock.
     fn publish(&self, temporary: &Path, key: &str, condition: &PutCondition) -> io::Result<bool> {
-        let path = self.root.join(key);
+        let path = self.path(key)?;
         let holds = match condition {
             PutCondition::Always => true,
             PutCondition::IfAbsent => if_exists(self.storage.modified(&path))?.is_none(),
@@ -155,7 +167,7 @@ impl DirectoryStore {
 
     /// Removes an object, and the directories that it leaves empty. Requires the lock.
     fn remove(&self, key: &str) -> io::Result<()> {
-        if_exists(self.storage.remove(&self.root.join(key)))?;
+        if_exists(self.storage.remove(&self.path(key)?))?;
         for parent in parents(key).rev() {
             self.remove_if_empty(parent)?;
         }
@@ -184,7 +196,7 @@ impl DirectoryStore {
 
     /// Returns the keys of the files in a directory and the prefixes of its subdirectories, in ascending order.
     fn children(&self, prefix: &str) -> io::Result<Vec<String>> {
-        let entries = if_exists(self.storage.list(&self.root.join(prefix)))?;
+        let entries = if_exists(self.storage.list(&self.path(prefix)?))?;
         let mut children = Vec::new();
         for entry in entries.unwrap_or_default() {
             if is_valid_name(&entry.name) {
@@ -212,6 +224,10 @@ impl DirectoryStore {
     fn remove_empty_directories(&self) -> io::Result<()> {
         for prefix in self.children("")? {
             let Some(tier) = prefix.strip_suffix('/') else { continue };
+            if self.path(tier).is_err() {
+                // An unrelated link must not prevent writes.
+                continue;
+            }
             for child in self.children(&prefix)? {
                 if let Some(partition) = child.strip_suffix('/') {
                     self.with_lock(|| self.remove_if_empty(partition))?;

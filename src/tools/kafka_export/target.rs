@@ -17,6 +17,7 @@ use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::{OffsetCheckpoint, partition_metadata, properties, write_atomically};
 use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock, file_exists, list, restrict_access, sync_directory};
 use crate::storage::directory_names::DirectoryNames;
+use crate::storage::untrusted::check_no_links;
 use crate::storage::{LockMode, Storage, StorageLock};
 use crate::types::{LeaderEpoch, NodeId, Offset, Timestamp, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
@@ -63,6 +64,7 @@ impl<'a> Target<'a> {
     /// Locks the directory, marks it as unfinished, and removes the partitions of an earlier attempt.
     pub(super) fn begin(&self) -> Result<Box<dyn StorageLock>> {
         let storage = self.storage;
+        check_no_links(storage, self.directory)?;
         let lock = acquire_lock(storage, &self.directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
         if find_unused_meta_properties(storage, self.directory)? == META_PROPERTIES_FILE {
             self.rename(META_PROPERTIES_FILE, UNFINISHED_FILE)?;

@@ -118,7 +118,7 @@ impl<'a> KafkaImport<'a> {
     ///   inside the source or contains anything but an unfinished import.
     /// - [`Error::CorruptFile`] if the broker's metadata log cannot be read.
     /// - [`Error::Locked`] if another import into the target is running.
-    /// - [`Error::Io`] if a file cannot be read or written.
+    /// - [`Error::Io`] if a file cannot be read or written, or is a symbolic link or a special file.
     pub fn run(mut self) -> Result<ImportReport> {
         import_from_kafka(&self.options, &mut *self.on_progress)
     }

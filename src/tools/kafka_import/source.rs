@@ -13,6 +13,7 @@ use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::properties::{self, MetaProperties};
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata};
 use crate::storage::directory::{file_exists, list};
+use crate::storage::untrusted::check_no_links;
 use crate::storage::{DirEntry, Storage};
 use crate::types::{NodeId, ProducerId, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
@@ -34,6 +35,7 @@ pub(super) struct Source<'a> {
 impl<'a> Source<'a> {
     /// Reads the directory. Also returns the parts of the report that are known before copying.
     pub(super) fn read(storage: &'a dyn Storage, directory: &'a Path) -> Result<(Self, ImportReport)> {
+        check_no_links(storage, directory)?;
         let mut directories = list(storage, directory)?;
         directories.retain(|entry| entry.is_directory);
         let meta = properties::read(storage, &directory.join(META_PROPERTIES_FILE))?;

@@ -73,7 +73,7 @@ impl StoredLog {
         let entries = list(&*source.storage, directory)?;
         check_no_import_needed(directory, &entries)?;
         reject_partition_dir(directory, &entries)?;
-        backup_dir::check_readable(directory, &entries)?;
+        backup_dir::check_readable(&*source.storage, directory, &entries)?;
         let contains = |name| entries.iter().any(|entry| entry.name == name);
         if ![METADATA_DIR, NODE_STATE_FILE, "meta.properties"].into_iter().any(contains) {
             return Err(Error::InvalidLogDir { path: directory.clone(), reason: LogDirProblem::NotALog });

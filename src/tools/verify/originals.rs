@@ -7,12 +7,13 @@
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 
-use crate::error::{Error, Result};
+use crate::error::{Corruption, Error, Result};
 use crate::log::manager::log_dir::REPAIR_MARKER_FILE;
 use crate::storage::Storage;
 use crate::storage::checkpoint::{read_framed, write_framed};
 use crate::storage::directory::{LOCK_FILE_NAME, list, list_or_create, restrict_access, sync_directory};
 use crate::storage::unreadable::read_or_zeros;
+use crate::storage::untrusted::is_plain_name;
 
 const REPAIR_MARKER_VERSION: u16 = 0;
 const MAX_REPAIR_MARKER_BYTES: u64 = 255;
@@ -41,7 +42,12 @@ impl<'a> Originals<'a> {
         let name =
             read_framed(storage, &root.join(REPAIR_MARKER_FILE), REPAIR_MARKER_VERSION, MAX_REPAIR_MARKER_BYTES)?;
         let Some(name) = name else { return Ok(None) };
-        let path = root.join(&*String::from_utf8_lossy(&name));
+        let name = String::from_utf8_lossy(&name);
+        if !is_plain_name(&name) {
+            let reason = Corruption::Malformed { reason: format!("invalid path {name}") };
+            return Err(Error::CorruptFile { path: root.join(REPAIR_MARKER_FILE), reason });
+        }
+        let path = root.join(&*name);
         // Fail if the directory is missing or unreadable.
         list(storage, &path)?;
         Ok(Some(path))

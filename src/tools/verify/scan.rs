@@ -82,6 +82,7 @@ pub(crate) struct Scanner<'a> {
 impl<'a> Scanner<'a> {
     pub(crate) fn new(storage: &'a dyn Storage, path: &Path, decode_records: bool) -> Result<Self> {
         let entries = list(storage, path)?;
+        backup_dir::check_readable(storage, path, &entries)?;
         let checkpoints = StoredCheckpoints::read(storage, path)?;
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
         if exists(IMPORT_MARKER_FILE) {
@@ -90,7 +91,6 @@ impl<'a> Scanner<'a> {
         if exists(RESTORE_MARKER_FILE) {
             return Err(Error::InvalidLogDir { path: path.to_owned(), reason: LogDirProblem::UnfinishedRestore });
         }
-        backup_dir::check_readable(path, &entries)?;
         let is_partition = |entry: &DirEntry| {
             matches!(parse_partition_dir(entry), Ok(Some(_)))
                 && storage.list(&path.join(&entry.name)).is_ok_and(|entries| is_partition_listing(&entries))

@@ -12,5 +12,7 @@ mod memory_faults;
 mod removed_files;
 #[cfg(target_os = "linux")]
 mod unreadable_pages;
+#[cfg(unix)]
+mod untrusted_directories;
 mod windows_rules;
 mod writeback;

@@ -102,8 +102,16 @@ impl Location {
     }
 
     fn open(&self, flags: OFlags, mode: u32) -> io::Result<fs::File> {
-        let open = || rustix::fs::openat(self.start(), &self.path, flags | OFlags::CLOEXEC, to_mode(mode));
-        let descriptor = rustix::io::retry_on_intr(open)?;
+        let open = |flags: OFlags| {
+            let flags = flags | OFlags::CLOEXEC | OFlags::NOCTTY;
+            rustix::io::retry_on_intr(|| rustix::fs::openat(self.start(), &self.path, flags, to_mode(mode)))
+        };
+        // Without `NONBLOCK`, opening a named pipe would wait for a writer. The flag does not affect a regular file,
+        // unless a file server has a lease on it.
+        let descriptor = match open(flags | OFlags::NONBLOCK) {
+            Err(rustix::io::Errno::WOULDBLOCK) => open(flags)?,
+            result => result?,
+        };
         Ok(fs::File::from(descriptor))
     }
 
@@ -176,6 +184,13 @@ impl Location {
     pub(crate) fn is_symlink(&self) -> bool {
         let stat = rustix::fs::statat(self.start(), &self.path, AtFlags::SYMLINK_NOFOLLOW);
         stat.is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Symlink)
+    }
+
+    /// Returns whether the directory entry is a regular file or a directory, without following a symlink.
+    #[cfg(feature = "log")]
+    pub(crate) fn is_ordinary(&self) -> io::Result<bool> {
+        let stat = rustix::fs::statat(self.start(), &self.path, AtFlags::SYMLINK_NOFOLLOW)?;
+        Ok(matches!(FileType::from_raw_mode(stat.st_mode), FileType::RegularFile | FileType::Directory))
     }
 
     /// Returns the id without reading the timestamps, which would force Linux to update them on the next write.

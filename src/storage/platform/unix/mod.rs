@@ -28,8 +28,12 @@ pub(crate) const IO_ERROR_CODE: i32 = Errno::IO.raw_os_error();
 /// An open directory.
 pub(crate) type Directory = fs::File;
 
+/// Fails for a special file, such as a device. Every file passes through here before it is read or written.
 pub(crate) fn file_info(file: &fs::File) -> io::Result<FileInfo> {
     let metadata = file.metadata()?;
+    if !metadata.is_file() && !metadata.is_dir() {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "it is a special file, such as a pipe or a device"));
+    }
     let created = match metadata.created() {
         Ok(time) => time.duration_since(UNIX_EPOCH).ok(),
         Err(_) => None,

@@ -228,6 +228,12 @@ impl Location {
         self.entry_type().is_ok_and(|entry| entry.is_symlink())
     }
 
+    /// Returns whether the directory entry is a regular file or a directory, and not a symlink or a junction.
+    #[cfg(feature = "log")]
+    pub(crate) fn is_ordinary(&self) -> io::Result<bool> {
+        Ok(!self.entry_type()?.is_symlink())
+    }
+
     pub(crate) fn id(&self) -> io::Result<FileId> {
         let (id, _) = self.id_and_len()?;
         Ok(id)
