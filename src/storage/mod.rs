@@ -262,7 +262,7 @@ pub trait Storage: Send + Sync + fmt::Debug + 'static {
 
     /// Returns the [`FileStorage`] that this storage is or wraps, or `None` (the default) for any other storage.
     ///
-    /// The log uses it to count open files, to find symbolic links, and to reject calls from a forked process.
+    /// The log uses it to count open files, find symbolic links, keep secrets private, and detect a forked process.
     fn as_file_storage(&self) -> Option<&FileStorage> {
         None
     }

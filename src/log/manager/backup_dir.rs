@@ -19,8 +19,8 @@ use crate::error::{Corruption, DataError, Error, LogDirProblem, Result};
 use crate::partition::is_own_file;
 use crate::storage::checkpoint::{check_readable_size, read_framed, write_framed};
 use crate::storage::directory::{
-    LOCK_FILE_NAME, acquire_lock, list, list_or_create, remove_if_unused, restrict_access, sync_ancestors,
-    sync_directory,
+    LOCK_FILE_NAME, acquire_lock, list, list_or_create, make_private, remove_if_unused, restrict_access,
+    sync_ancestors, sync_directory,
 };
 use crate::storage::directory_names::DirectoryNames;
 use crate::storage::untrusted::{check_no_links, is_plain_name};
@@ -198,6 +198,12 @@ impl BackupDir {
     /// files are about to be copied.
     pub(crate) fn restrict_access(&self, source: &Path) -> Result<()> {
         restrict_access(&*self.storage, &self.root, source)
+    }
+
+    /// Lets only the owner read the backup, because secrets are about to be written.
+    pub(crate) fn make_private(&self) -> Result<()> {
+        make_private(&*self.storage, &self.root)?;
+        Ok(())
     }
 
     pub(crate) fn path(&self, directory: &str, name: &str) -> PathBuf {

@@ -35,8 +35,10 @@ use crate::log::metadata::state_machine::missing_feature_error;
 use crate::partition::{AppendTicket, LogContext, OffsetCheckpoints, Partition, ReadLimit, ReadOptions};
 use crate::record::builder::{BatchBuilder, Record};
 use crate::storage::checkpoint::{check_readable_size, read_framed, write_framed};
+use crate::storage::directory::make_private;
 use crate::types::{LeaderEpoch, Offset, TopicId};
 use crate::util::field_reader::FieldReader;
+use crate::util::trace;
 
 pub(crate) const SNAPSHOT_FILE: &str = "catalogue.taffrail";
 pub(crate) const RECEIVED_SNAPSHOT_FILE: &str = "received.taffrail";
@@ -109,7 +111,9 @@ impl MetadataLog {
         while offset < self.partition.log_end_offset() {
             let fetched = self.partition.try_read(offset, options)?;
             for record in &fetched {
-                let result = replay.replay_record(record.value().unwrap_or_default());
+                let bytes = record.value().unwrap_or_default();
+                self.protect_credentials(bytes);
+                let result = replay.replay_record(bytes);
                 result.map_err(|reason| self.corruption_error(record.offset(), reason))?;
             }
             offset = fetched.next_offset();
@@ -151,6 +155,7 @@ impl MetadataLog {
         let Some(bytes) = read_framed(&*self.storage, &path, SNAPSHOT_VERSION, MAX_SNAPSHOT_BYTES)? else {
             return Ok(None);
         };
+        self.protect_credentials(&bytes);
         let snapshot =
             parse_snapshot(&bytes).map_err(|reason| self.corruption_error(raft_log.start_index(), reason))?;
         Ok(Some(snapshot))
@@ -202,7 +207,13 @@ impl MetadataLog {
         self.builder.clear();
         self.builder.default_timestamp(self.clock.wall());
         for record in records {
-            self.builder.push(&Record::new(&record.encode()))?;
+            let bytes = record.encode();
+            let became_private = self.protect_credentials(&bytes);
+            if became_private {
+                // Another user may still have the active segment open.
+                self.partition.roll()?;
+            }
+            self.builder.push(&Record::new(&bytes))?;
         }
         let appended = self.partition.append(&mut self.builder)?;
         Ok(appended.ticket())
@@ -258,12 +269,35 @@ impl MetadataLog {
         let content = encode_snapshot(last_included, snapshot);
         let path = self.path.join(name);
         check_readable_size(&path, &content, MAX_SNAPSHOT_BYTES)?;
+        self.protect_credentials(&content);
         write_framed(&*self.storage, &path, SNAPSHOT_VERSION, &content)
+    }
+
+    /// Makes the directory private if `bytes` have credentials, and returns whether that changed it. Until then, other
+    /// users can open the log read-only.
+    fn protect_credentials(&self, bytes: &[u8]) -> bool {
+        if !has_credentials(bytes) {
+            return false;
+        }
+        match make_private(&*self.storage, &self.path) {
+            Ok(has_changed) => has_changed,
+            // Some volumes have fixed permissions. A voter must store the quorum's entries nevertheless.
+            Err(error) => {
+                trace::warn(&self.path, || format!("other users may be able to read password hashes: {error}"));
+                false
+            }
+        }
     }
 
     pub(crate) fn corruption_error(&self, offset: Offset, reason: impl Into<String>) -> Error {
         unreadable_log_error(&self.path, offset, reason.into())
     }
+}
+
+/// Returns whether encoded metadata has a SCRAM credential, which is text in the format of RFC 5803. This searches the
+/// bytes, because a voter stores entries and snapshots before it decodes them.
+pub(crate) fn has_credentials(bytes: &[u8]) -> bool {
+    bytes.array_windows().any(|text| matches!(text, b"SCRAM-SHA-256$" | b"SCRAM-SHA-512$"))
 }
 
 /// Returns the error for a metadata log that is corrupt, or that needs a feature which this build lacks.

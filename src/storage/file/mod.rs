@@ -208,6 +208,12 @@ impl FileStorage {
         }
     }
 
+    /// Denies everyone but the owner access to a directory and its files. Returns whether the directory had allowed any.
+    #[cfg(feature = "log")]
+    pub(crate) fn make_private(&self, directory: &Path) -> io::Result<bool> {
+        platform::make_private(&self.resolver.resolve(directory)?)
+    }
+
     pub(crate) fn open_file_count(&self) -> usize {
         self.pool.open_count()
     }

@@ -8,13 +8,13 @@ mod os;
 use std::io;
 use std::time::Duration;
 
-#[cfg(feature = "log")]
-pub(super) use self::os::is_sparse;
 pub(super) use self::os::{
     CAN_MAP_FILES, CAN_REPLACE_OPEN_FILES, CreationMode, Directory, FileExt, IO_ERROR_CODE, Location, Lock,
     address_space_limit, boot_id, file_info, id_and_len_at, open_file_limit, restrict, sync_data, write_at,
     write_vectored_at,
 };
+#[cfg(feature = "log")]
+pub(super) use self::os::{is_sparse, make_private};
 
 /// Identifies a file or directory for as long as it exists or is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -41,6 +41,7 @@ use crate::error::{Error, LogDirProblem, Result};
 use crate::log::handle::Log;
 use crate::log::manager::backup_dir::{BackupDir, BackupFile, FileList};
 use crate::log::manager::log_dir::{META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE};
+use crate::log::metadata::metadata_log::has_credentials;
 use crate::log::metadata::state_machine::{MetadataImage, TopicImage};
 use crate::log::node::Node;
 use crate::partition::{CheckpointKind, LogSource, PartitionSource, Visibility};
@@ -313,6 +314,10 @@ impl Backup<'_> {
             }
         }
         for (name, bytes) in files_for_image(&image.to_standalone())? {
+            // A node that is not a voter has no metadata log whose permissions the backup could take.
+            if has_credentials(&bytes) {
+                self.staging.dir.make_private()?;
+            }
             files.push(self.staging.add_file(METADATA_DIR, name, &bytes)?);
         }
         let checkpoints = [(CheckpointKind::LogStart, &start_offsets), (CheckpointKind::RecoveryPoint, &end_offsets)];

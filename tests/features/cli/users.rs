@@ -40,6 +40,10 @@ fn new_file_is_private_and_existing_one_keeps_its_permissions() {
     fs::set_permissions(workspace.path("users"), fs::Permissions::from_mode(0o640)).unwrap();
     workspace.ok("users remove users ann");
     assert_eq!(mode(), 0o640);
+    // A file that everyone can read was not shared on purpose.
+    fs::set_permissions(workspace.path("users"), fs::Permissions::from_mode(0o644)).unwrap();
+    workspace.set_password("ann", "secret");
+    assert_eq!(mode(), 0o600);
 }
 
 #[test]

@@ -14,6 +14,8 @@ mod records;
 mod scram;
 mod security;
 mod settings;
+#[cfg(unix)]
+mod stored_secrets;
 mod tiering;
 mod tools;
 mod topics;

@@ -73,6 +73,27 @@ fn inherited_mode(location: &Location) -> u32 {
     mode
 }
 
+/// Denies everyone but the owner access to a directory and its files. Returns whether the directory had allowed any.
+#[cfg(feature = "log")]
+pub(crate) fn make_private(directory: &Location) -> io::Result<bool> {
+    let mode = directory.status()?.mode;
+    if mode & (GROUP | OTHERS) == 0 {
+        return Ok(false);
+    }
+    directory.set_mode(mode & !(GROUP | OTHERS))?;
+    for name in directory.names()? {
+        let file = directory.join(name);
+        // A link shares its permissions with a file that may belong to someone else.
+        if let Ok(status) = file.status()
+            && status.links == 1
+            && !file.is_symlink()
+        {
+            file.set_mode(status.mode & !(GROUP | OTHERS))?;
+        }
+    }
+    Ok(true)
+}
+
 /// Implements [`Storage::restrict_access`](crate::storage::Storage::restrict_access).
 pub(crate) fn restrict(copy: &Location, source: &Location) -> io::Result<()> {
     let source_status = source.status()?;

@@ -25,7 +25,8 @@ pub(crate) struct Status {
     pub(crate) mode: u32,
     pub(crate) owner: u32,
     pub(crate) group: u32,
-    has_links: bool,
+    /// The number of hard links.
+    pub(crate) links: u64,
 }
 
 impl Status {
@@ -47,7 +48,7 @@ impl Status {
             mode: stat.st_mode as u32 & 0o7777,
             owner: stat.st_uid,
             group: stat.st_gid,
-            has_links: stat.st_nlink > 0,
+            links: stat.st_nlink as u64,
         }
     }
 }
@@ -224,7 +225,7 @@ impl Location {
     /// Returns whether this directory was removed. A link count of 0 does not prove that, because some file systems
     /// always report 0. A removed directory also lacks the entry `.`.
     fn is_removed(&self) -> io::Result<bool> {
-        if self.status()?.has_links {
+        if self.status()?.links > 0 {
             return Ok(false);
         }
         let mut entries = Dir::new(self.open_directory()?)?;

@@ -16,6 +16,8 @@ use std::time::UNIX_EPOCH;
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 
+#[cfg(feature = "log")]
+pub(crate) use self::access::make_private;
 pub(crate) use self::access::{CreationMode, restrict};
 pub(crate) use self::location::{Location, id_and_len_at};
 pub(crate) use self::lock::Lock;

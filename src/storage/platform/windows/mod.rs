@@ -50,6 +50,13 @@ impl CreationMode {
     }
 }
 
+/// Only checks that the directory exists. It keeps the access control list that it has inherited.
+#[cfg(feature = "log")]
+pub(crate) fn make_private(directory: &Location) -> io::Result<bool> {
+    directory.status()?;
+    Ok(false)
+}
+
 /// Only checks that both paths exist. The copy keeps the access control list that it has inherited.
 pub(crate) fn restrict(copy: &Location, source: &Location) -> io::Result<()> {
     source.status()?;

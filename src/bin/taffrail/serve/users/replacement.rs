@@ -35,7 +35,8 @@ impl Replacement {
         }
     }
 
-    /// Replaces the target durably. On Unix, an existing file keeps its owner and permissions.
+    /// Replaces the target durably. On Unix, an existing file keeps its owner, and also its permissions unless they
+    /// let everyone in.
     pub(super) fn finish(mut self, text: &str) -> Result<()> {
         let result = self.write_and_rename(text);
         Ok(result.map_err(|error| format!("cannot write {}: {error}", self.target.display()))?)
@@ -46,7 +47,10 @@ impl Replacement {
         if self.target.try_exists()? {
             let metadata = self.target.metadata()?;
             fchown(&self.file, Some(metadata.uid()), Some(metadata.gid()))?;
-            self.file.set_permissions(metadata.permissions())?;
+            let is_public = metadata.mode() & 0o007 != 0;
+            if !is_public {
+                self.file.set_permissions(metadata.permissions())?;
+            }
         }
         self.file.write_all(text.as_bytes())?;
         self.file.sync_all()?;
