@@ -10,6 +10,8 @@ mod cluster;
 mod committed_offsets;
 mod downloads;
 mod evidence;
+#[cfg(unix)]
+mod file_modes;
 mod fixture;
 mod full_disk;
 mod isolation;

@@ -135,6 +135,12 @@ impl FileStorage {
         }
     }
 
+    /// Creates a storage for copies whose sources have unknown permissions.
+    #[cfg(feature = "tiering")]
+    pub(crate) fn private() -> Self {
+        Self { creation_mode: CreationMode::private(), ..Self::new() }
+    }
+
     /// Sets how files are read. The default is [`ReadMode::Auto`].
     #[must_use]
     pub fn read_mode(mut self, mode: ReadMode) -> Self {
@@ -483,7 +489,7 @@ fn copy_prefix(file: &fs::File, target: &Location, len: u64) -> io::Result<(fs::
         target.remove()?;
     }
     let copy = target.open_or_create(0o600)?;
-    copy.set_permissions(file.metadata()?.permissions())?;
+    platform::copy_permissions(&copy, file)?;
     let mut block = Vec::new();
     let mut position = 0;
     while position < len {

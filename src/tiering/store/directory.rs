@@ -38,6 +38,9 @@ const KEYS_PER_LIST: usize = 1000;
 /// Reading needs no write permission. Writers remove the temporary files of crashed processes after an hour or two.
 /// Symbolic links inside the directory are refused.
 ///
+/// On Unix, only their owner can read new objects. To share them with a group on Linux, set the set-group-id bit of the
+/// directory and its subdirectories (`chmod g+s`).
+///
 /// ```
 /// use std::sync::Arc;
 /// use taffrail::Log;
@@ -70,7 +73,7 @@ impl DirectoryStore {
     /// Returns [`Error::Tier`] if the directory does not exist, and [`Error::Io`] if it cannot be read.
     pub fn open(path: impl AsRef<Path>) -> Result<Self> {
         let root = path.as_ref().to_owned();
-        let storage = FileStorage::new();
+        let storage = FileStorage::private();
         if let Err(error) = storage.list(&root) {
             if error.kind() != ErrorKind::NotFound {
                 return Err(Error::io("open the object store in", root, error));

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use taffrail::config::{CleanupPolicy, JournalConfig};
 use taffrail::partition::TruncateMode;
-use taffrail::storage::FileStorage;
+use taffrail::storage::{FileStorage, Storage as _};
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::tools::{KafkaExport, KafkaImport};
 use taffrail::{Log, Offset, Record, TopicConfig};
@@ -205,4 +205,15 @@ fn replaced_files_keep_their_mode() {
     partition.close().unwrap();
     assert_private(&path);
     assert_eq!(mode(&path.join("recovery-point-offset-checkpoint")), 0o600);
+}
+
+#[test]
+fn copy_of_a_linked_file_does_not_set_the_user_id() {
+    let root = tempfile::tempdir().unwrap();
+    let [original, link] = ["original", "link"].map(|name| root.path().join(name));
+    fs::write(&original, "a program").unwrap();
+    set_mode(&original, 0o4750);
+    fs::hard_link(&original, &link).unwrap();
+    FileStorage::new().open(&link, 0).unwrap().unshare().unwrap();
+    assert_eq!(link.metadata().unwrap().permissions().mode() & 0o7777, 0o750);
 }

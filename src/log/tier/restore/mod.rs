@@ -32,6 +32,7 @@ use crate::log::runtime::environment::mix_seed;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::startup::{NodeOptions, validate_cluster_id};
 use crate::partition::Partition;
+use crate::storage::directory::make_private;
 use crate::tiering::bucket::{Bucket, RestartPoint};
 use crate::tiering::format::{CATALOG_KEY, Catalog, CatalogTopic, Manifest, PartitionPrefix};
 use crate::tiering::{RestoreMode, RestoreReport, RestoredPartition};
@@ -127,7 +128,13 @@ impl Restore<'_> {
 
     fn empty_directory(&self) -> Result<NewLog> {
         let NodeOptions { storage, clock, directory, .. } = self.options;
-        NewLog::begin(storage, clock, directory, RESTORE_MARKER_FILE, LogDirProblem::InvalidRestoreTarget)
+        let target =
+            NewLog::begin(storage, clock, directory, RESTORE_MARKER_FILE, LogDirProblem::InvalidRestoreTarget)?;
+        // It is unknown who may read the store. A volume with fixed permissions must not prevent a recovery.
+        if let Err(error) = make_private(&**storage, directory) {
+            trace::warn(directory, || format!("other users may be able to read the restored log: {error}"));
+        }
+        Ok(target)
     }
 
     fn check_damage(&self, damage: &Damage) -> Result<()> {

@@ -3,12 +3,14 @@
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 
 use super::location::{Location, Status};
 use crate::storage::platform::FileId;
 
 const GROUP: u32 = 0o070;
 const OTHERS: u32 = 0o007;
+const SET_GROUP_ID: u32 = 0o2000;
 /// Permission bits of the class *others*. Those of the group are three bits higher.
 const READ: u32 = 0o4;
 const SEARCH: u32 = 0o1;
@@ -21,6 +23,9 @@ pub(crate) enum CreationMode {
     Inherited,
     /// Files get exactly these permissions. Directories can also be searched by those who can read them.
     Exact(u32),
+    /// The umask applies. Others get no permissions, and the group only if the parent has the set-group-id bit.
+    #[cfg_attr(not(feature = "tiering"), expect(dead_code, reason = "only object stores use it"))]
+    Private,
 }
 
 impl CreationMode {
@@ -28,9 +33,15 @@ impl CreationMode {
         Self::Exact(mode)
     }
 
+    #[cfg(feature = "tiering")]
+    pub(crate) const fn private() -> Self {
+        Self::Private
+    }
+
     pub(crate) fn create_file(self, location: &Location) -> io::Result<fs::File> {
         match self {
             Self::Inherited => location.create(inherited_mode(location) & 0o666),
+            Self::Private => location.create(private_mode(location)? & 0o666),
             Self::Exact(mode) => {
                 let file = location.create(mode)?;
                 location.set_mode(mode)?;
@@ -42,6 +53,7 @@ impl CreationMode {
     pub(crate) fn create_directory(self, location: &Location) -> io::Result<()> {
         match self {
             Self::Inherited => location.create_directory(inherited_mode(location)),
+            Self::Private => location.create_directory(private_mode(location)?),
             Self::Exact(file_mode) => {
                 // Each class's search bit is two bits below its read bit.
                 let search_bits = (file_mode & 0o444) >> 2;
@@ -71,6 +83,27 @@ fn inherited_mode(location: &Location) -> u32 {
         }
     }
     mode
+}
+
+fn private_mode(location: &Location) -> io::Result<u32> {
+    let is_shared = location.parent().status()?.mode & SET_GROUP_ID != 0;
+    Ok(if is_shared { 0o770 } else { 0o700 })
+}
+
+/// Gives `copy` the permissions of the file that it will replace, as far as they grant nothing new. The copy may have
+/// another owner, so it never gets bits such as set-user-id.
+pub(crate) fn copy_permissions(copy: &fs::File, source: &fs::File) -> io::Result<()> {
+    let source = source.metadata()?;
+    let mut mode = source.mode() & 0o777;
+    if copy.metadata()?.gid() != source.gid() {
+        let changed = fchown(copy, None, Some(source.gid()));
+        if changed.is_err() {
+            // With another group, both classes keep only what both had.
+            let common = mode & (mode >> 3) & OTHERS;
+            mode = (mode & !(GROUP | OTHERS)) | (common << 3) | common;
+        }
+    }
+    copy.set_permissions(fs::Permissions::from_mode(mode))
 }
 
 /// Denies everyone but the owner access to a directory and its files. Returns whether the directory had allowed any.
@@ -124,7 +157,7 @@ pub(crate) fn restrict(copy: &Location, source: &Location) -> io::Result<()> {
     copy.set_mode(copy_status.mode & !denied)?;
     // Under `sudo`, the owner of a file must still be able to read its replacement.
     if are_siblings && copy_status.owner != source_status.owner && rustix::process::geteuid().is_root() {
-        std::os::unix::fs::fchown(copy.open_read_only()?, Some(source_status.owner), None)?;
+        fchown(copy.open_read_only()?, Some(source_status.owner), None)?;
     }
     Ok(())
 }

@@ -18,7 +18,7 @@ use rustix::process::{Resource, getrlimit};
 
 #[cfg(feature = "log")]
 pub(crate) use self::access::make_private;
-pub(crate) use self::access::{CreationMode, restrict};
+pub(crate) use self::access::{CreationMode, copy_permissions, restrict};
 pub(crate) use self::location::{Location, id_and_len_at};
 pub(crate) use self::lock::Lock;
 use super::{FileId, FileInfo};

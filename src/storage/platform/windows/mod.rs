@@ -41,6 +41,11 @@ impl CreationMode {
         Self::Inherited
     }
 
+    #[cfg(feature = "tiering")]
+    pub(crate) const fn private() -> Self {
+        Self::Inherited
+    }
+
     pub(crate) fn create_file(self, location: &Location) -> io::Result<fs::File> {
         location.create()
     }
@@ -48,6 +53,10 @@ impl CreationMode {
     pub(crate) fn create_directory(self, location: &Location) -> io::Result<()> {
         location.create_directory()
     }
+}
+
+pub(crate) fn copy_permissions(copy: &fs::File, source: &fs::File) -> io::Result<()> {
+    copy.set_permissions(source.metadata()?.permissions())
 }
 
 /// Only checks that the directory exists. It keeps the access control list that it has inherited.
