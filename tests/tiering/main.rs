@@ -15,8 +15,6 @@ mod file_modes;
 mod fixture;
 mod full_disk;
 mod isolation;
-#[cfg(unix)]
-mod links;
 mod probe;
 mod read_replicas;
 mod reads;
@@ -24,4 +22,6 @@ mod restore;
 mod retention;
 mod stores;
 mod tools;
+#[cfg(unix)]
+mod untrusted_stores;
 mod uploads;

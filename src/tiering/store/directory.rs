@@ -12,7 +12,7 @@ use std::{fmt, slice, thread};
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
 
-use super::{Object, ObjectStore, ObjectVersion, PutCondition, PutOutcome};
+use super::{MAX_OBJECT_BYTES, OBJECT_TOO_LARGE, Object, ObjectStore, ObjectVersion, PutCondition, PutOutcome};
 use crate::clock::{Clock, MonotonicTime, SystemClock};
 use crate::error::{Error, Result, TierProblem};
 use crate::storage::{FileStorage, LockMode, Storage};
@@ -106,6 +106,9 @@ impl DirectoryStore {
             self.check_root()?;
             return Ok(None);
         };
+        if if_exists(file.len())?.is_some_and(|len| len > MAX_OBJECT_BYTES) {
+            return Err(io::Error::new(ErrorKind::InvalidData, OBJECT_TOO_LARGE));
+        }
         if_exists(file.read(range))
     }
 

@@ -11,6 +11,10 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 
+/// Larger objects are not read into memory. The log writes none, and S3 would not accept one in a single request.
+const MAX_OBJECT_BYTES: u64 = 5 << 30;
+const OBJECT_TOO_LARGE: &str = "the object is larger than any that a log writes";
+
 /// A bucket, or a prefix in one, that holds the tiered data of one log.
 ///
 /// Keys consist of lowercase ASCII letters, digits, `-`, `.` and `/`. A store must be strongly consistent, as S3, GCS

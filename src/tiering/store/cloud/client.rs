@@ -12,7 +12,7 @@ use object_store::{GetOptions, GetResult, PutMode, PutPayload, UpdateVersion};
 use tokio::time::{sleep, timeout};
 
 use super::failure::Failure;
-use crate::tiering::store::{Object, ObjectVersion, PutCondition, PutOutcome};
+use crate::tiering::store::{MAX_OBJECT_BYTES, OBJECT_TOO_LARGE, Object, ObjectVersion, PutCondition, PutOutcome};
 
 /// The number of keys that S3 and GCS return for one request.
 const KEYS_PER_LIST: usize = 1000;
@@ -48,6 +48,9 @@ impl Client {
 
     async fn read_body(&self, response: GetResult) -> Result<Bytes, Failure> {
         let len = usize::try_from(response.range.end - response.range.start).unwrap_or(usize::MAX);
+        if len as u64 > MAX_OBJECT_BYTES {
+            return Err(Failure::Other(OBJECT_TOO_LARGE));
+        }
         let mut bytes = Vec::with_capacity(len.min(MAX_RESERVED_BYTES));
         let mut body = response.into_stream();
         while bytes.len() <= len {

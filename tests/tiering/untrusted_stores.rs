@@ -30,3 +30,11 @@ fn directory_store_follows_no_links() {
     put("other/object").unwrap_err();
     assert_eq!(snapshot_directory(outside.path()), before);
 }
+
+#[test]
+fn huge_sparse_object_is_not_read_into_memory() {
+    let root = tempfile::tempdir().unwrap();
+    fs::File::create(root.path().join("metadata")).unwrap().set_len(1 << 40).unwrap();
+    let error = DirectoryStore::open(&root).unwrap().get("metadata", None).unwrap_err();
+    assert!(error.to_string().contains("larger than any"), "{error}");
+}
