@@ -225,8 +225,8 @@ fn bind_with_tls(
 ) -> Result<Arc<TcpTransport>> {
     use taffrail::cluster::transport::TlsConfig;
 
+    use super::file::read;
     use super::reload::Validities;
-    use super::security::read;
 
     let dir = dir.to_owned();
     let load = move || -> Result<(TlsConfig, Validities)> {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 use taffrail::wire::{Access, Authorizer, Operation, Resource};
 
-use super::security::read;
+use super::file::read;
 use crate::Result;
 
 /// These have the state of all groups and transactions, so no prefix matches them.

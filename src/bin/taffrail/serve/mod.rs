@@ -5,6 +5,7 @@
 
 mod client;
 mod cluster;
+mod file;
 mod grants;
 mod logging;
 mod monitoring;

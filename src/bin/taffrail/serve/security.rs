@@ -1,6 +1,5 @@
 //! The options for TLS, passwords and permissions on the connections of clients.
 
-use std::fs;
 use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -9,6 +8,7 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 use taffrail::wire::{Server, Users};
 
+use super::file::read;
 use super::grants::{Grants, Permissions};
 use super::reload::{Reloader, Validities};
 use super::tls::Tls;
@@ -129,10 +129,6 @@ fn load_tls(chain: &Path, key: &Path, client_authorities: Option<&Path>) -> Resu
     };
     let tls = Tls::new(&chain, &key, client_authorities.as_deref())?;
     Ok((tls, validities))
-}
-
-pub(super) fn read(path: &Path) -> Result<Vec<u8>> {
-    Ok(fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?)
 }
 
 /// A socket, with or without TLS.
