@@ -128,7 +128,8 @@ fn only_admins_change_the_cluster() {
         fs::write(workspace.path("password"), "secret").unwrap();
         workspace.set_password("ann", "secret");
         workspace.set_password("bob", "secret");
-        let (_server, address) = serve(&workspace, &format!("--node-id 1 --peers 1=127.0.0.1:0 --format {options}"));
+        let node = "--node-id 1 --peers 1=127.0.0.1:0 --peer-tls . --format";
+        let (_server, address) = serve(&workspace, &format!("{node} {options}"));
         let is_cordoned = || workspace.ok(&format!("cluster status --server {address} {other}")).contains("cordoned");
         let cordon = format!("cluster cordon 1 --write --server {address}");
 
