@@ -10,8 +10,8 @@ use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
 
-use super::disconnect::Disconnect;
 use crate::util::sync::{Notify, NotifyGuard};
+use crate::wire::disconnect::Disconnect;
 
 /// The buffer size that is not charged to the pool.
 pub(super) const FREE_BYTES: usize = 64 << 10;

@@ -4,6 +4,9 @@
 //! offset commits are *pipelined*: the next one starts as soon as the previous one is appended, so that they can share
 //! an fsync. A *frame* is the bytes of one request or response, with their size in front.
 
+mod input;
+mod output;
+
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
@@ -13,13 +16,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use self::input::{FREE_BYTES, InputBuffer, MemoryPool};
+pub use self::output::Output;
 use super::apis::{self, Api};
 use super::context::{RequestContext, ServerConfig, Session};
 use super::disconnect::Disconnect;
 use super::header::{RequestHeader, read_client_id};
-use super::input::{FREE_BYTES, InputBuffer, MemoryPool};
 use super::outcome::Outcome;
-use super::output::Output;
 use super::sasl::SaslState;
 use crate::clock::MonotonicTime;
 use crate::log::runtime::executor::BoxFuture;
