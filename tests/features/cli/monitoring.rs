@@ -136,6 +136,25 @@ fn slow_clients_do_not_block_the_readiness_check() {
     assert!(!workspace.path("other").exists());
 }
 
+#[tokio::test]
+#[cfg_attr(target_os = "macos", ignore = "needs a second loopback address")]
+async fn connections_from_one_host_do_not_replace_those_of_another() {
+    let workspace = Workspace::new();
+    let mut server = spawn(&workspace, "--http 0");
+    client_address(&mut server);
+    let http = Http::find(&wait_for_event(&workspace, "http://127.0.0.1:"));
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
+    let mut probe = socket.connect(http.0.parse().unwrap()).await.unwrap().into_std().unwrap();
+    probe.set_nonblocking(false).unwrap();
+    let mut flood: Vec<_> = (0..40).map(|_| connect(&http.0)).collect();
+    assert_eq!(flood[0].read(&mut [0]).unwrap(), 0);
+
+    probe.write_all(b"GET /ready HTTP/1.0\r\n\r\n").unwrap();
+    let response = std::io::read_to_string(probe).unwrap();
+    assert!(response.ends_with("ready\n"), "{response:?}");
+}
+
 #[test]
 fn node_is_not_ready_until_it_has_joined() {
     let workspace = Workspace::new();

@@ -1,6 +1,8 @@
 //! The HTTP server. It has one thread, and answers one request per connection.
 
+use std::cmp::Reverse;
 use std::collections::VecDeque;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{future, io, thread};
@@ -18,7 +20,8 @@ use tokio::time::{sleep, timeout};
 use super::status::Status;
 use crate::output::describe_error;
 
-/// A further connection replaces the oldest, so slow clients neither lock out others nor use up the file descriptors.
+/// A further connection replaces the oldest from the host that has the most, so slow clients neither lock out others
+/// nor use up the file descriptors.
 const MAX_CONNECTIONS: usize = 16;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -51,10 +54,13 @@ async fn clean_up(status: Arc<Status>) {
 }
 
 async fn accept(listener: TcpListener, status: Arc<Status>) {
-    let mut connections: VecDeque<JoinHandle<()>> = VecDeque::new();
+    let mut connections: VecDeque<(IpAddr, JoinHandle<()>)> = VecDeque::new();
     loop {
         match listener.accept().await {
-            Ok((socket, _)) => connections.push_back(tokio::spawn(serve(socket, Arc::clone(&status)))),
+            Ok((socket, peer)) => {
+                let task = tokio::spawn(serve(socket, Arc::clone(&status)));
+                connections.push_back((peer.ip(), task));
+            }
             Err(error) => {
                 tracing::warn!("cannot accept an HTTP connection: {error}");
                 sleep(ACCEPT_BACKOFF).await;
@@ -62,9 +68,11 @@ async fn accept(listener: TcpListener, status: Arc<Status>) {
         }
         // Answer the requests that have arrived, so that a burst of fast clients does not reach the limit.
         tokio::task::yield_now().await;
-        connections.retain(|connection| !connection.is_finished());
+        connections.retain(|(_, task)| !task.is_finished());
         if connections.len() > MAX_CONNECTIONS {
-            let oldest = connections.pop_front().expect("there are connections");
+            let count_from = |host| connections.iter().filter(|(other, _)| *other == host).count();
+            let index = (0..connections.len()).min_by_key(|index| Reverse(count_from(connections[*index].0)));
+            let (_, oldest) = connections.remove(index.unwrap_or(0)).expect("there are connections");
             oldest.abort();
         }
     }
