@@ -5,7 +5,7 @@
 //! cargo run --features wire --example kafka_server 127.0.0.1:9092    # then try: kcat -b 127.0.0.1:9092 -t orders
 //! ```
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -22,6 +22,8 @@ type AppResult<T> = Result<T, Box<dyn std::error::Error>>;
 
 const TOPIC: &str = "orders";
 const ORDERS: [&str; 3] = ["placed", "paid", "shipped"];
+/// A connection notices that it has timed out, or must make room for another, only when it is polled.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 fn main() -> ExitCode {
     let address = std::env::args().nth(1);
@@ -86,14 +88,14 @@ fn accept_clients(server: &Server, listener: &TcpListener) -> ! {
 fn serve(server: &Server, mut socket: &TcpStream) -> AppResult<()> {
     let mut connection = server.accept(socket.peer_addr()?.ip().to_string())?;
     socket.set_nodelay(true)?;
+    socket.set_read_timeout(Some(POLL_INTERVAL))?;
     loop {
-        // Preparing the buffer for a large request shortens the timeout, so do that first.
-        block_on(|context| connection.poll_input(context).map_ok(|_| ()))?;
-        socket.set_read_timeout(Some(connection.timeout()))?;
         let read_result = block_on(|context| connection.poll_input(context).map_ok(|buffer| socket.read(buffer)))?;
-        match read_result? {
-            0 => return Ok(()),
-            count => connection.advance_input(count),
+        match read_result {
+            Ok(0) => return Ok(()),
+            Ok(count) => connection.advance_input(count),
+            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
+            Err(error) => return Err(error.into()),
         }
         while let Some(mut output) = block_on(|context| connection.poll_output(context))? {
             socket.set_write_timeout(Some(connection.timeout()))?;
@@ -102,13 +104,13 @@ fn serve(server: &Server, mut socket: &TcpStream) -> AppResult<()> {
     }
 }
 
-/// Calls `poll` until it is ready: after each wake-up, and once a second so that the connection can time out.
+/// Calls `poll` until it is ready: after each wake-up, and at the poll interval.
 fn block_on<T>(mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> T {
     let waker = Waker::from(Arc::new(ThreadWaker(thread::current())));
     loop {
         match poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(value) => return value,
-            Poll::Pending => thread::park_timeout(Duration::from_secs(1)),
+            Poll::Pending => thread::park_timeout(POLL_INTERVAL),
         }
     }
 }

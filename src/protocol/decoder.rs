@@ -55,7 +55,7 @@ pub(crate) struct Decoder<'a> {
     is_from_client: bool,
     input: Cursor<'a>,
     /// The number of bytes that may still be allocated.
-    budget: usize,
+    pub(super) budget: usize,
     error_details: DetailReader<'a>,
 }
 

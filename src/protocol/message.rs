@@ -73,21 +73,24 @@ impl Format {
     }
 
     /// Decodes a Kafka client's request, in a supported `version`, into `message`. Like Kafka, this ignores trailing
-    /// bytes, which librdkafka sends in some requests.
+    /// bytes, which librdkafka sends in some requests. Returns the number of bytes that it has allocated.
     #[cfg(feature = "wire")]
     pub(crate) fn decode_from_client(
         &self,
         message: &mut dyn Field,
         version: i16,
         body: Bytes,
-    ) -> Result<(), DecodeError> {
+    ) -> Result<usize, DecodeError> {
         /// The limit on the memory that decoding may allocate. Record batches are slices of `body` and do not count, so
         /// even the largest valid requests need far less than this.
         const MAX_ALLOCATED_BYTES: usize = 8 << 20;
         let chunks = [body];
         let error_details = DetailReader { rest: &[], from: NodeId(0), depth: 0 };
         let decoder = Decoder::new(version, self.is_flexible(version), &chunks, error_details);
-        message.read(&mut decoder.for_client(MAX_ALLOCATED_BYTES))
+        let mut decoder = decoder.for_client(MAX_ALLOCATED_BYTES);
+        let budget = decoder.budget;
+        message.read(&mut decoder)?;
+        Ok(budget - decoder.budget)
     }
 
     /// Encodes the body of a response to a Kafka client.

@@ -25,7 +25,7 @@ pub(super) fn all() -> Vec<Api> {
         Api::new(metadata::describe_cluster),
         Api::new(metadata::find_coordinator),
         Api::with_outcome(produce::produce),
-        Api::new(fetch::fetch),
+        Api::with_outcome(fetch::fetch),
         Api::new(offsets::list_offsets),
         Api::new(offsets::offset_for_leader_epoch),
         Api::new(offsets::delete_records),
@@ -105,8 +105,9 @@ fn operator_apis() -> Vec<Api> {
     ]
 }
 
-/// Decodes a request's body, and returns the future that handles it.
-type Handler = Box<dyn Fn(RequestContext, Bytes) -> Result<BoxFuture<'static, Outcome>, Disconnect> + Send + Sync>;
+/// Decodes a request's body, and returns the future that handles it and the bytes that decoding has allocated.
+type Handler =
+    Box<dyn Fn(RequestContext, Bytes) -> Result<(BoxFuture<'static, Outcome>, usize), Disconnect> + Send + Sync>;
 
 /// One kind of request.
 pub(super) struct Api {
@@ -135,8 +136,9 @@ impl Api {
         F: Future<Output = Outcome> + Send + 'static,
     {
         let handler: Handler = Box::new(move |context, body| {
-            let request = decode(context.version, body)?;
-            Ok(Box::pin(handler(context, request)))
+            let mut request = R::default();
+            let decoded_bytes = R::FORMAT.decode_from_client(&mut request, context.version, body)?;
+            Ok((Box::pin(handler(context, request)), decoded_bytes))
         });
         Self { handler: Some(handler), ..Self::in_connection::<R>() }
     }

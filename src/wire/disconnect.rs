@@ -21,9 +21,14 @@ pub enum Disconnect {
     /// [`Connection::timeout`](super::Connection::timeout).
     #[error("the connection timed out")]
     TimedOut,
-    /// The server has reached [`max_connections`](super::ServerBuilder::max_connections).
+    /// The server has reached [`max_connections`](super::ServerBuilder::max_connections), or the user has reached
+    /// a share of it.
     #[error("too many connections")]
     TooManyConnections,
+    /// The user's requests in progress and unread responses exceed a share of
+    /// [`max_buffered_bytes`](super::ServerBuilder::max_buffered_bytes).
+    #[error("the user's requests and unread responses take too much memory")]
+    MemoryLimit,
     /// The node is part of a cluster, and its disk has not responded for most of
     /// [`max_replica_lag`](crate::config::ClusterConfig::max_replica_lag()). Further requests would only block more
     /// threads. Other nodes take over its partitions, and it accepts clients again once the disk responds.

@@ -13,36 +13,57 @@ use std::time::Duration;
 use super::codes;
 use super::context::RequestContext;
 use super::context::quotas::{Quota, QuotaType};
+use super::outcome::Outcome;
+use super::pool::{FREE_BYTES, Reservation};
 use super::security::Operation;
 use crate::cluster::rpc::consumer_sessions::{FetchSession, ReportedOffsets, SessionError, SessionTopic};
 use crate::error::{Error, Result};
 use crate::log::manager::local_topics::Topic;
 use crate::partition::{Partition, RawFetch, ReadOptions};
 use crate::protocol::{
-    AbortedTransaction, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse, non_negative,
+    AbortedTransaction, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse, Message as _, non_negative,
 };
 use crate::types::{IsolationLevel, Offset};
 
 /// The size limit of the records in a response, which a single batch can exceed. Kafka: `fetch.max.bytes`.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
+/// A response may take one part in this many of the memory that its user has left, so that many can be unsent at once.
+const MEMORY_PARTS: usize = 8;
+/// The delay of a response that has no records for lack of memory.
+const MEMORY_BACKOFF: Duration = Duration::from_millis(100);
 const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
 
-pub(super) async fn fetch(context: RequestContext, mut request: FetchRequest) -> FetchResponse {
+pub(super) async fn fetch(context: RequestContext, mut request: FetchRequest) -> Outcome {
     let sessions = &context.session.fetch_sessions;
     let uses_topic_ids = context.version >= FIRST_VERSION_WITH_TOPIC_IDS;
     let mut session = match sessions.begin(context.principal().as_bytes(), uses_topic_ids, &mut request) {
         Ok(session) => session,
-        Err(error) => return FetchResponse { error: Some(session_error(error)), ..FetchResponse::default() },
+        Err(error) => {
+            let response = FetchResponse { error: Some(session_error(error)), ..FetchResponse::default() };
+            return Outcome::respond(&response, context.version);
+        }
     };
 
     let quota = context.quota(QuotaType::Fetch);
-    let max_bytes = response_limit(&context, &request, quota);
+    let mut max_bytes = response_limit(&context, &request, quota);
     let max_wait = request.max_wait.min(context.config().idle_timeout);
     let deadline = context.executor().now().after(max_wait);
+    let memory = &context.session.record_memory;
+    let user = context.session.user();
+    let mut reservation = Reservation::empty(memory);
     let ReadAttempt { results, first_skipped, bytes, .. } = loop {
-        let read = read_ready_partitions(&context, &request, max_bytes, &mut session);
+        let affordable_bytes = FREE_BYTES + memory.available(user) / MEMORY_PARTS;
+        let read = read_ready_partitions(&context, &request, max_bytes.min(affordable_bytes), &mut session);
         if read.should_respond || context.executor().now() >= deadline {
-            break read;
+            let is_reserved = reservation.try_resize(user, memory.message_cost(read.bytes));
+            if is_reserved {
+                break read;
+            }
+            drop(read);
+            let retry_at = context.executor().now().after(MEMORY_BACKOFF);
+            context.executor().sleep_until(retry_at.min(deadline)).await;
+            max_bytes = 0;
+            continue;
         }
         // Drop the records, because holding them would keep deleted segments on disk during the wait.
         drop(read);
@@ -66,7 +87,9 @@ pub(super) async fn fetch(context: RequestContext, mut request: FetchRequest) ->
         Some(quota) => context.charge(quota, bytes),
         None => Duration::ZERO,
     };
-    FetchResponse { throttle_time, session_id, responses, ..FetchResponse::default() }
+    let response = FetchResponse { throttle_time, session_id, responses, ..FetchResponse::default() };
+    let body = FetchResponse::FORMAT.encode_for_client(&response, context.version);
+    Outcome::Records { body, record_bytes: bytes, reservation }
 }
 
 /// Returns the size limit of the records. It is zero for a client that is already above its quota, so that opening

@@ -44,6 +44,7 @@ mod metadata;
 mod offsets;
 pub(crate) mod operator;
 mod outcome;
+mod pool;
 mod produce;
 mod rejected_batches;
 pub(crate) mod sasl;

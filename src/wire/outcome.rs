@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::disconnect::Disconnect;
+use super::pool::Reservation;
 use crate::log::runtime::executor::BoxFuture;
 use crate::protocol::Message;
 
@@ -10,6 +11,12 @@ use crate::protocol::Message;
 pub(super) enum Outcome {
     /// Send this response body.
     Respond(Vec<Bytes>),
+    /// Send this response body, and then release the memory that is reserved for its records.
+    Records {
+        body: Vec<Bytes>,
+        record_bytes: usize,
+        reservation: Reservation,
+    },
     /// Send nothing.
     NoResponse,
     /// Wait for this future, but let later produce requests and offset commits start in the meantime.

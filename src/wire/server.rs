@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use super::connection::{Connection, Shared};
 use super::context::quotas::QuotaUsage;
-use super::context::{ServerConfig, Session};
+use super::context::{ANONYMOUS, ServerConfig, Session};
 use super::disconnect::Disconnect;
+use super::pool::Pool;
 use super::sasl::users::Users;
 use super::security::{Authenticator, Authorizer};
 use crate::cluster::membership::ClusterMember;
@@ -28,6 +29,7 @@ pub struct Server {
     config: Arc<ServerConfig>,
     appender: LeaderAppender,
     fetch_sessions: Arc<SessionCache>,
+    record_memory: Arc<Pool>,
     quota_usage: Arc<QuotaUsage>,
     shared: Arc<Shared>,
 }
@@ -88,10 +90,11 @@ impl Server {
             node: Arc::clone(&self.node),
             config: Arc::clone(&self.config),
             appender: self.appender.clone(),
+            record_memory: Arc::clone(&self.record_memory),
             quota_usage: Arc::clone(&self.quota_usage),
             throttled_until: Arc::default(),
             fetch_sessions: Arc::clone(&self.fetch_sessions),
-            principal: "ANONYMOUS".to_owned(),
+            principal: ANONYMOUS.to_owned(),
             host,
             rejected_batches: Arc::default(),
         }
@@ -171,6 +174,9 @@ impl ServerBuilder {
     /// Sets the total size of the buffers for requests, in bytes, not counting the first 64 KiB of each connection. At
     /// the limit, larger requests wait. It must be at least twice [`max_request_bytes`](Self::max_request_bytes).
     /// Default: 256 MiB. Kafka: `queued.max.request.bytes`.
+    ///
+    /// The same amount is available for fetched records that are not yet sent, and again for requests in progress and
+    /// other responses. Of each, a [user](Connection::user) may hold seven eighths of what the other users leave.
     #[doc(alias = "queued.max.request.bytes")]
     pub const fn max_buffered_bytes(mut self, bytes: usize) -> Self {
         self.config.max_buffered_bytes = bytes;
@@ -178,6 +184,12 @@ impl ServerBuilder {
     }
 
     /// Sets the maximum number of connections. Default: 1,024. Kafka: `max.connections`.
+    ///
+    /// A [user](Connection::user) may have seven eighths of the connections that the other users leave.
+    ///
+    /// At the limit, a new connection evicts one that has yet to log in or, without passwords, to send a request: the
+    /// oldest from the host that has the most. Its task is woken, and its next poll fails. New connections are refused
+    /// if there is none, or while the application holds `count` evicted ones.
     #[doc(alias = "max.connections")]
     pub const fn max_connections(mut self, count: usize) -> Self {
         self.config.max_connections = count;
@@ -222,6 +234,7 @@ impl ServerBuilder {
             node,
             appender,
             fetch_sessions,
+            record_memory: Pool::new(config.max_buffered_bytes),
             quota_usage: Arc::default(),
             shared: Arc::new(Shared::new(&config)),
             config: Arc::new(config),

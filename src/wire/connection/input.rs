@@ -1,20 +1,18 @@
 //! Buffers a client's bytes until they form a *frame*, which is one request with a four-byte size in front.
 //!
-//! Every connection may buffer [`FREE_BYTES`]. Larger buffers draw on the server's [`MemoryPool`], so clients that
-//! exhaust the pool delay only the large requests of other clients. A buffer grows as the bytes of a frame arrive, and
-//! not merely because a client has announced a size.
+//! Every connection may buffer [`FREE_BYTES`]. Larger buffers draw on a [`Pool`], so clients that exhaust their share
+//! delay only the large requests of the same user. A buffer grows as the bytes of a frame arrive, and not merely
+//! because a client has announced a size.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
 
-use crate::util::sync::{Notify, NotifyGuard};
+use crate::util::sync::NotifyGuard;
 use crate::wire::disconnect::Disconnect;
+use crate::wire::pool::{FREE_BYTES, Pool, Reservation};
 
-/// The buffer size that is not charged to the pool.
-pub(super) const FREE_BYTES: usize = 64 << 10;
 const INITIAL_BYTES: usize = 8 << 10;
 /// A buffer may grow to this size with a single reservation from the pool, and may keep this size between requests. A
 /// request from a client with default settings fits, so it never needs a second reservation.
@@ -23,45 +21,11 @@ const PREFIX_BYTES: usize = 4;
 /// The first bytes that a TLS client sends.
 const TLS_HANDSHAKE: [u8; 2] = [22, 3];
 
-/// The memory that all connections of a server share.
-#[derive(Debug)]
-pub(super) struct MemoryPool {
-    limit: usize,
-    used: AtomicUsize,
-    released: Notify,
-}
-
-impl MemoryPool {
-    pub(super) fn new(limit: usize) -> Self {
-        Self { limit, used: AtomicUsize::new(0), released: Notify::default() }
-    }
-
-    fn try_reserve(&self, bytes: usize) -> bool {
-        let add = |used: usize| {
-            let total = used.checked_add(bytes)?;
-            if total <= self.limit { Some(total) } else { None }
-        };
-        self.used.try_update(Ordering::AcqRel, Ordering::Acquire, add).is_ok()
-    }
-
-    fn release(&self, bytes: usize) {
-        if bytes > 0 {
-            self.used.fetch_sub(bytes, Ordering::AcqRel);
-            self.released.notify();
-        }
-    }
-
-    fn is_half_used(&self) -> bool {
-        self.used.load(Ordering::Acquire) > self.limit / 2
-    }
-}
-
 /// The bytes that a connection has received but not yet handled.
 ///
 /// The buffer alternates between two fields, one of which is always empty. It is in `writable` while bytes are
 /// received. Taking a frame moves it to `shared`, so that the frame can refer to it without a copy.
 pub(super) struct InputBuffer {
-    pool: Arc<MemoryPool>,
     /// The buffer, while bytes can be added to it.
     writable: BytesMut,
     /// The buffer, from the time that a frame is taken until more space is requested.
@@ -72,12 +36,14 @@ pub(super) struct InputBuffer {
     end: usize,
     /// Set while the buffer waits for the pool.
     subscription: Option<NotifyGuard>,
+    reservation: Reservation,
 }
 
 impl InputBuffer {
-    pub(super) fn new(pool: Arc<MemoryPool>) -> Self {
+    pub(super) fn new(pool: &Arc<Pool>) -> Self {
         let writable = BytesMut::zeroed(INITIAL_BYTES);
-        Self { pool, writable, shared: Bytes::new(), start: 0, end: 0, subscription: None }
+        let reservation = Reservation::empty(pool);
+        Self { writable, shared: Bytes::new(), start: 0, end: 0, subscription: None, reservation }
     }
 
     /// Returns the next frame without its size, or `None` if it is incomplete.
@@ -107,14 +73,18 @@ impl InputBuffer {
         self.start == self.end
     }
 
+    pub(super) const fn uses_pool(&self) -> bool {
+        !self.reservation.is_empty()
+    }
+
     /// Returns `true` if the buffer holds part of a frame that needs memory from the pool.
     pub(super) fn has_large_frame(&self) -> bool {
-        self.subscription.is_some() || (self.capacity() > FREE_BYTES && self.start < self.end)
+        self.subscription.is_some() || (self.uses_pool() && self.start < self.end)
     }
 
     /// Makes [`Self::space`] non-empty, or returns `Pending` until the pool has enough memory. Call this only after
     /// `peek_frame` has returned `Ok(None)`.
-    pub(super) fn poll_space(&mut self, context: &Context<'_>) -> Poll<()> {
+    pub(super) fn poll_space(&mut self, user: &str, context: &Context<'_>) -> Poll<()> {
         let needed = self.next_frame_bytes();
         if !self.shared.is_empty() {
             self.writable = std::mem::take(&mut self.shared).into();
@@ -127,15 +97,16 @@ impl InputBuffer {
         if self.end == capacity {
             let new_capacity = self.grown_capacity(needed);
             // Subscribe first, so that no release is missed.
-            self.subscription = Some(self.pool.released.subscribe(context.waker().clone()));
-            if !self.pool.try_reserve(pool_bytes(new_capacity) - pool_bytes(capacity)) {
+            self.subscription = Some(self.reservation.pool().subscribe(context.waker().clone()));
+            let is_reserved = self.reservation.try_resize(user, new_capacity.saturating_sub(FREE_BYTES));
+            if !is_reserved {
                 return Poll::Pending;
             }
             self.subscription = None;
             self.reallocate(new_capacity);
         } else if self.should_shrink(needed) {
             self.reallocate(FREE_BYTES);
-            self.pool.release(pool_bytes(capacity));
+            self.reservation.release();
         }
         Poll::Ready(())
     }
@@ -169,7 +140,7 @@ impl InputBuffer {
         let wanted = if needed <= STEP_BYTES { needed.next_power_of_two().max(FREE_BYTES) } else { needed };
         let step_limit = STEP_BYTES.max(2 * self.capacity());
         // One buffer may use at most half of the pool.
-        let pool_limit = self.pool.limit / 2 + FREE_BYTES;
+        let pool_limit = self.reservation.pool().limit() / 2 + FREE_BYTES;
         wanted.min(step_limit).min(pool_limit)
     }
 
@@ -180,7 +151,7 @@ impl InputBuffer {
             return false;
         }
         let capacity = self.capacity();
-        capacity > STEP_BYTES || (capacity > FREE_BYTES && self.pool.is_half_used())
+        capacity > STEP_BYTES || (capacity > FREE_BYTES && self.reservation.pool().is_scarce())
     }
 
     fn reallocate(&mut self, capacity: usize) {
@@ -197,16 +168,4 @@ impl InputBuffer {
         let buffer: &[u8] = if self.shared.is_empty() { &self.writable } else { &self.shared };
         &buffer[self.start..self.end]
     }
-}
-
-impl Drop for InputBuffer {
-    fn drop(&mut self) {
-        self.subscription = None;
-        self.pool.release(pool_bytes(self.capacity()));
-    }
-}
-
-/// Returns the number of bytes that a buffer of this capacity takes from the pool.
-const fn pool_bytes(capacity: usize) -> usize {
-    capacity.saturating_sub(FREE_BYTES)
 }

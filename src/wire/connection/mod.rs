@@ -3,26 +3,37 @@
 //! Requests take effect in order, so most of them start only when the previous one has finished. Produce requests and
 //! offset commits are *pipelined*: the next one starts as soon as the previous one is appended, so that they can share
 //! an fsync. A *frame* is the bytes of one request or response, with their size in front.
+//!
+//! Large messages draw on three pools, so that no request waits for memory that another holds while waiting for it:
+//!
+//! | Pool | Contents | When the user's share is exhausted |
+//! |---|---|---|
+//! | input | Requests that are arriving | The request waits |
+//! | records | Fetch responses that are not yet sent | The response has no records |
+//! | messages | Requests in progress, and other unsent responses | The connection closes |
 
 mod input;
 mod output;
+mod slots;
 
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use self::input::{FREE_BYTES, InputBuffer, MemoryPool};
+use self::input::InputBuffer;
 pub use self::output::Output;
+use self::slots::{Slot, Slots};
 use super::apis::{self, Api};
 use super::context::{RequestContext, ServerConfig, Session};
 use super::disconnect::Disconnect;
 use super::header::{RequestHeader, read_client_id};
 use super::outcome::Outcome;
+use super::pool::{FREE_BYTES, Pool, Reservation};
 use super::sasl::SaslState;
 use crate::clock::MonotonicTime;
 use crate::log::runtime::executor::BoxFuture;
@@ -33,29 +44,31 @@ use crate::util::sync::{NotifyGuard, ProcessLocal};
 
 /// The number of pipelined requests that may wait for their acknowledgement on one connection.
 const MAX_IN_FLIGHT: usize = 64;
+/// No further request is pipelined behind requests that hold this much memory.
+const MAX_PIPELINED_BYTES: usize = 1 << 20;
+/// An estimate of the memory that a handler holds for each byte of its decoded request.
+const HANDLER_BYTES_PER_DECODED_BYTE: usize = 4;
 /// The API keys of the pipelined requests.
 const PIPELINED_KEYS: [i16; 2] = [ProduceRequest::API_KEY, OffsetCommitRequest::API_KEY];
-/// The time limit for authenticating, and for sending a request so large that its buffer comes from the memory pool
-/// that all connections share.
+/// The time limit for authenticating, and for transferring a message so large that its memory comes from a pool.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The state that all connections of a server share.
 pub(super) struct Shared {
     apis: Vec<Api>,
-    memory: Arc<MemoryPool>,
-    connection_count: AtomicUsize,
+    input_memory: Arc<Pool>,
+    message_memory: Arc<Pool>,
+    slots: Arc<Slots>,
 }
 
 impl Shared {
     pub(super) fn new(config: &ServerConfig) -> Self {
-        let memory = Arc::new(MemoryPool::new(config.max_buffered_bytes));
-        Self { apis: apis::all(), memory, connection_count: AtomicUsize::new(0) }
-    }
-
-    /// Counts a new connection, or returns `false` if there are already `limit` of them.
-    fn try_add_connection(&self, limit: usize) -> bool {
-        let increment = |count| if count < limit { Some(count + 1) } else { None };
-        self.connection_count.try_update(Ordering::AcqRel, Ordering::Acquire, increment).is_ok()
+        Self {
+            apis: apis::all(),
+            input_memory: Pool::new(config.max_buffered_bytes),
+            message_memory: Pool::new(config.max_buffered_bytes),
+            slots: Slots::new(config.max_connections),
+        }
     }
 }
 
@@ -76,14 +89,18 @@ impl Shared {
 /// # Blocking
 ///
 /// Both `poll` methods handle requests on the calling thread, and can **block on the disk**, for example during an
-/// fsync. They never block on a client or another node. Give each connection a thread, or use the async runtime's
-/// facility for blocking code, such as Tokio's `block_in_place`.
+/// fsync. They never block on a client or another node, so a fixed number of threads can serve all connections. In an
+/// async runtime, use its facility for blocking code, such as Tokio's `block_in_place`.
 pub struct Connection {
     shared: Arc<Shared>,
     session: ProcessLocal<Arc<Session>>,
+    slot: ProcessLocal<Slot>,
     sasl: SaslState,
     input: ProcessLocal<InputBuffer>,
     in_flight: ProcessLocal<VecDeque<InFlight>>,
+    unsent: ProcessLocal<Unsent>,
+    /// Covers the bytes of `in_flight` and `unsent`.
+    message_memory: ProcessLocal<Reservation>,
     /// The time of the latest complete request or response. It does not advance until the client has authenticated.
     active_at: MonotonicTime,
     /// The time at which the incomplete request began to need shared memory.
@@ -98,14 +115,15 @@ pub struct Connection {
 
 impl Connection {
     pub(super) fn new(shared: &Arc<Shared>, session: Session) -> Result<Self, Disconnect> {
-        if !shared.try_add_connection(session.config.max_connections) {
-            return Err(Disconnect::TooManyConnections);
-        }
+        let slot = shared.slots.acquire(&session.host)?;
         Ok(Self {
             shared: Arc::clone(shared),
+            slot: ProcessLocal::new(slot),
             sasl: SaslState::new(&session.accounts()),
-            input: ProcessLocal::new(InputBuffer::new(Arc::clone(&shared.memory))),
+            input: ProcessLocal::new(InputBuffer::new(&shared.input_memory)),
             in_flight: ProcessLocal::new(VecDeque::new()),
+            unsent: ProcessLocal::new(Unsent::default()),
+            message_memory: ProcessLocal::new(Reservation::empty(&shared.message_memory)),
             active_at: session.node.clock().monotonic(),
             large_frame_since: None,
             is_handling: false,
@@ -123,20 +141,31 @@ impl Connection {
         Arc::make_mut(&mut self.session).principal = principal.into();
     }
 
+    /// Returns the name whose share of the server's limits this connection uses: its principal, or its host if it is
+    /// anonymous. Returns `None` until the client has logged in, if the server requires passwords.
+    ///
+    /// An application can divide its threads by this name too. A poll that begins without one does not use the disk.
+    #[must_use]
+    pub fn user(&self) -> Option<&str> {
+        if self.sasl == SaslState::Complete { Some(self.session.user()) } else { None }
+    }
+
     /// Starts the requests that have arrived, and returns a non-empty buffer for the client's next bytes.
     ///
     /// Returns `Pending` if a request must wait for earlier ones, or for a quota. Call this again after
-    /// [`poll_output`](Self::poll_output) has returned an output. Also returns `Pending` while the server is at its
+    /// [`poll_output`](Self::poll_output) has returned an output. Also returns `Pending` while the user is at the
     /// [memory limit](super::ServerBuilder::max_buffered_bytes), and wakes the task when that may have changed.
     ///
     /// # Errors
     ///
-    /// Returns [`Disconnect::TimedOut`], [`Disconnect::DiskStalled`] or [`Disconnect::LogStopped`].
+    /// Returns the reason for closing the connection at once, such as [`Disconnect::TimedOut`].
     pub fn poll_input(&mut self, context: &mut Context<'_>) -> Poll<Result<&mut [u8], Disconnect>> {
         self.check_open(context)?;
         self.start_requests(context);
+        self.reserve_message_memory()?;
         let needs_input = self.needs_input();
-        let has_space = if needs_input { self.input.poll_space(context).is_ready() } else { false };
+        let has_space =
+            if needs_input { self.input.poll_space(self.session.user(), context).is_ready() } else { false };
         self.track_large_frame(needs_input && self.input.has_large_frame());
         if self.timeout().is_zero() {
             return Poll::Ready(Err(Disconnect::TimedOut));
@@ -162,10 +191,11 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// Returns the reason for closing the connection, after the responses to all earlier requests.
+    /// Returns the reason for closing the connection. If that is an invalid request, earlier ones are answered first.
     pub fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Output>, Disconnect>> {
         self.check_open(context)?;
         self.start_requests(context);
+        *self.unsent = Unsent::default();
         let mut output = None;
         while let Some(request) = self.in_flight.front_mut() {
             request.poll(context, /* waits for acknowledgement */ true);
@@ -173,6 +203,13 @@ impl Connection {
                 State::Done(Outcome::Close(reason)) if output.is_none() => return Poll::Ready(Err(reason.clone())),
                 State::Done(Outcome::Respond(body)) => {
                     let body = std::mem::take(body);
+                    self.unsent.bytes += body.iter().map(Bytes::len).sum::<usize>();
+                    output.get_or_insert_with(Output::default).push_frame(&request.header, body);
+                }
+                State::Done(Outcome::Records { body, record_bytes, reservation }) => {
+                    let body = std::mem::take(body);
+                    self.unsent.bytes += body.iter().map(Bytes::len).sum::<usize>().saturating_sub(*record_bytes);
+                    self.unsent.records = Some(reservation.take());
                     output.get_or_insert_with(Output::default).push_frame(&request.header, body);
                 }
                 State::Done(Outcome::NoResponse) => {
@@ -187,8 +224,10 @@ impl Connection {
             self.in_flight.pop_front();
         }
         self.is_handling = output.is_none() && !self.in_flight.is_empty();
+        self.reserve_message_memory()?;
         if output.is_some() {
             self.mark_active();
+            self.limit_time_to_read();
         }
         if self.is_handling { Poll::Pending } else { Poll::Ready(Ok(output)) }
     }
@@ -197,7 +236,8 @@ impl Connection {
     /// again. With a blocking socket, use this as the timeout for reads and writes.
     ///
     /// A client has the [idle timeout](super::ServerBuilder::idle_timeout) to read an output and send its next request.
-    /// It has at most 30 seconds to authenticate, and to send the rest of a request that exceeds 64 KiB.
+    /// It has at most 30 seconds to authenticate, and to send the rest of a request that exceeds 64 KiB. While
+    /// memory is scarce, the same applies to reading an output of that size.
     #[must_use]
     pub fn timeout(&self) -> Duration {
         let now = self.now();
@@ -207,10 +247,8 @@ impl Connection {
             SaslState::Complete => self.active_at.after(idle_timeout),
             _ => self.active_at.after(idle_timeout.min(TRANSFER_TIMEOUT)),
         };
-        let deadline = match self.large_frame_since {
-            Some(since) => since.after(TRANSFER_TIMEOUT).min(idle_deadline),
-            None => idle_deadline,
-        };
+        let input_deadline = self.large_frame_since.map(|since| since.after(TRANSFER_TIMEOUT));
+        let deadline = [input_deadline, self.unsent.deadline].into_iter().flatten().fold(idle_deadline, Ord::min);
         deadline.since(now)
     }
 
@@ -227,15 +265,40 @@ impl Connection {
         }
     }
 
+    /// Sets a deadline for the latest output if it holds memory that other clients may need.
+    fn limit_time_to_read(&mut self) {
+        let is_scarce = |reservation: &Reservation| !reservation.is_empty() && reservation.pool().is_scarce();
+        if is_scarce(&self.message_memory) || self.unsent.records.as_ref().is_some_and(is_scarce) {
+            self.unsent.deadline = Some(self.now().after(TRANSFER_TIMEOUT));
+        }
+    }
+
+    fn in_flight_bytes(&self) -> usize {
+        self.in_flight.iter().map(|request| request.bytes).sum()
+    }
+
+    /// Accounts for the memory that stays allocated after a poll.
+    fn reserve_message_memory(&mut self) -> Result<(), Disconnect> {
+        let cost = self.message_memory.pool().message_cost(self.in_flight_bytes() + self.unsent.bytes);
+        let is_reserved = self.message_memory.try_resize(self.session.user(), cost);
+        if is_reserved { Ok(()) } else { Err(Disconnect::MemoryLimit) }
+    }
+
+    /// Counts the connection towards its user's share, once the user is known.
+    fn establish(&mut self) -> Result<(), Disconnect> {
+        if self.sasl == SaslState::Complete { self.slot.establish(self.session.user()) } else { Ok(()) }
+    }
+
     fn mark_active(&mut self) {
         if self.sasl == SaslState::Complete {
             self.active_at = self.now();
         }
     }
 
-    /// Fails if the node cannot serve clients. Also arranges for the task to be woken when the log is closed.
+    /// Fails if the node cannot serve the client. Also arranges for an eviction, or closing the log, to wake the task.
     fn check_open(&mut self, context: &Context<'_>) -> Result<(), Disconnect> {
         let waker = context.waker();
+        self.slot.check(waker)?;
         let is_subscribed = self.shutdown.as_ref().is_some_and(|subscription| subscription.waker.will_wake(waker));
         if !is_subscribed {
             let stopped = self.session.node.env().stopped();
@@ -249,6 +312,10 @@ impl Connection {
     fn needs_input(&self) -> bool {
         // A muted connection must not take more of the shared memory. An empty buffer can only shrink.
         if self.is_muted() && !self.input.is_empty() {
+            return false;
+        }
+        // A new buffer would take over the reservation of one that is still in use.
+        if self.input.uses_pool() && self.in_flight.back().is_some_and(InFlight::shares_input_buffer) {
             return false;
         }
         !self.is_closing() && matches!(self.input.peek_frame(self.max_frame_bytes()), Ok(None))
@@ -276,7 +343,7 @@ impl Connection {
             executor.sleep_until(until).await;
             Outcome::NoResponse
         });
-        self.in_flight.push_back(InFlight { header: Vec::new(), state: State::Running(pause) });
+        self.in_flight.push_back(InFlight::new(Vec::new(), State::Running(pause)));
     }
 
     fn is_closing(&self) -> bool {
@@ -309,8 +376,11 @@ impl Connection {
             let frame = if is_pipelined { frame } else { Bytes::copy_from_slice(&frame) };
             match self.start(frame) {
                 Ok(mut request) => {
+                    request.is_pipelined = is_pipelined;
                     if is_pipelined {
                         request.poll(context, /* waits for acknowledgement */ false);
+                    } else {
+                        request.bytes += size;
                     }
                     self.in_flight.push_back(request);
                 }
@@ -319,27 +389,32 @@ impl Connection {
             if self.sasl == SaslState::Failed {
                 self.close(Disconnect::Unauthenticated);
             }
+            // The response to a login is sent in any case, because clients do not retry after a failed one.
+            if let Err(reason) = self.establish() {
+                self.close(reason);
+            }
             self.mark_active();
         }
     }
 
     fn can_start_request(&self, is_pipelined: bool) -> bool {
-        if self.in_flight.len() >= MAX_IN_FLIGHT {
+        if self.in_flight.len() >= MAX_IN_FLIGHT || self.in_flight_bytes() >= MAX_PIPELINED_BYTES {
             return false;
         }
         match self.in_flight.back() {
-            Some(previous) => is_pipelined && !matches!(previous.state, State::Running(_)),
+            Some(previous) => is_pipelined && previous.is_pipelined && !matches!(previous.state, State::Running(_)),
             None => true,
         }
     }
 
     /// Closes the connection once the responses to all earlier requests have been returned.
     fn close(&mut self, reason: Disconnect) {
-        self.in_flight.push_back(InFlight { header: Vec::new(), state: State::Done(Outcome::Close(reason)) });
+        self.in_flight.push_back(InFlight::new(Vec::new(), State::Done(Outcome::Close(reason))));
     }
 
     /// Parses a request. Handles `ApiVersions` and SASL requests at once, and creates the handler's future for others.
     fn start(&mut self, mut frame: Bytes) -> Result<InFlight, Disconnect> {
+        self.establish()?;
         // After version 0 of the SASL handshake, the credentials and their response have no headers.
         if matches!(self.sasl, SaslState::ExpectToken { is_bare: true, .. }) {
             let response = self.authenticate(&frame);
@@ -347,13 +422,13 @@ impl Connection {
                 Some(_) => Outcome::NoResponse,
                 None => Outcome::Respond(vec![response.auth_bytes]),
             };
-            return Ok(InFlight { header: Vec::new(), state: State::Done(outcome) });
+            return Ok(InFlight::new(Vec::new(), State::Done(outcome)));
         }
         let RequestHeader { api_key, version, correlation_id } = RequestHeader::read(&mut frame)?;
         let mut header = correlation_id.to_be_bytes().to_vec();
         if api_key == ApiVersionsRequest::API_KEY {
             // The response has no tagged fields in its header, because the client does not know the versions yet.
-            return Ok(InFlight { header, state: State::Done(apis::api_versions(&self.shared.apis, version)) });
+            return Ok(InFlight::new(header, State::Done(apis::api_versions(&self.shared.apis, version))));
         }
         let api = self.shared.apis.iter().find(|api| api.key == api_key && api.format.versions.contains(&version));
         let Some(api) = api else {
@@ -365,6 +440,7 @@ impl Connection {
             header.push(0);
         }
         let client_id = read_client_id(&mut frame, is_flexible)?;
+        let client_id_bytes = client_id.len();
         let state = match &api.handler {
             Some(handler) => {
                 if self.sasl != SaslState::Complete || self.session.accounts().is_removed(&self.session.principal) {
@@ -372,7 +448,9 @@ impl Connection {
                 }
                 let context =
                     RequestContext { session: Arc::clone(&self.session), version, client_id, started_at: self.now() };
-                State::Running(handler(context, frame)?)
+                let (future, decoded_bytes) = handler(context, frame)?;
+                let bytes = client_id_bytes + decoded_bytes * HANDLER_BYTES_PER_DECODED_BYTE;
+                return Ok(InFlight { bytes, ..InFlight::new(header, State::Running(future)) });
             }
             None if api_key == SaslHandshakeRequest::API_KEY => {
                 let request = apis::decode(version, frame)?;
@@ -386,7 +464,7 @@ impl Connection {
                 State::Done(Outcome::respond(&response, version))
             }
         };
-        Ok(InFlight { header, state })
+        Ok(InFlight::new(header, state))
     }
 
     fn authenticate(&mut self, token: &[u8]) -> <SaslAuthenticateRequest as Request>::Response {
@@ -395,12 +473,6 @@ impl Connection {
             self.set_principal(user);
         }
         response
-    }
-}
-
-impl Drop for Connection {
-    fn drop(&mut self) {
-        self.shared.connection_count.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
@@ -417,11 +489,23 @@ struct ShutdownSubscription {
     _guard: NotifyGuard,
 }
 
+/// The memory of the latest output. The application has sent that output when it asks for the next one.
+#[derive(Default)]
+struct Unsent {
+    /// The size of the responses without their records.
+    bytes: usize,
+    records: Option<Reservation>,
+    deadline: Option<MonotonicTime>,
+}
+
 /// A request whose response has not been returned yet.
 struct InFlight {
     /// The encoded header of the response.
     header: Vec<u8>,
     state: State,
+    is_pipelined: bool,
+    /// An estimate of the memory that the request holds outside the input buffer.
+    bytes: usize,
 }
 
 enum State {
@@ -432,6 +516,14 @@ enum State {
 }
 
 impl InFlight {
+    const fn new(header: Vec<u8>, state: State) -> Self {
+        Self { header, state, is_pipelined: false, bytes: 0 }
+    }
+
+    const fn shares_input_buffer(&self) -> bool {
+        self.is_pipelined && matches!(self.state, State::Running(_))
+    }
+
     /// Polls the handler. Waiting for an acknowledgement can start an fsync, so the caller postpones that until it has
     /// appended all the requests that have arrived.
     fn poll(&mut self, context: &mut Context<'_>, waits_for_acknowledgement: bool) {

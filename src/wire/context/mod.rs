@@ -11,6 +11,7 @@ use self::audit::AuditLimits;
 use self::quotas::{Quota, QuotaType, QuotaUsage};
 use super::codes;
 use super::disconnect::Disconnect;
+use super::pool::Pool;
 use super::rejected_batches::RejectedBatches;
 use super::sasl::accounts::Accounts;
 use super::sasl::users::Users;
@@ -29,6 +30,9 @@ use crate::util::sync::{Mutex, RwLock};
 
 /// The time that a request waits for other nodes. It is below the 30 s after which clients give up by default.
 const CALL_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// The principal of a client that has not authenticated.
+pub(super) const ANONYMOUS: &str = "ANONYMOUS";
 
 /// The settings of a server. See the methods of [`ServerBuilder`](super::ServerBuilder).
 pub(super) struct ServerConfig {
@@ -53,6 +57,8 @@ pub(super) struct Session {
     pub(super) config: Arc<ServerConfig>,
     pub(super) appender: LeaderAppender,
     pub(super) fetch_sessions: Arc<SessionCache>,
+    /// The memory for the records in fetch responses.
+    pub(super) record_memory: Arc<Pool>,
     pub(super) quota_usage: Arc<QuotaUsage>,
     /// The [`MonotonicTime`] at which the connection's latest throttle ends.
     pub(super) throttled_until: Arc<AtomicU64>,
@@ -62,6 +68,11 @@ pub(super) struct Session {
 }
 
 impl Session {
+    /// Returns the name whose share of each pool the connection uses.
+    pub(super) fn user(&self) -> &str {
+        if self.principal == ANONYMOUS { &self.host } else { &self.principal }
+    }
+
     pub(super) fn accounts(&self) -> Accounts<'_> {
         Accounts {
             authenticator: self.config.authenticator.as_deref(),

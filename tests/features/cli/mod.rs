@@ -2,6 +2,8 @@
 
 mod administration;
 mod cluster;
+#[cfg(target_os = "linux")]
+mod connections;
 mod consume;
 mod dump;
 mod errors;

@@ -35,6 +35,10 @@ pub(super) fn connect(address: &str) -> TcpStream {
 
 pub(super) fn call(stream: &mut (impl Read + Write), request: &Request) -> Response {
     stream.write_all(&request.frame()).unwrap();
+    receive(stream)
+}
+
+pub(super) fn receive(stream: &mut impl Read) -> Response {
     let mut size = [0; 4];
     stream.read_exact(&mut size).unwrap();
     let mut frame = vec![0; u32::from_be_bytes(size) as usize];
@@ -106,11 +110,11 @@ fn clients_cannot_take_the_descriptors_of_the_log() {
     command.args(["-c", script, env!("CARGO_BIN_EXE_taffrail")]).current_dir(workspace.path(""));
     let (_server, address) = start(command.stdout(Stdio::piped()).stderr(Stdio::null()));
     let mut clients: Vec<_> = (0..100).map(|_| connect(&address)).collect();
-    // Half of the limit, without the 64 reserved descriptors, is enough for 12 clients.
-    for refused in &mut clients[12..] {
-        assert_eq!(refused.read(&mut [0]).unwrap(), 0);
+    // The newest clients evict the others. Half of the limit, without 64 reserved descriptors, is enough for 36.
+    for evicted in &mut clients[..64] {
+        assert_eq!(evicted.read(&mut [0]).unwrap(), 0);
     }
-    round_trip(&mut clients[11]);
+    round_trip(&mut clients[64]);
 }
 
 #[test]
@@ -142,23 +146,35 @@ fn serves_tls_with_passwords() {
     check_tls_with_passwords(&rustls::version::TLS13);
 }
 
-fn check_tls_with_passwords(version: &'static rustls::SupportedProtocolVersion) {
-    let workspace = Workspace::new();
-    let file = |name| format!("{}/tests/data/tls/{name}", env!("CARGO_MANIFEST_DIR"));
+fn tls_file(name: &str) -> String {
+    format!("{}/tests/data/tls/{name}", env!("CARGO_MANIFEST_DIR"))
+}
+
+/// Copies a certificate to the workspace, and returns the options that serve it.
+pub(super) fn tls_options(workspace: &Workspace) -> &'static str {
     for name in ["node-0.pem", "node-0.key"] {
-        std::fs::copy(file(name), workspace.path(name)).unwrap();
+        std::fs::copy(tls_file(name), workspace.path(name)).unwrap();
     }
-    workspace.set_password("ann", "se:cret");
-    let options = "--auto-create-topics --users users --tls-cert node-0.pem --tls-key node-0.key";
-    let (_server, address) = serve(&workspace, options);
+    "--tls-cert node-0.pem --tls-key node-0.key"
+}
+
+pub(super) fn connect_with_tls(address: &str, version: &'static rustls::SupportedProtocolVersion) -> impl Read + Write {
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(file("ca.pem")).unwrap()).unwrap();
+    roots.add(CertificateDer::from_pem_file(tls_file("ca.pem")).unwrap()).unwrap();
     #[allow(deprecated, reason = "selects ring, as the library does")]
     let builder = ClientConfig::builder_with_protocol_versions(&[version]);
     let config = Arc::new(builder.with_root_certificates(roots).with_no_client_auth());
+    let session = ClientConnection::new(config, "taffrail-node-0".try_into().unwrap()).unwrap();
+    StreamOwned::new(session, connect(address))
+}
+
+fn check_tls_with_passwords(version: &'static rustls::SupportedProtocolVersion) {
+    let workspace = Workspace::new();
+    workspace.set_password("ann", "se:cret");
+    let options = format!("--auto-create-topics --users users {}", tls_options(&workspace));
+    let (_server, address) = serve(&workspace, &options);
     for (token, code) in [("\0ann\0se", 58), ("\0bob\0se:cret", 58), ("\0ann\0se:cret", 0)] {
-        let session = ClientConnection::new(Arc::clone(&config), "taffrail-node-0".try_into().unwrap()).unwrap();
-        let mut stream = StreamOwned::new(session, connect(&address));
+        let mut stream = connect_with_tls(&address, version);
         call(&mut stream, &Request::new(17, 1).string("PLAIN"));
         assert_eq!(call(&mut stream, &Request::new(36, 0).bytes(token.as_bytes())).i16(), code);
         if code == 0 {

@@ -115,7 +115,7 @@ fn client_that_waits_for_a_response_is_not_idle() {
 
 #[test]
 fn large_requests_wait_for_memory_but_small_ones_do_not() {
-    let broker = Broker::with(|server| server.max_request_bytes(1 << 20).max_buffered_bytes(2 << 20));
+    let broker = Broker::with(|server| server.max_request_bytes(1 << 20).max_buffered_bytes(3 << 20));
     let frame = produce_request(None, 1, "orders", &batch(&"v".repeat(900_000))).frame();
     // Announcing a size reserves nothing.
     let mut clients = [(); 10].map(|()| broker.connect());
@@ -154,7 +154,8 @@ fn transfer_timeout_starts_when_a_request_gets_shared_memory() {
 #[test]
 fn connections_are_limited() {
     let broker = Broker::with(|server| server.max_connections(1));
-    let client = broker.connect();
+    let mut client = broker.connect();
+    client.call(&Request::new(18, 0));
     assert!(matches!(broker.server.accept("host"), Err(Disconnect::TooManyConnections)));
     drop(client);
     broker.connect();

@@ -3,6 +3,7 @@
 mod administration;
 mod bad_input;
 pub(crate) mod client;
+mod connections;
 mod failing_disks;
 mod fetch_sessions;
 mod fuzzing;

@@ -1,10 +1,10 @@
 //! `taffrail serve`: serves a log to Kafka clients, alone or as a node of a cluster.
 //!
-//! The main thread opens the log, accepts sockets, and starts a thread for each client. The library's [`Server`]
-//! handles the requests, and the `client` module connects it to a socket.
+//! The main thread opens the log and accepts sockets. The library's [`Server`] handles the requests, and the
+//! `connections` module connects it to the sockets.
 
-mod client;
 mod cluster;
+mod connections;
 mod file;
 mod grants;
 mod logging;
@@ -12,41 +12,32 @@ mod monitoring;
 pub(crate) mod recover;
 mod reload;
 mod security;
-mod socket;
 mod tiering;
 mod tls;
 pub(crate) mod users;
 
-use std::io;
-use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, ToSocketAddrs as _};
+use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs as _};
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Weak;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
-use mio::net::TcpStream;
-use mio::{Events, Interest, Poll, Token};
 use serde_json::json;
+use taffrail::TopicConfig;
 use taffrail::config::{Durability, GroupConfig};
+use taffrail::storage::FileStorage;
 use taffrail::wire::Server;
-use taffrail::{Log, TopicConfig};
 
-use self::tls::Tls;
+use self::connections::{Capacity, Connections};
 use crate::Result;
 use crate::directory;
-use crate::interrupt::{CHECK_INTERVAL, Interrupt};
+use crate::interrupt::Interrupt;
 use crate::output::{Output, plural};
 use crate::settings::Settings;
 
-/// Each client needs a file descriptor for its socket, its poller and its waker.
-const DESCRIPTORS_PER_CLIENT: u64 = 3;
-/// The file descriptors that are set aside for the listeners, the other nodes, lock files and directory syncs.
-const RESERVED_DESCRIPTORS: u64 = 64;
-
-/// The interval between checks of whether the log has failed.
-const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Without `--max-connections`, the server warns if it has room for fewer clients than this.
+const EXPECTED_CONNECTIONS: usize = 1024;
 
 /// Serve a log to Kafka clients
 ///
@@ -63,9 +54,10 @@ pub(crate) struct Arguments {
     /// The address that clients are told to connect to [default: the one in --listen]
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
     advertise: Option<(String, u16)>,
-    /// The maximum number of clients; reduced if the limit on open files is too low for it
-    #[arg(long, value_name = "COUNT", default_value = "1024")]
-    max_connections: NonZeroUsize,
+    /// The maximum number of clients, of which one user may have seven eighths; reduced if the limit on open files is
+    /// too low for it [default: 16384]
+    #[arg(long, value_name = "COUNT")]
+    max_connections: Option<NonZeroUsize>,
     /// Disconnect a client that is idle for this long
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_timeout)]
     idle_timeout: Duration,
@@ -194,11 +186,11 @@ fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let address = listener.local_addr()?;
     let (host, port) = arguments.advertised_address(address)?;
 
-    let open_file_limit = raise_open_file_limit();
-    let max_connections = arguments.max_connections.get().min(client_capacity(open_file_limit));
+    let capacity = Capacity::acquire(arguments.max_connections);
     let interrupt = Interrupt::register()?;
     let mut monitoring = arguments.monitoring.start()?;
     let builder = directory::builder(dir, &tiering.store)?
+        .storage(Arc::new(FileStorage::new().max_open_files(capacity.log_files)))
         .tiering(tiering.config())
         .groups(groups)
         .retention_check_interval(arguments.retention_check_interval)
@@ -209,7 +201,7 @@ fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let mut server = Server::builder(&log)
         .auto_create_topics(arguments.auto_create_topics)
         .topic_defaults(defaults)
-        .max_connections(max_connections)
+        .max_connections(capacity.connections)
         .idle_timeout(arguments.idle_timeout);
     if let Some(users) = users {
         security.warn_about_unknown_admins(&users);
@@ -221,8 +213,9 @@ fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let server = server.build()?;
     security.make_users_reloadable(server.clone(), &mut reloader);
     reloader.start()?;
-    if max_connections < arguments.max_connections.get() {
-        let clients = plural(max_connections, "client");
+    let connections = Connections::start(listener, server, tls, &capacity)?;
+    if capacity.connections < arguments.max_connections.map_or(EXPECTED_CONNECTIONS, NonZeroUsize::get) {
+        let clients = plural(capacity.connections, "client");
         tracing::warn!("the limit on open files allows only {clients}; see `ulimit -Hn`");
     }
     if let Some(monitoring) = &mut monitoring {
@@ -232,111 +225,12 @@ fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         out.text(format_args!("listening on {address}"))?;
         out.json(&json!({"listening": address.to_string()}))?;
     }
-    serve_and_close(listener, log, &server, tls.as_ref(), &interrupt)
-}
-
-/// Serves each client on its own thread until the process is interrupted or the log fails. Then closes the log.
-fn serve_and_close(
-    listener: TcpListener,
-    log: Log,
-    server: &Server,
-    tls: Option<&Tls>,
-    interrupt: &Interrupt,
-) -> Result<ExitCode> {
-    thread::scope(|scope| {
-        let start_client = |stream: TcpStream, peer: SocketAddr| -> Result<Weak<TcpStream>> {
-            let connection = server.accept(peer.ip().to_string())?;
-            let client = client::Client::new(stream)?;
-            let socket = client.socket.downgrade();
-            let serve = move || {
-                let result = client::serve(client, connection, tls);
-                logging::connection_ended(peer, result);
-            };
-            thread::Builder::new().name("taffrail-client".to_owned()).spawn_scoped(scope, serve)?;
-            Ok(socket)
-        };
-        let accepted = accept_clients(listener, &log, server, interrupt, start_client);
-        tracing::info!("shutting down");
-        // Closing the log ends the clients' threads, so do it even after an error.
-        let closed = log.close();
-        accepted?;
-        closed?;
-        Ok(ExitCode::SUCCESS)
-    })
-}
-
-/// Raises the soft limit on open files to the hard limit if possible, and returns the resulting limit.
-#[cfg(unix)]
-fn raise_open_file_limit() -> u64 {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
-    let limit = getrlimit(Resource::Nofile);
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
-    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
-}
-
-/// Windows has no such limit.
-#[cfg(windows)]
-const fn raise_open_file_limit() -> u64 {
-    u64::MAX
-}
-
-/// Returns how many clients fit in the half of the limit on open files that the log does not use.
-fn client_capacity(open_file_limit: u64) -> usize {
-    let count = (open_file_limit / 2).saturating_sub(RESERVED_DESCRIPTORS) / DESCRIPTORS_PER_CLIENT;
-    usize::try_from(count.max(1)).unwrap_or(usize::MAX)
-}
-
-/// Passes new sockets to `start` until the process is interrupted or the log fails.
-fn accept_clients(
-    listener: TcpListener,
-    log: &Log,
-    server: &Server,
-    interrupt: &Interrupt,
-    mut start: impl FnMut(TcpStream, SocketAddr) -> Result<Weak<TcpStream>>,
-) -> Result<()> {
-    listener.set_nonblocking(true)?;
-    let mut listener = mio::net::TcpListener::from_std(listener);
-    let mut poll = Poll::new()?;
-    poll.registry().register(&mut listener, Token(0), Interest::READABLE)?;
-    let mut events = Events::with_capacity(1);
-    let mut checked_at = Instant::now();
-    let mut sockets: Vec<Weak<TcpStream>> = Vec::new();
-    while !interrupt.is_requested() {
-        if checked_at.elapsed() >= FAILURE_CHECK_INTERVAL {
-            // Stop serving if a fatal error has stopped the log.
-            log.check_open()?;
-            sockets.retain(|socket| socket.strong_count() > 0);
-            // If this node's disk does not respond, make the clients move to other nodes.
-            if server.is_stalled() {
-                disconnect(&sockets);
-            }
-            checked_at = Instant::now();
-        }
-        match listener.accept() {
-            Ok((stream, peer)) => match start(stream, peer) {
-                Ok(socket) => sockets.push(socket),
-                Err(error) => logging::connection_ended(peer, Err(error)),
-            },
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                client::wait(&mut poll, &mut events, CHECK_INTERVAL)?;
-            }
-            // The process may have run out of file descriptors.
-            Err(error) => {
-                tracing::warn!("cannot accept a connection: {error}");
-                thread::sleep(CHECK_INTERVAL);
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Disconnects the clients whose threads may be blocked on the disk.
-fn disconnect(sockets: &[Weak<TcpStream>]) {
-    for socket in sockets.iter().filter_map(Weak::upgrade) {
-        // This fails only if the client has already left.
-        let _ = socket.shutdown(Shutdown::Both);
-    }
+    let accepted = connections.accept(&log, &interrupt);
+    tracing::info!("shutting down");
+    let closed = log.close();
+    accepted?;
+    closed?;
+    Ok(ExitCode::SUCCESS)
 }
 
 pub(crate) fn split_address(text: &str) -> Result<(&str, &str)> {

@@ -1,6 +1,5 @@
 //! The options for TLS, passwords and permissions on the connections of clients.
 
-use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -130,8 +129,3 @@ fn load_tls(chain: &Path, key: &Path, client_authorities: Option<&Path>) -> Resu
     let tls = Tls::new(&chain, &key, client_authorities.as_deref())?;
     Ok((tls, validities))
 }
-
-/// A socket, with or without TLS.
-pub(super) trait Stream: Read + Write {}
-
-impl<T: Read + Write> Stream for T {}

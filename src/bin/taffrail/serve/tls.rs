@@ -1,9 +1,7 @@
 //! The server's side of TLS 1.2 and 1.3.
 
-use std::io::{self, ErrorKind, Read, Write};
+use std::io;
 use std::sync::Arc;
-use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 use rustls::crypto::CryptoProvider;
@@ -11,15 +9,11 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::{CertificateError, InvalidMessage, RootCertStore, ServerConfig, ServerConnection, StreamOwned};
-use taffrail::wire::{Connection, Disconnect};
+use rustls::{CertificateError, InvalidMessage, RootCertStore, ServerConfig, ServerConnection};
 use x509_cert::Certificate;
 use x509_cert::der::Decode as _;
 
 use crate::Result;
-
-/// Limits how long a client without a valid certificate can occupy a connection.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The server's current certificate and trusted authorities. Clones share them.
 #[derive(Clone)]
@@ -80,39 +74,6 @@ impl Tls {
         };
         certificate.check()?;
         Ok(Some(certificate))
-    }
-
-    /// Completes the handshake on a non-blocking socket, and makes the subject of the client's certificate the principal
-    /// of `connection`. `wait` must wait for the socket or the waker, for at most the given time.
-    pub(super) fn accept<S: Read + Write>(
-        &self,
-        mut socket: S,
-        connection: &mut Connection,
-        context: &mut Context<'_>,
-        mut wait: impl FnMut(Duration) -> io::Result<()>,
-    ) -> Result<(StreamOwned<ServerConnection, S>, Option<ClientCertificate>)> {
-        let started_at = Instant::now();
-        let mut session = self.session()?;
-        while session.is_handshaking() {
-            // Stop if the log is closed, or at the idle timeout.
-            if let Poll::Ready(Err(reason)) = connection.poll_input(context) {
-                return Err(reason.into());
-            }
-            let remaining = HANDSHAKE_TIMEOUT.checked_sub(started_at.elapsed()).ok_or(Disconnect::TimedOut)?;
-            let has_progressed = match session.complete_io(&mut socket) {
-                Ok((read, written)) => read + written > 0,
-                Err(error) if error.kind() == ErrorKind::WouldBlock => false,
-                Err(error) => return Err(explain(error).into()),
-            };
-            if !has_progressed {
-                wait(remaining.min(connection.timeout()))?;
-            }
-        }
-        let certificate = self.client_certificate(&session)?;
-        if let Some(certificate) = &certificate {
-            connection.set_principal(certificate.subject());
-        }
-        Ok((StreamOwned::new(session, socket), certificate))
     }
 }
 
@@ -179,7 +140,7 @@ fn client_verifier(authorities: &[u8], provider: Arc<CryptoProvider>) -> Result<
 }
 
 /// Rewords the usual errors of a handshake for operators.
-fn explain(error: io::Error) -> io::Error {
+pub(super) fn explain(error: io::Error) -> io::Error {
     let message = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
         Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => "the client does not use TLS",
         Some(rustls::Error::NoCertificatesPresented) => "the client sent no certificate",

@@ -1,0 +1,222 @@
+//! Moves bytes between one client's non-blocking socket and its [`Connection`], which handles the requests.
+//!
+//! After the TLS handshake, each step does the following:
+//!
+//! 1. Pass the bytes that have arrived to the connection.
+//! 2. Take the next responses from the connection, unless earlier ones are still unsent.
+//! 3. Write as much of the responses as the socket accepts.
+
+use std::io::{self, Read, Write};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use mio::net::TcpStream;
+use rustls::{ServerConnection, StreamOwned};
+use taffrail::wire::{Connection, Disconnect, Output};
+
+use super::socket::Socket;
+use crate::Result;
+use crate::serve::tls::{self, ClientCertificate, Tls};
+
+/// A client is busy if its last two outputs are at most this old.
+pub(super) const BUSY_INTERVAL: Duration = Duration::from_millis(50);
+/// Limits how long a client without a valid certificate can occupy a connection.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Whose share of the workers a client uses.
+#[derive(Clone)]
+pub(super) enum Identity {
+    Unauthenticated { host: Arc<str> },
+    User(Arc<str>),
+}
+
+/// What to do after a step.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Take another step, now or after other clients.
+    Continue,
+    /// Wait for the socket, the waker or the timeout.
+    Wait,
+    /// The client has left.
+    Close,
+}
+
+pub(super) struct Client {
+    peer: SocketAddr,
+    identity: Identity,
+    connection: Connection,
+    socket: Socket,
+    /// The socket, which is wrapped in TLS after the handshake.
+    stream: Box<dyn Stream>,
+    handshake: Option<Box<Handshake>>,
+    certificate: Option<ClientCertificate>,
+    unsent: Option<Output>,
+    /// Whether the previous step ended without asking for responses.
+    has_deferred_output: bool,
+    /// Whether the client has closed its sending side.
+    is_half_closed: bool,
+    /// The times of the last two outputs, oldest first.
+    output_times: [Option<Instant>; 2],
+}
+
+struct Handshake {
+    tls: Tls,
+    session: ServerConnection,
+    deadline: Instant,
+}
+
+trait Stream: Read + Write + Send {}
+
+impl<T: Read + Write + Send> Stream for T {}
+
+impl Client {
+    pub(super) fn new(stream: TcpStream, peer: SocketAddr, connection: Connection, tls: Option<&Tls>) -> Result<Self> {
+        stream.set_nodelay(true)?;
+        let socket = Socket::new(stream);
+        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
+        let handshake = match tls {
+            Some(tls) => Some(Box::new(Handshake { tls: tls.clone(), session: tls.session()?, deadline })),
+            None => None,
+        };
+        Ok(Self {
+            peer,
+            identity: Identity::Unauthenticated { host: peer.ip().to_string().into() },
+            connection,
+            stream: Box::new(socket.clone()),
+            socket,
+            handshake,
+            certificate: None,
+            unsent: None,
+            has_deferred_output: false,
+            is_half_closed: false,
+            output_times: [None; 2],
+        })
+    }
+
+    pub(super) const fn peer(&self) -> SocketAddr {
+        self.peer
+    }
+
+    pub(super) const fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    pub(super) const fn socket(&self) -> &Socket {
+        &self.socket
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.output_times[0].is_some_and(|time| time.elapsed() < BUSY_INTERVAL)
+    }
+
+    /// Returns how long the client may wait for its next step.
+    pub(super) fn timeout(&self) -> Duration {
+        let timeout = self.connection.timeout();
+        match &self.handshake {
+            Some(handshake) => timeout.min(handshake.deadline.saturating_duration_since(Instant::now())),
+            None => timeout,
+        }
+    }
+
+    /// Does a bounded amount of work. This can block on the disk, but only if the identity is a user.
+    pub(super) fn step(&mut self, context: &mut Context<'_>) -> Result<Step> {
+        if let Some(handshake) = self.handshake.take() {
+            return self.continue_handshake(handshake, context);
+        }
+        if let Some(certificate) = &mut self.certificate {
+            certificate.check()?;
+        }
+        if let Identity::Unauthenticated { .. } = self.identity
+            && let Some(user) = self.connection.user()
+        {
+            self.identity = Identity::User(user.into());
+            return Ok(Step::Continue);
+        }
+        let received_bytes = self.receive(context)?;
+        // Asking for responses can start an fsync. Let the clients that wait for a worker append first and share it.
+        self.has_deferred_output = received_bytes > 0 && !self.has_deferred_output;
+        if self.has_deferred_output {
+            return Ok(Step::Continue);
+        }
+        self.respond(context)
+    }
+
+    /// At the end of the handshake, the subject of the client's certificate becomes the connection's principal.
+    fn continue_handshake(&mut self, mut handshake: Box<Handshake>, context: &mut Context<'_>) -> Result<Step> {
+        // Stop if the log is closed, or if the connection was evicted or has timed out.
+        if let Poll::Ready(Err(reason)) = self.connection.poll_input(context) {
+            return Err(reason.into());
+        }
+        if Instant::now() >= handshake.deadline {
+            return Err(Disconnect::TimedOut.into());
+        }
+        let transferred = unless_blocked(handshake.session.complete_io(&mut self.socket)).map_err(tls::explain)?;
+        if handshake.session.is_handshaking() {
+            self.handshake = Some(handshake);
+            let has_progressed = transferred.is_some_and(|(read, written)| read + written > 0);
+            return Ok(if has_progressed { Step::Continue } else { Step::Wait });
+        }
+        self.certificate = handshake.tls.client_certificate(&handshake.session)?;
+        if let Some(certificate) = &self.certificate {
+            self.connection.set_principal(certificate.subject());
+        }
+        self.stream = Box::new(StreamOwned::new(handshake.session, self.socket.clone()));
+        Ok(Step::Continue)
+    }
+
+    /// Reads everything that the connection accepts, so that produce requests share an fsync. Returns the size.
+    fn receive(&mut self, context: &mut Context<'_>) -> Result<usize> {
+        let mut total = 0;
+        while let Poll::Ready(buffer) = self.connection.poll_input(context)?
+            && !self.is_half_closed
+        {
+            let Some(count) = unless_blocked(self.stream.read(buffer))? else { break };
+            self.connection.advance_input(count);
+            self.is_half_closed = count == 0;
+            total += count;
+        }
+        Ok(total)
+    }
+
+    fn respond(&mut self, context: &mut Context<'_>) -> Result<Step> {
+        if self.unsent.is_some() {
+            self.send()?;
+            return Ok(if self.unsent.is_some() { Step::Wait } else { Step::Continue });
+        }
+        let Poll::Ready(Some(output)) = self.connection.poll_output(context)? else {
+            // If the client has left, its requests have taken effect, so do not wait for a delayed response.
+            return Ok(if self.is_half_closed { Step::Close } else { Step::Wait });
+        };
+        self.unsent = Some(output);
+        self.send()?;
+        self.output_times = [self.output_times[1], Some(Instant::now())];
+        // Taking an output allows the next request to start, so continue even if the socket is full. If that request
+        // started only after the wait, it would renew the idle timeout of a client that is not reading its responses.
+        Ok(Step::Continue)
+    }
+
+    fn send(&mut self) -> io::Result<()> {
+        let Some(output) = &mut self.unsent else { return Ok(()) };
+        let is_sent = unless_blocked(write_and_flush(output, &mut self.stream))?.is_some();
+        if is_sent {
+            self.unsent = None;
+        }
+        Ok(())
+    }
+}
+
+fn write_and_flush(output: &mut Output, stream: &mut impl Write) -> io::Result<()> {
+    output.write_to(&mut *stream)?;
+    stream.flush()
+}
+
+/// Returns `None` if the operation would have blocked.
+fn unless_blocked<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
+        Err(error) => Err(error),
+    }
+}

@@ -1,0 +1,58 @@
+//! Lets a worker wait for one client.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mio::{Events, Poll, Registry, Token, Waker};
+
+use super::task::Task;
+
+const SOCKET: Token = Token(0);
+const WAKER: Token = Token(1);
+
+pub(super) struct Poller {
+    poll: Poll,
+    events: Events,
+    waker: Arc<Waker>,
+}
+
+impl Poller {
+    pub(super) fn new() -> io::Result<Self> {
+        let poll = Poll::new()?;
+        let waker = Arc::new(Waker::new(poll.registry(), WAKER)?);
+        Ok(Self { poll, events: Events::with_capacity(4), waker })
+    }
+
+    /// Takes over the events of `task` from the dispatcher.
+    pub(super) fn attach(&self, task: &Task, dispatcher: &Registry) -> io::Result<()> {
+        task.socket.deregister(dispatcher)?;
+        task.socket.register(self.poll.registry(), SOCKET)?;
+        task.attach(Arc::clone(&self.waker));
+        Ok(())
+    }
+
+    /// Returns the events of `task` to the dispatcher.
+    pub(super) fn detach(&self, task: &Task, dispatcher: &Registry) -> io::Result<()> {
+        task.detach();
+        task.socket.deregister(self.poll.registry())?;
+        task.socket.register(dispatcher, task.token)
+    }
+
+    /// Waits for the socket or the waker of the attached task.
+    pub(super) fn wait(&mut self, task: &Task, timeout: Duration) -> io::Result<()> {
+        wait(&mut self.poll, &mut self.events, Some(timeout))?;
+        for event in self.events.iter().filter(|event| event.token() == SOCKET) {
+            task.socket.on_event(event);
+        }
+        Ok(())
+    }
+}
+
+/// Waits for events. A signal can end the wait early.
+pub(super) fn wait(poll: &mut Poll, events: &mut Events, timeout: Option<Duration>) -> io::Result<()> {
+    match poll.poll(events, timeout) {
+        Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(()),
+        result => result,
+    }
+}

@@ -1,0 +1,107 @@
+//! Keeps a client while it waits, and queues it for a worker when it is woken.
+
+use std::mem;
+use std::sync::Arc;
+use std::task::Wake;
+use std::time::Instant;
+
+use mio::Token;
+use parking_lot::Mutex;
+
+use super::client::{Client, Identity};
+use super::queue::Queue;
+use super::socket::Socket;
+
+pub(super) struct Queues {
+    pub(super) logins: Queue<Job>,
+    pub(super) requests: Queue<Job>,
+}
+
+/// A client that may be able to make progress.
+pub(super) struct Job {
+    pub(super) task: Arc<Task>,
+    pub(super) client: Box<Client>,
+}
+
+/// The part of a client that every thread can reach. It is also the client's waker.
+pub(super) struct Task {
+    pub(super) token: Token,
+    pub(super) socket: Socket,
+    queues: Arc<Queues>,
+    state: Mutex<State>,
+}
+
+enum State {
+    Parked {
+        client: Box<Client>,
+        deadline: Option<Instant>,
+    },
+    /// The client is in a queue, or a worker has it.
+    Running,
+    /// Like `Running`, but it must take another step before it is parked.
+    Woken,
+    /// A worker waits for the client on the poller that has this waker.
+    Attached(Arc<mio::Waker>),
+}
+
+impl Task {
+    pub(super) const fn new(token: Token, socket: Socket, queues: Arc<Queues>) -> Self {
+        Self { token, socket, queues, state: Mutex::new(State::Running) }
+    }
+
+    /// Puts the client at the back of its queue.
+    pub(super) fn schedule(self: &Arc<Self>, client: Box<Client>) {
+        let (queue, name) = match client.identity().clone() {
+            Identity::Unauthenticated { host } => (&self.queues.logins, host),
+            Identity::User(name) => (&self.queues.requests, name),
+        };
+        queue.push(name, Job { task: Arc::clone(self), client });
+    }
+
+    /// Keeps the client until the task is woken. Returns it if that has already happened.
+    pub(super) fn park(&self, client: Box<Client>) -> Option<Box<Client>> {
+        let deadline = Instant::now().checked_add(client.timeout());
+        let mut state = self.state.lock();
+        if matches!(*state, State::Woken) {
+            *state = State::Running;
+            return Some(client);
+        }
+        *state = State::Parked { client, deadline };
+        None
+    }
+
+    /// Passes later wake-ups to `waker`. The client must take a step before it waits for them.
+    pub(super) fn attach(&self, waker: Arc<mio::Waker>) {
+        *self.state.lock() = State::Attached(waker);
+    }
+
+    pub(super) fn detach(&self) {
+        // The poller may have a wake-up that nobody has seen.
+        *self.state.lock() = State::Woken;
+    }
+
+    pub(super) fn has_timed_out(&self, now: Instant) -> bool {
+        matches!(*self.state.lock(), State::Parked { deadline: Some(deadline), .. } if deadline <= now)
+    }
+}
+
+impl Wake for Task {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        let mut state = self.state.lock();
+        if let State::Attached(waker) = &*state {
+            // After a failure, the client still continues when its worker stops waiting.
+            let _ = waker.wake();
+            return;
+        }
+        let previous = mem::replace(&mut *state, State::Woken);
+        if let State::Parked { client, .. } = previous {
+            *state = State::Running;
+            drop(state);
+            self.schedule(client);
+        }
+    }
+}
