@@ -85,8 +85,8 @@ impl Reservation {
         self.amount == 0
     }
 
-    /// Changes the amount, or returns `false` if it would exceed the share of `user`. A reservation keeps its first user
-    /// until it is empty again.
+    /// Changes the amount, or returns `false` if it would exceed the share of `user`. A reservation keeps its first
+    /// user until it is empty again.
     #[must_use]
     pub(super) fn try_resize(&mut self, user: &str, amount: usize) -> bool {
         if amount <= self.amount {

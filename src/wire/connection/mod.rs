@@ -191,7 +191,7 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// Returns the reason for closing the connection. If that is an invalid request, earlier ones are answered first.
+    /// Returns the reason for closing the connection. For an invalid request, that follows the earlier responses.
     pub fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Output>, Disconnect>> {
         self.check_open(context)?;
         self.start_requests(context);
@@ -279,14 +279,21 @@ impl Connection {
 
     /// Accounts for the memory that stays allocated after a poll.
     fn reserve_message_memory(&mut self) -> Result<(), Disconnect> {
-        let cost = self.message_memory.pool().message_cost(self.in_flight_bytes() + self.unsent.bytes);
+        let bytes = self.in_flight_bytes() + self.unsent.bytes;
+        if bytes <= FREE_BYTES && self.message_memory.is_empty() {
+            return Ok(());
+        }
+        let cost = self.message_memory.pool().message_cost(bytes);
         let is_reserved = self.message_memory.try_resize(self.session.user(), cost);
         if is_reserved { Ok(()) } else { Err(Disconnect::MemoryLimit) }
     }
 
     /// Counts the connection towards its user's share, once the user is known.
     fn establish(&mut self) -> Result<(), Disconnect> {
-        if self.sasl == SaslState::Complete { self.slot.establish(self.session.user()) } else { Ok(()) }
+        if self.slot.is_established() || self.sasl != SaslState::Complete {
+            return Ok(());
+        }
+        self.slot.establish(self.session.user())
     }
 
     fn mark_active(&mut self) {

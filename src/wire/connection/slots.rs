@@ -91,7 +91,7 @@ pub(super) struct Slot {
 }
 
 impl Slot {
-    const fn is_established(&self) -> bool {
+    pub(super) const fn is_established(&self) -> bool {
         !self.share.is_empty()
     }
 
@@ -108,9 +108,6 @@ impl Slot {
 
     /// Protects the connection from eviction. Fails if it is too late for that, or if `user` has too many connections.
     pub(super) fn establish(&mut self, user: &str) -> Result<(), Disconnect> {
-        if self.is_established() {
-            return Ok(());
-        }
         let mut share = Reservation::empty(&self.slots.established);
         let has_room = share.try_resize(user, 1);
         if !has_room {

@@ -43,6 +43,13 @@ pub(super) enum Step {
     Close,
 }
 
+/// Whether other clients wait for a worker.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Load {
+    Normal,
+    Backlog,
+}
+
 pub(super) struct Client {
     peer: SocketAddr,
     identity: Identity,
@@ -121,7 +128,7 @@ impl Client {
     }
 
     /// Does a bounded amount of work. This can block on the disk, but only if the identity is a user.
-    pub(super) fn step(&mut self, context: &mut Context<'_>) -> Result<Step> {
+    pub(super) fn step(&mut self, load: Load, context: &mut Context<'_>) -> Result<Step> {
         if let Some(handshake) = self.handshake.take() {
             return self.continue_handshake(handshake, context);
         }
@@ -136,7 +143,7 @@ impl Client {
         }
         let received_bytes = self.receive(context)?;
         // Asking for responses can start an fsync. Let the clients that wait for a worker append first and share it.
-        self.has_deferred_output = received_bytes > 0 && !self.has_deferred_output;
+        self.has_deferred_output = load == Load::Backlog && received_bytes > 0 && !self.has_deferred_output;
         if self.has_deferred_output {
             return Ok(Step::Continue);
         }

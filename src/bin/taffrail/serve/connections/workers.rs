@@ -1,8 +1,8 @@
 //! The threads that run clients.
 //!
 //! A worker keeps a client until that must wait, or until other clients need the worker. For a busy client, the worker
-//! also does the waiting, on a [`Poller`], so that its requests do not pass from one thread to another. There are at most
-//! half as many pollers as workers.
+//! also does the waiting, on a [`Poller`], so that its requests do not pass from one thread to another. There are at
+//! most half as many pollers as workers.
 
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use std::{io, thread};
 use parking_lot::Mutex;
 
 use super::capacity::Capacity;
-use super::client::{BUSY_INTERVAL, Client, Identity, Step};
+use super::client::{BUSY_INTERVAL, Client, Identity, Load, Step};
 use super::dispatcher::Dispatcher;
 use super::poller::Poller;
 use super::task::{Job, Task};
@@ -46,7 +46,7 @@ impl Workers {
         let context = &mut Context::from_waker(&waker);
         let result = loop {
             let step = match client.identity() {
-                Identity::Unauthenticated { .. } => take_step(&mut client, context),
+                Identity::Unauthenticated { .. } => take_step(&mut client, Load::Normal, context),
                 Identity::User(_) => self.serve(&task, &mut client, context),
             };
             match step {
@@ -106,7 +106,8 @@ impl Workers {
     /// Takes steps until the client makes no more progress, or others need the worker.
     fn advance(&self, client: &mut Client, context: &mut Context<'_>) -> Result<Step> {
         loop {
-            let step = take_step(client, context)?;
+            let load = if self.has_backlog() { Load::Backlog } else { Load::Normal };
+            let step = take_step(client, load, context)?;
             if step != Step::Continue || self.has_backlog() {
                 return Ok(step);
             }
@@ -119,7 +120,7 @@ impl Workers {
 }
 
 /// A panic ends only the client's connection, and not the worker.
-fn take_step(client: &mut Client, context: &mut Context<'_>) -> Result<Step> {
-    let result = panic::catch_unwind(AssertUnwindSafe(|| client.step(context)));
+fn take_step(client: &mut Client, load: Load, context: &mut Context<'_>) -> Result<Step> {
+    let result = panic::catch_unwind(AssertUnwindSafe(|| client.step(load, context)));
     result.unwrap_or_else(|_| Err("a request caused a panic".into()))
 }
