@@ -359,7 +359,7 @@ impl Field for Bytes {
 
     #[cfg(feature = "internals")]
     fn randomize(&mut self, sampler: &mut Sampler) {
-        *self = sampler.text().into();
+        *self = sampler.bytes().into();
     }
 }
 

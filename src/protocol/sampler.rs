@@ -7,6 +7,20 @@ use crate::util::random::Random;
 
 type Vocabulary = fn(&str) -> &'static [&'static str];
 
+/// Chooses the values of a generated message by the names of its fields. An element has the name of its array.
+pub trait FieldValues {
+    /// Returns a number. It is halved until it is valid for the field.
+    fn integer(&mut self, field: &str) -> i128;
+    /// Returns a string.
+    fn text(&mut self, field: &str) -> String;
+    /// Returns a byte string.
+    fn bytes(&mut self, field: &str) -> Vec<u8>;
+    /// Returns the length of an array.
+    fn array_length(&mut self, field: &str) -> usize;
+    /// Returns whether a nullable field is null.
+    fn is_null(&mut self, field: &str) -> bool;
+}
+
 pub(crate) struct Sampler {
     random: Random,
     /// Fields that this version lacks keep their defaults.
@@ -14,6 +28,8 @@ pub(crate) struct Sampler {
     pub(super) is_flexible: bool,
     /// If set, integers are small, arrays have one element, and this function gives the strings for a field's path.
     vocabulary: Option<Vocabulary>,
+    /// If set, it chooses all values, and none are recorded.
+    pub(crate) source: Option<Box<dyn FieldValues>>,
     path: Vec<String>,
     values: Vec<(String, String)>,
 }
@@ -25,6 +41,7 @@ impl Sampler {
             version,
             is_flexible,
             vocabulary: None,
+            source: None,
             path: Vec::new(),
             values: Vec::new(),
         }
@@ -58,6 +75,13 @@ impl Sampler {
     /// Passes random integers of decreasing bit width to `accept` until it returns `Some`, which means that the integer
     /// is valid for the field. Records that integer.
     pub(super) fn integer(&mut self, accept: &mut dyn FnMut(i128) -> Option<()>) {
+        if let Some(source) = &mut self.source {
+            let mut candidate = source.integer(field_name(&self.path));
+            while accept(candidate).is_none() && candidate != 0 {
+                candidate /= 2;
+            }
+            return;
+        }
         let widths: &[u32] = if self.vocabulary.is_some() { &[2, 1] } else { &[63, 31, 15, 7, 1] };
         for &bits in widths {
             let candidate = self.random.below(1 << bits).into();
@@ -68,7 +92,17 @@ impl Sampler {
         }
     }
 
+    pub(super) fn bytes(&mut self) -> Vec<u8> {
+        match &mut self.source {
+            Some(source) => source.bytes(field_name(&self.path)),
+            None => self.text().into(),
+        }
+    }
+
     pub(super) fn text(&mut self) -> String {
+        if let Some(source) = &mut self.source {
+            return source.text(field_name(&self.path));
+        }
         if let Some(vocabulary) = self.vocabulary {
             let words = vocabulary(&self.path.join("."));
             let index = usize::try_from(self.random.below(words.len() as u64)).unwrap_or(0);
@@ -83,6 +117,9 @@ impl Sampler {
     }
 
     pub(super) fn array_length(&mut self) -> u64 {
+        if let Some(source) = &mut self.source {
+            return source.array_length(field_name(&self.path)) as u64;
+        }
         let length = if self.vocabulary.is_some() { 1 } else { self.random.below(3) };
         if length == 0 {
             self.record(&"[]");
@@ -92,6 +129,9 @@ impl Sampler {
 
     /// Decides at random whether a nullable field is null.
     pub(super) fn choose_null(&mut self) -> bool {
+        if let Some(source) = &mut self.source {
+            return source.is_null(field_name(&self.path));
+        }
         let is_null = self.random.below(4) == 0;
         if is_null {
             self.record(&"None");
@@ -102,4 +142,9 @@ impl Sampler {
     fn record(&mut self, value: &dyn Display) {
         self.values.push((self.path.join("."), value.to_string()));
     }
+}
+
+/// Returns the last part of `path` that is not an index.
+fn field_name(path: &[String]) -> &str {
+    path.iter().rfind(|part| part.starts_with(char::is_alphabetic)).map_or("", String::as_str)
 }

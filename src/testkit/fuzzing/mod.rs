@@ -16,6 +16,7 @@ mod wire_nodes;
 use bytes::Bytes;
 
 pub use super::multi_voter::forged_quorum_messages;
+pub use crate::protocol::sampler::FieldValues;
 pub use groups::group_state;
 pub use journal::journal;
 pub use protocol::messages;
@@ -25,7 +26,7 @@ pub use segment::segment_recovery;
 #[cfg(feature = "tiering")]
 pub use tiering::{TieringReport, tiered_objects};
 #[cfg(feature = "wire")]
-pub use wire::{WireReport, wire};
+pub use wire::{WireReport, generate_request, wire};
 
 use crate::clock::ClockReading;
 use crate::log::metadata::quorum::raft_log::RaftLogLoader;

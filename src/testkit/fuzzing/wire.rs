@@ -6,7 +6,7 @@ use bytes::{Buf as _, Bytes};
 
 use super::take_up_to;
 use super::wire_nodes::{CLUSTER_ID, Nodes, TOPIC};
-use crate::protocol::sampler::Sampler;
+use crate::protocol::sampler::{FieldValues, Sampler};
 use crate::protocol::{MESSAGE_TYPES, MessageType};
 use crate::types::NodeId;
 use crate::wire::operator::messages as operator;
@@ -141,9 +141,29 @@ fn request_frame(key: i16, version: i16, size: u8, input: &mut &[u8]) -> Vec<u8>
         }
         (_, _, body) => body.to_vec(),
     };
+    with_header(key, version, is_flexible, &body)
+}
+
+/// Returns a request whose fields have `values`, with its size and header.
+///
+/// # Panics
+///
+/// Panics if the API key is unknown.
+#[must_use]
+pub fn generate_request(key: i16, version: i16, values: Box<dyn FieldValues>) -> Vec<u8> {
+    let request = message_types().find(|other| other.api_key == key).expect("the API key should be known");
+    let is_flexible = request.format.is_flexible(version);
+    let mut sampler = Sampler::new(0, version, is_flexible);
+    sampler.source = Some(values);
+    let mut message = (request.new)();
+    message.randomize(&mut sampler);
+    with_header(key, version, is_flexible, &request.format.encode(&*message, version).body.concat())
+}
+
+fn with_header(key: i16, version: i16, is_flexible: bool, body: &[u8]) -> Vec<u8> {
     // The correlation id is 0, the client id is empty, and there are no tagged fields.
     let zeros = vec![0; 6 + usize::from(is_flexible)];
-    let frame = [&key.to_be_bytes()[..], &version.to_be_bytes(), &zeros, &body].concat();
+    let frame = [&key.to_be_bytes()[..], &version.to_be_bytes(), &zeros, body].concat();
     let size = u32::try_from(frame.len()).unwrap_or(u32::MAX);
     [&size.to_be_bytes()[..], &frame].concat()
 }
