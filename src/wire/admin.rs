@@ -21,6 +21,7 @@ const MAX_CONCURRENT_ENTRIES: usize = 32;
 /// Handles the entries of a request, and returns the results in order. The entries start in order too, but wait for
 /// other nodes at the same time, so that their commands share replication rounds and syncs.
 pub(super) async fn concurrently<'a, T, F: Future + Send>(
+    context: &RequestContext,
     entries: &'a [T],
     handle: impl Fn(&'a T) -> F,
 ) -> Vec<F::Output> {
@@ -31,6 +32,7 @@ pub(super) async fn concurrently<'a, T, F: Future + Send>(
             futures.push(Box::pin(handle(entry)));
         }
         results.extend(join_all(futures).await);
+        context.yield_if_due().await;
     }
     results
 }
@@ -57,6 +59,7 @@ pub(super) async fn execute(context: &RequestContext, topic: &str, command: Comm
 
 /// Like [`execute`], but returns the controller's reply.
 pub(super) async fn call(context: &RequestContext, topic: &str, command: Command) -> Result<Reply> {
+    context.check_deadline()?;
     let change = Change::start(context, describe(topic, &command));
     let result = context.node().admin().execute_async(topic, command, context.deadline()).await;
     if matches!(result, Ok(Reply::Conflict)) {
@@ -97,6 +100,7 @@ fn describe_setting(change: &SettingChange) -> String {
 
 /// Checks a command against a copy of this node's metadata, without running it.
 pub(super) fn validate(context: &RequestContext, command: Command) -> Result<()> {
+    context.check_deadline()?;
     let node = context.node();
     let mut image = MetadataImage::clone(&node.metadata().image());
     let decision = image.decide(node.clock().now(), command);
@@ -125,7 +129,7 @@ pub(super) async fn change_settings(
 /// is unavailable, the request continues with this node's metadata.
 pub(super) async fn sync_metadata(context: &RequestContext) {
     // Stale metadata is better than failing the request.
-    let _ = context.node().sync_metadata_async().await;
+    let _ = context.run_step(context.node().sync_metadata_async()).await;
 }
 
 /// Returns metadata that includes everything committed before the call.

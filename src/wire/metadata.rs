@@ -100,7 +100,7 @@ async fn find_topics(
             keys.push(key);
         }
     }
-    admin::concurrently(&keys, |key| find_topic(context, key, creations.as_ref())).await
+    admin::concurrently(context, &keys, |key| find_topic(context, key, creations.as_ref())).await
 }
 
 async fn find_topic(context: &RequestContext, key: &TopicKey, creations: Option<&Budget>) -> TopicLookup {

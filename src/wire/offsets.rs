@@ -30,6 +30,8 @@ const EARLIEST_LOCAL_TIMESTAMP: i64 = -4;
 const LATEST_TIERED_TIMESTAMP: i64 = -5;
 
 pub(super) async fn list_offsets(context: RequestContext, request: ListOffsetsRequest) -> ListOffsetsResponse {
+    // Only the latest versions have a timeout.
+    let context = if request.timeout.is_zero() { context } else { context.with_timeout(request.timeout) };
     let mut topics = Vec::new();
     let mut queries = Vec::new();
     let mut seen = SortedSet::new();
@@ -57,19 +59,8 @@ pub(super) async fn list_offsets(context: RequestContext, request: ListOffsetsRe
     }
 
     let isolation = request.isolation_level;
-    // A lookup that depends on the end of the log succeeds only if the leader's end offsets are up to date.
-    let source = |timestamp| match timestamp {
-        EARLIEST_TIMESTAMP | EARLIEST_LOCAL_TIMESTAMP => LookupSource::Start,
-        LATEST_TIMESTAMP | LATEST_TIERED_TIMESTAMP => LookupSource::End,
-        _ => LookupSource::Records,
-    };
-    let find = move |partition: &Partition, timestamp| find_offset(partition, timestamp, isolation);
-    let results = context.node().reads().look_up(&queries, source, find).await;
-    #[cfg(feature = "tiering")]
-    let results = {
-        let start_search = |partition, timestamp, local: &_| remote_search(partition, timestamp, *local);
-        context.node().reads().search_remote(&queries, results, start_search, Some).await
-    };
+    let results = context.executor().timeout_at(context.deadline(), look_up(&context, &queries, isolation)).await;
+    let results = results.unwrap_or_else(|| vec![Err(codes::REQUEST_TIMED_OUT); queries.len()]);
 
     // There is one result for each partition that has no error yet.
     let partitions = topics.iter_mut().flat_map(|topic| &mut topic.partitions);
@@ -90,6 +81,33 @@ pub(super) async fn list_offsets(context: RequestContext, request: ListOffsetsRe
         }
     }
     ListOffsetsResponse { topics, ..ListOffsetsResponse::default() }
+}
+
+async fn look_up(
+    context: &RequestContext,
+    queries: &[PartitionQuery<i64>],
+    isolation: IsolationLevel,
+) -> Vec<Result<Option<OffsetAndTimestamp>>> {
+    // A lookup that depends on the end of the log succeeds only if the leader's end offsets are up to date.
+    let source = |timestamp| match timestamp {
+        EARLIEST_TIMESTAMP | EARLIEST_LOCAL_TIMESTAMP => LookupSource::Start,
+        LATEST_TIMESTAMP | LATEST_TIERED_TIMESTAMP => LookupSource::End,
+        _ => LookupSource::Records,
+    };
+    // The searches can run on another thread, which continues after the request has timed out.
+    let time_limit = Arc::clone(&context.time_limit);
+    let clock = Arc::clone(context.node().clock());
+    let find = move |partition: &Partition, timestamp| {
+        time_limit.check(clock.monotonic())?;
+        find_offset(partition, timestamp, isolation)
+    };
+    let results = context.node().reads().look_up(queries, source, find).await;
+    #[cfg(feature = "tiering")]
+    let results = {
+        let start_search = |partition, timestamp, local: &_| remote_search(partition, timestamp, *local);
+        context.node().reads().search_remote(queries, results, start_search, Some).await
+    };
+    results
 }
 
 fn find_offset(partition: &Partition, timestamp: i64, isolation: IsolationLevel) -> Result<Option<OffsetAndTimestamp>> {
@@ -238,6 +256,7 @@ pub(super) async fn delete_records(context: RequestContext, request: DeleteRecor
         for query in &wanted.partitions {
             let partition_index = query.partition_index;
             let deleted = with_leader(&topic, partition_index, None, |partition| {
+                context.check_deadline()?;
                 let action =
                     format!("delete the records of {}-{partition_index} before offset {}", wanted.name, query.offset);
                 let change = Change::start(&context, [action]);
@@ -245,6 +264,7 @@ pub(super) async fn delete_records(context: RequestContext, request: DeleteRecor
                 change.finish(&deleted);
                 deleted
             });
+            context.yield_if_due().await;
             let result = match deleted {
                 Ok(start) => DeleteRecordsPartitionResult { partition_index, low_watermark: Some(start), error: None },
                 Err(error) => DeleteRecordsPartitionResult { partition_index, low_watermark: None, error: Some(error) },
@@ -254,7 +274,7 @@ pub(super) async fn delete_records(context: RequestContext, request: DeleteRecor
         started.push((topic, DeleteRecordsTopicResult { name: wanted.name, partitions }));
     }
 
-    let deadline = context.started_at.after(request.timeout);
+    let deadline = context.replication_deadline(request.timeout);
     let mut topics = Vec::with_capacity(started.len());
     for (topic, mut result) in started {
         for partition in &mut result.partitions {

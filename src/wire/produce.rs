@@ -24,7 +24,7 @@ use super::disconnect::Disconnect;
 use super::outcome::Outcome;
 use super::security::{Operation, Resource};
 use crate::clock::MonotonicTime;
-use crate::cluster::rpc::appender::{AppendOptions, Attempt};
+use crate::cluster::rpc::appender::{AppendLimits, AppendOptions, Attempt};
 use crate::error::{DataError, Error, GroupError, ProtocolError, RequestError, Result, TransactionError};
 use crate::log::manager::local_topics::Topic;
 use crate::log::metadata::state_machine::is_internal;
@@ -47,6 +47,7 @@ const FIRST_VERSION_WITH_IMPLICIT_ADD: i16 = 12;
 const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
 /// Limits the work and the response size of listing the invalid records in a batch.
 const MAX_LISTED_BATCH_BYTES: usize = 1 << 20;
+const MAX_LISTED_BATCHES: usize = 100;
 const MAX_RECORD_ERRORS: usize = 10_000;
 
 /// A partition as a request identifies it. Depending on the version, the request has the topic's name or its id.
@@ -78,7 +79,7 @@ struct CheckedRequest<'a> {
 }
 
 pub(super) async fn produce(context: RequestContext, request: ProduceRequest) -> Outcome {
-    let deadline = context.started_at.after(request.timeout);
+    let deadline = context.replication_deadline(request.timeout);
     let acks = decode_acks(request.acks);
     let CheckedRequest { mut response, batches, submitted } = check_batches(&context, &request, deadline);
     if let Some(quota) = context.quota(QuotaType::Produce) {
@@ -89,7 +90,7 @@ pub(super) async fn produce(context: RequestContext, request: ProduceRequest) ->
 
     let version =
         if context.version < FIRST_VERSION_WITH_IMPLICIT_ADD { TransactionVersion::V1 } else { TransactionVersion::V2 };
-    let mut attempts = context.session.appender.append_request(batches, version).await;
+    let mut attempts = context.session.appender.append_request(batches, version, &context).await;
     for (batch, attempt) in submitted.iter().zip(&mut attempts) {
         match attempt {
             Ok(_) => record_append(&context, batch.key, batch.records),
@@ -102,6 +103,16 @@ pub(super) async fn produce(context: RequestContext, request: ProduceRequest) ->
     }
     list_invalid_records(&mut response, &attempts, &submitted);
     Outcome::Appended(Box::pin(acknowledge(context, response, attempts, deadline)))
+}
+
+impl AppendLimits for RequestContext {
+    fn admit(&self, _: &Replica, _: &[u8], _: &AppendOptions) -> Result<()> {
+        self.check_deadline()
+    }
+
+    fn pause(&self) -> impl Future<Output = ()> + Send {
+        self.yield_if_due()
+    }
 }
 
 /// Checks every batch of a request, and prepares the appends of those that pass.
@@ -254,11 +265,11 @@ fn list_invalid_records(
     submitted: &[SubmittedBatch<'_>],
 ) {
     let mut budget = MAX_RECORD_ERRORS;
-    for ((partition, attempt), batch) in partitions_without_error(response).zip(attempts).zip(submitted) {
-        if matches!(attempt, Err(Error::Request(RequestError::NullKey { .. }))) {
-            partition.record_errors = records_without_key(batch.records, budget);
-            budget -= partition.record_errors.len();
-        }
+    let entries = partitions_without_error(response).zip(submitted).zip(attempts);
+    let invalid = entries.filter(|(_, attempt)| matches!(attempt, Err(Error::Request(RequestError::NullKey { .. }))));
+    for ((partition, batch), _) in invalid.take(MAX_LISTED_BATCHES) {
+        partition.record_errors = records_without_key(batch.records, budget);
+        budget -= partition.record_errors.len();
     }
 }
 

@@ -106,8 +106,7 @@ impl Server {
     /// Returns the context for calling a handler directly.
     pub(super) fn context(&self, version: i16) -> super::context::RequestContext {
         let session = Arc::new(self.session(String::new()));
-        let started_at = self.node.clock().monotonic();
-        super::context::RequestContext { session, version, client_id: "test".to_owned(), started_at }
+        super::context::RequestContext::new(session, version, "test".to_owned())
     }
 }
 

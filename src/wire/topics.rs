@@ -46,9 +46,10 @@ pub(super) async fn create(context: &RequestContext, name: &str, config: TopicCo
 }
 
 pub(super) async fn create_topics(context: RequestContext, request: CreateTopicsRequest) -> CreateTopicsResponse {
+    let context = context.with_timeout(request.timeout);
     let duplicates = admin::duplicates(request.topics.iter().map(|topic| &topic.name));
     let budget = Budget::new(MAX_NEW_PARTITIONS);
-    let results = admin::concurrently(&request.topics, |topic| {
+    let results = admin::concurrently(&context, &request.topics, |topic| {
         create_topic(&context, topic, &duplicates, &budget, request.validate_only)
     })
     .await;
@@ -240,6 +241,7 @@ async fn execute_assigned(
 }
 
 pub(super) async fn delete_topics(context: RequestContext, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
+    let context = context.with_timeout(request.timeout);
     let by_name = request.topic_names.into_iter().map(|name| DeleteTopicState { name: Some(name), topic_id: None });
     let topics: Vec<_> = request.topics.into_iter().chain(by_name).collect();
     let duplicates = admin::duplicates(topics.iter().map(|topic| (topic.name.as_deref(), topic.topic_id)));
@@ -248,7 +250,7 @@ pub(super) async fn delete_topics(context: RequestContext, request: DeleteTopics
     if has_unknown_id {
         admin::sync_metadata(&context).await;
     }
-    let responses = admin::concurrently(&topics, |topic| async {
+    let responses = admin::concurrently(&context, &topics, |topic| async {
         let mut topic_with_name = DeleteTopicState::clone(topic);
         let deleted = match admin::reject_duplicate(&duplicates, &(topic.name.as_deref(), topic.topic_id)) {
             Ok(()) => delete_topic(&context, &mut topic_with_name).await,
@@ -291,10 +293,11 @@ pub(super) async fn create_partitions(
     context: RequestContext,
     request: CreatePartitionsRequest,
 ) -> CreatePartitionsResponse {
+    let context = context.with_timeout(request.timeout);
     let duplicates = admin::duplicates(request.topics.iter().map(|topic| &topic.name));
     admin::sync_metadata(&context).await;
     let budget = Budget::new(MAX_NEW_PARTITIONS);
-    let results = admin::concurrently(&request.topics, |topic| async {
+    let results = admin::concurrently(&context, &request.topics, |topic| async {
         let added = add_partitions(&context, topic, &duplicates, &budget, request.validate_only).await;
         let (error, error_message) = codes::fields(&added);
         CreatePartitionsTopicResult { name: topic.name.clone(), error, error_message }
@@ -336,13 +339,14 @@ async fn add_partitions(
 }
 
 pub(super) async fn elect_leaders(context: RequestContext, request: ElectLeadersRequest) -> ElectLeadersResponse {
+    let context = context.with_timeout(request.timeout);
     let mut checked = context.authorize(Operation::Alter, Resource::Cluster);
     if !matches!(request.election_type, PREFERRED_ELECTION | UNCLEAN_ELECTION) {
         checked = Err(codes::INVALID_REQUEST);
     }
     let elections = Elections { context: &context, is_unclean: request.election_type == UNCLEAN_ELECTION, checked };
     let topics = request.topic_partitions.unwrap_or_else(|| elections.all_needed());
-    let results = admin::concurrently(&topics, |topic| elections.run(topic)).await;
+    let results = admin::concurrently(&context, &topics, |topic| elections.run(topic)).await;
     ElectLeadersResponse {
         error: elections.checked.err(),
         replica_election_results: results,

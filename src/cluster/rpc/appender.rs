@@ -63,6 +63,16 @@ impl AppendOptions {
 /// One attempt to have a batch acknowledged. After it is dropped, the batch may still be committed.
 pub(crate) type Attempt = BoxFuture<'static, Result<Acknowledgement>>;
 
+/// Limits the work of one request of a Kafka client, which can have any number of batches.
+#[cfg(feature = "wire")]
+pub(crate) trait AppendLimits: Sync {
+    /// Fails if the batch must not be appended.
+    fn admit(&self, replica: &Replica, batch: &[u8], options: &AppendOptions) -> Result<()>;
+
+    /// Completes when the request may continue after an append.
+    fn pause(&self) -> impl Future<Output = ()> + Send;
+}
+
 impl LeaderAppender {
     /// Creates an appender. `decompression_slots` limits how many batches are decompressed at once, across all
     /// appenders that share it.
@@ -198,14 +208,16 @@ impl LeaderAppender {
         &self,
         batches: Vec<(Arc<Replica>, Bytes, AppendOptions)>,
         version: TransactionVersion,
+        limits: &impl AppendLimits,
     ) -> Vec<Result<Attempt>> {
         let mut unverified = Vec::new();
         let mut immediate_results = Vec::with_capacity(batches.len());
         for (replica, batch, options) in batches {
-            immediate_results.push(self.append_or_defer(replica, batch, options, &mut unverified));
+            immediate_results.push(self.append_or_defer(replica, batch, options, limits, &mut unverified));
+            limits.pause().await;
         }
         // Each `Ok(None)` stands for a deferred batch, and is replaced with the next deferred result.
-        let mut deferred_results = self.verify_and_append(unverified, version).await.into_iter();
+        let mut deferred_results = self.verify_and_append(unverified, version, limits).await.into_iter();
         immediate_results
             .into_iter()
             .filter_map(|result| match result {
@@ -224,9 +236,11 @@ impl LeaderAppender {
         replica: Arc<Replica>,
         batch: Bytes,
         options: AppendOptions,
+        limits: &impl AppendLimits,
         unverified: &mut Vec<UnverifiedBatch>,
     ) -> Result<Option<Attempt>> {
         let header = check_encoded(&replica, &batch, &options)?;
+        limits.admit(&replica, &batch, &options)?;
         let Some(start) = TransactionStart::of(replica.partition(), &header) else {
             let attempt = self.append_untrusted(&replica, &batch, &options)?;
             return Ok(Some(attempt));
@@ -244,6 +258,7 @@ impl LeaderAppender {
         &self,
         batches: Vec<UnverifiedBatch>,
         version: TransactionVersion,
+        limits: &impl AppendLimits,
     ) -> Vec<Result<Attempt>> {
         let Some(UnverifiedBatch { start, options, .. }) = batches.first() else { return Vec::new() };
         let producer = start.producer;
@@ -255,11 +270,16 @@ impl LeaderAppender {
         let verified = self.transactions.verify_for_append(id, producer, &partitions, version, options.deadline).await;
         let mut results = Vec::with_capacity(batches.len());
         for batch in &batches {
-            let result = match &verified {
-                Ok(_guard) => batch.append(self, version),
+            let admitted = match &verified {
+                Ok(_guard) => limits.admit(&batch.replica, &batch.batch, &batch.options),
                 Err(error) => Err(error.clone()),
             };
+            let result = match admitted {
+                Ok(()) => batch.append(self, version),
+                Err(error) => Err(error),
+            };
             results.push(result);
+            limits.pause().await;
         }
         results
     }

@@ -1,5 +1,7 @@
 //! The code that the group coordinator and the transaction coordinator share.
 
+#[cfg(feature = "wire")]
+pub(crate) mod client_timeout;
 pub(crate) mod runtime;
 mod shard_append;
 pub(crate) mod shard_driver;

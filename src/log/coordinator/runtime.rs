@@ -192,6 +192,11 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         Ok(self.get_or_init(&topic))
     }
 
+    #[cfg(feature = "wire")]
+    pub(crate) fn executor(&self) -> &Arc<crate::log::runtime::executor::Executor> {
+        self.scheduler.executor()
+    }
+
     pub(crate) fn topics(&self) -> &LocalTopics {
         &self.topics
     }

@@ -72,6 +72,7 @@ pub(in crate::wire) async fn add_raft_voter(
     context: RequestContext,
     request: AddRaftVoterRequest,
 ) -> AddRaftVoterResponse {
+    let context = context.with_timeout(request.timeout);
     let (error, error_message) = codes::fields(&add_voter(&context, &request).await);
     AddRaftVoterResponse { error, error_message, ..Default::default() }
 }

@@ -94,7 +94,7 @@ pub(in crate::wire) async fn alter(
     request: AlterClientQuotasRequest,
 ) -> AlterClientQuotasResponse {
     let duplicates = admin::duplicates(request.entries.iter().filter_map(|entry| to_entity(&entry.entity).ok()));
-    let entries = admin::concurrently(&request.entries, |entry| async {
+    let entries = admin::concurrently(&context, &request.entries, |entry| async {
         let altered = alter_entity(&context, entry, &duplicates, request.validate_only).await;
         let (error, error_message) = codes::fields(&altered);
         QuotaAlterationResult { error, error_message, entity: entry.entity.clone() }

@@ -17,6 +17,7 @@ pub(in crate::wire) async fn alter(
     context: RequestContext,
     request: AlterPartitionReassignmentsRequest,
 ) -> AlterPartitionReassignmentsResponse {
+    let context = context.with_timeout(request.timeout);
     let altered = alter_all(&context, &request).await;
     let (error, error_message) = codes::fields(&altered);
     let responses = altered.unwrap_or_default();
@@ -42,7 +43,7 @@ async fn alter_all(
     for topic in topics {
         entries.extend(topic.partitions.iter().map(|partition| (&topic.name, partition)));
     }
-    let results = admin::concurrently(&entries, |(topic, partition)| async {
+    let results = admin::concurrently(context, &entries, |(topic, partition)| async {
         let altered = alter_partition(context, &image, topic, partition, request.allow_replication_factor_change).await;
         let (error, error_message) = codes::fields(&altered);
         ReassignablePartitionResponse { partition_index: partition.partition_index, error, error_message }
@@ -97,6 +98,7 @@ pub(in crate::wire) async fn list(
     context: RequestContext,
     request: ListPartitionReassignmentsRequest,
 ) -> ListPartitionReassignmentsResponse {
+    let context = context.with_timeout(request.timeout);
     let requested = request.topics.map(|topics| topics.into_iter().map(|topic| (topic.name, topic.partition_indexes)));
     let filter = PartitionFilter(requested.map(admin::distinct_partitions));
     let listed = list_matching(&context, &filter).await;

@@ -114,7 +114,7 @@ async fn alter_all(
     let duplicates =
         admin::duplicates(request.resources.iter().map(|resource| (resource.resource_type, &resource.resource_name)));
     admin::sync_metadata(context).await;
-    let responses = admin::concurrently(&request.resources, |resource| async {
+    let responses = admin::concurrently(context, &request.resources, |resource| async {
         let altered = alter_resource(context, resource, &duplicates, other_settings, request.validate_only).await;
         let (error, error_message) = codes::fields(&altered);
         AlterConfigsResourceResponse {

@@ -453,8 +453,7 @@ impl Connection {
                 if self.sasl != SaslState::Complete || self.session.accounts().is_removed(&self.session.principal) {
                     return Err(Disconnect::Unauthenticated);
                 }
-                let context =
-                    RequestContext { session: Arc::clone(&self.session), version, client_id, started_at: self.now() };
+                let context = RequestContext::new(Arc::clone(&self.session), version, client_id);
                 let (future, decoded_bytes) = handler(context, frame)?;
                 let bytes = client_id_bytes + decoded_bytes * HANDLER_BYTES_PER_DECODED_BYTE;
                 return Ok(InFlight { bytes, ..InFlight::new(header, State::Running(future)) });

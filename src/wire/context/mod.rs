@@ -2,6 +2,7 @@
 
 pub(super) mod audit;
 pub(super) mod quotas;
+mod time_limit;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,6 +10,7 @@ use std::time::Duration;
 
 use self::audit::AuditLimits;
 use self::quotas::{Quota, QuotaType, QuotaUsage};
+use self::time_limit::{DEFAULT_TIMEOUT, MAX_TIMEOUT, TimeLimit};
 use super::codes;
 use super::disconnect::Disconnect;
 use super::pool::Pool;
@@ -21,15 +23,13 @@ use crate::cluster::membership::ClusterMember;
 use crate::cluster::rpc::appender::LeaderAppender;
 use crate::cluster::rpc::consumer_sessions::SessionCache;
 use crate::config::TopicConfig;
-use crate::error::Result;
+use crate::error::{Error, Result};
+use crate::log::coordinator::client_timeout::{CLIENT_TIMEOUT, with_client_timeout};
 use crate::log::manager::local_topics::Topic;
 use crate::log::node::Node;
 use crate::log::runtime::executor::Executor;
 use crate::types::TopicId;
 use crate::util::sync::{Mutex, RwLock};
-
-/// The time that a request waits for other nodes. It is below the 30 s after which clients give up by default.
-const CALL_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The principal of a client that has not authenticated.
 pub(super) const ANONYMOUS: &str = "ANONYMOUS";
@@ -98,9 +98,23 @@ pub(super) struct RequestContext {
     pub(super) version: i16,
     pub(super) client_id: String,
     pub(super) started_at: MonotonicTime,
+    pub(super) time_limit: Arc<TimeLimit>,
 }
 
 impl RequestContext {
+    pub(super) fn new(session: Arc<Session>, version: i16, client_id: String) -> Self {
+        let started_at = session.node.clock().monotonic();
+        let time_limit = Arc::new(TimeLimit::new(started_at, DEFAULT_TIMEOUT));
+        Self { session, version, client_id, started_at, time_limit }
+    }
+
+    /// Applies the timeout in an administrative request. Clients that send zero still expect the request to take
+    /// effect, so they get a short timeout.
+    pub(super) fn with_timeout(self, timeout: Duration) -> Self {
+        let timeout = if timeout.is_zero() { CLIENT_TIMEOUT } else { timeout.min(MAX_TIMEOUT) };
+        Self { time_limit: Arc::new(TimeLimit::new(self.started_at, timeout)), ..self }
+    }
+
     pub(super) fn node(&self) -> &Arc<Node> {
         &self.session.node
     }
@@ -121,9 +135,36 @@ impl RequestContext {
         &self.session.host
     }
 
-    /// Returns the deadline that this request's calls to the controller and the coordinators share.
+    /// Returns the deadline that this request's work and its calls to the controller and the coordinators share.
     pub(super) fn deadline(&self) -> MonotonicTime {
-        self.started_at.after(CALL_TIMEOUT)
+        self.time_limit.deadline
+    }
+
+    /// Returns the end of a wait for the followers, for which the client has chosen `timeout`.
+    pub(super) fn replication_deadline(&self, timeout: Duration) -> MonotonicTime {
+        self.started_at.after(timeout.min(MAX_TIMEOUT))
+    }
+
+    pub(super) fn check_deadline(&self) -> Result<()> {
+        self.time_limit.check(self.executor().now())
+    }
+
+    /// Lets other connections use the thread if this request has had it for long. Call this between steps whose number
+    /// the client chooses.
+    pub(super) async fn yield_if_due(&self) {
+        self.time_limit.yield_if_due(self.executor()).await;
+    }
+
+    /// Runs one step of the request. Fails with [`Error::TimedOut`] if the deadline passes before or during the step.
+    pub(super) async fn run_step<T>(&self, step: impl Future<Output = Result<T>> + Send) -> Result<T> {
+        self.yield_if_due().await;
+        self.check_deadline()?;
+        self.executor().timeout_at(self.deadline(), step).await.unwrap_or(Err(Error::TimedOut))
+    }
+
+    /// Like [`Self::run_step`], but waits only as long as a coordinator may take.
+    pub(super) async fn call_coordinator<T>(&self, call: impl Future<Output = Result<T>> + Send) -> Result<T> {
+        self.run_step(with_client_timeout(self.executor(), call)).await
     }
 
     pub(super) fn quota(&self, quota_type: QuotaType) -> Option<Quota> {

@@ -25,7 +25,8 @@ const CONSUMER_MEMBER: i8 = 1;
 
 pub(in crate::wire) async fn list_groups(context: RequestContext, request: ListGroupsRequest) -> ListGroupsResponse {
     let node = context.node();
-    let groups = match node.groups().local_coordinator().for_clients().list(node.local_topics()).await {
+    let list = node.groups().local_coordinator().for_clients().list(node.local_topics());
+    let groups = match context.call_coordinator(list).await {
         Ok(groups) => groups,
         // `ListGroups` asks for this node's own groups, so the client must retry here instead of looking for another
         // coordinator.
@@ -193,7 +194,7 @@ pub(in crate::wire) async fn delete_groups(
     request: DeleteGroupsRequest,
 ) -> DeleteGroupsResponse {
     let groups = distinct(request.groups_names);
-    let results = concurrently(&groups, |group_id| async {
+    let results = concurrently(&context, &groups, |group_id| async {
         let result = match check_group(&context, Operation::Delete, group_id) {
             Ok(()) => {
                 let deletion = execute(&context, Command::DeleteGroup { group: group_id.clone() });

@@ -10,6 +10,8 @@ pub(super) use classic::{heartbeat, join_group, leave_group, sync_group};
 pub(super) use consumer::consumer_group_heartbeat;
 pub(super) use offsets::{offset_commit, offset_delete, offset_fetch, txn_offset_commit};
 
+use std::time::Duration;
+
 use super::codes;
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
@@ -21,6 +23,8 @@ use crate::util::random::Random;
 /// The maximum number of groups or partitions that one request can name. An entry of the response is much larger than
 /// one of the request.
 const MAX_ENTRIES: usize = 100_000;
+/// The longest wait of a join or sync for other members, whatever their rebalance timeouts. The client then rejoins.
+const MAX_REBALANCE_WAIT: Duration = Duration::from_secs(30 * 60);
 
 /// Checks that the client may perform `operation` on a group, and that the group id is valid.
 fn check_group(context: &RequestContext, operation: Operation, group: &str) -> Result<()> {
@@ -29,11 +33,17 @@ fn check_group(context: &RequestContext, operation: Operation, group: &str) -> R
 }
 
 async fn execute(context: &RequestContext, command: Command) -> Result<Reply> {
-    context.node().groups().local_coordinator().for_clients().execute(command).await
+    context.run_step(context.node().groups().local_coordinator().for_clients().execute(command)).await
 }
 
 async fn execute_classic(context: &RequestContext, group: &str, request: ClassicRequest) -> Result<ClassicReply> {
-    context.node().groups().local_coordinator().for_clients().classic(group, request).await
+    let waits_for_members = matches!(request, ClassicRequest::Join(_) | ClassicRequest::Sync(_));
+    let reply = context.node().groups().local_coordinator().for_clients().classic(group, request);
+    if !waits_for_members {
+        return context.run_step(reply).await;
+    }
+    let deadline = context.started_at.after(MAX_REBALANCE_WAIT);
+    context.executor().timeout_at(deadline, reply).await.unwrap_or(Err(codes::REBALANCE_IN_PROGRESS))
 }
 
 /// Returns the error that Kafka's coordinator would return, without its message.

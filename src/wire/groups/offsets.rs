@@ -145,7 +145,8 @@ pub(in crate::wire) async fn txn_offset_commit(
         let command = Command::CommitOffsets { group: group.clone(), member, offsets, producer: Some(producer) };
         let verify = || verify_transaction(&context, &transactional_id, producer, &group);
         let coordinator = context.node().groups().local_coordinator().for_clients();
-        if let Err(error) = coordinator.commit_in_transaction(producer.id, command, topic_ids, verify).await {
+        let commit = coordinator.commit_in_transaction(producer.id, command, topic_ids, verify);
+        if let Err(error) = context.call_coordinator(commit).await {
             // Producers know only the errors of the classic protocol.
             let error = match error {
                 Error::Group(GroupError::StaleMemberEpoch { .. } | GroupError::FencedMemberEpoch { .. }) => {

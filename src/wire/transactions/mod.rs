@@ -214,7 +214,8 @@ async fn call(
     request: TxnRequest<'_>,
     knows_fenced: bool,
 ) -> Result<Option<ProducerIdentity>> {
-    match context.node().txn_client().call_local(id, request, context.deadline()).await {
+    let reply = context.node().txn_client().call_local(id, request, context.deadline());
+    match context.call_coordinator(reply).await {
         Ok(Reply::Identity(identity)) => Ok(Some(identity)),
         Ok(_) => Ok(None),
         Err(Error::ProducerFenced { .. }) if !knows_fenced => Err(codes::INVALID_PRODUCER_EPOCH),

@@ -4,6 +4,7 @@ mod administration;
 mod bad_input;
 pub(crate) mod client;
 mod connections;
+mod deadlines;
 mod failing_disks;
 mod fetch_sessions;
 mod fuzzing;

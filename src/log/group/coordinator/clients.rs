@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::{GroupCoordinator, GroupRequest, VerifiedAt};
 use crate::error::{Error, GroupError, ProtocolError, Result, TransactionError};
+use crate::log::coordinator::client_timeout::with_client_timeout;
 use crate::log::group::state_machine::{ClassicReply, ClassicRequest, Command, GroupSummary, OFFSETS_TOPIC, Reply};
 use crate::log::manager::local_topics::{LocalTopics, Target};
 use crate::types::{ProducerId, TopicId};
@@ -31,7 +32,7 @@ impl ClientRequests<'_> {
         self.coordinator.env.check_open()?;
         let request = GroupRequest::from(command);
         let group = request.group().to_owned();
-        let result = self.coordinator.handle(request).await;
+        let result = with_client_timeout(self.coordinator.runtime.executor(), self.coordinator.handle(request)).await;
         if let Err(Error::Protocol(ProtocolError::NotCoordinator { partition })) = &result
             && self.coordinator.runtime.is_elected(partition.partition, METADATA_TIMEOUT).await
         {
@@ -52,10 +53,11 @@ impl ClientRequests<'_> {
         let runtime = Arc::clone(&self.coordinator.runtime);
         let group = request.group().to_owned();
         let responder = self.coordinator.submit(request)?;
-        Ok(async move {
+        let reply = async move {
             let context = runtime.local_context(&group)?;
             runtime.complete(context, &responder).await
-        })
+        };
+        Ok(with_client_timeout(self.coordinator.runtime.executor(), reply))
     }
 
     /// Runs a transactional offset commit once `verify` has confirmed that the transaction includes the group.
