@@ -97,6 +97,7 @@ impl Server {
             principal: ANONYMOUS.to_owned(),
             host,
             rejected_batches: Arc::default(),
+            cached_matches: Arc::default(),
         }
     }
 }

@@ -1,14 +1,17 @@
 //! The server, client and request state that is passed to a handler.
 
 pub(super) mod audit;
+mod patterns;
 pub(super) mod quotas;
 mod time_limit;
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use self::audit::AuditLimits;
+use self::patterns::CachedMatches;
 use self::quotas::{Quota, QuotaType, QuotaUsage};
 use self::time_limit::{DEFAULT_TIMEOUT, MAX_TIMEOUT, TimeLimit};
 use super::codes;
@@ -65,6 +68,7 @@ pub(super) struct Session {
     pub(super) principal: String,
     pub(super) host: String,
     pub(super) rejected_batches: Arc<Mutex<RejectedBatches>>,
+    pub(super) cached_matches: Arc<Mutex<Option<CachedMatches>>>,
 }
 
 impl Session {
@@ -165,6 +169,25 @@ impl RequestContext {
     /// Like [`Self::run_step`], but waits only as long as a coordinator may take.
     pub(super) async fn call_coordinator<T>(&self, call: impl Future<Output = Result<T>> + Send) -> Result<T> {
         self.run_step(with_client_timeout(self.executor(), call)).await
+    }
+
+    /// Returns whether `pattern` matches each of `names`.
+    pub(super) async fn match_pattern(&self, pattern: &str, names: &[&str]) -> Result<Vec<bool>> {
+        let input = BuildHasherDefault::<DefaultHasher>::new().hash_one((pattern, names));
+        if let Some(cached) = &*self.session.cached_matches.lock()
+            && cached.input == input
+        {
+            return Ok(cached.matches.clone());
+        }
+        let regex = patterns::compile(pattern, names)?;
+        let mut matches = Vec::with_capacity(names.len());
+        for name in names {
+            self.check_deadline()?;
+            matches.push(regex.is_match(name));
+            self.yield_if_due().await;
+        }
+        *self.session.cached_matches.lock() = Some(CachedMatches { input, matches: matches.clone() });
+        Ok(matches)
     }
 
     pub(super) fn quota(&self, quota_type: QuotaType) -> Option<Quota> {

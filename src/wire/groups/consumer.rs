@@ -8,7 +8,7 @@ use crate::log::group::state_machine::{
     ClientHeartbeat, Command, Epoch, HeartbeatIntent, PartitionSet, PatternScope, Reply,
 };
 use crate::protocol::{Assignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, TopicPartitions};
-use crate::types::check_topic_name;
+use crate::types::{TopicId, check_topic_name};
 use crate::util::collections::SortedSet;
 use crate::wire::codes;
 use crate::wire::context::RequestContext;
@@ -50,28 +50,37 @@ pub(in crate::wire) async fn consumer_group_heartbeat(
 
 async fn send(context: &RequestContext, request: ConsumerGroupHeartbeatRequest) -> Result<Reply> {
     let mut heartbeat = decode(context, request)?;
-    if context.config().authorizer.is_some() {
-        heartbeat.pattern_scope = authorize_pattern(context, &heartbeat).await?;
+    if let Some(pattern) = pattern_of(context, &heartbeat).await? {
+        heartbeat.pattern_scope = PatternScope::Authorized(matching_topics(context, &pattern).await?);
     }
     execute(context, Command::ClientHeartbeat(Box::new(heartbeat))).await
 }
 
-/// Limits the member's pattern to the topics that the client may describe. The authorizer is the application's code, so
-/// it must not run under the coordinator's lock.
-async fn authorize_pattern(context: &RequestContext, heartbeat: &ClientHeartbeat) -> Result<PatternScope> {
-    let command = Command::MatchPattern {
-        group: heartbeat.group.clone(),
-        member_id: heartbeat.member_id.clone(),
-        pattern: heartbeat.pattern.clone(),
-    };
-    let Reply::Topics(topics) = execute(context, command).await? else { return Err(codes::UNKNOWN_SERVER_ERROR) };
-    let mut authorized = SortedSet::new();
-    for (id, name) in topics {
-        if context.is_allowed(Operation::Describe, Resource::Topic(&name)) {
-            authorized.insert(id);
+/// Returns the pattern that the member subscribes to after this heartbeat.
+async fn pattern_of(context: &RequestContext, heartbeat: &ClientHeartbeat) -> Result<Option<String>> {
+    if matches!(heartbeat.intent, HeartbeatIntent::Leave | HeartbeatIntent::LeaveTemporarily) {
+        return Ok(None);
+    }
+    if heartbeat.pattern.is_some() {
+        return Ok(heartbeat.pattern.clone().filter(|pattern| !pattern.is_empty()));
+    }
+    let command = Command::FetchPattern { group: heartbeat.group.clone(), member_id: heartbeat.member_id.clone() };
+    let Reply::Pattern(pattern) = execute(context, command).await? else { return Err(codes::UNKNOWN_SERVER_ERROR) };
+    Ok(pattern)
+}
+
+/// Returns the topics that match `pattern`, and that the client may describe.
+async fn matching_topics(context: &RequestContext, pattern: &str) -> Result<SortedSet<TopicId>> {
+    let image = context.node().metadata().image();
+    let names: Vec<_> = image.topics().map(|topic| topic.name.as_str()).collect();
+    let matches = context.match_pattern(pattern, &names).await?;
+    let mut ids = SortedSet::new();
+    for (topic, is_match) in image.topics().zip(matches) {
+        if is_match && context.is_allowed(Operation::Describe, Resource::Topic(&topic.name)) {
+            ids.insert(topic.id);
         }
     }
-    Ok(PatternScope::Authorized(authorized))
+    Ok(ids)
 }
 
 fn encode_assignment(assigned: &PartitionSet) -> Assignment {
@@ -126,7 +135,7 @@ fn decode(context: &RequestContext, request: ConsumerGroupHeartbeatRequest) -> R
         rebalance_timeout: request.rebalance_timeout,
         topics,
         pattern: request.subscribed_topic_regex,
-        pattern_scope: PatternScope::All,
+        pattern_scope: PatternScope::Authorized(SortedSet::new()),
         assignor,
         owned,
     })

@@ -1,7 +1,6 @@
 //! Handles `DescribeProducers`, `DescribeTransactions`, `ListTransactions` and `WriteTxnMarkers` (KIP-664).
 
 use crate::error::{Error, Result};
-use crate::log::group::state_machine::compile_pattern;
 use crate::log::manager::local_topics::Topic;
 use crate::log::state_machine::ProducerIdentity;
 use crate::log::transaction::state_machine::TransactionState;
@@ -32,9 +31,6 @@ const STATE_NAMES: [&str; 8] = [
     "Dead",
     "PrepareEpochFence",
 ];
-
-/// The longest pattern for transactional ids, in bytes. It bounds the time that matching takes.
-const MAX_PATTERN_BYTES: usize = 4096;
 
 const fn state_name(state: TransactionState) -> &'static str {
     match state {
@@ -142,11 +138,6 @@ pub(in crate::wire) async fn list_transactions(
 }
 
 async fn list_matching(context: &RequestContext, request: &ListTransactionsRequest) -> Result<Vec<ListedTransaction>> {
-    let pattern = match request.transactional_id_pattern.as_deref() {
-        None | Some("") => None,
-        Some(pattern) if pattern.len() > MAX_PATTERN_BYTES => return Err(codes::INVALID_REQUEST),
-        Some(pattern) => Some(compile_pattern(pattern)?),
-    };
     let listed = context.node().txn_client().admin().list(context.deadline()).await;
     // This is the only code after which clients ask the same node again.
     let mut listed = listed.map_err(|_| codes::COORDINATOR_LOAD_IN_PROGRESS)?;
@@ -164,8 +155,12 @@ async fn list_matching(context: &RequestContext, request: &ListTransactionsReque
         // As in Kafka, an id that has never had a transaction has the start time −1.
         listed.retain(|(_, metadata)| metadata.started_at.map_or(-1, |time| time.0) < limit);
     }
-    if let Some(pattern) = pattern {
-        listed.retain(|(id, _)| pattern.is_match(id));
+    if let Some(pattern) = &request.transactional_id_pattern
+        && !pattern.is_empty()
+    {
+        let ids: Vec<_> = listed.iter().map(|(id, _)| id.as_str()).collect();
+        let matches = context.match_pattern(pattern, &ids).await?;
+        listed = listed.into_iter().zip(matches).filter_map(|(entry, is_match)| is_match.then_some(entry)).collect();
     }
     let entries = listed.into_iter().map(|(transactional_id, metadata)| ListedTransaction {
         transactional_id,

@@ -408,7 +408,7 @@ impl GroupRequest {
             Command::Heartbeat(heartbeat) => &heartbeat.group,
             Command::ClientHeartbeat(heartbeat) => &heartbeat.group,
             Command::Classic { group, .. }
-            | Command::MatchPattern { group, .. }
+            | Command::FetchPattern { group, .. }
             | Command::PendingOffsets { group }
             | Command::CheckFetcher { group, .. }
             | Command::CommitOffsets { group, .. }

@@ -12,10 +12,9 @@ use super::protocol::{
 };
 use super::reconcile::CurrentAssignment;
 use super::state::GroupCoordinatorShard;
-use super::validation::check_subscription;
 use super::{CommandResult, Reply};
 use crate::clock::ClockReading;
-use crate::error::{Error, GroupError, Result};
+use crate::error::Result;
 
 /// Completes the heartbeat of a Kafka client from the member's stored state, and handles it like any other.
 pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, request: ClientHeartbeat) -> CommandResult {
@@ -69,32 +68,9 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, reque
     Ok((events, reply))
 }
 
-/// Lists the topics that match a member's new or stored pattern, so that the server can authorize each.
-pub(super) fn match_pattern(
-    state: &mut GroupCoordinatorShard,
-    group: String,
-    member_id: &str,
-    pattern: Option<String>,
-) -> CommandResult {
-    let mut subscription = Subscription { pattern, pattern_scope: PatternScope::All, ..Subscription::default() };
-    check_subscription(&subscription)?;
-    if subscription.pattern.is_none()
-        && let Some(entry) = state.group(&group)
-        && let Some(member) = entry.consumer_group.member(member_id)
-        && let Some(details) = &member.details
-    {
-        subscription.pattern.clone_from(&details.subscription.pattern);
-    }
-    let Some(resolver) = &mut state.transient.resolver else {
-        return Err(Error::Group(GroupError::CoordinatorLoading { group }));
-    };
-    let mut topics = Vec::new();
-    for id in resolver.resolve(&subscription) {
-        if let Some(name) = resolver.name(id) {
-            topics.push((id, name.to_owned()));
-        }
-    }
-    Ok((Vec::new(), Reply::Topics(topics)))
+pub(super) fn stored_pattern(state: &GroupCoordinatorShard, group: &str, member_id: &str) -> Option<String> {
+    let member = state.group(group)?.consumer_group.member(member_id)?;
+    member.details.as_ref()?.subscription.pattern.clone()
 }
 
 /// Checks that a Kafka client may join an existing group with this member id and instance id.

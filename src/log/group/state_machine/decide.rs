@@ -16,8 +16,8 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, comma
     match command {
         Command::Heartbeat(request) => decide_heartbeat(state, now, *request),
         Command::ClientHeartbeat(request) => client_heartbeat::decide(state, now, *request),
-        Command::MatchPattern { group, member_id, pattern } => {
-            client_heartbeat::match_pattern(state, group, &member_id, pattern)
+        Command::FetchPattern { group, member_id } => {
+            Ok((Vec::new(), Reply::Pattern(client_heartbeat::stored_pattern(state, &group, &member_id))))
         }
         Command::Classic { group, request } => classic_commands::decide(state, now.wall, &group, *request),
         Command::PendingOffsets { group } => {

@@ -105,12 +105,12 @@ use crate::log::state_machine::{
     CoordinatorRecord, CoordinatorShard, Decision, EventContext, ProducerIdentity, StateMachine,
 };
 use crate::record::control::TransactionResult;
-use crate::types::{Offset, TopicId, TopicPartition};
+use crate::types::{Offset, TopicPartition};
 
 #[cfg_attr(not(feature = "cluster"), allow(unused_imports, reason = "used by `cluster`"))]
 pub(crate) use self::{commits::check_offsets, protocol::Incarnation};
 #[cfg(feature = "wire")]
-pub(crate) use self::{protocol::PatternScope, topics::compile_pattern};
+pub(crate) use self::{protocol::PatternScope, topics::compile_pattern_within};
 #[cfg_attr(not(feature = "wire"), allow(unused_imports))]
 pub(crate) use classic::{
     ClassicGroupRecord, ClassicMemberRecord, ClassicReply, ClassicRequest, JoinRequest, MemberName, NameProblem,
@@ -151,10 +151,9 @@ pub(crate) enum Command {
     /// Like [`Self::Heartbeat`], for a Kafka client.
     #[cfg_attr(not(feature = "wire"), allow(dead_code, reason = "only Kafka clients send it"))]
     ClientHeartbeat(Box<ClientHeartbeat>),
-    /// Lists all topics that match `pattern`, or the member's stored pattern if it is `None`. Returns
-    /// [`Reply::Topics`].
+    /// Looks up the pattern that a member subscribes to. Returns [`Reply::Pattern`].
     #[cfg_attr(not(feature = "wire"), allow(dead_code, reason = "only Kafka clients send it"))]
-    MatchPattern { group: String, member_id: String, pattern: Option<String> },
+    FetchPattern { group: String, member_id: String },
     /// Handles a request of the classic protocol. Returns [`Reply::Classic`].
     #[cfg_attr(not(feature = "wire"), allow(dead_code, reason = "only Kafka clients send it"))]
     Classic { group: String, request: Box<ClassicRequest> },
@@ -218,8 +217,7 @@ pub(crate) enum Reply {
     Left,
     Classic(Box<ClassicReply>),
     Partitions(Vec<TopicPartition>),
-    /// The ids and names of topics.
-    Topics(Vec<(TopicId, String)>),
+    Pattern(Option<String>),
     /// Committed offsets by partition.
     Offsets(CommittedOffsets),
     /// The state of one group.

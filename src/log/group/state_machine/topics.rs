@@ -69,7 +69,9 @@ impl TopicResolver {
     pub(super) fn resolve(&mut self, subscription: &Subscription) -> SortedSet<TopicId> {
         let named = subscription.topics.iter().filter_map(|name| self.topics.0.get(name));
         let mut topic_ids: SortedSet<_> = named.map(|topic| topic.id).collect();
-        if let Some(pattern) = &subscription.pattern {
+        if let PatternScope::Authorized(matched) = &subscription.pattern_scope {
+            topic_ids.extend(matched.iter().filter(|id| self.names_by_id.contains_key(*id)));
+        } else if let Some(pattern) = &subscription.pattern {
             if !self.pattern_cache.contains_key(pattern) {
                 if self.pattern_cache.len() >= MAX_CACHED_PATTERNS {
                     self.pattern_cache.clear();
@@ -85,11 +87,7 @@ impl TopicResolver {
     }
 
     fn is_in_scope(&self, id: TopicId, scope: &PatternScope) -> bool {
-        match scope {
-            PatternScope::NonInternal => self.topic(id).is_some_and(|topic| !topic.is_internal),
-            PatternScope::All => true,
-            PatternScope::Authorized(ids) => ids.contains(&id),
-        }
+        *scope == PatternScope::All || self.topic(id).is_some_and(|topic| !topic.is_internal)
     }
 
     fn match_pattern(&self, pattern: &str) -> SortedSet<TopicId> {
@@ -117,8 +115,12 @@ impl TopicResolver {
 }
 
 /// Compiles `pattern`, anchored so that it must match an entire topic name.
-pub(crate) fn compile_pattern(pattern: &str) -> Result<Regex> {
-    const MAX_COMPILED_BYTES: usize = 2 << 20;
+pub(super) fn compile_pattern(pattern: &str) -> Result<Regex> {
+    compile_pattern_within(pattern, 2 << 20)
+}
+
+/// Like [`compile_pattern`], with a limit on the compiled size.
+pub(crate) fn compile_pattern_within(pattern: &str, max_bytes: usize) -> Result<Regex> {
     /// A search needs about the compiled size again for each capture group.
     const MAX_SEARCH_BYTES: usize = 16 << 20;
 
@@ -126,7 +128,7 @@ pub(crate) fn compile_pattern(pattern: &str) -> Result<Regex> {
         Error::Request(RequestError::InvalidPattern { pattern: pattern.to_owned(), reason: error.to_string() })
     };
     // Validate the bare pattern first: wrapping `a)|(b` in parentheses would make it valid.
-    let bare = RegexBuilder::new(pattern).size_limit(MAX_COMPILED_BYTES).build().map_err(invalid)?;
+    let bare = RegexBuilder::new(pattern).size_limit(max_bytes).build().map_err(invalid)?;
     let limit = MAX_SEARCH_BYTES / bare.captures_len();
     RegexBuilder::new(&format!("^(?:{pattern})$")).size_limit(limit).build().map_err(invalid)
 }

@@ -51,7 +51,7 @@ pub(crate) fn check_details(details: &MemberDetails) -> Result<()> {
     check_timeout("max_poll_interval", details.rebalance_timeout)
 }
 
-pub(super) fn check_subscription(subscription: &Subscription) -> Result<()> {
+fn check_subscription(subscription: &Subscription) -> Result<()> {
     for topic in &subscription.topics {
         check_topic_name(topic).map_err(|reason| Error::InvalidName { name: topic.clone(), reason })?;
     }
@@ -67,7 +67,9 @@ pub(super) fn check_subscription(subscription: &Subscription) -> Result<()> {
             format!("topic names and pattern total {bytes} bytes, above the limit of {MAX_SUBSCRIPTION_BYTES}");
         return Err(Error::InvalidConfig { setting: "subscription", reason });
     }
-    if let Some(pattern) = &subscription.pattern {
+    if let Some(pattern) = &subscription.pattern
+        && !matches!(subscription.pattern_scope, PatternScope::Authorized(_))
+    {
         compile_pattern(pattern)?;
     }
     Ok(())
