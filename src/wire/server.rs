@@ -18,6 +18,7 @@ use crate::config::TopicConfig;
 use crate::error::{Error, Result};
 use crate::log::handle::Log;
 use crate::log::node::Node;
+use crate::partition::DecompressionSlots;
 use crate::util::sync::{Mutex, RwLock};
 
 /// Serves a [`Log`] to Kafka clients, like a broker without its sockets. Clones share their limits.
@@ -165,6 +166,8 @@ impl ServerBuilder {
 
     /// Sets the size of the largest request, in bytes. A larger one closes its connection. Until a client has
     /// authenticated, the limit is at most 32 KiB. Default: 100 MiB. Kafka: `socket.request.max.bytes`.
+    ///
+    /// No batch may decompress to more than this size or 64 MiB, whichever is larger, even if its topic allows it.
     #[doc(alias = "socket.request.max.bytes")]
     pub const fn max_request_bytes(mut self, bytes: usize) -> Self {
         self.config.max_request_bytes = bytes;
@@ -225,7 +228,7 @@ impl ServerBuilder {
         // The slots limit the number of batches that are decompressed at once. The server gets its own instead of
         // sharing the node's. The node validates the batches of its peers on its executor, which must not block on a
         // slot that a Kafka client holds.
-        let decompression_slots = Arc::default();
+        let decompression_slots = Arc::new(DecompressionSlots::new(config.max_decompressed_bytes()));
         let executor = Arc::clone(node.scheduler().executor());
         let fetch_sessions = Arc::new(SessionCache::new(node.env(), &executor, node.log_manager().topics()));
         let appender =

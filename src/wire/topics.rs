@@ -136,9 +136,11 @@ fn new_config(context: &RequestContext, topic: &CreatableTopic) -> Result<(Topic
     // The settings depend on the replication factor, but Kafka reports their errors first.
     let assignments = apply_counts(context, topic, &mut config);
     let mut settings = TopicSettings::without_overrides(context, config);
-    for entry in &topic.configs {
-        let value = entry.value.as_ref().ok_or_else(|| configs::topic::invalid(&entry.name, "it needs a value"))?;
-        settings.set(&entry.name, value)?;
+    // As in Kafka, only the last value of a repeated setting counts.
+    let values: SortedMap<_, _> = topic.configs.iter().map(|entry| (&entry.name, &entry.value)).collect();
+    for (name, value) in values {
+        let value = value.as_ref().ok_or_else(|| configs::topic::invalid(name, "it needs a value"))?;
+        settings.set(name, value)?;
     }
     let config = settings.to_config()?;
     // Too many partitions have an error code of their own.

@@ -12,13 +12,24 @@ const LARGE_SLOTS: usize = 4;
 ///
 /// A batch starts in a slot for small batches. If it turns out to be larger, it leaves that slot and starts again in
 /// one for large batches. Decompression bombs therefore queue among themselves, and not ahead of ordinary batches.
-#[derive(Default)]
 pub(crate) struct DecompressionSlots {
     small: [Mutex<()>; SMALL_SLOTS],
     large: [Mutex<()>; LARGE_SLOTS],
+    /// The largest decompressed size of a large batch, whatever its partition allows.
+    ceiling: usize,
+}
+
+impl Default for DecompressionSlots {
+    fn default() -> Self {
+        Self::new(usize::MAX)
+    }
 }
 
 impl DecompressionSlots {
+    pub(crate) fn new(ceiling: usize) -> Self {
+        Self { small: Default::default(), large: Default::default(), ceiling }
+    }
+
     /// Returns the initial size of the buffer for a batch that may decompress to `limit` bytes.
     ///
     /// A large batch gets a buffer so large that the allocator maps it separately, and unmaps it when it is freed. Only
@@ -40,7 +51,7 @@ impl DecompressionSlots {
         }
         drop(small_slot);
         let _large_slot = acquire(&self.large, hash);
-        decode(max_bytes)
+        decode(max_bytes.min(self.ceiling))
     }
 }
 

@@ -7,6 +7,9 @@ use crate::record::encode::write_header;
 use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
 use crate::types::Compression;
 
+/// Larger batches get the codec's default level. At the highest ones, they would hold a shared slot for up to a minute.
+const MAX_BYTES_WITH_LEVEL: usize = 2 << 20;
+
 /// The codec in which a topic stores the batches of Kafka clients.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Recompression {
@@ -29,7 +32,8 @@ impl Recompression {
         let payload = batch.get(HEADER_BYTES..).unwrap_or_default();
         let records = decompress(header.compression(), payload, limit, capacity)?;
         let mut out = Vec::with_capacity(capacity);
-        let mut compressor = Compressor::with_level(self.codec, self.level)?;
+        let level = if records.len() <= MAX_BYTES_WITH_LEVEL { self.level } else { None };
+        let mut compressor = Compressor::with_level(self.codec, level)?;
         let end = compressor.compress(self.codec, &records, &mut out, HEADER_BYTES)?;
         out.truncate(end);
         header.set_uncompressed();

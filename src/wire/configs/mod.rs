@@ -3,6 +3,7 @@
 //! For a broker, only the replication throttles and the read-only settings that tools ask for are reported.
 
 mod definitions;
+mod limits;
 mod node;
 mod throttles;
 pub(super) mod topic;
@@ -13,7 +14,7 @@ use super::security::{Operation, Resource};
 use super::{admin, codes};
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
-use crate::log::metadata::state_machine::{Command, Reply};
+use crate::log::metadata::state_machine::{Command, Reply, is_internal};
 use crate::protocol::{
     AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, AlterableConfig, ConfigSynonym,
     DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResponse, DescribeConfigsResult, DescribedConfig,
@@ -65,6 +66,7 @@ pub(super) async fn describe_configs(
             }
         }
         results.push(DescribeConfigsResult { error, error_message, resource_type, resource_name, configs });
+        context.yield_if_due().await;
     }
     DescribeConfigsResponse { results, ..DescribeConfigsResponse::default() }
 }
@@ -152,6 +154,9 @@ async fn alter_resource(
         let current = admin::topic_config(context, Operation::AlterConfigs, name)?;
         admin::reject_duplicate(duplicates, &(TOPIC, name))?;
         let config = altered_config(context, &current, &resource.configs, other_settings)?;
+        if is_internal(name) {
+            limits::check_internal_topic(context, name, &current, &config)?;
+        }
         // A conflict without a change means that one of the two nodes dropped the overrides under an earlier version.
         let fingerprint = if previous.as_ref() == Some(&current) {
             current.fingerprint()

@@ -5,6 +5,7 @@
 //! defaults have changed. Such a value counts as an override too, so that no request changes it without naming it.
 
 use super::definitions::{Definition, split_list};
+use super::limits::limit_own_setting;
 use crate::config::client_overrides::ClientOverrides;
 use crate::config::{ClusterConfig, MIN_INDEX_BYTES, MIN_SEGMENT_BYTES, Ratio, TopicConfig};
 use crate::error::{Error, Result};
@@ -35,6 +36,7 @@ pub(in crate::wire) struct TopicSettings {
     /// The replication factor, or the highest possible one if the controller has yet to choose it.
     replicas: u32,
     is_cluster: bool,
+    max_decompressed_bytes: usize,
 }
 
 impl TopicSettings {
@@ -44,7 +46,8 @@ impl TopicSettings {
         let replicas = config.replication_factor.unwrap_or(u32::try_from(nodes).unwrap_or(u32::MAX).max(1));
         let defaults = described_values(&context.config().topic_defaults, replicas).into_iter().collect();
         let is_cluster = context.node().env().cluster().is_some();
-        Self { config, defaults, overrides: SortedMap::new(), replicas, is_cluster }
+        let max_decompressed_bytes = context.config().max_decompressed_bytes();
+        Self { config, defaults, overrides: SortedMap::new(), replicas, is_cluster, max_decompressed_bytes }
     }
 
     /// Returns the settings of an existing topic.
@@ -78,7 +81,7 @@ impl TopicSettings {
         check_length(name, value)?;
         let value = match Definition::of(name) {
             Some(definition) => definition.normalize(value).map_err(|reason| invalid(name, &reason))?,
-            None => normalize_own_setting(name, value)?,
+            None => limit_own_setting(name, normalize_own_setting(name, value)?, self.max_decompressed_bytes)?,
         };
         // Applications rely on the effect of these settings, so reject a value that this build would only store.
         if matches!(name, "remote.storage.enable" | "max.decompressed.message.bytes") {

@@ -53,6 +53,13 @@ pub(super) struct ServerConfig {
     pub(super) idle_timeout: Duration,
 }
 
+impl ServerConfig {
+    /// Returns the size to which a client's batch may decompress, whatever its topic allows.
+    pub(super) fn max_decompressed_bytes(&self) -> usize {
+        self.max_request_bytes.max(TopicConfig::new().get_max_decompressed_bytes())
+    }
+}
+
 /// The state that the requests of one connection share.
 #[derive(Clone)]
 pub(super) struct Session {
