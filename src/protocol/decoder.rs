@@ -16,6 +16,11 @@ use crate::record::varint;
 const BUDGET_PER_INPUT_BYTE: usize = 32;
 /// The bytes that decoding may allocate regardless of the input size.
 const BASE_BUDGET: usize = 256 << 10;
+/// The number of elements in all arrays of a client's request. Even one of four bytes causes work, and a far larger
+/// entry in the response.
+const MAX_CLIENT_ELEMENTS: usize = 1 << 17;
+/// As in Kafka, this limit also applies to the versions that could encode a longer string.
+const MAX_CLIENT_STRING_BYTES: usize = i16::MAX as usize;
 
 /// The reason why a message is malformed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +61,8 @@ pub(crate) struct Decoder<'a> {
     input: Cursor<'a>,
     /// The number of bytes that may still be allocated.
     pub(super) budget: usize,
+    /// The number of elements in the arrays so far.
+    elements: usize,
     error_details: DetailReader<'a>,
 }
 
@@ -64,7 +71,7 @@ impl<'a> Decoder<'a> {
         let remaining: usize = chunks.iter().map(Bytes::len).sum();
         let budget = remaining.saturating_mul(BUDGET_PER_INPUT_BYTE).saturating_add(BASE_BUDGET);
         let input = Cursor { chunks, position: 0, remaining };
-        Self { version, is_flexible, is_from_client: false, input, budget, error_details }
+        Self { version, is_flexible, is_from_client: false, input, budget, elements: 0, error_details }
     }
 
     /// Decodes the request of a Kafka client, and allocates at most `max_bytes`, however large the input is.
@@ -152,11 +159,18 @@ impl<'a> Decoder<'a> {
     pub(super) fn array_length(&mut self, element_bytes: usize) -> Result<usize, DecodeError> {
         let length = self.length(LengthType::Int32)?;
         self.charge(length.saturating_mul(element_bytes))?;
+        self.elements = self.elements.saturating_add(length);
+        if self.is_from_client && self.elements > MAX_CLIENT_ELEMENTS {
+            return Err(DecodeError::new("too many entries"));
+        }
         Ok(length)
     }
 
     pub(super) fn string(&mut self) -> Result<String, DecodeError> {
         let length = self.length(LengthType::Int16)?;
+        if self.is_from_client && length > MAX_CLIENT_STRING_BYTES {
+            return Err(DecodeError::new("string exceeds 32,767 bytes"));
+        }
         let bytes = self.copy(length)?;
         String::from_utf8(bytes).map_err(|_| DecodeError::new("invalid UTF-8"))
     }

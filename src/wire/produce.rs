@@ -242,9 +242,6 @@ fn check_request(context: &RequestContext, request: &ProduceRequest) -> Result<(
         return Err(codes::UNSUPPORTED_FOR_MESSAGE_FORMAT);
     }
     let Some(id) = &request.transactional_id else { return Ok(()) };
-    if i16::try_from(id.len()).is_err() {
-        return Err(codes::INVALID_REQUEST);
-    }
     context.authorize(Operation::Write, Resource::TransactionalId(id))
 }
 

@@ -559,7 +559,7 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
         self.encode(&batch, clock.wall()).map(Some)
     }
 
-    fn encode(&mut self, batch: &EventBatch<M::Event>, timestamp: Timestamp) -> Result<ShardAppend> {
+    fn encode(&mut self, batch: &EventBatch, timestamp: Timestamp) -> Result<ShardAppend> {
         let mut builder = self.builder.take().unwrap_or_default();
         builder.clear();
         builder.default_timestamp(timestamp);
@@ -567,11 +567,10 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
             builder.producer(producer.id, producer.epoch, Sequence(0));
             builder.transactional(true);
         }
-        for event in &batch.events {
-            let CoordinatorRecord { key, value } = M::encode(event);
-            let record = match &value {
-                Some(value) => Record::new(value).key(&key),
-                None => Record::tombstone(&key),
+        for CoordinatorRecord { key, value } in &batch.records {
+            let record = match value {
+                Some(value) => Record::new(value).key(key),
+                None => Record::tombstone(key),
             };
             builder.push(&record)?;
         }

@@ -20,10 +20,15 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::log::state_machine::{Decision, EventContext, ProducerIdentity, StateMachine};
+use crate::log::state_machine::{
+    CoordinatorRecord, CoordinatorShard, Decision, EventContext, ProducerIdentity, StateMachine,
+};
 use crate::record::control::TransactionResult;
 use crate::types::Offset;
 use crate::util::mutants;
+
+/// A batch of this size takes no further commands, so that many large ones cannot exceed the limit of the partition.
+const FULL_BATCH_BYTES: usize = 4 << 20;
 
 /// A state machine with its uncommitted events and deferred replies. `A` is the responder returned with each reply.
 #[derive(Debug)]
@@ -44,6 +49,8 @@ struct PendingEvent<E> {
     /// The producer, if the event is transactional.
     producer: Option<ProducerIdentity>,
     event: E,
+    /// Whether this is the first event of its command. The events of one command must be in the same batch.
+    starts_command: bool,
 }
 
 #[derive(Debug)]
@@ -55,12 +62,12 @@ struct DeferredReply<R, A> {
 
 /// Events to append atomically.
 #[derive(Debug)]
-pub(crate) struct EventBatch<E> {
+pub(crate) struct EventBatch {
     /// The offset at which the batch must be appended.
     pub(crate) base_offset: Offset,
     /// The producer, if the events are transactional.
     pub(crate) producer: Option<ProducerIdentity>,
-    pub(crate) events: Vec<E>,
+    pub(crate) records: Vec<CoordinatorRecord>,
 }
 
 impl<M: StateMachine, A> StateMachineRunner<M, A> {
@@ -112,10 +119,10 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
             events.clear();
             reply = rejection;
         }
-        for event in events {
+        for (index, event) in events.into_iter().enumerate() {
             let offset = self.next_event_offset();
             self.state_machine.apply(EventContext { offset, timestamp: Some(now.wall), producer }, &event);
-            self.pending_events.push_back(PendingEvent { producer, event });
+            self.pending_events.push_back(PendingEvent { producer, event, starts_command: index == 0 });
         }
         // The reply may reflect any event that has been applied, so it waits until the latest one is committed.
         let required_offset = if !self.pending_events.is_empty() {
@@ -133,18 +140,30 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
     }
 
     /// Takes the next batch to append, unless one is already in flight.
-    pub(crate) fn next_batch(&mut self) -> Option<EventBatch<M::Event>> {
+    pub(crate) fn next_batch(&mut self) -> Option<EventBatch>
+    where
+        M: CoordinatorShard,
+    {
         if self.in_flight {
             return None;
         }
         // A record batch has one producer, so take only the leading events that share it.
         let producer = self.pending_events.front()?.producer;
-        let count = self.pending_events.iter().take_while(|pending| pending.producer == producer).count();
+        let mut records = Vec::new();
+        let mut bytes = 0;
+        for pending in &self.pending_events {
+            if pending.producer != producer || (pending.starts_command && bytes >= FULL_BATCH_BYTES) {
+                break;
+            }
+            let record = M::encode(&pending.event);
+            bytes += record.key.len() + record.value.as_ref().map_or(0, Vec::len);
+            records.push(record);
+        }
+        self.pending_events.drain(..records.len());
         let base_offset = self.next_batch_offset;
-        let events: Vec<_> = self.pending_events.drain(..count).map(|pending| pending.event).collect();
         self.in_flight = true;
-        self.next_batch_offset = base_offset.plus(events.len() as u64);
-        Some(EventBatch { base_offset, producer, events })
+        self.next_batch_offset = base_offset.plus(records.len() as u64);
+        Some(EventBatch { base_offset, producer, records })
     }
 
     /// Applies a transaction marker that was appended at `offsets`, and treats it as the batch in flight. All earlier

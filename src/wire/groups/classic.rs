@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{MAX_ENTRIES, check_group, client_host, execute, execute_classic, new_member_id, to_code};
+use super::{check_group, client_host, execute, execute_classic, new_member_id, to_code};
 use crate::error::{Error, Result};
 use crate::log::group::state_machine::{
     self, ClassicReply, ClassicRequest, Command, Epoch, GroupProtocol, HeartbeatIntent, JoinRequest, MemberIdentity,
@@ -16,6 +16,8 @@ use crate::wire::codes;
 use crate::wire::context::RequestContext;
 use crate::wire::security::Operation;
 
+/// The coordinator compares each of them with all members of the group.
+const MAX_LEAVING_MEMBERS: usize = 10_000;
 const UNEXPECTED_REPLY: Error = codes::UNKNOWN_SERVER_ERROR;
 
 pub(in crate::wire) async fn join_group(context: RequestContext, request: JoinGroupRequest) -> JoinGroupResponse {
@@ -101,7 +103,7 @@ pub(in crate::wire) async fn heartbeat(context: RequestContext, request: Heartbe
 pub(in crate::wire) async fn leave_group(context: RequestContext, request: LeaveGroupRequest) -> LeaveGroupResponse {
     let is_batch = context.version >= 3;
     let names: Vec<_> = if is_batch {
-        let members = request.members.into_iter().take(MAX_ENTRIES);
+        let members = request.members.into_iter().take(MAX_LEAVING_MEMBERS);
         members
             .map(|member| MemberName { member_id: member.member_id, instance_id: member.group_instance_id })
             .collect()

@@ -26,6 +26,11 @@ use crate::wire::context::audit::audited;
 use crate::wire::outcome::Outcome;
 use crate::wire::security::{Operation, Resource};
 
+/// Only commits up to this size are pipelined, and only while the coordinator's backlog is short. A few connections
+/// could otherwise queue so many writes that the commits of all others time out.
+const MAX_PIPELINED_BYTES: usize = 32 << 10;
+const MAX_PIPELINED_BACKLOG: usize = 1000;
+
 /// The offsets of a commit, after the checks that concern single partitions.
 #[derive(Default)]
 struct Commit {
@@ -100,16 +105,19 @@ pub(in crate::wire) async fn offset_commit(context: RequestContext, request: Off
     let OffsetCommitRequest { group_id: group, member_id, group_instance_id: instance_id, topics, .. } = request;
     let access = check_group(&context, Operation::Read, &group);
     let Commit { offsets, topic_ids, mut results } = Commit::check(&context, &access, topics);
+    let coordinator = context.node().groups().local_coordinator().for_clients();
+    let sizes = offsets.iter().map(|(partition, offset)| group.len() + partition.topic.len() + offset.metadata.len());
+    let is_pipelined =
+        sizes.sum::<usize>() <= MAX_PIPELINED_BYTES && coordinator.backlog(&group) < MAX_PIPELINED_BACKLOG;
     let submitted = if offsets.is_empty() {
         None
     } else {
         let epoch = request.generation_id_or_member_epoch.and_then(non_negative);
         let member = epoch.map(|epoch| MemberIdentity { member_id, instance_id, epoch: Epoch(epoch) });
         let command = Command::CommitOffsets { group, member, offsets, producer: None };
-        let coordinator = context.node().groups().local_coordinator().for_clients();
         Some(coordinator.commit(command, topic_ids))
     };
-    Outcome::Appended(Box::pin(async move {
+    let response = async move {
         let error = match submitted {
             Some(Ok(commit)) => commit.await.err(),
             Some(Err(error)) => Some(error),
@@ -119,7 +127,8 @@ pub(in crate::wire) async fn offset_commit(context: RequestContext, request: Off
             fail_remaining(&mut results, &error);
         }
         Outcome::respond(&OffsetCommitResponse { topics: results, ..OffsetCommitResponse::default() }, context.version)
-    }))
+    };
+    if is_pipelined { Outcome::Appended(Box::pin(response)) } else { response.await }
 }
 
 pub(in crate::wire) async fn txn_offset_commit(

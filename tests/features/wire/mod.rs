@@ -9,6 +9,7 @@ mod failing_disks;
 mod fetch_sessions;
 mod fuzzing;
 mod groups;
+mod limits;
 mod operator;
 mod permissions;
 mod quotas;

@@ -60,6 +60,12 @@ impl ClientRequests<'_> {
         Ok(with_client_timeout(self.coordinator.runtime.executor(), reply))
     }
 
+    /// Returns the number of requests that wait for the writes of the group's shard.
+    pub(crate) fn backlog(self, group: &str) -> usize {
+        let Some(context) = self.coordinator.runtime.context_for(group) else { return 0 };
+        context.lock().inner.driver.deferred_count()
+    }
+
     /// Runs a transactional offset commit once `verify` has confirmed that the transaction includes the group.
     ///
     /// Before KIP-890, a transaction marker does not bump the producer epoch, so it does not fence an offset commit

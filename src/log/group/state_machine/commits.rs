@@ -11,6 +11,7 @@ use super::{CommandResult, Event, MAX_OFFSET_METADATA_BYTES, Reply};
 use crate::clock::ClockReading;
 use crate::error::{Error, GroupError, MembershipProblem, Result};
 use crate::types::{Offset, TopicPartition, check_topic_name};
+use crate::util::collections::SortedSet;
 use crate::util::mutants;
 
 /// Maximum size of one commit. Its records must fit in a batch together with other records.
@@ -112,8 +113,9 @@ pub(super) fn delete_offsets(
         }));
     }
     check_stable(group, &entry, partitions)?;
+    let distinct: SortedSet<_> = partitions.iter().collect();
     let mut events = Vec::new();
-    for partition in partitions {
+    for partition in distinct {
         if entry.offsets.get(partition).is_some() {
             events.push(offset_tombstone(group, partition));
         }

@@ -5,6 +5,7 @@
 //! A group uses either the consumer protocol of KIP-848, or the *classic* protocol of `JoinGroup` and `SyncGroup`.
 
 use std::borrow::Cow;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -84,8 +85,8 @@ pub(super) struct TransientState {
     pub(super) timers: SortedMap<String, SortedMap<String, MemberTimers>>,
     pub(super) classic: ClassicGroups,
     /// Members that recently left or were removed, with the time on `clock` until which their delayed joins are
-    /// rejected. The key combines the group id and the member id.
-    pub(super) departed: SortedMap<String, Duration>,
+    /// rejected. The key is a hash of the group id and the member id, whose lengths clients choose.
+    pub(super) departed: SortedMap<u64, Duration>,
     /// The topic metadata, or `None` until the first `Command::UpdateTopics`.
     pub(super) resolver: Option<TopicResolver>,
     /// Whether offsets are stored with their topic ids and checked against them.
@@ -176,8 +177,8 @@ impl TransientState {
     }
 }
 
-fn departed_key(group: &str, member_id: &str) -> String {
-    format!("{group}\0{member_id}")
+fn departed_key(group: &str, member_id: &str) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one((group, member_id))
 }
 
 /// A member's session state. Deadlines are measured on the coordinator's [`SteppedClock`].

@@ -221,10 +221,11 @@ fn is_target_valid(consumer_group: &ConsumerGroup, resolver: &mut TopicResolver)
     for (_, member, details) in consumer_group.assignable_members() {
         let subscribed = resolver.resolve(&details.subscription);
         let target = member.target();
-        if !target.is_subset(&resolver.partitions(&subscribed)) {
-            return false;
-        }
         for (topic, partition) in target.iter() {
+            let exists = resolver.topic(topic).is_some_and(|topic| partition < topic.partitions);
+            if !exists || !subscribed.contains(&topic) {
+                return false;
+            }
             let is_new = targeted.insert(topic, partition);
             if !is_new {
                 return false;

@@ -225,4 +225,11 @@ fn work_is_bounded_for_large_groups() {
     let (rebalance_visits, targets) = run_plan(&group);
     assert!(rebalance_visits < 6_000_000, "{rebalance_visits}");
     assert_eq!(load_spread(&targets), 0);
+
+    // Choosing the best partition for each move would take 37 million visits.
+    let mut group = TestGroup::homogeneous(&[10_000], 2);
+    group.members[0].previous_target = (0..10_000).map(|index| (id(0), index)).collect();
+    let (visits, targets) = run_plan(&group);
+    assert!(visits < 7_000_000, "{visits}");
+    assert_eq!(load_spread(&targets), 0);
 }

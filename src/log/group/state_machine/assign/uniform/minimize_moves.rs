@@ -24,7 +24,7 @@
 //!
 //! If there is no negative cycle, no equally balanced assignment moves fewer partitions.
 
-use super::Plan;
+use super::{MAX_REFINING_VISITS, Plan};
 
 /// A graph edge. `partition` is set if the edge moves one specific partition.
 #[derive(Clone, Copy, Debug)]
@@ -72,6 +72,7 @@ impl Plan {
     /// Returns the edges of a negative cycle in order, using Bellman-Ford with every node as a source.
     fn find_negative_cycle(&mut self) -> Option<Vec<Edge>> {
         let edges = self.edges();
+        self.visits += self.partitions.len();
         let node_count = edges.iter().map(|edge| edge.from.max(edge.to) + 1).max()?;
         if edges.iter().all(|edge| edge.cost >= 0) {
             return None;
@@ -89,7 +90,7 @@ impl Plan {
                     has_converged = false;
                 }
             }
-            if has_converged {
+            if has_converged || self.visits >= MAX_REFINING_VISITS {
                 return None;
             }
             // The cheapest paths can form a cycle only if its cost is negative.

@@ -12,6 +12,9 @@
 //!
 //! A member's *load* is its partition count. Topics with the same subscribers form a *class*. A path search visits each
 //! member once, so a group with identical subscriptions costs O(members) per moved partition.
+//!
+//! The assignor runs under the coordinator's lock, and clients choose its input. It therefore gives up first the fewest
+//! moves and then the best balance, if they take too much work. Every partition still goes to one subscriber.
 
 mod minimize_moves;
 
@@ -20,6 +23,11 @@ use super::super::topics::AssignableTopic;
 use super::{MemberSubscription, SubscribedTopics};
 use crate::types::TopicId;
 use crate::util::collections::{SortedMap, SortedSet};
+
+/// The number of visits after which only the balance is improved.
+const MAX_REFINING_VISITS: usize = 6_000_000;
+/// The number of visits after which the assignment is final.
+const MAX_VISITS: usize = 50_000_000;
 
 pub(super) fn assign(subscriptions: &[MemberSubscription], topics: &SubscribedTopics<'_>) -> Vec<PartitionSet> {
     let mut plan = Plan::new(subscriptions, topics);
@@ -54,7 +62,7 @@ pub(super) struct Plan {
     load: Vec<usize>,
     /// The rack of each member.
     racks: Vec<Option<usize>>,
-    /// Counts visits to members and partitions, so that tests can bound the complexity.
+    /// Counts visits to members and partitions, in order to bound the work.
     pub(super) visits: usize,
 }
 
@@ -173,7 +181,7 @@ impl Plan {
         // A member is settled once a failed path search has visited it, because no transfer can improve its load. Later
         // searches skip settled members.
         let mut is_settled = vec![false; self.load.len()];
-        loop {
+        while self.visits < MAX_VISITS {
             let mut most_loaded = None;
             let mut max_load = 0;
             let mut min_load = usize::MAX;
@@ -219,6 +227,7 @@ impl Plan {
         while !level.is_empty() {
             let mut next = Vec::new();
             for member in level {
+                self.visits += self.assigned[member].len();
                 for class in self.assigned[member].keys().copied() {
                     let is_first_visit = visited_classes.insert(class);
                     if !is_first_visit {
@@ -246,10 +255,14 @@ impl Plan {
 
     fn transfer(&mut self, transfer: Transfer) {
         let Transfer { from, class, to } = transfer;
-        if let Some(candidates) = self.assigned[from].get(&class) {
+        let Some(candidates) = self.assigned[from].get(&class) else { return };
+        let partition = if self.visits < MAX_REFINING_VISITS {
             self.visits += candidates.len();
-        }
-        if let Some(partition) = self.pick_for_transfer(from, class, to) {
+            self.pick_for_transfer(from, class, to)
+        } else {
+            candidates.first().copied()
+        };
+        if let Some(partition) = partition {
             self.set_owner(partition, to);
         }
     }
@@ -281,6 +294,9 @@ impl Plan {
             }
         }
         for partition in mismatched {
+            if self.visits >= MAX_REFINING_VISITS {
+                return;
+            }
             // An earlier swap may have fixed this partition too.
             if !self.is_rack_mismatched(partition) {
                 continue;
