@@ -5,10 +5,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use super::codes;
 use super::context::RequestContext;
 use super::context::audit::Change;
+use super::context::user_state::{Item, topic_bytes};
 use super::security::{Operation, Resource};
 use crate::cluster::membership::ClusterMember;
 use crate::config::TopicConfig;
-use crate::error::{Error, ProtocolError, Result, TierProblem};
+use crate::error::{Error, ErrorKind, ProtocolError, Result, TierProblem};
 use crate::log::metadata::state_machine::{Command, MetadataImage, Reply, SettingChange};
 use crate::log::runtime::executor::{BoxFuture, join_all};
 use crate::log::state_machine::StateMachine as _;
@@ -60,12 +61,19 @@ pub(super) async fn execute(context: &RequestContext, topic: &str, command: Comm
 /// Like [`execute`], but returns the controller's reply.
 pub(super) async fn call(context: &RequestContext, topic: &str, command: Command) -> Result<Reply> {
     context.check_deadline()?;
+    let growth = reserve_growth(context, topic, &command)?;
     let change = Change::start(context, describe(topic, &command));
     let result = context.node().admin().execute_async(topic, command, context.deadline()).await;
     if matches!(result, Ok(Reply::Conflict)) {
         change.fail("another request changed the topic first");
     } else {
         change.finish(&result);
+    }
+    let may_apply_later = result.as_ref().is_err_and(|error| error.kind() != ErrorKind::NonRetriable);
+    if let Some(growth) = growth
+        && !may_apply_later
+    {
+        context.session.user_state.release(context.principal(), &growth);
     }
     match result {
         Err(error @ Error::Protocol(ProtocolError::NodeUnavailable { .. })) => {
@@ -96,6 +104,38 @@ fn describe(topic: &str, command: &Command) -> Vec<String> {
 fn describe_setting(change: &SettingChange) -> String {
     let verb = if change.value.is_some() { "set" } else { "remove" };
     format!("{verb} {:?}", change.key)
+}
+
+/// Counts what `command` adds to a topic against the user's limit. Returns `None` if it adds nothing.
+fn reserve_growth(context: &RequestContext, topic: &str, command: &Command) -> Result<Option<Item>> {
+    let image = context.node().metadata().image();
+    let current = image.topic(topic).map(|topic| &topic.config);
+    let current_bytes = current.map_or(0, topic_bytes);
+    let is_creation = matches!(command, Command::CreateTopic { .. } | Command::CreateAssignedTopic { .. });
+    let bytes = match command {
+        // Even a topic that exists counts, because it may be deleted before the command runs.
+        Command::CreateTopic { config, .. } | Command::CreateAssignedTopic { config, .. } => topic_bytes(config),
+        Command::UpdateTopicConfig { config, .. } => topic_bytes(config).saturating_sub(current_bytes),
+        Command::AddAssignedPartitions { total, .. } => {
+            let grown = current.cloned().unwrap_or_default().partitions(*total);
+            topic_bytes(&grown).saturating_sub(current_bytes)
+        }
+        _ => 0,
+    };
+    if bytes == 0 {
+        return Ok(None);
+    }
+    let change = Item::TopicChange { id: context.node().env().next_seed(), bytes };
+    for item in [Item::Topic(topic.to_owned()), change.clone()] {
+        if let Err(error) = context.reserve_state(item, /* growth */ 0) {
+            // Clients that create a topic unless it exists expect that error to take precedence.
+            if is_creation && current.is_some() {
+                validate(context, command.clone())?;
+            }
+            return Err(error);
+        }
+    }
+    Ok(Some(change))
 }
 
 /// Checks a command against a copy of this node's metadata, without running it.

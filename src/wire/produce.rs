@@ -20,6 +20,7 @@ use bytes::Bytes;
 use super::codes;
 use super::context::RequestContext;
 use super::context::quotas::QuotaType;
+use super::context::user_state::{Item, MAX_SMALL_SEGMENT_BYTES, SEGMENT_BYTES};
 use super::disconnect::Disconnect;
 use super::outcome::Outcome;
 use super::security::{Operation, Resource};
@@ -106,8 +107,21 @@ pub(super) async fn produce(context: RequestContext, request: ProduceRequest) ->
 }
 
 impl AppendLimits for RequestContext {
-    fn admit(&self, _: &Replica, _: &[u8], _: &AppendOptions) -> Result<()> {
-        self.check_deadline()
+    fn admit(&self, replica: &Replica, batch: &[u8], options: &AppendOptions) -> Result<()> {
+        self.check_deadline()?;
+        let partition = replica.partition();
+        let index = partition.name().partition;
+        if let Ok(header) = BatchHeader::parse(batch)
+            && let Some(producer) = header.producer_id()
+            && !partition.has_producer(producer)
+        {
+            self.reserve_state(Item::Producer(options.topic_id, index, producer), /* growth */ 0)?;
+        }
+        let latest_segment_bytes = partition.log_state().sealed_segment_sizes().next();
+        if latest_segment_bytes.is_some_and(|size| size <= MAX_SMALL_SEGMENT_BYTES) {
+            self.reserve_state(Item::Segments(options.topic_id, index), SEGMENT_BYTES)?;
+        }
+        Ok(())
     }
 
     fn pause(&self) -> impl Future<Output = ()> + Send {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::connection::{Connection, Shared};
 use super::context::quotas::QuotaUsage;
+use super::context::user_state::UserState;
 use super::context::{ANONYMOUS, ServerConfig, Session};
 use super::disconnect::Disconnect;
 use super::pool::Pool;
@@ -32,6 +33,7 @@ pub struct Server {
     fetch_sessions: Arc<SessionCache>,
     record_memory: Arc<Pool>,
     quota_usage: Arc<QuotaUsage>,
+    user_state: Arc<UserState>,
     shared: Arc<Shared>,
 }
 
@@ -49,6 +51,7 @@ impl Server {
             users: RwLock::new(None),
             authorizer: None,
             audit_limits: Mutex::default(),
+            max_state_bytes: 128 << 20,
             max_request_bytes: 100 << 20,
             max_buffered_bytes: 256 << 20,
             max_connections: 1024,
@@ -93,6 +96,7 @@ impl Server {
             appender: self.appender.clone(),
             record_memory: Arc::clone(&self.record_memory),
             quota_usage: Arc::clone(&self.quota_usage),
+            user_state: Arc::clone(&self.user_state),
             throttled_until: Arc::default(),
             fetch_sessions: Arc::clone(&self.fetch_sessions),
             principal: ANONYMOUS.to_owned(),
@@ -207,6 +211,14 @@ impl ServerBuilder {
         self
     }
 
+    /// Sets how much state of each kind one user may create through this server, in estimated bytes of memory. The
+    /// kinds are topics, small segments, committed offsets, transactional ids and producer ids. Group members get a
+    /// quarter of this size. All clients without a name are one user. Default: 128 MiB.
+    pub const fn max_state_bytes(mut self, bytes: usize) -> Self {
+        self.config.max_state_bytes = bytes;
+        self
+    }
+
     /// Creates the server.
     ///
     /// # Errors
@@ -239,6 +251,7 @@ impl ServerBuilder {
             fetch_sessions,
             record_memory: Pool::new(config.max_buffered_bytes),
             quota_usage: Arc::default(),
+            user_state: Arc::new(UserState::new(config.max_state_bytes)),
             shared: Arc::new(Shared::new(&config)),
             config: Arc::new(config),
         })

@@ -36,6 +36,14 @@ impl LogState {
         self.epochs().iter().rfind(|(_, start)| *start < self.log_end).map(|(epoch, _)| *epoch)
     }
 
+    /// Returns the size of each segment except the active one, newest first.
+    #[cfg(feature = "wire")]
+    pub(crate) fn sealed_segment_sizes(&self) -> impl Iterator<Item = u64> {
+        let segments = &self.view.segments;
+        let sealed = 0..segments.len().saturating_sub(1);
+        sealed.rev().filter_map(|index| Some(segments.get(index)?.size()))
+    }
+
     /// Returns each leader epoch and its start offset, in ascending order.
     pub(crate) fn epochs(&self) -> &[(LeaderEpoch, Offset)] {
         &self.view.epochs

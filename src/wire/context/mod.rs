@@ -4,6 +4,7 @@ pub(super) mod audit;
 mod patterns;
 pub(super) mod quotas;
 mod time_limit;
+pub(super) mod user_state;
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use self::audit::AuditLimits;
 use self::patterns::CachedMatches;
 use self::quotas::{Quota, QuotaType, QuotaUsage};
 use self::time_limit::{DEFAULT_TIMEOUT, MAX_TIMEOUT, TimeLimit};
+use self::user_state::{Item, UserState};
 use super::codes;
 use super::disconnect::Disconnect;
 use super::pool::Pool;
@@ -47,6 +49,7 @@ pub(super) struct ServerConfig {
     pub(super) users: RwLock<Option<Arc<Users>>>,
     pub(super) authorizer: Option<Box<dyn Authorizer>>,
     pub(super) audit_limits: Mutex<AuditLimits>,
+    pub(super) max_state_bytes: usize,
     pub(super) max_request_bytes: usize,
     pub(super) max_buffered_bytes: usize,
     pub(super) max_connections: usize,
@@ -70,6 +73,7 @@ pub(super) struct Session {
     /// The memory for the records in fetch responses.
     pub(super) record_memory: Arc<Pool>,
     pub(super) quota_usage: Arc<QuotaUsage>,
+    pub(super) user_state: Arc<UserState>,
     /// The [`MonotonicTime`] at which the connection's latest throttle ends.
     pub(super) throttled_until: Arc<AtomicU64>,
     pub(super) principal: String,
@@ -176,6 +180,11 @@ impl RequestContext {
     /// Like [`Self::run_step`], but waits only as long as a coordinator may take.
     pub(super) async fn call_coordinator<T>(&self, call: impl Future<Output = Result<T>> + Send) -> Result<T> {
         self.run_step(with_client_timeout(self.executor(), call)).await
+    }
+
+    /// Fails unless the user has room for `item`, and for it to grow by `growth` bytes.
+    pub(super) fn reserve_state(&self, item: Item, growth: usize) -> Result<()> {
+        self.session.user_state.reserve(self.node(), self.principal(), item, growth)
     }
 
     /// Returns whether `pattern` matches each of `names`.

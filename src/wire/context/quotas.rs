@@ -15,7 +15,7 @@ use crate::util::sync::Mutex;
 
 /// A bucket holds the traffic of this period. Kafka averages the rate over the same time by default.
 const BURST: Duration = Duration::from_secs(10);
-/// With this many buckets, further clients of a default quota share one bucket for each entity.
+/// With this many buckets, further clients of a default quota share one bucket for each user.
 const MAX_BUCKETS: usize = 10_000;
 /// The shortest time between two searches for empty buckets.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -134,7 +134,7 @@ impl Quota {
                 return Some(Self {
                     bytes_per_second: rate.parse().ok()?,
                     bucket: resolved.bucket_id(quota_type),
-                    overflow_bucket: entity.bucket_id(quota_type),
+                    overflow_bucket: Entity { user: Selector::Named(principal), client_id }.bucket_id(quota_type),
                 });
             }
         }

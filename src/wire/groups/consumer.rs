@@ -2,7 +2,7 @@
 //!
 //! The request is checked and converted to a command for this node's group coordinator.
 
-use super::{client_host, execute, new_member_id, to_code};
+use super::{client_host, execute, new_member_id, reserve_growth, to_code};
 use crate::error::{Error, GroupError, Result};
 use crate::log::group::state_machine::{
     ClientHeartbeat, Command, Epoch, HeartbeatIntent, PartitionSet, PatternScope, Reply,
@@ -12,6 +12,7 @@ use crate::types::{TopicId, check_topic_name};
 use crate::util::collections::SortedSet;
 use crate::wire::codes;
 use crate::wire::context::RequestContext;
+use crate::wire::context::user_state::Item;
 use crate::wire::security::{Operation, Resource};
 
 pub(in crate::wire) async fn consumer_group_heartbeat(
@@ -53,6 +54,7 @@ async fn send(context: &RequestContext, request: ConsumerGroupHeartbeatRequest) 
     if let Some(pattern) = pattern_of(context, &heartbeat).await? {
         heartbeat.pattern_scope = PatternScope::Authorized(matching_topics(context, &pattern).await?);
     }
+    reserve_growth(context, Item::Members, &heartbeat.group, |shard| shard.heartbeat_growth(&heartbeat))?;
     execute(context, Command::ClientHeartbeat(Box::new(heartbeat))).await
 }
 

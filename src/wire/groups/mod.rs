@@ -14,9 +14,12 @@ use std::time::Duration;
 
 use super::codes;
 use super::context::RequestContext;
+use super::context::user_state::Item;
 use super::security::{Operation, Resource};
 use crate::error::{Error, Result};
-use crate::log::group::state_machine::{ClassicReply, ClassicRequest, Command, Reply, check_group_id};
+use crate::log::group::state_machine::{
+    ClassicReply, ClassicRequest, Command, GroupCoordinatorShard, Reply, check_group_id,
+};
 use crate::util::collections::SortedSet;
 use crate::util::random::Random;
 
@@ -37,6 +40,7 @@ async fn execute(context: &RequestContext, command: Command) -> Result<Reply> {
 }
 
 async fn execute_classic(context: &RequestContext, group: &str, request: ClassicRequest) -> Result<ClassicReply> {
+    reserve_growth(context, Item::Members, group, |shard| shard.classic_growth(group, &request))?;
     let waits_for_members = matches!(request, ClassicRequest::Join(_) | ClassicRequest::Sync(_));
     let reply = context.node().groups().local_coordinator().for_clients().classic(group, request);
     if !waits_for_members {
@@ -44,6 +48,17 @@ async fn execute_classic(context: &RequestContext, group: &str, request: Classic
     }
     let deadline = context.started_at.after(MAX_REBALANCE_WAIT);
     context.executor().timeout_at(deadline, reply).await.unwrap_or(Err(codes::REBALANCE_IN_PROGRESS))
+}
+
+/// Counts the growth of a group's members or offsets against the user's limit.
+fn reserve_growth(
+    context: &RequestContext,
+    item: fn(String) -> Item,
+    group: &str,
+    estimate: impl FnOnce(&mut GroupCoordinatorShard) -> usize,
+) -> Result<()> {
+    let growth = context.node().groups().local_coordinator().for_clients().estimate(group, estimate);
+    if growth == 0 { Ok(()) } else { context.reserve_state(item(group.to_owned()), growth) }
 }
 
 /// Returns the error that Kafka's coordinator would return, without its message.

@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
-use super::{MAX_ENTRIES, check_group, execute, to_code};
+use super::{MAX_ENTRIES, check_group, execute, reserve_growth, to_code};
 use crate::error::{Error, GroupError, Result, TransactionError};
 use crate::log::group::state_machine::{
-    Command, Epoch, MAX_OFFSET_METADATA_BYTES, MemberIdentity, OffsetAndMetadata, Reply,
+    Command, Epoch, MAX_OFFSET_METADATA_BYTES, MemberIdentity, OffsetAndMetadata, Reply, check_offsets,
 };
 use crate::log::manager::local_topics::Topic;
 use crate::log::state_machine::ProducerIdentity;
@@ -23,6 +23,7 @@ use crate::util::collections::{SortedMap, SortedSet};
 use crate::wire::codes;
 use crate::wire::context::RequestContext;
 use crate::wire::context::audit::audited;
+use crate::wire::context::user_state::Item;
 use crate::wire::outcome::Outcome;
 use crate::wire::security::{Operation, Resource};
 
@@ -75,6 +76,21 @@ impl Commit {
         }
         commit
     }
+
+    /// Fails all offsets unless the user has room for them.
+    fn reserve(&mut self, context: &RequestContext, group: &str, is_transactional: bool) {
+        // Check the size first, because it bounds the work under the coordinator's lock.
+        let mut result = check_offsets(group, &self.offsets);
+        if result.is_ok() {
+            result = reserve_growth(context, Item::Offsets, group, |shard| {
+                shard.commit_growth(group, &self.offsets, is_transactional)
+            });
+        }
+        if let Err(error) = result {
+            self.offsets.clear();
+            fail_remaining(&mut self.results, &error);
+        }
+    }
 }
 
 /// Returns the id of `topic` if it has the partition.
@@ -104,7 +120,9 @@ fn fail_remaining(results: &mut [TopicErrors], error: &Error) {
 pub(in crate::wire) async fn offset_commit(context: RequestContext, request: OffsetCommitRequest) -> Outcome {
     let OffsetCommitRequest { group_id: group, member_id, group_instance_id: instance_id, topics, .. } = request;
     let access = check_group(&context, Operation::Read, &group);
-    let Commit { offsets, topic_ids, mut results } = Commit::check(&context, &access, topics);
+    let mut commit = Commit::check(&context, &access, topics);
+    commit.reserve(&context, &group, /* is transactional */ false);
+    let Commit { offsets, topic_ids, mut results } = commit;
     let coordinator = context.node().groups().local_coordinator().for_clients();
     let sizes = offsets.iter().map(|(partition, offset)| group.len() + partition.topic.len() + offset.metadata.len());
     let is_pipelined =
@@ -138,7 +156,9 @@ pub(in crate::wire) async fn txn_offset_commit(
     let TxnOffsetCommitRequest { transactional_id, group_id: group, member_id, generation_id, topics, .. } = request;
     let access = check_transactional_commit(&context, &transactional_id, &group);
     let topics = topics.into_iter().map(Into::into).collect();
-    let Commit { offsets, topic_ids, mut results } = Commit::check(&context, &access, topics);
+    let mut commit = Commit::check(&context, &access, topics);
+    commit.reserve(&context, &group, /* is transactional */ true);
+    let Commit { offsets, topic_ids, mut results } = commit;
     if !offsets.is_empty() {
         let generation_id = generation_id.and_then(non_negative);
         // A request with a member id but no generation is from a member that has lost its generation. Pass on its

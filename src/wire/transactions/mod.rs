@@ -7,6 +7,7 @@ pub(super) mod admin;
 
 use super::codes;
 use super::context::RequestContext;
+use super::context::user_state::Item;
 use super::security::{Operation, Resource};
 use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::is_internal;
@@ -214,6 +215,7 @@ async fn call(
     request: TxnRequest<'_>,
     knows_fenced: bool,
 ) -> Result<Option<ProducerIdentity>> {
+    reserve_state(context, id, request).map_err(|error| codes::bare(&error))?;
     let reply = context.node().txn_client().call_local(id, request, context.deadline());
     match context.call_coordinator(reply).await {
         Ok(Reply::Identity(identity)) => Ok(Some(identity)),
@@ -221,4 +223,23 @@ async fn call(
         Err(Error::ProducerFenced { .. }) if !knows_fenced => Err(codes::INVALID_PRODUCER_EPOCH),
         Err(error) => Err(codes::for_coordinator(&error)),
     }
+}
+
+/// Counts the state that `request` creates against the user's limits.
+fn reserve_state(context: &RequestContext, id: &str, request: TxnRequest<'_>) -> Result<()> {
+    match request {
+        TxnRequest::InitProducerId { .. } => {
+            let exists = matches!(context.node().txn_client().admin().describe(id), Ok(Some(_)));
+            if !exists {
+                context.reserve_state(Item::TransactionalId(id.to_owned()), /* growth */ 0)?;
+            }
+        }
+        TxnRequest::AddPartitions { producer, partitions } => {
+            for (topic, partition) in partitions {
+                context.reserve_state(Item::Producer(*topic, partition.partition, producer.id), /* growth */ 0)?;
+            }
+        }
+        _ => {}
+    }
+    Ok(())
 }

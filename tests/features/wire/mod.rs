@@ -23,6 +23,7 @@ mod tiering;
 mod tools;
 mod topics;
 mod transactions;
+mod users;
 
 use std::sync::Arc;
 

@@ -61,6 +61,9 @@ pub(crate) struct Arguments {
     /// Disconnect a client that is idle for this long
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_timeout)]
     idle_timeout: Duration,
+    /// The memory that one user's topics may take, and likewise its offsets, producer ids and other kinds of state
+    #[arg(long, value_name = "SIZE", default_value = "128MiB")]
+    max_state_bytes: bytesize::ByteSize,
     /// The time that an empty group of the classic protocol waits for more members before its first rebalance
     #[arg(long, value_name = "TIME", default_value = "3s", value_parser = humantime::parse_duration)]
     initial_rebalance_delay: Duration,
@@ -199,6 +202,7 @@ fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         .advertised_address(host, port);
     let log = cluster.open(dir, builder, arguments.durability, security, &interrupt, &mut reloader)?;
     let mut server = Server::builder(&log)
+        .max_state_bytes(arguments.max_state_bytes.as_u64().try_into().unwrap_or(usize::MAX))
         .auto_create_topics(arguments.auto_create_topics)
         .topic_defaults(defaults)
         .max_connections(capacity.connections)

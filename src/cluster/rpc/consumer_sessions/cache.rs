@@ -2,7 +2,8 @@
 //!
 //! A session is evicted once it has been idle for [`MAX_IDLE_TIME`] or, in some cases, [`MAX_UNCONFIRMED_IDLE_TIME`].
 //! While the cache is full, new consumers are served without a session. Evicting an active session instead would only
-//! make its consumer open a new session, which would evict yet another.
+//! make its consumer open a new session, which would evict yet another. The exception is an owner with more than half
+//! of the cache, whose sessions give way to those of others.
 //!
 //! A *full* request lists all of its partitions, and can open a session. An *incremental* request continues a session,
 //! and lists only the changes (KIP-227).
@@ -80,6 +81,19 @@ struct Entry {
     session: Option<FetchSession>,
 }
 
+/// The part of the cache that one owner has.
+#[derive(Default)]
+struct Share {
+    sessions: usize,
+    size: usize,
+}
+
+impl Share {
+    const fn exceeds_half(&self) -> bool {
+        self.sessions > MAX_SESSIONS / 2 || self.size > MAX_PARTITIONS / 2
+    }
+}
+
 impl SessionCache {
     pub(crate) fn new(env: &Environment, executor: &Arc<Executor>, topics: &Arc<LocalTopics>) -> Self {
         // Ids must differ after a restart, even if the application opens the log with the same seed every time.
@@ -148,8 +162,9 @@ impl SessionCache {
 impl State {
     /// Returns the id of a new entry, or `None` if there is no room for it.
     fn open(&mut self, owner: &[u8], uses_topic_ids: bool, size: usize, now: MonotonicTime) -> Option<i32> {
-        if self.entries.len() >= MAX_SESSIONS || self.total_size + size > MAX_PARTITIONS {
-            return None;
+        while self.entries.len() >= MAX_SESSIONS || self.total_size + size > MAX_PARTITIONS {
+            let evicted = self.find_excess(owner, size)?;
+            self.remove(evicted);
         }
         let mut id = NO_SESSION;
         while id == NO_SESSION || self.entries.contains_key(&id) {
@@ -159,6 +174,23 @@ impl State {
         self.entries.insert(id, entry);
         self.total_size += size;
         Some(id)
+    }
+
+    /// Returns the least recently used session of an owner with more than half of the cache, unless `claimant` would
+    /// have that much with a new session of `size`.
+    fn find_excess(&self, claimant: &[u8], size: usize) -> Option<i32> {
+        let mut shares = SortedMap::from([(claimant, Share { sessions: 1, size })]);
+        for entry in self.entries.values() {
+            let share = shares.entry(entry.owner.as_slice()).or_default();
+            share.sessions += 1;
+            share.size += entry.size;
+        }
+        if shares[&claimant].exceeds_half() {
+            return None;
+        }
+        let (owner, _) = shares.iter().find(|(_, share)| share.exceeds_half())?;
+        let owned = self.entries.iter().filter(|(_, entry)| entry.owner == *owner);
+        owned.min_by_key(|(_, entry)| entry.last_used).map(|(id, _)| *id)
     }
 
     /// Takes the session of an incremental request. Evicts the session if it has no room to grow by `added`.

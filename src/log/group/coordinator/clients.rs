@@ -10,7 +10,9 @@ use std::time::Duration;
 use super::{GroupCoordinator, GroupRequest, VerifiedAt};
 use crate::error::{Error, GroupError, ProtocolError, Result, TransactionError};
 use crate::log::coordinator::client_timeout::with_client_timeout;
-use crate::log::group::state_machine::{ClassicReply, ClassicRequest, Command, GroupSummary, OFFSETS_TOPIC, Reply};
+use crate::log::group::state_machine::{
+    ClassicReply, ClassicRequest, Command, GroupCoordinatorShard, GroupSummary, OFFSETS_TOPIC, Reply,
+};
 use crate::log::manager::local_topics::{LocalTopics, Target};
 use crate::types::{ProducerId, TopicId};
 
@@ -58,6 +60,15 @@ impl ClientRequests<'_> {
             runtime.complete(context, &responder).await
         };
         Ok(with_client_timeout(self.coordinator.runtime.executor(), reply))
+    }
+
+    /// Calls `estimate` with the group's shard, or with an empty one if that is not loaded. It may change only caches.
+    pub(crate) fn estimate<T>(self, group: &str, estimate: impl FnOnce(&mut GroupCoordinatorShard) -> T) -> T {
+        let mut context = self.coordinator.runtime.context_for(group).map(|context| context.lock());
+        match context.as_mut().and_then(|context| context.inner.driver.shard_mut()) {
+            Some(shard) => estimate(shard),
+            None => estimate(&mut GroupCoordinatorShard::default()),
+        }
     }
 
     /// Returns the number of requests that wait for the writes of the group's shard.

@@ -18,7 +18,8 @@ use crate::error::Result;
 
 /// Completes the heartbeat of a Kafka client from the member's stored state, and handles it like any other.
 pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, request: ClientHeartbeat) -> CommandResult {
-    let ClientHeartbeat { group, member_id, intent, topics, pattern, owned, .. } = request;
+    let details = complete_details(&request, stored_details(state, &request.group, &request.member_id));
+    let ClientHeartbeat { group, member_id, intent, owned, .. } = request;
     check_ids(&group, &member_id)?;
     let is_join = intent == HeartbeatIntent::Join;
     let is_full_request = is_join || (request.rebalance_timeout.is_some() && owned.is_some());
@@ -27,23 +28,6 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, reque
     if is_join && let Some(consumer_group) = consumer_group {
         check_client_join(&group, &member_id, request.instance_id.as_ref(), consumer_group)?;
     }
-    // As in Kafka, the omitted fields also keep their values if a current member joins again.
-    let stored = match member {
-        Some(member) => member.details.as_deref().cloned().unwrap_or_default(),
-        None => MemberDetails::default(),
-    };
-    let pattern = pattern.or(stored.subscription.pattern).filter(|pattern| !pattern.is_empty());
-    let pattern_scope = if pattern.is_some() { request.pattern_scope } else { PatternScope::default() };
-    let details = MemberDetails {
-        instance_id: request.instance_id.or(stored.instance_id),
-        rack: request.rack.or(stored.rack).filter(|rack| !rack.is_empty()),
-        client_id: request.client_id,
-        client_host: request.client_host,
-        subscription: Subscription { topics: topics.unwrap_or(stored.subscription.topics), pattern, pattern_scope },
-        assignor: request.assignor.or(stored.assignor),
-        rebalance_timeout: request.rebalance_timeout.unwrap_or(stored.rebalance_timeout),
-        session_timeout: None,
-    };
     let current = member.and_then(|member| member.current.as_ref());
     let owned = client_owned_partitions(owned, intent, current);
     // A client has one heartbeat in flight, on an ordered connection, so each counts as its latest.
@@ -68,9 +52,30 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, reque
     Ok((events, reply))
 }
 
+/// Fills in the fields that a heartbeat omits. As in Kafka, they also keep their values if a member joins again.
+pub(super) fn complete_details(request: &ClientHeartbeat, stored: Option<&MemberDetails>) -> MemberDetails {
+    let stored = stored.cloned().unwrap_or_default();
+    let topics = request.topics.clone().unwrap_or(stored.subscription.topics);
+    let pattern = request.pattern.clone().or(stored.subscription.pattern).filter(|pattern| !pattern.is_empty());
+    let pattern_scope = if pattern.is_some() { request.pattern_scope.clone() } else { PatternScope::default() };
+    MemberDetails {
+        instance_id: request.instance_id.clone().or(stored.instance_id),
+        rack: request.rack.clone().or(stored.rack).filter(|rack| !rack.is_empty()),
+        client_id: request.client_id.clone(),
+        client_host: request.client_host.clone(),
+        subscription: Subscription { topics, pattern, pattern_scope },
+        assignor: request.assignor.or(stored.assignor),
+        rebalance_timeout: request.rebalance_timeout.unwrap_or(stored.rebalance_timeout),
+        session_timeout: None,
+    }
+}
+
+fn stored_details<'a>(state: &'a GroupCoordinatorShard, group: &str, member_id: &str) -> Option<&'a MemberDetails> {
+    state.group(group)?.consumer_group.member(member_id)?.details.as_deref()
+}
+
 pub(super) fn stored_pattern(state: &GroupCoordinatorShard, group: &str, member_id: &str) -> Option<String> {
-    let member = state.group(group)?.consumer_group.member(member_id)?;
-    member.details.as_ref()?.subscription.pattern.clone()
+    stored_details(state, group, member_id)?.subscription.pattern.clone()
 }
 
 /// Checks that a Kafka client may join an existing group with this member id and instance id.

@@ -107,6 +107,13 @@ impl OffsetStore {
         partitions.into_iter().cloned().collect()
     }
 
+    /// Returns all committed and pending offsets.
+    #[cfg(feature = "wire")]
+    pub(super) fn all(&self) -> impl Iterator<Item = (&TopicPartition, &OffsetCommit)> {
+        let maps = self.pending.values().chain([&self.committed]);
+        maps.flatten().map(|(partition, entry)| (partition, &entry.committed))
+    }
+
     /// Returns the committed and pending offsets for `partition`.
     pub(super) fn all_for(&self, partition: &TopicPartition) -> impl Iterator<Item = &OffsetCommit> {
         let maps = self.pending.values().chain([&self.committed]);

@@ -192,10 +192,22 @@ impl ClassicGroup {
     }
 
     /// Estimates the group's memory in bytes.
-    pub(super) fn size(&self) -> usize {
+    pub(crate) fn size(&self) -> usize {
         let member_bytes: usize = self.members.iter().map(|(id, member)| member.size(id)).sum();
         let pending_bytes: usize = self.pending.keys().map(|id| OVERHEAD_BYTES + id.len()).sum();
         member_bytes + pending_bytes + 2 * self.id.len() + self.protocol_type.len()
+    }
+
+    /// Returns the most that a join adds to [`Self::size`].
+    #[cfg(feature = "wire")]
+    pub(crate) fn join_growth(&self, request: &JoinRequest) -> usize {
+        let mut member = Member::joining(request);
+        let Ok(previous_id) = self.find(&request.name) else {
+            return member.size(&request.new_member_id) + request.protocol_type.len();
+        };
+        let previous = &self.members[previous_id];
+        member.assignment = previous.assignment.clone();
+        member.size(previous_id).saturating_sub(previous.size(previous_id))
     }
 
     pub(super) fn take_effects(&mut self) -> Effects {
@@ -217,19 +229,10 @@ impl ClassicGroup {
         now: Duration,
     ) -> Result<ClassicReply> {
         let previous_id = self.check_join(&request, config)?;
+        let mut member = Member { session_deadline: now + request.session_timeout, ..Member::joining(&request) };
         let JoinRequest { name, new_member_id, protocol_type, .. } = request;
         let is_first_join = name.member_id.is_empty();
         let member_id = if is_first_join { new_member_id } else { name.member_id };
-        let mut member = Member {
-            instance_id: name.instance_id,
-            client_id: request.client_id,
-            client_host: request.client_host,
-            session_timeout: request.session_timeout,
-            rebalance_timeout: request.rebalance_timeout,
-            protocols: request.protocols,
-            session_deadline: now + request.session_timeout,
-            ..Member::default()
-        };
         let mut has_same_protocols = false;
         let mut previous_size = 0;
         if let Some(previous_id) = &previous_id
@@ -746,6 +749,18 @@ impl ClassicGroup {
 }
 
 impl Member {
+    fn joining(request: &JoinRequest) -> Self {
+        Self {
+            instance_id: request.name.instance_id.clone(),
+            client_id: request.client_id.clone(),
+            client_host: request.client_host.clone(),
+            session_timeout: request.session_timeout,
+            rebalance_timeout: request.rebalance_timeout,
+            protocols: request.protocols.clone(),
+            ..Self::default()
+        }
+    }
+
     fn metadata(&self, protocol: &str) -> Option<&Bytes> {
         self.protocols.iter().find(|other| other.name == protocol).map(|protocol| &protocol.metadata)
     }

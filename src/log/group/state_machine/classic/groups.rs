@@ -60,6 +60,12 @@ impl ClassicGroups {
         self.groups.get(id).filter(|group| group.has_members())
     }
 
+    /// Returns a group if it has members or has issued member ids.
+    #[cfg(feature = "wire")]
+    pub(crate) fn get_with_pending(&self, id: &str) -> Option<&ClassicGroup> {
+        self.groups.get(id)
+    }
+
     pub(crate) fn get_mut(&mut self, id: &str) -> Option<&mut ClassicGroup> {
         self.groups.get_mut(id).filter(|group| group.has_members())
     }

@@ -1,0 +1,235 @@
+//! Limits the state that each user makes the log keep: topics, groups, producers and so on.
+//!
+//! Kafka's records name no owner, so the server remembers which [`Item`]s each user has created or enlarged since it
+//! started. A request first adds the most that it can store to its user's [`Account`]. Nothing is subtracted when the
+//! request fails, or when state is deleted or expires. Instead, the items are measured again whenever the account has
+//! doubled or seems full. A request that stores nothing new is never refused.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::clock::MonotonicTime;
+use crate::config::TopicConfig;
+use crate::error::{Error, Result};
+use crate::log::node::Node;
+use crate::log::transaction::state_machine::MAX_TRANSACTION_TIMEOUT;
+use crate::types::{ProducerId, TopicId};
+use crate::util::collections::SortedMap;
+use crate::util::sync::Mutex;
+use crate::util::trace;
+use crate::wire::codes;
+
+const PARTITION_BYTES: usize = 8 << 10;
+/// The size of the settings of a topic that [`PARTITION_BYTES`] includes.
+const FREE_SETTINGS_BYTES: usize = 1 << 10;
+pub(in crate::wire) const SEGMENT_BYTES: usize = 1 << 10;
+/// A larger segment does not count, because the disk limits their number.
+pub(in crate::wire) const MAX_SMALL_SEGMENT_BYTES: u64 = 64 << 10;
+/// The number of times that a string counts, because indexes, records and responses repeat it.
+const COPIES: usize = 4;
+/// A smaller account is measured only if it is full.
+const MIN_MEASURED_BYTES: usize = 1 << 20;
+/// The shortest time between two measurements of an account that has hardly changed.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
+/// The time for which an item counts although it does not exist, because its request may yet create it.
+const CREATION_TIME: Duration = Duration::from_secs(120);
+
+/// The accounts of a server's users.
+pub(in crate::wire) struct UserState {
+    max_bytes: usize,
+    accounts: Mutex<SortedMap<(Kind, String), SharedAccount>>,
+}
+
+type SharedAccount = Arc<Mutex<Account>>;
+
+impl UserState {
+    pub(in crate::wire) fn new(max_bytes: usize) -> Self {
+        Self { max_bytes, accounts: Mutex::default() }
+    }
+
+    /// Counts `item` for `user` unless it already counts, and `growth` bytes in addition. Fails if that does not fit.
+    pub(super) fn reserve(&self, node: &Node, user: &str, item: Item, growth: usize) -> Result<()> {
+        let kind = item.kind();
+        // The coordinator's timers visit every member, and classic groups share 64 MiB.
+        let limit = if kind == Kind::Members { self.max_bytes / 4 } else { self.max_bytes };
+        let account = self.account(user, kind);
+        let mut account = account.lock();
+        let now = node.clock().monotonic();
+        let is_measured = account.should_measure(account.bytes_with(&item, growth), limit, now);
+        if is_measured {
+            account.measure(node, now);
+        }
+        let bytes = account.bytes_with(&item, growth);
+        if bytes > limit && bytes > account.bytes {
+            drop(account);
+            let reason = format!("the {} of user {user:?} would exceed their limit of {limit} bytes", kind.name());
+            if is_measured {
+                trace::warn(node.directory(), || format!("{reason}; delete some, or raise `max_state_bytes`"));
+            }
+            return Err(codes::with_message(&kind.error(), reason));
+        }
+        account.bytes = bytes;
+        account.items.insert(item, now);
+        Ok(())
+    }
+
+    /// Stops counting `item` from the next measurement on.
+    pub(in crate::wire) fn release(&self, user: &str, item: &Item) {
+        self.account(user, item.kind()).lock().items.remove(item);
+    }
+
+    fn account(&self, user: &str, kind: Kind) -> SharedAccount {
+        Arc::clone(self.accounts.lock().entry((kind, user.to_owned())).or_default())
+    }
+}
+
+/// One user's state of one kind.
+#[derive(Default)]
+struct Account {
+    /// The time of each item's latest reservation.
+    items: SortedMap<Item, MonotonicTime>,
+    /// The sum of `measured_bytes` and all later reservations.
+    bytes: usize,
+    measured_bytes: usize,
+    next_measurement: MonotonicTime,
+}
+
+impl Account {
+    fn bytes_with(&self, item: &Item, growth: usize) -> usize {
+        let added = if self.items.contains_key(item) { 0 } else { item.base_bytes() };
+        self.bytes.saturating_add(added).saturating_add(growth)
+    }
+
+    fn should_measure(&self, wanted_bytes: usize, limit: usize, now: MonotonicTime) -> bool {
+        let unmeasured_bytes = self.bytes - self.measured_bytes;
+        if wanted_bytes > limit {
+            now >= self.next_measurement || unmeasured_bytes > limit / 16
+        } else {
+            unmeasured_bytes > self.measured_bytes.max(MIN_MEASURED_BYTES)
+        }
+    }
+
+    fn measure(&mut self, node: &Node, now: MonotonicTime) {
+        self.bytes = 0;
+        for (item, reserved_at) in std::mem::take(&mut self.items) {
+            let age = now.since(reserved_at);
+            let content_bytes = item.content_bytes(node, age);
+            if content_bytes.is_some() || age < CREATION_TIME {
+                self.bytes += item.base_bytes() + content_bytes.unwrap_or(0);
+                self.items.insert(item, reserved_at);
+            }
+        }
+        self.measured_bytes = self.bytes;
+        self.next_measurement = node.clock().monotonic().after(MEASURE_INTERVAL);
+    }
+}
+
+/// Something that the log keeps after the request that created it.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::wire) enum Item {
+    Topic(String),
+    /// The growth of a topic that the controller may yet accept.
+    TopicChange {
+        id: u64,
+        bytes: usize,
+    },
+    /// The small segments of a partition. Settings and timestamps can start a segment for every batch.
+    Segments(TopicId, u32),
+    /// The offsets of a group.
+    Offsets(String),
+    /// The members of a group, with their assignments.
+    Members(String),
+    TransactionalId(String),
+    /// The state of a producer in a partition, and that partition's entry in the producer's transaction.
+    Producer(TopicId, u32, ProducerId),
+}
+
+impl Item {
+    const fn kind(&self) -> Kind {
+        match self {
+            Self::Topic(_) | Self::TopicChange { .. } => Kind::Topics,
+            Self::Segments(..) => Kind::Segments,
+            Self::Offsets(_) => Kind::Offsets,
+            Self::Members(_) => Kind::Members,
+            Self::TransactionalId(_) => Kind::TransactionalIds,
+            Self::Producer(..) => Kind::Producers,
+        }
+    }
+
+    /// Returns the part of the size that cannot change.
+    const fn base_bytes(&self) -> usize {
+        match self {
+            Self::Offsets(group) | Self::Members(group) => 1024 + COPIES * group.len(),
+            Self::Topic(name) | Self::TransactionalId(name) => 256 + COPIES * name.len(),
+            Self::Segments(..) | Self::Producer(..) => 256,
+            Self::TopicChange { bytes, .. } => *bytes,
+        }
+    }
+
+    /// Returns the rest of the size, or `None` if the item is not on this node. `age` is that of its reservation.
+    fn content_bytes(&self, node: &Node, age: Duration) -> Option<usize> {
+        let groups = node.groups().local_coordinator().for_clients();
+        match self {
+            Self::Topic(name) => Some(topic_bytes(&node.metadata().image().topic(name)?.config)),
+            Self::TopicChange { .. } => None,
+            Self::Segments(topic, index) => {
+                let topic = node.local_topics().get_by_id(*topic).ok()?;
+                let state = topic.replica(*index).ok()?.partition().log_state();
+                Some(
+                    SEGMENT_BYTES
+                        * state.sealed_segment_sizes().filter(|size| *size <= MAX_SMALL_SEGMENT_BYTES).count(),
+                )
+            }
+            Self::Offsets(group) => groups.estimate(group, |shard| shard.offsets_bytes(group)),
+            Self::Members(group) => groups.estimate(group, |shard| shard.members_bytes(group)),
+            Self::TransactionalId(id) => matches!(node.txn_client().admin().describe(id), Ok(Some(_))).then_some(0),
+            Self::Producer(topic, index, producer) => {
+                let topic = node.local_topics().get_by_id(*topic).ok()?;
+                let has_state = match topic.replica(*index) {
+                    Ok(replica) => replica.partition().has_producer(*producer),
+                    Err(_) => age < topic.config.partition.producer_id_expiration,
+                };
+                // The marker of a transaction without records creates the state only when the transaction ends.
+                (has_state || age < MAX_TRANSACTION_TIMEOUT + CREATION_TIME).then_some(0)
+            }
+        }
+    }
+}
+
+/// The items that share a limit. Each kind has its own, so that a user who reaches one can still do everything else.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    Topics,
+    Segments,
+    Offsets,
+    Members,
+    TransactionalIds,
+    Producers,
+}
+
+impl Kind {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Topics => "topics",
+            Self::Segments => "small segments",
+            Self::Offsets => "committed offsets",
+            Self::Members => "group members",
+            Self::TransactionalIds => "transactional ids",
+            Self::Producers => "producer ids",
+        }
+    }
+
+    const fn error(self) -> Error {
+        match self {
+            Self::Offsets => codes::INVALID_COMMIT_OFFSET_SIZE,
+            Self::Members => codes::GROUP_MAX_SIZE_REACHED,
+            _ => codes::POLICY_VIOLATION,
+        }
+    }
+}
+
+pub(in crate::wire) fn topic_bytes(config: &TopicConfig) -> usize {
+    let settings_bytes: usize = config.client_overrides.iter().map(|(name, value)| name.len() + value.len()).sum();
+    let partitions_bytes = PARTITION_BYTES.saturating_mul(config.partitions as usize);
+    partitions_bytes.saturating_add(COPIES * settings_bytes.saturating_sub(FREE_SETTINGS_BYTES))
+}
