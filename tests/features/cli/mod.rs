@@ -8,6 +8,8 @@ mod consume;
 mod dump;
 mod errors;
 mod export;
+#[cfg(target_os = "linux")]
+mod hostile;
 mod monitoring;
 mod produce;
 mod runbook;

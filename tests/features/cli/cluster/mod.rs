@@ -3,7 +3,7 @@
 mod connections;
 mod load;
 mod monitoring;
-mod nodes;
+pub(super) mod nodes;
 
 use serde_json::{Value, json};
 

@@ -151,7 +151,7 @@ impl Nodes {
 }
 
 /// Returns an unused address. Its port is below those that the system assigns, so other tests cannot take it.
-fn free_address() -> String {
+pub(in crate::cli) fn free_address() -> String {
     static ATTEMPTS: AtomicU32 = AtomicU32::new(0);
     loop {
         let attempt = ATTEMPTS.fetch_add(1, Ordering::Relaxed);
