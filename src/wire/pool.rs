@@ -77,6 +77,13 @@ impl Reservation {
         Self { pool: Arc::clone(pool), user: None, amount: 0 }
     }
 
+    /// Waits until `user` may reserve `amount`.
+    pub(super) async fn wait_for(pool: &Arc<Pool>, user: &str, amount: usize) -> Self {
+        let mut reservation = Self::empty(pool);
+        pool.released.until_true(|| reservation.try_resize(user, amount)).await;
+        reservation
+    }
+
     pub(super) fn pool(&self) -> &Pool {
         &self.pool
     }

@@ -73,7 +73,7 @@ impl InputBuffer {
         self.start == self.end
     }
 
-    pub(super) const fn uses_pool(&self) -> bool {
+    const fn uses_pool(&self) -> bool {
         !self.reservation.is_empty()
     }
 

@@ -321,8 +321,9 @@ impl Connection {
         if self.is_muted() && !self.input.is_empty() {
             return false;
         }
-        // A new buffer would take over the reservation of one that is still in use.
-        if self.input.uses_pool() && self.in_flight.back().is_some_and(InFlight::shares_input_buffer) {
+        // A new buffer would take over the reservation of one that is still in use. Also, a client with `acks=0` may
+        // have closed its socket, which the application must not notice before the batches are appended.
+        if self.in_flight.back().is_some_and(InFlight::shares_input_buffer) {
             return false;
         }
         !self.is_closing() && matches!(self.input.peek_frame(self.max_frame_bytes()), Ok(None))

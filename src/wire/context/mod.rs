@@ -7,8 +7,8 @@ mod time_limit;
 pub(super) mod user_state;
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use self::audit::AuditLimits;
@@ -18,7 +18,7 @@ use self::time_limit::{DEFAULT_TIMEOUT, MAX_TIMEOUT, TimeLimit};
 use self::user_state::{Item, UserState};
 use super::codes;
 use super::disconnect::Disconnect;
-use super::pool::Pool;
+use super::pool::{Pool, Reservation};
 use super::rejected_batches::RejectedBatches;
 use super::sasl::accounts::Accounts;
 use super::sasl::users::Users;
@@ -72,6 +72,8 @@ pub(super) struct Session {
     pub(super) fetch_sessions: Arc<SessionCache>,
     /// The memory for the records in fetch responses.
     pub(super) record_memory: Arc<Pool>,
+    /// See [`RequestContext::take_turn`].
+    pub(super) turns: Arc<Pool>,
     pub(super) quota_usage: Arc<QuotaUsage>,
     pub(super) user_state: Arc<UserState>,
     /// The [`MonotonicTime`] at which the connection's latest throttle ends.
@@ -114,13 +116,14 @@ pub(super) struct RequestContext {
     pub(super) client_id: String,
     pub(super) started_at: MonotonicTime,
     pub(super) time_limit: Arc<TimeLimit>,
+    turn: Arc<OnceLock<Reservation>>,
 }
 
 impl RequestContext {
     pub(super) fn new(session: Arc<Session>, version: i16, client_id: String) -> Self {
         let started_at = session.node.clock().monotonic();
         let time_limit = Arc::new(TimeLimit::new(started_at, DEFAULT_TIMEOUT));
-        Self { session, version, client_id, started_at, time_limit }
+        Self { session, version, client_id, started_at, time_limit, turn: Arc::default() }
     }
 
     /// Applies the timeout in an administrative request. Clients that send zero still expect the request to take
@@ -182,6 +185,17 @@ impl RequestContext {
         self.run_step(with_client_timeout(self.executor(), call)).await
     }
 
+    /// Waits until few other requests copy or search the log's state, and counts this one among them until it ends.
+    /// Such a request can need far more memory than its size suggests. Fails only at the deadline.
+    pub(super) async fn take_turn(&self) -> Result<()> {
+        if self.turn.get().is_none() {
+            let turn = Reservation::wait_for(&self.session.turns, self.session.user(), 1);
+            let turn = self.executor().timeout_at(self.deadline(), turn).await.ok_or(Error::TimedOut)?;
+            self.turn.get_or_init(|| turn);
+        }
+        Ok(())
+    }
+
     /// Fails unless the user has room for `item`, and for it to grow by `growth` bytes.
     pub(super) fn reserve_state(&self, item: Item, growth: usize) -> Result<()> {
         self.session.user_state.reserve(self.node(), self.principal(), item, growth)
@@ -195,6 +209,7 @@ impl RequestContext {
         {
             return Ok(cached.matches.clone());
         }
+        self.take_turn().await?;
         let regex = patterns::compile(pattern, names)?;
         let mut matches = Vec::with_capacity(names.len());
         for name in names {

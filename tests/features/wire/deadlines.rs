@@ -105,3 +105,23 @@ fn timeout_of_a_request_is_limited() {
     node.call_within(60, &Request::new(21, 0).partition("orders", 0).i64(-1).i32(i32::MAX));
     node.call_within(25, &Request::new(2, 1).i32(-1).partition("orders", 0).i64(-1));
 }
+
+#[test]
+fn listings_of_one_user_take_turns() {
+    let node = IsolatedNode::leader_of("__consumer_offsets");
+    let start = |user: &str, request: &Request| {
+        let mut client = Client::connect(&node.server);
+        client.connection.set_principal(user);
+        client.send(request);
+        let has_response = client.try_read_frame().unwrap().is_some();
+        (client, has_response)
+    };
+    // These wait for the controller, whereas `DescribeProducers` needs no other node.
+    let blocked = [(); 10].map(|()| start("mallory", &Request::new(32, 1).i32(0).i8(0)));
+    let describe = Request::flexible(61, 0).count(0).end(1);
+    let (mut waiting, has_response) = start("mallory", &describe);
+    assert!(!has_response);
+    assert!(start("bob", &describe).1);
+    drop(blocked);
+    waiting.receive().unwrap();
+}

@@ -146,6 +146,7 @@ fn long_request_yields_its_thread_and_ends_at_its_deadline() {
     let topic = Request::new(0, 3).nullable(None).i16(1).i32(30_000).i32(1).string("orders").i32(100);
     client.send(&(0..100).fold(topic, |request, _| request.i32(0).bytes(&batch("a"))));
     assert_eq!(appended(), 1);
+    assert_eq!(client.write(&[0]).unwrap(), 0, "reading on could find the socket closed, and abandon the request");
     let mut response = client.receive().unwrap();
     response.skip(4).string();
     let codes = response.array(|partition| (partition.skip(4).i16(), partition.skip(16)).0);
