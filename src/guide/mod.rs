@@ -39,6 +39,9 @@ pub mod transports {}
 #[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("kafka_clients.md"))]
 pub mod kafka_clients {}
 
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("limits.md"))]
+pub mod limits {}
+
 #[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("operations.md"))]
 pub mod operations {}
 
