@@ -48,14 +48,14 @@ impl Client {
 
     async fn read_body(&self, response: GetResult) -> Result<Bytes, Failure> {
         let len = usize::try_from(response.range.end - response.range.start).unwrap_or(usize::MAX);
-        if len as u64 > MAX_OBJECT_BYTES {
-            return Err(Failure::Other(OBJECT_TOO_LARGE));
-        }
         let mut bytes = Vec::with_capacity(len.min(MAX_RESERVED_BYTES));
         let mut body = response.into_stream();
         while bytes.len() <= len {
             let Some(part) = timeout(self.timeout, body.next()).await? else { break };
             bytes.extend_from_slice(&part?);
+            if bytes.len() as u64 > MAX_OBJECT_BYTES {
+                return Err(Failure::Other(OBJECT_TOO_LARGE));
+            }
         }
         if bytes.len() != len {
             return Err(Failure::Other("the response does not have its declared length"));
