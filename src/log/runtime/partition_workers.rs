@@ -1,8 +1,8 @@
 //! The threads that read and write the partitions of a node in a cluster.
 //!
 //! Any free worker takes the next job of any `JobQueue`. There are two pools, so that the queues whose jobs wait for
-//! the disk do not hold up those that the page cache serves. A job can also block without warning. Its thread then no
-//! longer counts towards the size of its pool, and a spare thread takes its place.
+//! the disk do not hold up those that the page cache serves. A job can also block without warning. If all running jobs
+//! have blocked, or one has for long, a spare thread joins the pool.
 //!
 //! Waking a thread costs more than a small append. One worker therefore takes all jobs for as long as it keeps up, and
 //! then polls the tasks that they have woken.
@@ -52,10 +52,12 @@ pub(super) trait SerialJobs: Send + Sync {
     fn schedule(self: Arc<Self>, speed: Speed);
 }
 
+pub(super) type WorkerLoop = Box<dyn FnOnce(&dyn WorkerHost) + Send>;
+
 /// What the workers need from their node.
 pub(super) trait WorkerHost: Send + Sync {
     /// Starts a thread, which is joined when the node closes.
-    fn spawn_worker(self: Arc<Self>, name: &str, run: Box<dyn FnOnce(&dyn WorkerHost) + Send>) -> Result<()>;
+    fn spawn_worker(self: Arc<Self>, name: &str, run: WorkerLoop) -> Result<()>;
 
     fn executor(&self) -> &Executor;
 

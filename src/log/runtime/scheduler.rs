@@ -40,7 +40,7 @@ use super::completion::Completion;
 use super::environment::Environment;
 use super::executor::{Executor, MAX_SCANS, join_all};
 use super::next_deadline::earlier;
-use super::partition_workers::{PartitionWorkers, WorkerHost};
+use super::partition_workers::{PartitionWorkers, WorkerHost, WorkerLoop};
 use super::scheduled_task::ScheduledTask;
 use super::thread_wait::ThreadWait;
 use crate::clock::{Clock, ClockReading, ManualClock, MonotonicTime, Tick};
@@ -725,7 +725,7 @@ impl Scheduler {
 }
 
 impl WorkerHost for Scheduler {
-    fn spawn_worker(self: Arc<Self>, name: &str, run: Box<dyn FnOnce(&dyn WorkerHost) + Send>) -> Result<()> {
+    fn spawn_worker(self: Arc<Self>, name: &str, run: WorkerLoop) -> Result<()> {
         self.spawn(name, |scheduler| run(scheduler))
     }
 

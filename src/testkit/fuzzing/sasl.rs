@@ -23,7 +23,6 @@ static USERS: LazyLock<Users> = LazyLock::new(|| {
 /// returns whether the login succeeded.
 ///
 /// The first four bytes select the mechanism, the message, and the position and length of the part. The rest replaces it.
-#[expect(clippy::must_use_candidate, reason = "the fuzzer needs only the checks")]
 pub fn sasl(bytes: &[u8]) -> bool {
     let Some((&[mechanism, target, position, length], replacement)) = bytes.split_first_chunk() else { return false };
     let mechanisms = [SaslMechanism::Plain, SaslMechanism::ScramSha256, SaslMechanism::ScramSha512];

@@ -178,8 +178,8 @@ impl Condvar {
         self.0.wait_for(&mut guard.inner, timeout);
     }
 
-    pub(crate) fn notify_one(&self) {
-        self.0.notify_one();
+    pub(crate) fn notify_one(&self) -> bool {
+        self.0.notify_one()
     }
 
     pub(crate) fn notify_all(&self) {

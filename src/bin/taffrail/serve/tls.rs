@@ -107,8 +107,8 @@ impl ClientCertificate {
         {
             return Ok(());
         }
-        let verified = verifier.verify_client_cert(&self.own, &self.intermediates, now);
-        verified.map_err(|error| explain(io::Error::other(error)))?;
+        let result = verifier.verify_client_cert(&self.own, &self.intermediates, now);
+        result.map_err(|error| explain(io::Error::other(error)))?;
         let mut valid_until = expiry(&self.own)?;
         for intermediate in &self.intermediates {
             let expires_at = expiry(intermediate)?;

@@ -189,8 +189,8 @@ impl State {
             return None;
         }
         let (owner, _) = shares.iter().find(|(_, share)| share.exceeds_half())?;
-        let owned = self.entries.iter().filter(|(_, entry)| entry.owner == *owner);
-        owned.min_by_key(|(_, entry)| entry.last_used).map(|(id, _)| *id)
+        let sessions = self.entries.iter().filter(|(_, entry)| entry.owner == *owner);
+        sessions.min_by_key(|(_, entry)| entry.last_used).map(|(id, _)| *id)
     }
 
     /// Takes the session of an incremental request. Evicts the session if it has no room to grow by `added`.
