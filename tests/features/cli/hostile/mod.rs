@@ -43,6 +43,12 @@ fn long_attack_does_not_disturb_a_cluster() {
     run(3, seeds().start, Length::Long);
 }
 
+#[test]
+#[ignore = "needs an otherwise idle machine; `.ci/soak all_features` runs it"]
+fn short_attack_does_not_disturb_a_cluster() {
+    run(3, seeds().start, Length::Short);
+}
+
 fn run(node_count: usize, seed: u64, length: Length) {
     println!("TAFFRAIL_SEED={seed}");
     let mut servers = Servers::new(node_count);
