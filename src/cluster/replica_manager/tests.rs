@@ -170,6 +170,20 @@ fn responses_contain_only_changed_partitions() {
 }
 
 #[test]
+fn offset_update_waits_briefly_for_the_records_of_its_own_partition() {
+    let node = Fixture::new();
+    node.append(0);
+    node.fetch(request(0, &[(0, 0), (1, 0)]));
+    node.append(1);
+    assert_eq!(indexes(&node.fetch(request(1, &[(0, 1)]))), [1]);
+    node.advance(Duration::from_millis(10));
+    node.append(1);
+    let partitions = node.fetch(request(2, &[(1, 1)]));
+    assert_eq!(indexes(&partitions), [0, 1]);
+    assert_eq!(partitions[0].high_watermark, Some(Offset(1)));
+}
+
+#[test]
 fn partitions_take_turns_when_responses_are_full() {
     let node = Fixture::new();
     for index in [0, 0, 1, 1, 2, 2] {
@@ -205,7 +219,7 @@ fn stale_and_future_leader_epochs_fail_only_their_partitions() {
     let errors: Vec<_> = node.fetch(request).into_iter().map(|data| data.error).collect();
     assert!(matches!(errors[0], Some(Error::Protocol(ProtocolError::FencedLeaderEpoch { current: EPOCH, .. }))));
     assert!(matches!(errors[1], Some(Error::Protocol(ProtocolError::UnknownLeaderEpoch { current: EPOCH, .. }))));
-    assert!(matches!(errors[2..], [None, Some(Error::Protocol(ProtocolError::UnknownTopicId { .. }))]));
+    assert!(matches!(errors[2..], [Some(Error::Protocol(ProtocolError::UnknownTopicId { .. }))]));
     let results = [0, 1, 2].map(|index| node.replicas[index].poll_committed(tickets[index]));
     assert!(matches!(results, [None, None, Some(Ok(()))]));
 }

@@ -919,14 +919,15 @@ mod tests {
     #[cfg_attr(not(target_os = "linux"), ignore = "needs a device that fails every sync")]
     fn failed_pool_sync_fails_next_owner_sync() {
         const EINVAL: i32 = 22;
-        let device = open(Path::new("/dev/null")); // accepts writes but fails every sync
-        device.write(0, &[IoSlice::new(b"lost")]).unwrap();
-        assert!(!device.sync_for_eviction());
-        assert_eq!((*device.deferred_sync_error.lock(), device.try_close()), (Some(EINVAL), CloseResult::Dirty));
-
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
         FileStorage::new().create(&path, 0).unwrap();
+        let device = open(&path);
+        device.write(0, &[IoSlice::new(b"lost")]).unwrap();
+        *device.file.write() = Some(Arc::new(fs::File::open("/dev/null").unwrap())); // fails every sync
+        assert!(!device.sync_for_eviction());
+        assert_eq!((*device.deferred_sync_error.lock(), device.try_close()), (Some(EINVAL), CloseResult::Dirty));
+
         let file = open(&path);
         file.write(0, &[IoSlice::new(b"lost")]).unwrap();
         *file.deferred_sync_error.lock() = Some(EINVAL);
