@@ -153,7 +153,7 @@ impl LogBuilder {
     }
 
     /// Sets whether the log runs flushing, timers, retention and compaction on background threads. Defaults to `true`.
-    /// A standalone log has five such threads. A cluster and lag monitors start
+    /// A standalone log has six such threads. A cluster and lag monitors start
     /// [more][crate::guide::architecture#the-node].
     ///
     /// If disabled, the log never starts a thread and the application must call [`Log::tick`]. Blocking calls also run

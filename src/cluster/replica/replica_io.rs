@@ -81,7 +81,7 @@ struct ReadQueues {
 
 impl ReadQueues {
     fn new(workers: &Arc<PartitionWorkers>) -> Self {
-        Self { tail: JobQueue::new(workers, Speed::Fast), backlog: JobQueue::new(workers, Speed::Slow) }
+        Self { tail: JobQueue::new(workers, Speed::Fast), backlog: JobQueue::new(workers, Speed::Cold) }
     }
 
     fn select(&self, offset: Offset, tail_start: Offset) -> &Arc<JobQueue> {

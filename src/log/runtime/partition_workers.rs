@@ -1,8 +1,8 @@
 //! The threads that read and write the partitions of a node in a cluster.
 //!
-//! Any free worker takes the next job of any `JobQueue`. There are two pools, so that the queues whose jobs wait for
-//! the disk do not hold up those that the page cache serves. A job can also block without warning. If all running jobs
-//! have blocked, or one has for long, a spare thread joins the pool.
+//! Any free worker takes the next job of any `JobQueue`. There is a pool for each [`Speed`], so that the queues whose
+//! jobs wait for the disk do not hold up those that the page cache serves. A job can also block without warning. If all
+//! running jobs have blocked, or one has for long, a spare thread joins the pool.
 //!
 //! Waking a thread costs more than a small append. One worker therefore takes all jobs for as long as it keeps up, and
 //! then polls the tasks that they have woken.
@@ -38,6 +38,8 @@ const SPAWN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Whether jobs wait for the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Speed {
+    /// Reads of old records. Consumers decide how many there are, so no write may queue behind them.
+    Cold,
     Slow,
     Fast,
 }
@@ -79,6 +81,7 @@ pub(crate) struct PartitionWorkers {
 struct Pools {
     fast: Arc<Pool>,
     slow: Arc<Pool>,
+    cold: Arc<Pool>,
 }
 
 impl PartitionWorkers {
@@ -91,8 +94,9 @@ impl PartitionWorkers {
         let pools = self.pools.get_or_init(|| Pools {
             fast: Pool::new(host, Speed::Fast, count),
             slow: Pool::new(host, Speed::Slow, SLOW_POOL_SIZE),
+            cold: Pool::new(host, Speed::Cold, SLOW_POOL_SIZE),
         });
-        for pool in [&pools.fast, &pools.slow] {
+        for pool in [&pools.fast, &pools.slow, &pools.cold] {
             for _ in 0..pool.min_threads {
                 pool.spawn(host, &mut pool.state.lock())?;
             }
@@ -105,6 +109,7 @@ impl PartitionWorkers {
         if let Some(pools) = self.pools.get() {
             pools.fast.close();
             pools.slow.close();
+            pools.cold.close();
         }
     }
 
@@ -124,6 +129,7 @@ impl PartitionWorkers {
         match (self.pools.get(), speed) {
             (Some(pools), Speed::Fast) => pools.fast.push(queue),
             (Some(pools), Speed::Slow) => pools.slow.push(queue),
+            (Some(pools), Speed::Cold) => pools.cold.push(queue),
             (None, _) => self.spawn_task(queue),
         }
     }
@@ -227,6 +233,7 @@ impl Pool {
         let (thread_name, min_threads, blocked_after) = match speed {
             Speed::Fast => ("taffrail-io", 2, Duration::from_millis(1)),
             Speed::Slow => ("taffrail-slow", 1, STALLED_AFTER),
+            Speed::Cold => ("taffrail-cold", 1, STALLED_AFTER),
         };
         let host = Arc::downgrade(host);
         let network_unattended_since = (speed == Speed::Fast).then_some(MonotonicTime(0));

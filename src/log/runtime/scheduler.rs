@@ -12,7 +12,7 @@
 //! | network (one of io) | a frame | dispatches it, then runs the [`Executor`] |
 //! | standby (in a cluster) | a fixed interval | runs control tasks if the timer or network thread waits for the disk |
 //! | blocking (5, in a cluster) | [`Executor::run_blocking`] | slow disk operations |
-//! | io, slow (in a cluster) | a job | the appends and reads of the [`PartitionWorkers`], then the [`Executor`] |
+//! | io, slow, cold (in a cluster) | a job | the appends and reads of the [`PartitionWorkers`], then the [`Executor`] |
 //!
 //! *Control tasks* handle heartbeats and the metadata quorum, so they must keep running while the disk stalls.
 //! *Reconciliation* updates the local partitions to match the metadata. A *frame* is a message from another node.

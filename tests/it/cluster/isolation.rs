@@ -215,6 +215,37 @@ fn blocked_reads_of_a_consumer_do_not_even_delay_its_other_partitions() {
 }
 
 #[test]
+fn blocked_reads_on_every_thread_for_old_records_delay_no_slow_write() {
+    const THREADS: u32 = 3 * 80;
+    let cluster = Cluster::start();
+    let config = TopicConfig::new().partitions(THREADS + 15).replication_factor(1);
+    cluster.logs[CLIENT].create_topic("long-history", config).unwrap();
+    let producer = cluster.producer(CLIENT);
+    for index in 0..THREADS + 15 {
+        producer.send("long-history", Record::new("a").partition(index)).unwrap();
+    }
+    producer.flush().unwrap();
+    // After this time, the records count as old.
+    thread::sleep(Duration::from_millis(600));
+    let mut reader = cluster.logs[CLIENT].reader().topics(["long-history"]).open().unwrap();
+    let blockade = cluster.block(&SERVERS, HookPoint::BeforeRead);
+    let start = Instant::now();
+    while blockade.blocked.load(Ordering::SeqCst) < THREADS as usize && start.elapsed() < TIME_LIMIT {
+        reader.poll(Duration::from_millis(10)).unwrap();
+    }
+    for disk in &cluster.disks {
+        disk.set_hook(HookPoint::BeforeWrite, |_| {
+            thread::sleep(Duration::from_millis(4));
+            Ok(())
+        });
+    }
+    blockade.outlast(THREADS as usize, || {
+        write(&producer, "live");
+        write(&producer, "live");
+    });
+}
+
+#[test]
 fn blocked_transaction_markers_delay_no_other_partition() {
     let cluster = Cluster::start();
     let mut producer = cluster.logs[CLIENT].transactional_producer("id").open().unwrap();
