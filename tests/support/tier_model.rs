@@ -255,10 +255,6 @@ impl ObjectStore for Connection {
         {
             self.bucket.state.lock().violations.push(format!("{key} was deleted while it was listed"));
         }
-        // Only the sweep of a removed tier deletes a manifest. A stale leader can then start again with the first claim.
-        for prefix in keys.iter().filter_map(|key| key.strip_suffix("manifest")) {
-            self.bucket.state.lock().writes.retain(|key, _| !key.starts_with(prefix));
-        }
         self.target().delete(keys)
     }
 }

@@ -208,6 +208,19 @@ fn only_changes_to_a_tiered_log_cause_requests() {
 }
 
 #[test]
+fn leader_reads_the_catalog_between_its_claim_and_its_first_upload() {
+    let fixture = Fixture::new();
+    let log = fixture.open(tiered_topic());
+    let requests = record_requests(&fixture.store);
+    append(&log, 0..10);
+    log.upload(Duration::from_secs(30)).unwrap();
+    let requests = requests.lock().clone();
+    let first_put = |name| requests.iter().position(|line| line.starts_with("Put") && line.ends_with(name)).unwrap();
+    let between = &requests[first_put("manifest")..first_put(".data")];
+    assert!(between.iter().any(|line| line == "Get metadata"), "{requests:?}");
+}
+
+#[test]
 fn partitions_share_one_read_and_one_probe() {
     let fixture = Fixture::new();
     let log = fixture.open(tiered_topic().partitions(200));
@@ -218,7 +231,8 @@ fn partitions_share_one_read_and_one_probe() {
     let log = fixture.builder("/log").open().unwrap();
     fixture.run(&log, 2);
     // The controller reads the catalog to update it and to sweep, and the partitions before and after that update.
-    assert_eq!(count(&requests, "Get metadata"), 4);
+    // Their claims are followed by one read, and by another for those that end while it runs.
+    assert_eq!(count(&requests, "Get metadata"), 6);
     assert_eq!(count(&requests, "Put metadata"), 0);
     assert_eq!(count(&requests, "Get probe"), 1);
 }

@@ -87,6 +87,12 @@ impl CatalogGate {
         if lists(&catalog, prefix) { Ok(Some(catalog.generation)) } else { Ok(None) }
     }
 
+    /// Like [`Self::authorize`], with a read that begins after this call.
+    pub(super) async fn authorize_again(&self, prefix: PartitionPrefix) -> Result<Option<u64>> {
+        self.reads.wait_for_running().await;
+        self.authorize(prefix, Duration::ZERO).await
+    }
+
     /// Waits until the log has been compared with the bucket since this node started. Fails if it may be an old copy.
     pub(super) async fn wait_until_writable(&self) -> Result<()> {
         self.startup.progress.fire();

@@ -23,6 +23,20 @@ impl<T: Clone> SharedRequest<T> {
         Self { state: Mutex::new(State { is_running: false, result_count: 0, latest: None }), ended: Notify::default() }
     }
 
+    /// Waits for the running request, if any. Later results are then from requests that began after this call.
+    pub(crate) async fn wait_for_running(&self) {
+        let initial_count = self.state.lock().result_count;
+        self.wait_for_end(initial_count).await;
+    }
+
+    async fn wait_for_end(&self, initial_count: u64) {
+        let has_ended = || {
+            let state = self.state.lock();
+            !state.is_running || state.result_count > initial_count
+        };
+        self.ended.until_true(has_ended).await;
+    }
+
     /// Returns a result that is younger than `max_age`, or else the next one. Runs `request` only if no other caller is
     /// running one. If that caller is cancelled, another takes over.
     pub(crate) async fn get(&self, executor: &Executor, max_age: Duration, request: impl Future<Output = T>) -> T {
@@ -40,11 +54,7 @@ impl<T: Clone> SharedRequest<T> {
                     break;
                 }
             }
-            let has_ended = || {
-                let state = self.state.lock();
-                !state.is_running || state.result_count > initial_count
-            };
-            self.ended.until_true(has_ended).await;
+            self.wait_for_end(initial_count).await;
         }
         let _running = Running(self);
         let result = request.await;

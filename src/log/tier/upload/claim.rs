@@ -46,16 +46,18 @@ impl Claimable {
         Ok(Self { prefix, writer, manifest: Arc::new(stored.value), version: Some(stored.version) })
     }
 
-    /// Claims the manifest. Returns `None` if it has changed since it was read.
+    /// Claims the manifest. Returns `None` if it has changed since it was read, or if the catalog no longer permits it.
     ///
     /// After an error, start over. If the write has taken effect, the next claim supersedes it.
     pub(crate) async fn claim(self, gate: &CatalogGate) -> Result<Option<Stored<Manifest>>> {
         gate.wait_until_writable().await?;
         let claimed = self.manifest.claimed_by(self.writer);
-        match gate.remote.replace_manifest(self.prefix, claimed.clone(), self.version).await? {
-            Replacement::Written(version) => Ok(Some(Stored { value: claimed, version })),
-            Replacement::Conflict(_) => Ok(None),
-        }
+        let replacement = gate.remote.replace_manifest(self.prefix, claimed.clone(), self.version).await?;
+        let Replacement::Written(version) = replacement else { return Ok(None) };
+        // If the tier was deleted and swept meanwhile, no manifest has fenced this leader. It must not upload records
+        // there and then evict them.
+        let generation = gate.authorize_again(self.prefix).await?;
+        Ok(generation.map(|_| Stored { value: claimed, version }))
     }
 }
 
