@@ -65,7 +65,7 @@ const RESTRICTED: &[(&str, &[&str])] = &[
     ("tracing", &["util/trace.rs", "bin/taffrail/serve/"]),
     ("::metrics", &["util/metrics.rs", "lag/tests/metrics.rs"]),
     ("use metrics", &["util/metrics.rs", "bin/taffrail/serve/monitoring/"]),
-    ("parking_lot", &["util/sync/mod.rs", "bin/taffrail/serve/"]),
+    ("parking_lot", &["util/sync/mod.rs", "util/sync/disk_waits.rs", "bin/taffrail/serve/"]),
     ("std::sync::Mutex", &["util/sync/mod.rs"]),
     ("std::sync::RwLock", &["util/sync/mod.rs"]),
     ("HashMap", &["storage/file/mod.rs"]),
