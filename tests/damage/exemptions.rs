@@ -102,7 +102,7 @@ fn resembles_interrupted_write(damage: &Damage, directory: &str) -> bool {
     last_segment(damage, directory) == Some(&damage.path) && ends_early
 }
 
-/// "The list of segments and the synced offset are not synced themselves", and only the synced offset reveals a damaged
+/// "The inventory is not synced itself", and only the synced offset reveals a damaged
 /// journal or a missing `journaled-*.taffrail`. A failed read is always evidence.
 fn resembles_power_loss(damage: &Damage, directory: &str) -> bool {
     let holds_records = match damage.file_name() {
@@ -112,7 +112,7 @@ fn resembles_power_loss(damage: &Damage, directory: &str) -> bool {
     holds_records && !matches!(damage.change, Change::Unreadable(_) | Change::DirectoryDeleted)
 }
 
-/// "Only `segments.taffrail` tells a short segment from a compacted one", and a crash can leave it without the size of
+/// "Only the inventory tells a short segment from a compacted one", and a crash can leave it without the size of
 /// a sealed segment. If it is torn, nothing tells a missing first segment from one deleted on a full disk either.
 fn resembles_compaction(damage: &Damage, directory: &str) -> bool {
     let is_shorter = matches!(damage.change, Change::Deleted | Change::Shortened { .. } | Change::Outdated { .. });

@@ -60,7 +60,7 @@ pub(super) fn deleted_without_manifest(record: &Record, disabled: &[String], bef
     before.prefixes(record).into_iter().any(is_unprotected) && after.prefixes(record).is_empty()
 }
 
-/// "Only `segments.taffrail` tells a short segment from a compacted one", unless the bucket can restore the records.
+/// "Only the inventory tells a short segment from a compacted one", unless the bucket can restore the records.
 /// Returns whether a crash has left that file without the size of a sealed segment.
 pub(super) fn loss_resembles_compaction(disk: &MemoryStorage, directory: &Path) -> bool {
     let file = disk.contents(directory.join("segments.taffrail")).unwrap_or_default();
