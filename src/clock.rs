@@ -218,7 +218,6 @@ struct ClockUsers {
 }
 
 /// A node of a cluster that runs only when it is ticked.
-#[cfg_attr(not(feature = "log"), allow(dead_code, reason = "used by `log`"))]
 pub(crate) trait Tick: Send + Sync {
     fn tick(&self);
 }
@@ -248,7 +247,6 @@ impl ManualClock {
     }
 }
 
-#[cfg_attr(not(feature = "log"), allow(dead_code, reason = "used by `log`"))]
 impl ManualClock {
     pub(crate) fn downcast(clock: &dyn Clock) -> Option<&Self> {
         let clock: &dyn Any = clock;

@@ -114,26 +114,24 @@
 #![deny(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a failed unwrap fails the test"))]
 #![cfg_attr(docsrs, feature(doc_cfg))]
+// Features select modules and public items. Their fields and small helpers in other modules are always compiled.
+#![cfg_attr(
+    not(all(feature = "async", feature = "cli", feature = "internals", feature = "raft")),
+    allow(dead_code, unused_imports, unused_macros, reason = "only a build with all features shows what is unused")
+)]
 
 #[cfg(not(target_pointer_width = "64"))]
 compile_error!("taffrail needs a 64-bit target, because it maps and indexes files that exceed a 32-bit address space");
 
 // The engine, which is always built.
 pub mod clock;
-#[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "used by upper layers"))]
 pub mod config;
-#[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "used by upper layers"))]
 pub mod error;
-#[cfg_attr(not(all(feature = "cluster", feature = "tools")), allow(dead_code, reason = "used by upper layers"))]
 pub mod partition;
-#[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "used by upper layers"))]
 pub mod record;
-#[cfg_attr(not(all(feature = "cluster", feature = "tools")), allow(dead_code, reason = "used by upper layers"))]
 pub mod segment;
-#[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "used by upper layers"))]
 pub mod storage;
 pub mod types;
-#[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "used by upper layers"))]
 mod util;
 
 // The optional layers.
@@ -146,12 +144,10 @@ pub mod consumer;
 #[cfg(feature = "log")]
 pub mod lag;
 #[cfg(feature = "log")]
-#[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "used by `cluster`"))]
 mod log;
 #[cfg(feature = "log")]
 pub mod producer;
 #[cfg(feature = "log")]
-#[cfg_attr(not(feature = "cluster"), allow(dead_code, unused_imports, unused_macros, reason = "used by `cluster`"))]
 mod protocol;
 #[cfg(feature = "testkit")]
 pub mod testkit;

@@ -525,11 +525,9 @@ impl fmt::Debug for TopicId {
 
 /// The random id under which a topic's records are kept in an object store. A topic gets a new one whenever its remote
 /// storage is enabled.
-#[cfg(feature = "tiering")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct TierId(pub(crate) [u8; 16]);
 
-#[cfg(feature = "tiering")]
 impl fmt::Display for TierId {
     /// Formats the id as 32 hexadecimal digits, which suits file systems that ignore case.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -374,7 +374,6 @@ impl ClusterConfig {
 }
 
 /// The timeouts that follow from the settings.
-#[cfg(feature = "cluster")]
 impl ClusterConfig {
     /// Returns the time between heartbeats. Even a session that is shortened to a third spans two of them.
     pub(crate) fn effective_heartbeat_interval(&self) -> Duration {

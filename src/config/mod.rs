@@ -46,6 +46,7 @@ pub(crate) mod settings;
 mod tiering;
 #[cfg(feature = "log")]
 mod topic;
+mod topic_tiering;
 
 use std::time::Duration;
 
@@ -69,12 +70,11 @@ pub use settings::ConfigDifference;
 pub use settings::Settings;
 #[cfg(feature = "tiering")]
 pub use tiering::TieringConfig;
-#[cfg(feature = "tiering")]
-pub(crate) use tiering::{BucketAccess, PartitionTiering, TopicTiering};
 #[cfg(feature = "log")]
 pub(crate) use topic::MAX_PARTITIONS;
 #[cfg(feature = "log")]
 pub use topic::TopicConfig;
+pub(crate) use topic_tiering::{BucketAccess, PartitionTiering, TopicTiering};
 
 /// Defines when an append is durable on a replica and can be acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -215,7 +215,6 @@ pub struct PartitionConfig {
     pub(crate) max_compaction_lag: Option<Duration>,
     pub(crate) delete_retention: Duration,
     /// Set by the log once the topic has a tier id. The partition takes it out, so that copies of its config lack it.
-    #[cfg(feature = "tiering")]
     pub(crate) tier: Option<PartitionTiering>,
 }
 
@@ -251,7 +250,6 @@ impl PartitionConfig {
             min_compaction_lag: Duration::ZERO,
             max_compaction_lag: None,
             delete_retention: Duration::from_secs(24 * 60 * 60),
-            #[cfg(feature = "tiering")]
             tier: None,
         }
     }
@@ -635,7 +633,6 @@ const DEFAULT_SEGMENT_BYTES: u32 = 1 << 30;
 /// The lowest valid `segment_bytes` and `max_message_bytes`, which is enough for a batch with one small record.
 pub(crate) const MIN_SEGMENT_BYTES: u32 = 70;
 /// The decompression limit of the tools if a topic's configuration is not in the directory. Any topic may allow this.
-#[cfg(feature = "tools")]
 pub(crate) const UNKNOWN_TOPIC_DECOMPRESSED_BYTES: usize = i32::MAX as usize;
 /// The lowest valid `segment_index_bytes`.
 pub(crate) const MIN_INDEX_BYTES: u32 = 24;

@@ -54,7 +54,6 @@ pub struct TopicConfig {
     /// its last reader is done.
     pub(super) file_delete_delay_ms: u64,
     pub(crate) client_overrides: ClientOverrides,
-    #[cfg(feature = "tiering")]
     pub(crate) tiering: super::TopicTiering,
 }
 
@@ -81,7 +80,6 @@ impl TopicConfig {
             max_unsynced_records: None,
             file_delete_delay_ms: 60_000,
             client_overrides: ClientOverrides::new(),
-            #[cfg(feature = "tiering")]
             tiering: super::TopicTiering::DEFAULT,
         }
     }
@@ -241,7 +239,6 @@ impl TopicConfig {
     pub fn validate(&self) -> Result<()> {
         self.validate_counts().map_err(|(setting, reason)| Error::InvalidConfig { setting, reason })?;
         self.validate_representable()?;
-        #[cfg(feature = "tiering")]
         self.validate_tiering()?;
         if let Some(setting) = self.flush_limit_key()
             && self.partition.durability == Durability::Os
@@ -310,9 +307,7 @@ impl TopicConfig {
             ("min_compaction_lag", Some(config.min_compaction_lag)),
             ("max_compaction_lag", config.max_compaction_lag),
             ("delete_retention", Some(config.delete_retention)),
-            #[cfg(feature = "tiering")]
             ("local_retention_age", self.effective_tiering().local_age),
-            #[cfg(feature = "tiering")]
             ("upload_interval", Some(self.tiering.upload_interval)),
         ]
         .into_iter()

@@ -62,7 +62,6 @@ impl Partition {
     pub fn export(&self, directory: impl AsRef<Path>) -> Result<Offset> {
         let inner = &*self.inner;
         inner.health.check_writable()?;
-        #[cfg(feature = "tiering")]
         self.check_all_local(&inner.published.view())?;
         let target = PartitionDir::open_unmanaged(
             Arc::clone(&inner.dir.storage),
@@ -86,7 +85,6 @@ impl Partition {
         // Flush before capturing the state, because a flush advances the high watermark, which the export records.
         inner.flusher.flush()?;
         let (mut source, _pin) = self.capture_export_source();
-        #[cfg(feature = "tiering")]
         self.check_all_local(&source.view)?;
         // Flush again to cover the records appended since the first flush. Everything below the export's recovery point
         // must be synced.
@@ -100,7 +98,6 @@ impl Partition {
         Ok(source.end)
     }
 
-    #[cfg(feature = "tiering")]
     fn check_all_local(&self, view: &LogSegments) -> Result<()> {
         if view.log_start() == view.local_log_start {
             return Ok(());

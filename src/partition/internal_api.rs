@@ -154,7 +154,6 @@ impl Partition {
         self.inner.producers.lock().get(id).cloned()
     }
 
-    #[cfg(feature = "wire")]
     pub(crate) fn producer_states(&self) -> Vec<(ProducerId, ProducerStateEntry)> {
         self.inner.producers.lock().iter().map(|(id, entry)| (id, entry.clone())).collect()
     }

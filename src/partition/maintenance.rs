@@ -85,7 +85,6 @@ impl Partition {
     /// always reported. Compaction errors are only available from [`Partition::compaction_error`].
     pub fn maintain(&self) -> Result<MaintenanceReport> {
         let report = self.maintain_at(self.inner.clock.now())?;
-        #[cfg(feature = "tiering")]
         if let Some(end) = self.requested_eviction() {
             let evicted = self.evict(end);
             // Deletions must be reported, so the error then waits for the next attempt.
@@ -155,7 +154,6 @@ impl Partition {
     /// Records whether retention by age is stalled, because the oldest records have a timestamp far in the future.
     fn update_retention_stall(&self, deletes_by_age: bool, now: Timestamp) {
         let inner = &*self.inner;
-        #[cfg(feature = "tiering")]
         if deletes_by_age && let Some((base_offset, timestamp)) = self.oldest_remote_timestamp() {
             inner.retention_stall.update_remote(&inner.dir.path, base_offset, timestamp, now);
             return;

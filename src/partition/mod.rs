@@ -39,7 +39,7 @@ mod replica;
 mod retention;
 mod segment_list;
 mod settings;
-#[cfg(feature = "tiering")]
+#[cfg_attr(not(feature = "tiering"), path = "tier/disabled.rs")]
 mod tier;
 #[cfg(feature = "tools")]
 pub(crate) mod verify;
@@ -95,33 +95,23 @@ pub use tier::stats::TierStats;
 pub use write::append::AppendInfo;
 pub use write::writer::TruncateMode;
 
-#[cfg(feature = "internals")]
-pub(crate) use producers::snapshot_codec::fuzz as fuzz_snapshot;
+pub(crate) use producers::snapshot_codec::{fuzz as fuzz_snapshot, parse as parse_producer_snapshot};
 pub(crate) use producers::state::ProducerState;
 pub(crate) use retention::clock_monitor::ClockMonitor;
 #[cfg(feature = "tiering")]
 pub(crate) use tier::{
+    download::CopySource,
     evidence::Destruction,
     faults::Fault,
+    file::TierFile,
+    remote_chunk::RemoteChunk,
+    remote_read::{ChunkSource, RemoteLog, RemoteRange, RemoteReadMode},
     state::UploadStatus,
     upload::{Upload, UploadReader, original_checksum},
 };
 pub(crate) use write::quota::DiskFullHandler;
-#[cfg(feature = "log")]
 pub(crate) use write::{append::AppendPreconditions, condition::AppendCondition};
-#[cfg(all(feature = "tiering", feature = "tools"))]
-pub(crate) use {
-    producers::snapshot_codec::parse as parse_producer_snapshot, read_only::RemoteRecords, tier::file::TierFile,
-};
 
-#[cfg(feature = "tiering")]
-pub(crate) use self::tier::{
-    download::CopySource,
-    remote_chunk::RemoteChunk,
-    remote_read::{ChunkSource, RemoteLog, RemoteRange, RemoteReadMode},
-};
-
-#[cfg(feature = "cluster")]
 pub(crate) use self::{
     corruption::segment_repair::{Patch, RepairStep, SegmentRepair, WantedRange},
     read::raw_fetch::AbortedRange,
@@ -129,7 +119,6 @@ pub(crate) use self::{
     replica::history::CatchUpPoint,
 };
 
-#[cfg(feature = "cluster")]
 pub(crate) use self::write::decompression_slots::DecompressionSlots;
 #[cfg(feature = "log")]
 pub(crate) use self::{
@@ -153,7 +142,7 @@ pub(crate) use self::{
 pub(crate) use self::{
     metadata::manifest::manifest_for_copy,
     metadata::partition_dir::enclosing_log,
-    read_only::{BatchLocation, LogSource, PartitionFiles, PartitionSource, Tail, Visibility},
+    read_only::{BatchLocation, LogSource, PartitionFiles, PartitionSource, RemoteRecords, Tail, Visibility},
     verify::offline_repair::{is_affected_by_repair, repair_partition, schedule_replica_repair},
     verify::problem::{PartitionSummary, Problem, ProblemKind},
     verify::stored_state::StoredCheckpoints,
@@ -371,9 +360,7 @@ struct Components {
     user_metadata: Mutex<UserMetadata>,
     /// Set if the partition belongs to a log.
     disk_full_handler: OnceLock<Weak<dyn DiskFullHandler>>,
-    #[cfg(feature = "tiering")]
     remote_reads: tier::remote_read::RemoteReads,
-    #[cfg(feature = "tiering")]
     downloads: tier::download::Downloads,
 }
 
@@ -408,9 +395,7 @@ impl Components {
             append_counter,
             user_metadata: Mutex::new(UserMetadata::Unknown),
             disk_full_handler: OnceLock::new(),
-            #[cfg(feature = "tiering")]
             downloads: tier::download::Downloads::default(),
-            #[cfg(feature = "tiering")]
             remote_reads: tier::remote_read::RemoteReads::default(),
         }
     }
@@ -468,7 +453,6 @@ impl Components {
         };
         if result.is_ok() && !is_discarded {
             timestamp_cache::save(&self.dir, &self.published.view().segments);
-            #[cfg(feature = "tiering")]
             if let Err(error) = self.dir.tier.save_tiered_offset() {
                 trace::warn(&self.dir.path, || format!("failed to store the tiered offset: {error}"));
             }

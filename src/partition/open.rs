@@ -179,7 +179,6 @@ impl PartitionBuilder {
                 (dir, log.flush_listener)
             }
         };
-        #[cfg(feature = "tiering")]
         super::tier::recovery::load_tier(&dir, self.config.tier.take())?;
         let clean_shutdown = dir.take_clean_shutdown_file()?;
         if replicated {

@@ -31,7 +31,6 @@ pub(crate) struct LogSegments {
     /// The first offset that may be read from the segments.
     pub(super) local_log_start: Offset,
     /// In a tiered partition, the offsets from here to `local_log_start` are read from the object store.
-    #[cfg(feature = "tiering")]
     pub(super) tier_start: Option<Offset>,
     /// Start offset of each leader epoch, in ascending order.
     pub(super) epochs: Vec<(LeaderEpoch, Offset)>,
@@ -46,9 +45,7 @@ impl LogSegments {
     }
 
     /// Returns what the log start offset would be if the segments started at `local_start`.
-    #[cfg_attr(not(feature = "tiering"), expect(clippy::unused_self, reason = "only a tier makes the two differ"))]
     pub(super) fn log_start_with(&self, local_start: Offset) -> Offset {
-        #[cfg(feature = "tiering")]
         if let Some(tier_start) = self.tier_start {
             return tier_start.min(local_start);
         }

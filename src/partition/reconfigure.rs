@@ -48,12 +48,10 @@ impl Partition {
         }
         inner.health.check_readable()?;
         // The tier must not change during an eviction.
-        #[cfg(feature = "tiering")]
         let _removal =
             if config.tier.map(|tier| tier.id) == inner.dir.tier.id() { None } else { Some(inner.removal_lock.lock()) };
         let mut writer = inner.writer.lock();
         inner.health.check_readable()?;
-        #[cfg(feature = "tiering")]
         let tier_result = writer.set_tier(config.tier.take());
         let needs_flush = writer.set_config(config);
         drop(writer);
@@ -63,7 +61,6 @@ impl Partition {
         if needs_flush? {
             inner.flusher.flush()?;
         }
-        #[cfg(feature = "tiering")]
         tier_result?;
         Ok(())
     }

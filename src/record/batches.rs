@@ -86,7 +86,6 @@ impl Batches {
     }
 
     /// Like [`parse`](Self::parse) for the first batch only, which is decompressed into at least `capacity` bytes.
-    #[cfg(feature = "log")]
     pub(crate) fn parse_first(bytes: Bytes, max_decompressed_bytes: usize, capacity: usize) -> Result<Self> {
         let invalid = |reason| Error::InvalidBatch { position: 0, reason };
         let header = BatchHeader::parse(&bytes).map_err(invalid)?;

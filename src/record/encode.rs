@@ -20,9 +20,7 @@ use crate::record::compression::Compressor;
 use crate::record::decode::Header;
 use crate::record::header::{BatchHeader, CRC_DATA_START, HEADER_BYTES, LOG_OVERHEAD, MAX_BATCH_BYTES, crc32c};
 use crate::record::{BatchError, varint};
-use crate::types::Compression;
-#[cfg(feature = "cluster")]
-use crate::types::{LeaderEpoch, Offset};
+use crate::types::{Compression, LeaderEpoch, Offset};
 
 /// Spare bytes after the records, enough for all fields that precede a record's key: length (5 bytes), attributes (1),
 /// timestamp delta (10), offset delta (5) and key length (5).
@@ -265,7 +263,6 @@ impl fmt::Debug for BatchEncoder {
 }
 
 /// Returns a batch at `offset` that has no records, like those that compaction leaves.
-#[cfg(feature = "cluster")]
 pub(crate) fn empty_batch(offset: Offset, leader_epoch: Option<LeaderEpoch>) -> Vec<u8> {
     let mut batch = vec![0; HEADER_BYTES];
     write_header(&mut batch, BatchHeader::EMPTY.with_offset_and_epoch(offset, leader_epoch));

@@ -363,7 +363,6 @@ impl<'a> FileScan<'a> {
     }
 
     /// Makes the next call read the file again, in case another process has changed it.
-    #[cfg(feature = "tools")]
     pub(crate) fn discard_buffer(&mut self) {
         *self = self.without_buffer();
     }

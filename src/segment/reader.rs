@@ -1,6 +1,5 @@
 //! The read side of a segment, which combines its `.log` file and its indexes.
 
-#[cfg(feature = "tools")]
 use std::io::IoSlice;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -550,7 +549,6 @@ impl SegmentReader {
 
     /// Copies the transaction index entries whose marker is before `end` to a new file and syncs it. Creates no file if
     /// there are none.
-    #[cfg(feature = "tools")]
     pub(crate) fn copy_txn_index(&self, end: Offset, destination: &Path, storage: &Arc<dyn Storage>) -> Result<()> {
         let index = self.txn_index()?.truncated(end);
         if index.is_empty() {

@@ -131,7 +131,6 @@ pub(crate) fn restrict_access(storage: &dyn Storage, copy: &Path, source: &Path)
 }
 
 /// Denies everyone but the owner access to a directory and its files. Returns whether that changed the directory.
-#[cfg(feature = "log")]
 pub(crate) fn make_private(storage: &dyn Storage, directory: &Path) -> Result<bool> {
     let Some(files) = storage.as_file_storage() else { return Ok(false) };
     files.make_private(directory).map_err(|error| Error::io("restrict the permissions of", directory, error))

@@ -214,7 +214,6 @@ impl Bucket {
     }
 
     /// Returns all objects that `manifest` lists, oldest first. Reads each of its pages.
-    #[cfg(feature = "testkit")]
     pub(crate) fn listed_objects(&self, prefix: PartitionPrefix, manifest: &Manifest) -> Result<Vec<ObjectEntry>> {
         let mut objects = Vec::new();
         for entry in &manifest.pages {

@@ -58,7 +58,6 @@ impl ManifestReader {
     }
 
     /// Returns the size of the batches in the objects that follow `object`.
-    #[cfg(feature = "tools")]
     pub(crate) fn bytes_after(&mut self, object: &ObjectEntry) -> Result<u64> {
         let mut bytes = 0_u64;
         let mut counted_end = object.end;

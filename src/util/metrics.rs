@@ -12,7 +12,6 @@ pub(crate) enum MetricKind {
 
 /// The definition of a metric.
 #[derive(Clone, Copy, Debug)]
-#[cfg_attr(not(feature = "metrics"), expect(dead_code, reason = "only read when the `metrics` feature is enabled"))]
 pub(crate) struct Metric {
     pub(crate) name: &'static str,
     pub(crate) kind: MetricKind,
@@ -21,19 +20,18 @@ pub(crate) struct Metric {
 }
 
 macro_rules! define_metrics {
-    ($($(#[$cfg:meta])? $id:ident = $kind:ident $name:literal [$($label:literal),*] $description:literal;)*) => {
+    ($table:ident: $($id:ident = $kind:ident $name:literal [$($label:literal),*] $description:literal;)*) => {
         $(
-            $(#[$cfg])?
             pub(crate) const $id: Metric =
                 Metric { name: $name, kind: MetricKind::$kind, labels: &[$($label),*], description: $description };
         )*
 
-        #[cfg(feature = "metrics")]
-        pub(crate) const ALL: &[Metric] = &[$($(#[$cfg])? $id),*];
+        pub(crate) const $table: &[Metric] = &[$($id),*];
     };
 }
 
 define_metrics! {
+    GENERAL:
     TOPIC_BYTES = Gauge "taffrail_topic_bytes" ["topic"] "log size in bytes";
     TOPIC_SEGMENTS = Gauge "taffrail_topic_segments" ["topic"] "number of segments";
     TOPIC_STALLED_PARTITIONS = Gauge "taffrail_topic_stalled_partitions" ["topic"]
@@ -88,31 +86,26 @@ define_metrics! {
     ALERTS = Counter "taffrail_alerts_total" ["kind"]
         "lag monitor alerts: near_retention_limit, unread_records_deleted, invalid_offset, hot_partition, hold_exceeded, \
          upload_lag, upload_failed";
-    #[cfg(feature = "tiering")]
+}
+
+define_metrics! {
+    TIERING:
     TIER_LOCAL_START_OFFSET = Gauge "taffrail_tier_local_start_offset" ["topic", "partition"]
         "first offset on the disk";
-    #[cfg(feature = "tiering")]
     TIER_TIERED_OFFSET = Gauge "taffrail_tier_tiered_offset" ["topic", "partition"]
         "offset below which records are uploaded";
-    #[cfg(feature = "tiering")]
     TIER_REMOTE_BYTES = Gauge "taffrail_tier_remote_bytes" ["topic", "partition"]
         "size of the uploaded records; 0 on a follower";
-    #[cfg(feature = "tiering")]
     TIER_UPLOAD_LAG_RECORDS = Gauge "taffrail_tier_upload_lag_records" ["topic", "partition"]
         "stable records that are not uploaded";
-    #[cfg(feature = "tiering")]
     TIER_UPLOAD_LAG_BYTES = Gauge "taffrail_tier_upload_lag_bytes" ["topic", "partition"]
         "stable bytes that are not uploaded";
-    #[cfg(feature = "tiering")]
     TIER_UPLOAD_LAG_SECONDS = Gauge "taffrail_tier_upload_lag_seconds" ["topic", "partition"]
         "longest current wait for an upload";
-    #[cfg(feature = "tiering")]
     TIER_REQUESTS = Counter "taffrail_tier_requests_total" ["action"]
         "requests to the object store: read, write, list, or delete";
-    #[cfg(feature = "tiering")]
     TIER_ERRORS = Counter "taffrail_tier_errors_total" ["action"]
         "failed requests to the object store";
-    #[cfg(feature = "tiering")]
     TIER_BYTES = Counter "taffrail_tier_bytes_total" ["action"]
         "bytes transferred: read or write";
 }
@@ -144,10 +137,16 @@ impl Metric {
     }
 }
 
+/// Returns the metrics of this build.
+pub(crate) fn all() -> impl Iterator<Item = &'static Metric> {
+    let tiering = if cfg!(feature = "tiering") { TIERING } else { &[] };
+    GENERAL.iter().chain(tiering)
+}
+
 /// Registers the description of every metric with the recorder.
 pub(crate) fn describe() {
     #[cfg(feature = "metrics")]
-    for metric in ALL {
+    for metric in all() {
         match metric.kind {
             MetricKind::Gauge => ::metrics::describe_gauge!(metric.name, metric.description),
             MetricKind::Counter => ::metrics::describe_counter!(metric.name, metric.description),
@@ -175,6 +174,6 @@ mod tests {
             format!("| `{}` | {kind} | {} | {} |", metric.name, labels.join(", "), metric.description)
         };
         let documented: Vec<_> = guide.lines().filter(|line| line.starts_with("| `taffrail_")).collect();
-        assert_eq!(documented, ALL.iter().map(line).collect::<Vec<_>>());
+        assert_eq!(documented, all().map(line).collect::<Vec<_>>());
     }
 }

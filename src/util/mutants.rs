@@ -45,13 +45,10 @@ pub(crate) const CLUSTER_COUNTS_DIVERGING_FOLLOWER: &str = "cluster-counts-diver
 pub(crate) const CLUSTER_WRITTEN_AS_DURABLE: &str = "cluster-written-as-durable";
 
 /// The metadata quorum reports entries as committed as soon as they are in the local log.
-#[cfg(any(feature = "raft", mutants))]
 pub(crate) const CLUSTER_APPLY_BEFORE_COMMIT: &str = "cluster-apply-before-commit";
 /// A voter does not store its vote, so it can vote again in the same epoch after a restart.
-#[cfg(any(feature = "raft", mutants))]
 pub(crate) const CLUSTER_VOTE_NOT_PERSISTED: &str = "cluster-vote-not-persisted";
 /// The metadata quorum ignores directory ids, so a voter that lost its disk still votes.
-#[cfg(any(feature = "raft", mutants))]
 pub(crate) const CLUSTER_WIPED_VOTER_VOTES: &str = "cluster-wiped-voter-votes";
 
 /// The transaction coordinator sends no markers to other nodes.
@@ -97,16 +94,12 @@ pub(crate) const CLUSTER_ELECTS_FIRST_REPORT: &str = "cluster-elects-first-repor
 /// A follower truncates committed records to match a leader that has lost them.
 pub(crate) const CLUSTER_TRUNCATES_COMMITTED: &str = "cluster-truncates-committed";
 /// A leader replaces a manifest without checking that it still holds the claim.
-#[cfg(feature = "tiering")]
 pub(crate) const CLUSTER_TIER_UNCONDITIONAL_COMMIT: &str = "cluster-tier-unconditional-commit";
 /// The keys of objects do not depend on the claim, so a late write can replace the object of a later leader.
-#[cfg(feature = "tiering")]
 pub(crate) const TIER_REUSED_KEY: &str = "tier-reused-key";
 /// Expired objects are deleted while the manifest still lists them.
-#[cfg(feature = "tiering")]
 pub(crate) const TIER_DELETES_BEFORE_COMMIT: &str = "tier-deletes-before-commit";
 /// A stale leader deletes the objects of later claims, because its manifest does not list them.
-#[cfg(feature = "tiering")]
 pub(crate) const CLUSTER_TIER_SWEEPS_LATER_CLAIM: &str = "cluster-tier-sweeps-later-claim";
 
 /// A fail point: runs `$bug` if the mutant is enabled. The surrounding code is correct as if this line were absent.

@@ -30,7 +30,6 @@ impl Random {
     }
 
     /// Returns `true` with probability `1 / n`, or `false` if `n` is 0.
-    #[cfg(any(test, feature = "testkit"))]
     pub(crate) fn one_in(&mut self, n: u64) -> bool {
         n != 0 && self.below(n) == 0
     }

@@ -62,7 +62,6 @@ fn emit(
 
 /// Logs that a connection of `node` has failed with `error`, or has been established if there is no error. `subject`
 /// describes the connection.
-#[cfg(feature = "tcp")]
 #[cfg_attr(
     not(feature = "tracing"),
     expect(unused_variables, reason = "only used when the `tracing` feature is enabled")

@@ -9,7 +9,6 @@ mod overrides;
 mod serialization;
 #[cfg(test)]
 pub(crate) mod tests;
-#[cfg(feature = "tiering")]
 mod tiering;
 mod topic;
 

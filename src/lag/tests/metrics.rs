@@ -14,7 +14,7 @@ use crate::log::group::state_machine::Command as GroupCommand;
 use crate::log::metadata::state_machine::Command;
 use crate::record::builder::{BatchBuilder, Record};
 use crate::util::collections::SortedMap;
-use crate::util::metrics::{ALL, MetricKind};
+use crate::util::metrics::{MetricKind, all};
 use crate::util::sync::Mutex;
 
 /// A counter value, or the bits of a gauge's `f64`.
@@ -126,7 +126,7 @@ fn every_declared_metric_is_emitted() {
     with_local_recorder(&recorder, run_workload);
     // `tests/features/cluster_metrics.rs` checks the metrics that need several nodes or an object store.
     let is_checked_there = |name: &str| name.starts_with("taffrail_cluster_") || name.starts_with("taffrail_tier_");
-    for metric in ALL.iter().filter(|metric| !is_checked_there(metric.name)) {
+    for metric in all().filter(|metric| !is_checked_there(metric.name)) {
         let values = recorder.values.lock();
         let mut keys = values.keys().filter(|key| key.starts_with(&format!("{}{{", metric.name))).peekable();
         assert!(keys.peek().is_some(), "{} was never emitted", metric.name);
@@ -137,7 +137,7 @@ fn every_declared_metric_is_emitted() {
         }
         assert_eq!(recorder.described.lock().get(metric.name), Some(&metric.kind), "{}", metric.name);
     }
-    let names: Vec<_> = ALL.iter().map(|metric| metric.name).collect();
+    let names: Vec<_> = all().map(|metric| metric.name).collect();
     for key in recorder.values.lock().keys() {
         assert!(names.contains(&key.split('{').next().unwrap()), "{key} is not a declared metric");
     }

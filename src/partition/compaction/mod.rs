@@ -711,7 +711,6 @@ impl Cleaner {
             self.published.notify();
             return;
         }
-        #[cfg(feature = "tiering")]
         self.dir.suspect_cause_of(error);
         let mut failure = self.failure.lock();
         let attempts = failure.as_ref().map_or(0, |failure| failure.attempts) + 1;

@@ -146,11 +146,9 @@ impl Planner {
         let state = CleanerOffsets {
             log_start: view.local_log_start,
             cleaned_offset: writer.metadata().cleaned_offset,
-            last_stable: offsets.last_stable,
+            last_stable: offsets.last_stable.min(writer.cleanable_end()),
             pinned: pins.min_offset(),
         };
-        #[cfg(feature = "tiering")]
-        let state = CleanerOffsets { last_stable: state.last_stable.min(writer.cleanable_end()), ..state };
         let config = writer.config().clone();
         let settings = writer.settings();
         Self {
@@ -262,7 +260,6 @@ impl CompactionPlan {
     /// A plan is invalidated by a truncation or reopen, a retention pin below `end`, a replica that has to fetch those
     /// offsets again, or a config change that disables compaction or retains more data.
     pub(super) fn is_valid(&self, writer: &Writer, pins: &PinRegistry, end: Offset) -> bool {
-        #[cfg(feature = "tiering")]
         if writer.cleanable_end() < end {
             return false;
         }

@@ -119,7 +119,6 @@ impl Partition {
                 }
             });
         } else {
-            #[cfg(feature = "tiering")]
             if self.needs_repair() {
                 self.download_if_possible()?;
             }
@@ -264,7 +263,6 @@ impl Partition {
     }
 
     /// Returns the unrepairable offsets that wait for an acknowledgement, and whether any other repair is unfinished.
-    #[cfg(feature = "wire")]
     pub(crate) fn repair_progress(&self) -> (Vec<std::ops::Range<Offset>>, bool) {
         self.inner.dir.corruption.with_state(|state| {
             let ranges = &state.findings.ranges;
@@ -342,7 +340,6 @@ impl Partition {
     pub(crate) fn on_read_error(&self, error: Error) -> Error {
         let tracker = &self.inner.dir.corruption;
         let Some(range) = tracker.repairable_range(&error) else {
-            #[cfg(feature = "tiering")]
             self.inner.dir.suspect_cause_of(&error);
             return error;
         };

@@ -84,7 +84,6 @@ impl Findings {
     }
 
     /// Describes one of the losses, or returns `None` if there is none.
-    #[cfg(feature = "tools")]
     pub(crate) fn describe_loss(&self) -> Option<String> {
         if let Some(lost) = &self.lost_offsets {
             return Some(format!("offsets {}..{} were lost from its end", lost.start, lost.end));

@@ -88,7 +88,6 @@ impl Partition {
     ) -> Result<()> {
         let inner = &*self.inner;
         let outcome = result.map_err(|error| Error::io("read", segment.path(), error))?;
-        #[cfg(feature = "tiering")]
         if let Outcome::Corrupt(range) = &outcome
             && !self.is_replicated()
         {

@@ -200,7 +200,6 @@ impl SegmentRepair {
             writer.mark_dirty_from(base)?;
         }
         writer.replace_segments(std::slice::from_ref(&self.original), &copies, has_gaps)?;
-        #[cfg(feature = "tiering")]
         inner.dir.forget_suspected(&(base..self.remaining.end));
         forget_segment(&self.partition, base)
     }

@@ -174,10 +174,7 @@ impl CorruptionTracker {
             }
         });
     }
-}
 
-#[cfg(feature = "tiering")]
-impl CorruptionTracker {
     pub(crate) fn advance_version(&self) {
         self.version.fetch_add(1, Ordering::AcqRel);
     }

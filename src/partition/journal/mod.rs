@@ -50,11 +50,7 @@ use crate::util::sync::{Condvar, Mutex, wait_for};
 
 use format::ENTRY_HEADER_BYTES;
 pub(crate) use format::{Entry, FILE_NAMES, JournalToken};
-#[cfg(any(feature = "tools", feature = "internals"))]
-pub(crate) use replay::PendingReplays;
-#[cfg(feature = "tools")]
-pub(crate) use replay::check_exists;
-pub(crate) use replay::{JournalContents, LogTokens, remove_files};
+pub(crate) use replay::{JournalContents, LogTokens, PendingReplays, check_exists, remove_files};
 
 /// The maximum size of a tail that goes into the journal. A larger tail is synced in its segment instead, because
 /// writing it twice would cost more than an fsync.

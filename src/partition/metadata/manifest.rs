@@ -110,7 +110,6 @@ impl Manifest {
     }
 
     /// Returns whether the synced offset is the one that the writer last recorded.
-    #[cfg(feature = "tools")]
     pub(crate) fn has_latest_synced_offset(&self, storage: &dyn Storage) -> bool {
         !self.lacks_synced_offset && self.is_from_current_boot(storage)
     }

@@ -80,7 +80,6 @@ use crate::error::{ClusterError, Corruption, DataError, Error, LogDirProblem, Re
 use crate::partition::corruption::findings::{FINDINGS_FILE, Findings};
 use crate::partition::corruption::tracker::{CorruptionHandling, CorruptionTracker};
 use crate::partition::replica::history::ReplicaHistory;
-#[cfg(feature = "tiering")]
 use crate::partition::tier::state::TierTracker;
 use crate::segment::{PENDING_LOG_SUFFIX, SegmentFileName};
 use crate::storage::checkpoint::{
@@ -104,7 +103,6 @@ pub(crate) const USER_METADATA_FILE: &str = "user-metadata.taffrail";
 pub(crate) const SYNC_FAILED_FILE: &str = "sync-failed.taffrail";
 /// Exists in an export directory until all other files are durable.
 pub(crate) const EXPORT_MARKER_FILE: &str = "export-unfinished.taffrail";
-#[cfg(feature = "tools")]
 const EXPORT_VERSION: u16 = 1;
 pub(crate) const FLAGS_VERSION: u16 = 1;
 /// Larger than the current format needs, so that a newer file is reported as unsupported rather than corrupt.
@@ -116,7 +114,6 @@ const HAS_USER_METADATA_BIT: u8 = 1 << 3;
 /// Bit 4 of the flags. It is not part of [`PartitionFlags`], because it describes one directory and not its copies.
 const REQUIRES_FINDINGS_BIT: u8 = 1 << 4;
 /// Bit 5 of the flags. Like bit 4, it does not apply to copies.
-#[cfg(feature = "tiering")]
 const REQUIRES_TIER_FILE_BIT: u8 = 1 << 5;
 const HAS_UNSYNCED_ROLLS_BIT: u8 = 1 << 6;
 
@@ -167,7 +164,6 @@ impl PartitionFlags {
         }
     }
 
-    #[cfg(feature = "tools")]
     pub(crate) fn to_file(self) -> Vec<u8> {
         framed::frame(FLAGS_VERSION, &self.to_bytes())
     }
@@ -227,7 +223,6 @@ pub(crate) struct FlagsFile {
     pub(crate) flags: PartitionFlags,
     /// Whether `corruption.taffrail` must exist.
     pub(crate) requires_findings: bool,
-    #[cfg(feature = "tiering")]
     pub(crate) requires_tier_file: bool,
 }
 
@@ -242,7 +237,6 @@ impl FlagsFile {
         Ok(Some(Self {
             flags: PartitionFlags::parse(&bytes),
             requires_findings: bits & REQUIRES_FINDINGS_BIT != 0,
-            #[cfg(feature = "tiering")]
             requires_tier_file: bits & REQUIRES_TIER_FILE_BIT != 0,
         }))
     }
@@ -250,7 +244,6 @@ impl FlagsFile {
 
 /// Reads the findings (the unresolved corruption and data loss) from `corruption.taffrail` in `directory`. A missing
 /// file counts as empty, unless the flags require it.
-#[cfg(feature = "tools")]
 pub(crate) fn read_findings(storage: &dyn Storage, directory: &Path) -> Result<Findings> {
     let was_required = requires_findings_file(storage, directory)?;
     if let Some(findings) = Findings::read_file(storage, directory)? {
@@ -312,7 +305,6 @@ pub(crate) struct PartitionDir {
     /// The latest failure to write or sync a producer snapshot, until maintenance retries it.
     pub(crate) snapshot_error: Mutex<Option<Box<Error>>>,
     pub(crate) corruption: CorruptionTracker,
-    #[cfg(feature = "tiering")]
     pub(crate) tier: TierTracker,
     /// Maintains `segments.taffrail`. `None` under `CorruptionHandling::Fail`, which does not use that file.
     pub(crate) manifest: Option<ManifestWriter>,
@@ -364,7 +356,6 @@ impl PartitionDir {
             sync_directory(&*storage, directory)?;
         }
         Ok(Self {
-            #[cfg(feature = "tiering")]
             tier: TierTracker::new(&storage, directory, &entries),
             corruption: CorruptionTracker::new(CorruptionHandling::Report(policy), &name.topic),
             manifest: Some(ManifestWriter::new(&storage, directory)),
@@ -393,8 +384,7 @@ impl PartitionDir {
         let file_name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let name = TopicPartition::from_directory_name(file_name)?;
         let entries = list_or_create_unsynced(&*storage, directory)?;
-        #[cfg(not(feature = "tiering"))]
-        check_not_tiered(directory, &entries)?;
+        check_tier_supported(directory, &entries)?;
         let had_lock_file = entries.iter().any(|entry| entry.name == LOCK_FILE_NAME);
         if had_lock_file {
             // Take the lock only to check that the partition is not open without a log elsewhere.
@@ -413,7 +403,6 @@ impl PartitionDir {
         let store = CheckpointStore::Log { checkpoints };
         let uses_manifest = handling != CorruptionHandling::Fail;
         Ok(Self {
-            #[cfg(feature = "tiering")]
             tier: TierTracker::new(&storage, directory, &entries),
             corruption: CorruptionTracker::new(handling, &name.topic),
             manifest: if uses_manifest { Some(ManifestWriter::new(&storage, directory)) } else { None },
@@ -667,13 +656,11 @@ impl PartitionDir {
     }
 
     /// Prevents the directory from being opened until [`Self::end_export`].
-    #[cfg(feature = "tools")]
     pub(crate) fn begin_export(&self) -> Result<()> {
         checkpoint::write_framed(&*self.storage, &self.join(EXPORT_MARKER_FILE), EXPORT_VERSION, &[])
     }
 
     /// Marks the export as complete. All its files must be durable.
-    #[cfg(feature = "tools")]
     pub(crate) fn end_export(&self) -> Result<()> {
         self.remove(EXPORT_MARKER_FILE)?;
         self.sync_directory()
@@ -864,7 +851,6 @@ impl PartitionDir {
         if requires_findings {
             bytes[0] |= REQUIRES_FINDINGS_BIT;
         }
-        #[cfg(feature = "tiering")]
         if self.tier.requires_file() {
             bytes[0] |= REQUIRES_TIER_FILE_BIT;
         }
@@ -876,7 +862,6 @@ impl PartitionDir {
     }
 
     /// Reads the topic id for an export, where it is optional. A corrupt or unsupported file counts as missing.
-    #[cfg(feature = "tools")]
     pub(crate) fn read_topic_id_if_valid(&self) -> Result<Option<[u8; 16]>> {
         match self.read_topic_id() {
             Err(error @ (Error::CorruptFile { .. } | Error::Data(DataError::UnsupportedVersion { .. }))) => {
@@ -925,6 +910,11 @@ impl PartitionDir {
 /// Returns whether an entry of a partition's directory shows that the partition is tiered.
 pub(crate) fn is_tier_file(entry: &DirEntry) -> bool {
     entry.name.starts_with("tier-") && is_own_file(entry)
+}
+
+/// Rejects the directory of a tiered partition if this build has no tiered storage.
+pub(crate) fn check_tier_supported(directory: &Path, entries: &[DirEntry]) -> Result<()> {
+    if cfg!(feature = "tiering") { Ok(()) } else { check_not_tiered(directory, entries) }
 }
 
 /// Rejects the directory of a tiered partition, whose segments would pass for the whole log.

@@ -147,7 +147,6 @@ fn malformed(problem: &str) -> Corruption {
 
 /// Fuzzes the parser with `bytes`, both unmodified and with a corrected checksum. Accepted input must survive a round
 /// trip.
-#[cfg(feature = "internals")]
 pub(crate) fn fuzz(bytes: &[u8]) {
     let mut checksummed = bytes.to_vec();
     let checksum = header::crc32c(bytes.get(CHECKSUM_DATA_START..).unwrap_or_default()).to_be_bytes();

@@ -193,7 +193,6 @@ impl SnapshotFiles {
     }
 
     /// Atomically and durably writes a snapshot at `offset`, even if one exists.
-    #[cfg(feature = "tiering")]
     pub(crate) fn replace(&mut self, dir: &PartitionDir, offset: Offset, producers: &ProducerState) -> Result<()> {
         dir.write_file(&file_name(offset), &snapshot_codec::encode(producers))?;
         self.offsets.insert(offset);

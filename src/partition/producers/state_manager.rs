@@ -87,7 +87,6 @@ impl ProducerStateManager {
     }
 
     /// Durably replaces the state with `producers`, which is the state at `offset`. No snapshot may be above `offset`.
-    #[cfg(feature = "tiering")]
     pub(crate) fn install(&mut self, offset: Offset, mut producers: ProducerState) -> Result<()> {
         self.files.snapshots.replace(&self.dir, offset, &producers)?;
         producers.reset_last_seen(self.clock.wall());
@@ -96,7 +95,6 @@ impl ProducerStateManager {
     }
 
     /// Returns the newest snapshot at or below `end` with its offset, or an empty one at offset 0.
-    #[cfg(feature = "tiering")]
     pub(crate) fn read_snapshot(&mut self, end: Offset) -> Result<(Offset, ProducerState)> {
         Ok(self.files.snapshots.read_newest(&self.dir, end)?.unwrap_or_default())
     }

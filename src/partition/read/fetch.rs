@@ -473,7 +473,6 @@ impl Partition {
     /// Reads without waiting for new records.
     fn read_existing(&self, offset: Offset, options: ReadOptions) -> Result<FetchData> {
         let result = self.with_view(|view, offsets| read_view(self.name(), view, offsets, offset, options));
-        #[cfg(feature = "tiering")]
         if let Some(offset) = Self::remote_offset(&result) {
             return self.read_remote(offset, options);
         }
@@ -508,7 +507,6 @@ impl Partition {
             check_epoch(self.name(), view, offsets, offset, epoch)?;
             read_view(self.name(), view, offsets, offset, options)
         });
-        #[cfg(feature = "tiering")]
         if let Some(offset) = Self::remote_offset(&result) {
             return self.try_read_remote(offset, options);
         }
@@ -524,7 +522,6 @@ impl Partition {
         options: ReadOptions,
     ) -> Result<RawFetch> {
         let result = self.read_local_raw(offset, epoch, options);
-        #[cfg(feature = "tiering")]
         if let Some(offset) = Self::remote_offset(&result) {
             return self.read_remote_raw(offset, options);
         }
@@ -589,7 +586,6 @@ impl Partition {
     #[doc(alias = "ListOffsets")]
     pub fn offset_for_timestamp(&self, timestamp: Timestamp) -> Result<Option<OffsetAndTimestamp>> {
         let local = self.offset_for_timestamp_with(timestamp, IsolationLevel::ReadCommitted);
-        #[cfg(feature = "tiering")]
         if let Some(found) = self.wait_for_remote_search(timestamp)? {
             return Ok(Some(found));
         }

@@ -111,7 +111,6 @@ impl Partition {
                 segment_max_timestamp: Some(max_timestamp),
                 ..location
             };
-            #[cfg(feature = "tiering")]
             if offset < view.local_log_start {
                 return self.locate_remote(view, offset, location);
             }

@@ -37,7 +37,6 @@ pub(crate) struct AbortedRange {
 impl RawFetch {
     /// Adds an empty batch if a read of `offsets` has found only a gap. Only a batch moves a follower or a Kafka client
     /// forward, so neither could otherwise reach the end of a log that ends in a gap.
-    #[cfg(feature = "cluster")]
     pub(crate) fn fill_gap(&mut self, offsets: Range<Offset>) {
         let gap_end = self.next_offset.min(offsets.end);
         if self.records.is_empty() && gap_end > offsets.start {

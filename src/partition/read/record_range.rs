@@ -59,7 +59,6 @@ impl Partition {
             let fetched = read_view(self.name(), view, offsets, offset, options)?;
             Ok(record_at(&fetched, offset))
         });
-        #[cfg(feature = "tiering")]
         if Self::remote_offset(&result).is_some() {
             let fetched = self.read_remote(offset, options)?;
             return Ok(record_at(&fetched, offset));
@@ -271,7 +270,6 @@ impl RecordRange<'_> {
     /// Refills the buffer on `side`, which must be empty.
     fn fetch(&mut self, side: Side) -> Result<()> {
         let result = self.partition.with_view(|view, offsets| self.read(view, offsets, side));
-        #[cfg(feature = "tiering")]
         let result = match Partition::remote_offset(&result) {
             Some(offset) => match self.read_remote(offset, side) {
                 // The start of the log has moved, so the next fetch must check the range again.
@@ -305,15 +303,12 @@ impl RecordRange<'_> {
         if start >= end {
             return Ok(None);
         }
-        #[cfg(feature = "tiering")]
-        let start = {
-            let next = match side {
-                Side::Front => start,
-                Side::Back => Offset(end.0 - 1),
-            };
-            check_range(self.partition.name(), view, offsets, next)?;
-            start.max(view.local_log_start)
+        let next = match side {
+            Side::Front => start,
+            Side::Back => Offset(end.0 - 1),
         };
+        check_range(self.partition.name(), view, offsets, next)?;
+        let start = start.max(view.local_log_start);
         match side {
             Side::Front => self.read_front(view, offsets, start..end),
             Side::Back => self.read_back(view, offsets, start..end).map(Some),
@@ -322,7 +317,6 @@ impl RecordRange<'_> {
 
     /// Reads from the object store. `next` is the first or the last remaining offset, depending on `side`. Returns
     /// `None` if that offset is no longer remote.
-    #[cfg(feature = "tiering")]
     fn read_remote(&self, next: Offset, side: Side) -> Result<Option<RecordRun>> {
         let fetched = match side {
             Side::Front => {

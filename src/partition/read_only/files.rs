@@ -15,7 +15,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-#[cfg(feature = "tiering")]
 use super::remote::RemoteRecords;
 use crate::error::{Corruption, Error, Result};
 use crate::partition::metadata::partition_dir::{EPOCH_CHECKPOINT_FILE, FLAGS_FILE, PartitionFlags};
@@ -72,7 +71,6 @@ pub(crate) struct PartitionFiles {
     /// The first offset that may be read from the segments.
     pub(crate) local_log_start: Offset,
     /// `None` unless the partition is tiered.
-    #[cfg(feature = "tiering")]
     pub(crate) remote: Option<RemoteRecords>,
     pub(super) expected: ExpectedLog,
     /// The offset up to which records may be read, if the files specify one.
@@ -95,7 +93,6 @@ pub(crate) struct PartitionFiles {
 impl PartitionFiles {
     /// Returns the first offset that may be read, from the segments or from the object store.
     pub(crate) const fn log_start(&self) -> Offset {
-        #[cfg(feature = "tiering")]
         if let Some(remote) = &self.remote {
             return remote.offsets.start;
         }
@@ -103,7 +100,6 @@ impl PartitionFiles {
     }
 
     /// Returns the partition's tier if `offset` is only there.
-    #[cfg(feature = "tiering")]
     pub(crate) fn remote_at(&self, offset: Offset) -> Option<&RemoteRecords> {
         self.remote.as_ref().filter(|remote| remote.offsets.contains(&offset))
     }

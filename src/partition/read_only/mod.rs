@@ -8,7 +8,7 @@
 
 mod files;
 mod lookahead;
-#[cfg(feature = "tiering")]
+#[cfg_attr(not(feature = "tiering"), path = "remote_disabled.rs")]
 mod remote;
 mod source;
 mod tail;
@@ -35,7 +35,6 @@ use crate::types::{IsolationLevel, LeaderEpoch, Offset, Timestamp, TopicPartitio
 use lookahead::Lookahead;
 
 pub(crate) use files::{BatchLocation, PartitionFiles};
-#[cfg(feature = "tiering")]
 pub(crate) use remote::RemoteRecords;
 pub(crate) use source::{LogSource, PartitionSource, Visibility};
 pub(crate) use tail::Tail;

@@ -5,12 +5,14 @@
 //! shows what happened.
 
 use std::ops::Range;
+use std::path::Path;
 use std::sync::Arc;
 
 use crate::error::{Error, Result, TierProblem};
 use crate::partition::read::raw_fetch::AbortedRange;
-use crate::partition::tier::file::TierFile;
+use crate::partition::verify::stored_tier::read_tier_file;
 use crate::record::header::{BatchHeader, crc32c};
+use crate::storage::{DirEntry, Storage};
 use crate::tiering::bucket::Bucket;
 use crate::tiering::format::{AbortedTransaction, Manifest, ObjectEntry, PartitionPrefix};
 use crate::tiering::manifest_reader::{ManifestReader, VerifiedChunk};
@@ -87,21 +89,25 @@ pub(crate) struct BatchesChecksum {
 }
 
 impl RemoteRecords {
-    pub(super) fn new(
+    /// Returns `None` unless the partition in `directory` is tiered. `entries` is an earlier listing.
+    pub(super) fn find(
         source: &Arc<RemoteSource>,
-        file: TierFile,
+        storage: &dyn Storage,
+        directory: &Path,
+        entries: &[DirEntry],
         name: &TopicPartition,
         local_log_start: Offset,
-    ) -> Self {
+    ) -> Result<Option<Self>> {
+        let Some(file) = read_tier_file(storage, directory, entries)? else { return Ok(None) };
         let prefix = PartitionPrefix { tier: file.id, partition: name.partition };
         let log_start = file.log_start.max(source.log_start(prefix)).min(local_log_start);
-        Self {
+        Ok(Some(Self {
             source: Arc::clone(source),
             name: name.clone(),
             prefix,
             offsets: log_start..local_log_start,
             tiered_offset: file.tiered_offset,
-        }
+        }))
     }
 
     /// Fails if there are records that cannot be read, because the store or the manifest is absent.

@@ -20,7 +20,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::files::{PartitionFiles, SegmentFile};
-#[cfg(feature = "tiering")]
 use super::remote::{RemoteRecords, RemoteSource};
 use crate::error::{DataError, Error, Result};
 use crate::partition::corruption::findings::Findings;
@@ -34,8 +33,6 @@ use crate::partition::metadata::synced_marker;
 use crate::partition::recovery::expected_log::{Evidence, ExpectedLog, UnsyncedWrites};
 use crate::partition::recovery::merged_segments::{Merge, current_segments, find_merges};
 use crate::partition::recovery::unsynced_tail::find_torn_segment;
-#[cfg(feature = "tiering")]
-use crate::partition::verify::stored_tier::read_tier_file;
 use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, read_epochs};
 use crate::storage::directory::{LOCK_FILE_NAME, file_exists, list_partition};
@@ -62,7 +59,6 @@ pub(crate) struct LogSource {
     merges: Mutex<SortedMap<TopicPartition, KnownMerges>>,
     /// The last search for a torn segment in each partition that can have one.
     torn_segments: Mutex<SortedMap<TopicPartition, TornSegmentSearch>>,
-    #[cfg(feature = "tiering")]
     remote: Arc<RemoteSource>,
 }
 
@@ -112,7 +108,6 @@ impl LogSource {
             pending_replays: PendingReplays::default(),
             merges: Mutex::default(),
             torn_segments: Mutex::default(),
-            #[cfg(feature = "tiering")]
             remote: Arc::default(),
         }
     }
@@ -196,7 +191,6 @@ impl PartitionSource {
     }
 
     /// Fails if the partition has remote records, but no store or no manifest for them.
-    #[cfg(feature = "tiering")]
     pub(crate) fn check_remote_readable(&self) -> Result<()> {
         match self.list()?.remote {
             Some(remote) => remote.check_readable(),
@@ -268,10 +262,7 @@ impl PartitionSource {
             active.is_merged = false;
         }
 
-        #[cfg(feature = "tiering")]
-        let tier_file = read_tier_file(storage, &directory, &entries)?;
-        #[cfg(not(feature = "tiering"))]
-        crate::partition::metadata::partition_dir::check_not_tiered(&directory, &entries)?;
+        let remote = RemoteRecords::find(&self.log.remote, storage, &directory, &entries, &self.name, log_start)?;
         self.check_topic_id()?;
 
         Ok(PartitionFiles {
@@ -281,8 +272,7 @@ impl PartitionSource {
             directory,
             segments,
             local_log_start: log_start,
-            #[cfg(feature = "tiering")]
-            remote: tier_file.map(|file| RemoteRecords::new(&self.log.remote, file, &self.name, log_start)),
+            remote,
             high_watermark: self.high_watermark(&manifest, &checkpoints, &expected),
             missing: missing_ranges(&expected, &findings),
             loss: self.loss_error(&findings),

@@ -162,7 +162,6 @@ impl LogLoader<'_> {
             state.report.suspect(PossibleLoss::Synced);
             self.record_unknown_loss(&mut state);
         }
-        #[cfg(feature = "tiering")]
         crate::partition::tier::recovery::expect_unknown_loss(self.dir, &mut state, cause);
         self.handle_lost_tail(&mut state, &integrity)?;
         let end = self.resolve_log_end(&mut state, &obsolete)?;
@@ -192,7 +191,6 @@ impl LogLoader<'_> {
         // Adjust the metadata files to the recovered log.
         let cleaned_offset = self.repair_cleaner_checkpoint(&checkpoints, state.log_start, end)?;
         self.repair_high_watermark_checkpoint(&checkpoints, end)?;
-        #[cfg(feature = "tiering")]
         crate::partition::tier::recovery::fit_tier_to_log(self.dir, state.log_start, end)?;
         self.recover_leader_epoch(&mut state, end)?;
         self.dir.finish_creation()?;
@@ -405,7 +403,6 @@ impl LogLoader<'_> {
     /// still be restored.
     fn reserves_lost_offsets(&self) -> bool {
         // The lost records may be uploaded, and the log must not contradict its manifest.
-        #[cfg(feature = "tiering")]
         if self.dir.tier.id().is_some() {
             return true;
         }
@@ -571,7 +568,6 @@ impl LogLoader<'_> {
                 Ok(Some(FlagsFile {
                     flags: PartitionFlags::UNKNOWN,
                     requires_findings: false,
-                    #[cfg(feature = "tiering")]
                     requires_tier_file: self.dir.tier.requires_file(),
                 }))
             }
@@ -903,7 +899,6 @@ impl LogLoader<'_> {
         let highest_epoch = state.epochs.latest().max(state.flags.highest_epoch);
         state.epochs.truncate_from_end(end.plus(1));
         let log_start = state.log_start;
-        #[cfg(feature = "tiering")]
         let log_start = self.dir.tier.log_start().unwrap_or(log_start);
         state.epochs.truncate_from_start(log_start);
         let manages_epochs = self.config.high_watermark_mode == HighWatermarkMode::Automatic;
@@ -971,7 +966,6 @@ impl LogLoader<'_> {
         let view = LogSegments {
             segments: readers,
             local_log_start: log_start,
-            #[cfg(feature = "tiering")]
             tier_start: self.dir.tier.log_start(),
             epochs: epochs.entries().to_vec(),
             contiguous,

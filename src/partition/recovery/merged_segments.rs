@@ -247,7 +247,6 @@ fn shorten_merged_segment(dir: &PartitionDir, merge: &Merge, config: &SegmentCon
 
 /// Returns the segments by base offset, with each committed `.log.swap` file in place of the segments that it replaces.
 /// A swap file is committed if no `.cleaned` file has the same or a lower base offset.
-#[cfg(feature = "tools")]
 pub(crate) fn current_segments<'a>(
     storage: &dyn Storage,
     directory: &Path,

@@ -7,9 +7,7 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 
-#[cfg(feature = "tools")]
-use super::expected_log::CrashDamage;
-use super::expected_log::ExpectedLog;
+use super::expected_log::{CrashDamage, ExpectedLog};
 use crate::error::{Corruption, Error, Result};
 use crate::segment::{FileScan, IndexSource, ReadBounds, Region, SegmentFileName};
 use crate::storage::{Storage, StorageFile};
@@ -81,7 +79,6 @@ fn is_torn(
 
 /// Returns whether the log ends at the invalid batch at which `scan` has stopped in the last segment. Otherwise that
 /// batch is corrupt. Another process may be appending.
-#[cfg(feature = "tools")]
 pub(crate) fn is_end_of_log(scan: &mut FileScan<'_>, expected: &ExpectedLog) -> io::Result<bool> {
     // The log is synced up to its start offset, so the batches that follow still count.
     if scan.next_offset() < expected.log_start {
@@ -94,7 +91,6 @@ pub(crate) fn is_end_of_log(scan: &mut FileScan<'_>, expected: &ExpectedLog) -> 
     }
 }
 
-#[cfg(feature = "tools")]
 fn was_being_written(scan: &mut FileScan<'_>) -> io::Result<bool> {
     // A writer can mislead one attempt by starting the batch between two reads, and another by completing it.
     for _ in 0..2 {

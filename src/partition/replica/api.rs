@@ -37,7 +37,6 @@ impl LogState {
     }
 
     /// Returns the size of each segment except the active one, newest first.
-    #[cfg(feature = "wire")]
     pub(crate) fn sealed_segment_sizes(&self) -> impl Iterator<Item = u64> {
         let segments = &self.view.segments;
         let sealed = 0..segments.len().saturating_sub(1);

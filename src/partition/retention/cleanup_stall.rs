@@ -97,7 +97,6 @@ impl StallTracker {
     }
 
     /// Like [`Self::update`], for records that are only in the object store.
-    #[cfg(feature = "tiering")]
     pub(crate) fn update_remote(&self, directory: &Path, base_offset: Offset, largest: Timestamp, now: Timestamp) {
         self.set(directory, BlockingSegment::if_in_future(base_offset, largest, now));
     }

@@ -58,10 +58,8 @@ impl PartitionRetention {
     }
 
     /// Pins the whole log, and keeps its segments on the disk. The caller must hold the removal and writer locks.
-    #[cfg(feature = "tools")]
     pub(crate) fn pin_log_start(&self) -> RetentionPin {
         let pin = self.pins.add(self.published.view().log_start());
-        #[cfg(feature = "tiering")]
         self.pins.make_local(&pin);
         pin
     }
@@ -228,7 +226,6 @@ impl PartitionRetention {
         if !writer.config().cleanup_policy.deletes() {
             return Ok(Vec::new());
         }
-        #[cfg(feature = "tiering")]
         if self.dir.tier.id().is_some() {
             return Ok(Vec::new());
         }

@@ -32,7 +32,6 @@ impl Drop for RetentionPin {
             let mut table = self.registry.table.lock();
             table.offsets.remove(&self.id);
             table.min_released = Some(self.offset.min(table.min_released.unwrap_or(Offset::MAX)));
-            #[cfg(feature = "tiering")]
             table.local.retain(|id| *id != self.id);
         }
     }
@@ -51,7 +50,6 @@ struct PinTable {
     /// The lowest offset of the pins that were dropped since retention last ran.
     min_released: Option<Offset>,
     /// The ids of the pins that also keep uploaded segments on the disk.
-    #[cfg(feature = "tiering")]
     local: Vec<u64>,
 }
 
@@ -69,12 +67,10 @@ impl PinRegistry {
     }
 
     /// Makes `pin` keep all segments on the disk, even if they are uploaded.
-    #[cfg(all(feature = "tiering", feature = "tools"))]
     pub(crate) fn make_local(&self, pin: &RetentionPin) {
         self.table.lock().local.push(pin.id);
     }
 
-    #[cfg(feature = "tiering")]
     pub(crate) fn has_local_pin(&self) -> bool {
         !self.table.lock().local.is_empty()
     }

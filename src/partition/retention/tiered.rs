@@ -199,7 +199,7 @@ impl<'a> TieredRetention<'a> {
     /// it, or the log start offset would follow the next eviction.
     fn save_tier(&self) -> Result<()> {
         let tiered_offset = self.local.dir.tier.with_state(|state| state.tiered_offset).unwrap_or_default();
-        self.local.lock_writer()?.record_sync_in_tier(tiered_offset);
+        self.local.lock_writer()?.tier().record_sync(tiered_offset);
         let log_start = self.local.published.view().log_start();
         self.local.set_tier_start(log_start)
     }

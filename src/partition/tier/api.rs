@@ -89,7 +89,6 @@ impl Partition {
     }
 
     /// Sets the offset below which a follower's leader permits evictions. Does not block.
-    #[cfg(feature = "cluster")]
     pub(crate) fn follow_confirmed_end(&self, tier: TierId, offset: Offset) {
         self.update_tier(tier, |state| state.confirmed_end = offset);
     }
@@ -168,6 +167,11 @@ impl Partition {
         self.inner.dir.tier.with_state(|state| state.upload_status.clone()).unwrap_or_default()
     }
 
+    /// See [`UploadStatus::last_error`].
+    pub(crate) fn upload_error(&self) -> Option<Error> {
+        self.upload_status().last_error
+    }
+
     /// Records the progress of the uploader, for statistics and alerts. Does not block.
     pub(crate) fn set_upload_status(&self, status: UploadStatus) {
         self.inner.dir.tier.with_state(|state| state.upload_status = status);
@@ -231,7 +235,7 @@ impl Partition {
         let mut writer = inner.lock_writer()?;
         writer.check_follower()?;
         inner.retention.check_unpinned(point.manifest.log_start)?;
-        writer.restart_from_tier(&point.manifest, producers).map_err(|error| inner.health.poison(error))?;
+        writer.tier().restart(&point.manifest, producers).map_err(|error| inner.health.poison(error))?;
         drop(writer);
         self.set_manifest(point.prefix.tier, Arc::clone(&point.manifest), None);
         inner.published.notify();

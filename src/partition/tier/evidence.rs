@@ -13,10 +13,8 @@ pub(crate) enum Destruction {
     /// Removes records from the disk, because the bucket has them.
     Evict,
     /// Empties a follower, which then skips the uploaded records instead of copying them.
-    #[cfg(feature = "cluster")]
     Restart,
     /// Empties an unclean leader that lacks records of the manifest which it has just claimed.
-    #[cfg(feature = "cluster")]
     Adopt,
     /// Removes superseded records, tombstones and markers from the disk.
     Compact,
@@ -44,9 +42,7 @@ impl TierState {
             Destruction::Replace | Destruction::Expire => Offset::MAX,
             _ if !is_intact => Offset::ZERO,
             Destruction::Evict => self.confirmed_end.min(self.tiered_offset),
-            #[cfg(feature = "cluster")]
             Destruction::Restart => self.confirmed_end,
-            #[cfg(feature = "cluster")]
             Destruction::Adopt => Offset::MAX,
             Destruction::Sweep => Offset::MAX,
         }

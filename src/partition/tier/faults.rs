@@ -56,7 +56,6 @@ impl Faults {
         self.seen.insert(fault);
     }
 
-    #[cfg(feature = "cluster")]
     pub(crate) fn add_reported(&mut self, fault: Fault) {
         self.reported.insert(fault);
     }

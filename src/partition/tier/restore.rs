@@ -58,7 +58,7 @@ impl Partition {
             aborted.clone_from(&index.aborted);
             aborted.retain(|transaction| transaction.first_offset < offset && offset <= transaction.last_offset);
         }
-        self.inner.lock_writer()?.complete_download(&manifest)?;
+        self.inner.lock_writer()?.tier().complete_download(&manifest)?;
         self.set_manifest(prefix.tier, Arc::clone(&manifest), None);
 
         // A marker that was lost with the last objects will follow them instead.

@@ -139,6 +139,11 @@ impl TierTracker {
         Err(Error::Tier { location, problem: TierProblem::Diverged, detail })
     }
 
+    /// See [`TierState::inherited_end`].
+    pub(crate) fn set_inherited_end(&self, log_end: Offset) {
+        self.with_state(|state| state.inherited_end = log_end);
+    }
+
     pub(super) fn set_conflict(&self, location: Option<String>) {
         self.has_conflict.store(location.is_some(), Ordering::Relaxed);
         self.with_state(|state| state.conflict = location);
@@ -244,6 +249,12 @@ impl TierTracker {
         }
         self.with_state(|state| state.log_start = log_start);
         Ok(())
+    }
+
+    /// Durably forgets the uploads, for a log that starts again at `log_start`.
+    pub(crate) fn restart_at(&self, log_start: Offset) -> Result<()> {
+        self.with_state(|state| state.tiered_offset = Offset::ZERO);
+        self.save(log_start)
     }
 
     /// Makes the next save record that the log is synced up to `synced`, unless the file already covers `uploaded_end`.

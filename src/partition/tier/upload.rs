@@ -93,7 +93,7 @@ impl UploadReader {
         let mut position = match self.position.take() {
             Some(last) if last.dir.ptr_eq(&dir) && last.rewind_count == rewind_count && last.offset == start => last,
             _ => {
-                let (offset, producers) = writer.read_producer_snapshot(start)?;
+                let (offset, producers) = writer.tier().read_producer_snapshot(start)?;
                 Position { dir, rewind_count, offset, producers }
             }
         };
@@ -130,7 +130,7 @@ impl Partition {
     fn save_synced_offset(&self, end: Offset) -> Result<()> {
         let inner = &*self.inner;
         let _removal = inner.lock_removals()?;
-        inner.lock_writer()?.record_sync_in_tier(end);
+        inner.lock_writer()?.tier().record_sync(end);
         // A failing disk must not hold back the upload. The next maintenance tries again.
         if let Err(error) = inner.dir.tier.save_tiered_offset() {
             trace::warn(&inner.dir.path, || format!("failed to store the synced offset: {error}"));
@@ -147,7 +147,7 @@ impl Partition {
         let mut producers = ProducerState::default();
         let view = self.inner.published.view();
         if end == view.local_log_start {
-            (_, producers) = self.inner.lock_writer()?.read_producer_snapshot(end)?;
+            (_, producers) = self.inner.lock_writer()?.tier().read_producer_snapshot(end)?;
             for AbortedRange { producer_id, first_offset, last_offset } in aborted_between(&view, end, end)? {
                 index.aborted.push(AbortedTransaction { producer_id, first_offset, last_offset });
             }

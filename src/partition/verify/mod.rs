@@ -4,6 +4,6 @@ pub(super) mod index_verifier;
 pub(super) mod offline_repair;
 pub(crate) mod problem;
 pub(super) mod stored_state;
-#[cfg(feature = "tiering")]
+#[cfg_attr(not(feature = "tiering"), path = "stored_tier_disabled.rs")]
 pub(super) mod stored_tier;
 pub(super) mod verifier;

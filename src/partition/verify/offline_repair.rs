@@ -55,7 +55,6 @@ pub(crate) fn repair_partition(
 
     // The application may manage the high watermark and the leader epoch. In `Manual` mode, recovery changes neither.
     let config = PartitionConfig { high_watermark_mode: HighWatermarkMode::Manual, ..PartitionConfig::new() };
-    #[cfg(feature = "tiering")]
     let config = verified.tier.configure(config);
     let mut builder = PartitionBuilder::new(path).config(config).storage(Arc::clone(storage));
     if let Some(log) = log {
@@ -66,7 +65,6 @@ pub(crate) fn repair_partition(
         let range = attribute_to_segment(range, &partition.inner.published.view());
         partition.inner.dir.corruption.add(&range);
     }
-    #[cfg(feature = "tiering")]
     verified.tier.download_missing(&partition)?;
     let findings = partition.inner.dir.corruption.findings();
     let mut discarded: Vec<_> = findings.ranges.into_iter().map(|range| range.offsets).collect();

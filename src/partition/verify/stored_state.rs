@@ -9,8 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::problem::{Problem, ProblemKind};
-#[cfg(feature = "tiering")]
-use super::stored_tier::{StoredTier, read_tier_file};
+use super::stored_tier::StoredTier;
 use crate::error::{Error, Result};
 use crate::partition::corruption::findings::Findings;
 use crate::partition::journal::{self, JournalToken};
@@ -19,7 +18,7 @@ use crate::partition::metadata::manifest::Manifest;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::{
     CheckpointedOffsets, EPOCH_CHECKPOINT_FILE, EXPORT_MARKER_FILE, FLAGS_FILE, FLAGS_VERSION, MAX_FLAGS_BYTES,
-    PartitionFlags, SYNC_FAILED_FILE, local_entry, read_findings,
+    PartitionFlags, SYNC_FAILED_FILE, check_tier_supported, local_entry, read_findings,
 };
 use crate::partition::metadata::{synced_marker, user_metadata};
 use crate::partition::producers::snapshot_codec;
@@ -117,7 +116,6 @@ pub(crate) struct StoredState {
     /// The corruption and data loss that were recorded earlier and are still unresolved.
     pub(crate) findings: Findings,
     pub(crate) txn_checksums: TxnIndexChecksums,
-    #[cfg(feature = "tiering")]
     pub(crate) tier: StoredTier,
     pub(crate) problems: Vec<Problem>,
 }
@@ -135,8 +133,7 @@ impl StoredState {
         let manifest = Manifest::read(storage, path)?;
         let entries = list_partition(storage, path)?;
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
-        #[cfg(not(feature = "tiering"))]
-        crate::partition::metadata::partition_dir::check_not_tiered(path, &entries)?;
+        check_tier_supported(path, &entries)?;
         let checkpoints = local.offsets(name, parent);
 
         let mut problems = local.problems.clone();
@@ -219,7 +216,6 @@ impl StoredState {
             epochs: Problem::record_if_invalid(&mut problems, epochs)?.unwrap_or_default(),
             findings,
             txn_checksums: Problem::record_if_invalid(&mut problems, checksums.map(Some))?.unwrap_or_default(),
-            #[cfg(feature = "tiering")]
             tier: StoredTier::default(),
             problems,
         };
@@ -231,16 +227,14 @@ impl StoredState {
             state.problems.extend(check_swap_file(storage, path, base)?);
         }
         state.check_snapshots(storage, path, &entries)?;
-        #[cfg(feature = "tiering")]
         state.read_tier(storage, path, &entries)?;
         Ok(state)
     }
 
-    #[cfg(feature = "tiering")]
     fn read_tier(&mut self, storage: &dyn Storage, directory: &Path, entries: &[DirEntry]) -> Result<()> {
         self.tier.local_log_start = self.log_start;
-        match read_tier_file(storage, directory, entries) {
-            Ok(file) => self.tier.file = file,
+        match self.tier.read_file(storage, directory, entries) {
+            Ok(()) => {}
             Err(Error::CorruptFile { path, reason }) => {
                 self.problems.push(Problem::new(ProblemKind::Directory, &path, reason.to_string()));
             }

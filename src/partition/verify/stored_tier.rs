@@ -30,6 +30,15 @@ pub(crate) struct StoredTier {
 }
 
 impl StoredTier {
+    pub(super) fn read_file(&mut self, storage: &dyn Storage, directory: &Path, entries: &[DirEntry]) -> Result<()> {
+        self.file = read_tier_file(storage, directory, entries)?;
+        Ok(())
+    }
+
+    pub(super) fn log_start(&self) -> Option<Offset> {
+        self.file.map(|file| file.log_start)
+    }
+
     pub(crate) fn id(&self) -> Option<TierId> {
         self.file.map(|file| file.id).or(self.expected_id)
     }

@@ -59,7 +59,6 @@ pub(crate) struct VerifiedPartition {
     pub(crate) topic_id: Option<TopicId>,
     /// Whether the partition was shut down cleanly.
     pub(crate) is_clean: bool,
-    #[cfg(feature = "tiering")]
     pub(crate) tier: super::stored_tier::StoredTier,
 }
 
@@ -83,9 +82,8 @@ impl PartitionVerifier<'_> {
         scan.check_auxiliary_files();
         scan.add_findings(&state.findings);
         scan.result.summary.offsets.end = scan.next_offset.max(state.expected.end).max(state.log_start);
-        #[cfg(feature = "tiering")]
-        if let Some(file) = state.tier.file {
-            scan.result.summary.offsets.start = file.log_start.min(state.log_start);
+        if let Some(tier_start) = state.tier.log_start() {
+            scan.result.summary.offsets.start = tier_start.min(state.log_start);
         }
         Ok(scan.result)
     }
@@ -126,7 +124,6 @@ impl<'a> Scan<'a> {
             segments: Vec::new(),
             topic_id: verifier.topic_id.or(state.topic_id),
             is_clean: state.is_clean,
-            #[cfg(feature = "tiering")]
             tier: state.tier.clone(),
         };
         let mut scan = Self {

@@ -5,9 +5,7 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use super::condition::AppendCondition;
-#[cfg(feature = "log")]
 use super::decompression_slots::DecompressionSlots;
-#[cfg(feature = "log")]
 use super::log_validator::{LogValidator, ValidatedBatch};
 #[cfg(doc)]
 use crate::error::{ClusterError, DataError, RequestError, TransactionError};
@@ -19,7 +17,6 @@ use crate::partition::replica::role::LeadershipId;
 use crate::record::builder::BatchBuilder;
 use crate::record::header::BatchHeader;
 use crate::record::rewrite::BatchRewriter;
-#[cfg(feature = "wire")]
 use crate::record::rewrite::recompression::Recompression;
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 
@@ -153,7 +150,6 @@ impl Partition {
     ///
     /// Returns [`Error::InvalidBatch`] if it is corrupt, or [`Error::InvalidRecord`] if it is not a batch that a client
     /// may send. Otherwise fails like [`Self::append_sealed`].
-    #[cfg(feature = "log")]
     pub(crate) fn append_encoded(
         &self,
         batch: &[u8],
@@ -171,7 +167,6 @@ impl Partition {
     }
 
     /// Converts an untrusted batch to another codec, for [`Self::append_encoded`].
-    #[cfg(feature = "wire")]
     pub(crate) fn recompress(
         &self,
         batch: &[u8],

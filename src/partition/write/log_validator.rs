@@ -11,7 +11,6 @@ use crate::error::{Error, RequestError, Result};
 use crate::partition::settings::AtomicSettings;
 use crate::record::batches::Batches;
 use crate::record::header::{self, BatchHeader};
-#[cfg(feature = "wire")]
 use crate::record::rewrite::recompression::Recompression;
 use crate::types::{Compression, Timestamp};
 
@@ -70,7 +69,6 @@ impl LogValidator<'_> {
 
     /// Converts a batch to another codec. As in Kafka, it must be within the size limit before and after. The result
     /// has yet to be validated.
-    #[cfg(feature = "wire")]
     pub(crate) fn recompress(&self, bytes: &[u8], target: Recompression) -> Result<Vec<u8>> {
         self.parse_header(bytes)?;
         self.slots.run(bytes.len(), self.settings.max_decompressed_bytes(), |limit| {

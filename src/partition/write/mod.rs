@@ -5,16 +5,16 @@ pub(super) mod append;
 pub(super) mod batch_limits;
 pub(super) mod batch_split;
 pub(super) mod condition;
-#[cfg(feature = "log")]
 pub(super) mod decompression_slots;
 pub(super) mod durability_api;
 pub(super) mod flush_state;
 pub(super) mod flusher;
 pub(super) mod journal_state;
 pub(super) mod local_log;
-#[cfg(feature = "log")]
 pub(super) mod log_validator;
 pub(super) mod quota;
 pub(super) mod segment_swap;
+#[cfg(feature = "tiering")]
+mod tier_writer;
 pub(super) mod truncate;
 pub(super) mod writer;

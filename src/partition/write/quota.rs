@@ -39,7 +39,6 @@ impl QuotaUsage {
     }
 
     /// Returns the number of bytes to free so that the log can grow by `bytes` without exceeding the quota.
-    #[cfg(feature = "tiering")]
     pub(crate) fn shortfall(&self, bytes: u64) -> u64 {
         self.bytes.load(Ordering::Relaxed).saturating_add(bytes).saturating_sub(self.quota.max_bytes)
     }

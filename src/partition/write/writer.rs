@@ -44,7 +44,7 @@ use super::journal_state::JournalState;
 use super::local_log::{LocalLog, LocalLogFiles};
 use super::quota::QuotaShare;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
-use crate::config::PartitionConfig;
+use crate::config::{PartitionConfig, PartitionTiering};
 use crate::error::{ClusterError, Error, RequestError, Result};
 use crate::partition::corruption::tracker::CorruptionHandling;
 use crate::partition::handles::Handles;
@@ -64,6 +64,7 @@ use crate::partition::replica::high_watermark::HighWatermark;
 use crate::partition::replica::history::ReplicaHistory;
 use crate::partition::replica::role::{LeadershipId, Role};
 use crate::partition::settings::AtomicSettings;
+use crate::partition::tier::recovery::fit_tier_to_log;
 use crate::record::header::{self, BatchHeader};
 use crate::segment::{DiskSpace, Segment, SegmentConfig, SegmentReader};
 use crate::storage::checkpoint::skip_if_disk_full;
@@ -72,8 +73,6 @@ use crate::types::{LeaderEpoch, Offset};
 use crate::util::collections::SortedSet;
 use crate::util::random::Random;
 use crate::util::{mutants, trace};
-#[cfg(feature = "tiering")]
-use crate::{config::PartitionTiering, partition::ProducerState, tiering::format::Manifest};
 
 /// The log end offset must be representable too, so no record can have `Offset::MAX`.
 pub(crate) const OFFSET_OVERFLOW: &str = "the log end offset would exceed the maximum offset, 2^63 - 1";
@@ -86,8 +85,8 @@ pub(crate) const OFFSET_OVERFLOW: &str = "the log end offset would exceed the ma
 pub(crate) struct Writer {
     config: PartitionConfig,
     log: LocalLog,
-    metadata: MetadataStore,
-    producers: ProducerStateManager,
+    pub(super) metadata: MetadataStore,
+    pub(super) producers: ProducerStateManager,
     journal: JournalState,
     roll_state: RollState,
     /// The number of times that a sync has been requested for a roll.
@@ -99,13 +98,13 @@ pub(crate) struct Writer {
     /// must not reuse their file handles.
     replaced_segments: SortedSet<Offset>,
     last_checkpoint: MonotonicTime,
-    dir: Arc<PartitionDir>,
+    pub(super) dir: Arc<PartitionDir>,
     clock: Arc<dyn Clock>,
     settings: Arc<AtomicSettings>,
-    published: Arc<PublishedState>,
+    pub(super) published: Arc<PublishedState>,
     health: Arc<Health>,
-    flush: Arc<FlushState>,
-    high_watermark: Arc<HighWatermark>,
+    pub(super) flush: Arc<FlushState>,
+    pub(super) high_watermark: Arc<HighWatermark>,
     role: Option<Arc<Role>>,
 }
 
@@ -254,8 +253,7 @@ impl Writer {
             // not clear them.
             self.producers.clear_verification_guards();
         }
-        #[cfg(feature = "tiering")]
-        self.dir.tier.with_state(|state| state.inherited_end = self.published.log_end());
+        self.dir.tier.set_inherited_end(self.published.log_end());
         role.become_leader(epoch);
         Ok(start)
     }
@@ -286,15 +284,7 @@ impl Writer {
     /// rejects clients until it is repaired, or leads in an epoch other than `expected`.
     #[inline]
     pub(crate) fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<Option<LeadershipId>> {
-        #[cfg(feature = "tiering")]
-        if self.dir.tier.is_read_replica() {
-            return Err(self.read_replica_error());
-        }
-        // Only the manifest tells which offsets such a log has already used.
-        #[cfg(feature = "tiering")]
-        if self.dir.has_lost_end(self.published.log_end()) {
-            self.dir.check_downloaded()?;
-        }
+        self.dir.check_tier_writable(self.published.log_end())?;
         let Some(role) = &self.role else { return Ok(None) };
         let not_leader = || Error::Cluster(ClusterError::NotLeader { partition: self.dir.name.clone() });
         let Some((id, epoch)) = role.leadership() else { return Err(not_leader()) };
@@ -351,7 +341,6 @@ impl Writer {
             self.dir.check_online()?;
         }
         let start = self.published.log_end();
-        #[cfg(feature = "tiering")]
         if !header.is_control() {
             self.dir.tier.check_no_conflict(start)?;
         }
@@ -692,7 +681,7 @@ impl Writer {
 
     /// Seals the active segment and starts a new one at `base`, which must be at or after the log end offset unless the
     /// log is empty. The new segment is durable after the next sync.
-    fn roll(&mut self, base: Offset) -> Result<()> {
+    pub(super) fn roll(&mut self, base: Offset) -> Result<()> {
         let is_synced = self.roll_state == RollState::Synced;
         self.roll_state = RollState::Idle;
         let is_empty = self.active_size() == 0;
@@ -735,7 +724,6 @@ impl Writer {
             Some(&(base, _)) => base.min(self.flush.recovery_point()),
             None => Offset::ZERO,
         };
-        #[cfg(feature = "tiering")]
         self.dir.tier.retract_sync(synced)?;
         manifest.retract(kept, &[], synced)
     }
@@ -762,7 +750,7 @@ impl Writer {
     }
 
     /// Makes the whole log durable under the writer lock.
-    fn sync_all(&mut self) -> Result<()> {
+    pub(super) fn sync_all(&mut self) -> Result<()> {
         self.finish_roll()?;
         let end = self.published.log_end();
         self.flush_flags()?;
@@ -1017,7 +1005,6 @@ impl Writer {
         if new_end < high_watermark && mode == TruncateMode::UncommittedOnly {
             return Err(Error::Request(RequestError::BelowHighWatermark { requested: new_end, high_watermark }));
         }
-        #[cfg(feature = "tiering")]
         if new_end < high_watermark {
             self.check_may_remove_uploaded()?;
         }
@@ -1027,7 +1014,6 @@ impl Writer {
     /// Implements [`Partition::truncate_fully_and_start_at`](crate::Partition::truncate_fully_and_start_at).
     pub(crate) fn truncate_fully_and_start_at(&mut self, start: Offset) -> Result<()> {
         self.check_follower()?;
-        #[cfg(feature = "tiering")]
         self.check_may_remove_uploaded()?;
         if start > Offset::MAX {
             return Err(Error::InvalidRecord { reason: OFFSET_OVERFLOW });
@@ -1042,20 +1028,16 @@ impl Writer {
     ///
     /// The log start offset changes on disk only after all segments, snapshots and epochs are gone. Until then, a crash
     /// leaves a prefix of the old log, as in [`Self::truncate`].
-    fn restart(&mut self, view: &LogSegments, start: Offset) -> Result<()> {
+    pub(super) fn restart(&mut self, view: &LogSegments, start: Offset) -> Result<()> {
         self.delete_all_segments(view, start)?;
         self.producers.clear()?;
         self.metadata.set_truncated_epochs(self.metadata.epochs_after_restart(start))?;
-        #[cfg(feature = "tiering")]
-        {
-            self.dir.tier.with_state(|state| state.tiered_offset = Offset::ZERO);
-            self.dir.tier.save(start)?;
-        }
+        self.dir.tier.restart_at(start)?;
         self.start_empty_log(view, start)
     }
 
     /// Durably deletes the segments of a log that is about to restart at `start`.
-    fn delete_all_segments(&mut self, view: &LogSegments, start: Offset) -> Result<()> {
+    pub(super) fn delete_all_segments(&mut self, view: &LogSegments, start: Offset) -> Result<()> {
         self.begin_truncation()?;
         let obsolete_count = count_obsolete_segments(view)?;
         let lowest = view.local_log_start.min(start);
@@ -1082,7 +1064,7 @@ impl Writer {
     }
 
     /// Completes a restart. It takes effect on disk with the checkpoint of the log start offset.
-    fn start_empty_log(&mut self, view: &LogSegments, start: Offset) -> Result<()> {
+    pub(super) fn start_empty_log(&mut self, view: &LogSegments, start: Offset) -> Result<()> {
         self.dir.write_checkpoint(CheckpointKind::LogStart, start)?;
         self.log.create_first_segment(start)?;
         let segments = vec![Arc::clone(self.log.active())].into();
@@ -1090,7 +1072,6 @@ impl Writer {
         let view = LogSegments {
             segments,
             local_log_start: start,
-            #[cfg(feature = "tiering")]
             tier_start: self.dir.tier.log_start(),
             epochs,
             contiguous: view.contiguous,
@@ -1174,7 +1155,6 @@ impl Writer {
         // Advance the generation, the counter by which readers detect a truncation. A `RecordRange` that was created
         // during this truncation must fail, because it may already have returned removed records.
         self.flush.group_commit().invalidate_in_flight(new_end.0);
-        #[cfg(feature = "tiering")]
         self.fit_tier_to_log()?;
         self.flush_flags()?;
         if self.settings.requires_sync() {
@@ -1444,7 +1424,6 @@ impl Writer {
     fn record_clean_shutdown(&mut self) -> Result<()> {
         // Recovery may have been unable to save its list of corrupt and lost data, because the disk was full.
         self.dir.save_findings()?;
-        #[cfg(feature = "tiering")]
         self.fit_tier_to_log()?;
         self.write_checkpoints(self.clock.monotonic())?;
         self.dir.stage_checkpoint(CheckpointKind::LogStart, self.published.view().local_log_start)?;
@@ -1509,10 +1488,7 @@ impl Writer {
         self.update_quota();
         Ok(loaded.report)
     }
-}
 
-#[cfg(feature = "tiering")]
-impl Writer {
     /// Applies the settings of the partition's tier. If its id changes, the caller must hold the removal lock, and the
     /// log then starts at its first local offset. Only storing the change can fail. Eviction and closing retry it.
     pub(crate) fn set_tier(&mut self, config: Option<PartitionTiering>) -> Result<()> {
@@ -1527,15 +1503,9 @@ impl Writer {
 
     fn fit_tier_to_log(&mut self) -> Result<()> {
         let local_start = self.published.view().local_log_start;
-        let result =
-            crate::partition::tier::recovery::fit_tier_to_log(&self.dir, local_start, self.published.log_end());
+        let result = fit_tier_to_log(&self.dir, local_start, self.published.log_end());
         self.publish_tier_start();
         result
-    }
-
-    /// Makes the next version of the tier file show how far the records below `uploaded_end` are synced.
-    pub(crate) fn record_sync_in_tier(&self, uploaded_end: Offset) {
-        self.dir.tier.record_sync(self.flush.synced_offset(), uploaded_end);
     }
 
     /// Publishes the start of the tier if it has changed.
@@ -1553,10 +1523,6 @@ impl Writer {
         self.dir.tier.cleanable_end()
     }
 
-    pub(crate) fn read_producer_snapshot(&mut self, end: Offset) -> Result<(Offset, ProducerState)> {
-        self.producers.read_snapshot(end)
-    }
-
     /// Fails in a tiered partition of a standalone log, which would then contradict its manifest.
     fn check_may_remove_uploaded(&self) -> Result<()> {
         if self.role.is_none() && self.dir.tier.id().is_some() {
@@ -1565,111 +1531,6 @@ impl Writer {
             }));
         }
         Ok(())
-    }
-
-    /// Implements [`Partition::restart_from_tier`](crate::Partition::restart_from_tier). The caller must poison the
-    /// partition if this fails.
-    pub(crate) fn restart_from_tier(&mut self, manifest: &Manifest, producers: ProducerState) -> Result<()> {
-        let _suspended = self.high_watermark.suspend_requests();
-        let start = manifest.end;
-        if start < self.published.view().local_log_start {
-            // After a crash, recovery would otherwise apply the new snapshot to the old log.
-            self.restart(&self.published.view(), Offset::ZERO)?;
-        }
-        let view = self.published.view();
-        self.delete_all_segments(&view, start)?;
-        // A crash from here on leaves an empty log at the old local start, so keep the snapshot at that offset.
-        if self.producers.has_snapshot(view.local_log_start) {
-            self.producers.remove_snapshots_above(view.local_log_start)?;
-        } else {
-            self.producers.clear()?;
-        }
-        let mut flags = self.metadata.flags();
-        flags.has_producers = true;
-        flags.has_transactions |= !producers.open_transactions().is_empty();
-        self.metadata.update_flags(flags)?;
-        self.producers.install(start, producers)?;
-        self.store_epochs_of(manifest)?;
-        self.dir.tier.with_state(|state| {
-            state.tiered_offset = start;
-            state.max_evicted_timestamp = manifest.max_timestamp();
-        });
-        self.dir.tier.save(manifest.log_start)?;
-        if !self.dir.tier.requires_file() {
-            return Err(Error::io("create a file in", &self.dir.path, std::io::ErrorKind::StorageFull.into()));
-        }
-        self.start_empty_log(&view, start)?;
-        self.producers.prune_snapshots();
-        trace::info(&self.dir.path, || format!("restarted at the tiered offset {start}"));
-        Ok(())
-    }
-
-    /// Gives a downloaded log the end offset and the leader epochs of `manifest`. The batches alone do not show them,
-    /// because compaction may have removed the last ones, or those that started an epoch.
-    pub(crate) fn complete_download(&mut self, manifest: &Manifest) -> Result<()> {
-        if self.published.log_end() < manifest.end {
-            self.record_gaps()?;
-            self.sync_all()?;
-            self.roll(manifest.end)?;
-            self.published.advance_log_end(manifest.end);
-        }
-        self.store_epochs_of(manifest)?;
-        self.published.update_view(|view| view.epochs = self.metadata().epochs.entries().to_vec());
-        Ok(())
-    }
-
-    /// Reloads a log that ends no later than `manifest`, so that recovery reports the remaining offsets as lost. The
-    /// caller must poison the partition if this fails.
-    pub(crate) fn extend_to(&mut self, manifest: &Manifest) -> Result<RecoveryReport> {
-        self.sync_for_reload()?;
-        self.adopt_epochs(manifest, manifest.end)?;
-        let end = manifest.end.max(self.published.log_end().plus(1));
-        self.dir.write_checkpoint(CheckpointKind::RecoveryPoint, end)?;
-        self.dir.corruption.advance_version();
-        self.reload()
-    }
-
-    /// Takes the leader epochs below `end` from `manifest`, and keeps the later ones. A change requires a replay.
-    pub(crate) fn adopt_epochs(&mut self, manifest: &Manifest, end: Offset) -> Result<()> {
-        let mut epochs = LeaderEpochCache::new();
-        for &(epoch, start) in manifest.epochs.iter().filter(|(_, start)| *start < end) {
-            epochs.assign(epoch, start);
-        }
-        let Some(last_uploaded) = epochs.latest() else { return Ok(()) };
-        for &(epoch, start) in self.metadata().epochs.entries().iter().filter(|(epoch, _)| *epoch > last_uploaded) {
-            epochs.assign(epoch, start.max(end));
-        }
-        epochs.truncate_from_start(self.published.view().log_start());
-        if epochs.entries() == self.metadata().epochs.entries() {
-            return Ok(());
-        }
-        self.metadata.set_truncated_epochs(epochs)?;
-        self.dir.corruption.with_state(|state| state.findings.require_replay(end));
-        Ok(())
-    }
-
-    /// Durably records that the log has transactional batches.
-    pub(crate) fn record_transactions(&mut self) -> Result<()> {
-        let flags = PartitionFlags { has_producers: true, has_transactions: true, ..self.metadata.flags() };
-        self.metadata.update_flags(flags)
-    }
-
-    fn store_epochs_of(&mut self, manifest: &Manifest) -> Result<()> {
-        let mut epochs = LeaderEpochCache::new();
-        for &(epoch, start) in &manifest.epochs {
-            epochs.assign(epoch, start);
-        }
-        epochs.truncate_from_start(manifest.log_start);
-        self.metadata.set_truncated_epochs(epochs)
-    }
-
-    #[cold]
-    fn read_replica_error(&self) -> Error {
-        Error::Tier {
-            location: self.dir.path.display().to_string(),
-            problem: crate::error::TierProblem::NotOwner,
-            detail: "a read replica cannot append or delete records".to_owned(),
-        }
     }
 }
 

@@ -18,7 +18,6 @@ const HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
 pub(super) struct Encoder(Option<Compress>);
 
 impl Encoder {
-    #[cfg(feature = "wire")]
     pub(super) fn with_level(level: i32) -> Self {
         match u32::try_from(level) {
             Ok(level @ 1..=9) => Self(Some(Compress::new(Level::new(level), /* zlib_header */ false))),

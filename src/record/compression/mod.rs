@@ -68,12 +68,10 @@ impl Compression {
         BatchError::CodecDisabled { codec: self.name() }
     }
 
-    #[allow(dead_code, reason = "unused when no codec is enabled")]
     fn corrupt_error(self, reason: impl fmt::Display) -> BatchError {
         BatchError::Corrupt(Corruption::Compression { codec: self.name(), reason: reason.to_string() })
     }
 
-    #[allow(dead_code, reason = "unused when no codec is enabled")]
     fn limit_error(self, limit: usize) -> BatchError {
         BatchError::DecompressedSizeExceeded { codec: self.name(), limit }
     }
@@ -94,7 +92,6 @@ pub(super) struct Compressor {
 
 impl Compressor {
     /// Creates a compressor that uses `level` for `codec`, if that codec has levels.
-    #[cfg(feature = "wire")]
     #[allow(
         unused_mut,
         clippy::match_single_binding,

@@ -31,7 +31,6 @@ thread_local! {
 pub(super) struct Encoder(Option<CCtx<'static>>);
 
 impl Encoder {
-    #[cfg(feature = "wire")]
     pub(super) fn with_level(level: i32) -> Result<Self, BatchError> {
         /// The levels above this one need up to 700 MiB for a large batch, and a Kafka client chooses both.
         const MAX_LEVEL: i32 = 19;

@@ -10,7 +10,6 @@
 //! A batch with no remaining records is just a 61-byte header, with no codec or delete horizon, base timestamp −1, and
 //! its original max timestamp. Compaction retains such a batch if its sequence number or last offset is still needed.
 
-#[cfg(feature = "wire")]
 pub(crate) mod recompression;
 
 #[cfg(doc)]

@@ -43,9 +43,7 @@ use crate::storage::unreadable::try_read;
 use crate::types::{LeaderEpoch, Offset, TopicPartition, check_topic_name};
 use crate::util::collections::SortedMap;
 
-pub(crate) use framed::read_framed;
-#[cfg(any(test, feature = "log"))]
-pub(crate) use framed::write_framed;
+pub(crate) use framed::{read_framed, write_framed};
 pub(crate) use metadata::{clean_shutdown_file, partition_metadata};
 
 /// Large enough for about 250,000 partitions with maximum-length topic names.
@@ -140,7 +138,6 @@ pub(crate) fn read_all(storage: &dyn Storage, path: &Path, max_bytes: u64) -> Re
 }
 
 /// Fails if `content` must not be written to `path`, because the reader of that file accepts only `max_bytes`.
-#[cfg(feature = "log")]
 pub(crate) fn check_readable_size(path: &Path, content: &[u8], max_bytes: u64) -> Result<()> {
     if content.len() as u64 <= max_bytes {
         return Ok(());

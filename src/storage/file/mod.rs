@@ -136,7 +136,6 @@ impl FileStorage {
     }
 
     /// Creates a storage for copies whose sources have unknown permissions.
-    #[cfg(feature = "tiering")]
     pub(crate) fn private() -> Self {
         Self { creation_mode: CreationMode::private(), ..Self::new() }
     }
@@ -195,14 +194,12 @@ impl FileStorage {
     }
 
     /// Returns whether a file takes less disk space than its length, as after `cp --sparse=always`.
-    #[cfg(feature = "log")]
     pub(crate) fn is_sparse(&self, path: &Path) -> io::Result<bool> {
         let file = self.resolver.resolve(path)?.open_read_only()?;
         platform::is_sparse(&file)
     }
 
     /// Fails if the last component of `path` exists, and is a symbolic link or a special file.
-    #[cfg(feature = "log")]
     pub(crate) fn check_ordinary(&self, path: &Path) -> io::Result<()> {
         match self.resolver.resolve(path)?.is_ordinary() {
             Ok(true) => Ok(()),
@@ -215,7 +212,6 @@ impl FileStorage {
     }
 
     /// Denies everyone but the owner access to a directory and its files. Returns whether the directory had allowed any.
-    #[cfg(feature = "log")]
     pub(crate) fn make_private(&self, directory: &Path) -> io::Result<bool> {
         platform::make_private(&self.resolver.resolve(directory)?)
     }

@@ -13,7 +13,6 @@ pub(super) use self::os::{
     address_space_limit, boot_id, copy_permissions, file_info, id_and_len_at, open_file_limit, restrict, sync_data,
     write_at, write_vectored_at,
 };
-#[cfg(feature = "log")]
 pub(super) use self::os::{is_sparse, make_private};
 
 /// Identifies a file or directory for as long as it exists or is open.

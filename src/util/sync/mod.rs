@@ -14,14 +14,12 @@ mod arc_cell;
 pub(crate) mod disk_waits;
 mod event;
 mod group_commit;
-#[cfg(feature = "log")]
 mod notify;
 mod process_local;
 
 pub(crate) use arc_cell::ArcCell;
 pub(crate) use event::{Event, Signal};
 pub(crate) use group_commit::GroupCommit;
-#[cfg(feature = "log")]
 pub(crate) use notify::{Notify, NotifyGuard, signal_waker, token_waker};
 pub(crate) use process_local::ProcessLocal;
 
@@ -31,17 +29,14 @@ pub(crate) mod disk_waits {
     #[cfg(not(loom))]
     pub(crate) use parking_lot::{Condvar, Mutex, MutexGuard};
 
-    #[cfg(feature = "log")]
     pub(crate) fn forbid<T>(work: impl FnOnce() -> T) -> T {
         work()
     }
 
-    #[cfg(feature = "log")]
     pub(crate) fn allow<T>(work: impl FnOnce() -> T) -> T {
         work()
     }
 
-    #[cfg(feature = "cluster")]
     pub(crate) const fn on_disk_call() {}
 }
 
@@ -137,7 +132,6 @@ mod primitives {
             guard.0 = Some(self.0.wait(inner).expect("loom mutexes are not poisoned"));
         }
 
-        #[cfg(feature = "log")]
         pub(crate) fn notify_one(&self) {
             self.0.notify_one();
         }

@@ -277,7 +277,6 @@ impl ProducerState {
 
     /// Returns the first offset of the producer's open transaction, if applying `batch` would reveal that the marker of
     /// that transaction was lost.
-    #[cfg(feature = "tools")]
     pub(crate) fn preview_lost_marker(&self, batch: &BatchHeader, control: Option<ControlRecord>) -> Option<Offset> {
         let producer = self.entries.get(&batch.producer_id()?)?;
         let epoch = batch.producer_epoch()?;
@@ -290,7 +289,6 @@ impl ProducerState {
 
     /// Applies a batch like [`Self::apply`], but remembers its producer only while the producer has an open
     /// transaction. This keeps the state small during a scan of a whole partition.
-    #[cfg(feature = "tools")]
     pub(crate) fn track_transactions(
         &mut self,
         batch: &BatchHeader,
@@ -414,7 +412,6 @@ impl ProducerState {
     }
 
     /// Removes the producers that have expired in `later`, unless they have an open transaction here.
-    #[cfg(feature = "tiering")]
     pub(crate) fn expire_like(&mut self, later: &Self) {
         self.entries.retain(|id, producer| producer.txn_first_offset.is_some() || later.contains(*id));
     }

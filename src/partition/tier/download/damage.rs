@@ -87,6 +87,28 @@ impl PartitionDir {
         })
     }
 
+    /// Fails in a read replica, and in a log that has lost its end and waits for the download.
+    #[inline]
+    pub(crate) fn check_tier_writable(&self, log_end: Offset) -> Result<()> {
+        if self.tier.is_read_replica() {
+            return Err(self.read_replica_error());
+        }
+        // Only the manifest tells which offsets such a log has already used.
+        if self.has_lost_end(log_end) {
+            self.check_downloaded()?;
+        }
+        Ok(())
+    }
+
+    #[cold]
+    fn read_replica_error(&self) -> Error {
+        Error::Tier {
+            location: self.path.display().to_string(),
+            problem: TierProblem::NotOwner,
+            detail: "a read replica cannot append or delete records".to_owned(),
+        }
+    }
+
     /// Returns whether a standalone log has lost its last records, and has received none since.
     pub(crate) fn has_lost_end(&self, log_end: Offset) -> bool {
         self.corruption.needs_repair()

@@ -46,7 +46,6 @@ impl Partition {
     }
 
     /// Returns whether the log lacks uploaded records that no other replica can be trusted to have.
-    #[cfg(feature = "cluster")]
     pub(crate) fn is_incomplete(&self) -> bool {
         self.inner.dir.corruption.is_incomplete()
     }
@@ -101,7 +100,6 @@ impl Partition {
 
     /// Makes a replica whose log is a prefix of the uploaded one continue at the end of `manifest`. It rejects clients
     /// until a download has filled the offsets in between.
-    #[cfg(feature = "cluster")]
     pub(crate) fn expect_uploaded_records(&self, manifest: &Manifest) -> Result<()> {
         self.extend_to(manifest, self.log_end_offset())?;
         self.repair_remaining_ranges();
@@ -134,7 +132,7 @@ impl Partition {
             }
             return self.extend_to(&manifest, local.log_end);
         }
-        self.inner.lock_writer()?.adopt_epochs(&manifest, manifest.end)?;
+        self.inner.lock_writer()?.tier().adopt_epochs(&manifest, manifest.end)?;
         self.replay_after_repair()
     }
 
@@ -170,7 +168,7 @@ impl Partition {
         if self.log_end_offset() != log_end {
             return Err(Error::LogChanged { offset: log_end });
         }
-        let report = writer.extend_to(manifest).map_err(|error| inner.health.poison(error))?;
+        let report = writer.tier().extend_to(manifest).map_err(|error| inner.health.poison(error))?;
         *inner.recovery.lock() = Arc::new(report);
         inner.published.notify();
         Ok(())

@@ -197,9 +197,9 @@ impl<'a> Rewrite<'a> {
             inner.dir.write_checkpoint(CheckpointKind::LogStart, local_start)?;
             inner.published.update_view(|view| view.local_log_start = local_start);
         }
-        writer.adopt_epochs(&copy.manifest(), copy.offsets.end)?;
+        writer.tier().adopt_epochs(&copy.manifest(), copy.offsets.end)?;
         if self.has_transactions {
-            writer.record_transactions()?;
+            writer.tier().record_transactions()?;
         }
         writer.mark_dirty_from(start)?;
         let lost_offsets: u64 = self.lost.iter().map(|lost| lost.end.0 - lost.start.0).sum();

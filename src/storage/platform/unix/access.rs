@@ -24,7 +24,6 @@ pub(crate) enum CreationMode {
     /// Files get exactly these permissions. Directories can also be searched by those who can read them.
     Exact(u32),
     /// The umask applies. Others get no permissions, and the group only if the parent has the set-group-id bit.
-    #[cfg_attr(not(feature = "tiering"), expect(dead_code, reason = "only object stores use it"))]
     Private,
 }
 
@@ -33,7 +32,6 @@ impl CreationMode {
         Self::Exact(mode)
     }
 
-    #[cfg(feature = "tiering")]
     pub(crate) const fn private() -> Self {
         Self::Private
     }
@@ -107,7 +105,6 @@ pub(crate) fn copy_permissions(copy: &fs::File, source: &fs::File) -> io::Result
 }
 
 /// Denies everyone but the owner access to a directory and its files. Returns whether the directory had allowed any.
-#[cfg(feature = "log")]
 pub(crate) fn make_private(directory: &Location) -> io::Result<bool> {
     let mode = directory.status()?.mode;
     if mode & (GROUP | OTHERS) == 0 {

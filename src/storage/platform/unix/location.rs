@@ -188,7 +188,6 @@ impl Location {
     }
 
     /// Returns whether the directory entry is a regular file or a directory, without following a symlink.
-    #[cfg(feature = "log")]
     pub(crate) fn is_ordinary(&self) -> io::Result<bool> {
         let stat = rustix::fs::statat(self.start(), &self.path, AtFlags::SYMLINK_NOFOLLOW)?;
         Ok(matches!(FileType::from_raw_mode(stat.st_mode), FileType::RegularFile | FileType::Directory))

@@ -16,9 +16,7 @@ use std::time::UNIX_EPOCH;
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 
-#[cfg(feature = "log")]
-pub(crate) use self::access::make_private;
-pub(crate) use self::access::{CreationMode, copy_permissions, restrict};
+pub(crate) use self::access::{CreationMode, copy_permissions, make_private, restrict};
 pub(crate) use self::location::{Location, id_and_len_at};
 pub(crate) use self::lock::Lock;
 use super::{FileId, FileInfo};
@@ -45,7 +43,6 @@ pub(crate) fn file_info(file: &fs::File) -> io::Result<FileInfo> {
 }
 
 /// Returns whether a file takes less disk space than its length.
-#[cfg(feature = "log")]
 pub(crate) fn is_sparse(file: &fs::File) -> io::Result<bool> {
     let metadata = file.metadata()?;
     Ok(metadata.blocks().saturating_mul(512) < metadata.len())

@@ -229,7 +229,6 @@ impl Location {
     }
 
     /// Returns whether the directory entry is a regular file or a directory, and not a symlink or a junction.
-    #[cfg(feature = "log")]
     pub(crate) fn is_ordinary(&self) -> io::Result<bool> {
         Ok(!self.entry_type()?.is_symlink())
     }

@@ -41,7 +41,6 @@ impl CreationMode {
         Self::Inherited
     }
 
-    #[cfg(feature = "tiering")]
     pub(crate) const fn private() -> Self {
         Self::Inherited
     }
@@ -60,7 +59,6 @@ pub(crate) fn copy_permissions(copy: &fs::File, source: &fs::File) -> io::Result
 }
 
 /// Only checks that the directory exists. It keeps the access control list that it has inherited.
-#[cfg(feature = "log")]
 pub(crate) fn make_private(directory: &Location) -> io::Result<bool> {
     directory.status()?;
     Ok(false)
@@ -172,7 +170,6 @@ fn join_halves(high: u32, low: u32) -> u64 {
 }
 
 /// Returns whether a file may take less disk space than its length.
-#[cfg(feature = "log")]
 pub(crate) fn is_sparse(file: &std::fs::File) -> io::Result<bool> {
     use std::os::windows::fs::MetadataExt as _;
 

@@ -1,0 +1,132 @@
+//! Changes a partition's log to match the manifest of its tier.
+
+use super::writer::Writer;
+use crate::error::{Error, Result};
+use crate::partition::ProducerState;
+use crate::partition::metadata::leader_epochs::LeaderEpochCache;
+use crate::partition::metadata::offset_checkpoints::CheckpointKind;
+use crate::partition::metadata::partition_dir::PartitionFlags;
+use crate::partition::recovery::report::RecoveryReport;
+use crate::tiering::format::Manifest;
+use crate::types::Offset;
+use crate::util::trace;
+
+/// The steps of uploads, downloads and restores that need the writer lock.
+pub(crate) struct TierWriter<'a> {
+    writer: &'a mut Writer,
+}
+
+impl Writer {
+    pub(crate) const fn tier(&mut self) -> TierWriter<'_> {
+        TierWriter { writer: self }
+    }
+}
+
+impl TierWriter<'_> {
+    /// Implements [`Partition::restart_from_tier`](crate::Partition::restart_from_tier). The caller must poison the
+    /// partition if this fails.
+    pub(crate) fn restart(&mut self, manifest: &Manifest, producers: ProducerState) -> Result<()> {
+        let _suspended = self.writer.high_watermark.suspend_requests();
+        let start = manifest.end;
+        if start < self.writer.published.view().local_log_start {
+            // After a crash, recovery would otherwise apply the new snapshot to the old log.
+            self.writer.restart(&self.writer.published.view(), Offset::ZERO)?;
+        }
+        let view = self.writer.published.view();
+        self.writer.delete_all_segments(&view, start)?;
+        // A crash from here on leaves an empty log at the old local start, so keep the snapshot at that offset.
+        if self.writer.producers.has_snapshot(view.local_log_start) {
+            self.writer.producers.remove_snapshots_above(view.local_log_start)?;
+        } else {
+            self.writer.producers.clear()?;
+        }
+        let mut flags = self.writer.metadata.flags();
+        flags.has_producers = true;
+        flags.has_transactions |= !producers.open_transactions().is_empty();
+        self.writer.metadata.update_flags(flags)?;
+        self.writer.producers.install(start, producers)?;
+        self.store_epochs_of(manifest)?;
+        self.writer.dir.tier.with_state(|state| {
+            state.tiered_offset = start;
+            state.max_evicted_timestamp = manifest.max_timestamp();
+        });
+        self.writer.dir.tier.save(manifest.log_start)?;
+        if !self.writer.dir.tier.requires_file() {
+            return Err(Error::io("create a file in", &self.writer.dir.path, std::io::ErrorKind::StorageFull.into()));
+        }
+        self.writer.start_empty_log(&view, start)?;
+        self.writer.producers.prune_snapshots();
+        trace::info(&self.writer.dir.path, || format!("restarted at the tiered offset {start}"));
+        Ok(())
+    }
+
+    /// Gives a downloaded log the end offset and the leader epochs of `manifest`. The batches alone do not show them,
+    /// because compaction may have removed the last ones, or those that started an epoch.
+    pub(crate) fn complete_download(&mut self, manifest: &Manifest) -> Result<()> {
+        if self.writer.published.log_end() < manifest.end {
+            self.writer.record_gaps()?;
+            self.writer.sync_all()?;
+            self.writer.roll(manifest.end)?;
+            self.writer.published.advance_log_end(manifest.end);
+        }
+        self.store_epochs_of(manifest)?;
+        self.writer.published.update_view(|view| view.epochs = self.writer.metadata().epochs.entries().to_vec());
+        Ok(())
+    }
+
+    /// Reloads a log that ends no later than `manifest`, so that recovery reports the remaining offsets as lost. The
+    /// caller must poison the partition if this fails.
+    pub(crate) fn extend_to(&mut self, manifest: &Manifest) -> Result<RecoveryReport> {
+        self.writer.sync_for_reload()?;
+        self.adopt_epochs(manifest, manifest.end)?;
+        let end = manifest.end.max(self.writer.published.log_end().plus(1));
+        self.writer.dir.write_checkpoint(CheckpointKind::RecoveryPoint, end)?;
+        self.writer.dir.corruption.advance_version();
+        self.writer.reload()
+    }
+
+    /// Takes the leader epochs below `end` from `manifest`, and keeps the later ones. A change requires a replay.
+    pub(crate) fn adopt_epochs(&mut self, manifest: &Manifest, end: Offset) -> Result<()> {
+        let mut epochs = LeaderEpochCache::new();
+        for &(epoch, start) in manifest.epochs.iter().filter(|(_, start)| *start < end) {
+            epochs.assign(epoch, start);
+        }
+        let Some(last_uploaded) = epochs.latest() else { return Ok(()) };
+        for &(epoch, start) in
+            self.writer.metadata().epochs.entries().iter().filter(|(epoch, _)| *epoch > last_uploaded)
+        {
+            epochs.assign(epoch, start.max(end));
+        }
+        epochs.truncate_from_start(self.writer.published.view().log_start());
+        if epochs.entries() == self.writer.metadata().epochs.entries() {
+            return Ok(());
+        }
+        self.writer.metadata.set_truncated_epochs(epochs)?;
+        self.writer.dir.corruption.with_state(|state| state.findings.require_replay(end));
+        Ok(())
+    }
+
+    /// Durably records that the log has transactional batches.
+    pub(crate) fn record_transactions(&mut self) -> Result<()> {
+        let flags = PartitionFlags { has_producers: true, has_transactions: true, ..self.writer.metadata.flags() };
+        self.writer.metadata.update_flags(flags)
+    }
+
+    /// Makes the next version of the tier file show how far the records below `uploaded_end` are synced.
+    pub(crate) fn record_sync(&self, uploaded_end: Offset) {
+        self.writer.dir.tier.record_sync(self.writer.flush.synced_offset(), uploaded_end);
+    }
+
+    pub(crate) fn read_producer_snapshot(&mut self, end: Offset) -> Result<(Offset, ProducerState)> {
+        self.writer.producers.read_snapshot(end)
+    }
+
+    fn store_epochs_of(&mut self, manifest: &Manifest) -> Result<()> {
+        let mut epochs = LeaderEpochCache::new();
+        for &(epoch, start) in &manifest.epochs {
+            epochs.assign(epoch, start);
+        }
+        epochs.truncate_from_start(manifest.log_start);
+        self.writer.metadata.set_truncated_epochs(epochs)
+    }
+}
