@@ -1,8 +1,10 @@
-//! The API key, the response type and the supported versions of every request. `flexible` gives the first version that
-//! uses compact lengths and tagged fields (KIP-482). Keys from 10000 up do not exist in Kafka.
+//! The API key, the response type and the supported versions of the nodes' requests. `flexible` gives the first version
+//! that uses compact lengths and tagged fields (KIP-482). Keys from 10000 up do not exist in Kafka.
 //!
 //! Nodes send each other the highest listed version of a request, unless `nodes` gives another one. The remaining
 //! versions are for Kafka clients.
+//!
+//! The requests that only Kafka clients send are listed in `client_apis`.
 //!
 //! The keys from 10500 to 10599 are for remote administration, and are listed in `wire::operator::messages`.
 
@@ -26,26 +28,26 @@ pub(crate) const fn is_bulk(api_key: i16) -> bool {
     )
 }
 
+/// Implemented once for each API key, so that a duplicate fails to compile.
+#[allow(dead_code, reason = "only its implementations matter")]
+pub(super) trait UniqueKey<const KEY: i16> {}
+
 /// Implements [`Request`] for each row of the form `key: Request => Response, versions, flexible first_version;`.
 macro_rules! apis {
-    ($($(#[$condition:meta])? $key:literal: $request:ident => $response:ident, $versions:expr $(, flexible $flexible:literal)? $(, nodes $nodes:literal)?;)*) => {
-        $($(#[$condition])? request!($key: messages::$request => messages::$response, $versions $(, flexible $flexible)? $(, nodes $nodes)?);)*
+    ($($key:literal: $request:ident => $response:ident, $versions:expr $(, flexible $flexible:literal)? $(, nodes $nodes:literal)?;)*) => {
+        $(request!($key: messages::$request => messages::$response, $versions $(, flexible $flexible)? $(, nodes $nodes)?);)*
 
-        // Rejects a duplicate key at compile time.
-        #[deny(unreachable_patterns)]
-        const _: () = match 0 {
-            $($key)|* => {}
-            _ => unreachable!(),
-        };
+        $(impl $crate::protocol::apis::UniqueKey<$key> for () {})*
 
         /// Every request, followed by its response.
         #[cfg(feature = "internals")]
         pub(crate) static MESSAGE_TYPES: &[MessageType] = &[$(
-            $(#[$condition])? MessageType::of::<messages::$request>($key, stringify!($request)),
-            $(#[$condition])? MessageType::of::<messages::$response>($key, stringify!($response)),
+            MessageType::of::<messages::$request>($key, stringify!($request)),
+            MessageType::of::<messages::$response>($key, stringify!($response)),
         )*];
     };
 }
+pub(super) use apis;
 
 apis! {
     // Records
@@ -70,11 +72,6 @@ apis! {
     47: OffsetDeleteRequest => OffsetDeleteResponse, 0..=0;
     68: ConsumerGroupHeartbeatRequest => ConsumerGroupHeartbeatResponse, 0..=1, flexible 0;
     69: ConsumerGroupDescribeRequest => ConsumerGroupDescribeResponse, 0..=1, flexible 0;
-    #[cfg(feature = "wire")] 11: JoinGroupRequest => JoinGroupResponse, 0..=9, flexible 6;
-    #[cfg(feature = "wire")] 12: HeartbeatRequest => HeartbeatResponse, 0..=4, flexible 4;
-    #[cfg(feature = "wire")] 13: LeaveGroupRequest => LeaveGroupResponse, 0..=5, flexible 4;
-    #[cfg(feature = "wire")] 14: SyncGroupRequest => SyncGroupResponse, 0..=5, flexible 4;
-    #[cfg(feature = "wire")] 15: DescribeGroupsRequest => DescribeGroupsResponse, 0..=6, flexible 5;
 
     // Transactions
     22: InitProducerIdRequest => InitProducerIdResponse, 0..=5, flexible 2;
@@ -83,19 +80,6 @@ apis! {
     27: WriteTxnMarkersRequest => WriteTxnMarkersResponse, 1..=1, flexible 1;
     28: TxnOffsetCommitRequest => TxnOffsetCommitResponse, 0..=5, flexible 3;
 
-    // Only for Kafka clients
-    #[cfg(feature = "wire")] 3: MetadataRequest => MetadataResponse, 0..=13, flexible 9;
-    #[cfg(feature = "wire")] 10: FindCoordinatorRequest => FindCoordinatorResponse, 0..=6, flexible 3;
-    #[cfg(feature = "wire")] 17: SaslHandshakeRequest => SaslHandshakeResponse, 0..=1;
-    #[cfg(feature = "wire")] 18: ApiVersionsRequest => ApiVersionsResponse, 0..=4, flexible 3;
-    #[cfg(feature = "wire")] 21: DeleteRecordsRequest => DeleteRecordsResponse, 0..=2, flexible 2;
-    #[cfg(feature = "wire")] 23: OffsetForLeaderEpochRequest => OffsetForLeaderEpochResponse, 2..=4, flexible 4;
-    #[cfg(feature = "wire")] 25: AddOffsetsToTxnRequest => AddOffsetsToTxnResponse, 0..=4, flexible 3;
-    #[cfg(feature = "wire")] 32: DescribeConfigsRequest => DescribeConfigsResponse, 1..=4, flexible 4;
-    #[cfg(feature = "wire")] 36: SaslAuthenticateRequest => SaslAuthenticateResponse, 0..=2, flexible 2;
-    #[cfg(feature = "wire")] 44: IncrementalAlterConfigsRequest => IncrementalAlterConfigsResponse, 0..=1, flexible 1;
-    #[cfg(feature = "wire")] 60: DescribeClusterRequest => DescribeClusterResponse, 0..=2, flexible 0;
-
     // Elections that compare logs, and lost records
     10310: ReplicaLogInfoRequest => ReplicaLogInfoResponse, 1..=1, flexible 0;
     10311: ElectByLogsRequest => ElectByLogsResponse, 1..=1, flexible 0;
@@ -103,31 +87,6 @@ apis! {
     10313: AcknowledgeLossRequest => AcknowledgeLossResponse, 0..=0, flexible 0;
     10314: ResolveTransactionRequest => ResolveTransactionResponse, 0..=0, flexible 0;
     10315: ReportDivergenceRequest => ReportDivergenceResponse, 0..=0, flexible 0;
-
-    // Only for Kafka's tools
-    #[cfg(feature = "wire")] 29: DescribeAclsRequest => DescribeAclsResponse, 1..=3, flexible 2;
-    #[cfg(feature = "wire")] 30: CreateAclsRequest => CreateAclsResponse, 1..=3, flexible 2;
-    #[cfg(feature = "wire")] 31: DeleteAclsRequest => DeleteAclsResponse, 1..=3, flexible 2;
-    #[cfg(feature = "wire")] 34: AlterReplicaLogDirsRequest => AlterReplicaLogDirsResponse, 1..=2, flexible 2;
-    #[cfg(feature = "wire")] 35: DescribeLogDirsRequest => DescribeLogDirsResponse, 1..=4, flexible 2;
-    #[cfg(feature = "wire")] 38: CreateDelegationTokenRequest => CreateDelegationTokenResponse, 1..=3, flexible 2;
-    #[cfg(feature = "wire")] 39: RenewDelegationTokenRequest => RenewDelegationTokenResponse, 1..=2, flexible 2;
-    #[cfg(feature = "wire")] 40: ExpireDelegationTokenRequest => ExpireDelegationTokenResponse, 1..=2, flexible 2;
-    #[cfg(feature = "wire")] 41: DescribeDelegationTokenRequest => DescribeDelegationTokenResponse, 1..=3, flexible 2;
-    #[cfg(feature = "wire")]
-    46: ListPartitionReassignmentsRequest => ListPartitionReassignmentsResponse, 0..=0, flexible 0;
-    #[cfg(feature = "wire")] 48: DescribeClientQuotasRequest => DescribeClientQuotasResponse, 0..=1, flexible 1;
-    #[cfg(feature = "wire")] 49: AlterClientQuotasRequest => AlterClientQuotasResponse, 0..=1, flexible 1;
-    #[cfg(feature = "wire")]
-    50: DescribeUserScramCredentialsRequest => DescribeUserScramCredentialsResponse, 0..=0, flexible 0;
-    #[cfg(feature = "wire")]
-    51: AlterUserScramCredentialsRequest => AlterUserScramCredentialsResponse, 0..=0, flexible 0;
-    #[cfg(feature = "wire")] 55: DescribeQuorumRequest => DescribeQuorumResponse, 0..=2, flexible 0;
-    #[cfg(feature = "wire")] 61: DescribeProducersRequest => DescribeProducersResponse, 0..=0, flexible 0;
-    #[cfg(feature = "wire")] 65: DescribeTransactionsRequest => DescribeTransactionsResponse, 0..=0, flexible 0;
-    #[cfg(feature = "wire")] 66: ListTransactionsRequest => ListTransactionsResponse, 0..=2, flexible 0;
-    #[cfg(feature = "wire")] 80: AddRaftVoterRequest => AddRaftVoterResponse, 0..=0, flexible 0;
-    #[cfg(feature = "wire")] 81: RemoveRaftVoterRequest => RemoveRaftVoterResponse, 0..=0, flexible 0;
 
     // Topic administration
     19: CreateTopicsRequest => CreateTopicsResponse, 2..=7, flexible 5;

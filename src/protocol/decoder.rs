@@ -75,7 +75,6 @@ impl<'a> Decoder<'a> {
     }
 
     /// Decodes the request of a Kafka client, and allocates at most `max_bytes`, however large the input is.
-    #[cfg(feature = "wire")]
     pub(super) fn for_client(self, max_bytes: usize) -> Self {
         Self { is_from_client: true, budget: self.budget.min(max_bytes), ..self }
     }

@@ -76,7 +76,6 @@ impl Encoder {
     }
 
     /// Creates an encoder for a response to a Kafka client.
-    #[cfg(feature = "wire")]
     pub(super) fn for_client(version: i16, is_flexible: bool) -> Self {
         Self { is_for_client: true, ..Self::new(version, is_flexible) }
     }

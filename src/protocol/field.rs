@@ -271,7 +271,6 @@ impl Nullable for u32 {
 }
 
 /// Returns `None` if a Kafka client sent `number` as a negative `int32`.
-#[cfg(feature = "wire")]
 pub(crate) const fn non_negative(number: u32) -> Option<u32> {
     if number.cast_signed() < 0 { None } else { Some(number) }
 }
@@ -282,12 +281,10 @@ pub(crate) fn round_down_to_millis(timeout: Duration) -> Duration {
     Duration::new(timeout.as_secs(), timeout.subsec_millis() * 1_000_000)
 }
 
-#[cfg(feature = "wire")]
 impl Initial for f64 {
     const INITIAL: Self = 0.0;
 }
 
-#[cfg(feature = "wire")]
 impl Field for f64 {
     fn write(&self, encoder: &mut Encoder) {
         encoder.put(&self.to_be_bytes());

@@ -74,7 +74,6 @@ impl Format {
 
     /// Decodes a Kafka client's request, in a supported `version`, into `message`. Like Kafka, this ignores trailing
     /// bytes, which librdkafka sends in some requests. Returns the number of bytes that it has allocated.
-    #[cfg(feature = "wire")]
     pub(crate) fn decode_from_client(
         &self,
         message: &mut dyn Field,
@@ -94,7 +93,6 @@ impl Format {
     }
 
     /// Encodes the body of a response to a Kafka client.
-    #[cfg(feature = "wire")]
     pub(crate) fn encode_for_client(&self, message: &dyn Field, version: i16) -> Vec<Bytes> {
         debug_assert!(self.versions.contains(&version));
         let mut encoder = Encoder::for_client(version, self.is_flexible(version));

@@ -24,6 +24,8 @@
 
 #[cfg(feature = "cluster")]
 mod apis;
+#[cfg(feature = "wire")]
+mod client_apis;
 mod decoder;
 mod encoder;
 mod error_details;
@@ -38,24 +40,27 @@ pub(crate) mod schema;
 #[cfg(all(test, feature = "cluster"))]
 mod tests;
 
-#[cfg(all(feature = "cluster", feature = "internals"))]
-pub(crate) use apis::MESSAGE_TYPES;
 #[cfg(feature = "cluster")]
 pub(crate) use apis::is_bulk;
 pub(crate) use decoder::{DecodeError, Decoder};
 pub(crate) use encoder::{Encoded, Encoder};
-#[cfg(feature = "wire")]
-pub(crate) use errors::error_code;
-pub(crate) use errors::{decode_error, encode_error};
-#[cfg(feature = "wire")]
-pub(crate) use field::non_negative;
-pub(crate) use field::{Field, Initial, Nullable, round_down_to_millis};
+pub(crate) use errors::{decode_error, encode_error, error_code};
+pub(crate) use field::{Field, Initial, Nullable, non_negative, round_down_to_millis};
 #[cfg(feature = "internals")]
 pub(crate) use message::MessageType;
 pub(crate) use message::{Format, Message, Request, decode_prefix, request, split_version};
 #[cfg(feature = "cluster")]
 pub(crate) use messages::*;
 pub(crate) use schema::structs;
+
+/// Returns every request of this build, followed by its response.
+#[cfg(feature = "internals")]
+pub(crate) fn message_types() -> impl DoubleEndedIterator<Item = &'static MessageType> {
+    let types = apis::MESSAGE_TYPES.iter();
+    #[cfg(feature = "wire")]
+    let types = types.chain(client_apis::MESSAGE_TYPES);
+    types
+}
 
 /// Groups adjacent entries of the same topic, because messages list their partitions under each topic. Keeps the order
 /// of all entries.

@@ -48,7 +48,6 @@ impl Sampler {
     }
 
     /// Makes it likely that a message refers to topics, partitions and nodes that exist.
-    #[cfg(feature = "wire")]
     pub(crate) fn set_vocabulary(&mut self, vocabulary: Vocabulary) {
         self.vocabulary = Some(vocabulary);
     }

@@ -10,7 +10,6 @@ use super::field::Field;
 use super::sampler::Sampler;
 
 /// The number at which this crate's own tags and API keys start. They extend Kafka's protocol.
-#[cfg(feature = "internals")]
 pub(crate) const FIRST_EXTENSION: u16 = 10_000;
 
 /// Declares structs with their fields in wire order.

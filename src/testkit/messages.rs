@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use crate::protocol::MESSAGE_TYPES;
+use crate::protocol::message_types;
 use crate::protocol::sampler::Sampler;
 use crate::protocol::schema::FIRST_EXTENSION;
 use crate::types::NodeId;
@@ -27,7 +27,7 @@ pub struct Sample {
 #[must_use]
 pub fn samples(seed: u64) -> Vec<Sample> {
     let mut all = Vec::new();
-    for message_type in MESSAGE_TYPES {
+    for message_type in message_types() {
         if message_type.api_key >= FIRST_EXTENSION.cast_signed() {
             continue;
         }
@@ -51,7 +51,7 @@ pub fn samples(seed: u64) -> Vec<Sample> {
 
 /// Decodes a message of the named type, and returns its `Debug` output.
 pub fn decode(name: &str, version: i16, bytes: Bytes) -> Result<String, String> {
-    let message_type = MESSAGE_TYPES.iter().find(|message_type| message_type.name == name).ok_or("unknown message")?;
+    let message_type = message_types().find(|message_type| message_type.name == name).ok_or("unknown message")?;
     let mut message = (message_type.new)();
     message_type.format.decode(&mut *message, version, NodeId(0), &[bytes], &[]).map_err(|error| error.to_string())?;
     Ok(format!("{message:?}"))

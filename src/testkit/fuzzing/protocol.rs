@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use crate::protocol::{MESSAGE_TYPES, MessageType, decode_error, encode_error};
+use crate::protocol::{MessageType, decode_error, encode_error, message_types};
 use crate::types::NodeId;
 
 /// Parses `bytes` as an API key (2 bytes), a chunk size (1 byte), length-prefixed error details and a body.
@@ -19,7 +19,7 @@ pub fn messages(bytes: &[u8]) {
     }
     let chunks: Vec<_> = body.chunks(usize::from(chunk_size) + 1).map(Bytes::copy_from_slice).collect();
     let api_key = i16::from_be_bytes([key_high, key_low]);
-    for message_type in MESSAGE_TYPES.iter().filter(|message_type| message_type.api_key == api_key) {
+    for message_type in message_types().filter(|message_type| message_type.api_key == api_key) {
         for version in message_type.format.versions.clone() {
             let reencode = |body: &[Bytes], details: &[u8]| decode_and_encode(message_type, version, body, details);
             let encoded = reencode(&[Bytes::copy_from_slice(body)], details);
@@ -53,7 +53,7 @@ mod tests {
     #[test]
     fn every_message_round_trips_and_survives_corruption() {
         let mut random = Random::seeded(1);
-        for (seed, message_type) in (0..).zip(MESSAGE_TYPES.iter().flat_map(|message_type| [message_type; 8])) {
+        for (seed, message_type) in (0..).zip(message_types().flat_map(|message_type| [message_type; 8])) {
             let mut message = (message_type.new)();
             let mut decoded = (message_type.new)();
             let version = *message_type.format.versions.end();

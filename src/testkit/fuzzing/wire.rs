@@ -7,7 +7,7 @@ use bytes::{Buf as _, Bytes};
 use super::take_up_to;
 use super::wire_nodes::{CLUSTER_ID, Nodes, TOPIC};
 use crate::protocol::sampler::{FieldValues, Sampler};
-use crate::protocol::{MESSAGE_TYPES, MessageType};
+use crate::protocol::{self, MessageType};
 use crate::types::NodeId;
 use crate::wire::operator::messages as operator;
 use crate::wire::{Connection, Disconnect, Server};
@@ -95,7 +95,7 @@ pub fn wire(bytes: &[u8]) -> WireReport {
 }
 
 fn message_types() -> impl DoubleEndedIterator<Item = &'static MessageType> {
-    MESSAGE_TYPES.iter().chain(operator::MESSAGE_TYPES)
+    protocol::message_types().chain(operator::MESSAGE_TYPES)
 }
 
 /// Returns the strings that the server may know for the field at `path`.
