@@ -16,7 +16,6 @@ use crate::error::Result;
 #[cfg(doc)]
 use crate::error::{DataError, Error};
 use crate::log::handle::{Log, LogBuilder, NodeOpener};
-#[cfg(feature = "testkit")]
 use crate::log::metadata::quorum::{MetadataQuorum, QuorumContext};
 use crate::log::node::Node;
 use crate::log::startup::NodeOptions;

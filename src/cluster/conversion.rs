@@ -97,7 +97,6 @@ fn enable_cluster(node: &Node, node_id: NodeId, cluster: &ClusterConfig, log_id:
     let ControllerMode::Standalone(controller) = node.controller().mode() else {
         return Err(Error::Internal { reason: "only a standalone log can be converted" });
     };
-    #[cfg(feature = "tiering")]
     if !node.metadata().image().may_write_to_bucket() {
         return Err(Error::Tier {
             location: node.directory().display().to_string(),

@@ -27,7 +27,6 @@ pub struct ConsumerRecords {
     topic: Arc<str>,
     partition: u32,
     /// The fetch position before the poll.
-    #[cfg_attr(not(feature = "async"), expect(dead_code, reason = "only async consumers rewind"))]
     start: Position,
     fetched: FetchData,
 }
@@ -39,7 +38,6 @@ impl ConsumerRecords {
     }
 
     /// Returns the fetch position after the record at `last_read`, or before all records if it is `None`.
-    #[cfg(feature = "async")]
     pub(super) fn position_after(&self, last_read: Option<Offset>) -> Position {
         let Some(offset) = last_read else { return self.start };
         let batch = self.fetched.batches().iter().find(|batch| batch.header().last_offset() >= offset);

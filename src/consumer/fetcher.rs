@@ -31,7 +31,6 @@ use super::consumer_records::ConsumerRecords;
 use super::membership::MembershipManager;
 use super::position::{FetchPosition, OffsetResetPolicy, Position, StartOffset};
 use super::prefetch::position_validation::{self, PositionValidator};
-#[cfg(feature = "tiering")]
 use super::prefetch::remote_lookups::RemoteLookups;
 use super::ready_set::ReadySet;
 use super::subscription_state::{Buffered, PartitionSelector, ReturnedRecords, SubscriptionState, TopicPartitionState};
@@ -95,7 +94,6 @@ pub(super) struct Fetcher {
     waker: PollWaker,
     /// `None` in a standalone log.
     prefetcher: Option<Box<dyn Prefetcher>>,
-    #[cfg(feature = "tiering")]
     remote_lookups: RemoteLookups,
     /// For each partition, the offset at which the current poll stops skipping aborted records and transaction markers.
     /// It is the first high watermark that the poll saw, so that the poll ends even if such records keep arriving.
@@ -145,7 +143,6 @@ impl Fetcher {
             options,
             waker,
             prefetcher,
-            #[cfg(feature = "tiering")]
             remote_lookups: RemoteLookups::default(),
             skip_limits: SortedMap::new(),
             membership: None,
@@ -176,7 +173,6 @@ impl Fetcher {
         &mut self.assignment
     }
 
-    #[cfg(feature = "async")]
     pub(super) fn membership(&self) -> Option<&Arc<MembershipManager>> {
         self.membership.as_ref()
     }
@@ -269,7 +265,6 @@ impl Fetcher {
         if self.prefetcher.is_some() {
             return Ok(FetchPosition::AwaitingLookup(spec));
         }
-        #[cfg(feature = "tiering")]
         if RemoteLookups::is_needed(&self.assignment.states()[index], spec) {
             return Ok(FetchPosition::AwaitingLookup(spec));
         }
@@ -508,7 +503,6 @@ impl Fetcher {
         if let Some(prefetcher) = &mut self.prefetcher {
             prefetcher.receive(&mut self.assignment);
         }
-        #[cfg(feature = "tiering")]
         if self.prefetcher.is_none() {
             self.remote_lookups.poll(&self.node, &mut self.assignment, self.options.isolation, self.waker.signal());
         }

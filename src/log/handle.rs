@@ -75,10 +75,8 @@ struct LogInner {
     /// The storage that the application supplied. The node wraps it in a layer that releases the [disk
     /// reserve](LogBuilder::disk_reserve_bytes) when a disk is full. Backups bypass that layer, so that a full backup
     /// disk cannot use up the reserve.
-    #[cfg(feature = "tools")]
     storage: Arc<dyn Storage>,
     monitors: Arc<MonitorRegistry>,
-    #[cfg(feature = "wire")]
     client_address: Option<(String, u16)>,
 }
 
@@ -123,12 +121,10 @@ pub struct LogBuilder {
     groups: GroupConfig,
     scrub: ScrubOptions,
     seed: Option<u64>,
-    #[cfg(feature = "tiering")]
     pub(crate) tier: super::tier::remote::TierOptions,
     /// `None` until a setting for clusters is changed.
     pub(crate) opener: Option<Box<dyn NodeOpener>>,
     client_address: Option<(String, u16)>,
-    #[cfg(feature = "wire")]
     retention_check_interval: Duration,
 }
 
@@ -301,26 +297,16 @@ impl LogBuilder {
     pub(crate) fn open_after(mut self, prepare: &mut dyn FnMut(&NodeOptions) -> Result<()>) -> Result<Log> {
         let opener = self.opener.take();
         let client_address = self.client_address.take();
-        #[cfg(feature = "wire")]
         let retention_check_interval = self.retention_check_interval;
         let options = self.into_options();
         prepare(&options)?;
-        #[cfg(feature = "tools")]
         let storage = Arc::clone(&options.storage);
         let node = match opener {
             Some(opener) => opener.open(options, client_address.as_ref())?,
             None => Node::open(options)?,
         };
-        #[cfg(feature = "wire")]
         node.retention().set_check_interval(retention_check_interval);
-        let inner = LogInner {
-            node,
-            #[cfg(feature = "tools")]
-            storage,
-            monitors: Arc::default(),
-            #[cfg(feature = "wire")]
-            client_address,
-        };
+        let inner = LogInner { node, storage, monitors: Arc::default(), client_address };
         Ok(Log { inner: Arc::new(ProcessLocal::new(inner)) })
     }
 
@@ -339,7 +325,6 @@ impl LogBuilder {
             groups: self.groups,
             scrub: self.scrub,
             seed: self.seed.unwrap_or_else(|| Random::from_system().below(u64::MAX)),
-            #[cfg(feature = "tiering")]
             tier: self.tier,
         }
     }
@@ -371,11 +356,9 @@ impl Log {
             groups: GroupConfig::new(),
             scrub: ScrubOptions::DEFAULT,
             seed: None,
-            #[cfg(feature = "tiering")]
             tier: super::tier::remote::TierOptions::default(),
             opener: None,
             client_address: None,
-            #[cfg(feature = "wire")]
             retention_check_interval: Duration::ZERO,
         }
     }
@@ -385,12 +368,10 @@ impl Log {
     }
 
     /// Returns the storage that the application supplied, which never releases the disk reserve.
-    #[cfg(feature = "tools")]
     pub(crate) fn storage(&self) -> &Arc<dyn Storage> {
         &self.inner.storage
     }
 
-    #[cfg(feature = "wire")]
     pub(crate) fn client_address(&self) -> Option<&(String, u16)> {
         self.inner.client_address.as_ref()
     }

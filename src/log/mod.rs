@@ -9,7 +9,7 @@ pub(crate) mod group;
 pub(crate) mod handle;
 pub(crate) mod leader;
 pub(crate) mod manager;
-#[cfg_attr(not(feature = "cluster"), allow(unreachable_pub, unused_imports, reason = "used by `cluster`"))]
+#[cfg_attr(not(feature = "cluster"), allow(unreachable_pub, reason = "used by `cluster`"))]
 pub(crate) mod metadata;
 pub(crate) mod node;
 pub(crate) mod peers;
@@ -18,6 +18,6 @@ pub(crate) mod replica;
 pub(crate) mod runtime;
 pub(crate) mod startup;
 pub(crate) mod state_machine;
-#[cfg(feature = "tiering")]
+#[cfg_attr(not(feature = "tiering"), path = "tier/disabled.rs")]
 pub(crate) mod tier;
 pub(crate) mod transaction;

@@ -88,7 +88,6 @@ use super::runtime::environment::Environment;
 use super::runtime::scheduler::{NodeTasks, Scheduler};
 use super::runtime::thread_wait::ThreadWait;
 use super::startup::{BaseComponents, NodeOptions, open_standalone};
-#[cfg(feature = "tiering")]
 use super::tier::manager::UploadManager;
 use crate::clock::Clock;
 use crate::error::{CloseReason, Error, ProtocolError, Result};
@@ -118,7 +117,6 @@ pub(crate) struct Node {
     groups: Arc<GroupClient>,
     transactions: Arc<TransactionClient>,
     maintenance: Arc<Maintenance>,
-    #[cfg(feature = "tiering")]
     uploads: Option<Arc<UploadManager>>,
     /// Held for the duration of [`Node::close`]. The `ProcessLocal` wrapper lets `drop` detect a forked child.
     close_lock: ProcessLocal<Mutex<()>>,
@@ -229,8 +227,8 @@ impl Node {
             retention,
             options.scrub,
         ));
-        #[cfg(feature = "tiering")]
-        let uploads = log_manager.tier().map(|gate| UploadManager::start(gate, topics, &controller, &partitions));
+        let uploads =
+            log_manager.tier().map(|tier| UploadManager::start(tier.gate(), topics, &controller, &partitions));
         Self {
             env,
             scheduler,
@@ -244,7 +242,6 @@ impl Node {
             groups,
             transactions,
             maintenance,
-            #[cfg(feature = "tiering")]
             uploads,
             close_lock: ProcessLocal::new(Mutex::new(())),
             closing_thread: Mutex::new(None),
@@ -262,7 +259,6 @@ impl Node {
             controller.start(self.env.node_id(), meta, cluster_id)?;
             self.log_manager.finish_startup(&self.metadata.image())?;
             self.producer_ids.skip_known();
-            #[cfg(feature = "tiering")]
             if let Some(uploads) = &self.uploads {
                 uploads.start_standalone();
             }
@@ -488,7 +484,6 @@ impl Node {
     }
 
     /// Returns the offsets topic, which is created if necessary, and the index of the partition that stores `group`.
-    #[cfg(feature = "wire")]
     pub(crate) async fn group_partition(
         &self,
         group: &str,
@@ -499,7 +494,6 @@ impl Node {
         Ok((topic, index))
     }
 
-    #[cfg(feature = "wire")]
     pub(crate) const fn reads(&self) -> &Arc<ReadService> {
         &self.reads
     }
@@ -513,7 +507,6 @@ impl Node {
     }
 
     /// Returns `None` if the node has no object store.
-    #[cfg(feature = "tiering")]
     pub(crate) fn uploads(&self) -> Option<&UploadManager> {
         self.uploads.as_deref()
     }
@@ -536,7 +529,6 @@ impl Drop for Node {
             mem::forget(Arc::clone(&self.partitions));
             mem::forget(Arc::clone(&self.groups));
             mem::forget(Arc::clone(&self.transactions));
-            #[cfg(feature = "tiering")]
             mem::forget(self.uploads.clone());
         } else if self.check_open().is_ok() || self.env.failure().is_some() {
             // `check_open` also fails after a fatal error, but such a node still has threads to stop and files to
@@ -579,7 +571,6 @@ impl Node {
             corruption_policy: crate::config::CorruptionPolicy::default(),
             groups,
             seed: 7,
-            #[cfg(feature = "tiering")]
             tier: crate::log::tier::remote::TierOptions::default(),
         };
         Self::open(options).expect("the test node should open")
@@ -620,7 +611,6 @@ mod tests {
                 corruption_policy: crate::config::CorruptionPolicy::default(),
                 groups: GroupConfig::new(),
                 seed: 7,
-                #[cfg(feature = "tiering")]
                 tier: crate::log::tier::remote::TierOptions::default(),
             };
             let node = Node::open(options).unwrap();

@@ -28,13 +28,11 @@ impl Replica {
             let changed = changed.clone();
             partition.set_observer(Box::new(move || changed.notify()));
         }
-        #[cfg(feature = "tiering")]
         partition.notify_after_downloads(&changed);
         Arc::new(Self { partition, changed, role: None })
     }
 
     pub(crate) fn with_role(partition: Partition, changed: Notify, role: Arc<dyn ReplicaRole>) -> Arc<Self> {
-        #[cfg(feature = "tiering")]
         partition.notify_after_downloads(&changed);
         Arc::new(Self { partition, changed, role: Some(role) })
     }
@@ -156,6 +154,5 @@ pub(crate) trait ReplicaRole: Any + fmt::Debug + Send + Sync {
     fn copied_offset(&self) -> Option<Offset>;
 
     /// Returns the lowest local log start offset among a leader's in-sync followers, and the node that has it.
-    #[cfg(feature = "tiering")]
     fn earliest_follower_start(&self) -> Option<(Offset, crate::types::NodeId)>;
 }

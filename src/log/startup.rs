@@ -27,11 +27,8 @@ use crate::config::{
 use crate::error::{DataError, Error, LogDirProblem, Result};
 use crate::log::manager::scrubber::ScrubOptions;
 use crate::log::metadata::state_machine::check_cluster_id;
-#[cfg(feature = "tiering")]
-use crate::log::tier::{
-    catalog_gate::CatalogGate,
-    remote::{Remote, TierOptions},
-};
+use crate::log::tier::node_tier::NodeTier;
+use crate::log::tier::remote::TierOptions;
 use crate::partition::{OffsetCheckpoints, Partition};
 use crate::storage::Storage;
 use crate::storage::checkpoint::properties::MetaProperties;
@@ -54,7 +51,6 @@ pub(crate) struct NodeOptions {
     pub(crate) groups: GroupConfig,
     pub(crate) scrub: ScrubOptions,
     pub(crate) seed: u64,
-    #[cfg(feature = "tiering")]
     pub(crate) tier: TierOptions,
 }
 
@@ -66,8 +62,7 @@ impl NodeOptions {
         if self.scrub.bytes_per_second == 0 {
             return Err(invalid_setting("scrub_bytes_per_second", "must be greater than zero"));
         }
-        #[cfg(feature = "tiering")]
-        self.tier.config.validate()?;
+        self.tier.validate()?;
         if let Some(quota) = &self.disk_quota {
             quota.validate()?;
         }
@@ -146,9 +141,7 @@ impl<'a> Startup<'a> {
                 journal: options.journal,
                 quota: options.disk_quota,
                 reserve,
-                #[cfg(feature = "tiering")]
-                tier: Remote::new(&scheduler, &options.tier, &metadata)
-                    .map(|remote| Arc::new(CatalogGate::new(remote, Arc::clone(&metadata)))),
+                tier: NodeTier::new(&scheduler, &options.tier, &metadata),
             },
         );
         log_manager.start_journal();
@@ -169,8 +162,7 @@ impl<'a> Startup<'a> {
         if image.is_cluster() {
             return Err(self.log_dir.error(LogDirProblem::InCluster));
         }
-        #[cfg(feature = "tiering")]
-        if self.options.tier.store.is_none()
+        if !self.options.tier.has_store()
             && let Some(topic) = image.remote_topics().next()
         {
             return Err(super::manager::store_checks::no_store_error(&self.options.directory, &topic.name));

@@ -2,7 +2,6 @@
 //!
 //! The accumulator is a [`ScheduledTask`]. The scheduler runs it to append batches whose linger time has expired.
 
-#[cfg(feature = "async")]
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -29,7 +28,6 @@ pub(super) struct RecordAccumulator {
     pub(super) context: Arc<ProducerContext>,
     pub(super) linger_queue: Arc<LingerQueue<PartitionQueue>>,
     /// Whether the producer's thread has a job queued that reclaims memory.
-    #[cfg(feature = "async")]
     is_reclaim_queued: AtomicBool,
 }
 
@@ -37,12 +35,8 @@ impl RecordAccumulator {
     pub(super) fn new(context: &Arc<ProducerContext>) -> Arc<Self> {
         let busy_linger = if context.sends_in_background() { BUSY_LINGER } else { Duration::ZERO };
         let linger_queue = Arc::new(LingerQueue::new(context.config.linger, busy_linger));
-        let accumulator = Arc::new(Self {
-            context: Arc::clone(context),
-            linger_queue,
-            #[cfg(feature = "async")]
-            is_reclaim_queued: AtomicBool::new(false),
-        });
+        let accumulator =
+            Arc::new(Self { context: Arc::clone(context), linger_queue, is_reclaim_queued: AtomicBool::new(false) });
         let linger_task: Weak<Self> = Arc::downgrade(&accumulator);
         // The context is new, so it has no task yet.
         let _ = context.linger_task.set(linger_task);
@@ -127,14 +121,12 @@ impl RecordAccumulator {
 
     /// Waits until `bytes` or one batch size is available, whichever is larger, and reserves that memory. The
     /// producer's thread reclaims memory meanwhile.
-    #[cfg(feature = "async")]
     pub(super) async fn reserve_memory(self: &Arc<Self>, bytes: usize) -> Reservation {
         let bytes = bytes.max(self.context.config.batch_size);
         self.context.buffer_pool.reserve(bytes, || self.queue_reclaim(bytes)).await
     }
 
     /// Makes the producer's thread flush batches until `bytes` are available, unless such a job is already queued.
-    #[cfg(feature = "async")]
     fn queue_reclaim(self: &Arc<Self>, bytes: usize) {
         let was_queued = self.is_reclaim_queued.swap(true, Ordering::AcqRel);
         if was_queued {

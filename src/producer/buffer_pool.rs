@@ -13,9 +13,7 @@
 //! [`MAX_POOLED_COMPRESSION_BUFFERS`] are cached. Each takes the size of a batch plus the codec's state.
 
 use std::sync::Arc;
-use std::task::Waker;
-#[cfg(feature = "async")]
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use crate::record::builder::{BatchBuilder, CompressionBuffer};
 use crate::util::collections::SortedMap;
@@ -123,7 +121,6 @@ impl BufferPool {
 
     /// Waits for earlier calls to finish and for `bytes` to be available, and reserves them. Whenever this call is
     /// first in line but memory is short, it calls `reclaim` to ask the producer to free some.
-    #[cfg(feature = "async")]
     pub(super) async fn reserve(self: &Arc<Self>, bytes: usize, reclaim: impl Fn()) -> Reservation {
         let waiter = Waiter::join(self);
         let poll = |context: &mut Context<'_>| {
@@ -168,13 +165,11 @@ impl Drop for Reservation {
 }
 
 /// A place in the line of async sends that wait for memory.
-#[cfg(feature = "async")]
 struct Waiter<'a> {
     key: u64,
     pool: &'a BufferPool,
 }
 
-#[cfg(feature = "async")]
 impl<'a> Waiter<'a> {
     fn join(pool: &'a BufferPool) -> Self {
         let mut state = pool.state.lock();
@@ -187,7 +182,6 @@ impl<'a> Waiter<'a> {
     }
 }
 
-#[cfg(feature = "async")]
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         let _dropped_after_unlock = self.pool.state.lock().waiters.remove(&self.key);

@@ -135,7 +135,6 @@ impl Delivery {
     }
 
     /// Makes an async producer's thread flush the record's batch.
-    #[cfg(feature = "async")]
     pub(super) fn request_flush(&self) -> Result<()> {
         self.batch.request_flush()
     }

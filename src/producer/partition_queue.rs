@@ -22,7 +22,6 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-#[cfg(feature = "async")]
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -609,7 +608,6 @@ pub(super) struct BatchCompletion {
     result: OnceLock<Result<BatchMetadata>>,
     /// The callbacks to run on the producer's thread once `result` is set.
     callbacks: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
-    #[cfg(feature = "async")]
     is_flush_requested: AtomicBool,
 }
 
@@ -631,7 +629,6 @@ impl BatchCompletion {
             id,
             result: OnceLock::new(),
             callbacks: Mutex::default(),
-            #[cfg(feature = "async")]
             is_flush_requested: AtomicBool::new(false),
         })
     }
@@ -701,7 +698,6 @@ impl BatchCompletion {
     }
 
     /// Makes an async producer's thread flush the batch as if its linger time had expired.
-    #[cfg(feature = "async")]
     pub(super) fn request_flush(&self) -> Result<()> {
         let Some(thread) = self.queue.context.append_thread() else { return Ok(()) };
         thread.check_running()?;

@@ -118,13 +118,10 @@ fn find_offset(partition: &Partition, timestamp: i64, isolation: IsolationLevel)
         LATEST_TIMESTAMP if isolation == IsolationLevel::ReadCommitted => state.last_stable.max(state.log_start),
         LATEST_TIMESTAMP => state.high_watermark.max(state.log_start),
         MAX_TIMESTAMP => return find_max_timestamp(partition, isolation),
-        #[cfg(feature = "tiering")]
         LATEST_TIERED_TIMESTAMP => match partition.tiered_offset() {
             Some(end) if end > state.log_start => Offset(end.0 - 1),
             _ => return Ok(None),
         },
-        #[cfg(not(feature = "tiering"))]
-        LATEST_TIERED_TIMESTAMP => return Ok(None),
         ..0 => return Err(codes::UNSUPPORTED_VERSION),
         _ => return partition.offset_for_timestamp_with(Timestamp(timestamp), isolation),
     };

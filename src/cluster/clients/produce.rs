@@ -133,7 +133,6 @@ impl ProduceClient {
                     leader_epoch: Some(to.leader.epoch),
                     condition: to.condition,
                     deadline: self.executor.now().after(self.request_timeout),
-                    #[cfg(feature = "wire")]
                     recompression: None,
                 };
                 let records = batch.encode().map(Bytes::copy_from_slice);

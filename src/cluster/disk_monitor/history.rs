@@ -64,7 +64,6 @@ impl History {
     }
 
     /// Returns `true` if the disk was declared slow, and one operation has now been blocked for 4 s.
-    #[cfg(feature = "wire")]
     pub(super) fn is_slow_and_blocked(&self) -> bool {
         let blocked = self.count(Sample::Blocked, MIN_BLOCKED_IF_STALLING);
         self.verdict == DiskVerdict::Slow && blocked == MIN_BLOCKED_IF_STALLING

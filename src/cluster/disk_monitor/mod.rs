@@ -126,7 +126,6 @@ impl DiskMonitor {
     }
 
     /// Returns `true` if other nodes have taken over from this one, which may be too blocked to tell its clients.
-    #[cfg(feature = "wire")]
     pub(crate) fn must_refuse_clients(&self) -> bool {
         self.is_stalled() || self.history.lock().is_slow_and_blocked()
     }

@@ -30,7 +30,7 @@ impl CatalogHost {
             scheduler: Arc::clone(context.scheduler),
             host: Arc::clone(host),
             feed: Arc::clone(feed),
-            gate: context.log_manager.tier().cloned(),
+            gate: context.log_manager.tier().map(|tier| Arc::clone(tier.gate())),
         };
         context.scheduler.executor().spawn_detached(Box::pin(async move {
             race(this.scheduler.env().failed(), this.run()).await;

@@ -285,7 +285,6 @@ impl ClusterMember {
     }
 
     /// Returns `true` while other nodes replace this one, and a thread is still waiting for the disk.
-    #[cfg(feature = "wire")]
     pub(crate) fn is_stalled(&self) -> bool {
         self.disk.must_refuse_clients()
     }
@@ -443,7 +442,6 @@ impl ClusterMember {
     }
 
     /// Like [`Self::elect_unclean_leader`], but does not block the thread.
-    #[cfg(feature = "wire")]
     pub(crate) async fn elect_unclean_leader_async(
         &self,
         partition: (TopicId, u32),
@@ -562,7 +560,6 @@ impl ControllerChannel for ClusterMember {
         })
     }
 
-    #[cfg(feature = "tiering")]
     fn report_loss(
         &self,
         (topic_id, partition): (TopicId, u32),

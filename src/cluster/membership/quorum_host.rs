@@ -128,12 +128,10 @@ impl QuorumHost {
     }
 
     /// Waits until this node is the active controller, and returns its epoch.
-    #[cfg(feature = "tiering")]
     pub(super) async fn until_leader(&self) -> LeaderEpoch {
         self.round_finished.until(|| self.state.lock().leadership.as_ref().map(|quorum| quorum.epoch)).await
     }
 
-    #[cfg(feature = "tiering")]
     pub(super) fn log_manager(&self) -> &LogManager {
         &self.log_manager
     }

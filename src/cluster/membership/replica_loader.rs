@@ -162,7 +162,6 @@ impl ReplicaLoader {
         self.acknowledge(node_epoch, recorded);
         self.remove_deleted(image);
         self.close_replicas_without_files();
-        #[cfg(feature = "tiering")]
         self.close_replicas_without_store(image);
 
         // Open and configure the replicas of the changed topics.
@@ -307,7 +306,6 @@ impl ReplicaLoader {
     }
 
     /// Takes the replicas of tiered topics offline if this node has no object store. Opening them reports the error.
-    #[cfg(feature = "tiering")]
     fn close_replicas_without_store(&mut self, image: &MetadataImage) {
         if self.log_manager.tier().is_some() || image.bucket().is_none() {
             return;
@@ -510,7 +508,6 @@ impl ReplicaLoader {
         };
         let mut is_changed = has_new_config;
         // The uploads must start even if a replica gets its tier only on a later attempt.
-        #[cfg(feature = "tiering")]
         if reconfigure && metadata.tier.is_some() {
             is_changed = true;
         }

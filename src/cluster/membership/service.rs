@@ -94,10 +94,10 @@ impl ControllerService {
         let log_manager = self.host.log_manager();
         let image = self.feed.image();
         log_manager.check_store_for_command(&command, &image)?;
-        let Some(gate) = log_manager.tier() else { return Ok(command) };
+        let Some(tier) = log_manager.tier() else { return Ok(command) };
         self.host.leadership()?;
-        wait_for_leaders(gate, &command, &image).await?;
-        Ok(widen_conflicts(gate, command))
+        wait_for_leaders(tier.gate(), &command, &image).await?;
+        Ok(widen_conflicts(tier.gate(), command))
     }
 
     pub(crate) async fn change_voters(&self, request: ChangeVotersRequest) -> Result<ChangeVotersResponse> {

@@ -111,7 +111,6 @@ impl Survivor {
     }
 
     /// Returns a number that is the same for all attempts to recover this node from its former cluster.
-    #[cfg(feature = "tiering")]
     pub(crate) fn recovery_id(&self) -> u64 {
         u64::from(crc32fast::hash(&self.recovery.former_log_id)) << 32 | u64::from(self.node_id.0)
     }

@@ -84,7 +84,6 @@ impl TopicAdmin<'_> {
                 check_error_field(response.error)?;
                 Ok(Reply::Done)
             }
-            #[cfg(any(feature = "wire", feature = "tiering"))]
             Command::ChangeSettings { changes } => {
                 let changes = changes.into_iter().map(|change| ConfigEntry { name: change.key, value: change.value });
                 let request = crate::protocol::ChangeSettingsRequest { changes: changes.collect() };

@@ -5,9 +5,7 @@ use std::sync::Arc;
 use super::work_queue::WorkQueue;
 use crate::cluster::replication::ActiveNodes;
 use crate::log::metadata::state_machine::{PendingRemoval, Reassignment};
-#[cfg(feature = "tiering")]
-use crate::tiering::format::PartitionPrefix;
-use crate::types::{LeaderEpoch, NodeId, PartitionState};
+use crate::types::{LeaderEpoch, NodeId, PartitionState, TierId};
 
 /// The metadata that determines a replica's role.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,8 +26,7 @@ pub(crate) struct Assignment {
     /// The node epochs of the nodes that are neither fenced nor shutting down.
     pub(crate) active_nodes: Arc<ActiveNodes>,
     /// Set if this cluster uploads the partition to the object store.
-    #[cfg(feature = "tiering")]
-    pub(crate) owned_tier: Option<PartitionPrefix>,
+    pub(crate) owned_tier: Option<TierId>,
 }
 
 /// An assignment, and what the replica needs to act on it.

@@ -38,10 +38,10 @@ use super::memory_budget::MemoryBudget;
 use super::replica_io::ReplicaIo;
 use super::replicated_log::{Divergence, PartitionFetch, PartitionResponse, ReplicatedLog, view};
 use super::tail_cache::CachedBatch;
+use super::tier::TierAccess;
+use super::tier_claim::TierClaim;
 use super::work_queue::{PartitionId, WorkQueue};
 use super::write_health::WriteHealth;
-#[cfg(feature = "tiering")]
-use super::{tier::TierAccess, tier_claim::TierClaim};
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::{IsrChange, IsrOutcome, PartitionMetadata, Replication};
 use crate::error::{ClusterError, Error, ProtocolError, Result};
@@ -51,7 +51,6 @@ use crate::log::runtime::executor::{Executor, LazyTimer, current_waker};
 use crate::log::runtime::job_queue::{Job, JobQueue};
 use crate::log::runtime::next_deadline::earlier;
 use crate::log::runtime::partition_workers::PartitionWorkers;
-#[cfg(feature = "tiering")]
 use crate::log::tier::catalog_gate::CatalogGate;
 use crate::partition::{AppendTicket, Partition, RawFetch, ReadOptions, ScrubCursor, ScrubStep};
 use crate::record::header::BatchHeader;
@@ -114,7 +113,6 @@ pub(crate) struct ControllerQueues {
     /// Unwritable replicas whose next probe is due.
     pub(crate) write_probes: WorkQueue,
     /// Unclean leaders that must claim their manifest before they lead.
-    #[cfg(feature = "tiering")]
     pub(crate) tier_claims: WorkQueue,
 }
 
@@ -138,7 +136,6 @@ struct State {
     /// The latest partition epoch in which the replica has asked to leave the ISR, because its writes fail.
     reported_unwritable_in: Option<u32>,
     /// Set while the replica is elected, but stays inactive until it has the uploaded records.
-    #[cfg(feature = "tiering")]
     tier_claim: Option<TierClaim>,
 }
 
@@ -183,7 +180,6 @@ impl ClusterReplica {
             last_truncation: None,
             accepted_loss_epoch: None,
             writes: WriteHealth::default(),
-            #[cfg(feature = "tiering")]
             tier: TierAccess::default(),
         };
         let state = Mutex::new(State {
@@ -196,7 +192,6 @@ impl ClusterReplica {
             is_replaying: false,
             should_discard: false,
             reported_unwritable_in: None,
-            #[cfg(feature = "tiering")]
             tier_claim: None,
         });
         Self {
@@ -374,7 +369,6 @@ impl ClusterReplica {
     /// Becomes or remains the leader. The write gate must be closed.
     fn lead(&self, assignment: &Assignment) {
         let mut state = self.state.lock();
-        #[cfg(feature = "tiering")]
         if let Some(claim) = state.required_claim(assignment) {
             drop(state);
             self.wait_for_claim(assignment, claim);
@@ -918,7 +912,6 @@ impl ClusterReplica {
     }
 }
 
-#[cfg(feature = "tiering")]
 impl ClusterReplica {
     pub(crate) fn connect_tier(&self, gate: Option<Arc<CatalogGate>>) {
         self.state.lock().log.tier.gate = gate;
@@ -950,6 +943,7 @@ impl ClusterReplica {
     }
 
     /// Runs [`TierClaim::adopt`]. Returns `None` if the replica no longer needs the claim.
+    #[cfg(feature = "tiering")]
     pub(crate) fn adopt_uploads(&self, claim: TierClaim, point: &RestartPoint) -> Result<Option<Offset>> {
         let _gate = self.write_gate.write();
         if self.tier_claim() != Some(claim) {
@@ -997,10 +991,7 @@ impl State {
     /// Replaces the role, unless the replica has failed. A leader that steps down without having failed must call
     /// [`Partition::become_follower`] first.
     fn set_role(&mut self, role: Role) {
-        #[cfg(feature = "tiering")]
-        {
-            self.tier_claim = None;
-        }
+        self.tier_claim = None;
         if !matches!(self.role, Role::Failed) {
             let previous = std::mem::replace(&mut self.role, role);
             match previous {
@@ -1043,17 +1034,13 @@ impl State {
     fn store_assignment(&mut self, assignment: &Assignment) {
         self.assignment = Some(assignment.clone());
         self.log.accepted_loss_epoch = assignment.accepted_loss_epoch;
-        #[cfg(feature = "tiering")]
-        {
-            self.log.tier.prefix = assignment.owned_tier;
-        }
+        self.log.tier.owned_tier = assignment.owned_tier;
     }
 
     /// Returns the claim that the replica needs before it may lead with `assignment`, if any.
-    #[cfg(feature = "tiering")]
     fn required_claim(&self, assignment: &Assignment) -> Option<TierClaim> {
         let claim = TierClaim {
-            prefix: assignment.owned_tier?,
+            tier: assignment.owned_tier?,
             leader_epoch: assignment.state.leader_epoch,
             loss_epoch: assignment.accepted_loss_epoch?,
         };
@@ -1125,7 +1112,6 @@ impl ReplicaRole for ClusterReplica {
         self.with_leader(None, |leader, _| Ok(leader.confirmed_at(now))).ok().flatten()
     }
 
-    #[cfg(feature = "tiering")]
     fn earliest_follower_start(&self) -> Option<(Offset, NodeId)> {
         let state = self.state.lock();
         let Role::Leader(leader) = &state.role else { return None };

@@ -21,8 +21,7 @@ use std::time::Duration;
 
 use super::follower_writer::{Change, FollowerWriter, NextFetch, POSITION_VIOLATION, Write};
 use super::replicated_log::{Divergence, PartitionFetch, PartitionResponse, ReplicatedLog, view};
-#[cfg(feature = "tiering")]
-use super::tier::announced_fault;
+use super::tier_announcements::announced_fault;
 use super::work_queue::{PartitionId, WorkQueue};
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::FetchPosition;
@@ -41,7 +40,6 @@ const MAX_BACKOFF: Duration = Duration::from_millis(500);
 /// The time for which a follower serves consumers while its high watermark is stuck below its log end offset.
 const MAX_HIGH_WATERMARK_DELAY: Duration = Duration::from_secs(1);
 /// The longest pause in fetching after a follower has requested a restart point from the object store.
-#[cfg(feature = "tiering")]
 const MAX_RESTART_PAUSE: Duration = Duration::from_secs(2);
 
 /// A follower's state within one leader epoch.
@@ -99,11 +97,7 @@ impl Follower {
     pub(super) fn new(epoch: LeaderEpoch, fetcher: Arc<WorkQueue>) -> Self {
         Self {
             epoch,
-            writer: Some(Box::new(FollowerWriter::new(
-                epoch,
-                #[cfg(feature = "tiering")]
-                Arc::clone(&fetcher),
-            ))),
+            writer: Some(Box::new(FollowerWriter::new(epoch, Arc::clone(&fetcher)))),
             fetcher,
             reported: None,
             reported_synced_offset: Offset::ZERO,
@@ -168,7 +162,6 @@ impl Follower {
         if self.is_writing() {
             return None;
         }
-        #[cfg(feature = "tiering")]
         if let Some(writer) = &self.writer {
             writer.tier.follow_tiered_offset(&log.partition, &offsets);
         }
@@ -203,7 +196,6 @@ impl Follower {
         fetcher: &Arc<WorkQueue>,
         now: MonotonicTime,
     ) -> std::result::Result<Option<PartitionFetch>, NeedsWorker> {
-        #[cfg(feature = "tiering")]
         self.resume_after_download();
         if self.retry_at.is_some() || !Arc::ptr_eq(&self.fetcher, fetcher) {
             return Ok(None);
@@ -245,7 +237,6 @@ impl Follower {
         }))
     }
 
-    #[cfg(feature = "tiering")]
     fn resume_after_download(&mut self) {
         let Some(writer) = &mut self.writer else { return };
         let has_finished = writer.tier.poll_download();
@@ -361,7 +352,6 @@ impl Follower {
                 self.on_progress(log, bytes);
             }
             Ok(NextFetch::AfterBackoff) => self.back_off(write.log.id, now),
-            #[cfg(feature = "tiering")]
             Ok(NextFetch::AfterDownload) => {
                 self.backoff = MAX_RESTART_PAUSE;
                 self.back_off(log.id, now);
@@ -421,9 +411,4 @@ impl Follower {
     pub(super) fn resign(self, id: PartitionId) {
         self.fetcher.push(id);
     }
-}
-
-#[cfg(not(feature = "tiering"))]
-const fn announced_fault(_partition: &crate::partition::Partition) -> Option<Offset> {
-    None
 }

@@ -6,16 +6,14 @@
 //! segments as `.kept` files before it truncates.
 
 use std::ops::Range;
-#[cfg(feature = "tiering")]
 use std::sync::Arc;
 
 use super::replicated_log::{DetachedLog, Divergence, PartitionResponse, keep_records, view};
+use super::tier::LeaderTier;
+use super::tier_follower::TierFollower;
 #[cfg(feature = "tiering")]
-use super::{
-    tier::LeaderTier,
-    tier_follower::{Restart, TierFollower, endangers_last_copy},
-    work_queue::WorkQueue,
-};
+use super::tier_follower::{Restart, endangers_last_copy};
+use super::work_queue::WorkQueue;
 use crate::cluster::replication::{FetchDecision, FollowerAction};
 use crate::error::{ClusterError, Error, Result};
 use crate::partition::{CatchUpPoint, LogState, Partition, TruncateMode};
@@ -70,9 +68,7 @@ impl Write {
 pub(super) struct FollowerWriter {
     epoch: LeaderEpoch,
     refusal: Refusal,
-    #[cfg(feature = "tiering")]
     fetcher: Arc<WorkQueue>,
-    #[cfg(feature = "tiering")]
     pub(super) tier: TierFollower,
 }
 
@@ -92,20 +88,12 @@ pub(super) enum NextFetch {
     /// The follower has made no progress, so an immediate fetch would only get the same response.
     AfterBackoff,
     /// Once the restart point has arrived from the object store.
-    #[cfg(feature = "tiering")]
     AfterDownload,
 }
 
 impl FollowerWriter {
-    pub(super) fn new(epoch: LeaderEpoch, #[cfg(feature = "tiering")] fetcher: Arc<WorkQueue>) -> Self {
-        Self {
-            epoch,
-            refusal: Refusal::None,
-            #[cfg(feature = "tiering")]
-            fetcher,
-            #[cfg(feature = "tiering")]
-            tier: TierFollower::default(),
-        }
+    pub(super) fn new(epoch: LeaderEpoch, fetcher: Arc<WorkQueue>) -> Self {
+        Self { epoch, refusal: Refusal::None, fetcher, tier: TierFollower::default() }
     }
 
     pub(super) const fn has_unreported_divergence(&self) -> bool {

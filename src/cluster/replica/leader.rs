@@ -19,8 +19,8 @@ use bytes::Bytes;
 use super::assignment::Assignment;
 use super::replicated_log::{PartitionFetch, PartitionResponse, ReplicatedLog, view};
 use super::tail_cache::TailCache;
-#[cfg(feature = "tiering")]
 use super::tier::LeaderTier;
+use super::tier_announcements::receive_fault;
 use super::work_queue::{PartitionId, WorkQueue};
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::{Fetch, FetchDecision, FetchResponse, IsrChange, IsrOutcome, LeaderOutput};
@@ -207,7 +207,6 @@ impl LeaderReplica {
         self.followers.get(&node).map(|follower| follower.fetch_offset)
     }
 
-    #[cfg(feature = "tiering")]
     pub(super) fn earliest_follower_start(&self) -> Option<(Offset, NodeId)> {
         let local_start = |node: &NodeId| {
             let entry = self.followers.get(node)?.entry.as_ref()?;
@@ -416,11 +415,8 @@ impl LeaderReplica {
             follower.fetch_offset = Offset::ZERO;
         }
         follower.log_start = fetch.log_start;
-        #[cfg(feature = "tiering")]
-        {
-            let previous = follower.entry.as_ref().and_then(|entry| entry.fetch.tier_fault);
-            super::tier::receive_fault(&log.partition, previous, fetch.tier_fault);
-        }
+        let previous_fault = follower.entry.as_ref().and_then(|entry| entry.fetch.tier_fault);
+        receive_fault(&log.partition, previous_fault, fetch.tier_fault);
         follower.entry =
             Some(SessionEntry { session: Arc::clone(session), fetch, decision: Some(decision), announced: None });
         session.changed.push(log.id);
@@ -450,7 +446,6 @@ impl LeaderReplica {
             return None;
         }
         // The leader may have evicted the records since the fetch arrived. It does not download them for a follower.
-        #[cfg(feature = "tiering")]
         if announcement.tier.is_some() && entry.fetch.position.offset < offsets.local_log_start {
             entry.decision = Some(FetchDecision::OutOfRange);
         }
@@ -467,7 +462,6 @@ impl LeaderReplica {
             required: required.filter(|point| entry.fetch.caught_up_epoch < Some(point.epoch)),
             tombstone_horizon: Offset::ZERO,
             records: Bytes::new(),
-            #[cfg(feature = "tiering")]
             tier: announcement.tier,
         };
         Some((entry.fetch, response))
@@ -491,13 +485,11 @@ impl LeaderReplica {
         self.followers.values().filter_map(|follower| follower.entry.as_ref())
     }
 
-    #[cfg_attr(not(feature = "tiering"), expect(unused_variables, reason = "only the tier needs the partition"))]
     fn announcement(&self, partition: &Partition, offsets: &LogState) -> Announcement {
         Announcement {
             log_start: offsets.log_start,
             high_watermark: offsets.high_watermark,
             fully_replicated: self.fully_replicated_offset,
-            #[cfg(feature = "tiering")]
             tier: LeaderTier::of(partition, offsets),
         }
     }
@@ -551,7 +543,6 @@ struct Announcement {
     log_start: Offset,
     high_watermark: Offset,
     fully_replicated: Offset,
-    #[cfg(feature = "tiering")]
     tier: Option<LeaderTier>,
 }
 

@@ -9,11 +9,11 @@ mod memory_budget;
 mod replica_io;
 mod replicated_log;
 mod tail_cache;
-#[cfg(feature = "tiering")]
 mod tier;
-#[cfg(feature = "tiering")]
+#[cfg_attr(not(feature = "tiering"), path = "tier_announcements_disabled.rs")]
+mod tier_announcements;
 mod tier_claim;
-#[cfg(feature = "tiering")]
+#[cfg_attr(not(feature = "tiering"), path = "tier_follower_disabled.rs")]
 mod tier_follower;
 mod work_queue;
 mod write_health;
@@ -24,8 +24,6 @@ pub(crate) use leader::SessionLink;
 pub(crate) use memory_budget::MemoryBudget;
 pub(crate) use replicated_log::{Divergence, PartitionFetch, PartitionResponse};
 pub(crate) use tail_cache::MAX_CACHED_BYTES;
-#[cfg(feature = "tiering")]
 pub(crate) use tier::LeaderTier;
-#[cfg(feature = "tiering")]
 pub(crate) use tier_claim::TierClaim;
 pub(crate) use work_queue::{PartitionId, WorkQueue};

@@ -4,7 +4,6 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-#[cfg(feature = "tiering")]
 use super::tier::{LeaderTier, TierAccess};
 use super::work_queue::PartitionId;
 use super::write_health::WriteHealth;
@@ -25,7 +24,6 @@ pub(super) struct ReplicatedLog {
     /// [`Assignment::accepted_loss_epoch`](super::Assignment::accepted_loss_epoch).
     pub(super) accepted_loss_epoch: Option<LeaderEpoch>,
     pub(super) writes: WriteHealth,
-    #[cfg(feature = "tiering")]
     pub(super) tier: TierAccess,
 }
 
@@ -43,7 +41,6 @@ impl ReplicatedLog {
             accepted_loss_epoch: self.accepted_loss_epoch,
             stands_aside: self.writes.stands_aside(),
             leader_log_start: None,
-            #[cfg(feature = "tiering")]
             tier: self.tier.clone(),
         }
     }
@@ -58,7 +55,6 @@ pub(super) struct DetachedLog {
     pub(super) stands_aside: bool,
     /// The log start offset to adopt, if the write has learned one.
     pub(super) leader_log_start: Option<Offset>,
-    #[cfg(feature = "tiering")]
     pub(super) tier: TierAccess,
 }
 
@@ -139,7 +135,6 @@ pub(crate) struct PartitionResponse {
     /// Compaction may have removed the tombstones and transaction markers below this offset.
     pub(crate) tombstone_horizon: Offset,
     pub(crate) records: Bytes,
-    #[cfg(feature = "tiering")]
     pub(crate) tier: Option<LeaderTier>,
 }
 

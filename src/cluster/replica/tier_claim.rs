@@ -2,15 +2,15 @@
 
 use super::replicated_log::keep_records;
 use crate::error::{ClusterError, Error, Result};
-use crate::partition::{Destruction, LogState, Partition, TruncateMode};
-use crate::tiering::bucket::RestartPoint;
-use crate::tiering::format::{Manifest, PartitionPrefix};
-use crate::types::{LeaderEpoch, Offset};
+use crate::partition::{LogState, Partition, TruncateMode};
+use crate::types::{LeaderEpoch, Offset, TierId};
+#[cfg(feature = "tiering")]
+use crate::{partition::Destruction, tiering::bucket::RestartPoint, tiering::format::Manifest};
 
 /// The claim of the manifest that an elected replica needs before it may lead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TierClaim {
-    pub(crate) prefix: PartitionPrefix,
+    pub(crate) tier: TierId,
     /// The epoch in which the replica will lead.
     pub(crate) leader_epoch: LeaderEpoch,
     /// The epoch of the latest unclean election or acknowledged loss.
@@ -40,8 +40,9 @@ impl TierClaim {
     /// first offset that may be lost. Blocks on the disk, and can be repeated after an error or a crash.
     ///
     /// A compacted log downloads the records instead, and this fails until it has done so.
+    #[cfg(feature = "tiering")]
     pub(super) fn adopt(self, partition: &Partition, point: &RestartPoint) -> Result<Offset> {
-        if partition.tiering().map(|tier| tier.id) != Some(self.prefix.tier) {
+        if partition.tiering().map(|tier| tier.id) != Some(self.tier) {
             // The node has failed to reconfigure the partition, and will retry that.
             return Err(Error::Cluster(ClusterError::LeaderNotAvailable { partition: partition.name().clone() }));
         }
@@ -75,6 +76,7 @@ impl TierClaim {
 }
 
 /// Keeps the records below `matching_end`, and leaves the rest of `manifest` to the repairer.
+#[cfg(feature = "tiering")]
 fn start_download(partition: &Partition, matching_end: Offset, manifest: &Manifest) -> Result<()> {
     if matching_end <= manifest.log_start.max(partition.local_log_start_offset()) {
         partition.truncate_fully_and_start_at(manifest.log_start)?;

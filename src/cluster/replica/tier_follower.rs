@@ -6,7 +6,8 @@
 use std::sync::Arc;
 
 use super::replicated_log::DetachedLog;
-use super::tier::{LeaderTier, receive_fault};
+use super::tier::LeaderTier;
+use super::tier_announcements::receive_fault;
 use super::work_queue::WorkQueue;
 use crate::cluster::replication::FetchResponse;
 use crate::error::Result;
@@ -156,7 +157,7 @@ fn shared_prefix(log: &DetachedLog, leader: LeaderTier) -> Option<PartitionPrefi
     if log.partition.config().cleanup_policy.compacts() {
         return None;
     }
-    let prefix = log.tier.prefix?;
+    let prefix = PartitionPrefix { tier: log.tier.owned_tier?, partition: log.partition.name().partition };
     let configured = log.partition.tiering()?;
     if prefix.tier == leader.id && configured.id == leader.id { Some(prefix) } else { None }
 }

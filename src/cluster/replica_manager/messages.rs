@@ -4,14 +4,12 @@
 //! offset is how far its log is synced to disk. Its *durable* offset is how far its log meets the topic's `Durability`,
 //! which may not require a sync. See `PartitionFetch` and `PartitionResponse` for the other fields.
 
-use crate::cluster::replica::{PartitionFetch, PartitionResponse};
+use crate::cluster::replica::{LeaderTier, PartitionFetch, PartitionResponse};
 use crate::cluster::replication::{FetchDecision, FetchPosition, FetchResponse};
 use crate::error::{ClusterError, Error, Result};
 use crate::partition::CatchUpPoint;
 use crate::protocol::{EpochEndOffset, FetchPartition, FetchPartitionData};
-use crate::types::Offset;
-#[cfg(feature = "tiering")]
-use crate::{cluster::replica::LeaderTier, types::TierId};
+use crate::types::{Offset, TierId};
 
 /// Returns the epoch of a session's next request. It wraps around to 1, because 0 creates a session.
 pub(super) fn next_session_epoch(epoch: i32) -> i32 {
@@ -67,7 +65,6 @@ pub(super) fn encode_response(partition_index: u32, response: Result<PartitionRe
     };
     let PartitionResponse { summary, fully_replicated_offset, required, tombstone_horizon, .. } = response;
     let starts = FetchPartitionData { log_start_offset: Some(summary.log_start_offset), ..empty };
-    #[cfg(feature = "tiering")]
     let starts = encode_tier(starts, response.tier);
     let diverging_epoch = match summary.decision {
         FetchDecision::Diverging { epoch, end_offset } => Some(EpochEndOffset { epoch: Some(epoch), end_offset }),
@@ -87,7 +84,6 @@ pub(super) fn encode_response(partition_index: u32, response: Result<PartitionRe
 }
 
 /// Moves the local log start offset to its own field, so that a follower that ignores the tier never adopts it.
-#[cfg(feature = "tiering")]
 fn encode_tier(mut data: FetchPartitionData, tier: Option<LeaderTier>) -> FetchPartitionData {
     if let Some(tier) = tier {
         data.local_log_start_offset = data.log_start_offset;
@@ -101,7 +97,6 @@ fn encode_tier(mut data: FetchPartitionData, tier: Option<LeaderTier>) -> FetchP
 }
 
 /// Returns `summary` with the local log start offset, and the tier.
-#[cfg(feature = "tiering")]
 fn decode_tier(data: &FetchPartitionData, mut summary: FetchResponse) -> Result<(FetchResponse, Option<LeaderTier>)> {
     let Some(tiered_offset) = data.tiered_offset else { return Ok((summary, None)) };
     let tier = LeaderTier {
@@ -132,23 +127,14 @@ pub(super) fn decode_response(data: FetchPartitionData) -> Result<PartitionRespo
         log_end_offset: require(data.log_end_offset, "log end offset")?,
         high_watermark: require(data.high_watermark, "high watermark")?,
     };
-    #[cfg(feature = "tiering")]
-    let (summary, tier) = decode_tier(&data, summary)?;
+    let (summary, tier) = if cfg!(feature = "tiering") { decode_tier(&data, summary)? } else { (summary, None) };
     let fully_replicated_offset = data.fully_replicated_offset.unwrap_or_default();
     let required = match data.required_epoch {
         Some(EpochEndOffset { epoch: Some(epoch), end_offset }) => Some(CatchUpPoint { epoch, offset: end_offset }),
         _ => None,
     };
     let tombstone_horizon = data.tombstone_horizon.unwrap_or_default();
-    Ok(PartitionResponse {
-        summary,
-        fully_replicated_offset,
-        required,
-        tombstone_horizon,
-        records: data.records,
-        #[cfg(feature = "tiering")]
-        tier,
-    })
+    Ok(PartitionResponse { summary, fully_replicated_offset, required, tombstone_horizon, records: data.records, tier })
 }
 
 pub(super) fn require<T>(field: Option<T>, name: &str) -> Result<T> {

@@ -40,8 +40,6 @@ use crate::log::replica::Replica;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::partition::Partition;
-#[cfg(feature = "tiering")]
-use crate::tiering::format::PartitionPrefix;
 use crate::types::{NodeId, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
@@ -143,7 +141,6 @@ impl ReplicaManager {
             queues: Arc::clone(&self.controller_queues),
             request_timeout: self.config.disk_request_timeout(),
             unreachable: SortedSet::new(),
-            #[cfg(feature = "tiering")]
             downloads: crate::util::collections::SortedMap::new(),
         };
         self.scheduler.executor().spawn(repairer.run()).detach();
@@ -184,8 +181,7 @@ impl ReplicaManager {
             cache_budget,
             queues,
         ));
-        #[cfg(feature = "tiering")]
-        replica.connect_tier(self.log_manager.tier().cloned());
+        replica.connect_tier(self.log_manager.tier().map(|tier| Arc::clone(tier.gate())));
         let task = executor.spawn(Arc::clone(&replica).run());
         self.registry.insert(Arc::clone(&replica), task);
         Replica::in_cluster(replica)
@@ -301,8 +297,7 @@ impl ReplicaManager {
             is_offline: partition.offline_replicas.contains(&node_id),
             is_disk_slow: self.disk.is_slow(),
             active_nodes: Arc::clone(active_nodes),
-            #[cfg(feature = "tiering")]
-            owned_tier: topic.owned_tier().map(|tier| PartitionPrefix { tier, partition: index }),
+            owned_tier: topic.owned_tier(),
         })
     }
 

@@ -21,9 +21,7 @@ use super::registry::Registry;
 use crate::cluster::replica::{ClusterReplica, ControllerQueues, PartitionId};
 use crate::cluster::rpc::router::Router;
 use crate::error::{ClusterError, Error, ProtocolError, Result};
-use crate::log::runtime::executor::Executor;
-#[cfg(feature = "tiering")]
-use crate::log::runtime::executor::Task;
+use crate::log::runtime::executor::{Executor, Task};
 use crate::partition::{Partition, Patch, RepairStep, SegmentRepair, WantedRange};
 use crate::protocol::{RepairFetchRequest, RepairFetchResponse};
 use crate::types::{NodeId, Offset};
@@ -45,7 +43,6 @@ pub(super) struct Repairer {
     /// The nodes that have failed to respond in the current round.
     pub(super) unreachable: SortedSet<NodeId>,
     /// The running downloads. Their replicas are left out of the rounds.
-    #[cfg(feature = "tiering")]
     pub(super) downloads: SortedMap<PartitionId, Task<()>>,
 }
 
@@ -72,7 +69,6 @@ impl Repairer {
                 pending.entry(id).or_default();
             }
             self.unreachable.clear();
-            #[cfg(feature = "tiering")]
             self.forget_finished_downloads();
             for (id, stalled) in std::mem::take(&mut pending) {
                 let Some(replica) = self.registry.get(id) else { continue };
@@ -96,7 +92,6 @@ impl Repairer {
         if replica.repair_sources().is_none() {
             return previous;
         }
-        #[cfg(feature = "tiering")]
         if partition.is_incomplete() || self.downloads.contains_key(&replica.id()) {
             return previous;
         }
@@ -257,7 +252,6 @@ impl Repairer {
                 }
             }
         }
-        #[cfg(feature = "tiering")]
         if replica.partition().awaits_download() {
             return Search::NotFound;
         }
@@ -270,11 +264,9 @@ impl Repairer {
         }
         report_loss(replica.partition(), base, start_offset..lost_end)
     }
-}
 
-#[cfg(feature = "tiering")]
-impl Repairer {
     /// Starts to download what the other replicas could not supply, unless that was tried recently.
+    #[cfg(feature = "tiering")]
     fn start_download(&mut self, replica: &Arc<ClusterReplica>) {
         let id = replica.id();
         let is_due = replica.partition().needs_repair() && replica.partition().is_download_due();

@@ -11,7 +11,6 @@ use crate::cluster::replication::{IsrChange, IsrOutcome};
 use crate::error::{Error, ProtocolError, Result};
 use crate::log::metadata::state_machine::{self, ReplicaCondition, ReplicaReport};
 use crate::log::runtime::executor::{BoxFuture, Executor};
-#[cfg(feature = "tiering")]
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::collections::SortedSet;
 use crate::util::trace;
@@ -33,7 +32,6 @@ pub(crate) trait ControllerChannel: Send + Sync {
     fn report_divergence(&self, partition: PartitionId, divergence: Divergence) -> BoxFuture<'_, Result<()>>;
 
     /// Reports the first offset that the unclean election of `epoch` may have lost.
-    #[cfg(feature = "tiering")]
     fn report_loss(
         &self,
         partition: PartitionId,

@@ -123,7 +123,6 @@ fn assignment(change: impl FnOnce(&mut PartitionState)) -> Assignment {
         pending_removal: None,
         is_offline: false,
         is_disk_slow: false,
-        #[cfg(feature = "tiering")]
         owned_tier: None,
         active_nodes: Arc::new([(LEADER, NODE_EPOCH), (FOLLOWER, NODE_EPOCH)].into_iter().collect()),
     }

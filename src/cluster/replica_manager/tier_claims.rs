@@ -14,6 +14,7 @@ use crate::log::runtime::executor::race;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::tier::restart;
 use crate::tiering::bucket::StoreBackoff;
+use crate::tiering::format::PartitionPrefix;
 use crate::types::Offset;
 
 /// Runs a task for each replica that waits for a [`TierClaim`].
@@ -65,11 +66,12 @@ impl TierClaims {
 
     async fn adopt_uploads(&self, replica: &Arc<ClusterReplica>, claim: TierClaim) -> Result<Option<Offset>> {
         let gate = replica.tier_access().gate(replica.partition())?;
+        let prefix = PartitionPrefix { tier: claim.tier, partition: replica.partition().name().partition };
         if replica.partition().log_end_offset() == Offset::ZERO {
             // The records that contradicted the manifest are gone.
-            gate.remote.conflicts.remove(&claim.prefix.manifest_key());
+            gate.remote.conflicts.remove(&prefix.manifest_key());
         }
-        let point = restart::fence_and_load(&gate, claim.prefix, claim.leader_epoch).await;
+        let point = restart::fence_and_load(&gate, prefix, claim.leader_epoch).await;
         let replica = Arc::clone(replica);
         self.scheduler.executor().run_blocking(move || replica.adopt_uploads(claim, &point)).await
     }

@@ -23,7 +23,6 @@ use crate::log::transaction::client::TransactionClient;
 use crate::partition::{AppendCondition, AppendInfo, AppendOrigin, AppendPreconditions, DecompressionSlots, Partition};
 use crate::record::control::TransactionVersion;
 use crate::record::header::BatchHeader;
-#[cfg(feature = "wire")]
 use crate::record::rewrite::recompression::Recompression;
 use crate::types::{Acks, LeaderEpoch, Sequence, TopicId};
 
@@ -50,7 +49,6 @@ pub(crate) struct AppendOptions {
     /// Limits the wait for the transaction coordinator.
     pub(crate) deadline: MonotonicTime,
     /// Set if the batch must be converted to the codec of its topic.
-    #[cfg(feature = "wire")]
     pub(crate) recompression: Option<Recompression>,
 }
 
@@ -64,7 +62,6 @@ impl AppendOptions {
 pub(crate) type Attempt = BoxFuture<'static, Result<Acknowledgement>>;
 
 /// Limits the work of one request of a Kafka client, which can have any number of batches.
-#[cfg(feature = "wire")]
 pub(crate) trait AppendLimits: Sync {
     /// Fails if the batch must not be appended.
     fn admit(&self, replica: &Replica, batch: &[u8], options: &AppendOptions) -> Result<()>;
@@ -152,12 +149,10 @@ impl LeaderAppender {
     }
 
     fn append_untrusted(&self, replica: &Arc<Replica>, batch: &[u8], options: &AppendOptions) -> Result<Attempt> {
-        #[cfg(feature = "wire")]
         let converted = match options.recompression {
             Some(target) => Some(replica.partition().recompress(batch, target, &self.decompression_slots)?),
             None => None,
         };
-        #[cfg(feature = "wire")]
         let batch = converted.as_deref().unwrap_or(batch);
         let (appended, stored) = replica.partition().append_encoded(
             batch,
@@ -203,7 +198,6 @@ impl LeaderAppender {
     /// Appends the batches of a Kafka client's request, which must all have the same transactional id. Returns a result
     /// for each, in order, once all are appended. The batches that start a transaction in their partition share one
     /// call to the coordinator.
-    #[cfg(feature = "wire")]
     pub(crate) async fn append_request(
         &self,
         batches: Vec<(Arc<Replica>, Bytes, AppendOptions)>,
@@ -230,7 +224,6 @@ impl LeaderAppender {
 
     /// Appends one batch of a Kafka client's request. If the batch starts a transaction in its partition, adds it to
     /// `unverified` instead and returns `None`.
-    #[cfg(feature = "wire")]
     fn append_or_defer(
         &self,
         replica: Arc<Replica>,
@@ -253,7 +246,6 @@ impl LeaderAppender {
     }
 
     /// Confirms with the coordinator that the batches of one producer are part of its transaction, and appends them.
-    #[cfg(feature = "wire")]
     async fn verify_and_append(
         &self,
         batches: Vec<UnverifiedBatch>,

@@ -19,9 +19,7 @@ impl From<LeaderStats> for PartitionStatsData {
             copied_offset,
             location,
             next_timestamp,
-            #[cfg(feature = "tiering")]
             upload_error,
-            #[cfg(feature = "tiering")]
             awaits_manifest,
         } = leader;
         let losses = losses.into_iter().map(|RecentLoss { group, loss, age }| LossData {
@@ -59,6 +57,8 @@ impl From<LeaderStats> for PartitionStatsData {
                 segment_max_timestamp: location.segment_max_timestamp,
                 next_timestamp,
             },
+            upload_error,
+            awaits_manifest,
             ..Self::default()
         };
         #[cfg(feature = "tiering")]
@@ -70,8 +70,6 @@ impl From<LeaderStats> for PartitionStatsData {
                 upload_lag_records: tier.upload_lag_records,
                 upload_lag_bytes: tier.upload_lag_bytes,
                 upload_lag_ms: to_millis(tier.upload_lag),
-                upload_error,
-                awaits_manifest,
                 ..data
             };
         }
@@ -113,9 +111,7 @@ impl TryFrom<PartitionStatsData> for LeaderStats {
             appended: AppendTotals { records: data.appended_records, bytes: data.appended_bytes },
             leader_epoch: data.leader_epoch,
             compaction_error: data.compaction_error,
-            #[cfg(feature = "tiering")]
             upload_error: data.upload_error,
-            #[cfg(feature = "tiering")]
             awaits_manifest: data.awaits_manifest,
             copied_offset: data.copied_offset,
             losses: losses.filter(|recent| !recent.loss.offsets.is_empty()).collect(),

@@ -24,9 +24,7 @@ use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{BoxFuture, Executor, Task};
 use crate::log::state_machine::ProducerIdentity;
 use crate::log::transaction::context::{PendingMarkers, TransactionContext};
-#[cfg(feature = "wire")]
-use crate::log::transaction::coordinator::Resolution;
-use crate::log::transaction::coordinator::{TransactionCoordinator, TransactionMode};
+use crate::log::transaction::coordinator::{Resolution, TransactionCoordinator, TransactionMode};
 use crate::log::transaction::marker_write::MarkerWrite;
 use crate::log::transaction::request::TxnRequest;
 use crate::log::transaction::state_machine::Reply;
@@ -207,7 +205,6 @@ impl TransactionMode for ClusterTransactions {
         Box::pin(self.call_with_retries(coordinator, id, request, deadline, attempts))
     }
 
-    #[cfg(feature = "wire")]
     fn resolve<'a>(
         &'a self,
         _coordinator: &'a TransactionCoordinator,

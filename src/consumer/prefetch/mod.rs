@@ -9,7 +9,7 @@
 //! as *unconfirmed*, and is returned only after a lookup has confirmed that the node is still the leader.
 
 pub(super) mod position_validation;
-#[cfg(feature = "tiering")]
+#[cfg_attr(not(feature = "tiering"), path = "remote_lookups_disabled.rs")]
 pub(super) mod remote_lookups;
 
 use super::position::FetchPosition;

@@ -83,7 +83,6 @@ impl Fixture {
 fn insert_topic(topics: &mut Topics, name: &str, id: u8, partitions: Vec<Partition>) {
     let (name, config): (Arc<str>, _) = (Arc::from(name), TopicConfig::default());
     let topic = Topic {
-        #[cfg(feature = "tiering")]
         tier: None,
         name: Arc::clone(&name),
         id: TopicId([id; 16]),

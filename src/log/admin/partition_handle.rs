@@ -1,7 +1,6 @@
 //! [`PartitionHandle`], the operations that are safe on a partition that a log manages.
 
 use std::ops::RangeBounds;
-#[cfg(feature = "tools")]
 use std::path::Path;
 use std::sync::Arc;
 

@@ -27,7 +27,6 @@ impl Admin<'_> {
     }
 
     /// Like [`Self::execute`], but does not block the thread while it waits for another node.
-    #[cfg(feature = "wire")]
     pub(crate) async fn execute_async(
         &self,
         topic: &str,

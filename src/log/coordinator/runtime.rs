@@ -192,7 +192,6 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         Ok(self.get_or_init(&topic))
     }
 
-    #[cfg(feature = "wire")]
     pub(crate) fn executor(&self) -> &Arc<crate::log::runtime::executor::Executor> {
         self.scheduler.executor()
     }
@@ -262,7 +261,6 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
 
     /// Returns whether the controller's current metadata makes this node the leader of a partition of the state topic.
     /// Returns `false` if that cannot be confirmed within `timeout`.
-    #[cfg(feature = "wire")]
     pub(crate) async fn is_elected(&self, index: u32, timeout: Duration) -> bool {
         let deadline = self.scheduler.executor().now().after(timeout);
         if Box::pin(self.controller.sync_metadata(deadline)).await.is_err() {

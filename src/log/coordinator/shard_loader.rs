@@ -48,7 +48,6 @@ pub(crate) fn load_shard<M: CoordinatorShard + Default>(partition: &Partition) -
 fn replay_partition<M: CoordinatorShard + Default>(partition: &Partition) -> Result<LoadedShard<M>> {
     let mut loaded = LoadedShard::<M>::new(partition.log_end_offset());
     loaded.repair_version = partition.repair_version();
-    #[cfg(feature = "tiering")]
     partition.check_downloaded()?;
     let options = ReadOptions::new().up_to(ReadLimit::LogEnd);
     let mut offset = partition.log_state().local_log_start;
@@ -66,7 +65,6 @@ fn replay_partition<M: CoordinatorShard + Default>(partition: &Partition) -> Res
                     Error::Corrupt { offsets, .. } if M::SKIPS_CORRUPT_RECORDS => offsets.end,
                     _ => return Err(error),
                 };
-                #[cfg(feature = "tiering")]
                 partition.check_downloaded()?;
                 loaded.load_errors.push(error);
                 if resume_offset <= offset {

@@ -68,7 +68,6 @@ impl TxnMarkerEntry {
                 Ok(None)
             }
             // A read replica has rejected the transaction's records too.
-            #[cfg(feature = "tiering")]
             Err(Error::Tier { problem: crate::error::TierProblem::NotOwner, .. }) => Ok(None),
             Err(error) => Err(error),
         }

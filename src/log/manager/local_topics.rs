@@ -119,7 +119,6 @@ pub(crate) struct Topic {
     pub(crate) name: Arc<str>,
     pub(crate) id: TopicId,
     pub(crate) config: TopicConfig,
-    #[cfg(feature = "tiering")]
     pub(crate) tier: Option<crate::config::PartitionTiering>,
     /// One route per partition, in index order.
     pub(crate) routes: Vec<Route>,
@@ -131,7 +130,6 @@ impl Topic {
             name: metadata.name.as_str().into(),
             id: metadata.id,
             config: metadata.config.clone(),
-            #[cfg(feature = "tiering")]
             tier: metadata.tiering(),
             routes,
         }
@@ -139,11 +137,7 @@ impl Topic {
 
     /// Returns `false` if the partitions must be reconfigured to match `metadata`.
     pub(crate) fn has_config_of(&self, metadata: &TopicImage) -> bool {
-        #[cfg(feature = "tiering")]
-        if self.tier != metadata.tiering() {
-            return false;
-        }
-        self.config == metadata.config
+        self.config == metadata.config && self.tier == metadata.tiering()
     }
 
     pub(crate) fn partition_count(&self) -> u32 {

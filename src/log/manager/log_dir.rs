@@ -152,7 +152,6 @@ impl LogDir {
     }
 
     /// Locks an existing directory whose contents an import or a restore will replace.
-    #[cfg(any(feature = "tiering", feature = "tools"))]
     pub(crate) fn lock_for_replacement(storage: Arc<dyn Storage>, directory: &Path) -> Result<Self> {
         let parent_lock = lock_parent_log(&*storage, directory)?;
         sync_ancestors(&*storage, directory)?;

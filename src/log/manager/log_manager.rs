@@ -30,8 +30,7 @@ use crate::error::{CloseReason, Error, LogDirProblem, Result};
 use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, TopicImage, is_internal};
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Scheduler;
-#[cfg(feature = "tiering")]
-use crate::log::tier::{catalog_gate::CatalogGate, reader::downloader::Downloader};
+use crate::log::tier::node_tier::NodeTier;
 use crate::partition::journal::Journal;
 use crate::partition::{LogContext, OffsetCheckpoints, Partition, QuotaShare, QuotaUsage, SYNC_FAILED_FILE};
 use crate::storage::checkpoint::skip_if_disk_full;
@@ -71,10 +70,7 @@ pub(crate) struct LogManager {
     reclaimer: Arc<SpaceReclaimer>,
     removals: Arc<RemovalQueue>,
     metrics: LogMetrics,
-    #[cfg(feature = "tiering")]
-    tier: Option<Arc<CatalogGate>>,
-    #[cfg(feature = "tiering")]
-    downloader: Option<Arc<Downloader>>,
+    tier: Option<NodeTier>,
 }
 
 /// The settings and resources that apply to all partitions.
@@ -84,8 +80,7 @@ pub(crate) struct LogManagerOptions {
     pub(crate) journal: JournalConfig,
     pub(crate) quota: Option<DiskQuota>,
     pub(crate) reserve: Arc<DiskReserve>,
-    #[cfg(feature = "tiering")]
-    pub(crate) tier: Option<Arc<CatalogGate>>,
+    pub(crate) tier: Option<NodeTier>,
 }
 
 /// The next step for a partition directory that is not open.
@@ -105,7 +100,7 @@ impl LogManager {
         metadata_partition: Option<Partition>,
         options: LogManagerOptions,
     ) -> Self {
-        let LogManagerOptions { cleaner, corruption_policy, journal, quota, reserve, .. } = options;
+        let LogManagerOptions { cleaner, corruption_policy, journal, quota, reserve, tier } = options;
         let topics = Arc::new(LocalTopics::new(Arc::clone(&env), Arc::clone(&scheduler)));
         let flush_queue = Arc::new(FlushQueue::new());
         let writeback = Arc::new(Writeback::new(Arc::clone(&topics), env.clock().monotonic()));
@@ -124,7 +119,6 @@ impl LogManager {
             Arc::clone(&reserve),
             Arc::clone(&removals),
         );
-        #[cfg(feature = "tiering")]
         if let Some(partition) = &metadata_partition {
             partition.set_disk_full_handler(Arc::downgrade(reclaimer.evictor()) as _);
         }
@@ -147,16 +141,12 @@ impl LogManager {
             reclaimer: Arc::new(reclaimer),
             removals,
             metrics,
-            #[cfg(feature = "tiering")]
-            downloader: options.tier.as_ref().map(|tier| Downloader::new(&tier.remote)),
-            #[cfg(feature = "tiering")]
-            tier: options.tier,
+            tier,
         }
     }
 
     /// Returns the access to the object store, if the node has one.
-    #[cfg(feature = "tiering")]
-    pub(crate) const fn tier(&self) -> Option<&Arc<CatalogGate>> {
+    pub(crate) const fn tier(&self) -> Option<&NodeTier> {
         self.tier.as_ref()
     }
 
@@ -208,10 +198,7 @@ impl LogManager {
     /// Returns the configuration of a topic's partitions on this node.
     pub(crate) fn partition_config(&self, metadata: &TopicImage) -> PartitionConfig {
         let mut config = metadata.config.partition_config();
-        #[cfg(feature = "tiering")]
-        {
-            config.tier = metadata.tiering();
-        }
+        config.tier = metadata.tiering();
         if let Some(usage) = &self.quota {
             usage.quota().limit_segment_bytes(&mut config, metadata.config.partitions);
         }
@@ -796,7 +783,6 @@ impl LogManager {
 
     fn open_partition(&self, request: &PartitionToOpen<'_>) -> Result<Partition> {
         let name = request.name();
-        #[cfg(feature = "tiering")]
         if request.metadata.tier.is_some() {
             self.require_store(&name.topic)?;
         }
@@ -821,12 +807,8 @@ impl LogManager {
             .open()?;
         flusher.attach(&partition);
         partition.set_journal(&self.journal);
-        #[cfg(feature = "tiering")]
-        if let Some(downloader) = &self.downloader
-            && let Some(gate) = &self.tier
-        {
-            partition.set_copy_source(Arc::downgrade(&gate.remote) as _);
-            partition.set_chunk_source(Arc::downgrade(downloader) as _);
+        if let Some(tier) = &self.tier {
+            tier.connect(&partition);
         }
         partition.set_disk_full_handler(Arc::downgrade(&self.reclaimer) as _);
         if let Some(usage) = &self.quota {

@@ -145,9 +145,8 @@ impl Maintenance {
         let reserve = self.log_manager.reserve();
         let is_reserve_used = !reserve.is_complete();
         self.retention.maintain_partitions(now, self.log_manager.reclaimer(), is_reserve_used);
-        #[cfg(feature = "tiering")]
-        if let Some(gate) = self.log_manager.tier() {
-            gate.remote.inspections.fire();
+        if let Some(tier) = self.log_manager.tier() {
+            tier.request_inspections();
         }
         if !reserve.is_complete()
             && let Err(error) = self.run_if_open(|| reserve.refill())

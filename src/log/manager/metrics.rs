@@ -45,9 +45,7 @@ pub(crate) struct LogTotals {
     pub(crate) segments: usize,
     pub(crate) bytes: u64,
     pub(crate) pending_delete_bytes: u64,
-    #[cfg(feature = "tiering")]
     pub(crate) remote_bytes: u64,
-    #[cfg(feature = "tiering")]
     pub(crate) upload_lag_bytes: u64,
     /// The counters of all topics, including deleted ones.
     pub(crate) counters: Counters,

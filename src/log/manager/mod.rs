@@ -1,10 +1,9 @@
 //! Manages the log directory and its partitions: opening, flushing, compaction, retention and disk space.
 
-#[cfg_attr(not(feature = "tools"), allow(dead_code, reason = "a log opens backups, but only the tools write them"))]
 pub(crate) mod backup_dir;
 pub(crate) mod batch_file;
 pub(crate) mod disk_reserve;
-#[cfg(feature = "tiering")]
+#[cfg_attr(not(feature = "tiering"), path = "eviction_disabled.rs")]
 mod eviction;
 pub(crate) mod flush_queue;
 pub(crate) mod journal_replay;
@@ -21,7 +20,6 @@ pub(crate) mod retention;
 pub(crate) mod retention_loss;
 pub(crate) mod scrubber;
 pub(crate) mod space_reclaimer;
-#[cfg(feature = "tiering")]
 pub(crate) mod store_checks;
 #[cfg(feature = "tiering")]
 mod tier_gauges;

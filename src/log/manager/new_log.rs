@@ -55,7 +55,6 @@ impl NewLog {
     }
 
     /// Loads the checkpoint files that the caller has copied into the directory.
-    #[cfg(feature = "tools")]
     pub(crate) fn load_checkpoints(&mut self, was_clean: bool) -> Result<()> {
         let checkpoints = OffsetCheckpoints::open(Arc::clone(&self.dir.storage), &self.dir.directory, was_clean)?;
         self.checkpoints = Arc::new(checkpoints);

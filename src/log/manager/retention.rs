@@ -65,7 +65,6 @@ impl RetentionManager {
     }
 
     /// Implements [`LogBuilder::retention_check_interval`](crate::LogBuilder::retention_check_interval).
-    #[cfg(feature = "wire")]
     pub(crate) fn set_check_interval(&self, interval: Duration) {
         /// Kafka's `log.initial.task.delay.ms`. It ensures that a node that restarts often still deletes records.
         const MAX_INITIAL_DELAY: Duration = Duration::from_secs(30);
@@ -131,7 +130,6 @@ impl RetentionManager {
                 self.maintain_partition(topic, partition, group_offsets, now, checks_age);
             }
         }
-        #[cfg(feature = "tiering")]
         reclaimer.evict(now);
         let excess_bytes = reclaimer.maintain(now);
         if let Some(usage) = reclaimer.quota()
@@ -215,7 +213,6 @@ impl RetentionManager {
         let mut candidates = Vec::new();
         for topic in topics.values().filter(|topic| topic.config.partition.cleanup_policy.deletes()) {
             // The records of a tiered topic leave the disk only by eviction, even before it has a tier id.
-            #[cfg(feature = "tiering")]
             if topic.config.tiering.is_enabled {
                 continue;
             }

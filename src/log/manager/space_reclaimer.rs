@@ -29,7 +29,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::disk_reserve::DiskReserve;
-#[cfg(feature = "tiering")]
 use super::eviction::Evictor;
 use super::local_topics::LocalTopics;
 use super::metrics::report_compaction_metrics;
@@ -54,7 +53,6 @@ const ROUND_BYTES: u64 = 1 << 20;
 
 /// Frees space by compaction.
 pub(crate) struct SpaceReclaimer {
-    #[cfg(feature = "tiering")]
     evictor: Arc<Evictor>,
     env: Arc<Environment>,
     topics: Arc<LocalTopics>,
@@ -106,7 +104,6 @@ impl SpaceReclaimer {
         removals: Arc<RemovalQueue>,
     ) -> Self {
         Self {
-            #[cfg(feature = "tiering")]
             evictor: Arc::new(Evictor::new(Arc::clone(&env), Arc::clone(&topics), quota.clone())),
             env,
             topics,
@@ -123,13 +120,11 @@ impl SpaceReclaimer {
         self.quota.as_deref()
     }
 
-    #[cfg(feature = "tiering")]
     pub(crate) const fn evictor(&self) -> &Arc<Evictor> {
         &self.evictor
     }
 
     /// Removes uploaded segments from the disk if space is short.
-    #[cfg(feature = "tiering")]
     pub(crate) fn evict(&self, now: ClockReading) {
         let is_full = self.has_failed_append.load(Ordering::Relaxed) || !self.reserve.is_complete();
         self.evictor.evict(/* write_bytes */ 0, is_full, now.wall);
@@ -315,12 +310,9 @@ fn early_removal(partition: &Partition) -> EarlyRemoval {
 impl DiskFullHandler for SpaceReclaimer {
     /// Runs a pass after an append of `bytes` has failed with `error`. Returns whether the append is worth retrying.
     fn free_space(&self, bytes: u64, error: &Error) -> bool {
-        #[cfg(feature = "tiering")]
-        {
-            let has_evicted = self.evictor.free_space(bytes, error);
-            if has_evicted {
-                return true;
-            }
+        let has_evicted = self.evictor.free_space(bytes, error);
+        if has_evicted {
+            return true;
         }
         self.has_failed_append.store(true, Ordering::Relaxed);
         // In a cluster, a worker must not wait for other partitions. The append is retried after the maintenance.

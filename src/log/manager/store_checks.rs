@@ -3,7 +3,6 @@
 
 use std::path::Path;
 
-#[cfg(feature = "cluster")]
 use super::log_dir::LogDir;
 use super::log_manager::LogManager;
 use crate::config::BucketAccess;
@@ -38,7 +37,6 @@ impl LogManager {
 }
 
 /// Fails if a node without an object store has a tiered replica. Its metadata is not available yet when it opens.
-#[cfg(feature = "cluster")]
 pub(crate) fn check_no_tiered_replica(log_dir: &LogDir) -> Result<()> {
     // An unreadable directory must not stop the whole node. It is reported when the replicas are opened.
     for name in log_dir.list_partitions().unwrap_or_default() {

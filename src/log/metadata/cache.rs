@@ -10,17 +10,12 @@ use crate::util::sync::{self, ArcCell};
 #[derive(Debug)]
 pub(crate) struct MetadataCache {
     image: ArcCell<MetadataImage>,
-    #[cfg(feature = "tiering")]
     changed: sync::Notify,
 }
 
 impl MetadataCache {
     pub(crate) fn new() -> Self {
-        Self {
-            image: ArcCell::new(sync::Arc::default()),
-            #[cfg(feature = "tiering")]
-            changed: sync::Notify::default(),
-        }
+        Self { image: ArcCell::new(sync::Arc::default()), changed: sync::Notify::default() }
     }
 
     pub(crate) fn image(&self) -> sync::Arc<MetadataImage> {
@@ -34,12 +29,10 @@ impl MetadataCache {
 
     pub(crate) fn publish(&self, image: sync::Arc<MetadataImage>) {
         self.image.store(image);
-        #[cfg(feature = "tiering")]
         self.changed.notify();
     }
 
     /// Fires after an image has been published.
-    #[cfg(feature = "tiering")]
     pub(crate) const fn changed(&self) -> &sync::Notify {
         &self.changed
     }

@@ -18,7 +18,6 @@ use crate::log::manager::topic_import::{TopicImport, find_imports};
 use crate::log::metadata::state_machine::{Action, Command, MetadataImage, Reply, is_internal};
 use crate::log::runtime::environment::Environment;
 use crate::log::state_machine::StateMachine;
-#[cfg(feature = "tiering")]
 use crate::partition::DiskFullHandler as _;
 use crate::storage::checkpoint::properties::MetaProperties;
 use crate::types::{NodeId, TopicId, TopicPartition};
@@ -197,7 +196,6 @@ impl StandaloneController {
     /// Submits a command to the controller and waits for the reply, without updating the local partitions. The caller
     /// must be part of a reconciliation, or be followed by one.
     fn call(&self, command: Command) -> Result<Reply> {
-        #[cfg(feature = "tiering")]
         self.log_manager.check_store_for_command(&command, &self.metadata.image())?;
         let mut controller = self.controller.lock();
         let reply = controller.call(self.env.now(), command);
@@ -284,7 +282,6 @@ impl AdminGuard<'_> {
                 return self.reconcile();
             }
         }
-        #[cfg(feature = "tiering")]
         if let Some(error) = failures.values().find(|error| error.is_disk_full()) {
             let has_evicted = log_manager.reclaimer().evictor().free_space(/* bytes */ 0, error);
             if has_evicted {

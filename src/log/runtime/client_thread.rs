@@ -97,7 +97,6 @@ fn check_background_threads(scheduler: &Scheduler) -> Result<()> {
     Err(Error::InvalidConfig { setting: "background_threads", reason })
 }
 
-#[cfg(feature = "async")]
 impl<T> ClientThread<T> {
     /// Returns whether this is a forked child process, in which a destructor must do nothing.
     pub(crate) fn is_inherited(&self) -> bool {

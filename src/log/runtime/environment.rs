@@ -187,7 +187,6 @@ impl Environment {
     }
 
     /// Fires when [`Self::check_open`] starts to fail.
-    #[cfg(feature = "wire")]
     pub(crate) const fn stopped(&self) -> &Notify {
         &self.stopped
     }

@@ -114,7 +114,6 @@ impl PartitionWorkers {
     }
 
     /// Makes a node without background threads reorder and delay its jobs, as threads and disks would.
-    #[cfg(feature = "testkit")]
     pub(crate) fn interleave(&self, seed: u64) {
         *self.delays.lock() = Some(Random::seeded(seed));
     }

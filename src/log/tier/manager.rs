@@ -277,7 +277,6 @@ impl UploadManager {
     }
 
     /// Returns what currently keeps this node from using the bucket. Reads the catalog, which an idle log does not.
-    #[cfg(feature = "wire")]
     pub(crate) async fn problems(&self) -> Vec<Error> {
         let remote = &self.gate.remote;
         let executor = remote.executor();
@@ -292,7 +291,7 @@ impl UploadManager {
         errors.extend(remote.check_no_conflict().err());
         for (prefix, replica) in self.tiered_replicas() {
             let partition = replica.partition();
-            if let Some(error) = partition.check_no_conflict().err().or(partition.upload_status().last_error) {
+            if let Some(error) = partition.check_no_conflict().err().or(partition.upload_error()) {
                 errors.push(error);
             } else if partition.faults().confirmed().is_some() && remote.conflicts.blocking_key().is_none() {
                 let location = remote.bucket.location(&prefix.to_string());

@@ -7,6 +7,7 @@ mod catalog_check;
 pub(crate) mod catalog_gate;
 mod inspection;
 pub(crate) mod manager;
+pub(crate) mod node_tier;
 pub(crate) mod rate_limit;
 pub(crate) mod reader;
 pub(crate) mod remote;

@@ -25,6 +25,16 @@ pub(crate) struct TierOptions {
     pub(crate) config: TieringConfig,
 }
 
+impl TierOptions {
+    pub(crate) const fn has_store(&self) -> bool {
+        self.store.is_some()
+    }
+
+    pub(crate) fn validate(&self) -> Result<()> {
+        self.config.validate()
+    }
+}
+
 /// Lets the executor's tasks use the bucket without blocking.
 pub(crate) struct Remote {
     pub(crate) scheduler: Arc<Scheduler>,

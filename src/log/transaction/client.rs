@@ -16,10 +16,8 @@ use crate::clock::{ClockReading, MonotonicTime};
 #[cfg(doc)]
 use crate::error::ProtocolError;
 use crate::error::{Error, Result, TransactionError};
-#[cfg(feature = "wire")]
 use crate::log::coordinator::runtime::shard_index;
 use crate::log::group::coordinator::TransactionVerifier;
-#[cfg(feature = "wire")]
 use crate::log::manager::local_topics::Topic;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::BoxFuture;
@@ -155,7 +153,6 @@ impl TransactionClient {
     }
 
     /// Runs a request on this node's coordinator, without retries. Fails if another node coordinates `id`.
-    #[cfg(feature = "wire")]
     pub(crate) async fn call_local(&self, id: &str, request: TxnRequest<'_>, deadline: MonotonicTime) -> Result<Reply> {
         self.coordinator.handle(id, request, None, deadline).await
     }
@@ -166,7 +163,6 @@ impl TransactionClient {
     }
 
     /// Returns `__transaction_state`, which is created if necessary, and the index of the partition that stores `id`.
-    #[cfg(feature = "wire")]
     pub(crate) async fn state_partition(&self, id: &str, deadline: MonotonicTime) -> Result<(Arc<Topic>, u32)> {
         let topic = self.coordinator.runtime().state_topic(deadline).await?;
         let index = shard_index(id, topic.routes.len());

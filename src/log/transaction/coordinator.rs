@@ -237,7 +237,6 @@ pub(crate) trait TransactionMode: Send + Sync {
     ) -> BoxFuture<'a, Result<Reply>>;
 
     /// Asks all shards about the transaction that `producer` has open in `partition`. The state topic must exist.
-    #[cfg(feature = "wire")]
     fn resolve<'a>(
         &'a self,
         coordinator: &'a TransactionCoordinator,

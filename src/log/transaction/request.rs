@@ -12,27 +12,11 @@ use crate::types::{ProducerId, TopicId, TopicPartition};
 /// A request for one transactional id. See the [`Command`] of the same name.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum TxnRequest<'a> {
-    InitProducerId {
-        timeout: Duration,
-        expected: Option<ProducerIdentity>,
-    },
-    AddPartitions {
-        producer: ProducerIdentity,
-        partitions: &'a [(TopicId, TopicPartition)],
-    },
-    EndTxn {
-        producer: ProducerIdentity,
-        outcome: TransactionResult,
-    },
-    #[cfg_attr(not(feature = "wire"), expect(dead_code, reason = "only Kafka clients use the older protocol"))]
-    EndTxnInEpoch {
-        producer: ProducerIdentity,
-        outcome: TransactionResult,
-    },
-    VerifyPartitions {
-        producer: ProducerIdentity,
-        partitions: &'a [(TopicId, TopicPartition)],
-    },
+    InitProducerId { timeout: Duration, expected: Option<ProducerIdentity> },
+    AddPartitions { producer: ProducerIdentity, partitions: &'a [(TopicId, TopicPartition)] },
+    EndTxn { producer: ProducerIdentity, outcome: TransactionResult },
+    EndTxnInEpoch { producer: ProducerIdentity, outcome: TransactionResult },
+    VerifyPartitions { producer: ProducerIdentity, partitions: &'a [(TopicId, TopicPartition)] },
 }
 
 impl TxnRequest<'_> {

@@ -74,7 +74,6 @@ impl Fixture {
     fn publish(&mut self, name: &str, id: u8, partitions: Vec<Partition>) {
         let name: Arc<str> = name.into();
         let topic = Topic {
-            #[cfg(feature = "tiering")]
             tier: None,
             name: Arc::clone(&name),
             id: TopicId([id; 16]),

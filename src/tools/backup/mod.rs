@@ -105,7 +105,7 @@ impl Log {
         node.check_open()?;
         let source = LogSource::new(Arc::clone(self.storage()), node.directory());
         #[cfg(feature = "tiering")]
-        let source = source.with_bucket(node.log_manager().tier().map(|gate| gate.remote.bucket.clone()));
+        let source = source.with_bucket(node.log_manager().tier().map(|tier| tier.gate().remote.bucket.clone()));
         let files = StoredLog::open(source)?;
         backup(&files, Some(node), directory.as_ref(), options, node.clock().wall())
     }
@@ -276,7 +276,6 @@ impl Backup<'_> {
                 PartitionSource { log: Arc::clone(&self.log.source), name: name.clone(), topic_id, visibility };
             self.staging.dir.restrict_access(&source.directory())?;
             // The download comes last, so check now that it can work.
-            #[cfg(feature = "tiering")]
             if !self.staging.options.local_only {
                 source.check_remote_readable()?;
             }

@@ -25,9 +25,7 @@ use super::staging::Staging;
 use crate::error::{Error, Result};
 use crate::log::manager::backup_dir::{BackupDir, BackupFile, COPY_BYTES, FileCopy};
 use crate::log::metadata::state_machine::TopicImage;
-#[cfg(feature = "tiering")]
-use crate::partition::RemoteRecords;
-use crate::partition::{BatchLocation, PartitionFiles, PartitionSource, Tail, manifest_for_copy};
+use crate::partition::{BatchLocation, PartitionFiles, PartitionSource, RemoteRecords, Tail, manifest_for_copy};
 use crate::segment::IndexEntry;
 use crate::types::{LeaderEpoch, Offset, TopicId};
 use crate::util::collections::SortedMap;
@@ -41,9 +39,7 @@ pub(super) struct PartitionCopy {
     /// The offsets that are only in the object store, and not in the copy.
     pub(super) omitted: Range<Offset>,
     /// The source of `omitted`, if those offsets are to be downloaded.
-    #[cfg(feature = "tiering")]
     remote: Option<RemoteRecords>,
-    #[cfg(feature = "tiering")]
     segment_bytes: u32,
     /// Keyed by base offset.
     segments: SortedMap<Offset, FileCopy>,
@@ -79,9 +75,7 @@ impl PartitionCopy {
             topic_id: topic.id,
             log_start: Offset::ZERO,
             omitted: Range::default(),
-            #[cfg(feature = "tiering")]
             remote: None,
-            #[cfg(feature = "tiering")]
             segment_bytes: topic.config.partition.effective_segment_bytes(),
             segments,
             needs_full_comparison: true,
@@ -109,7 +103,6 @@ impl PartitionCopy {
                 let is_evicted = self.omitted.start < copy.end_offset && copy.end_offset <= self.omitted.end;
                 is_local || (is_evicted && !staging.options.local_only)
             });
-            #[cfg(feature = "tiering")]
             if !staging.options.local_only {
                 self.remote = files.remote_at(files.log_start()).cloned();
             }
@@ -160,7 +153,6 @@ impl PartitionCopy {
             if files.latest_epoch() != self.epoch || log_start > from {
                 return Err(changed.clone());
             }
-            #[cfg(feature = "tiering")]
             let segment_bytes = self.segment_bytes;
             let mut copy_batch = |batch: &BatchLocation, bytes: &[u8]| {
                 let is_copied = self.try_copy_batch(batch, bytes, window, budget, staging)?;
@@ -169,7 +161,6 @@ impl PartitionCopy {
                 }
                 Ok(/* continue the scan */ true)
             };
-            #[cfg(feature = "tiering")]
             if let Some(remote) = files.remote_at(from) {
                 remote.scan_as_segments(from..files.local_log_start, segment_bytes, &mut copy_batch)?;
             }

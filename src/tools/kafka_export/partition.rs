@@ -15,9 +15,7 @@ use super::target::Target;
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
 use crate::log::state_machine::ProducerIdentity;
-#[cfg(feature = "tiering")]
-use crate::partition::RemoteRecords;
-use crate::partition::{BatchLocation, PartitionFiles, PartitionSource, ProducerState};
+use crate::partition::{BatchLocation, PartitionFiles, PartitionSource, ProducerState, RemoteRecords};
 use crate::record::{
     BatchHeader, Batches, ControlRecord, EndTxnMarker, marker_batch, set_base_offset, set_leader_epoch,
 };
@@ -102,9 +100,7 @@ pub(super) struct ScannedPartition {
     /// The offsets that are left out, because they are only in the object store.
     pub(super) omitted: Range<Offset>,
     /// Set if records must be downloaded.
-    #[cfg(feature = "tiering")]
     remote: Option<RemoteRecords>,
-    #[cfg(feature = "tiering")]
     segment_bytes: u32,
 }
 
@@ -139,7 +135,6 @@ impl ScannedPartition {
                 Ok(/* continue the scan */ true)
             };
             let log_start = if local_only { files.local_log_start } else { files.log_start() };
-            #[cfg(feature = "tiering")]
             if let Some(remote) = files.remote_at(log_start) {
                 remote.scan_as_segments(
                     remote.offsets.clone(),
@@ -160,9 +155,7 @@ impl ScannedPartition {
                 open_transactions: open_producers(&producers),
                 abandoned,
                 omitted: files.log_start()..log_start,
-                #[cfg(feature = "tiering")]
                 remote: files.remote_at(log_start).cloned(),
-                #[cfg(feature = "tiering")]
                 segment_bytes: config.partition.effective_segment_bytes(),
             })
         })
@@ -180,7 +173,6 @@ impl ScannedPartition {
     ) -> Result<()> {
         let name = &self.source.name;
         let directory = target.create_partition(name, topic_id, &self.source.directory())?;
-        #[cfg(feature = "tiering")]
         self.copy_remote(target, on_copied)?;
         self.source.with_files(|files| {
             let count = files.segments.partition_point(|segment| segment.base_offset < self.log_end);
@@ -222,7 +214,6 @@ impl ScannedPartition {
     }
 
     /// Downloads the batches that are only in the object store into new segments.
-    #[cfg(feature = "tiering")]
     fn copy_remote(&self, target: &Target<'_>, on_copied: &mut dyn FnMut(u64)) -> Result<()> {
         let Some(remote) = &self.remote else { return Ok(()) };
         let mut current: Option<SegmentWriter> = None;

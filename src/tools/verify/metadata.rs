@@ -28,9 +28,9 @@ use crate::log::metadata::metadata_log::{
 };
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{Entry, EntryId, HardState, RaftLog, RaftLogLoader};
-#[cfg(feature = "tiering")]
-use crate::log::metadata::state_machine::{BucketImage, TierEvent};
-use crate::log::metadata::state_machine::{Event, MetadataImage, PRODUCER_ID_BLOCK_SIZE, is_internal};
+use crate::log::metadata::state_machine::{
+    BucketImage, Event, MetadataImage, PRODUCER_ID_BLOCK_SIZE, TierEvent, is_internal,
+};
 use crate::log::state_machine::{EventContext, RaftStateMachine, StateMachine};
 use crate::partition::{Problem, ProblemKind, VerifiedPartition};
 use crate::record::batches::Batches;
@@ -39,9 +39,7 @@ use crate::segment::{FileScan, IndexSource, ReadBounds, Region, SegmentFileName}
 use crate::storage::Storage;
 use crate::storage::checkpoint::framed::{read_correcting, read_framed};
 use crate::storage::unreadable::read_or_zeros;
-#[cfg(feature = "tiering")]
-use crate::types::TierId;
-use crate::types::{LeaderEpoch, Offset, ProducerId, TopicId};
+use crate::types::{LeaderEpoch, Offset, ProducerId, TierId, TopicId};
 use crate::util::collections::SortedMap;
 use crate::util::random::Random;
 
@@ -244,7 +242,6 @@ impl RecoveredMetadata {
             let event = self.recreate_topic(name, id, known_count.max(stored_count), lost);
             events.push(event);
         }
-        #[cfg(feature = "tiering")]
         self.restore_tiers(partitions, &mut events);
         log_from_events(events).map_err(|_| Error::Internal { reason: "the reconstructed metadata log is invalid" })
     }
@@ -294,10 +291,7 @@ impl RecoveredMetadata {
             None => derive_topic_id(name),
         }
     }
-}
 
-#[cfg(feature = "tiering")]
-impl RecoveredMetadata {
     /// Returns the tier id of a topic, unless a lost entry may have changed it.
     pub(super) fn current_tier(&self, topic: &str) -> Option<TierId> {
         let topic = self.image.topic(topic)?;

@@ -21,7 +21,7 @@ mod remote;
 mod repair;
 mod report;
 mod scan;
-#[cfg(feature = "tiering")]
+#[cfg_attr(not(feature = "tiering"), path = "uploaded_disabled.rs")]
 mod uploaded;
 
 use std::fmt;
@@ -46,7 +46,6 @@ pub struct Verifier<'a> {
     directory: PathBuf,
     storage: Arc<dyn Storage>,
     decode_records: bool,
-    #[cfg(feature = "tiering")]
     uploaded: uploaded::UploadedRecords,
     on_progress: Box<dyn FnMut(Progress) + 'a>,
 }
@@ -59,7 +58,6 @@ impl<'a> Verifier<'a> {
             directory: directory.as_ref().to_owned(),
             storage,
             decode_records: false,
-            #[cfg(feature = "tiering")]
             uploaded: uploaded::UploadedRecords::default(),
             on_progress: Box::new(|_| {}),
         }
@@ -177,14 +175,7 @@ impl<'a> Verifier<'a> {
     ///
     /// After an error or a crash, run the repair again.
     pub fn repair(mut self, mode: RepairMode) -> Result<RepairReport> {
-        repair(
-            &self.storage,
-            &self.directory,
-            mode,
-            #[cfg(feature = "tiering")]
-            &self.uploaded,
-            &mut *self.on_progress,
-        )
+        repair(&self.storage, &self.directory, mode, &self.uploaded, &mut *self.on_progress)
     }
 }
 

@@ -39,7 +39,7 @@ pub(crate) fn repair(
     storage: &Arc<dyn Storage>,
     path: &Path,
     mode: RepairMode,
-    #[cfg(feature = "tiering")] uploaded: &super::uploaded::UploadedRecords,
+    uploaded: &super::uploaded::UploadedRecords,
     on_progress: &mut dyn FnMut(Progress),
 ) -> Result<RepairReport> {
     let mut scanner = Scanner::new(&**storage, path, /* decode records */ false)?;
@@ -73,7 +73,6 @@ pub(crate) fn repair(
             schedule_replica_repair(&**storage, partition)?;
         }
     }
-    #[cfg(feature = "tiering")]
     let verified = uploaded.prepare_repair(verified, scanner.layout)?;
     let mut plan = Plan::new(verified, scanner.layout)?;
     if mode == RepairMode::DryRun || plan.report.repaired.is_empty() {
@@ -152,7 +151,6 @@ impl Plan {
             && !partition.problems.is_empty()
         {
             if partition.problems.iter().all(is_repairable) {
-                #[cfg(feature = "tiering")]
                 plan.report.remaining.extend(metadata.check_bucket_known(&partition.path, &verified.partitions));
                 // If the metadata log has lost entries, it can be reconstructed from the partitions on disk, except in
                 // two cases. In a cluster, the other nodes depend on the original entries. If an unrepairable problem
@@ -176,7 +174,6 @@ impl Plan {
             // restore.
             if layout != Layout::ClusterNode && partition.problems.iter().all(is_repairable) {
                 plan.report.repaired.extend_from_slice(&partition.problems);
-                #[cfg(feature = "tiering")]
                 if let Some(offsets) = super::uploaded::offsets_to_discard(&partition) {
                     plan.report.discarded_offsets.insert(partition.summary.partition.clone(), offsets);
                 }

@@ -133,7 +133,6 @@ impl<'a> Scanner<'a> {
         }
         let root = root.map(Path::to_owned);
         result.partitions = self.check_partitions(root.as_deref(), metadata, &mut result.problems, on_progress)?;
-        #[cfg(feature = "tiering")]
         if let Some(metadata) = metadata {
             for partition in &mut result.partitions {
                 partition.tier.expected_id = metadata.current_tier(&partition.summary.partition.topic);

@@ -69,13 +69,10 @@ impl Handle for GetStatus {
                 }
             }
         }
-        #[cfg(feature = "tiering")]
         let store_problems = match node.uploads() {
             Some(uploads) => uploads.problems().await.iter().map(ToString::to_string).collect(),
             None => Vec::new(),
         };
-        #[cfg(not(feature = "tiering"))]
-        let store_problems = Vec::new();
         Ok(Status { node: node.env().node_id(), cluster, addresses, partitions, corrupt_replicas, store_problems })
     }
 }

@@ -9,9 +9,5 @@ mod session;
 #[cfg(all(test, not(loom)))]
 mod tests;
 
-#[cfg(feature = "wire")]
-pub(crate) use cache::SessionError;
-pub(crate) use cache::{FINAL_EPOCH, INITIAL_EPOCH, NO_SESSION, SessionCache, next_epoch};
-pub(crate) use session::{ConsumerRead, FetchSession};
-#[cfg(feature = "wire")]
-pub(crate) use session::{ReportedOffsets, SessionTopic};
+pub(crate) use cache::{FINAL_EPOCH, INITIAL_EPOCH, NO_SESSION, SessionCache, SessionError, next_epoch};
+pub(crate) use session::{ConsumerRead, FetchSession, ReportedOffsets, SessionTopic};

@@ -76,13 +76,11 @@ pub(crate) struct SessionPartition {
     /// is listed in the request that opens the session, or in a request with a `max_wait` of zero.
     pub(crate) expects_result: bool,
     /// The offsets that a Kafka client last received, or `None` if it has received none or an error.
-    #[cfg(feature = "wire")]
     pub(crate) reported: Option<ReportedOffsets>,
     subscription: Option<NotifyGuard>,
 }
 
 /// The offsets that are sent to a Kafka client whenever they change, even if there are no new records.
-#[cfg(feature = "wire")]
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ReportedOffsets {
     pub(crate) log_start: crate::types::Offset,
@@ -173,7 +171,6 @@ impl FetchSession {
             request,
             is_suspended: false,
             expects_result,
-            #[cfg(feature = "wire")]
             reported: None,
             subscription: None,
         });

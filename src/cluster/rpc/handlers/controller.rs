@@ -523,7 +523,6 @@ mod tests {
             cleaner: CleanerConfig::new(),
             groups: GroupConfig::new(),
             seed: 7,
-            #[cfg(feature = "tiering")]
             tier: crate::log::tier::remote::TierOptions::default(),
         };
         let member = MemberOptions {

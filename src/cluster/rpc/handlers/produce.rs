@@ -82,7 +82,6 @@ impl ProduceHandler {
                     leader_epoch,
                     condition: None,
                     deadline,
-                    #[cfg(feature = "wire")]
                     recompression: None,
                 };
                 let attempt: Attempt = match self.append(data, options) {

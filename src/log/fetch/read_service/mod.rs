@@ -306,15 +306,11 @@ fn find_offset(partition: &Partition, spec: OffsetSpec, isolation: IsolationLeve
     match spec {
         OffsetSpec::Earliest => Ok(start),
         OffsetSpec::Latest => Ok(end),
-        #[cfg(feature = "tiering")]
         OffsetSpec::PendingUpload => Ok(partition.pending_upload_offset()),
-        #[cfg(feature = "tiering")]
         OffsetSpec::StartUpload => {
             partition.set_due_offset(end);
             Ok(partition.pending_upload_offset())
         }
-        #[cfg(not(feature = "tiering"))]
-        OffsetSpec::PendingUpload | OffsetSpec::StartUpload => Ok(start),
         OffsetSpec::Time(time) => match partition.offset_for_timestamp_with(time, isolation)? {
             Some(found) => Ok(found.offset),
             None => Ok(end),

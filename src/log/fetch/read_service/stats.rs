@@ -31,10 +31,8 @@ pub(crate) struct LeaderStats {
     /// The leader epoch in which the statistics were read, or `None` in a standalone log.
     pub(crate) leader_epoch: Option<LeaderEpoch>,
     pub(crate) compaction_error: Option<Error>,
-    #[cfg(feature = "tiering")]
     pub(crate) upload_error: Option<Error>,
     /// Whether the leader has yet to compare its log with its manifest.
-    #[cfg(feature = "tiering")]
     pub(crate) awaits_manifest: bool,
     /// The records that retention recently deleted although a group in `hold_for_groups` had not consumed them.
     pub(crate) losses: Vec<RecentLoss>,
@@ -52,9 +50,7 @@ impl LeaderStats {
                 stats: partition.stats(),
                 appended: partition.append_totals(),
                 compaction_error: partition.compaction_error(),
-                #[cfg(feature = "tiering")]
-                upload_error: partition.upload_status().last_error,
-                #[cfg(feature = "tiering")]
+                upload_error: partition.upload_error(),
                 awaits_manifest: partition.awaits_manifest(),
                 ..Self::default()
             });
@@ -62,7 +58,6 @@ impl LeaderStats {
         let location = partition.locate(offset, last_epoch)?;
         // The group resumes at its committed offset, unless truncation or retention has removed that offset.
         let resume_offset = location.truncated_at.unwrap_or(offset).max(location.log_start_offset);
-        #[cfg(feature = "tiering")]
         if resume_offset < partition.local_log_start_offset() {
             // Use the estimate, because a download would take space in the cache from the consumers.
             return Ok(Self { location, next_timestamp: location.segment_max_timestamp, ..Self::default() });

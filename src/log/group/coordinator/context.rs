@@ -54,7 +54,6 @@ impl RecentMarkers {
     }
 
     /// Returns the number of markers so far.
-    #[cfg(feature = "wire")]
     pub(super) const fn count(&self) -> u64 {
         self.count
     }
@@ -143,7 +142,6 @@ impl GroupContext {
         // the coordinator again for as long as the cache is stale.
         let topics = metadata.topics();
         let Some(load_count) = self.inner.driver.load_count() else { return topics };
-        #[cfg(feature = "tiering")]
         if metadata.metadata.image().bucket().is_some()
             && let Some(shard) = self.inner.driver.shard_mut()
         {

@@ -394,7 +394,6 @@ pub(crate) struct GroupRequest {
 
 /// The point at which a producer's transaction was verified to be ongoing.
 #[derive(Clone, Copy, Debug)]
-#[cfg_attr(not(feature = "wire"), allow(dead_code, reason = "only Kafka clients need it"))]
 pub(crate) struct VerifiedAt {
     producer: ProducerId,
     /// The number of transaction markers that the shard had received by then.

@@ -109,11 +109,8 @@ use crate::log::state_machine::{
 use crate::record::control::TransactionResult;
 use crate::types::{Offset, TopicPartition};
 
-#[cfg_attr(not(feature = "cluster"), allow(unused_imports, reason = "used by `cluster`"))]
 pub(crate) use self::{commits::check_offsets, protocol::Incarnation};
-#[cfg(feature = "wire")]
 pub(crate) use self::{protocol::PatternScope, topics::compile_pattern_within};
-#[cfg_attr(not(feature = "wire"), allow(unused_imports))]
 pub(crate) use classic::{
     ClassicGroupRecord, ClassicMemberRecord, ClassicReply, ClassicRequest, JoinRequest, MemberName, NameProblem,
     Protocol, SyncRequest,
@@ -151,13 +148,10 @@ pub(crate) enum Command {
     /// Handles a member's heartbeat. Returns [`Reply::Heartbeat`] or [`Reply::Left`].
     Heartbeat(Box<HeartbeatRequest>),
     /// Like [`Self::Heartbeat`], for a Kafka client.
-    #[cfg_attr(not(feature = "wire"), allow(dead_code, reason = "only Kafka clients send it"))]
     ClientHeartbeat(Box<ClientHeartbeat>),
     /// Looks up the pattern that a member subscribes to. Returns [`Reply::Pattern`].
-    #[cfg_attr(not(feature = "wire"), allow(dead_code, reason = "only Kafka clients send it"))]
     FetchPattern { group: String, member_id: String },
     /// Handles a request of the classic protocol. Returns [`Reply::Classic`].
-    #[cfg_attr(not(feature = "wire"), allow(dead_code, reason = "only Kafka clients send it"))]
     Classic { group: String, request: Box<ClassicRequest> },
     /// Commits offsets.
     CommitOffsets {
@@ -177,10 +171,8 @@ pub(crate) enum Command {
         require_stable: bool,
     },
     /// Lists the partitions that have a pending transactional offset. Returns [`Reply::Partitions`].
-    #[cfg_attr(not(feature = "wire"), allow(dead_code, reason = "only Kafka clients send it"))]
     PendingOffsets { group: String },
     /// Fails if the group uses KIP-848, and `member` is not one of its members at its current epoch.
-    #[cfg_attr(not(feature = "wire"), allow(dead_code, reason = "only Kafka clients send it"))]
     CheckFetcher { group: String, member: MemberIdentity },
     /// Overwrites offsets of an empty group.
     ResetOffsets { group: String, offsets: Vec<(TopicPartition, OffsetAndMetadata)> },

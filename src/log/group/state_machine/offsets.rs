@@ -108,7 +108,6 @@ impl OffsetStore {
     }
 
     /// Returns all committed and pending offsets.
-    #[cfg(feature = "wire")]
     pub(super) fn all(&self) -> impl Iterator<Item = (&TopicPartition, &OffsetCommit)> {
         let maps = self.pending.values().chain([&self.committed]);
         maps.flatten().map(|(partition, entry)| (partition, &entry.committed))

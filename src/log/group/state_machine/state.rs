@@ -92,7 +92,6 @@ pub(super) struct TransientState {
     /// Whether offsets are stored with their topic ids and checked against them.
     pub(super) uses_topic_ids: bool,
     /// Whether offsets are stored with their topic ids even though `uses_topic_ids` is not set.
-    #[cfg(feature = "tiering")]
     stores_topic_ids: bool,
     /// Deleted topics whose offsets have yet to be removed.
     pub(super) deleted_topics: SortedSet<String>,
@@ -225,7 +224,6 @@ impl GroupCoordinatorShard {
     }
 
     /// Returns `true` while the classic join or sync that `ticket` identifies has to wait for other members.
-    #[cfg_attr(not(feature = "wire"), allow(dead_code))]
     pub(crate) fn is_waiting(&self, group: &str, ticket: &Ticket) -> bool {
         self.transient.classic.is_waiting(group, ticket)
     }
@@ -255,14 +253,12 @@ impl GroupCoordinatorShard {
 
     /// Makes the coordinator store the topic id with each new offset. A restore from the object store needs that,
     /// because it can find a recreated topic, but not the tombstones for the offsets of the deleted one.
-    #[cfg(feature = "tiering")]
     pub(crate) const fn store_topic_ids(&mut self) {
         self.transient.stores_topic_ids = true;
     }
 
     /// Returns the topic id to store with a new offset.
     pub(super) fn stored_topic_id(&self, name: &str) -> Option<TopicId> {
-        #[cfg(feature = "tiering")]
         if self.transient.stores_topic_ids {
             return self.transient.resolver.as_ref()?.topics().id(name);
         }
@@ -292,7 +288,6 @@ impl GroupCoordinatorShard {
     }
 
     /// Returns the events that remove every member from every group, and keep the committed offsets.
-    #[cfg(feature = "tiering")]
     pub(crate) fn member_removals(&self, now: crate::types::Timestamp) -> Vec<Event> {
         let mut events = Vec::new();
         for (group_id, group) in &self.groups {

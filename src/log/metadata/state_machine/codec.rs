@@ -169,7 +169,6 @@ pub(super) fn encode(event: &Event, into: &mut Vec<u8>) {
             into.push(PRODUCER_IDS_ALLOCATED);
             into.extend_from_slice(&next.0.to_be_bytes());
         }
-        #[cfg(feature = "tiering")]
         Event::Tier(event) => {
             into.push(TIER);
             super::bucket::encode(event, into);

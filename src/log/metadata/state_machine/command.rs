@@ -100,19 +100,15 @@ pub(crate) enum Command {
     /// Like `ElectPreferredLeaders`, for the given partition indexes of each topic.
     ElectPreferredLeadersOf { partitions: SortedMap<String, SortedSet<u32>> },
     /// Ties a restored log to its bucket, unless it has one.
-    #[cfg(feature = "tiering")]
     AttachBucket { identity: super::BucketIdentity },
     /// Creates or changes a topic of a standalone log, so that it has the settings and the tier id from the catalog.
     #[cfg(feature = "tiering")]
     RestoreTopic(Box<crate::tiering::format::CatalogTopic>),
     /// Deletes a topic of a read replica, because the catalog no longer has its records.
-    #[cfg(feature = "tiering")]
     UnfollowTopic { id: TopicId },
     /// Generates a tier id for each topic that needs one, and the identity of the bucket along with the first.
-    #[cfg(feature = "tiering")]
     AssignMissingTiers { seed: u64 },
     /// Confirms that the catalog exists, and has listed these tiers as deleted.
-    #[cfg(feature = "tiering")]
     ConfirmCatalog { deleted: Vec<crate::types::TierId> },
 }
 

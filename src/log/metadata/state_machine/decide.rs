@@ -3,11 +3,9 @@
 use super::names::{
     check_allowed_topic_name, check_cluster_id, check_portable_topic_name, check_topic_id, is_internal, names_collide,
 };
-#[cfg(feature = "tiering")]
-use super::tier_commands;
 use super::{
     Command, ControllerResult, Event, MetadataImage, PRODUCER_ID_BLOCK_SIZE, Reply, SettingChange, Settings,
-    TopicImage, election, leadership, loss, membership, reassignment, replicated_topics,
+    TopicImage, election, leadership, loss, membership, reassignment, replicated_topics, tier_commands,
 };
 use crate::clock::MonotonicTime;
 use crate::config::{CleanupPolicy, TopicConfig};
@@ -95,15 +93,11 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
         Command::AcknowledgeLoss { partition, epoch } => {
             Ok((loss::acknowledge_loss(image, partition, epoch), Reply::Done))
         }
-        #[cfg(feature = "tiering")]
         Command::AttachBucket { identity } => Ok((tier_commands::attach_bucket(image, identity), Reply::Done)),
-        #[cfg(feature = "tiering")]
         Command::UnfollowTopic { id } => decide(image, now, Command::DeleteTopicById { id }),
         #[cfg(feature = "tiering")]
         Command::RestoreTopic(topic) => restore_topic(image, *topic),
-        #[cfg(feature = "tiering")]
         Command::AssignMissingTiers { seed } => Ok((tier_commands::assign_missing_tiers(image, seed), Reply::Done)),
-        #[cfg(feature = "tiering")]
         Command::ConfirmCatalog { deleted } => Ok((tier_commands::confirm_catalog(image, &deleted), Reply::Done)),
         Command::ElectPreferredLeaders => Ok(leadership::elect_preferred_leaders(image, |_, _| true)),
         Command::ElectPreferredLeadersOf { partitions } => {
@@ -276,7 +270,6 @@ fn set_topic_config(image: &MetadataImage, topic: &TopicImage, config: TopicConf
         let reason = "internal topics must use the compact policy".to_owned();
         return Err(Error::InvalidConfig { setting: "cleanup.policy", reason });
     }
-    #[cfg(feature = "tiering")]
     tier_commands::check_config_change(image, topic, &config)?;
     // An unchanged configuration needs no event, except on a topic that was found on disk: the event clears its
     // `imported` flag.

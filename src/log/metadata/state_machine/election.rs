@@ -46,10 +46,11 @@ pub(super) fn elect_by_logs(image: &MetadataImage, comparisons: &[LogComparison]
         let mut change = PartitionChange::new(partition, topic.min_insync_replicas(), &active_nodes);
         if winner.is_unclean {
             change.elect_unclean(winner.log.node);
-            let report = topic.loss_report(index).including(winner.log.end_offset, None);
+            let mut report = topic.loss_report(index);
             // The tier may have records that the winner lacks. The winner finds out, and reports the offset itself.
-            #[cfg(feature = "tiering")]
-            let report = if topic.owned_tier().is_some() { topic.loss_report(index) } else { report };
+            if topic.owned_tier().is_none() {
+                report = report.including(winner.log.end_offset, None);
+            }
             events.push(Event::LossReportChanged { id, index, report });
         } else {
             change.trust(winner.log.node);

@@ -26,7 +26,6 @@
 //!   published.
 
 mod arrays;
-#[cfg(feature = "tiering")]
 mod bucket;
 mod codec;
 mod command;
@@ -48,9 +47,7 @@ mod reassignment;
 mod recovery;
 mod replicated_topics;
 mod snapshot;
-#[cfg(feature = "tiering")]
 mod tier_commands;
-#[cfg(feature = "tiering")]
 mod tiers;
 
 use crate::clock::{ClockReading, MonotonicTime};
@@ -59,7 +56,6 @@ use crate::error::Result;
 use crate::log::state_machine::{Decision, EventContext, RaftStateMachine, StateMachine};
 use crate::types::{NodeId, ProducerId, TopicId};
 
-#[cfg(feature = "tiering")]
 pub(crate) use bucket::{BucketIdentity, BucketImage, TierEvent};
 pub(crate) use codec::missing_feature_error;
 pub(crate) use command::{
@@ -68,23 +64,14 @@ pub(crate) use command::{
 };
 pub(crate) use history::MetadataPosition;
 pub(crate) use image::capacity::MAX_SNAPSHOT_BYTES;
-#[cfg(any(feature = "cluster", feature = "tiering"))]
-pub(crate) use image::settings::SettingName;
-pub(crate) use image::settings::Settings;
+pub(crate) use image::settings::{SettingName, Settings};
 pub(crate) use image::{MetadataImage, PendingDeletion, TopicImage};
 pub(crate) use loss_report::LossReport;
-#[cfg(feature = "tiering")]
-pub(crate) use names::check_topic_id;
-pub(crate) use names::{check_allowed_topic_name, check_cluster_id, is_internal};
+pub(crate) use names::{check_allowed_topic_name, check_cluster_id, check_topic_id, is_internal};
 pub(crate) use node::{NodeImage, NodeStatus};
-#[cfg(feature = "cluster")]
-pub(crate) use partition::PendingRemoval;
-pub(crate) use partition::{PartitionImage, Reassignment};
+pub(crate) use partition::{PartitionImage, PendingRemoval, Reassignment};
 pub(crate) use planner::{Targets, plan_drain, plan_rebalance, plan_replication_factor};
-#[cfg(feature = "wire")]
-pub(crate) use replicated_topics::default_replication_factor;
-#[cfg(feature = "wire")]
-pub(crate) use replicated_topics::{check_assignments, default_min_isr};
+pub(crate) use replicated_topics::{check_assignments, default_min_isr, default_replication_factor};
 
 /// The events and the reply of an accepted command.
 type ControllerResult = Result<(Vec<Event>, Reply)>;
@@ -161,7 +148,6 @@ pub(crate) enum Event {
         id: TopicId,
         partitions: Vec<(u32, PartitionImage)>,
     },
-    #[cfg(feature = "tiering")]
     Tier(TierEvent),
 }
 

@@ -83,7 +83,6 @@ pub(super) fn encode(image: &MetadataImage) -> Vec<u8> {
         put_cluster_fields(image, log_id, &mut content);
     }
     let events_start = content.len();
-    #[cfg(feature = "tiering")]
     for event in image.tier_events() {
         put_event(&event, &mut content);
     }

@@ -4,6 +4,7 @@ use super::names::is_internal;
 use super::{BucketIdentity, BucketImage, Event, MetadataImage, TierEvent, TopicImage};
 use crate::config::{BucketAccess, TopicConfig, TopicTiering};
 use crate::error::{Error, Result};
+#[cfg(feature = "tiering")]
 use crate::tiering::format::CatalogTopic;
 use crate::types::TierId;
 use crate::util::random::Random;
@@ -16,6 +17,7 @@ pub(super) fn attach_bucket(image: &MetadataImage, identity: BucketIdentity) -> 
     vec![Event::Tier(TierEvent::BucketChanged(bucket))]
 }
 
+#[cfg(feature = "tiering")]
 pub(super) fn restore_topic(image: &MetadataImage, topic: CatalogTopic) -> Vec<Event> {
     let CatalogTopic { name, id, tier, mut config } = topic;
     config.replication_factor = None;

@@ -52,7 +52,8 @@ impl BucketFollower {
         controller: &Arc<ControllerClient>,
         groups: &Arc<GroupCoordinator>,
     ) {
-        let Some(gate) = log_manager.tier() else { return };
+        let Some(tier) = log_manager.tier() else { return };
+        let gate = tier.gate();
         let Some(identity) = metadata.image().bucket() else { return };
         if identity.access == BucketAccess::Owner {
             return;

@@ -35,7 +35,6 @@ impl Scope {
 }
 
 /// Turns the conflicts of single partitions among `changes` into conflicts of the log.
-#[cfg(feature = "cluster")]
 pub(crate) fn widen(changes: &mut [SettingChange]) {
     for change in changes {
         if change.key.starts_with(SETTING.0) && change.value.as_deref() == Some(Scope::Partition.name()) {

@@ -14,9 +14,7 @@ use std::sync::Arc;
 use self::local_markers::{LocalMarkers, MarkerTargets};
 use self::startup_check::{StartupCheck, wait_for_hanging_markers};
 use super::context::{PendingMarkers, TransactionContext};
-#[cfg(feature = "wire")]
-use super::coordinator::Resolution;
-use super::coordinator::{TransactionCoordinator, TransactionMode};
+use super::coordinator::{Resolution, TransactionCoordinator, TransactionMode};
 use super::marker_write::WriteState;
 use super::request::TxnRequest;
 use super::state_machine::Reply;
@@ -28,9 +26,7 @@ use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::BoxFuture;
-#[cfg(feature = "wire")]
 use crate::log::state_machine::ProducerIdentity;
-#[cfg(feature = "wire")]
 use crate::record::control::TransactionResult;
 use crate::types::{ProducerId, TopicPartition};
 use crate::util::sync::Mutex;
@@ -132,7 +128,6 @@ impl TransactionMode for StandaloneTransactions {
         Box::pin(coordinator.handle(id, request, None, deadline))
     }
 
-    #[cfg(feature = "wire")]
     fn resolve<'a>(
         &'a self,
         coordinator: &'a TransactionCoordinator,

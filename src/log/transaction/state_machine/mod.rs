@@ -51,9 +51,7 @@ use crate::types::{ProducerId, TopicPartition};
 pub(crate) use decide::{validate_id, validate_timeout};
 #[cfg(test)]
 use state::PartitionsByTopic;
-#[cfg(any(test, feature = "tools", feature = "wire"))]
-pub(crate) use state::TransactionState;
-pub(crate) use state::{BumpReason, TransactionCoordinatorShard, TransactionMetadata};
+pub(crate) use state::{BumpReason, TransactionCoordinatorShard, TransactionMetadata, TransactionState};
 
 /// The internal topic that stores transaction state.
 pub(crate) const STATE_TOPIC: &str = "__transaction_state";

@@ -240,7 +240,6 @@ impl TransactionMetadata {
 
     /// Returns the metadata after the current transaction, if any, has ended. An undecided transaction is aborted,
     /// which fences its producer.
-    #[cfg(feature = "tools")]
     pub(crate) fn ended(&self, now: Timestamp) -> Self {
         let mut ended = Self { partitions: PartitionsByTopic::new(), updated_at: now, ..self.clone() };
         match self.state {

@@ -17,14 +17,7 @@ const HEALTHY: NodeId = NodeId(3);
 fn elect(topics: &LocalTopics, leader: Option<NodeId>) {
     let leader_epoch = LeaderEpoch(topics.version().try_into().unwrap());
     let routes = vec![Route::new(CALLER, PartitionState { leader, leader_epoch, ..PartitionState::default() }, None)];
-    let topic = Topic {
-        #[cfg(feature = "tiering")]
-        tier: None,
-        name: "orders".into(),
-        id: TOPIC,
-        config: TopicConfig::new(),
-        routes,
-    };
+    let topic = Topic { tier: None, name: "orders".into(), id: TOPIC, config: TopicConfig::new(), routes };
     topics.publish(Topics::from([("orders".into(), Arc::new(topic))]));
 }
 

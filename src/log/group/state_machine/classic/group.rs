@@ -199,7 +199,6 @@ impl ClassicGroup {
     }
 
     /// Returns the most that a join adds to [`Self::size`].
-    #[cfg(feature = "wire")]
     pub(crate) fn join_growth(&self, request: &JoinRequest) -> usize {
         let mut member = Member::joining(request);
         let Ok(previous_id) = self.find(&request.name) else {

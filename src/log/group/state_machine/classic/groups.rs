@@ -61,7 +61,6 @@ impl ClassicGroups {
     }
 
     /// Returns a group if it has members or has issued member ids.
-    #[cfg(feature = "wire")]
     pub(crate) fn get_with_pending(&self, id: &str) -> Option<&ClassicGroup> {
         self.groups.get(id)
     }

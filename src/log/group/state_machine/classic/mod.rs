@@ -19,7 +19,6 @@
 //! A join or sync that must wait for other members returns a [`Ticket`]. Once the ticket is no longer waiting, the
 //! caller exchanges it for the response with [`ClassicRequest::Resume`]. That reply is released after the group's
 //! record is committed, like any other, so no member uses an assignment that a new coordinator would not know.
-#![cfg_attr(not(feature = "wire"), allow(dead_code, reason = "only Kafka clients send classic requests"))]
 
 mod group;
 mod groups;
@@ -30,7 +29,6 @@ pub(super) use group::ClassicGroup;
 pub(super) use groups::ClassicGroups;
 #[cfg(test)]
 pub(super) use protocol::JoinResponse;
-#[cfg_attr(not(feature = "wire"), allow(unused_imports))]
 pub(crate) use protocol::{
     ClassicReply, ClassicRequest, JoinRequest, MemberName, NameProblem, Protocol, SyncRequest, Ticket,
 };

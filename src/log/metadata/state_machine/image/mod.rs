@@ -47,7 +47,6 @@ pub(crate) struct MetadataImage {
     pub(super) history: History,
     /// The heartbeat sessions of the nodes. This is the only field that is not persisted.
     pub(super) sessions: Sessions,
-    #[cfg(feature = "tiering")]
     pub(super) bucket: Option<super::BucketImage>,
 }
 
@@ -70,10 +69,8 @@ pub(crate) struct TopicImage {
     /// The loss reports of the partitions that may have lost committed records, by partition index.
     loss_reports: SortedMap<u32, LossReport>,
     /// The id under which the records are uploaded. It is assigned shortly after remote storage is enabled.
-    #[cfg(feature = "tiering")]
     pub(crate) tier: Option<crate::types::TierId>,
     /// Derived from `tier` and the rest of the image.
-    #[cfg(feature = "tiering")]
     pub(super) partition_tiering: Option<crate::config::PartitionTiering>,
 }
 
@@ -117,9 +114,7 @@ impl TopicImage {
             partitions: Vec::new(),
             sync_history: SyncHistory::Unsynced,
             loss_reports: SortedMap::new(),
-            #[cfg(feature = "tiering")]
             tier: None,
-            #[cfg(feature = "tiering")]
             partition_tiering: None,
         }
     }
@@ -401,7 +396,6 @@ impl MetadataImage {
 
     /// Returns the metadata of a standalone log with the same cluster id, topics, settings and producer ids. It has no
     /// bucket, and no topic has remote storage.
-    #[cfg(feature = "tools")]
     pub(crate) fn to_standalone(&self) -> Self {
         let mut image = Self {
             cluster_id: self.cluster_id.clone(),
@@ -412,10 +406,7 @@ impl MetadataImage {
         };
         for topic in self.topics() {
             let mut config = topic.config.clone();
-            #[cfg(feature = "tiering")]
-            {
-                config.tiering = crate::config::TopicTiering::DEFAULT;
-            }
+            config.tiering = crate::config::TopicTiering::DEFAULT;
             if self.is_cluster() {
                 config.replication_factor = None;
                 config.min_insync_replicas = None;
@@ -425,7 +416,6 @@ impl MetadataImage {
         image
     }
 
-    #[cfg(all(feature = "cluster", feature = "tools"))]
     pub(super) const fn set_log_id(&mut self, log_id: [u8; 16]) {
         self.log_id = Some(log_id);
     }
@@ -475,10 +465,8 @@ impl MetadataImage {
                     topic.set_partition(*index, partition.clone());
                 }
             }),
-            #[cfg(feature = "tiering")]
             Event::Tier(event) => self.apply_tier_event(event),
         }
-        #[cfg(feature = "tiering")]
         self.update_tiers_after(event);
     }
 
@@ -544,7 +532,6 @@ impl MetadataImage {
     }
 
     fn delete(&mut self, id: TopicId) {
-        #[cfg(feature = "tiering")]
         self.retire_tier(id);
         let Some(topic) = self.topics.remove(&id) else { return };
         self.topic_ids.remove(&topic.name);

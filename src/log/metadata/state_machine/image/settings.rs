@@ -19,13 +19,11 @@ const MAX_TOTAL_BYTES: usize = 2 << 20;
 pub(crate) struct Settings(SortedMap<String, String>);
 
 impl Settings {
-    #[cfg(feature = "cluster")]
     pub(crate) fn get(&self, name: SettingName, entity: &str) -> Option<&str> {
         self.0.get(&name.key(entity)).map(String::as_str)
     }
 
     /// Returns the entities that have the setting `name` in ascending order, each with its value.
-    #[cfg(any(feature = "wire", feature = "tiering"))]
     pub(crate) fn entities(&self, name: SettingName) -> impl Iterator<Item = (&str, &str)> {
         let prefix = name.key("");
         self.0.range(prefix.clone()..).map_while(move |(key, value)| {
@@ -74,18 +72,15 @@ impl fmt::Debug for Settings {
 }
 
 /// The name of a setting. It must not contain `/`.
-#[cfg(any(feature = "cluster", feature = "tiering"))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SettingName(pub(crate) &'static str);
 
-#[cfg(any(feature = "cluster", feature = "tiering"))]
 impl SettingName {
     fn key(self, entity: &str) -> String {
         format!("{}/{entity}", self.0)
     }
 }
 
-#[cfg(any(feature = "wire", feature = "tiering"))]
 impl SettingChange {
     pub(crate) fn new(name: SettingName, entity: &str, value: Option<String>) -> Self {
         Self { key: name.key(entity), value }

@@ -1,0 +1,38 @@
+//! Tells the other replicas what this one knows about the bucket.
+
+use super::tier::LeaderTier;
+use crate::partition::{Destruction, Fault, LogState, Partition};
+use crate::types::Offset;
+
+impl LeaderTier {
+    /// Returns `None` if the partition is not tiered.
+    pub(super) fn of(partition: &Partition, offsets: &LogState) -> Option<Self> {
+        let id = partition.tiering()?.id;
+        Some(Self {
+            id,
+            log_start: offsets.log_start,
+            tiered_offset: partition.tiered_offset()?,
+            evictable_end: partition.permitted_end(Destruction::Evict),
+            fault: announced_fault(partition),
+        })
+    }
+}
+
+/// Returns the fault that this replica has seen in the bucket, as fetches and their responses encode it.
+pub(super) fn announced_fault(partition: &Partition) -> Option<Offset> {
+    match partition.faults().announced()? {
+        Fault::Object(offset) => Some(offset),
+        Fault::Manifest => Some(Offset::MAX),
+    }
+}
+
+/// Makes this replica inspect the [`announced_fault`] of another one, unless that has announced it before.
+pub(super) fn receive_fault(partition: &Partition, previous: Option<Offset>, announced: Option<Offset>) {
+    if announced != previous
+        && let Some(offset) = announced
+        && let Some(tier) = partition.tiering()
+    {
+        let fault = if offset == Offset::MAX { Fault::Manifest } else { Fault::Object(offset) };
+        partition.update_faults(tier.id, |faults| faults.add_reported(fault));
+    }
+}

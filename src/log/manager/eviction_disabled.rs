@@ -1,0 +1,28 @@
+//! Replaces the module `eviction` without the feature `tiering`. No segment is uploaded, so none can be evicted.
+#![allow(clippy::unused_self, reason = "the signatures are those of the real module")]
+
+use std::sync::Arc;
+
+use super::local_topics::LocalTopics;
+use crate::error::Error;
+use crate::log::runtime::environment::Environment;
+use crate::partition::{DiskFullHandler, QuotaUsage};
+use crate::types::Timestamp;
+
+pub(crate) struct Evictor;
+
+impl Evictor {
+    pub(super) fn new(_: Arc<Environment>, _: Arc<LocalTopics>, _: Option<Arc<QuotaUsage>>) -> Self {
+        Self
+    }
+
+    pub(super) fn evict(&self, _: u64, _: bool, _: Timestamp) -> bool {
+        false
+    }
+}
+
+impl DiskFullHandler for Evictor {
+    fn free_space(&self, _: u64, _: &Error) -> bool {
+        false
+    }
+}
