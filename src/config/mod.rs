@@ -32,8 +32,6 @@
 
 mod cleaner;
 #[cfg(feature = "log")]
-pub(crate) mod client_overrides;
-#[cfg(feature = "log")]
 mod cluster;
 mod disk_quota;
 #[cfg(feature = "log")]
@@ -55,6 +53,8 @@ use crate::error::DataError;
 use crate::error::{Error, Result};
 use crate::types::named_variants;
 
+#[cfg(feature = "log")]
+pub(crate) use self::{settings::StoredTopicConfig, topic::MAX_PARTITIONS, topic::SettingValues};
 pub(crate) use cleaner::SLOT_BYTES;
 pub use cleaner::{CleanerConfig, Ratio};
 #[cfg(feature = "log")]
@@ -70,8 +70,6 @@ pub use settings::ConfigDifference;
 pub use settings::Settings;
 #[cfg(feature = "tiering")]
 pub use tiering::TieringConfig;
-#[cfg(feature = "log")]
-pub(crate) use topic::MAX_PARTITIONS;
 #[cfg(feature = "log")]
 pub use topic::TopicConfig;
 pub(crate) use topic_tiering::{BucketAccess, PartitionTiering, TopicTiering};
@@ -156,13 +154,13 @@ pub enum HighWatermarkMode {
     #[default]
     Automatic,
     /// The application runs its own replication and calls `advance_high_watermark`. Even so, records become visible
-    /// only once they are durable. A topic in a cluster cannot use this mode.
+    /// only once they are durable. Only a partition outside a `Log` can use this mode.
     ///
     /// The application also manages leader epochs: recovery after an unclean shutdown does not begin a new epoch.
     Manual,
 }
 
-named_variants!(HighWatermarkMode { Automatic = "when-stored" | "automatic", Manual = "by-host" | "manual" });
+named_variants!(HighWatermarkMode { Automatic = "automatic", Manual = "manual" });
 
 /// The source of record timestamps (Kafka: `message.timestamp.type`).
 #[doc(alias = "message.timestamp.type")]

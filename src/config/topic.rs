@@ -2,27 +2,26 @@
 
 use std::time::Duration;
 
-use super::client_overrides::ClientOverrides;
-use super::{CleanupPolicy, Durability, HighWatermarkMode, PartitionConfig, Ratio, Retention, TimestampType};
+use super::{CleanupPolicy, Durability, PartitionConfig, Ratio, Retention, TimestampType};
 #[cfg(doc)]
 use crate::error::DataError;
 use crate::error::{Error, Result};
 use crate::types::Compression;
+use crate::util::collections::SortedMap;
 
 /// The maximum number of partitions per topic.
 pub(crate) const MAX_PARTITIONS: u32 = 100_000;
 const WEEK: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 const DEFAULT_MAX_TIMESTAMP_AFTER: Option<Duration> = Some(Duration::from_secs(3600));
-/// The longest duration that Kafka's settings can hold.
-const MAX_MILLIS: u128 = i64::MAX as u128;
-/// The settings in which [`MAX_MILLIS`] is an ordinary duration. The others reserve it to mean unlimited.
-const SETTINGS_WITH_FULL_RANGE: &[&str] =
-    &["retention", "local_retention_age", "min_compaction_lag", "delete_retention"];
+
+/// Values of settings as text, by key.
+pub(crate) type SettingValues = SortedMap<&'static str, String>;
 
 /// Configuration for a topic. The defaults match Kafka's: one partition, 7 days of retention, and a maximum segment age
 /// of 7 days.
 ///
-/// Read values with the `get_` methods, or as Kafka-style key-value pairs from [`settings`](Self::settings).
+/// Read values with the `get_` methods, or as Kafka-style key-value pairs from [`settings`](Self::settings). A
+/// configuration also records which values were set on the topic and which are defaults, and `==` compares that too.
 ///
 /// ```
 /// use taffrail::{Compression, Retention, TopicConfig};
@@ -38,8 +37,14 @@ pub struct TopicConfig {
     pub(crate) partitions: u32,
     /// The number of replicas per partition, or `None` for the log's default.
     pub(crate) replication_factor: Option<u32>,
-    /// The minimum ISR size for `Acks::All`, or `None` for the log's default.
+    /// The minimum ISR size in effect for `Acks::All`, or `None` for the log's default.
     pub(crate) min_insync_replicas: Option<u32>,
+    /// The defaults of the server that created the topic, where they differed from the built-in ones.
+    pub(super) defaults: SettingValues,
+    /// The values that the application or a Kafka client has set.
+    pub(super) overrides: SettingValues,
+
+    // The remaining fields are derived from `defaults` and `overrides`, and are not stored. Use a setter to change one.
     /// Whether an offline partition automatically elects a replica that may lack committed records.
     pub(crate) unclean_leader_election: bool,
     /// The codec for producers that do not set their own.
@@ -53,7 +58,6 @@ pub struct TopicConfig {
     /// Kafka's `file.delete.delay.ms`. It is stored but has no effect, because a deleted segment stays readable until
     /// its last reader is done.
     pub(super) file_delete_delay_ms: u64,
-    pub(crate) client_overrides: ClientOverrides,
     pub(crate) tiering: super::TopicTiering,
 }
 
@@ -73,13 +77,14 @@ impl TopicConfig {
             partitions: 1,
             replication_factor: None,
             min_insync_replicas: None,
+            defaults: SettingValues::new(),
+            overrides: SettingValues::new(),
             unclean_leader_election: false,
             compression: None,
             partition,
             max_unsynced_age: None,
             max_unsynced_records: None,
             file_delete_delay_ms: 60_000,
-            client_overrides: ClientOverrides::new(),
             tiering: super::TopicTiering::DEFAULT,
         }
     }
@@ -117,9 +122,9 @@ impl TopicConfig {
     ///
     /// Default: 2 with three or more replicas, and 1 otherwise. A standalone log rejects values above 1.
     #[doc(alias = "min.insync.replicas")]
-    pub const fn min_insync_replicas(mut self, replicas: u32) -> Self {
+    pub fn min_insync_replicas(mut self, replicas: u32) -> Self {
         self.min_insync_replicas = Some(replicas);
-        self
+        self.changed_by("min_insync_replicas")
     }
 
     /// Sets whether a partition whose in-sync replicas and eligible leaders are all down elects another replica
@@ -129,9 +134,9 @@ impl TopicConfig {
     /// `Cluster::elect_unclean_leader`. A standalone log ignores this
     /// setting.
     #[doc(alias = "unclean.leader.election.enable")]
-    pub const fn unclean_leader_election(mut self, enabled: bool) -> Self {
+    pub fn unclean_leader_election(mut self, enabled: bool) -> Self {
         self.unclean_leader_election = enabled;
-        self
+        self.changed_by("unclean_leader_election")
     }
 
     /// Sets the codec for producers that do not set their own (Kafka: `compression.type`). Default: unset
@@ -139,9 +144,9 @@ impl TopicConfig {
     ///
     /// The batches of Kafka clients are converted to this codec, as in Kafka. Those of embedded producers are not.
     #[doc(alias = "compression.type")]
-    pub const fn compression(mut self, compression: Compression) -> Self {
+    pub fn compression(mut self, compression: Compression) -> Self {
         self.compression = Some(compression);
-        self
+        self.changed_by("compression")
     }
 
     /// Sets the age and size limits for each partition (Kafka: `retention.ms`, `retention.bytes`). Default: 7 days by
@@ -152,7 +157,7 @@ impl TopicConfig {
     #[doc(alias = "retention.bytes")]
     pub fn retention(mut self, retention: Retention) -> Self {
         self.partition.retention = retention;
-        self
+        self.changed_by("retention")
     }
 
     /// Returns the number of partitions.
@@ -200,9 +205,6 @@ impl TopicConfig {
         if let Some(max_unsynced_age) = self.max_unsynced_age {
             config.flush_interval = config.flush_interval.min(max_unsynced_age);
         }
-        if let Some(jitter_ms) = self.client_overrides.get("segment.jitter.ms") {
-            config.segment_jitter_ms = jitter_ms.parse().unwrap_or(0);
-        }
         if !config.cleanup_policy.deletes() {
             config.retention = Retention::forever();
         }
@@ -238,10 +240,11 @@ impl TopicConfig {
     /// whole milliseconds, so that they can be persisted exactly.
     pub fn validate(&self) -> Result<()> {
         self.validate_counts().map_err(|(setting, reason)| Error::InvalidConfig { setting, reason })?;
-        self.validate_representable()?;
         self.validate_tiering()?;
+        // A limit takes precedence over a durability that is only the server's default.
         if let Some(setting) = self.flush_limit_key()
             && self.partition.durability == Durability::Os
+            && self.overrides.contains_key("taffrail.durability")
         {
             let reason = "conflicts with taffrail.durability=os, which does not limit the unsynced records; \
                           remove one of the two";
@@ -249,7 +252,8 @@ impl TopicConfig {
         }
         // `partition_config` drops the retention limits of a topic that is only compacted, so validate them separately.
         self.partition.retention.validate().map_err(|reason| Error::InvalidConfig { setting: "retention", reason })?;
-        self.partition_config().validate()
+        self.partition_config().validate()?;
+        self.validate_representable()
     }
 
     /// Validates the partition and replica counts. An error holds the setting's name and the reason.
@@ -271,47 +275,6 @@ impl TopicConfig {
         }
         Ok(())
     }
-
-    /// Checks that every duration and size can be represented as a Kafka setting.
-    fn validate_representable(&self) -> Result<()> {
-        for (setting, duration) in self.durations() {
-            let Some(duration) = duration else { continue };
-            let max_millis = if SETTINGS_WITH_FULL_RANGE.contains(&setting) { MAX_MILLIS } else { MAX_MILLIS - 1 };
-            let is_whole_millis = duration.subsec_nanos().is_multiple_of(1_000_000);
-            if !is_whole_millis || duration.as_millis() > max_millis {
-                let reason = format!("must be a whole number of milliseconds up to {max_millis}, got {duration:?}");
-                return Err(Error::InvalidConfig { setting, reason });
-            }
-        }
-        if let Some(bytes) = self.partition.retention.bytes
-            && i64::try_from(bytes).is_err()
-        {
-            let reason = format!("must be at most 2^63 - 1 bytes, got {bytes}");
-            return Err(Error::InvalidConfig { setting: "retention", reason });
-        }
-        Ok(())
-    }
-
-    /// Returns the name and value of each setting that is a duration. `None` means unlimited.
-    fn durations(&self) -> impl Iterator<Item = (&'static str, Option<Duration>)> {
-        let config = &self.partition;
-        [
-            ("retention", config.retention.age),
-            ("max_segment_age", config.max_segment_age),
-            ("max_timestamp_before", config.max_timestamp_before),
-            ("max_timestamp_after", config.max_timestamp_after),
-            ("flush_interval", Some(config.flush_interval)),
-            ("checkpoint_interval", Some(config.checkpoint_interval)),
-            ("index_idle_timeout", Some(config.index_idle_timeout)),
-            ("producer_id_expiration", Some(config.producer_id_expiration)),
-            ("min_compaction_lag", Some(config.min_compaction_lag)),
-            ("max_compaction_lag", config.max_compaction_lag),
-            ("delete_retention", Some(config.delete_retention)),
-            ("local_retention_age", self.effective_tiering().local_age),
-            ("upload_interval", Some(self.tiering.upload_interval)),
-        ]
-        .into_iter()
-    }
 }
 
 #[cfg(feature = "tiering")]
@@ -321,9 +284,9 @@ impl TopicConfig {
     /// Disabling it again deletes the uploaded records, and is rejected unless `remote.log.delete.on.disable` is
     /// [set](Self::set) to `true` (KIP-950). While it is enabled, compaction cannot be turned on or off.
     #[doc(alias = "remote.storage.enable")]
-    pub const fn remote_storage(mut self, enabled: bool) -> Self {
+    pub fn remote_storage(mut self, enabled: bool) -> Self {
         self.tiering.is_enabled = enabled;
-        self
+        self.changed_by("remote_storage")
     }
 
     /// Returns the value of [`Self::remote_storage()`].
@@ -337,9 +300,9 @@ impl TopicConfig {
     ///
     /// It must not exceed the topic's retention. [`Duration::MAX`] is Kafka's -1.
     #[doc(alias = "local.retention.ms")]
-    pub const fn local_retention_age(mut self, age: Option<Duration>) -> Self {
+    pub fn local_retention_age(mut self, age: Option<Duration>) -> Self {
         self.tiering.local_age = age;
-        self
+        self.changed_by("local_retention_age")
     }
 
     /// Returns the value of [`Self::local_retention_age()`].
@@ -353,9 +316,9 @@ impl TopicConfig {
     ///
     /// It must not exceed the topic's retention. [`u64::MAX`] is Kafka's -1.
     #[doc(alias = "local.retention.bytes")]
-    pub const fn local_retention_bytes(mut self, bytes: Option<u64>) -> Self {
+    pub fn local_retention_bytes(mut self, bytes: Option<u64>) -> Self {
         self.tiering.local_bytes = bytes;
-        self
+        self.changed_by("local_retention_bytes")
     }
 
     /// Returns the value of [`Self::local_retention_bytes()`].
@@ -367,9 +330,9 @@ impl TopicConfig {
     /// Sets how long records wait for their object to fill before they are uploaded (`remote.upload.interval.ms`).
     /// Default: 10 minutes. Kafka has no equivalent, and uploads only sealed segments.
     #[doc(alias = "remote.upload.interval.ms")]
-    pub const fn upload_interval(mut self, interval: Duration) -> Self {
+    pub fn upload_interval(mut self, interval: Duration) -> Self {
         self.tiering.upload_interval = interval;
-        self
+        self.changed_by("upload_interval")
     }
 
     /// Returns the value of [`Self::upload_interval()`].
@@ -385,9 +348,9 @@ macro_rules! partition_accessors {
         impl TopicConfig {
             $(
                 $(#[$attribute])*
-                pub const fn $setting(mut self, $setting: $kind) -> Self {
+                pub fn $setting(mut self, $setting: $kind) -> Self {
                     self.partition.$setting = $setting;
-                    self
+                    self.changed_by(stringify!($setting))
                 }
 
                 #[doc = concat!("Returns the value of [`Self::", stringify!($setting), "()`].")]
@@ -405,8 +368,6 @@ partition_accessors! {
     #[doc(alias = "flush.ms")]
     #[doc(alias = "flush.messages")]
     durability, get_durability: Durability;
-    /// Sets how the high watermark advances. Default: [`HighWatermarkMode::Automatic`].
-    high_watermark_mode, get_high_watermark_mode: HighWatermarkMode;
     /// Sets how old records are removed (Kafka: `cleanup.policy`). Default: [`CleanupPolicy::Delete`].
     #[doc(alias = "cleanup.policy")]
     cleanup_policy, get_cleanup_policy: CleanupPolicy;

@@ -188,7 +188,7 @@ fn recompression(topic: &Topic, batch: &[u8]) -> Option<Recompression> {
     if header.compression() == codec {
         return None;
     }
-    let level = topic.config.client_overrides.get(&format!("compression.{codec}.level"));
+    let level = topic.config.stored_value(&format!("compression.{codec}.level"));
     Some(Recompression { codec, level: level.and_then(|level| level.parse().ok()) })
 }
 

@@ -145,6 +145,8 @@ impl ServerBuilder {
 
     /// Sets the configuration of the topics that clients create, except for what their requests specify.
     /// Default: [`TopicConfig::new`]. Kafka: `num.partitions`, `default.replication.factor` and the `log.*` settings.
+    ///
+    /// A topic keeps the defaults with which it was created.
     #[doc(alias = "num.partitions")]
     pub fn topic_defaults(mut self, config: TopicConfig) -> Self {
         self.config.topic_defaults = config;
@@ -230,7 +232,7 @@ impl ServerBuilder {
     ///
     /// Returns [`Error::InvalidConfig`] if the log has no advertised address, or if a setting is invalid.
     pub fn build(self) -> Result<Server> {
-        let Self { node, config } = self;
+        let Self { node, mut config } = self;
         let invalid = |setting, reason: &str| Err(Error::InvalidConfig { setting, reason: reason.to_owned() });
         if !(1..=255).contains(&config.host.len()) || config.port == 0 {
             return invalid("advertised_address", "open the log with the host and port that clients connect to");
@@ -242,6 +244,7 @@ impl ServerBuilder {
             return invalid("idle_timeout", "must not be zero");
         }
         config.topic_defaults.validate()?;
+        config.topic_defaults = config.topic_defaults.to_defaults()?;
         // The slots limit the number of batches that are decompressed at once. The server gets its own instead of
         // sharing the node's. The node validates the batches of its peers on its executor, which must not block on a
         // slot that a Kafka client holds.

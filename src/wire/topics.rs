@@ -4,7 +4,7 @@
 //! concurrently, and succeed or fail independently.
 
 use super::admin::Budget;
-use super::configs::topic::TopicSettings;
+use super::configs::topic::ConfigEditor;
 use super::context::RequestContext;
 use super::context::audit::audited;
 use super::security::{Operation, Resource};
@@ -118,7 +118,7 @@ fn describe_created(
         result.num_partitions = Some(config.partitions);
         let replication_factor = config.replication_factor.unwrap_or(1);
         result.replication_factor = i16::try_from(replication_factor).unwrap_or(i16::MAX);
-        let entries = configs::describe_topic(context, &config).into_iter().map(|entry| CreatableTopicConfigs {
+        let entries = configs::topic::describe(context, &config).into_iter().map(|entry| CreatableTopicConfigs {
             name: entry.name,
             value: entry.value,
             read_only: entry.read_only,
@@ -135,14 +135,16 @@ fn new_config(context: &RequestContext, topic: &CreatableTopic) -> Result<(Topic
     let mut config = context.config().topic_defaults.clone();
     // The settings depend on the replication factor, but Kafka reports their errors first.
     let assignments = apply_counts(context, topic, &mut config);
-    let mut settings = TopicSettings::without_overrides(context, config);
+    let mut editor = ConfigEditor::new(context, &config);
     // As in Kafka, only the last value of a repeated setting counts.
     let values: SortedMap<_, _> = topic.configs.iter().map(|entry| (&entry.name, &entry.value)).collect();
     for (name, value) in values {
-        let value = value.as_ref().ok_or_else(|| configs::topic::invalid(name, "it needs a value"))?;
-        settings.set(name, value)?;
+        let Some(value) = value else {
+            return Err(codes::with_message(&codes::INVALID_CONFIG, format!("the setting {name} needs a value")));
+        };
+        editor.set(name, value)?;
     }
-    let config = settings.to_config()?;
+    let config = editor.finish()?;
     // Too many partitions have an error code of their own.
     config.clone().partitions(1).validate()?;
     Ok((config, assignments?))

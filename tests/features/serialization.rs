@@ -39,6 +39,7 @@ fn invalid_file_is_explained() {
         (r#"{"retention.ms": 1, "retention": {"ms": 2}}"#, "duplicate setting retention.ms"),
         (r#"{"retention.ms": null}"#, "expected a string, number, boolean or list of strings for retention.ms"),
         (r#"{"retention.ms": 1.5}"#, "invalid setting retention.ms: expected a number of milliseconds"),
+        (r#"{"taffrail.commits": "manual"}"#, "unknown topic setting"),
         ("7", "expected a map of settings"),
     ];
     for (file, expected) in cases {

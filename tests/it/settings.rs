@@ -88,6 +88,16 @@ fn every_kafka_topic_property_is_accepted_at_its_default() {
     log.create_topic("stamped", config.set("message.timestamp.type", "LogAppendTime").unwrap()).unwrap();
 }
 
+/// Built-in defaults are not stored, so changing one would change existing topics. The test above pins Kafka's.
+#[test]
+fn defaults_of_own_topic_settings_never_change() {
+    let defaults = "
+        taffrail.durability=auto taffrail.hold.groups= taffrail.hold.bytes.max=0 taffrail.flush.interval.ms=5
+        taffrail.checkpoint.interval.ms=5000 taffrail.idle.after.ms=10000 taffrail.decompressed.bytes.max=67108864
+        producer.id.expiration.ms=86400000 remote.upload.interval.ms=600000";
+    assert_eq!(topic(defaults), TopicConfig::new());
+}
+
 #[test]
 fn no_topic_property_is_silently_ignored() {
     for (key, _) in pairs(KAFKA_TOPIC_DEFAULTS) {
@@ -110,6 +120,13 @@ fn every_kafka_client_property_is_known() {
     assert_known(KAFKA_PRODUCER_KEYS, &|key| log.transactional_producer("id").set(key, "7").err());
     assert_known(KAFKA_CONSUMER_KEYS, &|key| log.consumer("group").set(key, "7").err());
     assert_known(KAFKA_CONSUMER_KEYS, &|key| log.reader().set(key, "7").err());
+}
+
+#[test]
+fn topic_rejects_a_manual_high_watermark() {
+    for value in ["manual", "by-host"] {
+        assert!(message(TopicConfig::new().set("taffrail.commits", value)).starts_with("unknown topic setting"));
+    }
 }
 
 #[test]
@@ -256,7 +273,7 @@ fn enums_use_kafka_spellings() {
     check(Durability::Os, "os");
     check(CleanupPolicy::CompactAndDelete, "compact,delete");
     check(TimestampType::LogAppendTime, "LogAppendTime");
-    check(HighWatermarkMode::Manual, "by-host");
+    check(HighWatermarkMode::Manual, "manual");
     check(Assignor::Range, "range");
     check(OffsetResetPolicy::Error, "none");
     check(StartOffset::Latest, "latest");

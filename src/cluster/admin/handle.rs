@@ -292,7 +292,7 @@ impl Cluster {
     ///
     /// An increased factor appears in the topic's configuration once all partitions have reached it. If the factor was
     /// below three and is now three or more, a `min_insync_replicas` of 1 becomes 2 at the same time. This matches the
-    /// default for a new topic.
+    /// default for a new topic. A value that was set explicitly is kept.
     ///
     /// # Errors
     ///

@@ -268,9 +268,9 @@ impl TopicAdmin<'_> {
 fn encode_config(config: &TopicConfig) -> Result<Vec<ConfigEntry>> {
     // Validate before encoding, because an invalid value may have no exact representation as text.
     config.validate()?;
-    Ok(config
-        .stored_settings()
-        .into_iter()
-        .map(|(name, value)| ConfigEntry { name: name.to_owned(), value: Some(value) })
-        .collect())
+    let stored = config.to_stored();
+    let mut entries = stored.overrides;
+    entries.extend(stored.defaults.into_iter().map(|(name, value)| (format!("default:{name}"), value)));
+    entries.extend(stored.min_insync_replicas.map(|count| ("min-isr".to_owned(), count.to_string())));
+    Ok(entries.into_iter().map(|(name, value)| ConfigEntry { name, value: Some(value) }).collect())
 }

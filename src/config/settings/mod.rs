@@ -1,12 +1,15 @@
 //! Applies settings that are given as text, with Kafka's property names as keys.
 //!
-//! Topics, producers and consumers each have a table of [`Setter`]s, and a table of the Kafka properties that are
-//! [`Unsupported`]. A [`Lookup`] searches such tables for one key. No value is silently ignored: an unsupported
-//! property is accepted with at most one value, usually Kafka's default.
+//! The settings of topics are the rows in [`table`]. Producers and consumers each have a table of [`Setter`]s, and a
+//! table of the Kafka properties that are [`Unsupported`]. A [`Lookup`] searches such tables for one key. No value is
+//! silently ignored: an unsupported property is accepted with at most one value, usually Kafka's default.
 
-mod overrides;
+pub(crate) mod kafka_type;
 #[cfg(feature = "serde")]
 mod serialization;
+pub(crate) mod setting;
+mod stored;
+pub(crate) mod table;
 #[cfg(test)]
 pub(crate) mod tests;
 mod tiering;
@@ -16,11 +19,11 @@ use std::num::{IntErrorKind, ParseIntError};
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::config::TopicConfig;
 use crate::error::{Error, RequestError, Result};
 
 #[cfg(feature = "serde")]
 pub use serialization::Settings;
+pub(crate) use stored::StoredTopicConfig;
 pub use topic::ConfigDifference;
 
 /// The result of parsing a value. The error describes what is wrong with the value.
@@ -28,13 +31,6 @@ pub(crate) type ParseResult<T> = std::result::Result<T, String>;
 
 /// A key, and a function that parses its value and stores it in a `T`.
 pub(crate) type Setter<T> = (&'static str, fn(&mut T, &str) -> ParseResult<()>);
-
-/// A stored topic setting's key, with functions to format and parse its value.
-struct Setting {
-    name: &'static str,
-    format: fn(&TopicConfig) -> Option<String>,
-    apply: fn(&mut TopicConfig, &str) -> ParseResult<()>,
-}
 
 /// Kafka properties that have no equivalent, all for the same reason.
 pub(crate) struct Unsupported {
@@ -45,15 +41,18 @@ pub(crate) struct Unsupported {
     pub(crate) reason: &'static str,
 }
 
-/// The unsupported compression level properties, which both topics and producers have in Kafka.
+/// The unsupported compression level properties of Kafka's producer.
 pub(crate) const COMPRESSION_LEVELS: &[Unsupported] = &[Unsupported {
     keys: &[
         ("compression.gzip.level", Some("-1")),
         ("compression.lz4.level", Some("9")),
         ("compression.zstd.level", Some("3")),
     ],
-    reason: "each codec uses its default level; choose between speed and size with compression.type",
+    reason: NO_COMPRESSION_LEVELS,
 }];
+
+const NO_COMPRESSION_LEVELS: &str =
+    "each codec uses its default level; choose between speed and size with compression.type";
 
 /// The unsupported properties that both producers and consumers have in Kafka.
 pub(crate) const COMMON_CLIENT_PROPERTIES: &[Unsupported] = &[
@@ -181,30 +180,23 @@ impl<'a> Lookup<'a> {
 
     /// Returns the outcome, or an error that names the closest valid key if no table had the key.
     pub(crate) fn finish(self) -> Result<()> {
-        if let Some(outcome) = self.outcome {
-            return outcome;
-        }
-        Err(Error::Request(RequestError::UnknownSetting {
-            kind: self.kind,
-            name: self.key.to_owned(),
-            closest: self.closest_valid_key(),
-        }))
+        self.outcome.unwrap_or_else(|| Err(unknown_setting(self.kind, self.key, &self.valid_keys)))
     }
+}
 
-    /// Returns the valid key that is most similar to the requested one. The first one wins a tie.
-    fn closest_valid_key(&self) -> &'static str {
-        let normalized = self.key.to_ascii_lowercase().replace(['_', '-'], ".");
-        let mut closest = "";
-        let mut best_score = f64::NEG_INFINITY;
-        for &key in &self.valid_keys {
-            let score = similarity(&normalized, key);
-            if score > best_score {
-                closest = key;
-                best_score = score;
-            }
+/// Returns an error that names the valid key that is most similar to `key`. The first one wins a tie.
+fn unknown_setting(kind: &'static str, key: &str, valid_keys: &[&'static str]) -> Error {
+    let normalized = key.to_ascii_lowercase().replace(['_', '-'], ".");
+    let mut closest = "";
+    let mut best_score = f64::NEG_INFINITY;
+    for &valid_key in valid_keys {
+        let score = similarity(&normalized, valid_key);
+        if score > best_score {
+            closest = valid_key;
+            best_score = score;
         }
-        closest
     }
+    Error::Request(RequestError::UnknownSetting { kind, name: key.to_owned(), closest })
 }
 
 /// Scores how similar `key` is to `valid_key`. Shared pairs of letters detect missing and reordered words, and the edit

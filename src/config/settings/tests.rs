@@ -4,9 +4,9 @@ use proptest::collection::vec;
 use proptest::option::of;
 use proptest::prelude::*;
 
-use super::topic::SETTINGS;
+use super::table::SETTINGS;
 use super::*;
-use crate::config::{CleanupPolicy, Durability, HighWatermarkMode, Ratio, Retention, TimestampType, TopicConfig};
+use crate::config::{CleanupPolicy, Durability, Ratio, Retention, TimestampType, TopicConfig};
 use crate::types::{Compression, Named};
 
 fn any_millis() -> impl Strategy<Value = Duration> {
@@ -71,12 +71,11 @@ fn any_change() -> impl Strategy<Value = Change> {
         change(of(any_millis()), TopicConfig::max_timestamp_before),
         change(of(any_millis()), TopicConfig::max_timestamp_after),
         change(any_variant(Durability::NAMES), TopicConfig::durability),
-        change(any_variant(HighWatermarkMode::NAMES), TopicConfig::high_watermark_mode),
         change(any_millis(), TopicConfig::flush_interval),
-        change((any_millis(), 1..1000_u64), |mut config, (age, records)| {
-            config.max_unsynced_age = Some(age);
-            config.max_unsynced_records = Some(records);
+        change((any_millis(), 1..1000_u64), |config, (age, records)| {
             config
+                .set_all([("flush.ms", age.as_millis().to_string()), ("flush.messages", records.to_string())])
+                .unwrap()
         }),
         change(any_millis(), TopicConfig::checkpoint_interval),
         change(any_millis(), TopicConfig::index_idle_timeout),
@@ -105,26 +104,40 @@ proptest! {
     fn settings_round_trip(config in any_config()) {
         let mut parsed = TopicConfig::new().partitions(config.partitions);
         parsed.replication_factor = config.replication_factor;
-        for (name, value) in config.settings() {
-            prop_assert_eq!(parsed.apply(name, &value).map_err(|error| error.to_string()), Ok(()));
-        }
+        let parsed = parsed.set_all(config.settings()).unwrap();
+        prop_assert_eq!(&TopicConfig::from_stored(config.to_stored()).unwrap(), &config);
         prop_assert_eq!(&parsed, &config);
         prop_assert_eq!(config.differences(&parsed), []);
     }
 
     #[test]
     fn arbitrary_value_round_trips_or_is_rejected(index in 0..SETTINGS.len(), text in ".{0,24}|-?[0-9]{1,20}") {
-        let mut config = TopicConfig::new();
-        if config.apply(SETTINGS[index].name, &text).is_err() {
-            prop_assert_eq!(config, TopicConfig::new());
-        } else {
-            let mut reparsed = TopicConfig::new();
-            for (name, value) in config.settings() {
-                prop_assert_eq!(reparsed.apply(name, &value).map_err(|error| error.to_string()), Ok(()));
-            }
-            prop_assert_eq!(reparsed, config);
+        if let Ok(config) = TopicConfig::new().set(SETTINGS[index].key, &text) {
+            prop_assert_eq!(TopicConfig::new().set_all(config.settings()).unwrap(), config);
         }
     }
+
+    #[test]
+    fn setters_keep_the_fields_and_the_stored_form_in_agreement(
+        defaults in any_config(),
+        changes in vec(any_change(), 0..6),
+    ) {
+        let from_client = [("cleanup.policy", ""), ("retention.ms", "9"), ("internal.segment.bytes", "1")];
+        let overrides = from_client.into_iter().map(|(key, value)| (key, value.to_owned())).collect();
+        let mut config = defaults.to_defaults().unwrap().with_overrides(overrides).unwrap();
+        for change in changes {
+            config = (change.0)(config);
+            prop_assert_eq!(&TopicConfig::from_stored(config.to_stored()).unwrap(), &config);
+        }
+    }
+}
+
+#[test]
+fn stored_topic_cannot_have_a_manual_high_watermark() {
+    let manual = vec![("taffrail.commits".to_owned(), "manual".to_owned())];
+    let valid = TopicConfig::new().to_stored();
+    assert!(TopicConfig::from_stored(StoredTopicConfig { defaults: manual.clone(), ..valid.clone() }).is_err());
+    assert!(TopicConfig::from_stored(StoredTopicConfig { overrides: manual, ..valid }).is_err());
 }
 
 #[test]
@@ -142,7 +155,6 @@ fn settings_use_expected_keys() {
         .compression(Compression::None)
         .min_insync_replicas(2)
         .durability(Durability::Os)
-        .high_watermark_mode(HighWatermarkMode::Manual)
         .flush_interval(Duration::from_millis(9))
         .checkpoint_interval(Duration::from_secs(1))
         .index_idle_timeout(Duration::from_secs(2))
@@ -172,7 +184,6 @@ fn settings_use_expected_keys() {
         "taffrail.durability=os",
         "taffrail.hold.groups=a,b\\,c",
         "taffrail.hold.bytes.max=8",
-        "taffrail.commits=by-host",
         "taffrail.flush.interval.ms=9",
         "taffrail.checkpoint.interval.ms=1000",
         "taffrail.idle.after.ms=2000",
@@ -211,11 +222,9 @@ fn rejects_invalid_settings() {
             "invalid setting taffrail.idle.after.ms: 9223372036854775807 (unlimited) is not allowed",
         ),
     ];
-    let mut config = TopicConfig::new();
     for (name, value, reason) in cases {
-        assert_eq!(config.apply(name, value).map_err(|error| error.to_string()), Err(reason.to_owned()));
+        assert_eq!(TopicConfig::new().set(name, value).unwrap_err().to_string(), reason);
     }
-    assert_eq!(config, TopicConfig::new());
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{ParseResult, Setting, parse_bool, parse_duration, set};
+use super::ParseResult;
 use crate::config::{TopicConfig, TopicTiering};
 use crate::error::{Error, Result};
 
@@ -10,45 +10,6 @@ use crate::error::{Error, Result};
 const INHERITED: i64 = -2;
 /// Kafka's value for no limit. It is stored as the largest value of its type.
 const NO_LIMIT: i64 = -1;
-
-pub(super) const ENABLE: Setting = Setting {
-    name: "remote.storage.enable",
-    format: |config| Some(config.tiering.is_enabled.to_string()),
-    apply: |config, text| set(&mut config.tiering.is_enabled, parse_bool(text)),
-};
-
-pub(super) const LOCAL_RETENTION_MS: Setting = Setting {
-    name: "local.retention.ms",
-    format: |config| Some(format_local_limit(config.tiering.local_age.map(to_millis))),
-    apply: |config, text| {
-        config.tiering.local_age = parse_local_limit(text, "milliseconds")?.map(from_millis);
-        Ok(())
-    },
-};
-
-pub(super) const LOCAL_RETENTION_BYTES: Setting = Setting {
-    name: "local.retention.bytes",
-    format: |config| Some(format_local_limit(config.tiering.local_bytes)),
-    apply: |config, text| set(&mut config.tiering.local_bytes, parse_local_limit(text, "bytes")),
-};
-
-pub(super) const COPY_DISABLE: Setting = Setting {
-    name: "remote.log.copy.disable",
-    format: |config| Some(config.tiering.is_copy_disabled.to_string()),
-    apply: |config, text| set(&mut config.tiering.is_copy_disabled, parse_bool(text)),
-};
-
-pub(super) const DELETE_ON_DISABLE: Setting = Setting {
-    name: "remote.log.delete.on.disable",
-    format: |config| Some(config.tiering.deletes_on_disable.to_string()),
-    apply: |config, text| set(&mut config.tiering.deletes_on_disable, parse_bool(text)),
-};
-
-pub(super) const UPLOAD_INTERVAL_MS: Setting = Setting {
-    name: "remote.upload.interval.ms",
-    format: |config| Some(config.tiering.upload_interval.as_millis().to_string()),
-    apply: |config, text| set(&mut config.tiering.upload_interval, parse_duration(text)),
-};
 
 impl TopicConfig {
     /// Returns the settings for the topic's partitions, in which an unlimited local retention is `None`.
@@ -65,12 +26,6 @@ impl TopicConfig {
 
     /// As in Kafka, conflicts between the settings matter only while remote storage is enabled.
     pub(in crate::config) fn validate_tiering(&self) -> Result<()> {
-        if let Some(bytes) = self.effective_tiering().local_bytes
-            && i64::try_from(bytes).is_err()
-        {
-            let reason = format!("must be at most 2^63 - 1 bytes, got {bytes}");
-            return Err(Error::InvalidConfig { setting: "local_retention_bytes", reason });
-        }
         let tiering = &self.tiering;
         if !tiering.is_enabled {
             return Ok(());
@@ -100,7 +55,11 @@ impl TopicConfig {
     }
 }
 
-fn parse_local_limit(text: &str, unit: &str) -> ParseResult<Option<u64>> {
+pub(super) fn parse_local_age(text: &str) -> ParseResult<Option<Duration>> {
+    Ok(parse_local_limit(text, "milliseconds")?.map(from_millis))
+}
+
+pub(super) fn parse_local_limit(text: &str, unit: &str) -> ParseResult<Option<u64>> {
     match text.parse::<i64>() {
         Ok(INHERITED) => Ok(None),
         Ok(NO_LIMIT) => Ok(Some(u64::MAX)),
@@ -109,7 +68,7 @@ fn parse_local_limit(text: &str, unit: &str) -> ParseResult<Option<u64>> {
     }
 }
 
-fn format_local_limit(limit: Option<u64>) -> String {
+pub(super) fn format_local_limit(limit: Option<u64>) -> String {
     match limit {
         None => INHERITED.to_string(),
         Some(u64::MAX) => NO_LIMIT.to_string(),
@@ -117,7 +76,7 @@ fn format_local_limit(limit: Option<u64>) -> String {
     }
 }
 
-fn to_millis(age: Duration) -> u64 {
+pub(super) fn to_millis(age: Duration) -> u64 {
     u64::try_from(age.as_millis()).unwrap_or(u64::MAX)
 }
 

@@ -4,7 +4,7 @@ use bytes::BufMut;
 
 use super::codec::{Encoded, put_count, read_bounded};
 use super::manifest::read_epoch;
-use crate::config::TopicConfig;
+use crate::config::{StoredTopicConfig, TopicConfig};
 use crate::types::{LeaderEpoch, ProducerId, TierId, Timestamp, TopicId};
 use crate::util::field_reader::{FieldReader, put_string};
 
@@ -98,13 +98,17 @@ fn put_topic(topic: &CatalogTopic, out: &mut Vec<u8>) {
     if let Some(tier) = topic.tier {
         out.put_slice(&tier.0);
     }
-    let mut settings = topic.config.stored_settings();
-    settings.push(("num.partitions", topic.config.partitions.to_string()));
-    if let Some(replicas) = topic.config.replication_factor {
-        settings.push(("replication.factor", replicas.to_string()));
-    }
+    let config = topic.config.to_stored();
+    out.put_u32(config.partitions);
+    out.put_u32(config.replication_factor.unwrap_or(0));
+    out.put_u32(config.min_insync_replicas.unwrap_or(0));
+    put_settings(&config.defaults, out);
+    put_settings(&config.overrides, out);
+}
+
+fn put_settings(settings: &[(String, String)], out: &mut Vec<u8>) {
     put_count(settings.len(), out);
-    for (key, value) in &settings {
+    for (key, value) in settings {
         put_string(key, out);
         put_string(value, out);
     }
@@ -117,17 +121,29 @@ fn read_topic(reader: &mut FieldReader<'_>) -> Result<CatalogTopic, String> {
     if reader.flag("the flag of a tiered topic")? {
         tier = Some(TierId(reader.array("a tier id")?));
     }
+    let stored = StoredTopicConfig {
+        partitions: reader.u32("the partition count")?,
+        replication_factor: non_zero(reader.u32("the replication factor")?),
+        min_insync_replicas: non_zero(reader.u32("the minimum ISR size")?),
+        defaults: read_settings(reader)?,
+        overrides: read_settings(reader)?,
+    };
     let describe = |error| format!("topic {name:?} is invalid: {error}");
-    let mut config = TopicConfig::new();
+    let config = TopicConfig::from_stored(stored).map_err(describe)?;
+    config.validate().map_err(describe)?;
+    Ok(CatalogTopic { name, id, tier, config })
+}
+
+fn read_settings(reader: &mut FieldReader<'_>) -> Result<Vec<(String, String)>, String> {
+    let mut settings = Vec::new();
     for _ in 0..reader.u32("the count of settings")? {
         let key = reader.string("the key of a setting")?;
         let value = reader.string("the value of a setting")?;
-        if matches!(key, "num.partitions" | "replication.factor") {
-            config = config.set(key, value).map_err(describe)?;
-        } else {
-            config.apply_stored(key, value).map_err(describe)?;
-        }
+        settings.push((key.to_owned(), value.to_owned()));
     }
-    config.validate().map_err(describe)?;
-    Ok(CatalogTopic { name, id, tier, config })
+    Ok(settings)
+}
+
+const fn non_zero(count: u32) -> Option<u32> {
+    if count == 0 { None } else { Some(count) }
 }

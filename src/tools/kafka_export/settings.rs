@@ -4,7 +4,10 @@
 
 use std::ops::RangeInclusive;
 
-use crate::config::{Durability, HighWatermarkMode, TopicConfig};
+use crate::config::settings::kafka_type::KafkaType;
+use crate::config::settings::setting::Setting;
+use crate::config::settings::table::SETTINGS;
+use crate::config::{Durability, TopicConfig};
 use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::TopicImage;
 use crate::tools::kafka_import::SkippedSetting;
@@ -13,8 +16,6 @@ use crate::util::collections::SortedMap;
 /// Maps the names of Kafka's topic settings to their values.
 pub(super) type Settings = SortedMap<&'static str, String>;
 
-const MAX_INT: u64 = i32::MAX as u64;
-const MAX_LONG: u64 = i64::MAX as u64;
 const TIME_INDEX_ENTRY_BYTES: u64 = 12;
 
 /// Rejects a topic that would lose a guarantee on `replicas` brokers.
@@ -24,10 +25,6 @@ pub(super) fn check(topic: &TopicImage, replicas: usize) -> Result<()> {
     if !config.partition.retention.held_groups.is_empty() {
         let reason = format!("Kafka would delete unread records of {name}; remove the hold first");
         return Err(Error::InvalidConfig { setting: "taffrail.hold.groups", reason });
-    }
-    if config.partition.high_watermark_mode != HighWatermarkMode::Automatic {
-        let reason = format!("Kafka would expose the uncommitted records of {name}; remove the setting first");
-        return Err(Error::InvalidConfig { setting: "taffrail.commits", reason });
     }
     if let Some(min) = config.min_insync_replicas
         && min as usize > replicas
@@ -48,11 +45,11 @@ pub(super) fn convert(
     index_entries: u64,
     skipped: &mut Vec<SkippedSetting>,
 ) -> Settings {
-    let changed = topic.config.settings();
     let mut settings = Settings::new();
     set_default_min_isr(&mut settings, replicas);
-    for (name, value) in topic.config.all_settings() {
-        let Some(value) = value else { continue };
+    for setting in SETTINGS {
+        let name = setting.key;
+        let Some(value) = (setting.format)(&topic.config) else { continue };
         let mut skip = |reason: String| {
             skipped.push(SkippedSetting {
                 topic: topic.name.clone(),
@@ -61,19 +58,18 @@ pub(super) fn convert(
                 reason,
             });
         };
-        let is_unknown_to_kafka = name.starts_with("taffrail.") || name == "producer.id.expiration.ms";
-        let differs_from_default = changed.iter().any(|(changed_name, _)| *changed_name == name);
+        let differs_from_default = value != setting.built_in_default();
         if TopicConfig::is_tiering_key(name) {
             if differs_from_default {
                 skip("all records are exported to the broker's disk".to_owned());
             }
-        } else if is_unknown_to_kafka {
+        } else if setting.kafka_type.is_none() {
             // The durability is not reported, because it is converted to `flush.messages` below.
             if differs_from_default && name != "taffrail.durability" {
                 skip("Kafka has no such topic setting".to_owned());
             }
-        } else if let Some(range) = allowed_range(name, index_entries)
-            && let Ok(number) = value.parse::<u64>()
+        } else if let Some(range) = allowed_range(setting, index_entries)
+            && let Ok(number) = value.parse::<i128>()
             && !range.contains(&number)
         {
             let closest = number.min(*range.end()).max(*range.start());
@@ -108,16 +104,13 @@ fn set_default_min_isr(settings: &mut Settings, replicas: usize) {
     }
 }
 
-/// Returns the values that Kafka allows, or `None` unless Kafka is stricter about this setting than this crate. A
-/// broker does not start with any other value.
-fn allowed_range(name: &str, index_entries: u64) -> Option<RangeInclusive<u64>> {
-    match name {
-        "segment.bytes" => Some(1 << 20..=MAX_INT),
+/// Returns the values that Kafka allows, if the setting is an integer. A broker does not start with any other value.
+fn allowed_range(setting: &Setting, index_entries: u64) -> Option<RangeInclusive<i128>> {
+    let Some(KafkaType::Int(range) | KafkaType::Long(range)) = &setting.kafka_type else { return None };
+    let min = match setting.key {
         // Kafka fails if an index overflows while it is rebuilt. The time index reserves its last entry.
-        "segment.index.bytes" => Some((index_entries + 2) * TIME_INDEX_ENTRY_BYTES..=MAX_INT),
-        "index.interval.bytes" | "max.message.bytes" => Some(0..=MAX_INT),
-        "segment.ms" | "max.compaction.lag.ms" | "flush.messages" => Some(1..=MAX_LONG),
-        "file.delete.delay.ms" => Some(0..=MAX_LONG),
-        _ => None,
-    }
+        "segment.index.bytes" => i128::from((index_entries + 2) * TIME_INDEX_ENTRY_BYTES),
+        _ => i128::from(*range.start()),
+    };
+    Some(min..=i128::from(*range.end()))
 }

@@ -5,34 +5,10 @@
 
 use super::metadata::{BrokerMetadata, Settings};
 use super::report::SkippedSetting;
+use crate::config::settings::table::SETTINGS;
 use crate::config::{Retention, TopicConfig};
 use crate::error::{Error, RequestError};
 use crate::types::NodeId;
-
-/// Broker settings, each with the topic setting for which it is the default.
-const BROKER_DEFAULTS: &[(&str, &str)] = &[
-    ("compression.type", "compression.type"),
-    ("log.cleaner.delete.retention.ms", "delete.retention.ms"),
-    ("log.cleaner.max.compaction.lag.ms", "max.compaction.lag.ms"),
-    ("log.cleaner.min.cleanable.ratio", "min.cleanable.dirty.ratio"),
-    ("log.cleaner.min.compaction.lag.ms", "min.compaction.lag.ms"),
-    ("log.cleanup.policy", "cleanup.policy"),
-    ("log.flush.interval.messages", "flush.messages"),
-    ("log.flush.interval.ms", "flush.ms"),
-    ("log.index.interval.bytes", "index.interval.bytes"),
-    ("log.index.size.max.bytes", "segment.index.bytes"),
-    ("log.message.timestamp.after.max.ms", "message.timestamp.after.max.ms"),
-    ("log.message.timestamp.before.max.ms", "message.timestamp.before.max.ms"),
-    ("log.message.timestamp.type", "message.timestamp.type"),
-    ("log.retention.bytes", "retention.bytes"),
-    ("log.retention.ms", "retention.ms"),
-    ("log.roll.ms", "segment.ms"),
-    ("log.segment.bytes", "segment.bytes"),
-    ("message.max.bytes", "max.message.bytes"),
-    ("min.insync.replicas", "min.insync.replicas"),
-    ("producer.id.expiration.ms", "producer.id.expiration.ms"),
-    ("unclean.leader.election.enable", "unclean.leader.election.enable"),
-];
 
 /// The setting to apply before the others, because it determines whether `max.compaction.lag.ms` is valid.
 const APPLIED_FIRST: &str = "min.compaction.lag.ms";
@@ -75,9 +51,9 @@ fn effective_settings(metadata: &BrokerMetadata, broker: NodeId, topic: &str) ->
     // The empty name stands for the defaults of all brokers, which those of this broker override.
     for resource_name in [String::new(), broker.0.to_string()] {
         let Some(defaults) = metadata.broker_settings.get(&resource_name) else { continue };
-        for (broker_name, topic_name) in BROKER_DEFAULTS {
-            if let Some(value) = defaults.get(*broker_name) {
-                settings.insert((*topic_name).to_owned(), value.clone());
+        for setting in SETTINGS {
+            if let Some(value) = setting.broker_key.and_then(|key| defaults.get(key)) {
+                settings.insert(setting.key.to_owned(), value.clone());
             }
         }
     }

@@ -328,7 +328,7 @@ impl RecoveredMetadata {
                 && tiers.contains_key(id)
                 && !is_internal(name)
             {
-                config.tiering.is_enabled = true;
+                *config = config.clone().with_remote_storage();
             }
         }
         events.push(Event::Tier(TierEvent::TiersAssigned(tiers.into_iter().collect())));

@@ -2,13 +2,11 @@
 //!
 //! For a broker, only the replication throttles and the read-only settings that tools ask for are reported.
 
-mod definitions;
-mod limits;
 mod node;
 mod throttles;
 pub(super) mod topic;
 
-use self::topic::TopicSettings;
+use self::topic::ConfigEditor;
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use super::{admin, codes};
@@ -17,7 +15,7 @@ use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::{Command, Reply, is_internal};
 use crate::protocol::{
     AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, AlterableConfig, ConfigSynonym,
-    DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResponse, DescribeConfigsResult, DescribedConfig,
+    DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResponse, DescribeConfigsResult,
     IncrementalAlterConfigsRequest, IncrementalAlterConfigsResource, IncrementalAlterConfigsResponse,
 };
 use crate::util::collections::SortedSet;
@@ -47,7 +45,7 @@ pub(super) async fn describe_configs(
         }
         let described = match resource_type {
             TOPIC => admin::topic_config(&context, Operation::DescribeConfigs, &resource_name)
-                .map(|config| describe_topic(&context, &config)),
+                .map(|config| topic::describe(&context, &config)),
             BROKER => node::describe(&context, &resource_name),
             _ => Err(Error::invalid_request("only topics and brokers have settings")),
         };
@@ -69,10 +67,6 @@ pub(super) async fn describe_configs(
         context.yield_if_due().await;
     }
     DescribeConfigsResponse { results, ..DescribeConfigsResponse::default() }
-}
-
-pub(super) fn describe_topic(context: &RequestContext, config: &TopicConfig) -> Vec<DescribedConfig> {
-    TopicSettings::of(context, config).describe()
 }
 
 /// The treatment of the settings that a request does not name.
@@ -149,22 +143,14 @@ async fn alter_resource(
     let name = &resource.resource_name;
     // The controller reports a conflict if the topic's config no longer has the fingerprint of `current`. This node's
     // metadata then includes the conflicting change, so the next attempt builds on it.
-    let mut previous = None;
     loop {
         let current = admin::topic_config(context, Operation::AlterConfigs, name)?;
         admin::reject_duplicate(duplicates, &(TOPIC, name))?;
         let config = altered_config(context, &current, &resource.configs, other_settings)?;
         if is_internal(name) {
-            limits::check_internal_topic(context, name, &current, &config)?;
+            topic::check_internal_topic(context, name, &current, &config)?;
         }
-        // A conflict without a change means that one of the two nodes dropped the overrides under an earlier version.
-        let fingerprint = if previous.as_ref() == Some(&current) {
-            current.fingerprint()
-        } else {
-            current.fingerprint_with_overrides()
-        };
-        previous = Some(current);
-        let command = Command::UpdateTopicConfig { name: name.clone(), fingerprint, config };
+        let command = Command::UpdateTopicConfig { name: name.clone(), fingerprint: current.fingerprint(), config };
         if validate_only {
             return admin::validate(context, command);
         }
@@ -183,21 +169,21 @@ fn altered_config(
     other_settings: OtherSettings,
 ) -> Result<TopicConfig> {
     let duplicates = admin::duplicates(changes.iter().map(|change| &change.name));
-    let mut settings = TopicSettings::of(context, current);
+    let mut editor = ConfigEditor::new(context, current);
     if matches!(other_settings, OtherSettings::Reset) {
-        settings.reset();
+        editor.reset();
     }
     for change in changes {
         admin::reject_duplicate(&duplicates, &&change.name)?;
     }
     for AlterableConfig { name, config_operation, value } in changes {
         match (*config_operation, value) {
-            (DELETE, _) => settings.delete(name),
-            (SET, Some(value)) => settings.set(name, value)?,
-            (APPEND, Some(items)) => settings.append(name, items)?,
-            (SUBTRACT, Some(items)) => settings.subtract(name, items)?,
+            (DELETE, _) => editor.delete(name),
+            (SET, Some(value)) => editor.set(name, value)?,
+            (APPEND, Some(items)) => editor.append(name, items)?,
+            (SUBTRACT, Some(items)) => editor.subtract(name, items)?,
             _ => return Err(Error::invalid_request("a change needs a known operation and a value")),
         }
     }
-    settings.to_config()
+    editor.finish()
 }

@@ -1,6 +1,8 @@
 //! Describes a node with the names of Kafka's broker settings. All but the throttles are read-only.
 
-use super::{describe_topic, throttles};
+use super::throttles;
+use super::topic::{STATIC_BROKER_CONFIG, describe_setting};
+use crate::config::settings::table::SETTINGS;
 use crate::error::{Error, Result};
 use crate::log::metadata::internal_topics::STANDALONE_PARTITIONS;
 use crate::log::metadata::state_machine::{default_min_isr, default_replication_factor};
@@ -8,33 +10,6 @@ use crate::log::transaction::state_machine::{ID_EXPIRATION, MAX_TRANSACTION_TIME
 use crate::protocol::DescribedConfig;
 use crate::wire::context::RequestContext;
 use crate::wire::security::{Operation, Resource};
-
-/// The source of every read-only value.
-const STATIC_BROKER_CONFIG: i8 = 4;
-
-/// Topic settings, each with the broker setting that holds its default.
-const SYNONYMS: &[(&str, &str)] = &[
-    ("cleanup.policy", "log.cleanup.policy"),
-    ("compression.type", "compression.type"),
-    ("delete.retention.ms", "log.cleaner.delete.retention.ms"),
-    ("flush.messages", "log.flush.interval.messages"),
-    ("flush.ms", "log.flush.interval.ms"),
-    ("index.interval.bytes", "log.index.interval.bytes"),
-    ("local.retention.bytes", "log.local.retention.bytes"),
-    ("local.retention.ms", "log.local.retention.ms"),
-    ("max.compaction.lag.ms", "log.cleaner.max.compaction.lag.ms"),
-    ("max.message.bytes", "message.max.bytes"),
-    ("message.timestamp.after.max.ms", "log.message.timestamp.after.max.ms"),
-    ("message.timestamp.before.max.ms", "log.message.timestamp.before.max.ms"),
-    ("message.timestamp.type", "log.message.timestamp.type"),
-    ("min.cleanable.dirty.ratio", "log.cleaner.min.cleanable.ratio"),
-    ("min.compaction.lag.ms", "log.cleaner.min.compaction.lag.ms"),
-    ("retention.bytes", "log.retention.bytes"),
-    ("retention.ms", "log.retention.ms"),
-    ("segment.bytes", "log.segment.bytes"),
-    ("segment.ms", "log.roll.ms"),
-    ("unclean.leader.election.enable", "unclean.leader.election.enable"),
-];
 
 pub(super) fn describe(context: &RequestContext, name: &str) -> Result<Vec<DescribedConfig>> {
     context.authorize(Operation::DescribeConfigs, Resource::Cluster)?;
@@ -75,11 +50,11 @@ pub(super) fn describe(context: &RequestContext, name: &str) -> Result<Vec<Descr
 
 fn topic_defaults(context: &RequestContext) -> Vec<(&'static str, String)> {
     let mut settings = Vec::new();
-    for entry in describe_topic(context, &context.config().topic_defaults) {
-        if let Some((_, synonym)) = SYNONYMS.iter().find(|(name, _)| *name == entry.name)
-            && let Some(value) = entry.value
+    for setting in SETTINGS {
+        if let Some(key) = setting.broker_key
+            && let Some(value) = describe_setting(context, &context.config().topic_defaults, setting).value
         {
-            settings.push((*synonym, value));
+            settings.push((key, value));
         }
     }
     settings
@@ -101,11 +76,8 @@ fn replication_settings(context: &RequestContext) -> Vec<(&'static str, String)>
             settings.push(("leader.imbalance.check.interval.seconds", interval.as_secs().to_string()));
         }
     }
-    let defaults = &context.config().topic_defaults;
-    let factor = defaults.replication_factor.unwrap_or(automatic_factor);
     let counts = [
-        ("default.replication.factor", factor),
-        ("min.insync.replicas", defaults.min_insync_replicas.unwrap_or(default_min_isr(factor))),
+        ("default.replication.factor", context.config().topic_defaults.replication_factor.unwrap_or(automatic_factor)),
         ("offsets.topic.num.partitions", offsets_partitions),
         ("offsets.topic.replication.factor", automatic_factor),
         ("transaction.state.log.num.partitions", transaction_partitions),

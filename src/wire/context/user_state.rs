@@ -229,7 +229,7 @@ impl Kind {
 }
 
 pub(in crate::wire) fn topic_bytes(config: &TopicConfig) -> usize {
-    let settings_bytes: usize = config.client_overrides.iter().map(|(name, value)| name.len() + value.len()).sum();
+    let settings_bytes: usize = config.overrides().iter().map(|(name, value)| name.len() + value.len()).sum();
     let partitions_bytes = PARTITION_BYTES.saturating_mul(config.partitions as usize);
     partitions_bytes.saturating_add(COPIES * settings_bytes.saturating_sub(FREE_SETTINGS_BYTES))
 }

@@ -220,6 +220,7 @@ fn invalid_options_create_no_log() {
         ("--users repeated", "repeated: line 4 repeats the user ann"),
         ("--node-id 1 --format --peers 1=127.0.0.1:0,2=127.0.0.1:0", "repeats an id or an address"),
         ("--replication-factor 3", "need 3 replicas"),
+        ("--set taffrail.commits=manual", "unknown topic setting"),
         ("--set min.insync.replicas=2", "need 2 replicas"),
         ("--node-id 1 --format --peers 1=127.0.0.1:0 --group-session-timeout 2d", "at most 24 hours"),
         ("--node-id 1 --format --peers 1=127.0.0.1:0,2=192.0.2.1:7400", "add --peer-tls, or --insecure"),

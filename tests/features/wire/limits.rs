@@ -75,16 +75,22 @@ fn topic_cannot_raise_the_servers_limit_on_decompression() {
 fn settings_that_cost_the_server_are_limited() {
     let broker = Broker::new();
     let mut client = broker.connect();
-    for (name, requested, stored) in [
-        ("taffrail.decompressed.bytes.max", "1099511627776", "104857600"),
-        ("taffrail.checkpoint.interval.ms", "0", "1000"),
-        ("taffrail.flush.interval.ms", "1099511627776", "60000"),
-        ("taffrail.idle.after.ms", "1099511627776", "3600000"),
+    for (name, allowed, rejected) in [
+        ("taffrail.decompressed.bytes.max", "104857600", "104857601"),
+        ("taffrail.checkpoint.interval.ms", "1000", "999"),
+        ("taffrail.flush.interval.ms", "60000", "60001"),
+        ("taffrail.idle.after.ms", "3600000", "3600001"),
+        ("remote.upload.interval.ms", "100", "99"),
     ] {
-        assert_eq!(topic_error(client.call(&create_topic_request(name, 1, (name, requested), false))), 0);
-        assert_eq!(broker.log.describe_topic(name).unwrap().config.settings(), [(name, stored.to_owned())]);
+        assert_eq!(topic_error(client.call(&create_topic_request(name, 1, (name, rejected), false))), 40);
+        assert_eq!(topic_error(client.call(&create_topic_request(name, 1, (name, allowed), false))), 0);
+        assert_eq!(set(&mut client, name, name, rejected), 40);
+        assert_eq!(broker.log.describe_topic(name).unwrap().config.settings(), [(name, allowed.to_owned())]);
+
+        // The application has no such limit, and a client may repeat its value.
+        broker.log.set_topic_config(name, TopicConfig::new().set(name, rejected).unwrap()).unwrap();
+        assert_eq!(set(&mut client, name, name, rejected), 0);
     }
-    assert_eq!(set(&mut client, "orders", "taffrail.commits", "manual"), 40);
 }
 
 #[test]

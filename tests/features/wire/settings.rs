@@ -312,7 +312,8 @@ fn min_insync_replicas_is_limited_to_the_replication_factor() {
     let log = &cluster.logs[1];
     let mut client = cluster.connect(1);
     log.create_topic("t", TopicConfig::new().replication_factor(1)).unwrap();
-    let settings = [("min.insync.replicas", "4"), ("max.message.bytes", "2147483647")];
+    assert_eq!(alter(&mut client, "max.message.bytes", 0, Some("67108865")), 40);
+    let settings = [("min.insync.replicas", "4"), ("max.message.bytes", "67108864")];
     replace(&mut client, &settings);
     let config = || log.describe_topic("t").unwrap().config;
     assert_eq!(config().get_min_insync_replicas(), Some(1));
@@ -321,6 +322,63 @@ fn min_insync_replicas_is_limited_to_the_replication_factor() {
     wait_until("the replicas are added", || config().get_replication_factor() == Some(3));
     assert_eq!(config().get_min_insync_replicas(), Some(3));
     assert_eq!(set_on_topic(&mut cluster.connect(2)), sorted_text(settings));
+}
+
+#[test]
+fn explicit_min_insync_replicas_is_kept_when_replicas_are_added() {
+    let cluster = Cluster::start(1);
+    let log = &cluster.logs[1];
+    log.create_topic("t", TopicConfig::new().replication_factor(1).min_insync_replicas(1)).unwrap();
+    log.set_topic_config("t", TopicConfig::new()).unwrap();
+    log.cluster().unwrap().set_replication_factor("t", 3).unwrap();
+    let config = || log.describe_topic("t").unwrap().config;
+    wait_until("the replicas are added", || config().get_replication_factor() == Some(3));
+    assert_eq!(config().get_min_insync_replicas(), Some(1));
+    assert_eq!(set_on_topic(&mut cluster.connect(1)), ["min.insync.replicas=1"]);
+}
+
+#[test]
+fn topic_keeps_the_defaults_with_which_it_was_created() {
+    let defaults = TopicConfig::new().retention(Retention::forever());
+    let broker = Broker::with(|server| server.topic_defaults(defaults));
+    create(&mut broker.connect(), &[("retention.ms", YEAR_MS)]);
+
+    let restarted_without_defaults = broker.crash();
+    let mut client = restarted_without_defaults.connect();
+    replace(&mut client, &[]);
+    let expected = Described { value: "-1".to_owned(), is_read_only: false, source: SERVER };
+    assert_eq!(describe(&mut client)["retention.ms"], expected);
+    let config = restarted_without_defaults.log.describe_topic("t").unwrap().config;
+    assert_eq!(config.get_retention(), &Retention::forever());
+}
+
+#[test]
+fn application_can_restore_the_default_of_a_setting_that_only_clients_set() {
+    let broker = Broker::new();
+    create(&mut broker.connect(), &[("segment.jitter.ms", "10")]);
+    let config = broker.log.describe_topic("t").unwrap().config;
+    assert_eq!(config.set("segment.jitter.ms", "0").unwrap(), TopicConfig::new());
+}
+
+#[test]
+fn settings_that_would_not_be_honoured_are_rejected() {
+    let broker = Broker::new();
+    let mut client = broker.connect();
+    create(&mut client, &[("flush.messages", "1")]);
+    for (key, value) in [
+        ("taffrail.commits", "manual"),
+        ("taffrail.durability", "os"),
+        ("errors.deadletterqueue.group.enable", "true"),
+        ("max.decompressed.message.bytes", "1000"),
+    ] {
+        let settings = [("flush.messages", "1"), (key, value)];
+        let creation = Request::new(19, 2).i32(1).string("new").i32(1).i16(-1).i32(0);
+        assert_eq!(topic_error(client.call(&with_settings(creation, &settings).i32(30_000).i8(0))), 40, "{key}");
+        let replacement = Request::new(33, 0).i32(1).i8(2).string("t");
+        assert_eq!(client.call(&with_settings(replacement, &settings).i8(0)).skip(8).i16(), 40, "{key}");
+        assert_eq!(alter(&mut client, key, 0, Some(value)), 40, "{key}");
+    }
+    assert_eq!(set_on_topic(&mut client), ["flush.messages=1"]);
 }
 
 #[test]

@@ -450,8 +450,9 @@ fn internal_topics_gain_replicas_as_nodes_join() {
     cluster.heal();
     rejoin(&cluster, 4);
     cluster.run_for(MINUTE);
-    let grown = initial.replication_factor(3).min_insync_replicas(2);
-    assert_eq!(cluster.log(0).describe_topic(OFFSETS).unwrap().config, grown);
+    let grown = cluster.log(0).describe_topic(OFFSETS).unwrap().config;
+    assert_eq!((grown.get_partitions(), grown.get_replication_factor()), (initial.get_partitions(), Some(3)));
+    assert_eq!(grown.settings(), initial.min_insync_replicas(2).settings());
     assert_eq!((cluster.isr(OFFSETS, 0), cluster.isr("t", 0)), (vec![1, 2, 3], vec![1]));
     cluster.wipe(1);
     assert_eq!(cluster.log(0).describe_group("g").unwrap().offsets[0].committed.offset, Offset(1));

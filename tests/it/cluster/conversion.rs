@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use taffrail::clock::ManualClock;
 use taffrail::cluster::transport::InProcessNetwork;
-use taffrail::config::{ClusterConfig, HighWatermarkMode};
+use taffrail::config::ClusterConfig;
 use taffrail::error::LogDirProblem;
 use taffrail::storage::{Fault, MemoryStorage, Storage};
 use taffrail::types::NodeId;
@@ -156,10 +156,10 @@ fn only_a_closed_log_with_supported_settings_is_converted() {
     let storage = standalone();
     let log = builder(&storage).open().unwrap();
     assert!(matches!(convert(&storage, 1), Err(Error::Locked { .. })));
-    log.create_topic("manual", TopicConfig::new().high_watermark_mode(HighWatermarkMode::Manual)).unwrap();
+    log.create_topic("large", TopicConfig::new().max_message_bytes(65 << 20)).unwrap();
     log.close().unwrap();
-    assert!(convert(&storage, 1).unwrap_err().to_string().contains("reconfigure topic \"manual\""));
-    builder(&storage).open().unwrap().delete_topic("manual").unwrap();
+    assert!(convert(&storage, 1).unwrap_err().to_string().contains("reconfigure topic \"large\""));
+    builder(&storage).open().unwrap().delete_topic("large").unwrap();
     convert(&storage, 1).unwrap();
     assert_eq!(expect_log_dir_problem(convert(&storage, 1)), LogDirProblem::AlreadyFormatted);
     assert_eq!(expect_log_dir_problem(builder(&storage).open()), LogDirProblem::InCluster);

@@ -63,7 +63,7 @@ fn replicas(cluster: &TestCluster) -> Vec<u32> {
 /// Returns whether `topic` is configured with this replication factor and `min_insync_replicas`.
 fn has_replica_counts(cluster: &TestCluster, topic: &str, factor: u32, min_isr: u32) -> bool {
     let config = cluster.log(0).describe_topic(topic).unwrap().config;
-    config == config.clone().replication_factor(factor).min_insync_replicas(min_isr)
+    config.get_replication_factor() == Some(factor) && config.get_min_insync_replicas() == Some(min_isr)
 }
 
 fn directory() -> PathBuf {

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use taffrail::clock::ManualClock;
-use taffrail::config::{CleanupPolicy, Durability, HighWatermarkMode, Retention};
+use taffrail::config::{CleanupPolicy, Durability, Retention};
 use taffrail::error::LogDirProblem;
 use taffrail::record::{BatchBuilder, Batches, ControlRecord, EndTxnMarker, TransactionResult, TransactionVersion};
 use taffrail::storage::{MemoryStorage, Storage};
@@ -402,8 +402,6 @@ fn state_that_cannot_move_is_rejected() {
     let error =
         reject(TopicConfig::new().retention(Retention::forever().bytes(1).hold_for_groups(["g"], 9)), |_, _| {});
     assert!(matches!(error, Error::InvalidConfig { setting: "taffrail.hold.groups", .. }), "{error}");
-    let error = reject(TopicConfig::new().high_watermark_mode(HighWatermarkMode::Manual), |_, _| {});
-    assert!(matches!(error, Error::InvalidConfig { setting: "taffrail.commits", .. }), "{error}");
     let error = reject(TopicConfig::new(), |_, log| append_as(log, i64::MAX, /* is_transactional */ false));
     assert!(matches!(error, Error::InvalidLogDir { reason: LogDirProblem::IdsTooHighToExport, .. }), "{error}");
     let error = reject(TopicConfig::new(), |_, log| {

@@ -64,9 +64,6 @@ pub(crate) fn describe_error(error: &(dyn std::error::Error + 'static)) -> Strin
         Error::InvalidConfig { setting: "max_message_bytes", reason, .. } => {
             format!("invalid setting max.message.bytes: {reason}")
         }
-        Error::InvalidConfig { setting: "high_watermark_mode", reason, .. } => {
-            format!("invalid setting taffrail.commits: {reason}")
-        }
         Error::Corrupt { .. } | Error::CorruptFile { .. } => format!("{error}; run `taffrail verify` for details"),
         _ => error.to_string(),
     }

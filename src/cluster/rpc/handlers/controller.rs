@@ -470,12 +470,16 @@ fn alter_config_command(resource: &AlterConfigsResource) -> Result<Command> {
 }
 
 fn decode_config(partitions: u32, replication_factor: Option<u32>, entries: &[ConfigEntry]) -> Result<TopicConfig> {
-    let mut config = TopicConfig::new().partitions(partitions);
-    config.replication_factor = replication_factor;
+    let mut stored = crate::config::StoredTopicConfig { partitions, replication_factor, ..Default::default() };
     for entry in entries {
-        config.apply_stored(&entry.name, entry.value.as_deref().unwrap_or_default())?;
+        let value = entry.value.clone().unwrap_or_default();
+        match entry.name.strip_prefix("default:") {
+            Some(name) => stored.defaults.push((name.to_owned(), value)),
+            None if entry.name == "min-isr" => stored.min_insync_replicas = value.parse().ok(),
+            None => stored.overrides.push((entry.name.clone(), value)),
+        }
     }
-    Ok(config)
+    TopicConfig::from_stored(stored)
 }
 
 /// Returns an error that names `feature` as unsupported, if the request asks for that feature.

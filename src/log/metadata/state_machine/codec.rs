@@ -350,33 +350,38 @@ fn put_optional_offset(offset: Option<Offset>, into: &mut Vec<u8>) {
 }
 
 pub(super) fn put_config(config: &TopicConfig, into: &mut Vec<u8>) {
-    let settings = config.stored_settings();
-    into.extend_from_slice(&config.partitions.to_be_bytes());
-    into.extend_from_slice(&config.replication_factor.unwrap_or(0).to_be_bytes());
-    let setting_count = u16::try_from(settings.len()).unwrap_or(u16::MAX);
-    into.extend_from_slice(&setting_count.to_be_bytes());
-    for (name, value) in settings {
-        put_string(name, into);
-        put_string(&value, into);
+    let stored = config.to_stored();
+    for count in [Some(stored.partitions), stored.replication_factor, stored.min_insync_replicas] {
+        into.extend_from_slice(&count.unwrap_or(0).to_be_bytes());
+    }
+    for settings in [stored.defaults, stored.overrides] {
+        let setting_count = u16::try_from(settings.len()).unwrap_or(u16::MAX);
+        into.extend_from_slice(&setting_count.to_be_bytes());
+        for (name, value) in settings {
+            put_string(&name, into);
+            put_string(&value, into);
+        }
     }
 }
 
 pub(super) fn read_config(reader: &mut FieldReader<'_>) -> DecodeResult<TopicConfig> {
-    let partitions = reader.u32("the partition count")?;
-    let mut config = TopicConfig::new().partitions(partitions);
-    let replication_factor = reader.u32("the replication factor")?;
-    config.replication_factor = if replication_factor == 0 { None } else { Some(replication_factor) };
-    let setting_count = reader.u16("the setting count")?;
-    for _ in 0..setting_count {
-        let name = reader.string("the setting name")?;
-        #[cfg(not(feature = "tiering"))]
-        if TopicConfig::is_tiering_key(name) {
-            return Err(NEEDS_TIERING.to_owned());
+    let mut stored = crate::config::StoredTopicConfig {
+        partitions: reader.u32("the partition count")?,
+        replication_factor: Some(reader.u32("the replication factor")?).filter(|count| *count > 0),
+        min_insync_replicas: Some(reader.u32("the minimum ISR size")?).filter(|count| *count > 0),
+        ..Default::default()
+    };
+    for settings in [&mut stored.defaults, &mut stored.overrides] {
+        for _ in 0..reader.u16("the setting count")? {
+            let name = reader.string("the setting name")?;
+            let value = reader.string("the setting value")?;
+            settings.push((name.to_owned(), value.to_owned()));
         }
-        let value = reader.string("the setting value")?;
-        config.apply_stored(name, value).map_err(|error| error.to_string())?;
     }
-    check_counts(&config)?;
+    let config = TopicConfig::from_stored(stored).map_err(|error| error.to_string())?;
+    if config.tiering.is_enabled && !cfg!(feature = "tiering") {
+        return Err(NEEDS_TIERING.to_owned());
+    }
     Ok(config)
 }
 

@@ -250,8 +250,7 @@ fn update_topic_config(
     fingerprint: &str,
     config: TopicConfig,
 ) -> ControllerResult {
-    // Earlier versions send the fingerprint without overrides.
-    if topic.config.fingerprint_with_overrides() != fingerprint && topic.config.fingerprint() != fingerprint {
+    if topic.config.fingerprint() != fingerprint {
         return Ok((Vec::new(), Reply::Conflict));
     }
     set_topic_config(image, topic, config)

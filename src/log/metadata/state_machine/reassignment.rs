@@ -179,7 +179,7 @@ fn resized_topics(image: &MetadataImage, events: &[Event]) -> SortedSet<TopicId>
 
 /// Sets a topic's replication factor to the lowest replica count of its partitions. The default of
 /// `min.insync.replicas` depends on the replication factor. If that default rises, the topic's setting is raised to it
-/// as well.
+/// as well, unless it was set explicitly.
 ///
 /// Replicas that a running reassignment has added are not counted, so that a raised `min.insync.replicas` never blocks
 /// writes while those replicas catch up.
@@ -195,7 +195,7 @@ fn update_replica_counts(image: &MetadataImage, topic: &TopicImage) -> Vec<Event
     let raises_min_isr = wanted > topic.min_insync_replicas()
         && topic.partitions.iter().all(|partition| partition.target_replicas().len() >= wanted as usize);
     let min_isr = if raises_min_isr { wanted } else { topic.min_insync_replicas() };
-    let config = topic.config.clone().replication_factor(factor).min_insync_replicas(min_isr);
+    let config = topic.config.clone().with_replica_counts(factor, min_isr);
     let mut events = vec![Event::ConfigChanged { id: topic.id, config }];
     if raises_min_isr && let Some(event) = leadership::change_min_isr(image, topic, min_isr) {
         events.push(event);

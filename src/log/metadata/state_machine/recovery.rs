@@ -46,10 +46,10 @@ impl MetadataImage {
                 partitions.push((index, partition));
             }
             let min_isr = topic.min_insync_replicas().min(factor);
-            let mut config = topic.config.clone().replication_factor(factor).min_insync_replicas(min_isr);
+            let mut config = topic.config.clone().with_replica_counts(factor, min_isr);
             if partitions.iter().any(|(_, partition)| partition.state.replicas.len() > 1) {
                 // The first survivor to start would otherwise win, even if another one has more records.
-                config.unclean_leader_election = false;
+                config = config.unclean_leader_election(false);
             }
             image.apply_event(&Event::ConfigChanged { id: topic.id, config });
             image.apply_event(&Event::PartitionsChanged { id: topic.id, partitions });

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::partition::PartitionChange;
 use super::{ControllerResult, Event, MetadataImage, PartitionImage, Reply, TopicImage, codec, placement};
-use crate::config::{ClusterConfig, HighWatermarkMode, TopicConfig};
+use crate::config::{ClusterConfig, TopicConfig};
 use crate::error::{ClusterError, Error, Result};
 use crate::types::{LeaderEpoch, NodeId, TopicId};
 
@@ -57,7 +57,7 @@ pub(super) fn resolve_new_config(image: &MetadataImage, config: TopicConfig) -> 
     let default = default_replication_factor(image).max(config.min_insync_replicas.unwrap_or(1));
     let replication_factor = config.replication_factor.unwrap_or(default);
     let min_isr = config.min_insync_replicas.unwrap_or(default_min_isr(replication_factor));
-    let config = config.replication_factor(replication_factor).min_insync_replicas(min_isr);
+    let config = config.with_replica_counts(replication_factor, min_isr);
     check_config(&config)?;
     Ok(config)
 }
@@ -82,7 +82,12 @@ pub(super) fn resolve_changed_config(topic: &TopicImage, config: TopicConfig) ->
 /// Copies the replication factor and the minimum ISR size from `topic` if they are unset in `config`.
 pub(super) fn inherit_replica_counts(topic: &TopicImage, mut config: TopicConfig) -> TopicConfig {
     config.replication_factor = config.replication_factor.or(topic.config.replication_factor);
-    config.min_insync_replicas = config.min_insync_replicas.or(topic.config.min_insync_replicas);
+    if config.min_insync_replicas.is_none() {
+        if let Some(requested) = topic.config.requested_min_insync_replicas() {
+            config = config.min_insync_replicas(requested);
+        }
+        config.min_insync_replicas = topic.config.min_insync_replicas;
+    }
     config
 }
 
@@ -158,10 +163,6 @@ pub(crate) const fn default_min_isr(replication_factor: u32) -> u32 {
 
 /// Validates a configuration, and rejects the settings that a cluster does not support.
 fn check_config(config: &TopicConfig) -> Result<()> {
-    if config.partition.high_watermark_mode == HighWatermarkMode::Manual {
-        let reason = "must be automatic in a cluster".to_owned();
-        return Err(Error::InvalidConfig { setting: "high_watermark_mode", reason });
-    }
     if config.partition.max_message_bytes as usize > ClusterConfig::MAX_BATCH_BYTES {
         let reason = format!("must be at most {} in a cluster", ClusterConfig::MAX_BATCH_BYTES);
         return Err(Error::InvalidConfig { setting: "max_message_bytes", reason });

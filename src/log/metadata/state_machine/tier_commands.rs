@@ -20,8 +20,7 @@ pub(super) fn attach_bucket(image: &MetadataImage, identity: BucketIdentity) -> 
 #[cfg(feature = "tiering")]
 pub(super) fn restore_topic(image: &MetadataImage, topic: CatalogTopic) -> Vec<Event> {
     let CatalogTopic { name, id, tier, mut config } = topic;
-    config.replication_factor = None;
-    config.min_insync_replicas = None;
+    config.reset_replica_counts();
     let existing = image.topic_by_id(id);
     let mut events = Vec::new();
     if let Some(existing) = existing {

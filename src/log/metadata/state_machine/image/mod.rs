@@ -406,10 +406,9 @@ impl MetadataImage {
         };
         for topic in self.topics() {
             let mut config = topic.config.clone();
-            config.tiering = crate::config::TopicTiering::DEFAULT;
+            config.reset_tiering();
             if self.is_cluster() {
-                config.replication_factor = None;
-                config.min_insync_replicas = None;
+                config.reset_replica_counts();
             }
             image.insert(TopicImage::new(topic.name.clone(), topic.id, config, topic.imported));
         }
@@ -481,7 +480,7 @@ impl MetadataImage {
         self.log_id = Some(log_id);
         self.pending_deletions.clear();
         for topic in self.topics.values_mut().map(Arc::make_mut) {
-            topic.set_config(topic.config.clone().replication_factor(1).min_insync_replicas(1));
+            topic.set_config(topic.config.clone().with_replica_counts(1, 1));
             topic.sync_history = topic.configured_syncs();
         }
     }

@@ -2,7 +2,6 @@
 
 use super::cluster::{Cluster, enable_cluster, registration};
 use super::*;
-use crate::config::HighWatermarkMode;
 use crate::error::ClusterError;
 use crate::util::collections::SortedSet;
 
@@ -166,7 +165,6 @@ fn unsupported_settings_are_rejected() {
     for (name, config) in [
         ("replication_factor", TopicConfig::new().replication_factor(4)),
         ("min_insync_replicas", TopicConfig::new().min_insync_replicas(4)),
-        ("high_watermark_mode", TopicConfig::new().high_watermark_mode(HighWatermarkMode::Manual)),
         ("max_message_bytes", TopicConfig::new().max_message_bytes((64 << 20) + 1)),
     ] {
         assert!(cluster.run(create("other", 2, config.clone())).is_err());

@@ -1,15 +1,12 @@
-//! The types and ranges of Kafka's topic settings, as in its `LogConfig`.
+//! Validates and normalizes the value of a topic setting, as Kafka's `ConfigDef` does.
 
 use std::ops::RangeInclusive;
 
-use self::Definition::{Boolean, CleanupPolicies, GzipLevel, Int, Long, OneOf, Ratio, Replicas};
-use crate::config::settings::{ParseResult, parse_bool};
-
-const MAX_INT: i64 = i32::MAX as i64;
-const MAX_LONG: i64 = i64::MAX;
+use self::KafkaType::{Boolean, CleanupPolicies, GzipLevel, Int, Long, OneOf, Ratio, Replicas};
+use super::{ParseResult, parse_bool};
 
 /// The values that Kafka accepts for a setting.
-pub(super) enum Definition {
+pub(crate) enum KafkaType {
     Boolean,
     Int(RangeInclusive<i64>),
     Long(RangeInclusive<i64>),
@@ -21,48 +18,9 @@ pub(super) enum Definition {
     Replicas,
 }
 
-impl Definition {
-    /// Returns `None` if Kafka has no topic setting with this name.
-    pub(super) fn of(name: &str) -> Option<Self> {
-        let definition = match name {
-            "cleanup.policy" => CleanupPolicies,
-            "compression.gzip.level" => GzipLevel,
-            "compression.lz4.level" => Int(1..=17),
-            "compression.type" => OneOf(&["uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"]),
-            "compression.zstd.level" => Int(-131_072..=22),
-            "delete.retention.ms"
-            | "file.delete.delay.ms"
-            | "flush.ms"
-            | "message.timestamp.after.max.ms"
-            | "message.timestamp.before.max.ms"
-            | "min.compaction.lag.ms"
-            | "segment.jitter.ms" => Long(0..=MAX_LONG),
-            "errors.deadletterqueue.group.enable"
-            | "preallocate"
-            | "remote.log.copy.disable"
-            | "remote.log.delete.on.disable"
-            | "remote.storage.enable"
-            | "unclean.leader.election.enable" => Boolean,
-            "flush.messages" | "max.compaction.lag.ms" | "segment.ms" => Long(1..=MAX_LONG),
-            "follower.replication.throttled.replicas" | "leader.replication.throttled.replicas" => Replicas,
-            "index.interval.bytes" | "max.message.bytes" => Int(0..=MAX_INT),
-            "internal.segment.bytes" => Int(i32::MIN.into()..=MAX_INT),
-            "local.retention.bytes" | "local.retention.ms" => Long(-2..=MAX_LONG),
-            "max.decompressed.message.bytes" => Int(1..=2_147_483_639),
-            "message.timestamp.type" => OneOf(&["CreateTime", "LogAppendTime"]),
-            "min.cleanable.dirty.ratio" => Ratio,
-            "min.insync.replicas" => Int(1..=MAX_INT),
-            "remote.copy.lag.bytes" | "remote.copy.lag.ms" | "retention.ms" => Long(-1..=MAX_LONG),
-            "retention.bytes" => Long(i64::MIN..=MAX_LONG),
-            "segment.bytes" => Int(1 << 20..=MAX_INT),
-            "segment.index.bytes" => Int(4..=MAX_INT),
-            _ => return None,
-        };
-        Some(definition)
-    }
-
+impl KafkaType {
     /// Returns the `config_type` for `DescribeConfigs`.
-    pub(super) const fn type_code(&self) -> i8 {
+    pub(crate) const fn type_code(&self) -> i8 {
         match self {
             Boolean => 1,
             OneOf(_) => 2,
@@ -73,12 +31,12 @@ impl Definition {
         }
     }
 
-    pub(super) const fn is_list(&self) -> bool {
+    pub(crate) const fn is_list(&self) -> bool {
         matches!(self, CleanupPolicies | Replicas)
     }
 
     /// Validates a value, and returns it as Kafka describes it: ` +5` becomes `5`, and `TRUE` becomes `true`.
-    pub(super) fn normalize(&self, value: &str) -> ParseResult<String> {
+    pub(crate) fn normalize(&self, value: &str) -> ParseResult<String> {
         let value = trim(value);
         match self {
             Boolean => Ok(parse_bool(value)?.to_string()),
@@ -94,7 +52,7 @@ impl Definition {
     }
 }
 
-pub(super) fn split_list(list: &str) -> Vec<&str> {
+pub(crate) fn split_list(list: &str) -> Vec<&str> {
     if list.is_empty() { Vec::new() } else { list.split(',').map(trim).collect() }
 }
 
