@@ -607,7 +607,7 @@ impl PartitionConfig {
         if let Some(max_lag) = self.max_compaction_lag
             && (max_lag.is_zero() || max_lag < self.min_compaction_lag)
         {
-            let reason = "must be greater than zero and at least `min_compaction_lag`";
+            let reason = "must be greater than zero and at least min.compaction.lag.ms";
             return Err(invalid_setting("max_compaction_lag", reason));
         }
         self.retention.validate().map_err(|reason| invalid_setting("retention", reason))?;

@@ -127,7 +127,7 @@ impl Retention {
             return Err("a hold requires at least one group and a non-zero byte limit".to_owned());
         }
         if self.max_held_bytes > MAX_BYTES {
-            return Err(format!("`max_held_bytes` must be at most 2^63 - 1, got {}", self.max_held_bytes));
+            return Err(format!("the byte limit of a hold must be at most 2^63 - 1, got {}", self.max_held_bytes));
         }
         Ok(())
     }

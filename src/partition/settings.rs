@@ -222,11 +222,12 @@ impl AtomicSettings {
         let now = clock.wall().0;
         self.cached_wall_time.store(now, Ordering::Relaxed);
         if min.0 < now.saturating_sub(max_before_ms) {
-            let reason = "further in the past than `max_timestamp_before` allows";
+            let reason = "further in the past than message.timestamp.before.max.ms allows";
             return Err(Error::Request(RequestError::InvalidTimestamp { timestamp: min, reason }));
         }
         if max.0 > now.saturating_add(max_after_ms) {
-            let reason = "further in the future than `max_timestamp_after` allows; timestamps are in milliseconds";
+            let reason =
+                "further in the future than message.timestamp.after.max.ms allows; timestamps are in milliseconds";
             return Err(Error::Request(RequestError::InvalidTimestamp { timestamp: max, reason }));
         }
         Ok(())

@@ -169,7 +169,7 @@ fn grow_and_drain(seed: u64, faults: Faults) {
     workload.run_until_reassigned(&first);
     assert_eq!(first.stats().unwrap().partitions, 0);
     let error = last.cluster().unwrap().unregister_node(NodeId(0)).unwrap_err();
-    assert!(error.to_string().contains("remove_voter"), "{error}");
+    assert!(error.to_string().contains("remove it from the voters"), "{error}");
     workload.during(|| last.cluster().unwrap().add_voter(NodeId(3))).unwrap();
     workload.during(|| last.cluster().unwrap().remove_voter(NodeId(0))).unwrap();
 

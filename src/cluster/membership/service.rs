@@ -73,7 +73,7 @@ impl ControllerService {
         if let Command::UnregisterNode { node } = command
             && voter_changes::is_member(&self.host.leadership()?, node)
         {
-            let reason = format!("cannot unregister node {node}: it is a voter; call `remove_voter` first");
+            let reason = format!("cannot unregister node {node}: it is a voter; remove it from the voters first");
             return self.confirmed(Err(Error::Cluster(ClusterError::InvalidReassignment { reason }))).await;
         }
         #[cfg(feature = "tiering")]

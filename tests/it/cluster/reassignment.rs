@@ -376,7 +376,7 @@ fn invalid_requests_change_nothing() {
     let before = cluster.state("t", 0);
     assert_rejected(log.cluster().unwrap().reassign(&plan(&[])), "last replica");
     assert_rejected(log.cluster().unwrap().set_replication_factor("t", 0), "last replica");
-    assert_rejected(log.cluster().unwrap().reassign(&plan(&[1])), "min_insync_replicas");
+    assert_rejected(log.cluster().unwrap().reassign(&plan(&[1])), "min.insync.replicas");
     assert_rejected(log.cluster().unwrap().reassign(&plan(&[1, 9])), "node 9 is not registered");
     assert_rejected(log.cluster().unwrap().reassign(&plan(&[1, 1])), "listed twice");
     assert_rejected(log.cluster().unwrap().reassign(&plan(&[1, 0])), "client-only");

@@ -97,7 +97,7 @@ fn check_target(
     let min_isr = topic.min_insync_replicas();
     if count < min_isr as usize {
         return Err(format!(
-            "a replication factor of {count} is below `min_insync_replicas` ({min_isr}); lower that first"
+            "a replication factor of {count} is below min.insync.replicas ({min_isr}); lower that first"
         ));
     }
     let shrinks_internal_topic = is_internal(&topic.name) && count < partition.target_replicas().len();

@@ -3,9 +3,8 @@
 //! A *bare* error has a code and no strings. Use one for each partition of a request, so that a long name in the
 //! request is not copied many times.
 
-mod wording;
-
-use crate::error::{ClusterError, Error, ErrorKind, Result};
+use crate::config::settings::table;
+use crate::error::{ClusterError, DataError, Error, ErrorKind, GroupError, Result};
 pub(super) use crate::protocol::error_code as of;
 
 /// The longest error message in bytes. Messages can quote the request, but must fit a two-byte length.
@@ -95,17 +94,37 @@ pub(super) fn with_message(error: &Error, message: impl std::fmt::Display) -> Er
     Error::Remote { code: of(error), kind: ErrorKind::NonRetriable, message: message.to_string() }
 }
 
-/// Returns the text for a response's `error_message`, or `None` if the error is bare.
+/// Returns the text for a response's `error_message`, or `None` if the error is bare. Clients know Kafka's settings,
+/// but not this crate's API, so errors that refer to the API get a text of their own.
 pub(super) fn message(error: &Error) -> Option<String> {
-    let text = match error {
+    let mut text = match error {
         Error::Remote { message, .. } => message.clone(),
         Error::Cluster(ClusterError::InvalidRequest { reason }) => reason.clone(),
-        Error::InvalidConfig { setting, reason } => format!("invalid setting {}: {reason}", wording::name(setting)),
+        Error::InvalidConfig { setting, reason } => format!("invalid setting {}: {reason}", setting_key(setting)),
+        Error::Closed { .. } => "the server is stopping, or no longer has the partition".to_owned(),
+        Error::PartitionOffline { partition, cause, .. } => format!("{partition} is offline because {cause}"),
+        Error::BatchTooLarge { size, limit } => format!("batch of {size} bytes exceeds the limit of {limit} bytes"),
+        Error::Group(GroupError::GroupMaxSizeReached { group, limit }) => {
+            format!("group {group:?} has reached its limit of {limit} members")
+        }
+        Error::Cluster(ClusterError::InvalidReplicationFactor { requested, nodes }) => {
+            format!("cannot place {requested} replicas on {nodes} nodes")
+        }
+        Error::Data(DataError::DecompressedSizeExceeded { codec, limit }) => {
+            format!("{codec} batch decompresses to more than {limit} bytes (taffrail.decompressed.bytes.max)")
+        }
         _ => error.to_string(),
     };
-    let mut text = wording::for_clients(&text[..text.floor_char_boundary(2 * MAX_MESSAGE_BYTES)]);
     text.truncate(text.floor_char_boundary(MAX_MESSAGE_BYTES));
     if text.is_empty() { None } else { Some(text) }
+}
+
+/// Returns the key of the topic setting with this Rust name. Any other name is returned unchanged.
+fn setting_key(name: &str) -> &str {
+    match table::set_by(name)[..] {
+        [setting] => setting.key,
+        _ => name,
+    }
 }
 
 /// Returns the `error` and `error_message` fields for a result.
@@ -142,5 +161,33 @@ pub(super) fn for_coordinator(error: &Error) -> Error {
         // LEADER_NOT_AVAILABLE, REQUEST_TIMED_OUT, REPLICA_NOT_AVAILABLE, too few replicas, and NOT_CONTROLLER.
         5 | 7 | 9 | 19 | 20 | 38 | 41 => COORDINATOR_NOT_AVAILABLE,
         _ => bare(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Retention, TopicConfig};
+
+    #[test]
+    fn messages_have_no_rust_names() {
+        let oversized_hold = Retention::forever().hold_for_groups(["g"], u64::MAX);
+        for error in [
+            TopicConfig::new().segment_index_bytes(1).validate().unwrap_err(),
+            TopicConfig::new().retention(oversized_hold).validate().unwrap_err(),
+            Error::BatchTooLarge { size: 2, limit: 1 },
+            Error::Group(GroupError::GroupMaxSizeReached { group: "g".to_owned(), limit: 1 }),
+            Error::Cluster(ClusterError::InvalidReplicationFactor { requested: 2, nodes: 1 }),
+            Error::Data(DataError::DecompressedSizeExceeded { codec: "gzip", limit: 1 }),
+        ] {
+            let text = message(&error).unwrap();
+            assert!(!text.contains(['`', '_']), "{text}");
+        }
+    }
+
+    #[test]
+    fn text_from_the_request_is_not_changed() {
+        let error = TopicConfig::new().set("segment.ms", "a; `segment_bytes`").unwrap_err();
+        assert_eq!(message(&error), Some(error.to_string()));
     }
 }
