@@ -121,7 +121,7 @@ fn fail_remaining(results: &mut [TopicErrors], error: &Error) {
 /// client that commits often would wait behind one fsync per commit.
 pub(in crate::wire) async fn offset_commit(context: RequestContext, request: OffsetCommitRequest) -> Outcome {
     let OffsetCommitRequest { group_id: group, member_id, group_instance_id: instance_id, topics, .. } = request;
-    let access = check_group(&context, Operation::Read, &group);
+    let access = check_commit(&context, &group, request.retention_time);
     let mut commit = Commit::check(&context, &access, topics);
     commit.reserve(&context, &group, /* is transactional */ false);
     let Commit { offsets, topic_ids, mut results } = commit;
@@ -149,6 +149,17 @@ pub(in crate::wire) async fn offset_commit(context: RequestContext, request: Off
         Outcome::respond(&OffsetCommitResponse { topics: results, ..OffsetCommitResponse::default() }, context.version)
     };
     if is_pipelined { Outcome::Appended(Box::pin(response)) } else { response.await }
+}
+
+/// All offsets have the same retention. If an old client asks for a longer one, they would expire while it relies on
+/// them.
+fn check_commit(context: &RequestContext, group: &str, retention_ms: i64) -> Result<()> {
+    check_group(context, Operation::Read, group)?;
+    let retention = context.node().groups().local_coordinator().for_clients().offsets_retention();
+    if u128::try_from(retention_ms).is_ok_and(|requested| requested > retention.as_millis()) {
+        return Err(codes::INVALID_REQUEST);
+    }
+    Ok(())
 }
 
 pub(in crate::wire) async fn txn_offset_commit(

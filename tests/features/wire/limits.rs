@@ -94,6 +94,18 @@ fn settings_that_cost_the_server_are_limited() {
 }
 
 #[test]
+fn commit_cannot_ask_for_more_than_the_servers_retention() {
+    const WEEK_MS: i64 = 604_800_000;
+    let broker = Broker::new();
+    let mut client = connect_as(&broker, "bob");
+    for (retention_ms, code, stored) in [(WEEK_MS + 1, 42, 0), (WEEK_MS, 0, 1)] {
+        let request = Request::new(8, 2).string("g").i32(-1).string("").i64(retention_ms);
+        assert_eq!(client.call(&request.partition("orders", 0).i64(1).string("")).partition().i16(), code);
+        assert_eq!(broker.log.partition(("__consumer_offsets", 0)).unwrap().log_end_offset().0, stored);
+    }
+}
+
+#[test]
 fn clients_cannot_break_internal_topics() {
     let authorize = |access: &Access<'_>| access.principal == "ann" || access.resource != Resource::Cluster;
     let broker = Broker::with(|server| server.authorizer(authorize));
