@@ -8,16 +8,20 @@ use std::time::Duration;
 
 use super::buffer_pool::{Buffer, Reservation};
 use super::builder::BufferFullPolicy;
+use super::cluster_sender::ClusterSender;
 use super::context::ProducerContext;
 use super::linger_queue::LingerQueue;
 use super::partition_queue::PartitionQueue;
+use super::standalone_sender::StandaloneSender;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result, TransactionError};
 use crate::log::manager::local_topics::Topic;
+use crate::log::produce::StandaloneLeader;
 use crate::log::runtime::clock_driver::ClockDriver;
 use crate::log::runtime::executor::BoxFuture;
 use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::partition::BatchLimits;
+use crate::types::TopicPartition;
 use crate::util::sync::{self, Signal};
 
 /// In a cluster, the longest time that an open batch keeps collecting records because other batches are in flight.
@@ -34,18 +38,27 @@ pub(super) struct RecordAccumulator {
 impl RecordAccumulator {
     pub(super) fn new(context: &Arc<ProducerContext>) -> Arc<Self> {
         let busy_linger = if context.sends_in_background() { BUSY_LINGER } else { Duration::ZERO };
-        let linger_queue = Arc::new(LingerQueue::new(context.config.linger, busy_linger));
-        let accumulator =
-            Arc::new(Self { context: Arc::clone(context), linger_queue, is_reclaim_queued: AtomicBool::new(false) });
-        let linger_task: Weak<Self> = Arc::downgrade(&accumulator);
-        // The context is new, so it has no task yet.
-        let _ = context.linger_task.set(linger_task);
-        accumulator
+        let scheduler = Arc::clone(context.node.scheduler());
+        Arc::new_cyclic(|this: &Weak<Self>| Self {
+            context: Arc::clone(context),
+            linger_queue: Arc::new(LingerQueue::new(context.config.linger, busy_linger, scheduler, this.clone())),
+            is_reclaim_queued: AtomicBool::new(false),
+        })
     }
 
-    /// Creates the queue for one partition of `topic`.
-    pub(super) fn new_queue(&self, topic: &Topic, index: u32, limits: &BatchLimits) -> Arc<PartitionQueue> {
-        PartitionQueue::new(&self.context, &self.linger_queue, topic, index, limits)
+    /// Creates the queue for one partition of `topic`, with the sender for this kind of log.
+    pub(super) fn new_queue(&self, topic: &Topic, index: u32, topic_limits: &BatchLimits) -> Arc<PartitionQueue> {
+        let Self { context, linger_queue, .. } = self;
+        if let Some(batch_sender) = &context.batch_sender {
+            let partition = TopicPartition::from((&*topic.name, index));
+            let sender = ClusterSender::new(Arc::clone(batch_sender).for_partition(topic.id, partition));
+            return PartitionQueue::new(context, linger_queue, topic, index, topic_limits.clone(), Box::new(sender));
+        }
+        let leader = topic.route(index).ok().and_then(StandaloneLeader::of);
+        let leader = leader.expect("a standalone log stores every partition of its topics");
+        let limits = leader.limits();
+        let sender = StandaloneSender::new(context, topic, index, leader);
+        PartitionQueue::new(context, linger_queue, topic, index, limits, Box::new(sender))
     }
 
     /// Returns [`Error::Closed`] if the producer is closed.
@@ -207,9 +220,7 @@ impl RecordAccumulator {
         for queue in self.linger_queue.incomplete_queues() {
             // A failure is reported through the batch's deliveries and the next `flush`.
             let _ = queue.flush_batch(None);
-            if let Some(sender) = queue.cluster_sender() {
-                completions.push(Arc::clone(sender).completion());
-            }
+            completions.push(queue.sender.completion());
         }
         async move {
             for completion in completions {
@@ -231,9 +242,7 @@ impl RecordAccumulator {
         for queue in self.linger_queue.incomplete_queues() {
             // A failure is reported through the batch's deliveries and the next `flush`.
             let _ = queue.flush_batch(None);
-            if let Some(sender) = queue.cluster_sender() {
-                sender.fail_all(error);
-            }
+            queue.sender.fail_in_flight(error);
         }
     }
 

@@ -1,6 +1,6 @@
 //! State shared by a producer's partition queues: configuration, identity, buffer pool and failures.
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::buffer_pool::BufferPool;
@@ -13,7 +13,6 @@ use crate::log::node::Node;
 use crate::log::produce::{BatchSender, ProducerTransaction, SenderOptions};
 use crate::log::runtime::client_thread::ClientThread;
 use crate::log::runtime::executor::Task;
-use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::log::state_machine::ProducerIdentity;
 use crate::types::{Acks, ProducerId};
 use crate::util::sync::Mutex;
@@ -34,8 +33,6 @@ pub(super) struct ProducerContext {
     /// In a standalone log, the thread that blocks on the disk for `run_with_timeout`, so that the caller can time out.
     /// It is started on first use.
     sync_thread: OnceLock<SyncThread>,
-    /// The task that flushes batches when their linger time expires.
-    pub(super) linger_task: OnceLock<Weak<dyn ScheduledTask>>,
     failures: Mutex<Failures>,
 }
 
@@ -75,18 +72,10 @@ impl ProducerContext {
             sync_backlog: SyncBacklog::default(),
             thread: OnceLock::new(),
             sync_thread: OnceLock::new(),
-            linger_task: OnceLock::new(),
             failures: Mutex::default(),
             producer_id,
             config,
         })
-    }
-
-    /// Tells the scheduler that the deadline of the linger queue has become earlier.
-    pub(super) fn activate_linger_task(&self) {
-        if let Some(task) = self.linger_task.get() {
-            self.node.scheduler().activate(task);
-        }
     }
 
     /// Returns the thread that appends an async producer's batches, or `None` if the producer is not async.

@@ -1,22 +1,13 @@
 //! Tracks the result of a sent record.
-//!
-//! ```text
-//!   open ──(full, waited on, flushed, linger expired)──▶ in flight ──▶ appended or failed
-//! ```
-//!
-//! A batch's result is set exactly once. In a standalone log, that happens when it is appended, under the partition
-//! queue's send lock. With `Acks::All`, the caller must then still wait for the sync. In a cluster, the result is set
-//! when the batch is acknowledged, or fails and will not be retried.
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::partition_queue::{BatchCompletion, BatchMetadata, is_too_large};
-use super::standalone_sender::StandaloneSender;
+use super::partition_queue::{BatchCompletion, is_too_large};
 use crate::error::{Error, Result};
-use crate::partition::AppendTicket;
-use crate::types::{Acks, Offset, Timestamp};
+use crate::log::produce::Acknowledgement;
+use crate::types::{Offset, Timestamp};
 
 /// The partition, offset and timestamp of an acknowledged record.
 #[doc(alias = "DeliveryReport")]
@@ -54,9 +45,9 @@ impl Delivery {
         self.batch.queue.index()
     }
 
-    /// Blocks until the record is acknowledged according to the producer's [`Acks`].
+    /// Blocks until the record is acknowledged according to the producer's [`Acks`](crate::Acks).
     ///
-    /// If the record's batch is still open, this call appends it without waiting for `linger`. With [`Acks::All`], it
+    /// If the record's batch is still open, this call appends it without waiting for `linger`. With `Acks::All`, it
     /// then waits until the batch is durable, or committed in a cluster. Concurrent waiters share one sync.
     ///
     /// # Errors
@@ -74,11 +65,8 @@ impl Delivery {
     ///
     /// If the error is [retriable](crate::ErrorKind::Retriable), the record was not written and can be sent again.
     pub fn wait(self) -> Result<RecordMetadata> {
-        let appended = self.batch.wait()?;
-        if let Some((sender, ticket)) = self.required_sync(appended) {
-            sender.wait_durable(ticket)?;
-        }
-        Ok(self.metadata(appended))
+        let position = self.batch.queue.sender.wait(&self.batch)?;
+        Ok(self.metadata(position))
     }
 
     /// Like [`Self::wait`], but returns `None` if the record is not acknowledged within `timeout`.
@@ -94,37 +82,15 @@ impl Delivery {
         if let Some(result) = self.try_wait() {
             return Some(result);
         }
-        let queue = &self.batch.queue;
-        if queue.standalone_sender().is_some() {
-            let delivery = Self::new(Arc::clone(&self.batch), self.index, self.timestamp);
-            let wait = move || {
-                delivery.wait()?;
-                Ok(())
-            };
-            let result = queue.context.run_with_timeout(timeout, Box::new(wait))?;
-            if let Err(error) = result {
-                return Some(Err(error));
-            }
-        }
-        // In a standalone log, the batch has its result by now, so this call blocks only in a cluster.
-        let result = self.batch.wait_timeout(timeout)?;
-        Some(result.map(|appended| self.metadata(appended)))
+        let result = self.batch.queue.sender.wait_timeout(&self.batch, timeout)?;
+        Some(result.map(|position| self.metadata(position)))
     }
 
     /// Returns the result of [`Self::wait`] if it is available without appending, syncing or blocking.
     #[must_use]
     pub fn try_wait(&self) -> Option<Result<RecordMetadata>> {
-        let appended = match self.batch.result()? {
-            Ok(appended) => *appended,
-            Err(error) => return Some(Err(error.clone())),
-        };
-        if let Some((sender, ticket)) = self.required_sync(appended) {
-            let durable = sender.try_wait_durable(ticket)?;
-            if let Err(error) = durable {
-                return Some(Err(error));
-            }
-        }
-        Some(Ok(self.metadata(appended)))
+        let result = self.batch.queue.sender.try_wait(&self.batch)?;
+        Some(result.map(|position| self.metadata(position)))
     }
 
     /// Passes a copy of this delivery to `callback` on the producer's thread, once the batch has a result.
@@ -139,23 +105,11 @@ impl Delivery {
         self.batch.request_flush()
     }
 
-    /// Returns the sender and ticket with which to wait for the sync, or `None` if the acknowledgement needs no local
-    /// sync.
-    fn required_sync(&self, appended: BatchMetadata) -> Option<(&StandaloneSender, AppendTicket)> {
-        let queue = &self.batch.queue;
-        if queue.acks() != Acks::All {
-            return None;
-        }
-        let sender = queue.standalone_sender()?;
-        let ticket = appended.ticket?;
-        Some((sender, ticket))
-    }
-
-    fn metadata(&self, appended: BatchMetadata) -> RecordMetadata {
+    fn metadata(&self, position: Acknowledgement) -> RecordMetadata {
         RecordMetadata {
             partition: self.partition(),
-            offset: appended.position.base_offset.plus(self.index.into()),
-            timestamp: appended.position.append_time.unwrap_or(self.timestamp),
+            offset: position.base_offset.plus(self.index.into()),
+            timestamp: position.append_time.unwrap_or(self.timestamp),
         }
     }
 

@@ -16,13 +16,15 @@
 //!   be earlier until [`LingerQueue::refresh_deadline`] runs.
 
 use std::ops::Bound;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
+use crate::log::runtime::scheduled_task::ScheduledTask;
+use crate::log::runtime::scheduler::Scheduler;
 use crate::util::collections::SortedMap;
-use crate::util::sync::Mutex;
+use crate::util::sync::{Mutex, MutexGuard};
 
 /// Identifies a batch by its creation time, with a counter to break ties.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,10 +34,12 @@ pub(super) struct BatchId {
 }
 
 /// Maps each incomplete batch to the partition queue `Q` that holds it.
-#[derive(Debug)]
 pub(super) struct LingerQueue<Q> {
     linger: Duration,
     busy_linger: Duration,
+    scheduler: Arc<Scheduler>,
+    /// The task that flushes the expired batches.
+    task: Weak<dyn ScheduledTask>,
     /// The next linger expiry in [`MonotonicTime`] nanoseconds, or [`NO_DEADLINE`].
     deadline: AtomicU64,
     is_closed: AtomicBool,
@@ -44,7 +48,6 @@ pub(super) struct LingerQueue<Q> {
 
 const NO_DEADLINE: u64 = u64::MAX;
 
-#[derive(Debug)]
 struct State<Q> {
     open: SortedMap<BatchId, Arc<Q>>,
     in_flight: SortedMap<BatchId, Arc<Q>>,
@@ -52,11 +55,18 @@ struct State<Q> {
 }
 
 impl<Q> LingerQueue<Q> {
-    pub(super) fn new(linger: Duration, busy_linger: Duration) -> Self {
+    pub(super) fn new(
+        linger: Duration,
+        busy_linger: Duration,
+        scheduler: Arc<Scheduler>,
+        task: Weak<dyn ScheduledTask>,
+    ) -> Self {
         let state = State { open: SortedMap::new(), in_flight: SortedMap::new(), next_id: 0 };
         Self {
             linger,
             busy_linger: busy_linger.max(linger),
+            scheduler,
+            task,
             deadline: AtomicU64::new(NO_DEADLINE),
             is_closed: AtomicBool::new(false),
             state: Mutex::new(state),
@@ -78,10 +88,8 @@ impl<Q> LingerQueue<Q> {
         self.state.lock().in_flight.len()
     }
 
-    /// Inserts a batch opened at `now`. Returns its id, and whether the deadline moved earlier.
-    ///
-    /// Returns `None` if the queue is closed.
-    pub(super) fn insert(&self, now: MonotonicTime, queue: &Arc<Q>) -> Option<(BatchId, bool)> {
+    /// Inserts a batch opened at `now`. Returns its id, or `None` if the queue is closed.
+    pub(super) fn insert(&self, now: MonotonicTime, queue: &Arc<Q>) -> Option<BatchId> {
         let mut state = self.state.lock();
         if self.is_closed() {
             return None;
@@ -89,18 +97,18 @@ impl<Q> LingerQueue<Q> {
         let batch_id = BatchId { opened_at: now, counter: state.next_id };
         state.next_id += 1;
         state.open.insert(batch_id, Arc::clone(queue));
-        let is_earlier = self.lower_deadline(&state);
-        Some((batch_id, is_earlier))
+        self.lower_deadline_and_unlock(state);
+        Some(batch_id)
     }
 
-    /// Updates the deadline if it has become earlier, and returns `true` in that case.
-    fn lower_deadline(&self, state: &State<Q>) -> bool {
-        let deadline = self.compute_deadline(state);
-        let is_earlier = deadline < self.deadline.load(Ordering::Relaxed);
-        if is_earlier {
+    /// If the deadline has become earlier, updates it and tells the scheduler.
+    fn lower_deadline_and_unlock(&self, state: MutexGuard<'_, State<Q>>) {
+        let deadline = self.compute_deadline(&state);
+        if deadline < self.deadline.load(Ordering::Relaxed) {
             self.deadline.store(deadline, Ordering::Release);
+            drop(state);
+            self.scheduler.activate(&self.task);
         }
-        is_earlier
     }
 
     fn compute_deadline(&self, state: &State<Q>) -> u64 {
@@ -122,18 +130,16 @@ impl<Q> LingerQueue<Q> {
         }
     }
 
-    /// Removes a batch that has completed or stayed empty. Returns whether the deadline moved earlier.
-    pub(super) fn remove(&self, batch_id: BatchId) -> bool {
+    /// Removes a batch that has completed or stayed empty.
+    pub(super) fn remove(&self, batch_id: BatchId) {
         let mut state = self.state.lock();
         let mut removed = state.in_flight.remove(&batch_id);
         if removed.is_none() {
             removed = state.open.remove(&batch_id);
         }
-        let is_earlier = self.lower_deadline(&state);
+        self.lower_deadline_and_unlock(state);
         // This may be the last reference to the partition queue, so drop it outside the lock.
-        drop(state);
         drop(removed);
-        is_earlier
     }
 
     /// Returns the oldest open batch, skipping those up to and including `after`.

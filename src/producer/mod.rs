@@ -25,8 +25,7 @@
 // `send` looks up the topic (`metadata`), chooses a partition (`partitioner`), and encodes the record into that
 // partition's open batch (`partition_queue`). A new batch gets its memory from the `buffer_pool` and its deadline from
 // the `linger_queue`. A closed batch goes to the `standalone_sender`, which numbers it (`sequencer`) and appends it, or
-// to the cluster's `PartitionSender`, which keeps it until it is acknowledged. The `accumulator` flushes batches
-// across partitions.
+// to the `cluster_sender`, which queues it for a background task. The `accumulator` flushes batches across partitions.
 //
 // Invariants:
 //
@@ -43,6 +42,7 @@ mod async_transaction;
 mod batch_size;
 mod buffer_pool;
 mod builder;
+mod cluster_sender;
 mod context;
 mod delivery;
 mod linger_queue;
@@ -93,6 +93,7 @@ use builder::ProducerConfig;
 use context::{ProducerContext, ProducerThread};
 use metadata::{PartitionChoice, ProducerMetadata, TopicRoute};
 use partition_queue::{AcceptedRecord, PushResult};
+use standalone_sender::StandaloneSender;
 use transaction_manager::TransactionManager;
 
 /// Sends records to topics.
@@ -361,10 +362,8 @@ impl Producer {
                 return None;
             }
         }
-        if let Err(error) = self.context.report_failures(already_reported) {
-            return Some(Err(error));
-        }
-        Some(result)
+        let reported = self.context.report_failures(already_reported);
+        Some(reported.and(result))
     }
 
     /// In a standalone log, returns `true` if there is nothing to append or sync.
@@ -372,14 +371,7 @@ impl Producer {
         if !self.accumulator.linger_queue.is_empty() {
             return false;
         }
-        for queue in self.metadata.queues() {
-            if let Some(sender) = queue.standalone_sender()
-                && !sender.is_idle()
-            {
-                return false;
-            }
-        }
-        true
+        self.metadata.queues().iter().filter_map(|queue| StandaloneSender::of(queue)).all(StandaloneSender::is_idle)
     }
 
     /// Flushes the producer, and closes it unless it has other clones. Existing deliveries remain valid.
@@ -487,11 +479,9 @@ fn append_and_sync(accumulator: &RecordAccumulator, metadata: &ProducerMetadata)
     }
     // Wait for every partition, even after an error, and return the first error.
     let mut result = Ok(());
-    for sender in queues.iter().filter_map(|queue| queue.standalone_sender()) {
+    for sender in queues.iter().filter_map(|queue| StandaloneSender::of(queue)) {
         let durable = sender.wait_all_durable();
-        if result.is_ok() {
-            result = durable;
-        }
+        result = result.and(durable);
     }
     result
 }

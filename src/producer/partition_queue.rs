@@ -19,6 +19,7 @@
 //! - Records keep their push order, within a batch and across batches.
 //! - Every batch is open, full, owned by the holder of the send lock, queued in the cluster sender, or complete.
 
+use std::any::Any;
 use std::collections::VecDeque;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -30,33 +31,26 @@ use super::batch_size::BatchSize;
 use super::buffer_pool::Buffer;
 use super::context::ProducerContext;
 use super::linger_queue::{BatchId, LingerQueue};
-use super::standalone_sender::{SendState, StandaloneSender};
-use super::transaction_manager::TxnPartition;
-use crate::error::{DataError, Error, Result, TransactionError};
+use crate::error::{DataError, Error, Result};
 use crate::log::manager::local_topics::Topic;
-use crate::log::produce::{Acknowledgement, ClosedBatch, PartitionSender, StandaloneLeader};
-use crate::log::runtime::executor::Task;
-use crate::log::state_machine::ProducerIdentity;
-use crate::partition::{AppendCondition, AppendInfo, AppendTicket, BatchLimits};
+use crate::log::produce::Acknowledgement;
+use crate::log::runtime::executor::BoxFuture;
+use crate::partition::{AppendCondition, AppendTicket, BatchLimits};
 use crate::record::builder::{BatchBuilder, Record};
-use crate::types::{Acks, Compression, Timestamp, TopicPartition};
+use crate::types::{Compression, Timestamp};
 use crate::util::sync::Mutex;
 use crate::util::trace;
-
-/// With more batches in flight, a producer pipelines only those that are full or waited on, as in Nagle's algorithm.
-/// Every batch has a fixed cost, so a queue of nearly empty ones would add more latency than it saves.
-const BUSY_BATCHES: usize = 32;
 
 /// A producer's state for one partition.
 pub(super) struct PartitionQueue {
     pub(super) context: Arc<ProducerContext>,
-    linger_queue: Arc<LingerQueue<Self>>,
+    pub(super) linger_queue: Arc<LingerQueue<Self>>,
     topic: Arc<str>,
     index: u32,
     limits: BatchLimits,
-    batch_size: BatchSize,
+    pub(super) batch_size: BatchSize,
     batches: Mutex<UnsentBatches>,
-    sender: Sender,
+    pub(super) sender: Box<dyn Sender>,
 }
 
 /// The batches that no thread has taken yet.
@@ -67,26 +61,55 @@ struct UnsentBatches {
     open: Option<ProducerBatch>,
 }
 
-enum Sender {
-    Standalone(StandaloneSender),
-    Cluster {
-        sender: Arc<dyn PartitionSender>,
-        /// The send lock. It holds the task of a *deferred flush*, if any, which flushes an expired open batch once the
-        /// partition is no longer congested.
-        send_lock: Mutex<Option<Task<()>>>,
-    },
+/// Delivers the batches of a [`PartitionQueue`], and waits for their acknowledgements. It owns the send lock.
+pub(super) trait Sender: Any + Send + Sync {
+    /// Implements [`PartitionQueue::flush_batch`].
+    fn flush(&self, queue: &PartitionQueue, last: Option<BatchId>) -> Result<()>;
+
+    /// Implements [`PartitionQueue::try_flush_batch`].
+    fn try_flush(&self, queue: &PartitionQueue, last: BatchId) -> Option<Result<()>>;
+
+    /// Implements [`PartitionQueue::flush_expired`].
+    fn flush_expired(&self, queue: &Arc<PartitionQueue>, last: BatchId) -> Result<()> {
+        self.flush(queue, Some(last))
+    }
+
+    /// Flushes a batch that the calling thread will probably wait for.
+    fn flush_before_wait(&self, batch: &BatchCompletion) {
+        batch.flush();
+    }
+
+    /// Flushes `batch` if it is still open, and blocks until it is acknowledged or has failed.
+    fn wait(&self, batch: &BatchCompletion) -> Result<Acknowledgement>;
+
+    /// Like [`Self::wait`], but returns `None` after `timeout`.
+    fn wait_timeout(&self, batch: &Arc<BatchCompletion>, timeout: Duration) -> Option<Result<Acknowledgement>>;
+
+    /// Returns the result of [`Self::wait`] if it is available without flushing or blocking.
+    fn try_wait(&self, batch: &BatchCompletion) -> Option<Result<Acknowledgement>>;
+
+    /// Returns a future that waits until the flushed batches have a result.
+    fn completion(&self) -> BoxFuture<'static, ()> {
+        Box::pin(async {})
+    }
+
+    /// Fails the flushed batches that have no result yet.
+    fn fail_in_flight(&self, _error: &Error) {}
+
+    /// Tells a sender that does not watch the metadata that its topic was deleted.
+    fn on_topic_deleted(&self) {}
 }
 
 /// A batch that is being filled or appended.
-struct ProducerBatch {
-    buffer: Buffer,
-    completion: Arc<BatchCompletion>,
-    compression: Compression,
+pub(super) struct ProducerBatch {
+    pub(super) buffer: Buffer,
+    pub(super) completion: Arc<BatchCompletion>,
+    pub(super) compression: Compression,
     /// Set if a single record filled the batch and the producer is not async. `send` then returns any size error
     /// directly, so `flush` must not report it again.
     filled_by_one_record: bool,
     /// Set for the batch of an appender.
-    condition: Option<AppendCondition>,
+    pub(super) condition: Option<AppendCondition>,
 }
 
 /// The result of adding a record to the open batch.
@@ -115,18 +138,9 @@ impl PartitionQueue {
         linger_queue: &Arc<LingerQueue<Self>>,
         topic: &Topic,
         index: u32,
-        topic_limits: &BatchLimits,
+        limits: BatchLimits,
+        sender: Box<dyn Sender>,
     ) -> Arc<Self> {
-        let (sender, limits) = if let Some(batch_sender) = &context.batch_sender {
-            let partition = TopicPartition::from((&*topic.name, index));
-            let sender = Arc::clone(batch_sender).for_partition(topic.id, partition);
-            (Sender::Cluster { sender, send_lock: Mutex::new(None) }, topic_limits.clone())
-        } else {
-            let leader = topic.route(index).ok().and_then(StandaloneLeader::of);
-            let leader = leader.expect("a standalone log stores every partition of its topics");
-            let limits = leader.limits();
-            (Sender::Standalone(StandaloneSender::new(context, topic, index, leader)), limits)
-        };
         Arc::new(Self {
             context: Arc::clone(context),
             linger_queue: Arc::clone(linger_queue),
@@ -145,10 +159,6 @@ impl PartitionQueue {
 
     pub(super) const fn limits(&self) -> &BatchLimits {
         &self.limits
-    }
-
-    pub(super) fn acks(&self) -> Acks {
-        self.context.config.acks
     }
 
     /// Returns the size at which a batch is full. Not cached, because the topic configuration can change.
@@ -243,12 +253,10 @@ impl PartitionQueue {
         batches.open = Some(batch);
         drop(batches);
 
-        let flush = || self.flush_full_batch(completion.id);
-        if !self.context.is_async() && self.cluster_sender().is_some_and(|sender| sender.is_idle()) {
-            // The caller probably waits for this batch, so save the time of waking another thread.
-            self.context.node.scheduler().executor().call_then_poll_tasks(flush);
+        if self.context.is_async() {
+            self.flush_full_batch(completion.id);
         } else {
-            flush();
+            self.sender.flush_before_wait(&completion);
         }
         Ok(completion)
     }
@@ -272,12 +280,7 @@ impl PartitionQueue {
     fn new_batch(self: &Arc<Self>, mut buffer: Buffer, compression: Compression) -> Result<ProducerBatch> {
         buffer.builder = std::mem::take(&mut buffer.builder).compression(compression);
         let now = self.context.node.clock().monotonic();
-        let Some((id, is_earliest_deadline)) = self.linger_queue.insert(now, self) else {
-            return Err(self.context.closed_error());
-        };
-        if is_earliest_deadline {
-            self.context.activate_linger_task();
-        }
+        let id = self.linger_queue.insert(now, self).ok_or_else(|| self.context.closed_error())?;
         // Threads waiting for memory can flush the new batch to reclaim its buffer.
         self.context.buffer_pool.notify();
         Ok(ProducerBatch {
@@ -325,16 +328,7 @@ impl PartitionQueue {
     /// An error is also reported through the batch's deliveries. In a cluster, this only queues the batches, so most
     /// errors occur after it has returned.
     pub(super) fn flush_batch(&self, batch_id: Option<BatchId>) -> Result<()> {
-        let result = match &self.sender {
-            Sender::Standalone(sender) => {
-                let mut send_state = sender.send_state.lock();
-                self.append_batches(sender, &mut send_state, batch_id)
-            }
-            Sender::Cluster { sender, send_lock } => {
-                let mut deferred_flush = send_lock.lock();
-                self.send_batches(sender, &mut deferred_flush, batch_id)
-            }
-        };
+        let result = self.sender.flush(self, batch_id);
         self.notify_unlocked();
         result
     }
@@ -342,19 +336,7 @@ impl PartitionQueue {
     /// Like [`Self::flush_batch`], but returns `None` if another batch is in flight. A caller that needs memory can
     /// wait for that batch instead.
     pub(super) fn try_flush_batch(&self, batch_id: BatchId) -> Option<Result<()>> {
-        let result = match &self.sender {
-            Sender::Standalone(sender) => {
-                let mut send_state = sender.send_state.try_lock()?;
-                self.append_batches(sender, &mut send_state, Some(batch_id))
-            }
-            Sender::Cluster { sender, send_lock } => {
-                if !sender.is_idle() {
-                    return None;
-                }
-                let mut deferred_flush = send_lock.try_lock()?;
-                self.send_batches(sender, &mut deferred_flush, Some(batch_id))
-            }
-        };
+        let result = self.sender.try_flush(self, batch_id)?;
         self.notify_unlocked();
         Some(result)
     }
@@ -362,39 +344,9 @@ impl PartitionQueue {
     /// Flushes a batch whose linger time has expired. While the partition is congested, the batch stays
     /// open instead, so that the buffer memory does not fill up with nearly empty batches.
     pub(super) fn flush_expired(self: &Arc<Self>, batch_id: BatchId) -> Result<()> {
-        let Sender::Cluster { sender, send_lock } = &self.sender else { return self.flush_batch(Some(batch_id)) };
-        let mut deferred_flush = send_lock.lock();
-        let should_defer = self.is_congested(&**sender) && self.batches.lock().is_only_open_batch(batch_id);
-        let result = if should_defer {
-            self.linger_queue.mark_in_flight(batch_id);
-            *deferred_flush = Some(self.spawn_deferred_flush(sender, batch_id));
-            Ok(())
-        } else {
-            self.send_batches(sender, &mut deferred_flush, Some(batch_id))
-        };
-        drop(deferred_flush);
+        let result = self.sender.flush_expired(self, batch_id);
         self.notify_unlocked();
         result
-    }
-
-    /// Returns `true` if earlier batches are waiting to be sent, or are in flight while the producer is busy.
-    fn is_congested(&self, sender: &dyn PartitionSender) -> bool {
-        if sender.is_idle() {
-            return false;
-        }
-        let pool = &self.context.buffer_pool;
-        sender.has_backlog() || pool.used() > pool.limit() / 2 || self.linger_queue.in_flight_count() > BUSY_BATCHES
-    }
-
-    /// Spawns a task that flushes a batch once the partition is no longer congested.
-    fn spawn_deferred_flush(self: &Arc<Self>, sender: &Arc<dyn PartitionSender>, batch_id: BatchId) -> Task<()> {
-        let queue = Arc::clone(self);
-        let sender = Arc::clone(sender);
-        self.context.node.scheduler().executor().spawn(async move {
-            sender.progressed().until_true(|| !queue.is_congested(&*sender)).await;
-            // A failure is reported through the batch's deliveries.
-            let _ = queue.flush_batch(Some(batch_id));
-        })
     }
 
     /// Wakes the threads that wait for buffer memory. They flush batches to free some, and may have skipped this queue
@@ -406,7 +358,11 @@ impl PartitionQueue {
     /// Passes the unsent batches to `send`, oldest first. Stops after the batch `last`. If `last` is `None`, stops
     /// after the batch that is newest when the call starts. Returns the first error. The caller must hold the send
     /// lock.
-    fn take_batches(&self, mut last: Option<BatchId>, mut send: impl FnMut(ProducerBatch) -> Result<()>) -> Result<()> {
+    pub(super) fn take_batches(
+        &self,
+        mut last: Option<BatchId>,
+        mut send: impl FnMut(ProducerBatch) -> Result<()>,
+    ) -> Result<()> {
         let mut result = Ok(());
         loop {
             let mut batches = self.batches.lock();
@@ -418,137 +374,29 @@ impl PartitionQueue {
             drop(batches);
 
             let is_last = batch.completion.id == last_id;
+            self.linger_queue.mark_in_flight(batch.completion.id);
             let send_result = send(batch);
-            if result.is_ok() {
-                result = send_result;
-            }
+            result = result.and(send_result);
             if is_last {
                 return result;
             }
         }
     }
 
-    fn append_batches(&self, sender: &StandaloneSender, state: &mut SendState, last: Option<BatchId>) -> Result<()> {
-        self.take_batches(last, |batch| self.append_batch(sender, state, batch))
+    pub(super) fn has_unsent_batch(&self) -> bool {
+        self.batches.lock().newest().is_some()
     }
 
-    fn send_batches(
-        &self,
-        sender: &Arc<dyn PartitionSender>,
-        deferred_flush: &mut Option<Task<()>>,
-        last: Option<BatchId>,
-    ) -> Result<()> {
-        self.take_batches(last, |batch| {
-            // Cancel any deferred flush. It can only be for the oldest unsent batch, which is this one.
-            *deferred_flush = None;
-            self.send_batch(sender, batch)
-        })
-    }
-
-    fn append_batch(&self, sender: &StandaloneSender, state: &mut SendState, batch: ProducerBatch) -> Result<()> {
-        self.linger_queue.mark_in_flight(batch.completion.id);
-        let mut in_flight = InFlightBatch {
-            batch,
-            result: Err(Error::Internal { reason: "a thread panicked while appending the batch" }),
-        };
-        let ProducerBatch { compression, condition, .. } = in_flight.batch;
-        let buffer = &mut in_flight.batch.buffer;
-        if compression != Compression::None {
-            buffer.attach_compression_buffer();
-        }
-        let appended = self.with_uncompressed_retry(&mut buffer.builder, compression, |builder| {
-            sender.append(state, builder, condition)
-        });
-        in_flight.result = appended.map(|appended| batch_metadata(&appended));
-        let result = match &in_flight.result {
-            Ok(_) => Ok(()),
-            Err(error) => Err(error.clone()),
-        };
-        // This completes the batch.
-        drop(in_flight);
-        result
-    }
-
-    /// Compresses a batch and passes it to `sender`.
-    fn send_batch(&self, sender: &Arc<dyn PartitionSender>, batch: ProducerBatch) -> Result<()> {
-        let ProducerBatch { mut buffer, completion, compression, filled_by_one_record, condition } = batch;
-        self.linger_queue.mark_in_flight(completion.id);
-        self.batch_size.adapt(buffer.builder.size_bytes());
-        if compression != Compression::None {
-            buffer.attach_compression_buffer();
-            let size_check = self
-                .with_uncompressed_retry(&mut buffer.builder, compression, |builder| self.limits.check_size(builder));
-            if let Err(error) = size_check {
-                completion.complete(Err(error.clone()), filled_by_one_record);
-                return Err(error);
-            }
-            buffer.detach_compression_buffer();
-        }
-        let ProducerContext { node, config, txn_manager, .. } = &*self.context;
-        buffer.builder.transactional(txn_manager.is_some());
-        // The delivery timeout starts now, or when the linger time expired if that was earlier.
-        let linger_expiry = completion.id.opened_at().after(config.linger);
-        let ready_at = linger_expiry.min(node.clock().monotonic());
-        let deadline = ready_at.after(config.delivery_timeout);
-        Arc::clone(sender).send(Box::new(QueuedBatch { buffer, completion, condition }), deadline);
-        Ok(())
-    }
-
-    /// Runs `operation`, and repeats it without compression if the compressed batch exceeds a size limit.
-    fn with_uncompressed_retry<T>(
-        &self,
-        builder: &mut BatchBuilder,
-        compression: Compression,
-        mut operation: impl FnMut(&mut BatchBuilder) -> Result<T>,
-    ) -> Result<T> {
-        match operation(builder) {
-            // The uncompressed batch may still fit, for two reasons. Compression can enlarge a batch, and the
-            // decompression limit, which applies only to compressed batches, can be lower than the batch size limit.
-            Err(error)
-                if is_too_large(&error)
-                    && compression != Compression::None
-                    && builder.size_bytes() as u64 <= self.limits.max_batch_bytes() =>
-            {
-                *builder = std::mem::take(builder).compression(Compression::None);
-                operation(builder)
-            }
-            other => other,
-        }
-    }
-
-    pub(super) const fn standalone_sender(&self) -> Option<&StandaloneSender> {
-        match &self.sender {
-            Sender::Standalone(sender) => Some(sender),
-            Sender::Cluster { .. } => None,
-        }
-    }
-
-    pub(super) const fn cluster_sender(&self) -> Option<&Arc<dyn PartitionSender>> {
-        match &self.sender {
-            Sender::Standalone(_) => None,
-            Sender::Cluster { sender, .. } => Some(sender),
-        }
-    }
-
-    /// Returns the partition if it has an unsent batch, and the producer has yet to add it to the transaction.
-    pub(super) fn pending_txn_partition(&self, producer: ProducerIdentity) -> Option<TxnPartition> {
-        let sender = self.standalone_sender()?;
-        if sender.is_in_transaction(producer) {
-            return None;
-        }
+    pub(super) fn is_only_unsent_batch(&self, batch_id: BatchId) -> bool {
         let batches = self.batches.lock();
-        let has_unsent_batch = batches.newest().is_some();
-        if has_unsent_batch { Some(sender.txn_partition()) } else { None }
+        batches.full.is_empty() && batches.newest() == Some(batch_id)
     }
 
     /// Fails all batches that are not acknowledged. Called after the topic is deleted.
     pub(super) fn fail_pending(&self) {
         // A failure is reported through the batch's deliveries and the next `flush`.
         let _ = self.flush_batch(None);
-        // Only a standalone sender must be told. A cluster sender notices the deletion itself.
-        if let Some(sender) = self.standalone_sender() {
-            sender.fail_pending();
-        }
+        self.sender.on_topic_deleted();
     }
 
     /// Logs a batch failure, because there may be no caller left to observe it.
@@ -570,10 +418,6 @@ impl UnsentBatches {
         Some(batch.completion.id)
     }
 
-    fn is_only_open_batch(&self, batch_id: BatchId) -> bool {
-        self.full.is_empty() && self.newest() == Some(batch_id)
-    }
-
     /// Removes the oldest batch, unless it is newer than `last`.
     fn pop_oldest(&mut self, last: BatchId) -> Option<ProducerBatch> {
         let is_due = |batch: &mut ProducerBatch| !batch.completion.id.is_newer_than(last);
@@ -591,20 +435,52 @@ impl ProducerBatch {
         builder.push(record)?;
         Ok(index)
     }
+
+    /// Runs `operation`, which compresses the batch. Repeats it without compression if the result is too large.
+    pub(super) fn with_compression<T>(
+        &mut self,
+        mut operation: impl FnMut(&mut BatchBuilder) -> Result<T>,
+    ) -> Result<T> {
+        if self.compression == Compression::None {
+            return operation(&mut self.buffer.builder);
+        }
+        self.buffer.attach_compression_buffer();
+        let builder = &mut self.buffer.builder;
+        let limits = &self.completion.queue.limits;
+        match operation(builder) {
+            // The uncompressed batch may still fit, for two reasons. Compression can enlarge a batch, and the
+            // decompression limit, which applies only to compressed batches, can be lower than the batch size limit.
+            Err(error) if is_too_large(&error) && builder.size_bytes() as u64 <= limits.max_batch_bytes() => {
+                *builder = std::mem::take(builder).compression(Compression::None);
+                operation(builder)
+            }
+            other => other,
+        }
+    }
+
+    /// Completes the batch on the thread that flushes it.
+    pub(super) fn complete_in_flush(&self, result: Result<BatchMetadata>) {
+        let is_returned_by_send = self.filled_by_one_record && result.as_ref().is_err_and(is_too_large);
+        if is_returned_by_send {
+            self.completion.set_result(result);
+        } else {
+            self.completion.complete(result);
+        }
+    }
 }
 
 /// The result of successfully appending a batch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BatchMetadata {
     pub(super) position: Acknowledgement,
-    /// Set in a standalone log, where the batch may not be durable yet.
-    pub(super) ticket: Option<AppendTicket>,
+    /// Set if the batch is acknowledged only once this local append is durable.
+    pub(super) required_sync: Option<AppendTicket>,
 }
 
 /// The result of a batch, shared by the deliveries (the handles that `send` returns) of its records.
 pub(super) struct BatchCompletion {
     pub(super) queue: Arc<PartitionQueue>,
-    id: BatchId,
+    pub(super) id: BatchId,
     result: OnceLock<Result<BatchMetadata>>,
     /// The callbacks to run on the producer's thread once `result` is set.
     callbacks: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
@@ -638,37 +514,27 @@ impl BatchCompletion {
         self.result.get()
     }
 
-    /// Sets the result, and records a failure for the next flush to report. If `send_returns_size_error` is set, a size
-    /// error is not recorded, because `send` returns it directly.
-    fn complete(self: &Arc<Self>, result: Result<BatchMetadata>, send_returns_size_error: bool) {
+    /// Returns the position from [`Self::result`].
+    pub(super) fn position(&self) -> Option<Result<Acknowledgement>> {
+        let result = self.result()?.clone();
+        Some(result.map(|metadata| metadata.position))
+    }
+
+    /// Sets the result, and records a failure for the next flush to report.
+    pub(super) fn complete(self: &Arc<Self>, result: Result<BatchMetadata>) {
         if let Err(error) = &result {
-            let is_returned_by_send = send_returns_size_error && is_too_large(error);
-            if !is_returned_by_send {
-                self.queue.context.record_failure(error);
-            }
+            self.queue.context.record_failure(error);
         }
+        self.set_result(result);
+    }
+
+    fn set_result(self: &Arc<Self>, result: Result<BatchMetadata>) {
         // If the batch already has a result, that result is kept.
         let _ = self.result.set(result);
         if self.queue.context.thread.get().is_some() && !self.callbacks.lock().is_empty() {
             self.submit_callbacks();
         }
-        let is_deadline_earlier = self.queue.linger_queue.remove(self.id);
-        if is_deadline_earlier {
-            self.queue.context.activate_linger_task();
-        }
-    }
-
-    /// Completes the batch with the final result from the cluster sender.
-    fn complete_in_cluster(self: &Arc<Self>, result: Result<Acknowledgement>) {
-        // Only the first failure is logged, because an outage fails many batches at once.
-        if let Err(error) = &result
-            && !self.queue.context.has_unreported_failures()
-            && !matches!(error, Error::AppendConflict { .. } | Error::Transaction(TransactionError::TransactionAborted))
-        {
-            self.queue.log_failure(error);
-        }
-        let result = result.map(|position| BatchMetadata { position, ticket: None });
-        self.complete(result, /* send_returns_size_error */ false);
+        self.queue.linger_queue.remove(self.id);
     }
 
     /// Runs `callback` on the producer's thread, which must have been started, once the result is set.
@@ -717,86 +583,15 @@ impl BatchCompletion {
         Ok(())
     }
 
-    /// Waits for the result, flushing the batch first if it is still open.
-    pub(super) fn wait(&self) -> Result<BatchMetadata> {
-        if self.result.get().is_none() {
-            if let Some(sender) = self.queue.cluster_sender() {
-                let scheduler = self.queue.context.node.scheduler();
-                scheduler.executor().call_then_poll_tasks(|| self.flush());
-                scheduler.block_on(sender.progressed().until_true(|| self.result.get().is_some()))?;
-            } else {
-                self.flush();
-            }
-        }
-        let result =
-            self.result.get_or_init(|| Err(Error::Internal { reason: "the batch was flushed but has no result" }));
-        result.clone()
-    }
-
-    /// Like [`Self::wait`], but returns `None` if a cluster has not completed the batch within `timeout`.
-    pub(super) fn wait_timeout(&self, timeout: Duration) -> Option<Result<BatchMetadata>> {
-        let Some(sender) = self.queue.cluster_sender() else { return Some(self.wait()) };
-        if self.result.get().is_none() {
-            let scheduler = self.queue.context.node.scheduler();
-            let executor = scheduler.executor();
-            let deadline = executor.now().after(timeout);
-            executor.call_then_poll_tasks(|| self.flush());
-            let completion = sender.progressed().until_true(|| self.result.get().is_some());
-            if let Err(error) = scheduler.block_on(executor.timeout_at(deadline, completion)) {
-                return Some(Err(error));
-            }
-        }
-        self.result.get().cloned()
-    }
-
-    fn flush(&self) {
+    pub(super) fn flush(&self) {
         // A failure is stored in `self.result`.
         let _ = self.queue.flush_batch(Some(self.id));
-    }
-}
-
-/// A batch that was passed to a [`PartitionSender`].
-struct QueuedBatch {
-    buffer: Buffer,
-    completion: Arc<BatchCompletion>,
-    condition: Option<AppendCondition>,
-}
-
-impl ClosedBatch for QueuedBatch {
-    fn builder(&mut self) -> &mut BatchBuilder {
-        &mut self.buffer.builder
-    }
-
-    fn condition(&self) -> Option<AppendCondition> {
-        self.condition
-    }
-
-    fn complete(self: Box<Self>, result: Result<Acknowledgement>) {
-        drop(self.buffer);
-        self.completion.complete_in_cluster(result);
-    }
-}
-
-/// A guard that completes a batch and then frees its buffer when dropped, even if the append panics.
-struct InFlightBatch {
-    batch: ProducerBatch,
-    result: Result<BatchMetadata>,
-}
-
-impl Drop for InFlightBatch {
-    fn drop(&mut self) {
-        self.batch.completion.complete(self.result.clone(), self.batch.filled_by_one_record);
     }
 }
 
 /// Returns `true` for the size errors that `send` returns directly for the record that filled the batch.
 pub(super) fn is_too_large(error: &Error) -> bool {
     matches!(error, Error::BatchTooLarge { .. } | Error::Data(DataError::DecompressedSizeExceeded { .. }))
-}
-
-fn batch_metadata(appended: &AppendInfo<'_>) -> BatchMetadata {
-    let position = Acknowledgement { base_offset: appended.offsets.start, append_time: appended.append_time };
-    BatchMetadata { position, ticket: Some(appended.ticket()) }
 }
 
 const HEADER_BYTES: u64 = crate::record::header::HEADER_BYTES as u64;

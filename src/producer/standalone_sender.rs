@@ -5,14 +5,18 @@
 //! lost if the partition is truncated, or is *reopened*, which runs recovery on its files again. Both events start a
 //! new *generation* of the partition, and a ticket records the generation of its append.
 
+use std::any::Any;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::context::ProducerContext;
+use super::linger_queue::BatchId;
+use super::partition_queue::{BatchCompletion, BatchMetadata, PartitionQueue, ProducerBatch, Sender};
 use super::sequencer::Sequencer;
 use super::transaction_manager::TxnPartition;
 use crate::error::{Error, Result, TransactionError};
 use crate::log::manager::local_topics::Topic;
-use crate::log::produce::StandaloneLeader;
+use crate::log::produce::{Acknowledgement, StandaloneLeader};
 use crate::log::state_machine::ProducerIdentity;
 use crate::partition::{AppendCondition, AppendInfo, AppendTicket};
 use crate::record::builder::BatchBuilder;
@@ -25,14 +29,13 @@ pub(super) struct StandaloneSender {
     topic_id: TopicId,
     partition_index: u32,
     leader: StandaloneLeader,
-    /// The *send lock*. `PartitionQueue` holds it from taking a batch until the batch is appended, which keeps the
-    /// batches in order.
-    pub(super) send_state: Mutex<SendState>,
+    /// The send lock. It is held from taking a batch until the batch is appended, which keeps the batches in order.
+    send_state: Mutex<SendState>,
 }
 
 /// State guarded by the send lock.
 #[derive(Default)]
-pub(super) struct SendState {
+struct SendState {
     /// The metadata version at which the topic was last known to exist.
     metadata_version: Option<u64>,
     /// The latest append, until it is known to be durable.
@@ -69,12 +72,26 @@ impl StandaloneSender {
         }
     }
 
-    pub(super) fn append(
+    /// Returns the sender of `queue`, or `None` in a cluster.
+    pub(super) fn of(queue: &PartitionQueue) -> Option<&Self> {
+        let sender: &dyn Any = &*queue.sender;
+        sender.downcast_ref()
+    }
+
+    fn append_and_complete(&self, state: &mut SendState, batch: ProducerBatch) -> Result<()> {
+        let condition = batch.condition;
+        let result = Err(Error::Internal { reason: "a thread panicked while appending the batch" });
+        let mut in_flight = InFlightBatch { batch, result };
+        in_flight.result = in_flight.batch.with_compression(|builder| self.append(state, builder, condition));
+        in_flight.result.clone().map(drop)
+    }
+
+    fn append(
         &self,
         state: &mut SendState,
         builder: &mut BatchBuilder,
         condition: Option<AppendCondition>,
-    ) -> Result<AppendInfo<'_>> {
+    ) -> Result<BatchMetadata> {
         let ProducerContext { config, sync_backlog, txn_manager, .. } = &*self.context;
         if self.context.is_async() {
             // Limit the unsynced data. An async `send` must not block, so the producer's background thread waits here
@@ -93,7 +110,9 @@ impl StandaloneSender {
         if config.acks == Acks::All && txn_manager.is_none() {
             sync_backlog.add(&self.leader, appended.ticket(), bytes);
         }
-        Ok(appended)
+        let position = Acknowledgement { base_offset: appended.offsets.start, append_time: appended.append_time };
+        let required_sync = if config.acks == Acks::All { Some(appended.ticket()) } else { None };
+        Ok(BatchMetadata { position, required_sync })
     }
 
     /// Fails if an earlier batch was not appended, or can no longer become durable.
@@ -244,12 +263,12 @@ impl StandaloneSender {
     }
 
     /// Blocks until an append is durable.
-    pub(super) fn wait_durable(&self, ticket: AppendTicket) -> Result<()> {
+    fn wait_durable(&self, ticket: AppendTicket) -> Result<()> {
         self.leader.wait_durable(ticket).map_err(|error| self.translate_sync_error(error))
     }
 
     /// Returns the result of [`Self::wait_durable`] if it is available without blocking.
-    pub(super) fn try_wait_durable(&self, ticket: AppendTicket) -> Option<Result<()>> {
+    fn try_wait_durable(&self, ticket: AppendTicket) -> Option<Result<()>> {
         let durable = self.leader.poll_durable(ticket)?;
         Some(durable.map_err(|error| self.translate_sync_error(error)))
     }
@@ -300,9 +319,7 @@ impl StandaloneSender {
                 self.finish_ticket(ticket, &durable);
             }
             // Keep the first error.
-            if result.is_ok() {
-                result = durable;
-            }
+            result = result.and(durable);
         }
         result
     }
@@ -324,9 +341,50 @@ impl StandaloneSender {
         let Some(state) = self.send_state.try_lock() else { return false };
         self.context.config.acks != Acks::All || state.tickets().is_empty()
     }
+}
 
-    /// Fails all appends that are not yet durable. Called after the topic is deleted.
-    pub(super) fn fail_pending(&self) {
+impl Sender for StandaloneSender {
+    fn flush(&self, queue: &PartitionQueue, last: Option<BatchId>) -> Result<()> {
+        let mut state = self.send_state.lock();
+        queue.take_batches(last, |batch| self.append_and_complete(&mut state, batch))
+    }
+
+    fn try_flush(&self, queue: &PartitionQueue, last: BatchId) -> Option<Result<()>> {
+        let mut state = self.send_state.try_lock()?;
+        Some(queue.take_batches(Some(last), |batch| self.append_and_complete(&mut state, batch)))
+    }
+
+    fn wait(&self, batch: &BatchCompletion) -> Result<Acknowledgement> {
+        if batch.result().is_none() {
+            batch.flush();
+        }
+        let result = batch.result().ok_or(Error::Internal { reason: "the batch was flushed but has no result" })?;
+        let appended = result.clone()?;
+        if let Some(ticket) = appended.required_sync {
+            self.wait_durable(ticket)?;
+        }
+        Ok(appended.position)
+    }
+
+    fn wait_timeout(&self, batch: &Arc<BatchCompletion>, timeout: Duration) -> Option<Result<Acknowledgement>> {
+        let awaited = Arc::clone(batch);
+        let wait = move || awaited.queue.sender.wait(&awaited).map(drop);
+        match self.context.run_with_timeout(timeout, Box::new(wait))? {
+            Ok(()) => batch.position(),
+            Err(error) => Some(Err(error)),
+        }
+    }
+
+    fn try_wait(&self, batch: &BatchCompletion) -> Option<Result<Acknowledgement>> {
+        if let Ok(BatchMetadata { position, required_sync: Some(ticket) }) = batch.result()? {
+            let durable = self.try_wait_durable(*ticket)?;
+            return Some(durable.map(|()| *position));
+        }
+        batch.position()
+    }
+
+    /// Fails all appends that are not yet durable.
+    fn on_topic_deleted(&self) {
         let tickets = self.send_state.lock().take_tickets();
         if self.context.config.acks != Acks::All {
             return;
@@ -343,18 +401,14 @@ impl SendState {
     /// Returns the tickets of the appends whose outcome is not known yet, oldest first.
     fn tickets(&self) -> Vec<AppendTicket> {
         let mut tickets = self.stale_tickets.clone();
-        if let Some(last) = self.last_ticket {
-            tickets.push(last);
-        }
+        tickets.extend(self.last_ticket);
         tickets
     }
 
     /// Removes and returns all tickets, oldest first.
     fn take_tickets(&mut self) -> Vec<AppendTicket> {
         let mut tickets = std::mem::take(&mut self.stale_tickets);
-        if let Some(last) = self.last_ticket.take() {
-            tickets.push(last);
-        }
+        tickets.extend(self.last_ticket.take());
         tickets
     }
 
@@ -363,5 +417,17 @@ impl SendState {
         if self.last_ticket == Some(ticket) {
             self.last_ticket = None;
         }
+    }
+}
+
+/// A guard that completes a batch and then frees its buffer when dropped, even if the append panics.
+struct InFlightBatch {
+    batch: ProducerBatch,
+    result: Result<BatchMetadata>,
+}
+
+impl Drop for InFlightBatch {
+    fn drop(&mut self) {
+        self.batch.complete_in_flush(self.result.clone());
     }
 }

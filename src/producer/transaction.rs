@@ -23,6 +23,7 @@ use super::builder::ProducerBuilder;
 use super::delivery::{Delivery, RecordMetadata};
 use super::partition_queue::PartitionQueue;
 use super::partitioner::Partitioner;
+use super::standalone_sender::StandaloneSender;
 use super::transaction_manager::{TransactionManager, abortable_error};
 use super::{BufferFullPolicy, Producer};
 #[cfg(doc)]
@@ -349,8 +350,15 @@ impl TransactionalProducer {
     /// Adds all partitions that have an open batch to the transaction in one request.
     fn add_pending_partitions(&self) -> Result<()> {
         let identity = self.txn_manager.producer();
-        let partitions: Vec<_> =
-            self.producer.metadata.queues().iter().filter_map(|queue| queue.pending_txn_partition(identity)).collect();
+        let mut partitions = Vec::new();
+        for queue in self.producer.metadata.queues() {
+            if let Some(sender) = StandaloneSender::of(&queue)
+                && !sender.is_in_transaction(identity)
+                && queue.has_unsent_batch()
+            {
+                partitions.push(sender.txn_partition());
+            }
+        }
         // Each partition is otherwise added when its batch is appended. For a single partition, adding it here would
         // save no request.
         if partitions.len() < 2 {
@@ -366,7 +374,7 @@ impl TransactionalProducer {
         // either in the list or has already registered the transaction with the coordinator.
         let queues = self.producer.accumulator.linger_queue.incomplete_queues();
         let [queue] = queues.as_slice() else { return };
-        let Some(sender) = queue.standalone_sender() else { return };
+        let Some(sender) = StandaloneSender::of(queue) else { return };
         if self.txn_manager.may_be_registered() {
             return;
         }
@@ -381,7 +389,7 @@ impl TransactionalProducer {
     /// before it could be synced, the transaction counts as aborted.
     fn sync_sole_batch(&self) -> Result<()> {
         let Some((queue, ticket)) = &self.sole_batch else { return Ok(()) };
-        let Some(sender) = queue.standalone_sender() else { return Ok(()) };
+        let Some(sender) = StandaloneSender::of(queue) else { return Ok(()) };
         match sender.sync_unless_lost(*ticket) {
             Ok(true) => Ok(()),
             Ok(false) => Err(Error::Transaction(TransactionError::TransactionAborted)),

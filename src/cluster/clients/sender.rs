@@ -18,7 +18,7 @@ use crate::log::runtime::next_deadline::earlier;
 use crate::types::{TopicId, TopicPartition};
 use crate::util::sync::{Mutex, Notify};
 
-struct ClusterSender {
+struct BackgroundSender {
     context: Arc<SendContext>,
     state: Mutex<State>,
     /// Fires when a batch completes, and when the newest batch starts or stops waiting to be sent.
@@ -38,11 +38,11 @@ impl BatchSender for SendContext {
     fn for_partition(self: Arc<Self>, topic_id: TopicId, partition: TopicPartition) -> Arc<dyn PartitionSender> {
         let window = SendWindow::new(&self, topic_id, partition);
         let state = Mutex::new(State { window, task: None, task_waker: Waker::noop().clone(), timer_deadline: None });
-        Arc::new(ClusterSender { context: self, state, progressed: Notify::default() })
+        Arc::new(BackgroundSender { context: self, state, progressed: Notify::default() })
     }
 }
 
-impl PartitionSender for ClusterSender {
+impl PartitionSender for BackgroundSender {
     fn send(self: Arc<Self>, batch: Box<dyn ClosedBatch>, deadline: MonotonicTime) {
         let mut state = self.state.lock();
         let State { window, task, task_waker, timer_deadline } = &mut *state;
@@ -82,7 +82,7 @@ impl PartitionSender for ClusterSender {
     }
 }
 
-impl ClusterSender {
+impl BackgroundSender {
     fn completed_count(&self) -> u64 {
         self.state.lock().window.completed_count()
     }

@@ -35,11 +35,11 @@ fn deadline_tracks_oldest_batch() {
         std::sync::Arc::clone(route.queue(partition).unwrap())
     };
     assert_eq!(accumulator.deadline(), None);
-    let (first, is_earlier) = accumulator.linger_queue.insert(fixture.node.clock().monotonic(), &queue(0)).unwrap();
-    assert!(is_earlier);
+    let first = accumulator.linger_queue.insert(fixture.node.clock().monotonic(), &queue(0)).unwrap();
+    assert_eq!(accumulator.deadline(), Some(MonotonicTime(5_000_000)));
     fixture.clock.advance(MS);
-    let (second, is_earlier) = accumulator.linger_queue.insert(fixture.node.clock().monotonic(), &queue(1)).unwrap();
-    assert!(!is_earlier && accumulator.deadline() == Some(MonotonicTime(5_000_000)));
+    let second = accumulator.linger_queue.insert(fixture.node.clock().monotonic(), &queue(1)).unwrap();
+    assert_eq!(accumulator.deadline(), Some(MonotonicTime(5_000_000)));
     accumulator.linger_queue.remove(first);
     assert_eq!(accumulator.deadline(), Some(MonotonicTime(5_000_000)), "the deadline may be early, but never late");
     accumulator.run(fixture.node.clock().now());

@@ -3,6 +3,7 @@
 use super::{Fixture, HOUR, unsynced_config};
 use crate::config::{CleanupPolicy, PartitionConfig};
 use crate::error::{Error, ErrorKind, RequestError};
+use crate::producer::standalone_sender::StandaloneSender;
 use crate::producer::{Delivery, Partitioner, PartitionerContext, Producer};
 use crate::record::builder::Record;
 use crate::storage::{Fault, OperationKind};
@@ -228,6 +229,6 @@ fn appends_before_a_reopen_are_not_tracked_without_acks_all() {
             fixture.partition(0).reopen().unwrap();
         }
         producer.flush().unwrap();
-        assert_eq!(producer.metadata.queues()[0].standalone_sender().unwrap().stale_ticket_count(), 0);
+        assert_eq!(StandaloneSender::of(&producer.metadata.queues()[0]).unwrap().stale_ticket_count(), 0);
     }
 }
