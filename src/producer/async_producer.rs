@@ -11,6 +11,7 @@ use std::task::{Context, Poll};
 use super::Producer;
 use super::buffer_pool::Reservation;
 use super::builder::{BufferFullPolicy, ProducerBuilder};
+use super::context::ThreadRole;
 use super::delivery::{Delivery, RecordMetadata};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
@@ -66,7 +67,7 @@ pub struct AsyncProducer {
 impl AsyncProducer {
     /// Wraps a producer that has no incomplete batches.
     pub(super) fn new(producer: Producer, thread: ClientThread<()>) -> Self {
-        producer.attach_thread(thread.clone(), /* appends_batches */ true);
+        producer.attach_thread(thread.clone(), ThreadRole::CallbacksAndAppends);
         Self { producer, thread }
     }
 

@@ -40,10 +40,16 @@ pub(super) struct ProducerContext {
 /// the futures.
 pub(super) struct ProducerThread {
     pub(super) jobs: ClientThread<()>,
-    /// Whether the thread also does the blocking work of a send, because the caller is an async task.
-    pub(super) appends_batches: bool,
+    pub(super) role: ThreadRole,
     /// Fails the unacknowledged batches if the node fails, so that their callbacks run.
     pub(super) _failure_watch: Task<()>,
+}
+
+#[derive(PartialEq, Eq)]
+pub(super) enum ThreadRole {
+    Callbacks,
+    /// The thread also does the blocking work of a send, because the caller is an async task.
+    CallbacksAndAppends,
 }
 
 /// Tracks failed batches so that `flush` can report them.
@@ -82,7 +88,7 @@ impl ProducerContext {
     #[inline]
     pub(super) fn append_thread(&self) -> Option<&ClientThread<()>> {
         let thread = self.thread.get()?;
-        if thread.appends_batches { Some(&thread.jobs) } else { None }
+        if thread.role == ThreadRole::CallbacksAndAppends { Some(&thread.jobs) } else { None }
     }
 
     /// Returns `true` if the producer's own thread appends its batches, because the callers are async tasks.

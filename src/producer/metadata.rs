@@ -13,7 +13,7 @@ use super::accumulator::RecordAccumulator;
 use super::builder::ProducerConfig;
 use super::partition_queue::PartitionQueue;
 use super::partitioner::{PartitionerContext, murmur2};
-use super::sticky::StickyPartition;
+use super::sticky::{BatchState, StickyPartition};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::log::manager::local_topics::Topic;
@@ -212,20 +212,12 @@ impl TopicRoute {
     }
 
     /// Records that `bytes` were sent to the sticky partition. Returns `true` if another partition became sticky.
-    ///
-    /// `is_batch_ready` means that the partition's batch is full or already appended.
-    pub(super) fn update_sticky(
-        &self,
-        config: &ProducerConfig,
-        index: u32,
-        bytes: usize,
-        is_batch_ready: bool,
-    ) -> bool {
+    pub(super) fn update_sticky(&self, config: &ProducerConfig, index: u32, bytes: usize, batch: BatchState) -> bool {
         let partitions = partition_count(&self.queues);
         if partitions <= 1 {
             return false;
         }
-        self.sticky.update(index, bytes, is_batch_ready, config.batch_size, partitions)
+        self.sticky.update(index, bytes, batch, config.batch_size, partitions)
     }
 }
 

@@ -90,10 +90,11 @@ pub use transaction::{Transaction, TransactionalProducer, TransactionalProducerB
 
 use accumulator::RecordAccumulator;
 use builder::ProducerConfig;
-use context::{ProducerContext, ProducerThread};
+use context::{ProducerContext, ProducerThread, ThreadRole};
 use metadata::{PartitionChoice, ProducerMetadata, TopicRoute};
 use partition_queue::{AcceptedRecord, PushResult};
 use standalone_sender::StandaloneSender;
+use sticky::BatchState;
 use transaction_manager::TransactionManager;
 
 /// Sends records to topics.
@@ -164,12 +165,8 @@ impl Producer {
     }
 
     /// Makes `jobs` the producer's thread, unless it already has one.
-    fn attach_thread(&self, jobs: ClientThread<()>, appends_batches: bool) -> &ProducerThread {
-        self.context.thread.get_or_init(|| ProducerThread {
-            jobs,
-            appends_batches,
-            _failure_watch: self.spawn_failure_watch(),
-        })
+    fn attach_thread(&self, jobs: ClientThread<()>, role: ThreadRole) -> &ProducerThread {
+        self.context.thread.get_or_init(|| ProducerThread { jobs, role, _failure_watch: self.spawn_failure_watch() })
     }
 
     /// Spawns a task that fails the unacknowledged batches if the node fails.
@@ -281,7 +278,7 @@ impl Producer {
             thread
         } else {
             let jobs = Self::start_thread(&self.context.node)?;
-            self.attach_thread(jobs, /* appends_batches */ false)
+            self.attach_thread(jobs, ThreadRole::Callbacks)
         };
         jobs.check_running()?;
         if jobs.queued_jobs() >= MAX_QUEUED_CALLBACK_JOBS {
@@ -407,12 +404,7 @@ impl Producer {
 
             // No open batch can take the record, so the sticky partition may switch.
             if choice.is_sticky {
-                let has_switched = route.update_sticky(
-                    &context.config,
-                    choice.partition,
-                    /* bytes */ 0,
-                    /* is_batch_ready */ true,
-                );
+                let has_switched = route.update_sticky(&context.config, choice.partition, 0, BatchState::Closed);
                 if has_switched {
                     choice = route.choose_partition(&context.config, record);
                     continue;
@@ -450,7 +442,8 @@ impl Producer {
         let AcceptedRecord { batch, index, bytes, full_batch } = accepted;
         let delivery = Delivery::new(batch, index, timestamp);
         if choice.is_sticky {
-            route.update_sticky(&self.context.config, choice.partition, bytes, full_batch.is_some());
+            let state = if full_batch.is_some() { BatchState::Closed } else { BatchState::Open };
+            route.update_sticky(&self.context.config, choice.partition, bytes, state);
         }
         if let Some(batch_id) = full_batch {
             route.queue(choice.partition)?.flush_full_batch(batch_id);

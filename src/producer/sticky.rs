@@ -1,6 +1,6 @@
 //! Sticky partitioning for records without a key (KIP-794).
 //!
-//! The partition switches once it has received `batch_size` bytes and its batch is ready (full or already appended).
+//! The partition switches once it has received `batch_size` bytes and its batch is closed (full or already appended).
 //! While the batch is still open, the partition receives up to twice that amount. The next partition is chosen
 //! uniformly at random, so it may be the same one.
 
@@ -23,6 +23,13 @@ struct State {
     produced_bytes: usize,
 }
 
+/// Whether the sticky partition's batch takes more records.
+#[derive(Clone, Copy)]
+pub(super) enum BatchState {
+    Open,
+    Closed,
+}
+
 impl StickyPartition {
     pub(super) fn new(mut random: Random, partitions: u32) -> Self {
         let current = AtomicU32::new(random_partition(&mut random, partitions));
@@ -39,7 +46,7 @@ impl StickyPartition {
         &self,
         partition: u32,
         bytes: usize,
-        is_batch_ready: bool,
+        batch: BatchState,
         batch_size: usize,
         partitions: u32,
     ) -> bool {
@@ -48,7 +55,10 @@ impl StickyPartition {
             return false;
         }
         state.produced_bytes += bytes;
-        let limit = if is_batch_ready { batch_size } else { batch_size.saturating_mul(2) };
+        let limit = match batch {
+            BatchState::Closed => batch_size,
+            BatchState::Open => batch_size.saturating_mul(2),
+        };
         if state.produced_bytes < limit {
             return false;
         }
@@ -66,26 +76,23 @@ fn random_partition(random: &mut Random, partitions: u32) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use super::StickyPartition;
+    use super::{BatchState, StickyPartition};
     use crate::util::random::Random;
 
     #[test]
     fn switches_after_ready_batch_or_twice_batch_size() {
         let sticky = StickyPartition::new(Random::seeded(7), 8);
         let partition = sticky.current();
-        assert!(!sticky.update(partition, 99, /* is_batch_ready */ true, 100, 8));
+        assert!(!sticky.update(partition, 99, BatchState::Closed, 100, 8));
+        assert!(!sticky.update(partition, 100, BatchState::Open, 100, 8), "should not switch while the batch is open");
         assert!(
-            !sticky.update(partition, 100, /* is_batch_ready */ false, 100, 8),
-            "should not switch while the batch is open"
-        );
-        assert!(
-            !sticky.update((partition + 1) % 8, 100, /* is_batch_ready */ true, 100, 8),
+            !sticky.update((partition + 1) % 8, 100, BatchState::Closed, 100, 8),
             "bytes sent to other partitions should not count"
         );
-        assert!(sticky.update(partition, 0, /* is_batch_ready */ true, 100, 8));
+        assert!(sticky.update(partition, 0, BatchState::Closed, 100, 8));
         let partition = sticky.current();
-        assert!(!sticky.update(partition, 199, /* is_batch_ready */ false, 100, 8));
-        assert!(sticky.update(partition, 1, /* is_batch_ready */ false, 100, 8));
+        assert!(!sticky.update(partition, 199, BatchState::Open, 100, 8));
+        assert!(sticky.update(partition, 1, BatchState::Open, 100, 8));
     }
 
     #[test]
@@ -96,8 +103,8 @@ mod tests {
         for _ in 0..4000 {
             counts[sticky.current() as usize] += 1;
             assert_eq!(sticky.current(), same_seed.current());
-            sticky.update(sticky.current(), 1, /* is_batch_ready */ true, 1, 4);
-            same_seed.update(same_seed.current(), 1, /* is_batch_ready */ true, 1, 4);
+            sticky.update(sticky.current(), 1, BatchState::Closed, 1, 4);
+            same_seed.update(same_seed.current(), 1, BatchState::Closed, 1, 4);
         }
         assert!(counts.iter().all(|count| (850..1150).contains(count)), "{counts:?}");
     }
