@@ -10,9 +10,9 @@ use crate::clock::MonotonicTime;
 use crate::error::{ClusterError, Error, GroupError, ProtocolError, Result};
 use crate::log::manager::local_topics::{LocalTopics, Target};
 use crate::log::replica::Replica;
-use crate::log::runtime::backoff::Backoff;
 use crate::log::runtime::executor::{BoxFuture, Executor, race};
 use crate::types::{LeaderEpoch, NodeId, TopicId};
+use crate::util::backoff::Backoff;
 
 /// The leader of a partition, according to this node's metadata.
 #[derive(Clone, Debug)]

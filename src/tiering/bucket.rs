@@ -16,6 +16,7 @@ use crate::clock::{Clock as _, SystemClock};
 use crate::error::{Error, Result, TierProblem};
 use crate::storage::checkpoint::ParseError;
 use crate::types::Timestamp;
+use crate::util::backoff::Backoff;
 use crate::util::metrics;
 use crate::util::random::Random;
 
@@ -379,16 +380,20 @@ impl Bucket {
 }
 
 /// Exponential backoff from 100 ms to 5 s, with jitter so that many partitions do not retry at once.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct StoreBackoff {
-    limit_millis: u64,
+#[derive(Clone, Debug)]
+pub(crate) struct StoreBackoff(Backoff);
+
+impl Default for StoreBackoff {
+    fn default() -> Self {
+        Self(Backoff::between(Duration::from_millis(100), Duration::from_secs(5)))
+    }
 }
 
 impl StoreBackoff {
     /// Returns the time to wait before the next attempt. `random` selects it from the upper half of the current limit.
     pub(crate) fn next_delay(&mut self, random: u64) -> Duration {
-        self.limit_millis = (self.limit_millis * 2).clamp(100, 5000);
-        Duration::from_millis(self.limit_millis - random % (self.limit_millis / 2))
+        let limit_millis = u64::try_from(self.0.next_delay().as_millis()).unwrap_or(u64::MAX);
+        Duration::from_millis(limit_millis - random % (limit_millis / 2))
     }
 }
 

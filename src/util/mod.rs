@@ -1,5 +1,6 @@
 //! Small building blocks that know nothing about logs.
 
+pub(crate) mod backoff;
 pub(crate) mod collections;
 pub(crate) mod field_reader;
 pub(crate) mod metrics;

@@ -29,11 +29,11 @@ use crate::log::leader::{Leader, is_leader_starting, is_routing_error};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::producer_ids::ProducerIdManager;
 use crate::log::produce::{Acknowledgement, ClosedBatch, SenderOptions};
-use crate::log::runtime::backoff::Backoff;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{BoxFuture, Executor};
 use crate::log::state_machine::ProducerIdentity;
 use crate::types::{Acks, LeaderEpoch, NodeId, ProducerEpoch, ProducerId, Sequence, TopicId, TopicPartition};
+use crate::util::backoff::Backoff;
 use crate::util::mutants;
 
 /// The maximum number of batches in flight. A leader deduplicates only this many recent batches of each producer.

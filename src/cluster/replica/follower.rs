@@ -27,10 +27,10 @@ use crate::clock::MonotonicTime;
 use crate::cluster::replication::FetchPosition;
 use crate::error::{Error, RequestError, Result};
 use crate::log::leader::is_leader_starting;
-use crate::log::runtime::backoff::Backoff;
 use crate::log::runtime::job_queue::Job;
 use crate::partition::LogState;
 use crate::types::{LeaderEpoch, Offset};
+use crate::util::backoff::Backoff;
 use crate::util::trace;
 
 /// The maximum number of bytes to fetch per partition and request. Kafka: `replica.fetch.max.bytes`.
@@ -68,7 +68,7 @@ pub(super) struct Follower {
     /// `None` while a worker changes the log.
     writer: Option<Box<FollowerWriter>>,
     retry_at: Option<MonotonicTime>,
-    backoff: Duration,
+    backoff: Backoff,
     election_backoff: Backoff,
     has_logged_error: bool,
     /// Set while the high watermark is below the log end offset, or records are being written.
@@ -109,7 +109,7 @@ impl Follower {
             deletion: None,
             queued: None,
             retry_at: None,
-            backoff: MIN_BACKOFF,
+            backoff: Backoff::between(MIN_BACKOFF, MAX_BACKOFF),
             election_backoff: Backoff::after_election(),
             has_logged_error: false,
             awaiting_commit: None,
@@ -353,7 +353,7 @@ impl Follower {
             }
             Ok(NextFetch::AfterBackoff) => self.back_off(write.log.id, now),
             Ok(NextFetch::AfterDownload) => {
-                self.backoff = MAX_RESTART_PAUSE;
+                self.backoff.set_next_delay(MAX_RESTART_PAUSE);
                 self.back_off(log.id, now);
             }
             Err(error) => self.on_local_error(log, bytes, &error, now),
@@ -370,7 +370,7 @@ impl Follower {
     }
 
     const fn on_progress(&mut self, log: &mut ReplicatedLog, bytes: u64) {
-        self.backoff = MIN_BACKOFF;
+        self.backoff.reset();
         self.has_logged_error = false;
         log.writes.on_append(bytes);
     }
@@ -387,7 +387,7 @@ impl Follower {
 
     fn on_error(&mut self, log: &ReplicatedLog, error: &Error, now: MonotonicTime) {
         if is_leader_starting(error) {
-            self.backoff = self.election_backoff.next_delay();
+            self.backoff.set_next_delay(self.election_backoff.next_delay());
         }
         let needs_attention = matches!(error, Error::Io { .. } | Error::Request(RequestError::OffsetPinned { .. }));
         let is_routine = error.is_transient() && !needs_attention;
@@ -400,8 +400,7 @@ impl Follower {
 
     /// Takes the partition out of the fetch session for a while.
     fn back_off(&mut self, id: PartitionId, now: MonotonicTime) {
-        self.retry_at = Some(now.after(self.backoff));
-        self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
+        self.retry_at = Some(now.after(self.backoff.next_delay()));
         self.reported = None;
         self.fetcher.push(id);
     }

@@ -18,13 +18,13 @@ use std::time::Duration;
 use super::messages::{decode_fetch, encode_response, next_session_epoch, require};
 use super::pending_responses::{OFFSET_UPDATE_DELAY, PendingResponses};
 use super::registry::Registry;
-use super::throttle::Throttle;
 use crate::clock::MonotonicTime;
 use crate::cluster::replica::{ClusterReplica, PartitionFetch, PartitionId, PartitionResponse, SessionLink, WorkQueue};
 use crate::cluster::replication::FetchDecision;
 use crate::cluster::rpc::session_reads::{FinishedRead, KeptReads, SessionReads};
 use crate::error::{Error, ProtocolError, Result};
 use crate::log::runtime::executor::{Executor, race, yield_now};
+use crate::log::runtime::throttle::Throttle;
 use crate::partition::RawFetch;
 use crate::protocol::{FetchRequest, FetchResponse, FetchableTopicResponse, group_by_topic};
 use crate::types::NodeId;
@@ -342,7 +342,7 @@ impl RateLimit {
         }
         let result = replica.read_for(fetch, max_bytes.min(allowance));
         if let Ok(fetched) = &result {
-            self.throttle.lock().record(fetched.records.len(), self.rate, self.executor.now());
+            self.throttle.lock().record(fetched.records.len() as u64, self.rate, self.executor.now());
         }
         Some(result)
     }

@@ -9,6 +9,7 @@
 //! segments long before they are full, and the coordinators' appends end its backoff.
 
 use std::fmt;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -21,6 +22,7 @@ use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::is_internal;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Worker;
+use crate::log::runtime::throttle::transfer_time;
 use crate::partition::{CompactionReport, CompactionStatus, DirtyRatio, EarlyRemoval, Partition};
 use crate::types::TopicId;
 use crate::util::sync::{Mutex, Signal};
@@ -138,9 +140,8 @@ impl LogCleaner {
 
     /// Returns the earliest time for the next step after `bytes` of I/O.
     fn throttled_until(&self, now: MonotonicTime, bytes: u64) -> MonotonicTime {
-        let Some(rate) = self.config.max_io_bytes_per_second else { return now };
-        let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(rate.max(1));
-        MonotonicTime(now.0.saturating_add(u64::try_from(nanos).unwrap_or(u64::MAX)))
+        let Some(rate) = self.config.max_io_bytes_per_second.and_then(NonZeroU64::new) else { return now };
+        now.after(transfer_time(bytes, rate))
     }
 }
 

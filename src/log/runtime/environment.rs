@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use super::background_errors::BackgroundErrors;
-use super::backoff::Backoff;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, Result};
 use crate::partition::ClockMonitor;
 use crate::storage::Storage;
 use crate::types::{NodeId, TopicId};
+use crate::util::backoff::Backoff;
 use crate::util::random::Random;
 use crate::util::sync::{Mutex, Notify};
 

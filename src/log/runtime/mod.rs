@@ -31,7 +31,6 @@
 //! | `ClientThread` job | anything | one client's callbacks, and the blocking calls behind its futures |
 
 pub(crate) mod background_errors;
-pub(crate) mod backoff;
 pub(crate) mod client_tasks;
 pub(crate) mod client_thread;
 pub(crate) mod clock_driver;
@@ -46,3 +45,4 @@ pub(crate) mod request_pool;
 pub(crate) mod scheduled_task;
 pub(crate) mod scheduler;
 pub(crate) mod thread_wait;
+pub(crate) mod throttle;

@@ -8,7 +8,6 @@ pub(crate) mod catalog_gate;
 mod inspection;
 pub(crate) mod manager;
 pub(crate) mod node_tier;
-pub(crate) mod rate_limit;
 pub(crate) mod reader;
 pub(crate) mod remote;
 pub(crate) mod restart;

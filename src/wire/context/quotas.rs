@@ -8,8 +8,8 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use crate::clock::{Clock, MonotonicTime};
-use crate::cluster::replica_manager::throttle::Throttle;
 use crate::log::metadata::state_machine::{SettingName, Settings};
+use crate::log::runtime::throttle::Throttle;
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 
@@ -160,7 +160,7 @@ impl QuotaUsage {
         buckets.remove_empty(now);
         let bucket = buckets.find_or_create(quota);
         if bytes > 0 {
-            bucket.throttle.record(bytes, quota.bytes_per_second, now);
+            bucket.throttle.record(bytes as u64, quota.bytes_per_second, now);
         }
         bucket.empty_at = bucket.throttle.empty_at(quota.bytes_per_second);
         bucket.empty_at.since(now).saturating_sub(BURST)

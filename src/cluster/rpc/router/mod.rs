@@ -49,12 +49,12 @@ use crate::cluster::transport::{ClusterIdentity, Frame, Transport};
 use crate::error::{ClusterError, DataError, Error, LogDirProblem, ProtocolError, Result};
 use crate::log::leader::{Leader, LeaderCall};
 use crate::log::manager::local_topics::LocalTopics;
-use crate::log::runtime::backoff::Backoff;
 use crate::log::runtime::environment::{Environment, mix_seed};
 use crate::log::runtime::executor::{BoxFuture, Executor};
 use crate::log::runtime::scheduler::NetworkPoller;
 use crate::protocol::{DecodeError, Encoded, Request, decode_error, encode_error};
 use crate::types::{NodeId, TopicId};
+use crate::util::backoff::Backoff;
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::{Mutex, Notify};
 

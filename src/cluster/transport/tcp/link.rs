@@ -13,6 +13,7 @@ use super::settings::{Settings, with_context};
 use crate::clock::{Clock, MonotonicTime, SystemClock};
 use crate::cluster::transport::{ClusterIdentity, Frame};
 use crate::types::NodeId;
+use crate::util::backoff::Backoff;
 use crate::util::random::Random;
 use crate::util::sync::{Condvar, Mutex, MutexGuard, wait_for};
 use crate::util::trace;
@@ -132,13 +133,12 @@ impl Drop for Link {
 
 impl Shared {
     fn run(&self) {
-        let Settings { initial_backoff, max_backoff, .. } = *self.settings;
-        let mut backoff = initial_backoff;
+        let mut backoff = Backoff::between(self.settings.initial_backoff, self.settings.max_backoff);
         let mut random = Random::from_system();
         while !self.state.lock().is_closed && !self.duplicates.is_duplicate() {
             let error = match self.connect() {
                 Ok(writer) => {
-                    backoff = initial_backoff;
+                    backoff.reset();
                     self.report(None);
                     match self.write_until_closed(writer) {
                         Ok(()) => return,
@@ -149,8 +149,7 @@ impl Shared {
             };
             self.discard_socket_and_queue();
             self.report(Some(&error.to_string()));
-            self.wait_before_reconnecting(backoff, &mut random);
-            backoff = backoff.saturating_mul(2).min(max_backoff);
+            self.wait_before_reconnecting(backoff.next_delay(), &mut random);
         }
     }
 

@@ -12,6 +12,7 @@
 
 use std::collections::VecDeque;
 use std::mem;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ use crate::clock::MonotonicTime;
 use crate::config::TieringConfig;
 use crate::error::{Error, Result};
 use crate::log::runtime::next_deadline::earlier;
-use crate::log::tier::rate_limit::RateLimit;
+use crate::log::runtime::throttle::Throttle;
 use crate::partition::{RemoteChunk, RemoteRange, RemoteReadMode, WeakPartition};
 use crate::tiering::format::Chunk;
 use crate::types::Offset;
@@ -47,7 +48,8 @@ pub(super) struct DownloadQueue {
     prefetched_chunks: VecDeque<Position>,
     threads: usize,
     running_jobs: usize,
-    rate_limit: RateLimit,
+    max_rate: Option<NonZeroU64>,
+    throttle: Throttle,
     throttled_until: Option<MonotonicTime>,
     stall: Stall,
     effects: Effects,
@@ -129,7 +131,8 @@ impl DownloadQueue {
             prefetched_chunks: VecDeque::new(),
             threads: config.reader_threads,
             running_jobs: 0,
-            rate_limit: RateLimit::new(config.max_fetch_bytes_per_second),
+            max_rate: config.max_fetch_bytes_per_second.and_then(NonZeroU64::new),
+            throttle: Throttle::default(),
             throttled_until: None,
             stall: Stall::default(),
             effects: Effects::default(),
@@ -420,7 +423,7 @@ impl DownloadQueue {
             let queue =
                 if self.awaited_chunks.is_empty() { &mut self.prefetched_chunks } else { &mut self.awaited_chunks };
             let position = *queue.front()?;
-            let allowed_at = self.rate_limit.reserve(0, now);
+            let allowed_at = self.max_rate.map_or(now, |rate| self.throttle.empty_at(rate));
             if allowed_at > now && !self.requests.values().any(|request| request.retry.is_inline) {
                 self.throttled_until = Some(allowed_at);
                 return None;
@@ -430,7 +433,9 @@ impl DownloadQueue {
                 && let Content::Queued = entry.content
             {
                 entry.content = Content::Downloading;
-                self.rate_limit.reserve(entry.location.download_bytes(), now);
+                if let Some(rate) = self.max_rate {
+                    self.throttle.record(entry.location.download_bytes(), rate, now);
+                }
                 return Some(Job::Download(entry.location.clone()));
             }
         }

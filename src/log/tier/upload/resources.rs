@@ -7,6 +7,7 @@
 //! - A request that hangs cannot be cancelled, so its object moves to a separate allowance. Only while that is used up
 //!   does it keep its slot, until the store's client times out.
 
+use std::num::NonZeroU64;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,10 +21,11 @@ use super::output_barrier::OutputBarrier;
 use super::slots::{Slot, Slots};
 use crate::error::Result;
 use crate::log::runtime::request_pool::RequestPool;
-use crate::log::tier::rate_limit::RateLimit;
+use crate::log::runtime::throttle::Throttle;
 use crate::log::tier::remote::Remote;
 use crate::tiering::bucket::StoreBackoff;
 use crate::tiering::format::ObjectEntry;
+use crate::util::sync::Mutex;
 
 /// The time after which an upload is overdue, and should give up its slot.
 const SLOT_TIME: Duration = Duration::from_secs(2);
@@ -40,7 +42,7 @@ pub(crate) struct CopyResources {
     retry_pool: Arc<RequestPool>,
     /// The unused part of the allowance for overdue uploads.
     overdue_bytes: AtomicU64,
-    rate_limit: RateLimit,
+    throttle: Mutex<Throttle>,
 }
 
 impl CopyResources {
@@ -53,7 +55,7 @@ impl CopyResources {
             barrier: Arc::default(),
             retry_pool: RequestPool::with_spare_threads(&remote.scheduler, "taffrail-retry", threads),
             overdue_bytes: AtomicU64::new(MIN_OVERDUE_BYTES.max(threads as u64 * remote.config.object_bytes)),
-            rate_limit: RateLimit::new(remote.config.max_copy_bytes_per_second),
+            throttle: Mutex::default(),
         }
     }
 
@@ -101,7 +103,12 @@ impl CopyResources {
 
     async fn throttle(&self, led: &LedPartition, entry: &ObjectEntry) {
         let executor = led.remote.executor();
-        let start = self.rate_limit.reserve(entry.bytes, executor.now());
+        let mut start = executor.now();
+        if let Some(rate) = led.remote.config.max_copy_bytes_per_second.and_then(NonZeroU64::new) {
+            let mut throttle = self.throttle.lock();
+            start = throttle.empty_at(rate);
+            throttle.record(entry.bytes, rate, executor.now());
+        }
         executor.sleep_until(start).await;
     }
 }

@@ -6,10 +6,11 @@ const INITIAL_DELAY: Duration = Duration::from_millis(20);
 const INITIAL_ELECTION_DELAY: Duration = Duration::from_millis(5);
 const MAX_DELAY: Duration = Duration::from_millis(250);
 
-/// Exponential backoff up to 250 ms (Kafka: `retry.backoff.ms` and `retry.backoff.max.ms`).
+/// Exponential backoff, by default up to 250 ms (Kafka: `retry.backoff.ms` and `retry.backoff.max.ms`).
 #[derive(Clone, Debug)]
 pub(crate) struct Backoff {
     initial: Duration,
+    max: Duration,
     delay: Duration,
     /// Each delay grows by itself divided by this number.
     growth_divisor: u32,
@@ -23,7 +24,12 @@ impl Backoff {
 
     /// Creates a backoff that starts at `initial`. If that exceeds the maximum delay, every delay equals `initial`.
     pub(crate) const fn starting_at(initial: Duration) -> Self {
-        Self { initial, delay: initial, growth_divisor: 1 }
+        Self::between(initial, MAX_DELAY)
+    }
+
+    /// Creates a backoff that doubles from `initial` up to `max`.
+    pub(crate) const fn between(initial: Duration, max: Duration) -> Self {
+        Self { initial, max, delay: initial, growth_divisor: 1 }
     }
 
     /// Creates a backoff for a new leader that is about to be ready. It adds at most 5 ms and a quarter to the pause.
@@ -34,17 +40,16 @@ impl Backoff {
     /// Returns the time to wait before the next retry.
     pub(crate) fn next_delay(&mut self) -> Duration {
         let delay = self.delay;
-        self.delay = delay.saturating_add(delay / self.growth_divisor).min(MAX_DELAY).max(self.initial);
+        self.delay = delay.saturating_add(delay / self.growth_divisor).min(self.max).max(self.initial);
         delay
+    }
+
+    /// Overrides the next delay, even beyond the maximum. The later ones grow from it.
+    pub(crate) const fn set_next_delay(&mut self, delay: Duration) {
+        self.delay = delay;
     }
 
     pub(crate) const fn reset(&mut self) {
         self.delay = self.initial;
-    }
-}
-
-impl Default for Backoff {
-    fn default() -> Self {
-        Self::new()
     }
 }
