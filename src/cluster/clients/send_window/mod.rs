@@ -17,23 +17,27 @@
 //! - An appender's batches are never renumbered. After one fails, the later ones fail with the same error. That error
 //!   is true of them too, because none can be written without its predecessor.
 
+mod retries;
+mod sequencer;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
+use self::retries::{Retries, ends_transaction, may_have_been_written, may_succeed_on_retry};
+use self::sequencer::{NextSequence, Sequencer};
 use super::produce::{Destination, ProduceClient};
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::appender::Attempt;
-use crate::error::{ClusterError, DataError, Error, ErrorKind, ProtocolError, RequestError, Result, TransactionError};
-use crate::log::leader::{Leader, is_leader_starting, is_routing_error};
+use crate::error::{ClusterError, Error, RequestError, Result, TransactionError};
+use crate::log::leader::Leader;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::producer_ids::ProducerIdManager;
 use crate::log::produce::{Acknowledgement, ClosedBatch, SenderOptions};
 use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::{BoxFuture, Executor};
+use crate::log::runtime::executor::Executor;
 use crate::log::state_machine::ProducerIdentity;
-use crate::types::{Acks, LeaderEpoch, NodeId, ProducerEpoch, ProducerId, Sequence, TopicId, TopicPartition};
-use crate::util::backoff::Backoff;
+use crate::types::{Acks, LeaderEpoch, NodeId, TopicId, TopicPartition};
 use crate::util::mutants;
 
 /// The maximum number of batches in flight. A leader deduplicates only this many recent batches of each producer.
@@ -58,11 +62,7 @@ pub(super) struct SendWindow {
     partition: TopicPartition,
     batches: VecDeque<Batch>,
     completed_count: u64,
-    /// The current producer id and epoch, and their next sequence. `None` without idempotence, or while a new producer
-    /// id is needed.
-    next_sequence: Option<NextSequence>,
-    /// The pending allocation of a new producer id.
-    new_producer_id: Option<BoxFuture<'static, Result<ProducerId>>>,
+    sequencer: Sequencer,
     leader: Option<LeaderAndEpoch>,
     /// The leader epoch and producer identity of the latest acknowledged batch. Batches are pipelined only while these
     /// are current. Cleared when the head fails.
@@ -70,20 +70,9 @@ pub(super) struct SendWindow {
     /// The outstanding request of an expired batch that a new producer epoch cannot fence. It must finish before the
     /// next batch is sent, or the two could be reordered.
     expired_attempt: Option<Attempt>,
-    backoff: Backoff,
-    election_backoff: Backoff,
-    retry_at: Option<MonotonicTime>,
-    /// The latest reason for a retry, until a batch is acknowledged or the leader changes.
-    last_error: Option<Error>,
+    retries: Retries,
     /// The error of the batch that has ended an appender.
     final_error: Option<Error>,
-}
-
-/// The producer id, epoch and base sequence for the next batch that needs a sequence.
-#[derive(Clone, Copy)]
-struct NextSequence {
-    producer: ProducerIdentity,
-    sequence: Sequence,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -129,15 +118,11 @@ impl SendWindow {
             partition,
             batches: VecDeque::new(),
             completed_count: 0,
-            next_sequence: context.options.producer_id.map(NextSequence::for_new_id),
-            new_producer_id: None,
+            sequencer: context.options.producer_id.map_or(Sequencer::Unused, Sequencer::for_new_id),
             leader: None,
             last_acknowledged: None,
             expired_attempt: None,
-            backoff: context.env.backoff(),
-            election_backoff: Backoff::after_election(),
-            retry_at: None,
-            last_error: None,
+            retries: Retries::new(context.env.backoff()),
             final_error: None,
         }
     }
@@ -165,7 +150,7 @@ impl SendWindow {
     /// Returns the time at which [`Self::poll`] must next be called, or `None` if there are no batches.
     pub(super) fn deadline(&self) -> Option<MonotonicTime> {
         let expiry = self.batches.front()?.deadline;
-        match self.retry_at {
+        match self.retries.paused_until {
             Some(retry_at) => Some(retry_at.min(expiry)),
             None => Some(expiry),
         }
@@ -191,8 +176,8 @@ impl SendWindow {
             }
         };
         self.set_leader(leader.as_ref().map(|leader| LeaderAndEpoch { node: leader.node, epoch: leader.epoch }));
-        if self.retry_at.is_some_and(|retry_at| retry_at <= now) {
-            self.retry_at = None;
+        if self.retries.paused_until.is_some_and(|retry_at| retry_at <= now) {
+            self.retries.paused_until = None;
         }
 
         for _ in 0..MAX_ROUNDS_PER_POLL {
@@ -201,10 +186,10 @@ impl SendWindow {
                 self.send_queued(leader, cx);
             }
             // A leader on this node can reject a batch at once, which makes room for another round.
-            let made_progress = self.process_head(now);
-            if !made_progress {
+            if !self.is_head_ready(now) {
                 return;
             }
+            self.process_head(now);
         }
         cx.waker().wake_by_ref();
     }
@@ -236,7 +221,7 @@ impl SendWindow {
         if previous == leader {
             return;
         }
-        self.reset_retries();
+        self.retries = Retries::new(self.context.env.backoff());
         self.expired_attempt = None;
         let is_same_node = previous.map(|previous| previous.node) == leader.map(|leader| leader.node);
         // If only the leader epoch has changed, the attempts in flight went to the right node, so keep them.
@@ -261,60 +246,54 @@ impl SendWindow {
         }
     }
 
-    /// Processes one head after another, for as long as the head has a result or has expired.
     fn process_ready_batches(&mut self, now: MonotonicTime) {
-        loop {
-            let made_progress = self.process_head(now);
-            if !made_progress {
-                return;
-            }
+        while self.is_head_ready(now) {
+            self.process_head(now);
         }
     }
 
-    /// Handles the result or the expiry of the head. Returns `false` if there is neither.
-    fn process_head(&mut self, now: MonotonicTime) -> bool {
-        let Some(head) = self.batches.front_mut() else { return false };
+    /// Returns `true` if the head has a result or has expired.
+    fn is_head_ready(&self, now: MonotonicTime) -> bool {
+        let Some(head) = self.batches.front() else { return false };
+        let is_waiting = matches!(head.progress, Progress::Queued | Progress::InFlight { .. });
+        !is_waiting || now >= head.deadline || self.final_error.is_some()
+    }
+
+    /// Completes a head that is ready, or queues it again.
+    fn process_head(&mut self, now: MonotonicTime) {
+        let Some(head) = self.batches.front_mut() else { return };
         if let Some(error) = &self.final_error {
             self.complete_head(Err(error.clone()));
-            return true;
+            return;
         }
-        // The head is queued again unless one of the cases below completes it or restores its progress.
-        let progress = std::mem::replace(&mut head.progress, Progress::Queued);
-        match progress {
+        match std::mem::replace(&mut head.progress, Progress::Queued) {
             Progress::Acknowledged(acknowledgement, leader_epoch) => {
                 self.last_acknowledged = head.producer.map(|producer| LastAcknowledged { leader_epoch, producer });
-                self.reset_retries();
+                self.retries = Retries::new(self.context.env.backoff());
                 self.complete_head(Ok(acknowledgement));
             }
             Progress::Rejected(error) => self.on_rejection(error, now),
             // The batch has become the head, so it can be sent again.
             Progress::AwaitingHead => {}
-            Progress::Queued | Progress::InFlight { .. } => {
-                if now < head.deadline {
-                    head.progress = progress;
-                    return false;
+            Progress::Queued => self.expire_head(),
+            Progress::InFlight { attempt, .. } => {
+                head.is_in_doubt = true;
+                if !head.can_be_fenced() {
+                    self.expired_attempt = Some(attempt);
                 }
-                if let Progress::InFlight { attempt, .. } = progress {
-                    head.is_in_doubt = true;
-                    if !head.can_be_fenced() {
-                        self.expired_attempt = Some(attempt);
-                    }
-                }
-                let is_outcome_unknown = head.is_in_doubt;
-                let error = self.timeout_error(is_outcome_unknown);
-                self.fail_head(error);
+                self.expire_head();
             }
         }
-        true
     }
 
-    fn timeout_error(&self, is_outcome_unknown: bool) -> Error {
-        let cause = self.timeout_cause();
-        Error::DeliveryTimedOut { partition: self.partition.clone(), is_outcome_unknown, cause: Arc::new(cause) }
+    fn expire_head(&mut self) {
+        let is_outcome_unknown = self.batches.front().is_some_and(|head| head.is_in_doubt);
+        let cause = Arc::new(self.timeout_cause());
+        self.fail_head(Error::DeliveryTimedOut { partition: self.partition.clone(), is_outcome_unknown, cause });
     }
 
     fn timeout_cause(&self) -> Error {
-        if let Some(error) = &self.last_error {
+        if let Some(error) = &self.retries.last_error {
             return error.clone();
         }
         match self.leader {
@@ -330,6 +309,8 @@ impl SendWindow {
         let can_renumber = self.context.options.producer_id.is_some() && !is_in_doubt && !self.is_head_conditional();
         // A retry cannot duplicate a batch that has a sequence, or that was never written.
         let is_retry_safe = producer.is_some() || !is_in_doubt;
+        let is_transaction_over = self.context.options.transaction.is_some() && ends_transaction(&error);
+        self.last_acknowledged = None;
         match error {
             Error::AppendConflict { .. } => self.fail_head(error),
             Error::LogEndOffsetMismatch { expected, actual } => {
@@ -341,37 +322,23 @@ impl SendWindow {
                 self.fail_head(error);
             }
             Error::Request(RequestError::OutOfOrderSequence { .. }) if can_renumber => {
-                self.bump_epoch_if_current(producer);
-                self.schedule_retry(error, now);
+                self.sequencer.bump_epoch_if_current(producer);
+                self.retries.schedule(error, now);
             }
             Error::ProducerFenced { .. } | Error::Transaction(TransactionError::InvalidTransactionState { .. })
                 if can_renumber =>
             {
                 // Another writer is using the producer id, so allocate a new id before the retry.
-                self.next_sequence = None;
-                self.schedule_retry(error, now);
+                self.sequencer.discard_id();
+                self.retries.schedule(error, now);
             }
-            _ if may_succeed_on_retry(&error) && is_retry_safe => self.schedule_retry(error, now),
-            _ if is_in_doubt && !ends_transaction(&self.context, &error) => {
+            _ if may_succeed_on_retry(&error) && is_retry_safe => self.retries.schedule(error, now),
+            _ if is_in_doubt && !is_transaction_over => {
                 let partition = self.partition.clone();
                 self.fail_head(Error::DeliveryUnknown { partition, cause: Arc::new(error) });
             }
             _ => self.fail_head(error),
         }
-    }
-
-    fn schedule_retry(&mut self, error: Error, now: MonotonicTime) {
-        self.last_acknowledged = None;
-        let backoff = if is_leader_starting(&error) { &mut self.election_backoff } else { &mut self.backoff };
-        self.retry_at = Some(now.after(backoff.next_delay()));
-        self.last_error = Some(error);
-    }
-
-    fn reset_retries(&mut self) {
-        self.backoff.reset();
-        self.election_backoff.reset();
-        self.retry_at = None;
-        self.last_error = None;
     }
 
     fn is_head_conditional(&self) -> bool {
@@ -384,7 +351,7 @@ impl SendWindow {
         }
         self.last_acknowledged = None;
         let producer = self.batches.front().and_then(|head| head.producer);
-        self.bump_epoch_if_current(producer);
+        self.sequencer.bump_epoch_if_current(producer);
         self.complete_head(Err(error));
     }
 
@@ -399,26 +366,10 @@ impl SendWindow {
         head.records.complete(result);
     }
 
-    /// Bumps the producer epoch if `used` is still the current producer id and epoch. Does nothing for a transactional
-    /// producer, which gets its new epoch when it aborts the transaction.
-    fn bump_epoch_if_current(&mut self, used: Option<ProducerIdentity>) {
-        let Some(NextSequence { producer: current, .. }) = self.next_sequence else { return };
-        if used != Some(current) || self.context.options.transaction.is_some() {
-            return;
-        }
-        if let Some(next_epoch) = current.epoch.0.checked_add(1) {
-            let producer = ProducerIdentity { id: current.id, epoch: ProducerEpoch(next_epoch) };
-            self.next_sequence = Some(NextSequence::first(producer));
-        } else {
-            // The epochs are exhausted, so a new producer id is needed.
-            self.next_sequence = None;
-        }
-    }
-
     /// Sends the head if it is queued, and then as many of the following batches as can be pipelined.
     fn send_queued(&mut self, leader: &Leader, cx: &mut Context<'_>) {
         self.poll_expired_attempt(cx);
-        if self.retry_at.is_some() || self.expired_attempt.is_some() {
+        if self.retries.paused_until.is_some() || self.expired_attempt.is_some() {
             return;
         }
         let acknowledged_producer = match self.last_acknowledged {
@@ -427,14 +378,16 @@ impl SendWindow {
         };
         for index in 0..self.batches.len().min(MAX_IN_FLIGHT) {
             let is_head = index == 0;
-            if self.batches[index].is_queued() {
-                let can_continue = self.number_batch(index, cx);
-                if !can_continue {
-                    return;
+            let batch = &mut self.batches[index];
+            if batch.is_queued() {
+                match self.sequencer.poll_next(&self.context, batch.deadline, cx) {
+                    Poll::Ready(Ok(Some(next))) => batch.assign_sequence(next),
+                    Poll::Ready(Ok(None)) => {}
+                    Poll::Ready(Err(error)) if is_head => batch.progress = Progress::Rejected(error),
+                    Poll::Ready(Err(_)) | Poll::Pending => return,
                 }
             }
 
-            let batch = &mut self.batches[index];
             let can_pipeline = acknowledged_producer.is_some() && batch.producer == acknowledged_producer;
             if batch.is_queued() && (is_head || can_pipeline) {
                 let is_pipelined = !is_head;
@@ -457,23 +410,6 @@ impl SendWindow {
         }
     }
 
-    /// Gives a queued batch its sequence, or rejects it if it is the head and the producer has no valid identity.
-    /// Returns `false` if the batch has to wait instead.
-    fn number_batch(&mut self, index: usize, cx: &mut Context<'_>) -> bool {
-        let identity = self.poll_identity(self.batches[index].deadline, cx);
-        let batch = &mut self.batches[index];
-        match identity {
-            Poll::Ready(Ok(())) => {
-                if let Some(next_sequence) = &mut self.next_sequence {
-                    batch.assign_sequence(next_sequence);
-                }
-            }
-            Poll::Ready(Err(error)) if index == 0 => batch.progress = Progress::Rejected(error),
-            Poll::Ready(Err(_)) | Poll::Pending => return false,
-        }
-        true
-    }
-
     /// Clears `self.expired_attempt` once it has finished. Its result is ignored, because its batch has already failed.
     fn poll_expired_attempt(&mut self, cx: &mut Context<'_>) {
         let Some(attempt) = &mut self.expired_attempt else { return };
@@ -481,33 +417,6 @@ impl SendWindow {
         if is_finished {
             self.expired_attempt = None;
         }
-    }
-
-    /// Updates `self.next_sequence` from the open transaction, or with a new producer id if one is needed.
-    fn poll_identity(&mut self, deadline: MonotonicTime, cx: &mut Context<'_>) -> Poll<Result<()>> {
-        if let Some(transaction) = &self.context.options.transaction {
-            let producer = transaction.prepare_send()?;
-            let is_current = self.next_sequence.is_some_and(|next| next.producer == producer);
-            if !is_current {
-                self.next_sequence = Some(NextSequence::first(producer));
-            }
-        } else if self.context.options.producer_id.is_some() && self.next_sequence.is_none() {
-            let id = ready!(self.poll_new_producer_id(deadline, cx))?;
-            self.next_sequence = Some(NextSequence::for_new_id(id));
-        }
-        Poll::Ready(Ok(()))
-    }
-
-    /// Polls the allocation of a new producer id, and starts it first if none is pending.
-    fn poll_new_producer_id(&mut self, deadline: MonotonicTime, cx: &mut Context<'_>) -> Poll<Result<ProducerId>> {
-        let allocation = self.new_producer_id.get_or_insert_with(|| {
-            let ids = Arc::clone(&self.context.producer_ids);
-            let task = self.context.executor.spawn(async move { ids.allocate_async(deadline).await });
-            Box::pin(task)
-        });
-        let result = ready!(allocation.as_mut().poll(cx));
-        self.new_producer_id = None;
-        Poll::Ready(result)
     }
 }
 
@@ -549,113 +458,5 @@ impl Batch {
                 self.progress = if *is_pipelined { Progress::AwaitingHead } else { Progress::Rejected(error) };
             }
         }
-    }
-}
-
-impl NextSequence {
-    const fn first(producer: ProducerIdentity) -> Self {
-        Self { producer, sequence: Sequence(0) }
-    }
-
-    const fn for_new_id(id: ProducerId) -> Self {
-        Self::first(ProducerIdentity { id, epoch: ProducerEpoch(0) })
-    }
-}
-
-/// Returns `true` if a retry may succeed. A replica that is poisoned, closed or cannot write loses its leadership, so
-/// its errors are retriable too.
-fn may_succeed_on_retry(error: &Error) -> bool {
-    error.is_transient()
-        || error.kind() == ErrorKind::Poisoned
-        || is_routing_error(error)
-        || matches!(error, Error::Closed { .. } | Error::Io { .. })
-}
-
-/// Returns `true` if `error` means that the transaction cannot commit, so the batch's outcome no longer matters.
-const fn ends_transaction(context: &SendContext, error: &Error) -> bool {
-    context.options.transaction.is_some()
-        && matches!(
-            error,
-            Error::ProducerFenced { .. }
-                | Error::Transaction(
-                    TransactionError::InvalidProducerIdMapping { .. }
-                        | TransactionError::TransactionAborted
-                        | TransactionError::TransactionTimedOut { .. }
-                )
-                | Error::TransactionAbortable { .. }
-        )
-}
-
-/// Returns `false` only for the errors that are known to leave the log unchanged. Any other error puts its batch in
-/// doubt, so an error that is missing from these lists cannot cause a duplicate.
-const fn may_have_been_written(error: &Error) -> bool {
-    let is_batch_invalid = matches!(
-        error,
-        Error::InvalidBatch { .. }
-            | Error::InvalidRecord { .. }
-            | Error::InvalidName { .. }
-            | Error::BatchTooLarge { .. }
-            | Error::RecordTooLarge { .. }
-            | Error::ProducerFenced { .. }
-            | Error::Data(DataError::CodecDisabled { .. } | DataError::DecompressedSizeExceeded { .. })
-            | Error::Protocol(ProtocolError::RequestTooLarge { .. })
-            | Error::Request(
-                RequestError::NullKey { .. }
-                    | RequestError::InvalidTimestamp { .. }
-                    | RequestError::OutOfOrderSequence { .. }
-            )
-    );
-    let is_wrong_leader = matches!(
-        error,
-        Error::UnknownTopic { .. }
-            | Error::UnknownPartition { .. }
-            | Error::Tier { .. }
-            | Error::Cluster(ClusterError::NotLeader { .. } | ClusterError::LeaderNotAvailable { .. })
-            | Error::Protocol(
-                ProtocolError::FencedLeaderEpoch { .. }
-                    | ProtocolError::UnknownLeaderEpoch { .. }
-                    | ProtocolError::UnknownTopicId { .. }
-            )
-    );
-    // A partition undoes a failed write before it returns `Io`. If it cannot, it returns `Poisoned`.
-    let is_leader_unwritable = matches!(
-        error,
-        Error::Io { .. }
-            | Error::PartitionOffline { .. }
-            | Error::Cluster(ClusterError::NotEnoughReplicas { .. } | ClusterError::ReplicaUnderRepair { .. })
-    );
-    // The leader verifies a transaction with its coordinator before it appends the batch.
-    let is_transaction_unverified = matches!(
-        error,
-        Error::TransactionAbortable { .. }
-            | Error::Protocol(ProtocolError::NotCoordinator { .. })
-            | Error::Transaction(
-                TransactionError::ConcurrentTransactions
-                    | TransactionError::InvalidProducerIdMapping { .. }
-                    | TransactionError::InvalidTransactionState { .. }
-                    | TransactionError::TransactionAborted
-                    | TransactionError::TransactionTimedOut { .. }
-            )
-    );
-    let is_condition_unmet = matches!(error, Error::AppendConflict { .. } | Error::LogEndOffsetMismatch { .. });
-    let was_rejected =
-        is_batch_invalid || is_condition_unmet || is_wrong_leader || is_leader_unwritable || is_transaction_unverified;
-    !was_rejected
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::types::Offset;
-
-    #[test]
-    fn only_known_rejections_count_as_not_written() {
-        let partition = || TopicPartition::from(("t", 0));
-        assert!(!may_have_been_written(&Error::Cluster(ClusterError::NotLeader { partition: partition() })));
-        assert!(!may_have_been_written(&Error::invalid_record("the batch is empty")));
-        assert!(may_have_been_written(&Error::Cluster(ClusterError::LeadershipLost { partition: partition() })));
-        // A leader is not expected to return these errors.
-        assert!(may_have_been_written(&Error::LogChanged { offset: Offset(1) }));
-        assert!(may_have_been_written(&Error::TimedOut.after_append(partition())));
     }
 }

@@ -1,0 +1,123 @@
+//! Classifies the errors of an attempt to send a batch, and schedules the next attempt.
+
+use crate::clock::MonotonicTime;
+use crate::error::{ClusterError, DataError, Error, ErrorKind, ProtocolError, RequestError, TransactionError};
+use crate::log::leader::{is_leader_starting, is_routing_error};
+use crate::util::backoff::Backoff;
+
+/// The retries since a batch was last acknowledged or the leader changed.
+pub(super) struct Retries {
+    backoff: Backoff,
+    election_backoff: Backoff,
+    pub(super) paused_until: Option<MonotonicTime>,
+    pub(super) last_error: Option<Error>,
+}
+
+impl Retries {
+    pub(super) const fn new(backoff: Backoff) -> Self {
+        Self { backoff, election_backoff: Backoff::after_election(), paused_until: None, last_error: None }
+    }
+
+    pub(super) fn schedule(&mut self, error: Error, now: MonotonicTime) {
+        let backoff = if is_leader_starting(&error) { &mut self.election_backoff } else { &mut self.backoff };
+        self.paused_until = Some(now.after(backoff.next_delay()));
+        self.last_error = Some(error);
+    }
+}
+
+/// Returns `true` if a retry may succeed. A replica that is poisoned, closed or cannot write loses its leadership, so
+/// its errors are retriable too.
+pub(super) fn may_succeed_on_retry(error: &Error) -> bool {
+    error.is_transient()
+        || error.kind() == ErrorKind::Poisoned
+        || is_routing_error(error)
+        || matches!(error, Error::Closed { .. } | Error::Io { .. })
+}
+
+/// Returns `true` if `error` means that the transaction cannot commit, so the batch's outcome no longer matters.
+pub(super) const fn ends_transaction(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::ProducerFenced { .. }
+            | Error::Transaction(
+                TransactionError::InvalidProducerIdMapping { .. }
+                    | TransactionError::TransactionAborted
+                    | TransactionError::TransactionTimedOut { .. }
+            )
+            | Error::TransactionAbortable { .. }
+    )
+}
+
+/// Returns `false` only for the errors that are known to leave the log unchanged. Any other error puts its batch in
+/// doubt, so an error that is missing from these lists cannot cause a duplicate.
+pub(super) const fn may_have_been_written(error: &Error) -> bool {
+    let is_batch_invalid = matches!(
+        error,
+        Error::InvalidBatch { .. }
+            | Error::InvalidRecord { .. }
+            | Error::InvalidName { .. }
+            | Error::BatchTooLarge { .. }
+            | Error::RecordTooLarge { .. }
+            | Error::ProducerFenced { .. }
+            | Error::Data(DataError::CodecDisabled { .. } | DataError::DecompressedSizeExceeded { .. })
+            | Error::Protocol(ProtocolError::RequestTooLarge { .. })
+            | Error::Request(
+                RequestError::NullKey { .. }
+                    | RequestError::InvalidTimestamp { .. }
+                    | RequestError::OutOfOrderSequence { .. }
+            )
+    );
+    let is_wrong_leader = matches!(
+        error,
+        Error::UnknownTopic { .. }
+            | Error::UnknownPartition { .. }
+            | Error::Tier { .. }
+            | Error::Cluster(ClusterError::NotLeader { .. } | ClusterError::LeaderNotAvailable { .. })
+            | Error::Protocol(
+                ProtocolError::FencedLeaderEpoch { .. }
+                    | ProtocolError::UnknownLeaderEpoch { .. }
+                    | ProtocolError::UnknownTopicId { .. }
+            )
+    );
+    // A partition undoes a failed write before it returns `Io`. If it cannot, it returns `Poisoned`.
+    let is_leader_unwritable = matches!(
+        error,
+        Error::Io { .. }
+            | Error::PartitionOffline { .. }
+            | Error::Cluster(ClusterError::NotEnoughReplicas { .. } | ClusterError::ReplicaUnderRepair { .. })
+    );
+    // The leader verifies a transaction with its coordinator before it appends the batch.
+    let is_transaction_unverified = matches!(
+        error,
+        Error::TransactionAbortable { .. }
+            | Error::Protocol(ProtocolError::NotCoordinator { .. })
+            | Error::Transaction(
+                TransactionError::ConcurrentTransactions
+                    | TransactionError::InvalidProducerIdMapping { .. }
+                    | TransactionError::InvalidTransactionState { .. }
+                    | TransactionError::TransactionAborted
+                    | TransactionError::TransactionTimedOut { .. }
+            )
+    );
+    let is_condition_unmet = matches!(error, Error::AppendConflict { .. } | Error::LogEndOffsetMismatch { .. });
+    let was_rejected =
+        is_batch_invalid || is_condition_unmet || is_wrong_leader || is_leader_unwritable || is_transaction_unverified;
+    !was_rejected
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{Offset, TopicPartition};
+
+    #[test]
+    fn only_known_rejections_count_as_not_written() {
+        let partition = || TopicPartition::from(("t", 0));
+        assert!(!may_have_been_written(&Error::Cluster(ClusterError::NotLeader { partition: partition() })));
+        assert!(!may_have_been_written(&Error::invalid_record("the batch is empty")));
+        assert!(may_have_been_written(&Error::Cluster(ClusterError::LeadershipLost { partition: partition() })));
+        // A leader is not expected to return these errors.
+        assert!(may_have_been_written(&Error::LogChanged { offset: Offset(1) }));
+        assert!(may_have_been_written(&Error::TimedOut.after_append(partition())));
+    }
+}
