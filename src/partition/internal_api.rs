@@ -189,7 +189,7 @@ impl Partition {
             Some(inner) => inner.writer.try_lock().is_some(),
             None => true,
         };
-        self.inner.published.changed().listen_with_token(is_writer_idle, signal, Some(token));
+        self.inner.published.changed().listen_with_handshake(signal, token, is_writer_idle);
         ListenerGuard { partition: self.clone(), signal: Arc::clone(signal), token }
     }
 }

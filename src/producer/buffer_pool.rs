@@ -143,7 +143,7 @@ impl BufferPool {
 
     /// Raises `signal` whenever memory is released, until the returned guard is dropped.
     pub(super) fn listen(self: &Arc<Self>, signal: &sync::Arc<Signal>) -> ListenerGuard {
-        self.freed.listen(|| true, signal);
+        self.freed.listen(signal);
         ListenerGuard { pool: Arc::clone(self), signal: sync::Arc::clone(signal) }
     }
 

@@ -343,7 +343,7 @@ impl Scheduler {
     /// Raises `signal` on every topic change and at shutdown, until the guard is dropped. Check the state after this
     /// call, because earlier changes are not signalled.
     pub(crate) fn listen(self: &Arc<Self>, signal: &sync::Arc<Signal>) -> NodeListenerGuard {
-        self.listeners.listen(|| true, signal);
+        self.listeners.listen(signal);
         NodeListenerGuard { scheduler: Arc::clone(self), signal: sync::Arc::clone(signal) }
     }
 

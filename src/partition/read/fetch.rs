@@ -662,7 +662,8 @@ impl Partition {
                 let timeout = wake_at.since(now);
                 if timeout.is_zero() || flush_is_due { None } else { Some(timeout) }
             };
-            let is_ready = self.inner.published.changed().wait_until(|| self.inner.writer.try_lock(), ready, remaining);
+            let try_handshake = || self.inner.writer.try_lock().is_some();
+            let is_ready = self.inner.published.changed().wait_until(try_handshake, ready, remaining);
             if is_ready || !flush_is_due {
                 return Ok(());
             }

@@ -16,12 +16,14 @@ mod event;
 mod group_commit;
 mod notify;
 mod process_local;
+mod signal;
 
 pub(crate) use arc_cell::ArcCell;
-pub(crate) use event::{Event, Signal};
+pub(crate) use event::Event;
 pub(crate) use group_commit::GroupCommit;
 pub(crate) use notify::{Notify, NotifyGuard, signal_waker, token_waker};
 pub(crate) use process_local::ProcessLocal;
+pub(crate) use signal::Signal;
 
 /// Stands in for the module that finds waits for the disk in tests.
 #[cfg(not(all(feature = "cluster", feature = "testkit", debug_assertions, not(loom))))]

@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
+use super::signal::Listener;
 use super::{Mutex, Signal};
 use crate::util::collections::SortedMap;
 
@@ -146,22 +147,16 @@ impl Drop for NotifyGuard {
 
 /// Returns a waker that raises `signal`.
 pub(crate) fn signal_waker(signal: &super::Arc<Signal>) -> Waker {
-    Waker::from(Arc::new(SignalWaker { signal: super::Arc::clone(signal), token: None }))
+    Waker::from(Arc::new(Listener { signal: super::Arc::clone(signal), token: None }))
 }
 
 /// Like [`signal_waker`], but the waker also reports `token` to [`Signal::take_tokens`].
 pub(crate) fn token_waker(signal: &super::Arc<Signal>, token: usize) -> Waker {
-    Waker::from(Arc::new(SignalWaker { signal: super::Arc::clone(signal), token: Some(token) }))
+    Waker::from(Arc::new(Listener { signal: super::Arc::clone(signal), token: Some(token) }))
 }
 
-struct SignalWaker {
-    signal: super::Arc<Signal>,
-    token: Option<usize>,
-}
-
-impl Wake for SignalWaker {
+impl Wake for Listener {
     fn wake(self: Arc<Self>) {
-        self.signal.add_token(self.token);
-        self.signal.raise();
+        self.fire();
     }
 }

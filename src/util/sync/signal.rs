@@ -1,0 +1,132 @@
+//! Lets one thread wait for any of several events.
+//!
+//! The thread registers its [`Signal`] with each event, checks the state, and waits on the signal. A registration can
+//! have a token, which is a number that tells the thread which of the events fired.
+
+use std::fmt;
+use std::time::Duration;
+
+use super::{Arc, Condvar, Mutex, MutexGuard, wait_for};
+use crate::util::collections::SortedSet;
+
+/// The delay between attempts at a handshake.
+const HANDSHAKE_BACKOFF: Duration = Duration::from_millis(1);
+
+/// An auto-resetting flag that one thread waits on and any thread can raise.
+pub(crate) struct Signal {
+    raised: Mutex<bool>,
+    pending_handshakes: Mutex<Vec<PendingHandshake>>,
+    /// The tokens of the listeners whose events may have fired since the last [`Self::take_tokens`].
+    tokens: Mutex<SortedSet<usize>>,
+    changed: Condvar,
+}
+
+impl fmt::Debug for Signal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Signal").finish_non_exhaustive()
+    }
+}
+
+impl Signal {
+    pub(crate) fn new() -> Self {
+        Self {
+            raised: Mutex::new(false),
+            pending_handshakes: Mutex::new(Vec::new()),
+            tokens: Mutex::new(SortedSet::new()),
+            changed: Condvar::new(),
+        }
+    }
+
+    /// Wakes the waiting thread, or makes its next wait return immediately.
+    pub(crate) fn raise(&self) {
+        *self.raised.lock() = true;
+        self.changed.notify_all();
+    }
+
+    /// Blocks until the signal is raised or `timeout` passes, and resets it. Returns `true` if the signal was raised.
+    /// It may also return `true` spuriously.
+    pub(crate) fn wait(&self, timeout: Duration) -> bool {
+        let handshakes = self.retry_handshakes();
+        let mut raised = self.raised.lock();
+        if !*raised && !timeout.is_zero() {
+            match handshakes {
+                HandshakeProgress::NonePending => wait_for(&self.changed, &mut raised, timeout),
+                HandshakeProgress::StillPending => back_off(&self.changed, &mut raised, timeout),
+                HandshakeProgress::JustCompleted => {}
+            }
+        }
+        let was_raised = std::mem::take(&mut *raised);
+        let may_have_missed_change = handshakes != HandshakeProgress::NonePending;
+        was_raised || may_have_missed_change
+    }
+
+    /// Returns the tokens of the events whose state must be checked again, and forgets them.
+    pub(crate) fn take_tokens(&self) -> SortedSet<usize> {
+        self.retry_handshakes();
+        std::mem::take(&mut self.tokens.lock())
+    }
+
+    pub(super) fn add_handshake(&self, handshake: PendingHandshake) {
+        self.pending_handshakes.lock().push(handshake);
+    }
+
+    /// Retries the pending handshakes, and removes those that succeed. Also adds the tokens of all their events.
+    fn retry_handshakes(&self) -> HandshakeProgress {
+        let mut handshakes = self.pending_handshakes.lock();
+        if handshakes.is_empty() {
+            return HandshakeProgress::NonePending;
+        }
+        handshakes.retain(|handshake| {
+            // Until its handshake has succeeded, a listener can miss a change, so report its event as possibly fired.
+            self.tokens.lock().insert(handshake.token);
+            let succeeded = (handshake.try_handshake)();
+            !succeeded
+        });
+        if handshakes.is_empty() { HandshakeProgress::JustCompleted } else { HandshakeProgress::StillPending }
+    }
+}
+
+/// The registration of a [`Signal`] with an event.
+#[derive(Debug)]
+pub(super) struct Listener {
+    pub(super) signal: Arc<Signal>,
+    pub(super) token: Option<usize>,
+}
+
+impl Listener {
+    pub(super) fn fire(&self) {
+        if let Some(token) = self.token {
+            self.signal.tokens.lock().insert(token);
+        }
+        self.signal.raise();
+    }
+}
+
+/// A listener that can miss notifications until `try_handshake` succeeds. See [`Event`](super::Event).
+pub(super) struct PendingHandshake {
+    pub(super) try_handshake: Box<dyn Fn() -> bool + Send + Sync>,
+    pub(super) token: usize,
+}
+
+/// The result of [`Signal::retry_handshakes`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HandshakeProgress {
+    /// There was no handshake to retry.
+    NonePending,
+    /// The last pending handshakes have just succeeded.
+    JustCompleted,
+    /// At least one handshake has failed again.
+    StillPending,
+}
+
+/// Waits until the next attempt at a handshake is due, but for at most `timeout`.
+pub(super) fn back_off<T>(changed: &Condvar, guard: &mut MutexGuard<'_, T>, timeout: Duration) {
+    let duration = timeout.min(HANDSHAKE_BACKOFF);
+    #[cfg(not(loom))]
+    wait_for(changed, guard, duration);
+    #[cfg(loom)] // Loom does not model time, so yield to the lock holder.
+    {
+        let _ = (changed, guard, duration);
+        loom::thread::yield_now();
+    }
+}
