@@ -6,7 +6,6 @@
 //! because of the jump until the jump has lasted for an hour. The jump is then *confirmed*, and the new time is
 //! trusted.
 
-use std::any::Any;
 use std::fmt;
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -119,7 +118,7 @@ impl JumpDetector {
 }
 
 /// A source of wall-clock and monotonic time.
-pub trait Clock: Any + Send + Sync + fmt::Debug {
+pub trait Clock: Send + Sync + fmt::Debug {
     /// Returns the wall-clock time, which may jump forwards or backwards.
     fn wall(&self) -> Timestamp;
 
@@ -129,6 +128,14 @@ pub trait Clock: Any + Send + Sync + fmt::Debug {
     /// Reads both clocks.
     fn now(&self) -> ClockReading {
         ClockReading { wall: self.wall(), monotonic: self.monotonic() }
+    }
+
+    /// Returns the [`ManualClock`] whose monotonic time this clock returns, if any. The default is `None`.
+    ///
+    /// A clock that wraps a manual one must override this, so that a blocked call can advance it. Otherwise, the call
+    /// waits until another thread does.
+    fn as_manual(&self) -> Option<&ManualClock> {
+        None
     }
 }
 
@@ -248,11 +255,6 @@ impl ManualClock {
 }
 
 impl ManualClock {
-    pub(crate) fn downcast(clock: &dyn Clock) -> Option<&Self> {
-        let clock: &dyn Any = clock;
-        clock.downcast_ref()
-    }
-
     pub(crate) fn is_driven_by_current_thread(&self) -> bool {
         self.users.lock().driver == thread::current().id()
     }
@@ -282,5 +284,9 @@ impl Clock for ManualClock {
 
     fn monotonic(&self) -> MonotonicTime {
         MonotonicTime(self.monotonic.load(Ordering::SeqCst))
+    }
+
+    fn as_manual(&self) -> Option<&ManualClock> {
+        Some(self)
     }
 }

@@ -6,13 +6,13 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
-use taffrail::clock::{Clock, ManualClock, SystemClock};
+use taffrail::clock::{Clock, ManualClock, MonotonicTime, SystemClock};
 use taffrail::config::GroupConfig;
 use taffrail::partition::ReadOptions;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::{
     ClusterConfig, Consumer, ErrorKind, InProcessNetwork, Log, LogBuilder, NodeId, Offset, Producer, Reader, Record,
-    Result, StartOffset, TopicConfig, TransactionalProducer,
+    Result, StartOffset, Timestamp, TopicConfig, TransactionalProducer,
 };
 
 use crate::support::WATCHDOG;
@@ -286,6 +286,33 @@ fn manual_clock_advances_by_the_timeout_of_an_idle_poll_on_any_thread() {
     std::thread::scope(|scope| {
         scope.spawn(|| assert!(clients.member.poll(timeout).unwrap().is_empty()));
     });
+    assert_eq!(clock.monotonic(), deadline);
+}
+
+#[test]
+fn blocked_call_advances_a_wrapped_manual_clock() {
+    #[derive(Debug, Default)]
+    struct SkewedClock(ManualClock);
+
+    impl Clock for SkewedClock {
+        fn wall(&self) -> Timestamp {
+            self.0.wall() + LONG
+        }
+
+        fn monotonic(&self) -> MonotonicTime {
+            self.0.monotonic()
+        }
+
+        fn as_manual(&self) -> Option<&ManualClock> {
+            Some(&self.0)
+        }
+    }
+
+    let clock = Arc::new(SkewedClock::default());
+    let log = manual_builder(&Arc::default(), &MemoryStorage::new(1)).clock(clock.clone()).open().unwrap();
+    let mut clients = Clients::open(log);
+    let deadline = clock.monotonic().after(SHORT);
+    assert!(clients.member.poll(SHORT).unwrap().is_empty());
     assert_eq!(clock.monotonic(), deadline);
 }
 

@@ -43,7 +43,7 @@ use super::next_deadline::earlier;
 use super::partition_workers::{PartitionWorkers, WorkerHost, WorkerLoop};
 use super::scheduled_task::ScheduledTask;
 use super::thread_wait::ThreadWait;
-use crate::clock::{Clock, ClockReading, ManualClock, MonotonicTime, Tick};
+use crate::clock::{Clock, ClockReading, MonotonicTime, Tick};
 use crate::error::{Error, Result};
 use crate::log::manager::flush_queue::FlushQueue;
 use crate::util::sync::{self, Event, Mutex, Signal, disk_waits, signal_waker};
@@ -195,7 +195,7 @@ impl Scheduler {
         }));
         if !self.background_threads {
             if tasks.network.is_some()
-                && let Some(clock) = self.manual_clock()
+                && let Some(clock) = self.env.clock().as_manual()
             {
                 clock.add_node(Arc::<Self>::downgrade(self));
             }
@@ -371,7 +371,7 @@ impl Scheduler {
                 None => deadline,
             };
             let sleep = |timeout| self.wait_or_receive(signal, timeout);
-            let was_raised = match self.manual_clock() {
+            let was_raised = match self.env.clock().as_manual() {
                 Some(clock) => driver.step(clock, now, wake_at, &sleep),
                 None => sleep(wake_at.since(now)),
             };
@@ -382,10 +382,6 @@ impl Scheduler {
                 return false;
             }
         }
-    }
-
-    fn manual_clock(&self) -> Option<&ManualClock> {
-        ManualClock::downcast(&**self.env.clock())
     }
 
     /// Waits for `signal` or, in a cluster, for a frame. Returns `true` if the signal was raised.
