@@ -234,6 +234,9 @@ impl PartitionHandle {
     /// to copy, the follower keeps the pinned ones, logs a warning, and stays out of sync until no pin is below its
     /// high watermark.
     ///
+    /// A pin does not delay a repair. A damaged replica is truncated or emptied, and copies the leader's log again. It
+    /// thus loses the pinned records that the leader no longer has. To keep them, pin them on every replica.
+    ///
     /// # Errors
     ///
     /// See [`Partition::pin`] for the details and errors.
