@@ -23,7 +23,7 @@ use crate::log::fetch::read_service::ReadService;
 use crate::log::group::client::{CoordinatorRoute, GroupClient};
 use crate::log::group::coordinator::GroupCoordinator;
 use crate::log::manager::local_topics::LocalTopics;
-use crate::log::manager::retention::HoldingGroups;
+use crate::log::manager::retention_holds::HoldingGroups;
 use crate::log::manager::retention_loss::LossHistory;
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::controller_client::{ControllerClient, Membership};

@@ -13,7 +13,7 @@ use crate::log::fetch::partition_client::RetryPolicy;
 use crate::log::fetch::read_service::{LeaderStats, LocateSpec, PartitionQuery};
 use crate::log::group::state_machine::OffsetAndMetadata;
 use crate::log::manager::local_topics::{Topic, Topics};
-use crate::log::manager::retention::HeldGroupOffsets;
+use crate::log::manager::retention_holds::HeldGroupOffsets;
 use crate::log::node::Node;
 use crate::log::runtime::executor::{BoxFuture, join_all};
 use crate::types::{Offset, Timestamp, TopicId, TopicPartition};

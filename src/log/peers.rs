@@ -11,7 +11,7 @@ use crate::log::fetch::partition_client::PartitionClient;
 use crate::log::fetch::read_service::ReadService;
 use crate::log::group::client::{CoordinatorRoute, GroupClient};
 use crate::log::group::coordinator::GroupCoordinator;
-use crate::log::manager::retention::HoldingGroups;
+use crate::log::manager::retention_holds::HoldingGroups;
 use crate::log::manager::retention_loss::LossHistory;
 use crate::log::metadata::controller_client::ControllerClient;
 use crate::log::metadata::producer_ids::ProducerIdManager;

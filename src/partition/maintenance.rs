@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::Partition;
 use super::compaction::CompactionReport;
 use super::retention::cleanup_stall::CleanupStall;
-use super::retention::rules::{DeletedSegment, GroupProgress, RetentionPolicy};
+use super::retention::rules::{AgeLimit, DeletedSegment, GroupProgress, RetentionPolicy};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::segment::SegmentReader;
@@ -97,7 +97,7 @@ impl Partition {
 
     /// Runs [`Self::maintain`] with a reading of the partition's clock that the caller has already taken.
     pub(crate) fn maintain_at(&self, now: ClockReading) -> Result<MaintenanceReport> {
-        self.maintain_with_group_progress(now, None, /* checks_age */ true)
+        self.maintain_with_group_progress(now, None, AgeLimit::Apply)
     }
 
     /// Runs [`Self::maintain`] with the committed offsets of the consumer groups that retention waits for.
@@ -105,7 +105,7 @@ impl Partition {
         &self,
         now: ClockReading,
         progress: Option<GroupProgress<'_>>,
-        checks_age: bool,
+        age_limit: AgeLimit,
     ) -> Result<MaintenanceReport> {
         let inner = &*self.inner;
         inner.health.check_writable()?;
@@ -145,7 +145,7 @@ impl Partition {
         let deletes_by_age = !writer.is_follower() && RetentionPolicy::from(writer.config()).max_age.is_some();
         drop(writer);
 
-        report.deleted_segments = inner.retention.apply_retention(wall.earliest, progress, checks_age)?;
+        report.deleted_segments = inner.retention.apply_retention(wall.earliest, progress, age_limit)?;
         self.update_retention_stall(deletes_by_age, wall.latest);
         report.compaction = inner.cleaner.compact_unmanaged(now);
         Ok(report)

@@ -132,7 +132,7 @@ pub(crate) use self::{
     read::fetch::FetchSplitter,
     read::offset_location::{AppendTotals, OffsetLocation},
     read::raw_fetch::RawFetch,
-    retention::rules::GroupProgress,
+    retention::rules::{AgeLimit, GroupProgress},
     write::batch_limits::BatchLimits,
     write::flush_state::FlushListener,
     write::quota::{QuotaShare, QuotaUsage},

@@ -13,8 +13,8 @@ use crate::error::Result;
 use crate::log::group::client::GroupClient;
 use crate::log::group::state_machine::CommittedOffsets;
 use crate::log::manager::local_topics::LocalTopics;
-use crate::log::manager::retention::{HeldGroupOffsets, HoldingGroups};
-use crate::log::manager::retention_loss::{LossHistory, PassLosses, RetentionLoss, RetentionLossQueue};
+use crate::log::manager::retention_holds::{HeldGroupOffsets, HoldingGroups};
+use crate::log::manager::retention_loss::{LossHistory, LossesByGroup, PassLosses, RetentionLossQueue};
 use crate::log::runtime::executor::{Executor, Task};
 use crate::types::{TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
@@ -88,15 +88,9 @@ impl HoldingGroups for ClusterHoldingGroups {
         self.loss_history.retain_topics(|id| self.topics.get_by_id(id).is_ok());
     }
 
-    fn report_losses(&self, topic_id: TopicId, partition: u32, losses: &[((TopicPartition, String), RetentionLoss)]) {
-        // Combine the losses of each group into one.
-        let merged = RetentionLossQueue::default();
-        for (key, loss) in losses {
-            merged.merge(key, loss);
-        }
-        let by_group = merged.take().into_iter().map(|((_, group), loss)| (group, loss)).collect();
-        let pass = PassLosses { time: self.executor.now(), by_group };
-        self.loss_history.push((topic_id, partition), pass);
+    fn report_losses(&self, topic_id: TopicId, partition: &TopicPartition, losses: LossesByGroup) {
+        let pass = PassLosses { time: self.executor.now(), by_group: losses };
+        self.loss_history.push((topic_id, partition.partition), pass);
     }
 
     /// Does nothing. In a cluster, lag monitors receive the losses with the statistics of each leader.

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::log_manager::LogManager;
-use super::retention::{HeldGroupOffsets, RetentionManager};
+use super::retention::RetentionManager;
+use super::retention_holds::HeldGroupOffsets;
 use super::scrubber::{ScrubOptions, Scrubber};
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
@@ -143,8 +144,7 @@ impl Maintenance {
         // Apply pending configuration changes before retention deletes anything.
         self.controller.reconcile();
         let reserve = self.log_manager.reserve();
-        let is_reserve_used = !reserve.is_complete();
-        self.retention.maintain_partitions(now, self.log_manager.reclaimer(), is_reserve_used);
+        self.retention.maintain_partitions(now, self.log_manager.reclaimer());
         if let Some(tier) = self.log_manager.tier() {
             tier.request_inspections();
         }

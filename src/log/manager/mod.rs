@@ -17,6 +17,7 @@ pub(crate) mod metrics;
 pub(crate) mod new_log;
 pub(crate) mod removal_queue;
 pub(crate) mod retention;
+pub(crate) mod retention_holds;
 pub(crate) mod retention_loss;
 pub(crate) mod scrubber;
 pub(crate) mod space_reclaimer;

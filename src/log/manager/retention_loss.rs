@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::clock::MonotonicTime;
 use crate::types::{Offset, TopicId, TopicPartition};
-use crate::util::collections::{Entry, SortedMap};
+use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 
 /// The number of maintenance passes with losses that are remembered for each partition.
@@ -23,6 +23,21 @@ pub(crate) struct RetentionLoss {
     /// The total size of the segments that contained the records.
     pub(crate) bytes: u64,
 }
+
+impl RetentionLoss {
+    /// Adds this loss to the entry for `key`.
+    pub(super) fn merge_into<K: Ord>(mut self, losses: &mut SortedMap<K, Self>, key: K) {
+        if let Some(earlier) = losses.get(&key) {
+            self.offsets.start = self.offsets.start.min(earlier.offsets.start);
+            self.offsets.end = self.offsets.end.max(earlier.offsets.end);
+            self.bytes = self.bytes.saturating_add(earlier.bytes);
+        }
+        losses.insert(key, self);
+    }
+}
+
+/// The losses in one partition, by group id.
+pub(crate) type LossesByGroup = SortedMap<String, RetentionLoss>;
 
 /// The losses that one lag monitor has not taken yet, merged into one entry per partition and group.
 #[derive(Debug, Default)]
@@ -37,17 +52,7 @@ impl RetentionLossQueue {
     }
 
     pub(crate) fn merge(&self, key: &(TopicPartition, String), loss: &RetentionLoss) {
-        match self.pending.lock().entry(key.clone()) {
-            Entry::Vacant(entry) => {
-                entry.insert(loss.clone());
-            }
-            Entry::Occupied(mut existing) => {
-                let existing = existing.get_mut();
-                existing.offsets.start = existing.offsets.start.min(loss.offsets.start);
-                existing.offsets.end = existing.offsets.end.max(loss.offsets.end);
-                existing.bytes = existing.bytes.saturating_add(loss.bytes);
-            }
-        }
+        loss.clone().merge_into(&mut self.pending.lock(), key.clone());
     }
 }
 
@@ -64,7 +69,7 @@ pub(crate) struct RecentLoss {
 #[derive(Debug)]
 pub(crate) struct PassLosses {
     pub(crate) time: MonotonicTime,
-    pub(crate) by_group: Vec<(String, RetentionLoss)>,
+    pub(crate) by_group: LossesByGroup,
 }
 
 /// The latest losses of each partition, oldest first.

@@ -126,8 +126,7 @@ impl SpaceReclaimer {
 
     /// Removes uploaded segments from the disk if space is short.
     pub(crate) fn evict(&self, now: ClockReading) {
-        let is_full = self.has_failed_append.load(Ordering::Relaxed) || !self.reserve.is_complete();
-        self.evictor.evict(/* write_bytes */ 0, is_full, now.wall);
+        self.evictor.evict(/* write_bytes */ 0, self.is_disk_full(), now.wall);
     }
 
     /// Runs a pass if space is short. Returns the number of bytes by which the log still exceeds its quota, not
@@ -143,9 +142,9 @@ impl SpaceReclaimer {
         self.excess_after_compaction(now, &rolled)
     }
 
-    /// Returns `true` if an append has lacked space since the last call to [`Self::maintain`].
-    pub(crate) fn has_failed_append(&self) -> bool {
-        self.has_failed_append.load(Ordering::Relaxed)
+    /// Returns `true` if the disk reserve is in use, or an append has lacked space since [`Self::maintain`] last ran.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.has_failed_append.load(Ordering::Relaxed) || !self.reserve.is_complete()
     }
 
     /// Returns the number of bytes by which the log will exceed its quota even after the next pass. Retention may

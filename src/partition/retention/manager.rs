@@ -11,7 +11,8 @@ use std::sync::Arc;
 use super::pending_deletes::PendingDeletes;
 use super::pins::{PinRegistry, RetentionPin};
 use super::rules::{
-    self, DeletedSegment, DeletionLimits, DeletionReason, GroupHold, GroupProgress, RetentionPolicy, SegmentSummary,
+    self, AgeLimit, DeletedSegment, DeletionLimits, DeletionReason, GroupHold, GroupProgress, RetentionPolicy,
+    SegmentSummary,
 };
 use crate::error::{Error, RequestError, Result};
 use crate::partition::handles::Handles;
@@ -157,22 +158,22 @@ impl PartitionRetention {
         self.delete_oldest_segments(writer, &vec![DeletionReason::Manual; count], start)
     }
 
-    /// Deletes the segments that exceed the retention limits. The age limit applies only if `checks_age` is set.
+    /// Deletes the segments that exceed the retention limits.
     pub(crate) fn apply_retention(
         &self,
         now: Timestamp,
         progress: Option<GroupProgress<'_>>,
-        checks_age: bool,
+        age_limit: AgeLimit,
     ) -> Result<Vec<DeletedSegment>> {
         let _removal = self.removal_lock.lock();
         self.pins.forget_released();
         #[cfg(feature = "tiering")]
-        if let Some(deleted) = self.apply_tiered_retention(now, progress, checks_age)? {
+        if let Some(deleted) = self.apply_tiered_retention(now, progress, age_limit)? {
             return Ok(deleted);
         }
         let mut writer = self.lock_writer()?;
         self.pending_deletes.prune();
-        let mut plan = self.deletion_plan(&writer, now, progress, checks_age)?;
+        let mut plan = self.deletion_plan(&writer, now, progress, age_limit)?;
         // Sync the new records before deleting old ones, or a power loss could leave the log with neither.
         if !plan.is_empty() && self.flusher.needs_flush() {
             drop(writer);
@@ -180,7 +181,7 @@ impl PartitionRetention {
             writer = self.lock_writer()?;
             // Plan again, because the lock was released. Newer appends are unsynced, so they must not enlarge the plan.
             let count = plan.len();
-            plan = self.deletion_plan(&writer, now, progress, checks_age)?;
+            plan = self.deletion_plan(&writer, now, progress, age_limit)?;
             plan.truncate(count);
         }
         let start = self.published.view().log_start();
@@ -275,12 +276,12 @@ impl PartitionRetention {
         writer: &Writer,
         now: Timestamp,
         progress: Option<GroupProgress<'_>>,
-        checks_age: bool,
+        age_limit: AgeLimit,
     ) -> Result<rules::DeletionPlan> {
         let config = writer.config();
         // A follower deletes only what is below the leader's log start offset.
         let mut policy = if writer.is_follower() { RetentionPolicy::default() } else { RetentionPolicy::from(config) };
-        if !checks_age {
+        if age_limit == AgeLimit::Ignore {
             policy.max_age = None;
         }
         let view = self.published.view();

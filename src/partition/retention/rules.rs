@@ -86,6 +86,13 @@ impl From<&PartitionConfig> for RetentionPolicy {
     }
 }
 
+/// Whether a run of retention applies the age limit. The size limits always apply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AgeLimit {
+    Apply,
+    Ignore,
+}
+
 /// The progress in one partition of the consumer groups that retention waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct GroupProgress<'a> {

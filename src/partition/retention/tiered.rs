@@ -3,7 +3,8 @@
 
 use super::manager::{PartitionRetention, summaries_of};
 use super::rules::{
-    self, DeletedSegment, DeletionLimits, DeletionPlan, GroupHold, GroupProgress, RetentionPolicy, SegmentSummary,
+    self, AgeLimit, DeletedSegment, DeletionLimits, DeletionPlan, GroupHold, GroupProgress, RetentionPolicy,
+    SegmentSummary,
 };
 use crate::config::BucketAccess;
 use crate::error::Result;
@@ -33,12 +34,12 @@ impl<'a> TieredRetention<'a> {
         &self,
         now: Timestamp,
         progress: Option<GroupProgress<'_>>,
-        checks_age: bool,
+        age_limit: AgeLimit,
     ) -> Result<Vec<DeletedSegment>> {
         self.local.pending_deletes().prune();
         // A failed eviction must not keep retention from freeing space.
         let evicted = self.apply_local_retention(now);
-        let deleted = self.delete_expired(now, progress, checks_age)?;
+        let deleted = self.delete_expired(now, progress, age_limit)?;
         // Deletions must be reported, so the error then waits for the next attempt.
         if deleted.is_empty() {
             evicted?;
@@ -50,11 +51,11 @@ impl<'a> TieredRetention<'a> {
         &self,
         now: Timestamp,
         progress: Option<GroupProgress<'_>>,
-        checks_age: bool,
+        age_limit: AgeLimit,
     ) -> Result<Vec<DeletedSegment>> {
         let local = self.local;
         let log_end = local.published.log_end();
-        let (remote, mut reasons) = self.deletion_plan(now, progress, checks_age)?;
+        let (remote, mut reasons) = self.deletion_plan(now, progress, age_limit)?;
         if reasons.is_empty() {
             return Ok(Vec::new());
         }
@@ -90,12 +91,12 @@ impl<'a> TieredRetention<'a> {
         &self,
         now: Timestamp,
         progress: Option<GroupProgress<'_>>,
-        checks_age: bool,
+        age_limit: AgeLimit,
     ) -> Result<(Vec<RemoteSpan>, DeletionPlan)> {
         let writer = self.local.lock_writer()?;
         let is_following = writer.is_follower() || self.tier.config.access == BucketAccess::ReadReplica;
         let mut policy = if is_following { RetentionPolicy::default() } else { RetentionPolicy::from(writer.config()) };
-        if !checks_age {
+        if age_limit == AgeLimit::Ignore {
             policy.max_age = None;
         }
         let mut limits = self.local.deletion_limits();
@@ -211,11 +212,11 @@ impl PartitionRetention {
         &self,
         now: Timestamp,
         progress: Option<GroupProgress<'_>>,
-        checks_age: bool,
+        age_limit: AgeLimit,
     ) -> Result<Option<Vec<DeletedSegment>>> {
         self.health.check_writable()?;
         let Some(tiered) = TieredRetention::new(self) else { return Ok(None) };
-        tiered.apply(now, progress, checks_age).map(Some)
+        tiered.apply(now, progress, age_limit).map(Some)
     }
 
     /// Implements [`crate::Partition::adopt_log_start`].
