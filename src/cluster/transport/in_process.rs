@@ -1,9 +1,9 @@
 //! A transport for nodes that run in the same process.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::queue::FrameQueue;
 use super::{Frame, MAX_FRAME_BYTES, Transport};
 use crate::clock::{Clock, SystemClock};
 use crate::types::NodeId;
@@ -15,8 +15,8 @@ const MAX_QUEUED_BYTES: usize = 2 * MAX_FRAME_BYTES;
 
 /// A network of nodes in one process, for examples and tests. Clones refer to the same network.
 ///
-/// Frames arrive in order and are not copied. Each node queues up to 4,096 incoming frames with a total size of up to
-/// 256 MiB. Further frames are dropped.
+/// Frames arrive in order and are not copied. Each node queues incoming frames until it has 4,096, or their total
+/// size reaches 256 MiB. Further frames are dropped.
 ///
 /// ```
 /// use std::time::Duration;
@@ -131,24 +131,17 @@ struct Inbox {
 
 #[derive(Debug, Default)]
 struct InboxState {
-    /// The frames and their senders, oldest first.
-    frames: VecDeque<(NodeId, Frame)>,
-    bytes: usize,
+    frames: FrameQueue<MAX_QUEUED_FRAMES>,
     is_closed: bool,
 }
 
 impl Inbox {
     /// Queues `frame`, or drops it if it does not fit.
     fn push(&self, from: NodeId, frame: Frame) {
-        let len = frame.len();
-        let mut state = self.state.lock();
-        if len > MAX_FRAME_BYTES || state.bytes + len > MAX_QUEUED_BYTES || state.frames.len() == MAX_QUEUED_FRAMES {
+        if frame.len() > MAX_FRAME_BYTES {
             return;
         }
-        state.bytes += len;
-        state.frames.push_back((from, frame));
-        // Unlock first, or the receiver would wake up only to wait for the lock.
-        drop(state);
+        self.state.lock().frames.push(from, frame, MAX_QUEUED_BYTES);
         self.changed.notify_all();
     }
 
@@ -160,9 +153,7 @@ impl Inbox {
             wait_for(&self.changed, &mut state, remaining);
             remaining = deadline.since(SystemClock.monotonic());
         }
-        let (from, frame) = state.frames.pop_front()?;
-        state.bytes -= frame.len();
-        Some((from, frame))
+        state.frames.pop()
     }
 
     /// Discards the queued frames, and wakes the receivers.

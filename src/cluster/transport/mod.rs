@@ -6,6 +6,7 @@
 mod frame;
 mod identity;
 mod in_process;
+mod queue;
 #[cfg(feature = "tcp")]
 mod tcp;
 

@@ -30,7 +30,7 @@ use std::io::{self, IoSlice, Read};
 use std::time::Duration;
 
 use super::connection::Connection;
-use super::queue::Priority;
+use super::priority::Priority;
 use super::settings::Settings;
 use crate::cluster::transport::ClusterIdentity;
 use crate::types::NodeId;

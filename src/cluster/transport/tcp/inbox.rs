@@ -4,9 +4,10 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::queue::{FrameQueue, Priority};
+use super::priority::Priority;
 use crate::clock::{Clock, SystemClock};
 use crate::cluster::transport::Frame;
+use crate::cluster::transport::queue::FrameQueue;
 use crate::types::NodeId;
 use crate::util::sync::{Condvar, Mutex, wait_for};
 
@@ -50,7 +51,7 @@ impl Inbox {
         if state.is_closed {
             return false;
         }
-        let is_queued = state.queue_for(from, priority).push(frame, self.max_queued_bytes);
+        let is_queued = state.queue_for(from, priority).push(from, frame, self.max_queued_bytes);
         drop(state);
         self.changed.notify_all();
         is_queued
@@ -104,8 +105,7 @@ impl State {
             &mut self.control
         };
         let mut queue = queues.pop_front()?;
-        let from = queue.from;
-        let frame = queue.frames.pop()?;
+        let (from, frame) = queue.frames.pop()?;
         if !queue.frames.is_empty() {
             queues.push_back(queue);
         }

@@ -8,9 +8,10 @@ use std::{io, thread};
 use super::connection::{Connection, FrameWriter};
 use super::duplicates::DuplicateDetector;
 use super::handshake::{self, Rejection, RejectionKind, Response};
-use super::queue::{FrameQueue, Priority};
+use super::priority::Priority;
 use super::settings::{Settings, with_context};
 use crate::clock::{Clock, MonotonicTime, SystemClock};
+use crate::cluster::transport::queue::FrameQueue;
 use crate::cluster::transport::{ClusterIdentity, Frame};
 use crate::types::NodeId;
 use crate::util::backoff::Backoff;
@@ -65,6 +66,17 @@ impl State {
     fn has_unwritten_frames(&self) -> bool {
         !self.queue.is_empty() || self.is_writing
     }
+
+    /// Removes frames until their total size reaches [`WRITE_BYTES`] or the queue is empty.
+    fn take_next_write(&mut self) -> Vec<Frame> {
+        let remaining = self.queue.bytes().saturating_sub(WRITE_BYTES);
+        let mut frames = Vec::new();
+        while self.queue.bytes() > remaining {
+            let Some((_, frame)) = self.queue.pop() else { break };
+            frames.push(frame);
+        }
+        frames
+    }
 }
 
 impl Link {
@@ -90,7 +102,7 @@ impl Link {
 
     /// Returns `false` if the queue is full.
     pub(super) fn send(&self, frame: Frame) -> bool {
-        self.0.update(|state| state.queue.push(frame, self.0.settings.max_queued_bytes))
+        self.0.update(|state| state.queue.push(self.0.to, frame, self.0.settings.max_queued_bytes))
     }
 
     /// Shortens the current reconnect backoff, because the peer is known to be running.
@@ -238,7 +250,7 @@ impl Shared {
                 self.duplicates.record_rejections(since, sent_at, peer_timeout);
             }
             (RejectionKind::Foreign, Priority::Control) => {
-                let frames = self.state.lock().queue.pop_many(WRITE_BYTES);
+                let frames = self.state.lock().take_next_write();
                 // The reason for the rejection matters more than lost frames.
                 let _ = connection.write_last_frames(&frames);
             }
@@ -257,7 +269,7 @@ impl Shared {
             if self.duplicates.is_duplicate() {
                 return Err(io::Error::other(format!("another process is connected as node {}", self.settings.node)));
             }
-            let frames = state.queue.pop_many(WRITE_BYTES);
+            let frames = state.take_next_write();
             state.is_writing = true;
             drop(state);
             // If the wait timed out, `frames` is empty, and this writes a keep-alive message.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::duplicates::{Conflict, DuplicateDetector};
 use super::handshake::{Rejection, RejectionKind, Request};
 use super::link::Link;
-use super::queue::Priority;
+use super::priority::Priority;
 use super::settings::Settings;
 use super::status::PeerStatus;
 use crate::clock::{Clock, SystemClock};
