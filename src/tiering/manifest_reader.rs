@@ -104,7 +104,7 @@ impl ManifestReader {
         }
         let (object, entry) = self.locate(offset)?;
         let bytes = self.bucket.chunk(self.prefix, &object, &entry)?;
-        let chunk = VerifiedChunk::parse(entry.offsets, bytes).map_err(|reason| {
+        let chunk = VerifiedChunk::parse(&entry, &bytes).map_err(|reason| {
             let detail = format!("a batch in the bytes {:?} is corrupt: {reason}", entry.bytes);
             self.bucket.raise(&self.prefix.data_key(object.id), TierProblem::Corrupt, detail)
         })?;
@@ -149,24 +149,15 @@ impl ManifestReader {
 }
 
 impl VerifiedChunk {
-    fn parse(offsets: Range<Offset>, mut bytes: Bytes) -> std::result::Result<Self, Corruption> {
+    fn parse(chunk: &Chunk, bytes: &Bytes) -> std::result::Result<Self, Corruption> {
         let mut batches = Vec::new();
-        let mut expected = offsets.start;
-        while !bytes.is_empty() {
-            let header = BatchHeader::parse(&bytes)?;
-            let batch = match usize::try_from(header.size()) {
-                Ok(size) if size <= bytes.len() => bytes.split_to(size),
-                _ => return Err(Corruption::Missing),
-            };
+        chunk.for_each_batch(bytes, |header, range| {
+            let batch = bytes.slice(range);
             verify_checksum(&batch, &header)?;
-            let lowest = if batches.is_empty() { header.last_offset() } else { header.base_offset() };
-            if lowest < expected || header.next_offset() > offsets.end {
-                return Err(Corruption::UnexpectedBaseOffset { found: header.base_offset().to_i64(), expected });
-            }
-            expected = header.next_offset();
             batches.push((header, batch));
-        }
-        Ok(Self { offsets, batches })
+            Ok(())
+        })?;
+        Ok(Self { offsets: chunk.offsets.clone(), batches })
     }
 
     /// Returns the batches that end after `offset`.

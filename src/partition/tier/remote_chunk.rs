@@ -43,7 +43,15 @@ impl RemoteChunk {
         aborted: &[AbortedTransaction],
     ) -> std::result::Result<Self, Corruption> {
         let offsets = chunk.offsets.clone();
-        let index = build_index(&bytes, &offsets)?;
+        let mut index = Vec::with_capacity(bytes.len() / INDEX_INTERVAL_BYTES);
+        let mut indexed_position = 0;
+        chunk.for_each_batch(&bytes, |header, range| {
+            if range.start - indexed_position >= INDEX_INTERVAL_BYTES {
+                index.push(IndexEntry { base_offset: header.base_offset(), position: range.start });
+                indexed_position = range.start;
+            }
+            Ok(())
+        })?;
         let mut overlapping = Vec::new();
         for &AbortedTransaction { producer_id, first_offset, last_offset } in aborted {
             if first_offset < offsets.end && last_offset >= offsets.start {
@@ -154,33 +162,6 @@ impl RemoteChunk {
     fn header_at(&self, position: usize) -> Option<BatchHeader> {
         BatchHeader::parse_if_valid(self.bytes.get(position..)?)
     }
-}
-
-/// Checks that `bytes` consists of whole batches that ascend within `offsets`, and indexes them.
-fn build_index(bytes: &[u8], offsets: &Range<Offset>) -> std::result::Result<Vec<IndexEntry>, Corruption> {
-    let mut index = Vec::with_capacity(bytes.len() / INDEX_INTERVAL_BYTES);
-    let mut indexed_position = 0;
-    let mut expected = offsets.start;
-    let mut rest = bytes;
-    while !rest.is_empty() {
-        let position = bytes.len() - rest.len();
-        let header = BatchHeader::parse(rest)?;
-        // The log can start in the middle of the first batch.
-        let lowest = if position == 0 { header.last_offset() } else { header.base_offset() };
-        if lowest < expected || header.next_offset() > offsets.end {
-            return Err(Corruption::UnexpectedBaseOffset { found: header.base_offset().to_i64(), expected });
-        }
-        let Some(following) = rest.get(size_of_batch(&header)..) else {
-            return Err(Corruption::Truncated { needed: header.size(), available: rest.len() as u64 });
-        };
-        if position - indexed_position >= INDEX_INTERVAL_BYTES {
-            index.push(IndexEntry { base_offset: header.base_offset(), position });
-            indexed_position = position;
-        }
-        expected = header.next_offset();
-        rest = following;
-    }
-    Ok(index)
 }
 
 fn size_of_batch(header: &BatchHeader) -> usize {

@@ -7,6 +7,7 @@ use bytes::{BufMut, Bytes};
 use super::codec::{Encoded, put_count, read_bounded, read_offset};
 use super::keys::{ObjectId, PartitionPrefix};
 use super::manifest::ObjectEntry;
+use crate::error::Corruption;
 use crate::record::header::BatchHeader;
 use crate::types::{Offset, ProducerId, Timestamp};
 use crate::util::field_reader::FieldReader;
@@ -106,6 +107,34 @@ pub(crate) struct Chunk {
 impl Chunk {
     /// The value of `max_timestamp` if no batch has a timestamp.
     pub(crate) const NO_TIMESTAMP: Timestamp = Timestamp(i64::MIN);
+
+    /// Passes the header and the position of each batch in `bytes` to `visit`. Fails unless the batches are whole, and
+    /// ascend within the offsets of this chunk.
+    pub(crate) fn for_each_batch(
+        &self,
+        bytes: &[u8],
+        mut visit: impl FnMut(BatchHeader, Range<usize>) -> Result<(), Corruption>,
+    ) -> Result<(), Corruption> {
+        let mut expected = self.offsets.start;
+        let mut position = 0;
+        while position < bytes.len() {
+            let rest = &bytes[position..];
+            let header = BatchHeader::parse(rest)?;
+            // The log can start in the middle of the first batch.
+            let lowest = if position == 0 { header.last_offset() } else { header.base_offset() };
+            if lowest < expected || header.next_offset() > self.offsets.end {
+                return Err(Corruption::UnexpectedBaseOffset { found: header.base_offset().to_i64(), expected });
+            }
+            let size = usize::try_from(header.size()).unwrap_or(usize::MAX);
+            if size > rest.len() {
+                return Err(Corruption::Truncated { needed: header.size(), available: rest.len() as u64 });
+            }
+            expected = header.next_offset();
+            visit(header, position..position + size)?;
+            position += size;
+        }
+        Ok(())
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
