@@ -40,11 +40,7 @@ struct State {
     phase: Phase,
     /// The partitions that the coordinator has added to the transaction.
     partitions: SortedSet<(TopicId, u32)>,
-    /// Set if a request to add partitions failed, but may still have taken effect.
-    has_unconfirmed_partitions: bool,
-    /// Set once an offset commit or a produce request was sent. Its receiver adds the partition being written to the
-    /// transaction, without a separate request from the producer.
-    has_implicit_add: bool,
+    registration: Registration,
     /// The error that prevents the open transaction from committing.
     failure: Option<Error>,
 }
@@ -61,6 +57,16 @@ pub(super) struct TxnPartition {
 enum Phase {
     Idle,
     Open,
+}
+
+/// Whether the coordinator knows the transaction. This only advances, in the order of the variants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Registration {
+    None,
+    /// A request to add partitions failed, but may still have taken effect.
+    InDoubt,
+    /// A partition was added, or a produce or offset commit request was sent whose receiver adds one.
+    HasPartitions,
 }
 
 impl TransactionManager {
@@ -89,15 +95,13 @@ impl TransactionManager {
 
     /// Returns `true` if the coordinator may have registered the transaction.
     pub(super) fn may_be_registered(&self) -> bool {
-        let state = self.state.lock();
-        state.has_implicit_add || state.has_unconfirmed_partitions || !state.partitions.is_empty()
+        self.state.lock().registration != Registration::None
     }
 
     /// Returns `true` if the transaction includes any partition. The result is reliable only if none of the
     /// transaction's requests failed. Otherwise, use `may_be_registered`.
     pub(super) fn has_partitions(&self) -> bool {
-        let state = self.state.lock();
-        state.has_implicit_add || !state.partitions.is_empty()
+        self.state.lock().registration == Registration::HasPartitions
     }
 
     /// Records that a produce or offset commit request is about to add a partition implicitly. Returns the producer id
@@ -105,7 +109,7 @@ impl TransactionManager {
     pub(super) fn prepare_implicit_add(&self) -> Result<ProducerIdentity> {
         let mut state = self.state.lock();
         let producer = state.check_open()?;
-        state.has_implicit_add = true;
+        state.registration = Registration::HasPartitions;
         Ok(producer)
     }
 
@@ -167,10 +171,13 @@ impl TransactionManager {
         let result = node.scheduler().block_on(verify).flatten();
         let mut state = self.state.lock();
         match &result {
-            Ok(()) => state.partitions.extend(entries.iter().map(TxnPartition::key)),
+            Ok(()) => {
+                state.partitions.extend(entries.iter().map(TxnPartition::key));
+                state.registration = Registration::HasPartitions;
+            }
             Err(Error::Transaction(TransactionError::ConcurrentTransactions)) => {}
             // After any other error, the request may still have added the partitions.
-            Err(_) => state.has_unconfirmed_partitions = true,
+            Err(_) => state.registration = state.registration.max(Registration::InDoubt),
         }
         result
     }
@@ -178,14 +185,7 @@ impl TransactionManager {
 
 impl State {
     fn new(producer: ProducerIdentity, phase: Phase) -> Self {
-        Self {
-            producer,
-            phase,
-            partitions: SortedSet::new(),
-            has_unconfirmed_partitions: false,
-            has_implicit_add: false,
-            failure: None,
-        }
+        Self { producer, phase, partitions: SortedSet::new(), registration: Registration::None, failure: None }
     }
 
     /// Returns the producer id and epoch if a transaction is open and has not failed.
