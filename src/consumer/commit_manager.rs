@@ -23,11 +23,12 @@
 //! automatic commits are asynchronous too.
 
 use std::collections::VecDeque;
+use std::task::{Poll, ready};
 use std::time::Duration;
 
 use super::committed_offset::{CommittedOffset, PartitionOffsets};
 use super::fetcher::Fetcher;
-use super::group_session::GroupSession;
+use super::group_session::{GroupSession, Wait};
 use super::membership::MembershipManager;
 use super::subscription_state::SubscriptionState;
 use super::txn_offset_tracker::TxnOffsetTracker;
@@ -154,7 +155,8 @@ impl CommitManager {
     /// Invokes the callbacks of completed commits, then starts a new one.
     pub(super) fn commit_async(&mut self, fetcher: &mut Fetcher, session: &GroupSession, callback: CommitCallback) {
         let is_full = self.pending.back().is_some_and(|last| last.callbacks.len() >= MAX_MERGED_COMMITS);
-        self.complete_pending(fetcher, session, /* blocking */ is_full);
+        let wait = if is_full { Wait::Block } else { Wait::Never };
+        self.complete_pending(fetcher, session, wait);
         self.begin_commit(fetcher, session, callback);
     }
 
@@ -297,19 +299,18 @@ impl CommitManager {
 
     /// Invokes the callbacks of completed commits without blocking.
     pub(super) fn poll_pending(&mut self, fetcher: &mut Fetcher, session: &GroupSession) {
-        self.complete_pending(fetcher, session, /* blocking */ false);
+        self.complete_pending(fetcher, session, Wait::Never);
     }
 
     /// Waits for all asynchronous commits and invokes their callbacks.
     pub(super) fn wait_for_pending(&mut self, fetcher: &mut Fetcher, session: &GroupSession) {
-        self.complete_pending(fetcher, session, /* blocking */ true);
+        self.complete_pending(fetcher, session, Wait::Block);
     }
 
-    /// Invokes the callbacks of completed commits, oldest first. With `blocking`, waits for each commit. Otherwise,
-    /// stops at the first commit that is still outstanding.
-    fn complete_pending(&mut self, fetcher: &mut Fetcher, session: &GroupSession, blocking: bool) {
+    /// Invokes the callbacks of completed commits, oldest first. Stops at the first one that is still outstanding.
+    fn complete_pending(&mut self, fetcher: &mut Fetcher, session: &GroupSession, wait: Wait) {
         while let Some(mut pending) = self.pending.pop_front() {
-            let Some(result) = self.poll_commit(fetcher, session, &mut pending.commit, blocking) else {
+            let Some(result) = self.poll_commit(fetcher, session, &mut pending.commit, wait) else {
                 self.pending.push_front(pending);
                 return;
             };
@@ -331,7 +332,7 @@ impl CommitManager {
         offsets: OffsetsWithTopicIds,
     ) -> Result<()> {
         let mut commit = self.send_commit(fetcher, session, offsets);
-        self.poll_commit(fetcher, session, &mut commit, /* blocking */ true).unwrap_or(Ok(()))
+        self.poll_commit(fetcher, session, &mut commit, Wait::Block).unwrap_or(Ok(()))
     }
 
     /// Splits `offsets` into requests, and sends those that cannot overtake an earlier request. `poll_commit` sends the
@@ -346,7 +347,7 @@ impl CommitManager {
         let deadline = fetcher.node().env().api_deadline();
         for mut request in split_into_requests(session.group(), offsets, deadline) {
             // Cache the offsets as committed now, so that later commits omit them while they are in flight.
-            fetcher.assignment_mut().update_committed(&request.contents.offsets, /* is_committed */ true);
+            fetcher.assignment_mut().cache_committed(&request.contents.offsets);
             if !self.can_send(fetcher, &commit) {
                 commit.requests.push_back(request);
                 continue;
@@ -365,20 +366,20 @@ impl CommitManager {
         fetcher: &mut Fetcher,
         session: &GroupSession,
         commit: &mut InFlightCommit,
-        blocking: bool,
+        wait: Wait,
     ) -> Option<Result<()>> {
         while let Some(mut request) = commit.requests.pop_front() {
             let retries_before = request.retries_left;
-            let result = request.poll(fetcher, session, blocking);
+            let result = request.poll(fetcher, session, wait);
             // If this request was retried, all later requests must be resent, so that they take effect after it.
             if request.retries_left < retries_before {
                 commit.mark_for_resend();
                 self.mark_for_resend();
             }
             match result {
-                Some(Ok(())) => {}
-                Some(Err(error)) => commit.fail_request(fetcher.assignment_mut(), &request, error),
-                None => {
+                Poll::Ready(Ok(())) => {}
+                Poll::Ready(Err(error)) => commit.fail_request(fetcher.assignment_mut(), &request, error),
+                Poll::Pending => {
                     commit.requests.push_front(request);
                     return None;
                 }
@@ -467,7 +468,7 @@ impl InFlightCommit {
 
     fn fail_request(&mut self, assignment: &mut SubscriptionState, request: &CommitRequest, error: Error) {
         // Clear the cached committed offsets, so that the next commit includes these partitions again.
-        assignment.update_committed(&request.contents.offsets, /* is_committed */ false);
+        assignment.forget_committed(&request.contents.offsets);
         if self.result.is_ok() {
             self.result = Err(error);
         }
@@ -520,32 +521,28 @@ impl CommitRequest {
         Ok(())
     }
 
-    /// Returns the request's result, or `None` if it is still outstanding. Retries if the member epoch was stale.
-    fn poll(&mut self, fetcher: &Fetcher, session: &GroupSession, blocking: bool) -> Option<Result<()>> {
+    /// Returns the request's result. Retries if the member epoch was stale.
+    fn poll(&mut self, fetcher: &Fetcher, session: &GroupSession, wait: Wait) -> Poll<Result<()>> {
         loop {
             if !self.is_sent() {
-                match self.try_send(fetcher, session, blocking) {
-                    Ok(true) => {}
-                    Ok(false) => return None,
-                    Err(error) => return Some(Err(error)),
-                }
+                ready!(self.poll_send(fetcher, session, wait))?;
             }
-            let result = self.take_response(blocking)?;
+            let Some(result) = self.take_response(wait) else { return Poll::Pending };
             match result {
                 Err(Error::Group(GroupError::StaleMemberEpoch { .. })) if self.retries_left > 0 => {
                     self.retries_left -= 1;
                 }
                 Err(Error::Group(GroupError::UnknownMemberId { member, .. })) => {
-                    return Some(Err(session.unknown_member_error(member)));
+                    return Poll::Ready(Err(session.unknown_member_error(member)));
                 }
-                result => return Some(result),
+                result => return Poll::Ready(result),
             }
         }
     }
 
-    /// Takes the coordinator's response. Returns `None` if it has not arrived yet and `blocking` is not set.
-    fn take_response(&mut self, blocking: bool) -> Option<Result<()>> {
-        if blocking {
+    /// Takes the coordinator's response. Returns `None` if it has not arrived yet.
+    fn take_response(&mut self, wait: Wait) -> Option<Result<()>> {
+        if wait == Wait::Block {
             let response = self.response.take()?;
             return Some(response.wait());
         }
@@ -556,22 +553,20 @@ impl CommitRequest {
     }
 
     /// Sends a queued or rejected request with the current member epoch. A request that was rejected for a stale epoch
-    /// first waits, at most until its deadline, for the member to learn a newer epoch. If `blocking` is not set,
-    /// returns `false` instead of waiting.
-    fn try_send(&mut self, fetcher: &Fetcher, session: &GroupSession, blocking: bool) -> Result<bool> {
+    /// first waits, at most until its deadline, for the member to learn a newer epoch.
+    fn poll_send(&mut self, fetcher: &Fetcher, session: &GroupSession, wait: Wait) -> Poll<Result<()>> {
         if self.is_cancelled {
-            return Err(cancellation_error(session));
-        }
-        if blocking && let Some(membership) = session.membership() {
-            membership.wait_for_new_epoch(self.member.as_ref(), self.deadline);
+            return Poll::Ready(Err(cancellation_error(session)));
         }
         let was_rejected = self.member.is_some();
-        let can_wait_for_new_epoch = !blocking && was_rejected && fetcher.now() < self.deadline;
-        if can_wait_for_new_epoch && session.member_identity()? == self.member {
-            return Ok(false);
+        if wait == Wait::Block {
+            if let Some(membership) = session.membership() {
+                membership.wait_for_new_epoch(self.member.as_ref(), self.deadline);
+            }
+        } else if was_rejected && fetcher.now() < self.deadline && session.member_identity()? == self.member {
+            return Poll::Pending;
         }
-        self.send(fetcher, session)?;
-        Ok(true)
+        Poll::Ready(self.send(fetcher, session))
     }
 }
 

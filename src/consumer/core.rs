@@ -3,7 +3,7 @@
 use super::commit_manager::CommitManager;
 use super::committed_offset::PartitionOffsets;
 use super::fetcher::Fetcher;
-use super::group_session::GroupSession;
+use super::group_session::{GroupSession, Wait};
 use super::position::Position;
 use super::position_initializer::PositionInitializer;
 use super::subscription_state::PartitionSelector;
@@ -30,7 +30,7 @@ impl ConsumerCore {
         if let Some(position) = self.fetcher.resolve_position(topic, partition)? {
             return Ok(position);
         }
-        self.initialize_positions(/* blocking */ true)?;
+        self.initialize_positions(Wait::Block)?;
         if let Some(position) = self.fetcher.resolve_position(topic, partition)? {
             return Ok(position);
         }
@@ -57,15 +57,15 @@ impl ConsumerCore {
         if !is_due && !self.initializer.is_waiting() {
             return Ok(());
         }
-        match self.initialize_positions(/* blocking */ false) {
+        match self.initialize_positions(Wait::Never) {
             Err(Error::Group(GroupError::CoordinatorLoading { .. })) => Ok(()),
             result => result,
         }
     }
 
-    fn initialize_positions(&mut self, blocking: bool) -> Result<()> {
+    fn initialize_positions(&mut self, wait: Wait) -> Result<()> {
         self.commits.txn_offsets.apply_outcome(self.fetcher.assignment_mut());
-        self.initializer.initialize(&mut self.fetcher, self.session.group(), blocking)
+        self.initializer.initialize(&mut self.fetcher, self.session.group(), wait)
     }
 
     pub(super) fn commit(&mut self) -> Result<()> {

@@ -230,3 +230,11 @@ pub(super) fn with_validated_subscription(
     }
     Ok(details)
 }
+
+/// Whether a call waits for the coordinator's reply.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Wait {
+    Block,
+    /// A later call takes the reply.
+    Never,
+}

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use super::committed_offset::CommittedOffset;
 use super::fetcher::Fetcher;
+use super::group_session::Wait;
 use super::position::{FetchPosition, StartOffset};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, GroupError, Result};
@@ -91,8 +92,8 @@ impl PositionInitializer {
     }
 
     /// Initializes all missing positions except those with a pending transactional commit. Errors of paused partitions
-    /// are suppressed. Unless `blocking` is set, does not wait for other nodes.
-    pub(super) fn initialize(&mut self, fetcher: &mut Fetcher, group: &str, blocking: bool) -> Result<()> {
+    /// are suppressed.
+    pub(super) fn initialize(&mut self, fetcher: &mut Fetcher, group: &str, wait: Wait) -> Result<()> {
         let mut uninitialized = Vec::new();
         for state in fetcher.assignment().states() {
             if state.fetch_position == FetchPosition::Uninitialized && !state.is_deleted() {
@@ -107,7 +108,7 @@ impl PositionInitializer {
         // Schedule the retry first, so that it also follows an early return.
         self.next_attempt = Some(fetcher.now().after(RETRY_BACKOFF));
         let mut stable = uninitialized.clone();
-        let Some(committed) = self.fetch_stable_offsets(fetcher, group, &mut stable, blocking)? else { return Ok(()) };
+        let Some(committed) = self.fetch_stable_offsets(fetcher, group, &mut stable, wait)? else { return Ok(()) };
         let mut first_error = Ok(());
         let mut all_initialized = stable.len() == uninitialized.len();
         for partition in stable {
@@ -162,14 +163,14 @@ impl PositionInitializer {
         fetcher: &Fetcher,
         group: &str,
         partitions: &mut Vec<TopicPartition>,
-        blocking: bool,
+        wait: Wait,
     ) -> Result<Option<SortedMap<TopicPartition, OffsetCommit>>> {
         let groups = fetcher.node().groups();
         // In a standalone log, the coordinator is local, so even a poll can wait for it.
-        let blocking = blocking || !groups.route_properties().waits_for_peers;
+        let may_block = wait == Wait::Block || !groups.route_properties().waits_for_peers;
         while !partitions.is_empty() {
             let previous_lookup = self.lookup.take();
-            let result = if blocking {
+            let result = if may_block {
                 groups.fetch_offsets(group, Some(partitions.clone()), /* require_stable */ true)
             } else {
                 let lookup = match previous_lookup {

@@ -521,15 +521,22 @@ impl SubscriptionState {
         self.received.pop()
     }
 
-    /// Caches `offsets` as committed, or clears the cached values if `is_committed` is false.
-    pub(super) fn update_committed(&mut self, offsets: &PartitionOffsets, is_committed: bool) {
-        for (partition, position) in offsets {
-            if let Some(index) = self.index_of(&partition.topic, partition.partition) {
-                let position = Position { offset: position.offset, leader_epoch: position.leader_epoch };
-                self.states[index].committed = if is_committed { Some(position) } else { None };
-                self.mark_maybe_uncommitted(index);
-            }
+    pub(super) fn cache_committed(&mut self, offsets: &PartitionOffsets) {
+        for (partition, offset) in offsets {
+            self.set_committed(partition, Some(Position { offset: offset.offset, leader_epoch: offset.leader_epoch }));
         }
+    }
+
+    pub(super) fn forget_committed(&mut self, offsets: &PartitionOffsets) {
+        for (partition, _) in offsets {
+            self.set_committed(partition, None);
+        }
+    }
+
+    fn set_committed(&mut self, partition: &TopicPartition, committed: Option<Position>) {
+        let Some(index) = self.index_of(&partition.topic, partition.partition) else { return };
+        self.states[index].committed = committed;
+        self.mark_maybe_uncommitted(index);
     }
 
     /// Assigns all current and future partitions of `topic`, at their log start offsets.

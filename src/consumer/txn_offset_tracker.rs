@@ -46,7 +46,7 @@ impl TxnOffsetTracker {
     pub(super) fn apply_outcome(&mut self, assignment: &mut SubscriptionState) {
         let Some(pending) = &self.pending else { return };
         if pending.status.is_committed() {
-            assignment.update_committed(&pending.offsets, /* is_committed */ true);
+            assignment.cache_committed(&pending.offsets);
             self.pending = None;
         } else if pending.status.is_rejected() {
             // A transaction that rejected the offsets has to abort. That discards its output for the revoked partition,
