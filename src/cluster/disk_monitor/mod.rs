@@ -239,8 +239,8 @@ struct StallDetector {
     executor: Arc<Executor>,
     monitor: Arc<DiskMonitor>,
     interval: Duration,
-    /// Returns whether the write succeeded within one interval.
-    test_write: Option<Task<bool>>,
+    /// The test is passed if the write succeeds within one interval.
+    test_write: Option<Task<Sample>>,
     /// An empty task. If it has not finished by the next sample, the executor's ordinary tasks are blocked.
     task: Task<()>,
     samples_without_io: u32,
@@ -252,10 +252,15 @@ impl StallDetector {
     async fn next_sample(&mut self) -> Duration {
         self.executor.sleep(self.interval).await;
         let is_io_blocked = self.monitor.activity.sample();
-        self.update_history(is_io_blocked);
+        let test_result = self.test_write.as_ref().and_then(Task::try_take);
+        if test_result.is_some() {
+            self.test_write = None;
+        }
         if is_io_blocked {
+            self.update_history(Sample::Blocked);
             self.samples_without_io = self.samples_without_io.saturating_add(1);
         } else {
+            self.update_history(test_result.unwrap_or(Sample::Untested));
             self.samples_without_io = 0;
         }
         let are_tasks_blocked = self.task.try_take().is_none();
@@ -269,16 +274,7 @@ impl StallDetector {
     }
 
     /// Records a sample, and starts the next test write if the controller wants one.
-    fn update_history(&mut self, is_io_blocked: bool) {
-        let test_result = self.test_write.as_ref().and_then(Task::try_take);
-        if test_result.is_some() {
-            self.test_write = None;
-        }
-        let sample = match test_result {
-            _ if is_io_blocked => Sample::Blocked,
-            Some(true) => Sample::PassedTest,
-            Some(false) | None => Sample::Untested,
-        };
+    fn update_history(&mut self, sample: Sample) {
         let mut history = self.monitor.history.lock();
         history.record(sample);
         // A slow disk is tested too, or it would seem to recover whenever it is idle.
@@ -289,13 +285,13 @@ impl StallDetector {
         }
     }
 
-    fn start_test_write(&self) -> Task<bool> {
+    fn start_test_write(&self) -> Task<Sample> {
         let executor = Arc::clone(&self.executor);
         let monitor = Arc::clone(&self.monitor);
         let deadline = executor.now().after(self.interval);
         self.executor.spawn_control(async move {
             let result = executor.run_scan(move || monitor.probe()).await;
-            result.is_ok() && executor.now() <= deadline
+            if result.is_ok() && executor.now() <= deadline { Sample::PassedTest } else { Sample::Untested }
         })
     }
 }
