@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::clock::MonotonicTime;
 use crate::cluster::transport::Frame;
 use crate::types::NodeId;
+use crate::util::random::Random;
 
 /// The faults on all links. Without faults, each frame takes 1 ms.
 #[derive(Clone, Copy, Debug, Default)]
@@ -29,7 +30,7 @@ struct InFlight {
     frame: Frame,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 #[doc(hidden)]
 pub struct Network {
     pub faults: Faults,
@@ -41,23 +42,32 @@ pub struct Network {
     pub bytes_sent: usize,
     /// The links that hold back their frames, as (sender, destination), with the time at which they release them.
     pub clogged: BTreeMap<(NodeId, NodeId), MonotonicTime>,
-    random_state: u64,
+    random: Random,
     /// The frames in flight to each node, in the order in which they arrive.
     inboxes: BTreeMap<NodeId, VecDeque<InFlight>>,
 }
 
 impl Network {
     pub(super) fn new(seed: u64) -> Self {
-        Self { random_state: seed, ..Self::default() }
+        Self {
+            faults: Faults::NONE,
+            blocked: BTreeSet::new(),
+            refusals: BTreeSet::new(),
+            frames_sent: 0,
+            bytes_sent: 0,
+            clogged: BTreeMap::new(),
+            random: Random::seeded(seed),
+            inboxes: BTreeMap::new(),
+        }
     }
 
     pub fn send(&mut self, from: NodeId, to: NodeId, frame: Frame, now: MonotonicTime) {
         self.frames_sent += 1;
         self.bytes_sent += frame.len();
-        if self.blocked.contains(&(from, to)) || self.random() % 100 < self.faults.drop_percent {
+        if self.blocked.contains(&(from, to)) || self.random.below(100) < self.faults.drop_percent {
             return;
         }
-        if self.random() % 100 < self.faults.duplicate_percent {
+        if self.random.below(100) < self.faults.duplicate_percent {
             self.enqueue(from, to, frame.to_bytes().into(), now, 20 * self.faults.max_delay_ms);
         }
         self.enqueue(from, to, frame, now, self.faults.max_delay_ms);
@@ -77,17 +87,13 @@ impl Network {
         Some(self.inboxes.get(&node)?.front()?.arrival)
     }
 
-    /// Returns the next number of the `SplitMix64` generator.
     pub(super) fn random(&mut self) -> u64 {
-        self.random_state = self.random_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.random_state ^ (self.random_state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
+        self.random.below(u64::MAX)
     }
 
     fn enqueue(&mut self, from: NodeId, to: NodeId, frame: Frame, now: MonotonicTime, max_delay_ms: u64) {
         let departure = self.clogged.get(&(from, to)).map_or(now, |until| now.max(*until));
-        let arrival = departure.after(Duration::from_millis(1 + self.random() % (max_delay_ms + 1)));
+        let arrival = departure.after(Duration::from_millis(1 + self.random.below(max_delay_ms + 1)));
         let inbox = self.inboxes.entry(to).or_default();
         let index = inbox.partition_point(|other| other.arrival <= arrival);
         inbox.insert(index, InFlight { arrival, from, frame });

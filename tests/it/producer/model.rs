@@ -29,16 +29,11 @@ const STEPS: u64 = 120;
 /// transactional.
 const PRODUCERS: u64 = 5;
 
-/// A `SplitMix64` random number generator.
-struct Rng(u64);
+struct Rng(fastrand::Rng);
 
 impl Rng {
     fn below(&mut self, end: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (mixed ^ (mixed >> 31)) % end
+        self.0.u64(..end)
     }
 
     fn one_in(&mut self, times: u64) -> bool {
@@ -154,7 +149,7 @@ impl Model {
         let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
         let partition = open(&storage, &clock, durability).unwrap();
         Self {
-            rng: Rng(seed),
+            rng: Rng(fastrand::Rng::with_seed(seed)),
             clock,
             storage,
             durability,
