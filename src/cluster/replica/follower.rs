@@ -48,12 +48,8 @@ pub(super) struct Follower {
     epoch: LeaderEpoch,
     /// The queue of the task that fetches from the leader.
     fetcher: Arc<WorkQueue>,
-    /// The position sent in the latest fetch. `None` forces another fetch even if the position is unchanged.
-    reported: Option<FetchPosition>,
-    reported_synced_offset: Offset,
-    /// Whether the latest fetch asked the leader to keep this replica out of the ISR.
-    reported_standing_aside: bool,
-    reported_tier_fault: Option<Offset>,
+    /// `None` forces another fetch even if nothing has changed.
+    reported: Option<Report>,
     /// Whether the leader's high watermark may wait for this replica, because it has fetched without standing aside.
     may_be_awaited: bool,
     /// The log start offset to adopt as soon as the local high watermark allows it.
@@ -73,6 +69,24 @@ pub(super) struct Follower {
     has_logged_error: bool,
     /// Set while the high watermark is below the log end offset, or records are being written.
     awaiting_commit: Option<AwaitingCommit>,
+}
+
+/// What the latest fetch has told the leader.
+#[derive(Clone, Copy, Debug)]
+struct Report {
+    position: FetchPosition,
+    synced_offset: Offset,
+    stays_out_of_isr: bool,
+    tier_fault: Option<Offset>,
+}
+
+impl Report {
+    fn is_current(&self, log: &ReplicatedLog, offsets: &LogState) -> bool {
+        self.position == view(offsets).fetch_position()
+            && self.synced_offset == log.intact_offset()
+            && self.stays_out_of_isr == log.writes.stands_aside()
+            && self.tier_fault == announced_fault(&log.partition)
+    }
 }
 
 #[derive(Debug)]
@@ -100,9 +114,6 @@ impl Follower {
             writer: Some(Box::new(FollowerWriter::new(epoch, Arc::clone(&fetcher)))),
             fetcher,
             reported: None,
-            reported_synced_offset: Offset::ZERO,
-            reported_standing_aside: false,
-            reported_tier_fault: None,
             may_be_awaited: false,
             target_log_start: Offset::ZERO,
             recheck_pins_at: None,
@@ -165,10 +176,7 @@ impl Follower {
         if let Some(writer) = &self.writer {
             writer.tier.follow_tiered_offset(&log.partition, &offsets);
         }
-        let has_changed = self.reported != Some(view(&offsets).fetch_position())
-            || self.reported_synced_offset != log.intact_offset()
-            || self.reported_standing_aside != log.writes.stands_aside()
-            || self.reported_tier_fault != announced_fault(&log.partition)
+        let has_changed = !self.reported.is_some_and(|report| report.is_current(log, &offsets))
             || self.can_advance_log_start(&offsets);
         if has_changed && self.retry_at.is_none() {
             self.fetcher.push(log.id);
@@ -215,16 +223,15 @@ impl Follower {
             return Ok(None);
         }
         log.partition.request_flush();
-        self.reported = Some(view(&offsets).fetch_position());
         let synced_offset = log.intact_offset();
-        self.reported_synced_offset = synced_offset;
         let caught_up_epoch = log.partition.caught_up_epoch(&offsets, position.durable_offset);
         let stays_out_of_isr = log.writes.stands_aside();
-        self.reported_standing_aside = stays_out_of_isr;
         if !stays_out_of_isr {
             self.may_be_awaited = true;
         }
-        self.reported_tier_fault = announced_fault(&log.partition);
+        let tier_fault = announced_fault(&log.partition);
+        self.reported =
+            Some(Report { position: view(&offsets).fetch_position(), synced_offset, stays_out_of_isr, tier_fault });
         Ok(Some(PartitionFetch {
             leader_epoch: self.epoch,
             position,
@@ -233,7 +240,7 @@ impl Follower {
             caught_up_epoch,
             max_bytes: MAX_FETCH_BYTES,
             stays_out_of_isr,
-            tier_fault: self.reported_tier_fault,
+            tier_fault,
         }))
     }
 

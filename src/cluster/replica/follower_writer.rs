@@ -49,8 +49,11 @@ impl Write {
         match &self.change {
             Change::Response { response, action } => self.writer.apply(&mut self.log, &self.before, response, *action),
             Change::Rewind(offset) => {
-                let is_truncated = self.writer.truncate(&self.log, *offset)?;
-                if is_truncated { Ok(NextFetch::Immediately) } else { Err(POSITION_VIOLATION) }
+                let Removal::Allowed = self.writer.prepare_removal(&self.log, *offset)? else {
+                    return Err(POSITION_VIOLATION);
+                };
+                truncate(&self.log.partition, *offset)?;
+                Ok(NextFetch::Immediately)
             }
         }
     }
@@ -78,6 +81,13 @@ enum Refusal {
     None,
     Unreported(Divergence),
     Reported,
+}
+
+#[must_use]
+enum Removal {
+    Allowed,
+    /// The follower must keep the records, because they are committed.
+    Refused,
 }
 
 /// When to fetch again after a response.
@@ -140,17 +150,14 @@ impl FollowerWriter {
                 next = stored?;
             }
             FollowerAction::Truncate { offset } => {
-                let is_truncated = self.truncate(log, offset)?;
-                if !is_truncated {
-                    return Ok(NextFetch::AfterBackoff);
-                }
+                let Removal::Allowed = self.prepare_removal(log, offset)? else { return Ok(NextFetch::AfterBackoff) };
+                truncate(partition, offset)?;
                 log.record_truncation(before, partition.log_end_offset(), self.epoch);
             }
             FollowerAction::Restart { offset } if offset <= summary.log_end_offset => {
-                let is_restarted = self.restart(log, offset)?;
-                if !is_restarted {
-                    return Ok(NextFetch::AfterBackoff);
-                }
+                let Removal::Allowed = self.prepare_removal(log, offset)? else { return Ok(NextFetch::AfterBackoff) };
+                keep_rank(partition, offset)?;
+                partition.restart_at_leader_start(offset)?;
                 partition.raise_tombstone_horizon(response.tombstone_horizon)?;
                 log.record_truncation(before, partition.log_end_offset(), self.epoch);
             }
@@ -202,42 +209,12 @@ impl FollowerWriter {
         Ok(NextFetch::Immediately)
     }
 
-    /// Removes the records at and after `offset`, which the leader lacks. Returns `false` if the follower must keep
-    /// them, because they are committed.
-    fn truncate(&mut self, log: &DetachedLog, offset: Offset) -> Result<bool> {
-        let may_remove = self.prepare_removal(log, offset)?;
-        if !may_remove {
-            return Ok(false);
-        }
-        let offsets = log.partition.log_state();
-        let rank = log.partition.caught_up_epoch(&offsets, offsets.log_end);
-        let removes_all_epochs = offset <= offsets.local_log_start;
-        if removes_all_epochs || log.partition.caught_up_epoch(&offsets, offset) < rank {
-            keep_rank(&log.partition, offset)?;
-        }
-        // A truncation below the local log moves the log start offset, which must not pass the uploaded records.
-        let offset = if offset < offsets.local_log_start { offset.min(offsets.log_start) } else { offset };
-        log.partition.truncate_whole_batches(offset, TruncateMode::Force)?;
-        Ok(true)
-    }
-
-    /// Continues with an empty log at `offset`. Returns `false` if the follower must keep records from there on.
-    fn restart(&mut self, log: &DetachedLog, offset: Offset) -> Result<bool> {
-        let may_remove = self.prepare_removal(log, offset)?;
-        if !may_remove {
-            return Ok(false);
-        }
-        keep_rank(&log.partition, offset)?;
-        log.partition.restart_at_leader_start(offset)?;
-        Ok(true)
-    }
-
-    /// Returns `true` if the records at and after `offset` may be removed. Saves them first if they may be committed.
-    fn prepare_removal(&mut self, log: &DetachedLog, offset: Offset) -> Result<bool> {
+    /// Decides whether the records at and after `offset` may be removed. Saves them first if they may be committed.
+    fn prepare_removal(&mut self, log: &DetachedLog, offset: Offset) -> Result<Removal> {
         let partition = &log.partition;
         let offsets = partition.log_state();
         if offset >= offsets.log_end {
-            return Ok(true);
+            return Ok(Removal::Allowed);
         }
         let caught_up_epoch = partition.caught_up_epoch(&offsets, offsets.log_end);
         // An unclean election or an operator may have accepted a loss since this replica last caught up.
@@ -246,11 +223,11 @@ impl FollowerWriter {
             // Records above the high watermark are kept too, because they may have been committed elsewhere.
             keep_records(partition, offset, self.epoch)?;
         } else if offset < offsets.high_watermark {
-            mutants::inject!(CLUSTER_TRUNCATES_COMMITTED, return Ok(true));
+            mutants::inject!(CLUSTER_TRUNCATES_COMMITTED, return Ok(Removal::Allowed));
             self.refuse_truncation(partition, offset..offsets.high_watermark);
-            return Ok(false);
+            return Ok(Removal::Refused);
         }
-        Ok(true)
+        Ok(Removal::Allowed)
     }
 
     fn refuse_truncation(&mut self, partition: &Partition, offsets: Range<Offset>) {
@@ -293,7 +270,7 @@ impl FollowerWriter {
         };
         let summary = &response.summary;
         self.tier.follow_evidence(&log.partition, leader);
-        let is_required = match action {
+        match action {
             FollowerAction::Restart { .. } if endangers_last_copy(&log.partition, leader, summary.log_start_offset) => {
                 return Ok(Some(NextFetch::AfterBackoff));
             }
@@ -301,63 +278,72 @@ impl FollowerWriter {
             FollowerAction::Restart { offset } if leader.log_start < offset && offset <= summary.log_end_offset => {
                 let has_evicted = leader.log_start < summary.log_start_offset;
                 if offset < log.partition.log_end_offset() || !has_evicted {
-                    let is_empty = self.start_over(log, offset, leader.log_start)?;
-                    if is_empty {
-                        log.partition.raise_tombstone_horizon(response.tombstone_horizon)?;
-                    }
+                    self.start_over(log, response, offset, leader)?;
                     return Ok(Some(NextFetch::AfterBackoff));
                 }
-                true
             }
-            FollowerAction::Append { .. } if self.tier.prefers_restart(log, leader) => false,
+            FollowerAction::Append { .. } if self.tier.prefers_restart(log, leader) => {}
             _ => {
                 self.tier.cancel_restart();
                 return Ok(None);
             }
-        };
+        }
         match self.tier.prepare_restart(log, &self.fetcher, self.epoch, leader, summary)? {
-            Restart::Requested => return Ok(Some(NextFetch::AfterDownload)),
-            Restart::NotReady if is_required => {}
-            Restart::NotReady => return Ok(None),
-            Restart::Ready(point) => {
-                let is_restarted = self.restart_from_tier(log, &point)?;
-                if is_restarted {
-                    log.partition.raise_tombstone_horizon(response.tombstone_horizon)?;
-                    log.leader_log_start = Some(leader.log_start);
-                    return Ok(Some(NextFetch::EvenIfUnchanged));
-                }
-            }
+            Restart::Requested => Ok(Some(NextFetch::AfterDownload)),
+            Restart::NotReady if matches!(action, FollowerAction::Append { .. }) => Ok(None),
+            Restart::NotReady => Ok(Some(NextFetch::AfterBackoff)),
+            Restart::Ready(point) => self.restart_from_tier(log, response, &point, leader).map(Some),
         }
-        Ok(Some(NextFetch::AfterBackoff))
     }
 
-    /// Continues with an empty log at the leader's `log_start`. Returns `false` if the follower must keep the records
-    /// from `matching_end` on.
-    fn start_over(&mut self, log: &mut DetachedLog, matching_end: Offset, log_start: Offset) -> Result<bool> {
+    /// Continues with an empty log at the leader's log start offset, unless records from `matching_end` on must stay.
+    fn start_over(
+        &mut self,
+        log: &mut DetachedLog,
+        response: &PartitionResponse,
+        matching_end: Offset,
+        leader: LeaderTier,
+    ) -> Result<()> {
         let before = log.partition.log_state();
-        let may_remove = self.prepare_removal(log, matching_end)?;
-        if !may_remove {
-            return Ok(false);
-        }
+        let Removal::Allowed = self.prepare_removal(log, matching_end)? else { return Ok(()) };
         keep_rank(&log.partition, matching_end)?;
-        log.partition.restart_at_leader_start(log_start)?;
+        log.partition.restart_at_leader_start(leader.log_start)?;
         log.record_truncation(&before, matching_end, self.epoch);
-        Ok(true)
+        log.partition.raise_tombstone_horizon(response.tombstone_horizon)
     }
 
-    /// Continues at the end of the manifest. Returns `false` if the follower must keep records that differ from it.
-    fn restart_from_tier(&mut self, log: &mut DetachedLog, point: &RestartPoint) -> Result<bool> {
+    /// Continues at the end of the manifest, unless records that differ from it must stay.
+    fn restart_from_tier(
+        &mut self,
+        log: &mut DetachedLog,
+        response: &PartitionResponse,
+        point: &RestartPoint,
+        leader: LeaderTier,
+    ) -> Result<NextFetch> {
         let before = log.partition.log_state();
         let matching_end = before.matching_end(&point.manifest);
-        let may_remove = self.prepare_removal(log, matching_end)?;
-        if !may_remove {
-            return Ok(false);
-        }
+        let Removal::Allowed = self.prepare_removal(log, matching_end)? else { return Ok(NextFetch::AfterBackoff) };
         keep_rank(&log.partition, matching_end)?;
         log.partition.restart_from_tier(point)?;
         log.record_truncation(&before, matching_end, self.epoch);
-        Ok(true)
+        log.partition.raise_tombstone_horizon(response.tombstone_horizon)?;
+        log.leader_log_start = Some(leader.log_start);
+        Ok(NextFetch::EvenIfUnchanged)
     }
+}
+
+/// Removes the records at and after `offset`, which the leader lacks.
+fn truncate(partition: &Partition, offset: Offset) -> Result<()> {
+    let offsets = partition.log_state();
+    let rank = partition.caught_up_epoch(&offsets, offsets.log_end);
+    let removes_all_epochs = offset <= offsets.local_log_start;
+    if removes_all_epochs || partition.caught_up_epoch(&offsets, offset) < rank {
+        keep_rank(partition, offset)?;
+    }
+    // A truncation below the local log moves the log start offset, which must not pass the uploaded records.
+    let offset = if offset < offsets.local_log_start { offset.min(offsets.log_start) } else { offset };
+    partition.truncate_whole_batches(offset, TruncateMode::Force)?;
+    Ok(())
 }
 
 /// Stores the epoch in which the replica has caught up, before the records from `offset` on are removed. A leader never
