@@ -85,13 +85,12 @@ async fn create_topic(
         }
     };
     take_partitions(budget, config.partitions)?;
-    let command =
-        |assignments| Command::CreateAssignedTopic { name: name.clone(), id, config: config.clone(), assignments };
+    let command = Command::CreateAssignedTopic { name: name.clone(), id, config: config.clone(), assignments };
     if validate_only {
-        admin::validate(context, command(assignments))?;
+        admin::validate(context, command)?;
         return Ok(CreatedTopic { id: None, config });
     }
-    execute_assigned(context, name, 0, assignments, command).await?;
+    admin::execute(context, name, command).await?;
     // The controller fills in the default replication factor.
     if let Ok(created) = context.node().local_topics().get_by_id(id) {
         config = created.config.clone();
@@ -221,29 +220,6 @@ fn invalid_assignment(reason: &str) -> Error {
     Error::Cluster(ClusterError::InvalidReassignment { reason: reason.to_owned() })
 }
 
-/// Runs a command that creates the partitions from the index `first` onwards, with the replicas that the client chose.
-async fn execute_assigned(
-    context: &RequestContext,
-    name: &str,
-    first: u32,
-    assignments: Vec<Vec<NodeId>>,
-    command: impl Fn(Vec<Vec<NodeId>>) -> Command,
-) -> Result<()> {
-    match admin::execute(context, name, command(assignments.clone())).await {
-        Err(Error::Cluster(ClusterError::InvalidRequest { .. })) if !assignments.is_empty() => {}
-        result => return result,
-    }
-    // The controller runs an earlier version, which accepts assignments only for existing partitions.
-    let reply = admin::call(context, name, command(Vec::new())).await?;
-    if matches!(reply, Reply::PartitionsAdded { previous_count } if previous_count != first) {
-        return Err(invalid_assignment(
-            "the partitions were added without their assignments, because another request changed their number",
-        ));
-    }
-    let targets = (first..).zip(assignments).map(|(index, replicas)| ((name, index).into(), Some(replicas)));
-    admin::execute(context, name, Command::AlterReassignments { targets: targets.collect(), throttle: None }).await
-}
-
 pub(super) async fn delete_topics(context: RequestContext, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
     let context = context.with_timeout(request.timeout);
     let by_name = request.topic_names.into_iter().map(|name| DeleteTopicState { name: Some(name), topic_id: None });
@@ -335,11 +311,11 @@ async fn add_partitions(
         check_assignments(context, &replicas, added, config.replication_factor.unwrap_or(1))?;
     }
 
-    let command = |assignments| Command::AddAssignedPartitions { name: name.clone(), total: *count, assignments };
+    let command = Command::AddAssignedPartitions { name: name.clone(), total: *count, assignments: replicas };
     if validate_only {
-        return admin::validate(context, command(replicas));
+        return admin::validate(context, command);
     }
-    execute_assigned(context, name, config.partitions, replicas, command).await
+    admin::execute(context, name, command).await
 }
 
 pub(super) async fn elect_leaders(context: RequestContext, request: ElectLeadersRequest) -> ElectLeadersResponse {

@@ -34,7 +34,6 @@ pub(crate) const FILE_NAMES: [&str; 2] = ["journal-0.taffrail", "journal-1.taffr
 pub(super) const VERSION: u16 = 1;
 pub(super) const ENTRY_HEADER_BYTES: usize = 32;
 const TOKEN_PREFIX: &str = "journaled-v2-";
-const LEGACY_TOKEN_PREFIX: &str = "journaled-";
 const MAGIC: [u8; 4] = *b"TAFJ";
 /// The checksum covers an entry from this byte position onwards.
 const CHECKSUMMED_START: usize = 8;
@@ -127,13 +126,11 @@ impl Entry {
 pub(crate) struct JournalToken {
     pub(crate) directory: PathBuf,
     pub(crate) id: u64,
-    /// Whether an earlier version created the file. Such a token does not prove that the journal's files must exist.
-    pub(crate) is_legacy: bool,
 }
 
 impl JournalToken {
     pub(crate) fn new(directory: &Path, id: u64) -> Self {
-        Self { directory: directory.to_owned(), id, is_legacy: false }
+        Self { directory: directory.to_owned(), id }
     }
 
     /// Returns the tokens in the listing of a partition directory.
@@ -152,14 +149,12 @@ impl JournalToken {
     fn parse(directory: &Path, name: &str) -> Option<Self> {
         let (_, digits) = name.strip_suffix(".taffrail")?.rsplit_once('-')?;
         let id = u64::from_str_radix(digits, 16).ok()?;
-        let is_legacy = !name.starts_with(TOKEN_PREFIX);
-        let token = Self { directory: directory.to_owned(), id, is_legacy };
+        let token = Self::new(directory, id);
         if token.name() == name { Some(token) } else { None }
     }
 
     fn name(&self) -> String {
-        let prefix = if self.is_legacy { LEGACY_TOKEN_PREFIX } else { TOKEN_PREFIX };
-        format!("{prefix}{:016x}.taffrail", self.id)
+        format!("{TOKEN_PREFIX}{:016x}.taffrail", self.id)
     }
 
     pub(crate) fn path(&self) -> PathBuf {

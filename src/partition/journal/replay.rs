@@ -4,8 +4,7 @@
 //! Each *entry* is a copy of bytes that were appended to a segment. It carries the id of a *token*, an empty file in
 //! the partition's directory, and applies only while that file exists.
 //!
-//! Both journal files are created before any token, so a token without them shows that entries may have been lost. A
-//! *legacy* token, which an earlier version of this crate created, does not show that.
+//! Both journal files are created before any token, so a token without them shows that entries may have been lost.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -108,7 +107,7 @@ impl JournalContents {
             write_and_sync(storage, &path, &*file, entries)
                 .map_err(|error| Error::io("replay the journal into", &path, error))?;
         }
-        if self.is_incomplete && !token.is_legacy {
+        if self.is_incomplete {
             return Ok(());
         }
         token.remove(storage)
@@ -217,7 +216,7 @@ impl LogTokens {
 /// Fails if `tokens` refer to a journal that has lost a file. This check is for code that reads a log without
 /// recovering it. The loss matters only after a reboot, because until then the segments have all data of the journal.
 pub(crate) fn check_exists(storage: &dyn Storage, log_directory: &Path, tokens: &[JournalToken]) -> Result<()> {
-    let Some(token) = tokens.iter().find(|token| !token.is_legacy) else { return Ok(()) };
+    let Some(token) = tokens.first() else { return Ok(()) };
     let entries = list(storage, log_directory)?;
     let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
     let Some(missing) = FILE_NAMES.into_iter().find(|name| !exists(name)) else { return Ok(()) };

@@ -45,9 +45,8 @@
 //!                 bit 4: corruption.taffrail must exist
 //!                 bit 5: tier-<id>-*.taffrail must exist
 //!                 bit 6: a segment may have been started before the previous one was synced
-//!        1     4  highest leader epoch ever started, big-endian (optional;
-//!                 defaults to the last entry of the epoch checkpoint, as does -1)
-//!        5     4  leader epoch in which a replica caught up, or -1 (this and the next two fields are optional)
+//!        1     4  highest leader epoch ever started, big-endian, or -1 for the last entry of the epoch checkpoint
+//!        5     4  leader epoch in which a replica caught up, or -1
 //!        9     8  offset that the log must reach for that epoch to count
 //!       17     8  offset below which a replica may have removed tombstones and transaction markers
 //! ```
@@ -169,9 +168,9 @@ impl PartitionFlags {
     }
 
     pub(crate) fn parse(bytes: &[u8]) -> Self {
-        let Some((flags, rest)) = bytes.split_first() else { return Self::UNKNOWN };
-        let highest_epoch = rest.first_chunk().and_then(|bytes| LeaderEpoch::from_i32(i32::from_be_bytes(*bytes)));
-        let replica = rest.get(4..).and_then(ReplicaHistory::decode).unwrap_or(ReplicaHistory::NONE);
+        let Some((&[flags, epoch @ ..], rest)) = bytes.split_first_chunk::<5>() else { return Self::UNKNOWN };
+        let Some(replica) = ReplicaHistory::decode(rest) else { return Self::UNKNOWN };
+        let highest_epoch = LeaderEpoch::from_i32(i32::from_be_bytes(epoch));
         Self {
             has_gaps: flags & HAS_GAPS_BIT != 0,
             has_transactions: flags & HAS_TRANSACTIONS_BIT != 0,
@@ -202,17 +201,9 @@ impl PartitionFlags {
             flags |= HAS_UNSYNCED_ROLLS_BIT;
         }
         let mut bytes = vec![flags];
-        let has_replica_history = self.replica != ReplicaHistory::NONE;
-        if self.highest_epoch.is_some() || has_replica_history {
-            let epoch = match self.highest_epoch {
-                Some(epoch) => epoch.0,
-                None => -1,
-            };
-            bytes.extend(epoch.to_be_bytes());
-        }
-        if has_replica_history {
-            self.replica.encode(&mut bytes);
-        }
+        let highest_epoch = self.highest_epoch.map_or(-1, |epoch| epoch.0);
+        bytes.extend(highest_epoch.to_be_bytes());
+        self.replica.encode(&mut bytes);
         bytes
     }
 }
@@ -502,7 +493,7 @@ impl PartitionDir {
             result?;
         }
         if has_findings {
-            // Even if the findings are unchanged, an interrupted call or an earlier version of this crate may not have
+            // Even if the findings are unchanged, an interrupted call may not have
             // set `REQUIRES_FINDINGS_BIT`.
             checkpoint::skip_if_disk_full(self.require_findings_file())?;
         }

@@ -77,7 +77,7 @@ impl Partition {
             // An earlier write may have renamed the file but not synced the directory. Make the value durable before
             // returning it.
             dir.sync_directory()?;
-            // That write, or an earlier version of this crate, may not have set the flag.
+            // That write may not have set the flag.
             skip_if_disk_full(writer.record_user_metadata())?;
         }
         *state = UserMetadata::Durable(value.clone());

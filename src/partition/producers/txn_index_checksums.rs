@@ -13,15 +13,15 @@
 //! would expose aborted records, because opening a partition does not scan every batch. The checksums are therefore
 //! recorded on each roll and on close. If an index does not match on open, it is rebuilt from the batches.
 //!
-//! The file is optional and is not synced. It is only created once a transaction has aborted. If it is missing or has
-//! an older version, the indexes are trusted, as in Kafka, and their checksums are recorded again.
+//! The file is optional and is not synced. It is only created once a transaction has aborted. If it is missing,
+//! the indexes are trusted, as in Kafka, and their checksums are recorded again.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Buf as _;
 
-use crate::error::{DataError, Error, Result};
+use crate::error::{Error, Result};
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::segment_list::SegmentList;
 use crate::segment::{AbortedTransaction, Segment, SegmentReader};
@@ -82,14 +82,8 @@ impl TxnIndexChecksums {
 
     /// Like [`Self::read`], but fails if the file is corrupt.
     pub(crate) fn read_file(storage: &dyn Storage, directory: &Path) -> Result<Self> {
-        match checkpoint::read_framed(storage, &directory.join(FILE_NAME), VERSION, MAX_FILE_BYTES) {
-            Ok(bytes) => Ok(Self::parse(&bytes.unwrap_or_default())),
-            // Version 1 has entry counts but no checksums.
-            Err(Error::Data(DataError::UnsupportedVersion { found, .. })) if found < VERSION.into() => {
-                Ok(Self::default())
-            }
-            Err(error) => Err(error),
-        }
+        let bytes = checkpoint::read_framed(storage, &directory.join(FILE_NAME), VERSION, MAX_FILE_BYTES)?;
+        Ok(Self::parse(&bytes.unwrap_or_default()))
     }
 
     fn parse(bytes: &[u8]) -> Self {

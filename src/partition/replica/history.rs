@@ -36,7 +36,7 @@ impl ReplicaHistory {
         into.extend_from_slice(&self.tombstone_horizon.0.to_be_bytes());
     }
 
-    /// Returns `None` if `bytes` is too short, as in the file of a partition without a history.
+    /// Returns `None` if `bytes` is too short.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = FieldReader::new(bytes);
         let epoch = LeaderEpoch::from_i32(reader.i32("the leader epoch").ok()?);

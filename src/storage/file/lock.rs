@@ -1,7 +1,7 @@
 //! Locks a directory with a lock on the directory itself, which applies no matter which path is used to reach it.
 //!
-//! The lock file inside the directory is locked too. That keeps out earlier versions of this crate, and other hosts on
-//! a network file system, where the lock on a directory is only local.
+//! The lock file inside the directory is locked too. That keeps out other hosts on a network file system, where
+//! the lock on a directory is only local.
 
 use std::fs;
 use std::io;

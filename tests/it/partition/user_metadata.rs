@@ -114,7 +114,7 @@ fn deleted_value_is_reported_until_it_is_replaced() {
     }
 }
 
-/// An earlier version did not record that a value exists.
+/// An interrupted write may not have recorded that a value exists.
 #[test]
 fn deletion_is_reported_once_an_older_value_has_been_read() {
     let storage = MemoryStorage::new(1);

@@ -704,38 +704,6 @@ fn loss_of_either_journal_file_is_reported() {
     }
 }
 
-/// Gives the tokens the names that earlier versions used.
-fn use_legacy_tokens(storage: &MemoryStorage) {
-    for path in files_in(storage, "data") {
-        let legacy = path.to_str().unwrap().replace("journaled-v2-", "journaled-");
-        if path != Path::new(&legacy) {
-            storage.shared().remove(&path).unwrap();
-            storage.set_contents(legacy, &[]).unwrap();
-        }
-    }
-}
-
-#[test]
-fn journal_of_an_earlier_version_is_replayed() {
-    let (storage, model) = only_in_journal();
-    use_legacy_tokens(&storage);
-    remove_durably(&storage, &[SECOND_FILE]);
-    model.check(&storage, "earlier version");
-}
-
-/// Earlier versions created a token before the journal, and could remove the journal before the token.
-#[test]
-fn token_of_an_earlier_version_needs_no_journal() {
-    let storage = MemoryStorage::new(1);
-    let (_log, model) = start(builder(&storage), 2);
-    let storage = reboot(&storage);
-    use_legacy_tokens(&storage);
-    remove_durably(&storage, &[FIRST_FILE, SECOND_FILE]);
-    assert_verifies(&storage, "data", "earlier version");
-    assert!(builder(&storage.snapshot()).open().unwrap().recovery_problems().is_empty());
-    model.check(&storage, "earlier version");
-}
-
 #[test]
 fn token_that_a_killed_process_removed_does_not_outlive_the_journal() {
     let storage = MemoryStorage::new(1);

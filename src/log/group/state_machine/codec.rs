@@ -95,7 +95,6 @@ structs! {
         pattern: Option<String>,
         rebalance_timeout: Duration,
         assignor: Option<String>,
-        matches_all_topics: bool [tag 10000],
         authorized_topics: Option<Vec<TopicId>> [tag 10001],
     }
 
@@ -274,7 +273,7 @@ fn encode_member(details: &MemberDetails) -> Vec<u8> {
     let scope = &details.subscription.pattern_scope;
     let authorized_topics = match scope {
         PatternScope::Authorized(ids) => Some(ids.iter().copied().collect()),
-        PatternScope::NonInternal | PatternScope::All => None,
+        PatternScope::NonInternal => None,
     };
     let stored = MemberMetadataValue {
         instance_id: details.instance_id.clone(),
@@ -285,7 +284,6 @@ fn encode_member(details: &MemberDetails) -> Vec<u8> {
         pattern: details.subscription.pattern.clone(),
         rebalance_timeout: round_down_to_millis(details.rebalance_timeout),
         assignor: details.assignor.map(|assignor| assignor.name().to_owned()),
-        matches_all_topics: *scope == PatternScope::All,
         authorized_topics,
     };
     GROUP_FORMAT.encode_record(&stored, GROUP_RECORD_VERSION)
@@ -296,7 +294,6 @@ fn decode_member(value: &[u8]) -> DecodeResult<MemberDetails> {
     GROUP_FORMAT.decode_record(&mut stored, value)?;
     let pattern_scope = match stored.authorized_topics {
         Some(ids) => PatternScope::Authorized(ids.into_iter().collect()),
-        None if stored.matches_all_topics => PatternScope::All,
         None => PatternScope::NonInternal,
     };
     Ok(MemberDetails {

@@ -112,8 +112,6 @@ pub(crate) enum PatternScope {
     /// All but the internal topics, for this crate's consumers.
     #[default]
     NonInternal,
-    /// All topics. Only earlier versions stored this, for Kafka clients.
-    All,
     /// The matching topics that a Kafka client was allowed to describe at its latest heartbeat. The coordinator does
     /// not run such a client's pattern.
     Authorized(SortedSet<TopicId>),

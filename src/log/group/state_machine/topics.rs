@@ -80,14 +80,14 @@ impl TopicResolver {
                 self.pattern_cache.insert(pattern.clone(), matched);
             }
             if let Some(matched) = self.pattern_cache.get(pattern) {
-                topic_ids.extend(matched.iter().filter(|id| self.is_in_scope(**id, &subscription.pattern_scope)));
+                topic_ids.extend(matched.iter().filter(|id| self.is_application_topic(**id)));
             }
         }
         topic_ids
     }
 
-    fn is_in_scope(&self, id: TopicId, scope: &PatternScope) -> bool {
-        *scope == PatternScope::All || self.topic(id).is_some_and(|topic| !topic.is_internal)
+    fn is_application_topic(&self, id: TopicId) -> bool {
+        self.topic(id).is_some_and(|topic| !topic.is_internal)
     }
 
     fn match_pattern(&self, pattern: &str) -> SortedSet<TopicId> {

@@ -111,36 +111,18 @@ fn check_target(
 /// Gives the default replication factor to internal topics that were created with fewer nodes.
 pub(super) fn grow_internal_topics(image: &MetadataImage) -> Vec<Event> {
     let default = default_replication_factor(image);
-    let mut topics_to_grow = Vec::new();
-    let mut lacks_replicas = false;
-    for topic in image.topics() {
-        if topic.replication_factor() < default && is_internal(&topic.name) {
-            topics_to_grow.push(topic);
-            for partition in &topic.partitions {
-                lacks_replicas |= partition.target_replicas().len() < default as usize;
-            }
-        }
+    let mut topics = image.topics().filter(|topic| topic.replication_factor() < default && is_internal(&topic.name));
+    let lacks_replicas = |partition: &PartitionImage| partition.target_replicas().len() < default as usize;
+    if !topics.any(|topic| topic.partitions.iter().any(lacks_replicas)) {
+        return Vec::new();
     }
-    if lacks_replicas {
-        let plan = planner::plan_internal_topics(image);
-        let targets = plan.into_iter().map(|(name, target)| (name, Some(target))).collect();
-        return match alter(image, &targets, /* throttle */ None) {
-            Ok((events, _)) => events,
-            // Ignore a failure, such as the metadata becoming too large. The topics then keep their current replicas.
-            Err(_) => Vec::new(),
-        };
+    let plan = planner::plan_internal_topics(image);
+    let targets = plan.into_iter().map(|(name, target)| (name, Some(target))).collect();
+    match alter(image, &targets, /* throttle */ None) {
+        Ok((events, _)) => events,
+        // Ignore a failure, such as the metadata becoming too large. The topics then keep their current replicas.
+        Err(_) => Vec::new(),
     }
-
-    // Earlier releases of this crate added replicas to internal topics without a reassignment. Raise the replication
-    // factor of such a topic once those replicas are in sync.
-    let mut events = Vec::new();
-    for topic in topics_to_grow {
-        let is_in_sync = topic.partitions.iter().all(|partition| partition.state.isr.len() >= default as usize);
-        if is_in_sync {
-            events.extend(update_replica_counts(image, topic));
-        }
-    }
-    events
 }
 
 /// Finds the topics in which `events` change a partition's replica count, and appends the events that update their

@@ -17,7 +17,7 @@ fn heartbeat(intent: HeartbeatIntent) -> ClientHeartbeat {
         rebalance_timeout: is_join.then_some(POLL_TIMEOUT),
         topics: is_join.then(|| subscription_to(&["orders"]).topics),
         pattern: None,
-        pattern_scope: PatternScope::All,
+        pattern_scope: PatternScope::NonInternal,
         assignor: None,
         owned: is_join.then(PartitionSet::default),
     }
@@ -89,7 +89,7 @@ fn an_instance_id_is_taken_over_only_after_its_member_left() {
 #[test]
 fn the_scope_of_a_pattern_survives_a_restart() {
     let authorized = PatternScope::Authorized([id("orders")].into());
-    for scope in [PatternScope::All, PatternScope::Authorized(SortedSet::new()), authorized] {
+    for scope in [PatternScope::NonInternal, PatternScope::Authorized(SortedSet::new()), authorized] {
         let mut harness = Harness::new(&[("orders", 4)]);
         let pattern = Some(".*".to_owned());
         let join = ClientHeartbeat { pattern, pattern_scope: scope.clone(), ..heartbeat(HeartbeatIntent::Join) };
