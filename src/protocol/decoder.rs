@@ -58,6 +58,9 @@ pub(crate) struct Decoder<'a> {
     version: i16,
     is_flexible: bool,
     is_from_client: bool,
+    pub(super) rejects_unknown_tags: bool,
+    /// The reason that was passed to [`Self::reject`].
+    pub(super) rejection: Option<String>,
     input: Cursor<'a>,
     /// The number of bytes that may still be allocated.
     pub(super) budget: usize,
@@ -71,7 +74,17 @@ impl<'a> Decoder<'a> {
         let remaining: usize = chunks.iter().map(Bytes::len).sum();
         let budget = remaining.saturating_mul(BUDGET_PER_INPUT_BYTE).saturating_add(BASE_BUDGET);
         let input = Cursor { chunks, position: 0, remaining };
-        Self { version, is_flexible, is_from_client: false, input, budget, elements: 0, error_details }
+        Self {
+            version,
+            is_flexible,
+            is_from_client: false,
+            rejects_unknown_tags: false,
+            rejection: None,
+            input,
+            budget,
+            elements: 0,
+            error_details,
+        }
     }
 
     /// Decodes the request of a Kafka client, and allocates at most `max_bytes`, however large the input is.
@@ -93,6 +106,13 @@ impl<'a> Decoder<'a> {
 
     pub(super) fn error_details(&mut self) -> &mut DetailReader<'a> {
         &mut self.error_details
+    }
+
+    /// Returns the error for a value that this build cannot accept. The decoder keeps `reason`, so that errors stay
+    /// `Copy`.
+    pub(crate) fn reject(&mut self, reason: String) -> DecodeError {
+        self.rejection = Some(reason);
+        DecodeError::new("unknown or invalid value")
     }
 
     /// Returns the number of unread bytes.

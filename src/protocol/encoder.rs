@@ -32,7 +32,9 @@ pub(crate) struct Encoder {
     version: i16,
     is_flexible: bool,
     /// Whether the message is the key or value of a record. See [`Self::for_record`].
-    is_stored: bool,
+    pub(super) is_stored: bool,
+    /// Whether a stored number would be read back as another one.
+    pub(super) is_lossy: bool,
     is_for_client: bool,
     buffer: Vec<u8>,
     shared: Vec<SharedBytes>,
@@ -53,6 +55,7 @@ impl Encoder {
             version,
             is_flexible,
             is_stored: false,
+            is_lossy: false,
             is_for_client: false,
             buffer: Vec::with_capacity(256),
             shared: Vec::new(),
@@ -68,6 +71,7 @@ impl Encoder {
             version,
             is_flexible,
             is_stored: true,
+            is_lossy: false,
             is_for_client: false,
             buffer,
             shared: Vec::new(),

@@ -3,6 +3,7 @@
 //! A message is decoded in place: it starts with the [`Initial`] value of each field, and [`Field::read`] overwrites
 //! the fields that the input has. Kafka encodes null differently for each type, which [`Nullable`] describes.
 
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,7 +12,9 @@ use super::decoder::{DecodeError, Decoder};
 use super::encoder::{Encoder, LengthType};
 #[cfg(feature = "internals")]
 use super::sampler::Sampler;
-use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, Timestamp, TopicId};
+use crate::types::{
+    IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, TierId, Timestamp, TopicId,
+};
 
 /// The default value of a field. Unlike `Default`, this trait is implemented for all id types, and it provides a
 /// constant, so no function is compiled for each type.
@@ -68,7 +71,7 @@ pub(crate) enum Null {
 impl Null {
     /// Consumes the encoding of `None` and returns `false`, or returns `true` if a value follows. In the second case,
     /// it also consumes the value's prefix byte, if the type has one.
-    fn read_presence(self, decoder: &mut Decoder<'_>) -> Result<bool, DecodeError> {
+    pub(super) fn read_presence(self, decoder: &mut Decoder<'_>) -> Result<bool, DecodeError> {
         let is_null = decoder.skip_prefix(self.bytes(decoder.is_flexible()));
         if is_null {
             return Ok(false);
@@ -120,7 +123,12 @@ macro_rules! scalars {
 
             fn write(&self, encoder: &mut Encoder) {
                 let $value = *self;
-                encoder.put(&<$wire>::to_be_bytes($encode));
+                let $number: $wire = $encode;
+                encoder.put(&$number.to_be_bytes());
+                if encoder.is_stored {
+                    let decoded: Option<Self> = $decode;
+                    encoder.is_lossy |= decoded != Some(*self);
+                }
             }
 
             fn read(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
@@ -160,6 +168,7 @@ scalars! {
     i32 as i32 { default: 0, null_byte: 0xff, encode: |v| v, decode: |v| Some(v) }
     i64 as i64 { default: 0, null_byte: 0xff, encode: |v| v, decode: |v| Some(v) }
     u64 as u64 { default: 0, null_byte: 0xff, encode: |v| v, decode: |v| Some(v) }
+    NonZeroU64 as u64 { default: Self::MIN, null_byte: 0, encode: |v| v.get(), decode: |v| Self::new(v) }
     usize as i64 {
         default: 0,
         null_byte: 0xff,
@@ -173,6 +182,12 @@ scalars! {
         decode: |v| Some(v.to_be_bytes()),
     }
     TopicId as u128 {
+        default: Self([0; 16]),
+        null_byte: 0,
+        encode: |v| u128::from_be_bytes(v.0),
+        decode: |v| Some(Self(v.to_be_bytes())),
+    }
+    TierId as u128 {
         default: Self([0; 16]),
         null_byte: 0,
         encode: |v| u128::from_be_bytes(v.0),
@@ -245,6 +260,7 @@ impl Field for u32 {
         let number =
             if encoder.is_for_client() { self.cast_signed() } else { i32::try_from(*self).unwrap_or(i32::MAX) };
         encoder.put(&number.to_be_bytes());
+        encoder.is_lossy |= number.cast_unsigned() != *self;
     }
 
     fn read(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {

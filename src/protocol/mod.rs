@@ -1,5 +1,5 @@
-//! Kafka's message encoding, and the requests and responses that nodes exchange. The records of the coordinators use
-//! the same encoding.
+//! Kafka's message encoding, and the requests and responses that nodes exchange. The records of the coordinators and
+//! the [`stored`] metadata use the same encoding.
 //!
 //! Each struct is declared once with [`structs!`], and `apis` pairs requests with their responses, keys and versions.
 //! Additions to Kafka's protocol use tags and API keys from 10000.
@@ -26,6 +26,7 @@
 mod apis;
 #[cfg(feature = "wire")]
 mod client_apis;
+mod composite;
 mod decoder;
 mod encoder;
 mod error_details;
@@ -37,6 +38,7 @@ mod messages;
 #[cfg(feature = "internals")]
 pub(crate) mod sampler;
 pub(crate) mod schema;
+pub(crate) mod stored;
 #[cfg(all(test, feature = "cluster"))]
 mod tests;
 
@@ -52,6 +54,7 @@ pub(crate) use message::{Format, Message, Request, decode_prefix, request, split
 #[cfg(feature = "cluster")]
 pub(crate) use messages::*;
 pub(crate) use schema::structs;
+pub(crate) use stored::{enum_layout, stored_enum, stored_struct};
 
 /// Returns every request of this build, followed by its response.
 #[cfg(feature = "internals")]

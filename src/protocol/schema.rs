@@ -52,7 +52,7 @@ macro_rules! structs {
     )*};
     // `@first given, fallback` and `@first fallback` expand to their first argument. This supplies a fallback for an
     // optional part of a declaration.
-    (@first $first:expr $(, $rest:expr)?) => { $first };
+    (@first $first:expr $(, $rest:expr)*) => { $first };
     (@is_present) => { false };
     (@is_present $value:expr) => { true };
 }
@@ -194,6 +194,7 @@ impl Schema {
                 Some((field, value)) if field.exists_in(decoder.version()) => {
                     decoder.sized(|decoder| value.read_tagged(decoder)).map_err(|error| error.in_field(field.name))?;
                 }
+                _ if decoder.rejects_unknown_tags => return Err(decoder.reject(format!("unknown tag {tag}"))),
                 _ => decoder.sized(Decoder::skip_to_end)?,
             }
         }

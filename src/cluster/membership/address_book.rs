@@ -7,17 +7,19 @@ use std::sync::Arc;
 
 use crate::cluster::transport::Transport;
 use crate::log::metadata::state_machine::MetadataImage;
-use crate::protocol::NodeAddress;
+use crate::protocol::{NodeAddress, stored_struct};
 use crate::types::NodeId;
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 
 pub(super) type Addresses = SortedMap<NodeId, RegisteredAddress>;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct RegisteredAddress {
-    pub(super) node_epoch: u64,
-    pub(super) address: String,
+stored_struct! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub(super) struct RegisteredAddress {
+        pub(super) node_epoch: u64,
+        pub(super) address: String,
+    }
 }
 
 /// The last known address of each node.

@@ -1,72 +1,58 @@
 //! The state that a node of a cluster keeps across restarts.
 //!
-//! `node.taffrail` marks a log directory as part of a cluster. Version 0 has this content, with sizes in bytes:
-//!
-//! ```text
-//!  16  directory id
-//!  16  id of the metadata log that the directory follows, or zeros
-//!   8  version of the last applied metadata image
-//!  16  incarnation id of the latest registration in that image
-//!   8  number of starts
-//!   1  1 if unsynced writes may have been lost, and the controller may not know yet
-//!  ..  string with the boot id at the last start, empty if unknown
-//!   4  count of incomplete replicas; for each: 16 topic id, 4 partition index
-//!   4  count of voters; for each: 4 node id
-//!   4  count of registered nodes; for each: 4 node id
-//!   4  count of addresses; for each: 4 node id, 8 node epoch, string address
-//!  ..  only after a recovery: string former cluster id, 16 former metadata log id, 1 unfinished (0 or 1)
-//!  ..  only after several recoveries: 16 for the id of each earlier metadata log
-//! ```
-//!
-//! Files from earlier releases end before the count of voters or of addresses.
+//! `node.taffrail` marks a log directory as part of a cluster.
 
-use super::address_book::{Addresses, RegisteredAddress};
+use super::address_book::Addresses;
 use crate::cluster::replica::PartitionId;
 use crate::config::ClusterConfig;
 use crate::error::{Corruption, Error, LogDirProblem, Result};
 use crate::log::manager::log_dir::{LogDir, NODE_STATE_FILE};
 use crate::log::metadata::state_machine::{MetadataImage, MetadataPosition};
+use crate::protocol::{stored, stored_struct};
 use crate::storage::checkpoint::framed::{read_correcting, write_framed};
-use crate::types::{NodeId, TopicId};
+use crate::types::NodeId;
 use crate::util::collections::SortedSet;
-use crate::util::field_reader::{FieldReader, put_string};
 
-const VERSION: u16 = 0;
+const VERSION: u16 = 1;
 const MAX_FILE_BYTES: u64 = 64 << 20;
 const MAX_BOOT_ID_BYTES: usize = 1024;
 
-/// The content of `node.taffrail`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct NodeState {
-    pub(super) directory_id: [u8; 16],
-    /// The id of the metadata log that this directory follows. A reformatted controller has a different id and none of
-    /// the topics, so applying its metadata would delete every local replica.
-    pub(super) log_id: Option<[u8; 16]>,
-    /// The position of the last image that the node applied. The node rejects a metadata log that does not include it.
-    pub(super) applied: MetadataPosition,
-    pub(super) start_count: u64,
-    /// Whether unsynced writes may have been lost, and the controller may not know yet.
-    pub(super) may_have_lost_data: bool,
-    /// The operating system's boot id at the last start, or empty if unknown. It changes with every reboot.
-    boot_id: String,
-    /// The replicas that lost data. Each stays in the set until the controller has recorded the loss.
-    pub(super) incomplete: SortedSet<PartitionId>,
-    /// The last known voters. Empty until the node has joined the cluster.
-    pub(super) voters: Vec<NodeId>,
-    /// The last known nodes. If all of `voters` have been replaced, this node asks these nodes for the controller.
-    pub(super) nodes: Vec<NodeId>,
-    pub(super) addresses: Addresses,
-    pub(super) recovery: Option<Recovery>,
+stored_struct! {
+    /// The content of `node.taffrail`.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub(crate) struct NodeState {
+        pub(super) directory_id: [u8; 16],
+        /// The id of the metadata log that this directory follows. A reformatted controller has a different id and none of
+        /// the topics, so applying its metadata would delete every local replica.
+        pub(super) log_id: Option<[u8; 16]>,
+        /// The position of the last image that the node applied. The node rejects a metadata log that does not include it.
+        pub(super) applied: MetadataPosition,
+        pub(super) start_count: u64,
+        /// Whether unsynced writes may have been lost, and the controller may not know yet.
+        pub(super) may_have_lost_data: bool,
+        /// The operating system's boot id at the last start, or empty if unknown. It changes with every reboot.
+        boot_id: String,
+        /// The replicas that lost data. Each stays in the set until the controller has recorded the loss.
+        pub(super) incomplete: SortedSet<PartitionId>,
+        /// The last known voters. Empty until the node has joined the cluster.
+        pub(super) voters: Vec<NodeId>,
+        /// The last known nodes. If all of `voters` have been replaced, this node asks these nodes for the controller.
+        pub(super) nodes: Vec<NodeId>,
+        pub(super) addresses: Addresses,
+        pub(super) recovery: Option<Recovery>,
+    }
 }
 
-/// The directory's latest move to a new cluster, after the former one had lost its majority.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Recovery {
-    pub(super) former_cluster_id: String,
-    pub(super) former_log_id: [u8; 16],
-    pub(super) is_unfinished: bool,
-    /// The metadata logs that the directory left in earlier recoveries.
-    pub(super) earlier_log_ids: Vec<[u8; 16]>,
+stored_struct! {
+    /// The directory's latest move to a new cluster, after the former one had lost its majority.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub(super) struct Recovery {
+        pub(super) former_cluster_id: String,
+        pub(super) former_log_id: [u8; 16],
+        pub(super) is_unfinished: bool,
+        /// The metadata logs that the directory left in earlier recoveries.
+        pub(super) earlier_log_ids: Vec<[u8; 16]>,
+    }
 }
 
 impl Recovery {
@@ -83,7 +69,7 @@ impl NodeState {
     pub(super) fn read(log_dir: &LogDir) -> Result<Option<Self>> {
         let path = log_dir.path(NODE_STATE_FILE);
         let Some(bytes) = read_correcting(&*log_dir.storage, &path, VERSION, MAX_FILE_BYTES)? else { return Ok(None) };
-        match Self::decode(&bytes) {
+        match stored::decode(&bytes) {
             Ok(state) => Ok(Some(state)),
             Err(reason) => Err(Error::CorruptFile { path, reason: Corruption::Malformed { reason } }),
         }
@@ -150,104 +136,6 @@ impl NodeState {
     }
 
     pub(super) fn write(&self, log_dir: &LogDir) -> Result<()> {
-        let mut bytes = [self.directory_id, self.log_id.unwrap_or_default()].concat();
-        bytes.extend_from_slice(&self.applied.version.to_be_bytes());
-        bytes.extend_from_slice(&self.applied.incarnation_id);
-        bytes.extend_from_slice(&self.start_count.to_be_bytes());
-        bytes.push(self.may_have_lost_data.into());
-        put_string(&self.boot_id, &mut bytes);
-        bytes.extend_from_slice(&u32::try_from(self.incomplete.len()).unwrap_or(u32::MAX).to_be_bytes());
-        for (topic_id, index) in &self.incomplete {
-            bytes.extend_from_slice(&topic_id.0);
-            bytes.extend_from_slice(&index.to_be_bytes());
-        }
-        put_node_ids(&self.voters, &mut bytes);
-        put_node_ids(&self.nodes, &mut bytes);
-        put_addresses(&self.addresses, &mut bytes);
-        if let Some(recovery) = &self.recovery {
-            put_string(&recovery.former_cluster_id, &mut bytes);
-            bytes.extend_from_slice(&recovery.former_log_id);
-            bytes.push(recovery.is_unfinished.into());
-            bytes.extend_from_slice(recovery.earlier_log_ids.as_flattened());
-        }
-        write_framed(&*log_dir.storage, &log_dir.path(NODE_STATE_FILE), VERSION, &bytes)
+        write_framed(&*log_dir.storage, &log_dir.path(NODE_STATE_FILE), VERSION, &stored::encode(self))
     }
-
-    fn decode(bytes: &[u8]) -> std::result::Result<Self, String> {
-        let mut reader = FieldReader::new(bytes);
-        let mut state = Self {
-            directory_id: reader.array("the directory id")?,
-            log_id: Some(reader.array("the metadata log id")?).filter(|id| *id != [0; 16]),
-            applied: MetadataPosition {
-                version: reader.u64("the metadata version")?,
-                incarnation_id: reader.array("the incarnation id")?,
-            },
-            start_count: reader.u64("the number of starts")?,
-            may_have_lost_data: reader.flag("the data loss flag")?,
-            boot_id: reader.string("the boot id")?.to_owned(),
-            ..Self::default()
-        };
-        for _ in 0..reader.u32("the replica count")? {
-            let topic_id = TopicId(reader.array("the topic id")?);
-            let index = reader.u32("the partition index")?;
-            state.incomplete.insert((topic_id, index));
-        }
-        if !reader.remaining().is_empty() {
-            state.voters = read_node_ids(&mut reader)?;
-            state.nodes = read_node_ids(&mut reader)?;
-        }
-        if !reader.remaining().is_empty() {
-            state.addresses = read_addresses(&mut reader)?;
-        }
-        if !reader.remaining().is_empty() {
-            let mut recovery = Recovery {
-                former_cluster_id: reader.string("the former cluster id")?.to_owned(),
-                former_log_id: reader.array("the former metadata log id")?,
-                is_unfinished: reader.flag("the unfinished flag")?,
-                earlier_log_ids: Vec::new(),
-            };
-            while !reader.remaining().is_empty() {
-                recovery.earlier_log_ids.push(reader.array("an earlier metadata log id")?);
-            }
-            state.recovery = Some(recovery);
-        }
-        reader.finish()?;
-        Ok(state)
-    }
-}
-
-fn put_addresses(addresses: &Addresses, into: &mut Vec<u8>) {
-    into.extend_from_slice(&u32::try_from(addresses.len()).unwrap_or(u32::MAX).to_be_bytes());
-    for (node, known) in addresses {
-        into.extend_from_slice(&node.0.to_be_bytes());
-        into.extend_from_slice(&known.node_epoch.to_be_bytes());
-        put_string(&known.address, into);
-    }
-}
-
-fn read_addresses(reader: &mut FieldReader<'_>) -> std::result::Result<Addresses, String> {
-    let mut addresses = Addresses::new();
-    for _ in 0..reader.u32("the address count")? {
-        let node = NodeId(reader.u32("the node id")?);
-        let node_epoch = reader.u64("the node epoch")?;
-        let address = reader.string("the address")?.to_owned();
-        addresses.insert(node, RegisteredAddress { node_epoch, address });
-    }
-    Ok(addresses)
-}
-
-pub(super) fn put_node_ids(ids: &[NodeId], into: &mut Vec<u8>) {
-    into.extend_from_slice(&u32::try_from(ids.len()).unwrap_or(u32::MAX).to_be_bytes());
-    for id in ids {
-        into.extend_from_slice(&id.0.to_be_bytes());
-    }
-}
-
-pub(super) fn read_node_ids(reader: &mut FieldReader<'_>) -> std::result::Result<Vec<NodeId>, String> {
-    let count = reader.u32("the node count")?;
-    let mut ids = Vec::new();
-    for _ in 0..count {
-        ids.push(NodeId(reader.u32("the node id")?));
-    }
-    Ok(ids)
 }

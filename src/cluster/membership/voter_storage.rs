@@ -3,12 +3,7 @@
 //!
 //! `voter.taffrail`, in the directory of the metadata log, holds the directory id that identifies the node in the
 //! quorum. It is separate from the id of the log directory, so that a node can replace its metadata log and keep its
-//! replicas. Version 0 has this content, with sizes in bytes:
-//!
-//! ```text
-//!  16  directory id
-//!   4  count of initial voters, or 0 if the node joined an existing quorum; for each: 4 node id
-//! ```
+//! replicas.
 //!
 //! If a node created the cluster on its own, it is the cluster's only *founder*, and has no such file. It uses the id
 //! of the log directory.
@@ -17,7 +12,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::node_state::{put_node_ids, read_node_ids};
 use crate::clock::Clock;
 use crate::config::ClusterConfig;
 use crate::error::{Corruption, Error, Result};
@@ -28,14 +22,14 @@ use crate::log::metadata::quorum::{QuorumContext, QuorumFactory, RaftLog, Replic
 use crate::log::metadata::quorum_controller::QuorumController;
 use crate::log::metadata::state_machine::Command;
 use crate::partition::{OffsetCheckpoints, is_own_file};
+use crate::protocol::{stored, stored_struct};
 use crate::storage::checkpoint::{read_framed, write_framed};
 use crate::storage::directory::{list, list_or_create, restrict_access, sync_directory};
 use crate::types::{LeaderEpoch, NodeId, TopicId, TopicPartition};
-use crate::util::field_reader::FieldReader;
 use crate::util::random::Random;
 use crate::util::trace;
 
-const VERSION: u16 = 0;
+const VERSION: u16 = 1;
 const MAX_FILE_BYTES: u64 = 4096;
 /// The maximum size of a message between the members of a quorum.
 pub(super) const MAX_QUORUM_MESSAGE_BYTES: usize = 256 << 10;
@@ -77,39 +71,32 @@ impl fmt::Debug for QuorumProtocol {
     }
 }
 
-/// The content of `voter.taffrail`.
-pub(super) struct VoterIdentity {
-    pub(super) directory_id: [u8; 16],
-    pub(super) initial_voters: Vec<NodeId>,
+stored_struct! {
+    /// The content of `voter.taffrail`.
+    pub(super) struct VoterIdentity {
+        pub(super) directory_id: [u8; 16],
+        /// Empty if the node joined an existing quorum.
+        pub(super) initial_voters: Vec<NodeId>,
+    }
 }
 
 impl VoterIdentity {
     pub(super) fn read(log_dir: &LogDir) -> Result<Option<Self>> {
         let path = log_dir.path(METADATA_DIR).join(VOTER_FILE);
         let Some(bytes) = read_framed(&*log_dir.storage, &path, VERSION, MAX_FILE_BYTES)? else { return Ok(None) };
-        match Self::decode(&bytes) {
+        match stored::decode(&bytes) {
             Ok(identity) => Ok(Some(identity)),
             Err(reason) => Err(Error::CorruptFile { path, reason: Corruption::Malformed { reason } }),
         }
     }
 
     pub(super) fn write(&self, log_dir: &LogDir) -> Result<()> {
-        let mut bytes = self.directory_id.to_vec();
-        put_node_ids(&self.initial_voters, &mut bytes);
-        write_framed(&*log_dir.storage, &log_dir.path(METADATA_DIR).join(VOTER_FILE), VERSION, &bytes)
+        write_framed(&*log_dir.storage, &log_dir.path(METADATA_DIR).join(VOTER_FILE), VERSION, &stored::encode(self))
     }
 
     /// Empties the file. The next start then treats the metadata log as corrupt, and sets it aside.
     pub(super) fn invalidate(log_dir: &LogDir) -> Result<()> {
         write_framed(&*log_dir.storage, &log_dir.path(METADATA_DIR).join(VOTER_FILE), VERSION, &[])
-    }
-
-    fn decode(bytes: &[u8]) -> std::result::Result<Self, String> {
-        let mut reader = FieldReader::new(bytes);
-        let directory_id = reader.array("the directory id")?;
-        let initial_voters = read_node_ids(&mut reader)?;
-        reader.finish()?;
-        Ok(Self { directory_id, initial_voters })
     }
 }
 

@@ -67,13 +67,12 @@ pub fn cluster_metadata(bytes: &[u8]) {
     let checksummed = with_checksum(bytes);
     for record in [bytes, &checksummed] {
         if let Ok(decoded) = RaftRecord::decode(record) {
-            assert_eq!(decoded.encode(), record);
+            assert_eq!(RaftRecord::decode(&decoded.encode()), Ok(decoded));
         }
     }
     check_event(bytes);
     check_snapshot(bytes);
-    check_snapshot(&framed::frame(0, bytes));
-    check_snapshot(&framed::frame(1, bytes));
+    check_snapshot(&framed::frame(4, bytes));
     check_raft_log(bytes);
 }
 

@@ -116,9 +116,7 @@ structs! {
     struct Target { partition: TopicPartition, replicas: Vec<NodeId> }
 }
 
-layout!(TopicPartition: topic, partition);
 layout!(Range<Offset>: start, end);
-layout!(PartitionState: replicas, isr, eligible_leaders, leader, leader_epoch, partition_epoch);
 layout!(ClusterDescription: controller, quorum, nodes, under_replicated, under_min_isr, offline, possible_loss);
 layout!(NodeDescription: id, rack, client_only, is_cordoned, is_active);
 layout!(QuorumDescription: leader, epoch, high_watermark, voters, learners);

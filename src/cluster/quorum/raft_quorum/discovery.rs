@@ -43,7 +43,11 @@ impl Discovery {
         Some(Self {
             local: context.local,
             voters,
-            request: DiscoveryRequest { round: context.seed, voters_checksum: crc32fast::hash(&encoded), has_entries },
+            request: DiscoveryRequest {
+                round: context.seed,
+                voters_checksum: crc32fast::hash(&encoded).into(),
+                has_entries,
+            },
             next_request_at: MonotonicTime::default(),
             responses: SortedMap::new(),
             previous_responses: SortedMap::new(),

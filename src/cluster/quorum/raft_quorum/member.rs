@@ -188,7 +188,7 @@ impl Member {
                             each node has the right directory"
                     .to_owned());
             }
-            Body::Raft(message) => self.step_raft(header, *message)?,
+            Body::Raft(message) => self.step_raft(header, message.into_message()?)?,
             Body::Removed { term, index } => self.engine.on_removed(term, index),
             Body::StateRequest { round } => {
                 self.current_header = Some(header);
@@ -343,7 +343,7 @@ impl Member {
             let Body::Raft(message) = Body::decode(&bytes)? else {
                 return Err("the chunks do not form a Raft message".to_owned());
             };
-            self.step_raft(header, *message)?;
+            self.step_raft(header, message.into_message()?)?;
         } else {
             self.current_header = Some(header);
         }
@@ -481,7 +481,7 @@ impl Member {
             if let Some(to) = self.find_recipient(message.to)
                 && to.node_id != self.local.node_id
             {
-                self.send(to, &Body::Raft(Box::new(message)));
+                self.send(to, &Body::Raft(message.into()));
             }
         }
         if self.engine.log().hard_state().quorum_id.is_some() {

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use raft::{GetEntriesContext, RaftState, StorageError, eraftpb};
 
 use crate::log::metadata::quorum::{Entry, EntryId, RaftLog, ReplicaKey, VoterSet};
+use crate::protocol::stored;
 use crate::types::{LeaderEpoch, NodeId, Offset};
-use crate::util::field_reader::FieldReader;
 use crate::util::mutants;
 
-/// The size of an entry's term and lengths in a message.
+/// An upper bound for the size of an entry's term and lengths in a message.
 pub(super) const ENTRY_OVERHEAD_BYTES: usize = 16;
 
 /// A copy of the log, including unsynced writes. It is kept in memory because the `raft` crate panics on read errors.
@@ -141,19 +141,17 @@ fn to_raft_entry(entry: &Entry) -> eraftpb::Entry {
 
 /// Encodes a voter set, or returns no bytes for `None`.
 pub(super) fn encode_voter_set(voter_set: Option<&VoterSet>) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    if let Some(voter_set) = voter_set {
-        voter_set.encode(&mut bytes);
+    match voter_set {
+        Some(voter_set) => stored::encode(voter_set),
+        None => Vec::new(),
     }
-    bytes
 }
 
 pub(super) fn decode_voter_set(bytes: &[u8]) -> Result<Option<VoterSet>, String> {
     if bytes.is_empty() {
         return Ok(None);
     }
-    let mut reader = FieldReader::new(bytes);
-    let voter_set = VoterSet::decode(&mut reader)?;
-    reader.finish()?;
+    let voter_set: VoterSet = stored::decode(bytes)?;
+    voter_set.validate()?;
     Ok(Some(voter_set))
 }

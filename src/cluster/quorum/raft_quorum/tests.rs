@@ -309,9 +309,9 @@ fn invalid_messages_and_snapshots_change_nothing() {
         (snapshot(2, u64::MAX, &[]), "the index is"),
         (snapshot(1, 7, &[]), "conflicts with the committed entries"),
         (snapshot(3, 2, &[]), "conflicts with the committed entries"),
-        (snapshot(2, 7, &[0, 0]), "at least one voter"),
+        (snapshot(2, 7, &[1, 1, 0]), "at least one voter"),
     ];
-    let chunks = [(chunk(1 << 30), "too large"), (chunk(1), "out of range"), (chunk(2), "unknown message kind")];
+    let chunks = [(chunk(1 << 30), "too large"), (chunk(1), "out of range"), (chunk(2), "unknown kind")];
     let header = Header { from: key(1, 1), to: key(2, 1), quorum_id: [1; 16] };
     let mut cluster = Cluster::of_three(0);
     for (body, reason) in

@@ -33,7 +33,7 @@ use crate::cluster::transport::{ClusterIdentity, Frame, MAX_FRAME_BYTES};
 use crate::protocol::{Encoded, Request};
 
 /// The protocol versions that this build supports. `.ci/run upgrade` also makes builds with other ranges.
-pub(super) const VERSIONS: RangeInclusive<u16> = 1..=1;
+pub(super) const VERSIONS: RangeInclusive<u16> = 2..=2;
 /// The limit on one node's outstanding calls to another, over all API keys.
 pub(super) const MAX_WINDOW_LEN: usize = 16_384;
 /// The size of the largest request or response. The rest of a frame is reserved for the envelope.

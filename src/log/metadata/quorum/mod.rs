@@ -13,6 +13,7 @@ use bytes::Bytes;
 
 use crate::clock::MonotonicTime;
 use crate::error::Error;
+use crate::protocol::stored_struct;
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
 pub use raft_log::RaftLog;
@@ -235,18 +236,20 @@ impl Persist {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PersistSeq(pub u64);
 
-/// An entry in the Raft log.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Entry {
-    /// The index in the log. Indexes are consecutive and start at 0.
-    pub index: Offset,
-    /// The epoch in which it was proposed.
-    pub epoch: LeaderEpoch,
-    /// The proposed bytes. Empty for an entry that the quorum created itself.
-    pub payload: Bytes,
-    /// The new members of the quorum, if this entry changes them. The payload of such an entry is empty.
-    pub voter_set: Option<VoterSet>,
+stored_struct! {
+    /// An entry in the Raft log.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub struct Entry {
+        /// The index in the log. Indexes are consecutive and start at 0.
+        pub index: Offset,
+        /// The epoch in which it was proposed.
+        pub epoch: LeaderEpoch,
+        /// The proposed bytes. Empty for an entry that the quorum created itself.
+        pub payload: Bytes,
+        /// The new members of the quorum, if this entry changes them. The payload of such an entry is empty.
+        pub voter_set: Option<VoterSet>,
+    }
 }
 
 impl Entry {
@@ -263,13 +266,15 @@ impl Entry {
     }
 }
 
-/// Identifies an entry. Entries with the same index and epoch are identical.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct EntryId {
-    /// The index in the log.
-    pub index: Offset,
-    /// The epoch in which it was proposed.
-    pub epoch: LeaderEpoch,
+stored_struct! {
+    /// Identifies an entry. Entries with the same index and epoch are identical.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    pub struct EntryId {
+        /// The index in the log.
+        pub index: Offset,
+        /// The epoch in which it was proposed.
+        pub epoch: LeaderEpoch,
+    }
 }
 
 impl fmt::Display for EntryId {
@@ -278,17 +283,19 @@ impl fmt::Display for EntryId {
     }
 }
 
-/// The election state that a voter must persist: Raft's `currentTerm` and `votedFor`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct HardState {
-    /// The latest epoch that the node has seen.
-    pub epoch: LeaderEpoch,
-    /// The candidate that the node voted for in that epoch, if any.
-    pub vote: Option<NodeId>,
-    /// Identifies the quorum that the log belongs to, so that logs with separate histories are never merged. It is
-    /// `None` if the log is empty or has only been used by a [`SingleNodeQuorum`].
-    pub quorum_id: Option<[u8; 16]>,
+stored_struct! {
+    /// The election state that a voter must persist: Raft's `currentTerm` and `votedFor`.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub struct HardState {
+        /// The latest epoch that the node has seen.
+        pub epoch: LeaderEpoch,
+        /// The candidate that the node voted for in that epoch, if any.
+        pub vote: Option<NodeId>,
+        /// Identifies the quorum that the log belongs to, so that logs with separate histories are never merged. It is
+        /// `None` if the log is empty or has only been used by a [`SingleNodeQuorum`].
+        pub quorum_id: Option<[u8; 16]>,
+    }
 }
 
 /// The state of the quorum as seen by one node.

@@ -1,48 +1,39 @@
 //! The members of a quorum, and changes to them.
 
 use super::NotLeader;
+use crate::protocol::stored_struct;
 use crate::types::NodeId;
-use crate::util::field_reader::FieldReader;
 
 /// The maximum number of voters, and of learners, in a [`VoterSet`].
 pub(crate) const MAX_VOTERS: usize = u8::MAX as usize;
 
-/// The identity of a quorum member (KIP-853).
-///
-/// A node that loses its disk forgets its votes and the entries that it acknowledged. It gets a new directory id, so it
-/// counts as a different member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ReplicaKey {
-    /// The id of the node.
-    pub node_id: NodeId,
-    /// The random id of the node's log directory.
-    pub directory_id: [u8; 16],
-}
-
-impl ReplicaKey {
-    pub(crate) fn encode(self, into: &mut Vec<u8>) {
-        into.extend_from_slice(&self.node_id.0.to_be_bytes());
-        into.extend_from_slice(&self.directory_id);
-    }
-
-    pub(crate) fn decode(reader: &mut FieldReader<'_>) -> Result<Self, String> {
-        let node_id = NodeId(reader.u32("the node id")?);
-        let directory_id = reader.array("the directory id")?;
-        Ok(Self { node_id, directory_id })
+stored_struct! {
+    /// The identity of a quorum member (KIP-853).
+    ///
+    /// A node that loses its disk forgets its votes and the entries that it acknowledged. It gets a new directory id, so it
+    /// counts as a different member.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    pub struct ReplicaKey {
+        /// The id of the node.
+        pub node_id: NodeId,
+        /// The random id of the node's log directory.
+        pub directory_id: [u8; 16],
     }
 }
 
-/// The members of a quorum. Equivalent to Kafka's `VotersRecord`.
-///
-/// Each list is sorted, names a node at most once, and has at most 255 members. While a node's lost directory is being
-/// replaced, the node is in both lists with different directory ids.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct VoterSet {
-    /// The members that count towards a majority. A stored voter set has at least one.
-    pub voters: Vec<ReplicaKey>,
-    /// The members that copy the log, and become voters once they have caught up.
-    pub learners: Vec<ReplicaKey>,
+stored_struct! {
+    /// The members of a quorum. Equivalent to Kafka's `VotersRecord`.
+    ///
+    /// Each list is sorted, names a node at most once, and has at most 255 members. While a node's lost directory is being
+    /// replaced, the node is in both lists with different directory ids.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub struct VoterSet {
+        /// The members that count towards a majority. A stored voter set has at least one.
+        pub voters: Vec<ReplicaKey>,
+        /// The members that copy the log, and become voters once they have caught up.
+        pub learners: Vec<ReplicaKey>,
+    }
 }
 
 impl VoterSet {
@@ -66,39 +57,10 @@ impl VoterSet {
         }
         Ok(())
     }
-
-    pub(crate) fn encode(&self, into: &mut Vec<u8>) {
-        put_keys(&self.voters, into);
-        put_keys(&self.learners, into);
-    }
-
-    pub(crate) fn decode(reader: &mut FieldReader<'_>) -> Result<Self, String> {
-        let voters = read_keys(reader)?;
-        let learners = read_keys(reader)?;
-        let voter_set = Self { voters, learners };
-        voter_set.validate()?;
-        Ok(voter_set)
-    }
 }
 
 fn has_increasing_node_ids(keys: &[ReplicaKey]) -> bool {
     keys.is_sorted_by(|left, right| left.node_id < right.node_id)
-}
-
-fn put_keys(keys: &[ReplicaKey], into: &mut Vec<u8>) {
-    into.push(u8::try_from(keys.len()).unwrap_or(u8::MAX));
-    for key in keys.iter().take(MAX_VOTERS) {
-        key.encode(into);
-    }
-}
-
-fn read_keys(reader: &mut FieldReader<'_>) -> Result<Vec<ReplicaKey>, String> {
-    let count = reader.u8("the number of members")?;
-    let mut keys = Vec::new();
-    for _ in 0..count {
-        keys.push(ReplicaKey::decode(reader)?);
-    }
-    Ok(keys)
 }
 
 /// A request to [`MetadataQuorum::change_voters`](super::MetadataQuorum::change_voters).

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::config::{ConfigDifference, TopicConfig};
 use crate::error::{ClusterError, Error, ProtocolError};
+use crate::protocol::stored_struct;
 use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState, ProducerId, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 
@@ -144,11 +145,13 @@ pub(crate) enum Reply {
     Conflict,
 }
 
-/// Sets one setting of one entity, or removes it if `value` is `None`. `Debug` omits the value.
-#[derive(Clone, PartialEq, Eq)]
-pub(crate) struct SettingChange {
-    pub(crate) key: String,
-    pub(crate) value: Option<String>,
+stored_struct! {
+    /// Sets one setting of one entity, or removes it if `value` is `None`. `Debug` omits the value.
+    #[derive(Clone, PartialEq, Eq)]
+    pub(crate) struct SettingChange {
+        pub(crate) key: String,
+        pub(crate) value: Option<String>,
+    }
 }
 
 impl fmt::Debug for SettingChange {
@@ -157,23 +160,25 @@ impl fmt::Debug for SettingChange {
     }
 }
 
-/// A node's description of itself, like Kafka's `BrokerRegistration`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Registration {
-    pub(crate) id: NodeId,
-    /// A random id that changes whenever the node starts.
-    pub(crate) incarnation_id: [u8; 16],
-    /// A random id that is stored in the node's log directory.
-    pub(crate) directory_id: [u8; 16],
-    pub(crate) rack: Option<String>,
-    /// Whether the node acts only as a client, and is therefore never assigned replicas.
-    pub(crate) client_only: bool,
-    /// The time without a heartbeat after which the node is fenced.
-    pub(crate) session_timeout: Duration,
-    /// The host and port at which Kafka clients reach the node.
-    pub(crate) client_address: Option<(String, u16)>,
-    /// The address at which the other nodes' transports reach the node.
-    pub(crate) peer_address: Option<String>,
+stored_struct! {
+    /// A node's description of itself, like Kafka's `BrokerRegistration`.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub(crate) struct Registration {
+        pub(crate) id: NodeId,
+        /// A random id that changes whenever the node starts.
+        pub(crate) incarnation_id: [u8; 16],
+        /// A random id that is stored in the node's log directory.
+        pub(crate) directory_id: [u8; 16],
+        pub(crate) rack: Option<String>,
+        /// Whether the node acts only as a client, and is therefore never assigned replicas.
+        pub(crate) client_only: bool,
+        /// The time without a heartbeat after which the node is fenced.
+        pub(crate) session_timeout: Duration,
+        /// The host and port at which Kafka clients reach the node.
+        pub(crate) client_address: Option<(String, u16)>,
+        /// The address at which the other nodes' transports reach the node.
+        pub(crate) peer_address: Option<String>,
+    }
 }
 
 /// The information in a node's directory about the last run that used it.

@@ -7,38 +7,42 @@
 
 use std::collections::VecDeque;
 
+use crate::protocol::stored_struct;
+
 /// The number of registrations to remember. An image that is older than all of these registrations cannot be used to
 /// detect a rollback.
 const MAX_REGISTRATIONS: usize = 1024;
 
-/// Identifies a metadata image and the events that led to it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct MetadataPosition {
-    /// The image version, which is the number of events applied.
-    pub(crate) version: u64,
-    /// The incarnation id of the latest registration of any node, or zeros if no node has registered.
-    pub(crate) incarnation_id: [u8; 16],
+stored_struct! {
+    /// Identifies a metadata image and the events that led to it.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub(crate) struct MetadataPosition {
+        /// The image version, which is the number of events applied.
+        pub(crate) version: u64,
+        /// The incarnation id of the latest registration of any node, or zeros if no node has registered.
+        pub(crate) incarnation_id: [u8; 16],
+    }
 }
 
-/// The positions of the most recent registrations, oldest first.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct History(VecDeque<MetadataPosition>);
+stored_struct! {
+    /// The positions of the most recent registrations, oldest first.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub(super) struct History {
+        registrations: VecDeque<MetadataPosition>,
+    }
+}
 
 impl History {
     pub(super) fn push(&mut self, registration: MetadataPosition) {
-        if self.0.len() >= MAX_REGISTRATIONS {
-            self.0.pop_front();
+        if self.registrations.len() >= MAX_REGISTRATIONS {
+            self.registrations.pop_front();
         }
-        self.0.push_back(registration);
-    }
-
-    pub(super) const fn registrations(&self) -> &VecDeque<MetadataPosition> {
-        &self.0
+        self.registrations.push_back(registration);
     }
 
     /// Returns the incarnation id of the latest registration up to `version`, if it is remembered.
     pub(super) fn incarnation_at(&self, version: u64) -> Option<[u8; 16]> {
-        let latest = self.0.iter().rfind(|position| position.version <= version)?;
+        let latest = self.registrations.iter().rfind(|position| position.version <= version)?;
         Some(latest.incarnation_id)
     }
 }

@@ -25,7 +25,6 @@
 //! - The events of one command take effect together. An image that reflects only some of those events must not be
 //!   published.
 
-mod arrays;
 mod bucket;
 mod codec;
 mod command;
@@ -46,7 +45,6 @@ mod reassignment;
 #[cfg(all(feature = "cluster", feature = "tools"))]
 mod recovery;
 mod replicated_topics;
-mod snapshot;
 mod tier_commands;
 mod tiers;
 
@@ -54,6 +52,7 @@ use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::TopicConfig;
 use crate::error::Result;
 use crate::log::state_machine::{Decision, EventContext, RaftStateMachine, StateMachine};
+use crate::protocol::{stored, stored_enum};
 use crate::types::{NodeId, ProducerId, TopicId};
 
 pub(crate) use bucket::{BucketIdentity, BucketImage, TierEvent};
@@ -65,7 +64,7 @@ pub(crate) use command::{
 pub(crate) use history::MetadataPosition;
 pub(crate) use image::capacity::MAX_SNAPSHOT_BYTES;
 pub(crate) use image::settings::{SettingName, Settings};
-pub(crate) use image::{MetadataImage, PendingDeletion, TopicImage};
+pub(crate) use image::{MetadataImage, TopicImage};
 pub(crate) use loss_report::LossReport;
 pub(crate) use names::{check_allowed_topic_name, check_cluster_id, check_topic_id, is_internal};
 pub(crate) use node::{NodeImage, NodeStatus};
@@ -76,79 +75,44 @@ pub(crate) use replicated_topics::{check_assignments, default_min_isr, default_r
 /// The events and the reply of an accepted command.
 type ControllerResult = Result<(Vec<Event>, Reply)>;
 
-/// A change to the cluster metadata. Events refer to topics by id, because ids, unlike names, are never reused.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Event {
-    /// Sets the cluster id.
-    Formatted {
-        cluster_id: String,
-    },
-    TopicCreated {
-        name: String,
-        id: TopicId,
-        config: TopicConfig,
-        /// Whether the topic was found on disk instead of being created by a request.
-        imported: bool,
-    },
-    PartitionsAdded {
-        id: TopicId,
-        total: u32,
-    },
-    ConfigChanged {
-        id: TopicId,
-        config: TopicConfig,
-    },
-    TopicDeleted {
-        id: TopicId,
-    },
-    DeletionCompleted {
-        id: TopicId,
-    },
-    /// Every producer id below `next` may be in use.
-    ProducerIdsAllocated {
-        next: ProducerId,
-    },
-    SettingChanged(SettingChange),
-    /// Turns a standalone log into a cluster. `log_id` is the random id of its metadata log.
-    ClusterEnabled {
-        log_id: [u8; 16],
-    },
-    /// Replaces any earlier registration of the node. The node starts out fenced, with the node epoch `epoch`.
-    NodeRegistered {
-        registration: Registration,
-        epoch: u64,
-    },
-    NodeStatusChanged {
-        node: NodeId,
-        status: NodeStatus,
-    },
-    /// Records that a node has stored metadata that includes its current registration. If the node later starts with
-    /// older metadata, its directory must have been restored from an old copy.
-    RegistrationStored {
-        node: NodeId,
-    },
-    /// Sets whether a node is excluded from receiving new replicas.
-    NodeCordoned {
-        node: NodeId,
-        is_cordoned: bool,
-    },
-    /// Removes a node. It cannot register again with the same directory.
-    NodeUnregistered {
-        node: NodeId,
-        directory_id: [u8; 16],
-    },
-    /// Replaces the range of offsets that partition `index` may have lost.
-    LossReportChanged {
-        id: TopicId,
-        index: u32,
-        report: LossReport,
-    },
-    /// Sets the state of new or existing partitions, in index order.
-    PartitionsChanged {
-        id: TopicId,
-        partitions: Vec<(u32, PartitionImage)>,
-    },
-    Tier(TierEvent),
+stored_enum! {
+    /// A change to the cluster metadata. Events refer to topics by id, because ids, unlike names, are never reused.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub(crate) enum Event {
+        /// Sets the cluster id.
+        Formatted { cluster_id: String } = 0,
+        TopicCreated {
+            name: String,
+            id: TopicId,
+            config: TopicConfig,
+            /// Whether the topic was found on disk instead of being created by a request.
+            imported: bool,
+        } = 1,
+        PartitionsAdded { id: TopicId, total: u32 } = 2,
+        ConfigChanged { id: TopicId, config: TopicConfig } = 3,
+        TopicDeleted { id: TopicId } = 4,
+        DeletionCompleted { id: TopicId } = 5,
+        /// Every producer id below `next` may be in use.
+        ProducerIdsAllocated { next: ProducerId } = 6,
+        SettingChanged(change: SettingChange) = 7,
+        /// Turns a standalone log into a cluster. `log_id` is the random id of its metadata log.
+        ClusterEnabled { log_id: [u8; 16] } = 8,
+        /// Replaces any earlier registration of the node. The node starts out fenced, with the node epoch `epoch`.
+        NodeRegistered { registration: Registration, epoch: u64 } = 9,
+        NodeStatusChanged { node: NodeId, status: NodeStatus } = 10,
+        /// Records that a node has stored metadata that includes its current registration. If the node later starts with
+        /// older metadata, its directory must have been restored from an old copy.
+        RegistrationStored { node: NodeId } = 11,
+        /// Sets whether a node is excluded from receiving new replicas.
+        NodeCordoned { node: NodeId, is_cordoned: bool } = 12,
+        /// Removes a node. It cannot register again with the same directory.
+        NodeUnregistered { node: NodeId, directory_id: [u8; 16] } = 13,
+        /// Replaces the range of offsets that partition `index` may have lost.
+        LossReportChanged { id: TopicId, index: u32, report: LossReport } = 14,
+        /// Sets the state of new or existing partitions, in index order.
+        PartitionsChanged { id: TopicId, partitions: Vec<(u32, PartitionImage)> } = 15,
+        Tier(event: TierEvent) = 16,
+    }
 }
 
 /// The number of producer ids allocated at once, as in Kafka's `ProducerIdsBlock`.
@@ -173,7 +137,7 @@ impl StateMachine for MetadataImage {
             Ok(accepted) => accepted,
             Err(error) => return Decision::reply(Err(error)),
         };
-        if let Err(error) = image::capacity::check(self, &events) {
+        if let Err(error) = codec::check_storable(self, &events) {
             return Decision::reply(Err(error));
         }
         reassignment::update_resized_topics(self, &mut events);
@@ -203,19 +167,19 @@ impl StateMachine for MetadataImage {
 
 impl RaftStateMachine for MetadataImage {
     fn encode(event: &Event, into: &mut Vec<u8>) {
-        codec::encode(event, into);
+        into.extend(stored::encode(event));
     }
 
     fn decode(bytes: &[u8]) -> std::result::Result<Event, String> {
-        codec::decode(bytes)
+        codec::decode_event(bytes)
     }
 
     fn snapshot(&self) -> Vec<u8> {
-        snapshot::encode(self)
+        codec::encode_snapshot(self)
     }
 
     fn restore(bytes: &[u8]) -> std::result::Result<Self, String> {
-        snapshot::decode(bytes)
+        codec::decode_snapshot(bytes)
     }
 }
 

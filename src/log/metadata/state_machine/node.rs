@@ -4,18 +4,21 @@ use std::time::Duration;
 
 use super::{DiskSpeed, Heartbeat, Registration};
 use crate::clock::MonotonicTime;
+use crate::protocol::{stored_enum, stored_struct};
 use crate::types::NodeId;
 use crate::util::collections::{SortedMap, SortedSet};
 
-/// The metadata of a registered node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct NodeImage {
-    pub(crate) registration: Registration,
-    /// The version of the first image that contains this registration (Kafka's broker epoch).
-    pub(crate) epoch: u64,
-    /// The epoch of the latest registration that the node has stored in its directory, or 0 if there is none.
-    pub(super) stored_epoch: u64,
-    pub(crate) status: NodeStatus,
+stored_struct! {
+    /// The metadata of a registered node.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub(crate) struct NodeImage {
+        pub(crate) registration: Registration,
+        /// The version of the first image that contains this registration (Kafka's broker epoch).
+        pub(crate) epoch: u64,
+        /// The epoch of the latest registration that the node has stored in its directory, or 0 if there is none.
+        pub(super) stored_epoch: u64,
+        pub(crate) status: NodeStatus,
+    }
 }
 
 impl NodeImage {
@@ -25,14 +28,16 @@ impl NodeImage {
     }
 }
 
-/// The status of a registration. The discriminants are persisted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NodeStatus {
-    /// The node has not yet applied the metadata that contains its registration, or its session expired.
-    Fenced = 0,
-    Active = 1,
-    /// The node announced its shutdown. This is final, so that a delayed heartbeat cannot unfence it.
-    ShutDown = 2,
+stored_enum! {
+    /// The status of a registration.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(crate) enum NodeStatus {
+        /// The node has not yet applied the metadata that contains its registration, or its session expired.
+        Fenced = 0,
+        Active = 1,
+        /// The node announced its shutdown. This is final, so that a delayed heartbeat cannot unfence it.
+        ShutDown = 2,
+    }
 }
 
 /// The nodes' sessions, which exist only in the memory of the active controller.

@@ -22,36 +22,41 @@
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
+use crate::protocol::stored_struct;
 use crate::types::{LeaderEpoch, NodeId, PartitionState};
 use crate::util::collections::SortedMap;
 use crate::util::mutants;
 
-/// The metadata of a partition in a cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct PartitionImage {
-    pub(crate) state: PartitionState,
-    /// The latest leader, or another replica if a reassignment has removed that one.
-    pub(crate) last_known_leader: NodeId,
-    /// The replicas that were in the ISR or the ELR since the ISR last had its minimum size, and that may have lost
-    /// data since. Kafka calls them the last known ELR.
-    pub(crate) untrusted_replicas: Vec<NodeId>,
-    /// The untrusted replicas that show signs of a loss. The others merely did not shut down cleanly.
-    pub(crate) suspect_replicas: Vec<NodeId>,
-    /// The replicas that their nodes reported as unusable.
-    pub(crate) offline_replicas: Vec<NodeId>,
-    /// The epoch of the latest leader that may have lacked committed records when it was elected.
-    pub(crate) unclean_leader_epoch: Option<LeaderEpoch>,
-    pub(crate) reassignment: Option<Arc<Reassignment>>,
+stored_struct! {
+    /// The metadata of a partition in a cluster.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub(crate) struct PartitionImage {
+        pub(crate) state: PartitionState,
+        /// The latest leader, or another replica if a reassignment has removed that one.
+        pub(crate) last_known_leader: NodeId,
+        /// The replicas that were in the ISR or the ELR since the ISR last had its minimum size, and that may have lost
+        /// data since. Kafka calls them the last known ELR.
+        pub(crate) untrusted_replicas: Vec<NodeId>,
+        /// The untrusted replicas that show signs of a loss. The others merely did not shut down cleanly.
+        pub(crate) suspect_replicas: Vec<NodeId>,
+        /// The replicas that their nodes reported as unusable.
+        pub(crate) offline_replicas: Vec<NodeId>,
+        /// The epoch of the latest leader that may have lacked committed records when it was elected.
+        pub(crate) unclean_leader_epoch: Option<LeaderEpoch>,
+        pub(crate) reassignment: Option<Arc<Reassignment>>,
+    }
 }
 
-/// A running reassignment. The partition's replicas are the original ones, followed by those in `added`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Reassignment {
-    pub(crate) target: Vec<NodeId>,
-    /// The new replicas, each with the version of the first metadata image that lists it.
-    pub(crate) added: SortedMap<NodeId, u64>,
-    /// The limit on the bytes per second that the leader's node sends to new replicas, if any.
-    pub(crate) throttle: Option<NonZeroU64>,
+stored_struct! {
+    /// A running reassignment. The partition's replicas are the original ones, followed by those in `added`.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub(crate) struct Reassignment {
+        pub(crate) target: Vec<NodeId>,
+        /// The new replicas, each with the version of the first metadata image that lists it.
+        pub(crate) added: SortedMap<NodeId, u64>,
+        /// The limit on the bytes per second that the leader's node sends to new replicas, if any.
+        pub(crate) throttle: Option<NonZeroU64>,
+    }
 }
 
 /// A removal that waits for the confirmation of the partition's leader.

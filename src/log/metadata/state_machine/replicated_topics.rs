@@ -10,7 +10,7 @@ use crate::types::{LeaderEpoch, NodeId, TopicId};
 
 const DEFAULT_REPLICATION_FACTOR: u32 = 3;
 /// The limit on the encoded state of all partitions. One command can change every partition, and its events must fit in
-/// one entry of the metadata log. The limit allows about 370,000 partitions with three replicas each.
+/// one entry of the metadata log. The limit allows about 180,000 partitions with three replicas each.
 const MAX_PARTITION_STATE_BYTES: u64 = 14 << 20;
 
 /// Turns a standalone log into a cluster. Its partitions have no leader until `node` is active.

@@ -77,25 +77,6 @@ impl MetadataImage {
         topics
     }
 
-    /// Returns the events that restore the tiers and the bucket from a snapshot.
-    pub(super) fn tier_events(&self) -> Vec<Event> {
-        let mut tiers = Vec::new();
-        for topic in self.topics() {
-            if let Some(tier) = topic.tier {
-                tiers.push((topic.id, tier));
-            }
-        }
-        let mut events = Vec::new();
-        if !tiers.is_empty() {
-            events.push(Event::Tier(TierEvent::TiersAssigned(tiers)));
-        }
-        // This comes last, because the other event would increase the catalog version.
-        if let Some(bucket) = &self.bucket {
-            events.push(Event::Tier(TierEvent::BucketChanged(bucket.clone())));
-        }
-        events
-    }
-
     pub(super) fn apply_tier_event(&mut self, event: &TierEvent) {
         match event {
             TierEvent::BucketChanged(bucket) => {
@@ -154,7 +135,7 @@ impl MetadataImage {
     }
 
     /// Brings [`TopicImage::tiering`] up to date. Unaffected topics stay shared with earlier images.
-    fn derive_partition_tiering(&mut self) {
+    pub(super) fn derive_partition_tiering(&mut self) {
         let Some(BucketIdentity { access, .. }) = self.bucket() else { return };
         let offsets_settings = self.offsets_settings();
         let mut changes = Vec::new();

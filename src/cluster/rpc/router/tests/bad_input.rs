@@ -42,6 +42,18 @@ fn unknown_protocol_version_is_rejected() {
 }
 
 #[test]
+fn node_from_before_the_first_release_is_rejected() {
+    let pair = Pair::connected();
+    let call = pair.call(CALLEE, echo(1, 0));
+    for _ in 0..2 {
+        pair.deliver(pair.take_frames().iter().map(|(to, frame)| (*to, edit(frame, |bytes| bytes[5] = 1))));
+    }
+    let error = call.try_take().unwrap().unwrap_err();
+    assert!(error.to_string().contains("it is older, and supports up to version 1"), "{error}");
+    assert!(pair.started.lock().is_empty() && pair.take_frames().is_empty());
+}
+
+#[test]
 fn call_continues_with_the_version_in_a_rejection() {
     let pair = Pair::connected();
     pair.routers[&CALLER].with_peer(CALLEE, |peer| peer.set_version(99));

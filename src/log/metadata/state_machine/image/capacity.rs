@@ -10,8 +10,8 @@ use crate::storage::checkpoint::MAX_CHECKPOINT_BYTES;
 
 /// The size limit of a snapshot.
 pub(crate) const MAX_SNAPSHOT_BYTES: u64 = 256 << 20;
-/// The size of a topic in a snapshot, without its name and configuration: a length, two ids, two flags and a tier id.
-const TOPIC_OVERHEAD_BYTES: u64 = 52;
+/// The size of a topic in a snapshot, without its name and configuration: three ids, and a few lengths and flags.
+const TOPIC_OVERHEAD_BYTES: u64 = 60;
 /// The largest size of a line of an offset checkpoint, without the topic name: two numbers and three separators.
 const LINE_OVERHEAD_BYTES: u64 = 27;
 

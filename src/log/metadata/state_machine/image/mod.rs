@@ -17,7 +17,8 @@ use super::{Event, LossReport, NodeImage, NodeStatus, PartitionImage, Registrati
 use crate::clock::MonotonicTime;
 use crate::config::{Durability, TopicConfig};
 use crate::error::{Error, ProtocolError};
-use crate::types::{LeaderEpoch, NodeId, ProducerId, TopicId};
+use crate::protocol::{Initial, stored_enum, stored_struct};
+use crate::types::{LeaderEpoch, NodeId, ProducerId, TierId, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
 
 /// The number of deleted topic ids that a cluster remembers.
@@ -25,63 +26,72 @@ const MAX_RECENTLY_DELETED: usize = 256;
 /// The number of unregistered nodes that a cluster remembers.
 const MAX_UNREGISTERED_NODES: usize = 10_000;
 
-/// The cluster metadata that results from applying a sequence of events. Clones share their unchanged topics.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct MetadataImage {
-    cluster_id: Option<String>,
-    log_id: Option<[u8; 16]>,
-    nodes: SortedMap<NodeId, NodeImage>,
-    cordoned_nodes: SortedSet<NodeId>,
-    /// The last directory id of each node that was unregistered.
-    unregistered_nodes: SortedMap<NodeId, [u8; 16]>,
-    topics: SortedMap<TopicId, Arc<TopicImage>>,
-    topic_ids: SortedMap<String, TopicId>,
-    pending_deletions: SortedMap<TopicId, PendingDeletion>,
-    recently_deleted: VecDeque<TopicId>,
-    settings: Arc<Settings>,
-    /// The first unallocated producer id.
-    next_producer_id: i64,
-    version: u64,
-    /// The most recent node registrations, which [`Self::includes`] uses to detect that the metadata log was *rolled
-    /// back*, for example to a backup. Such a log has different registrations at the same versions.
-    pub(super) history: History,
-    /// The heartbeat sessions of the nodes. This is the only field that is not persisted.
-    pub(super) sessions: Sessions,
-    pub(super) bucket: Option<super::BucketImage>,
+stored_struct! {
+    @root
+    /// The cluster metadata that results from applying a sequence of events. Clones share their unchanged topics.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub(crate) struct MetadataImage {
+        cluster_id: Option<String>,
+        log_id: Option<[u8; 16]>,
+        nodes: SortedMap<NodeId, NodeImage>,
+        cordoned_nodes: SortedSet<NodeId>,
+        /// The last directory id of each node that was unregistered.
+        unregistered_nodes: SortedMap<NodeId, [u8; 16]>,
+        topics: SortedMap<TopicId, Arc<TopicImage>>,
+        pending_deletions: SortedMap<TopicId, PendingDeletion>,
+        recently_deleted: VecDeque<TopicId>,
+        settings: Arc<Settings>,
+        /// The first unallocated producer id.
+        next_producer_id: i64,
+        version: u64,
+        /// The most recent node registrations, which [`Self::includes`] uses to detect that the metadata log was *rolled
+        /// back*, for example to a backup. Such a log has different registrations at the same versions.
+        history: History,
+        pub(super) bucket: Option<super::BucketImage>,
+    } not stored {
+        topic_ids: SortedMap<String, TopicId>,
+        /// The heartbeat sessions of the nodes.
+        pub(super) sessions: Sessions,
+    }
 }
 
-/// The metadata of a topic that has not been deleted.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct TopicImage {
-    pub(crate) name: String,
-    pub(crate) id: TopicId,
-    /// The configuration, including the partition count. In a cluster, the replication factor and the minimum ISR size
-    /// are always set.
-    pub(crate) config: TopicConfig,
-    /// The encoded size of `config`.
-    config_bytes: u64,
-    /// Whether the topic was added to the metadata because its partitions were found on disk, and its configuration has
-    /// not been set since.
-    pub(crate) imported: bool,
-    /// The state of each partition. Empty in a standalone log.
-    pub(crate) partitions: Vec<PartitionImage>,
-    pub(super) sync_history: SyncHistory,
-    /// The loss reports of the partitions that may have lost committed records, by partition index.
-    loss_reports: SortedMap<u32, LossReport>,
-    /// The id under which the records are uploaded. It is assigned shortly after remote storage is enabled.
-    pub(crate) tier: Option<crate::types::TierId>,
-    /// Derived from `tier` and the rest of the image.
-    pub(super) partition_tiering: Option<crate::config::PartitionTiering>,
+stored_struct! {
+    /// The metadata of a topic that has not been deleted.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub(crate) struct TopicImage {
+        pub(crate) name: String,
+        pub(crate) id: TopicId,
+        /// The configuration, including the partition count. In a cluster, the replication factor and the minimum ISR size
+        /// are always set.
+        pub(crate) config: TopicConfig,
+        /// Whether the topic was added to the metadata because its partitions were found on disk, and its configuration has
+        /// not been set since.
+        pub(crate) imported: bool,
+        /// The state of each partition. Empty in a standalone log.
+        pub(crate) partitions: Vec<PartitionImage>,
+        pub(super) sync_history: SyncHistory,
+        /// The loss reports of the partitions that may have lost committed records, by partition index.
+        loss_reports: SortedMap<u32, LossReport>,
+        /// The id under which the records are uploaded. It is assigned shortly after remote storage is enabled.
+        pub(crate) tier: Option<TierId>,
+    } not stored {
+        /// The encoded size of `config`.
+        config_bytes: u64,
+        /// Derived from `tier` and the rest of the image.
+        pub(super) partition_tiering: Option<crate::config::PartitionTiering>,
+    }
 }
 
-/// The weakest rule by which a topic's replicas have ever synced records before committing them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum SyncHistory {
-    /// Any committed record may be unsynced. This is also the value in a standalone log.
-    Unsynced,
-    /// A partition's only replica has synced them all, because it does so before the others are deleted.
-    SyncedIfSole,
-    AlwaysSynced,
+stored_enum! {
+    /// The weakest rule by which a topic's replicas have ever synced records before committing them.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub(super) enum SyncHistory {
+        /// Any committed record may be unsynced. This is also the value in a standalone log.
+        Unsynced = 0,
+        /// A partition's only replica has synced them all, because it does so before the others are deleted.
+        SyncedIfSole = 1,
+        AlwaysSynced = 2,
+    }
 }
 
 impl SyncHistory {
@@ -105,18 +115,12 @@ impl SyncHistory {
 
 impl TopicImage {
     pub(super) fn new(name: String, id: TopicId, config: TopicConfig, imported: bool) -> Self {
-        Self {
-            name,
-            id,
-            config_bytes: codec::config_bytes(&config),
-            config,
-            imported,
-            partitions: Vec::new(),
-            sync_history: SyncHistory::Unsynced,
-            loss_reports: SortedMap::new(),
-            tier: None,
-            partition_tiering: None,
-        }
+        let mut topic = Self::INITIAL;
+        topic.name = name;
+        topic.id = id;
+        topic.imported = imported;
+        topic.set_config(config);
+        topic
     }
 
     fn set_config(&mut self, config: TopicConfig) {
@@ -157,11 +161,6 @@ impl TopicImage {
         unclean_epoch.max(self.loss_report(index).acknowledged_epoch)
     }
 
-    /// Returns the events that restore the loss reports from a snapshot.
-    pub(super) fn loss_report_events(&self) -> impl Iterator<Item = Event> {
-        self.loss_reports.iter().map(|(&index, &report)| Event::LossReportChanged { id: self.id, index, report })
-    }
-
     /// Returns `true` if `partition`, which belongs to this topic, has too few in-sync replicas to commit records.
     pub(crate) fn is_under_min_isr(&self, partition: &PartitionImage) -> bool {
         partition.state.isr.len() < self.min_insync_replicas() as usize
@@ -185,11 +184,13 @@ impl TopicImage {
     }
 }
 
-/// A deleted topic whose directories may still exist.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct PendingDeletion {
-    pub(crate) name: String,
-    pub(crate) partitions: u32,
+stored_struct! {
+    /// A deleted topic whose directories may still exist.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub(crate) struct PendingDeletion {
+        pub(crate) name: String,
+        pub(crate) partitions: u32,
+    }
 }
 
 impl MetadataImage {
@@ -264,14 +265,6 @@ impl MetadataImage {
     /// Returns the nodes that were unregistered, with their directory ids.
     pub(crate) const fn unregistered_nodes(&self) -> &SortedMap<NodeId, [u8; 16]> {
         &self.unregistered_nodes
-    }
-
-    /// Returns the events that restore the cordoned and unregistered nodes from a snapshot.
-    pub(super) fn node_events(&self) -> impl Iterator<Item = Event> {
-        let unregistered =
-            self.unregistered_nodes.iter().map(|(&node, &directory_id)| Event::NodeUnregistered { node, directory_id });
-        let cordoned = self.cordoned_nodes.iter().map(|&node| Event::NodeCordoned { node, is_cordoned: true });
-        unregistered.chain(cordoned)
     }
 
     /// Returns the number of partitions that are being reassigned.
@@ -469,13 +462,6 @@ impl MetadataImage {
         self.update_tiers_after(event);
     }
 
-    /// Applies an event that is part of a snapshot, and is therefore already counted in the version.
-    pub(super) fn restore_event(&mut self, event: &Event) {
-        let version = self.version;
-        self.apply_event(event);
-        self.version = version;
-    }
-
     fn enable_cluster(&mut self, log_id: [u8; 16]) {
         self.log_id = Some(log_id);
         self.pending_deletions.clear();
@@ -545,47 +531,24 @@ impl MetadataImage {
         }
     }
 
-    /// Builds an image from the fields of a snapshot, rejecting duplicate names and ids.
-    pub(super) fn from_parts(
-        version: u64,
-        cluster_id: Option<String>,
-        topics: Vec<TopicImage>,
-        pending_deletions: Vec<(TopicId, PendingDeletion)>,
-        next_producer_id: ProducerId,
-    ) -> Result<Self, String> {
-        let mut image = Self { cluster_id, version, next_producer_id: next_producer_id.0, ..Self::default() };
-        for (id, deletion) in pending_deletions {
-            let duplicate = image.pending_deletions.insert(id, deletion);
-            if duplicate.is_some() {
-                return Err(format!("duplicate topic id {id} among pending deletions"));
+    /// Derives the fields that a snapshot does not store. Rejects duplicate names and ids.
+    pub(super) fn finish_restore(&mut self) -> Result<(), String> {
+        for (id, node) in &self.nodes {
+            if *id != node.registration.id {
+                return Err(format!("node {} is listed as node {id}", node.registration.id));
             }
         }
-        for topic in topics {
+        for topic in std::mem::take(&mut self.topics).into_values() {
+            let mut topic = Arc::unwrap_or_clone(topic);
+            topic.config_bytes = codec::config_bytes(&topic.config);
             let name = topic.name.clone();
             let id = topic.id;
-            let is_inserted = image.insert(topic);
+            let is_inserted = self.insert(topic);
             if !is_inserted {
                 return Err(format!("duplicate topic name {name:?} or id {id}"));
             }
         }
-        Ok(image)
-    }
-
-    /// Adds the fields that only the snapshot of a cluster has, rejecting duplicate nodes.
-    pub(super) fn restore_cluster(
-        &mut self,
-        log_id: [u8; 16],
-        nodes: Vec<NodeImage>,
-        recently_deleted: Vec<TopicId>,
-    ) -> Result<(), String> {
-        self.log_id = Some(log_id);
-        self.recently_deleted = recently_deleted.into();
-        for node in nodes {
-            let duplicate = self.nodes.insert(node.registration.id, node);
-            if let Some(duplicate) = duplicate {
-                return Err(format!("duplicate node id {}", duplicate.registration.id));
-            }
-        }
+        self.derive_partition_tiering();
         Ok(())
     }
 }

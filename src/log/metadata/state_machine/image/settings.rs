@@ -7,6 +7,7 @@ use std::fmt;
 
 use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::SettingChange;
+use crate::protocol::stored_struct;
 use crate::util::collections::SortedMap;
 
 /// The size limit of a key, and that of a value.
@@ -14,19 +15,23 @@ const MAX_TEXT_BYTES: usize = 1024;
 /// The size limit of all keys and values together.
 const MAX_TOTAL_BYTES: usize = 2 << 20;
 
-/// The settings of all entities. Values can be secret, so `Debug` omits them.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub(crate) struct Settings(SortedMap<String, String>);
+stored_struct! {
+    /// The settings of all entities. Values can be secret, so `Debug` omits them.
+    #[derive(Clone, Default, PartialEq, Eq)]
+    pub(crate) struct Settings {
+        entries: SortedMap<String, String>,
+    }
+}
 
 impl Settings {
     pub(crate) fn get(&self, name: SettingName, entity: &str) -> Option<&str> {
-        self.0.get(&name.key(entity)).map(String::as_str)
+        self.entries.get(&name.key(entity)).map(String::as_str)
     }
 
     /// Returns the entities that have the setting `name` in ascending order, each with its value.
     pub(crate) fn entities(&self, name: SettingName) -> impl Iterator<Item = (&str, &str)> {
         let prefix = name.key("");
-        self.0.range(prefix.clone()..).map_while(move |(key, value)| {
+        self.entries.range(prefix.clone()..).map_while(move |(key, value)| {
             let entity = key.strip_prefix(&prefix)?;
             Some((entity, value.as_str()))
         })
@@ -34,25 +39,25 @@ impl Settings {
 
     /// Returns every key with its value.
     pub(crate) const fn entries(&self) -> &SortedMap<String, String> {
-        &self.0
+        &self.entries
     }
 
     /// Returns `true` if applying `change` would have no effect.
     pub(crate) fn reflects(&self, change: &SettingChange) -> bool {
-        self.0.get(&change.key) == change.value.as_ref()
+        self.entries.get(&change.key) == change.value.as_ref()
     }
 
     pub(crate) fn apply(&mut self, change: &SettingChange) {
         match &change.value {
-            Some(value) => self.0.insert(change.key.clone(), value.clone()),
-            None => self.0.remove(&change.key),
+            Some(value) => self.entries.insert(change.key.clone(), value.clone()),
+            None => self.entries.remove(&change.key),
         };
     }
 
     pub(crate) fn check_size(&self) -> Result<()> {
         let invalid = |reason: &str| Err(Error::InvalidConfig { setting: "entity", reason: reason.to_owned() });
         let mut total_bytes = 0;
-        for (key, value) in &self.0 {
+        for (key, value) in &self.entries {
             if key.len() > MAX_TEXT_BYTES || value.len() > MAX_TEXT_BYTES {
                 return invalid("its name or a value is too long");
             }
@@ -67,7 +72,7 @@ impl Settings {
 
 impl fmt::Debug for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} settings", self.0.len())
+        write!(f, "{} settings", self.entries.len())
     }
 }
 

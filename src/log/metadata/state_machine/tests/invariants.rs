@@ -190,7 +190,7 @@ fn corrupt_cluster_metadata_never_panics() {
         }
     }
     let content = cluster.image.snapshot().split_off(FRAME_HEADER_BYTES);
-    let restore = |content: &[u8]| MetadataImage::restore(&framed::frame(2, content));
+    let restore = |content: &[u8]| MetadataImage::restore(&framed::frame(4, content));
     for index in 0..content.len() {
         assert!(restore(&content[..index]).is_err());
         for image in corruptions(&content, index).iter().flat_map(|content| restore(content)) {

@@ -279,21 +279,6 @@ fn producer_id_blocks_never_overlap() {
 }
 
 #[test]
-fn restores_version_0_snapshot() {
-    use crate::storage::checkpoint::framed;
-    let (mut events, _) = samples();
-    events.pop(); // Version 0 cannot store the last event, which allocates producer ids.
-    let mut image = MetadataImage::default();
-    for event in &events {
-        apply(&mut image, event);
-    }
-    let mut content = image.snapshot().split_off(FRAME_HEADER_BYTES);
-    // Version 0 lacks the last field, the next producer id.
-    content.truncate(content.len() - 8);
-    assert_eq!(MetadataImage::restore(&framed::frame(0, &content)), Ok(image));
-}
-
-#[test]
 fn has_no_deadlines_or_transactional_state() {
     let mut image = samples().1;
     let before = image.clone();
@@ -346,26 +331,24 @@ fn encoding_matches_documented_layout() {
         config: TopicConfig::new().partitions(2).replication_factor(3).segment_bytes(100),
         imported: true,
     };
-    let mut expected = vec![0, 1, 0, 2, b'a', b'b'];
+    let mut expected = vec![1, 3, b'a', b'b'];
     expected.extend_from_slice(&[5; 16]);
-    expected.extend_from_slice(&[1, 0, 0, 0, 2, 0, 0, 0, 3, 0, 1, 0, 13]);
-    expected.extend_from_slice(b"segment.bytes\0\x03100");
+    expected.extend_from_slice(&[0, 0, 0, 2, 0, 0, 0, 3, 0xff, 0xff, 0xff, 0xff, 1, 2]);
+    expected.extend_from_slice(b"\x0esegment.bytes\x04100");
+    expected.extend_from_slice(&[0, 1, 0]);
     assert_eq!(encoded(&event), expected);
-    let retention = Retention::forever().hold_for_groups(["a", "b"], 7);
-    let mut expected = [&[0, 3][..], &[5; 16], &[0, 0, 0, 1, 0, 0, 0, 0, 0, 3]].concat();
-    for (name, value) in [("retention.ms", "-1"), ("taffrail.hold.groups", "a,b"), ("taffrail.hold.bytes.max", "7")] {
-        for text in [name, value] {
-            expected.extend_from_slice(&u16::try_from(text.len()).unwrap().to_be_bytes());
-            expected.extend_from_slice(text.as_bytes());
-        }
+    let config = TopicConfig::new().retention(Retention::forever().hold_for_groups(["a", "b"], 7));
+    let changed = encoded(&Event::ConfigChanged { id: id(5), config });
+    assert!(changed.starts_with(&[&[3][..], &[5; 16], &[0, 0, 0, 1], &[0xff; 8], &[1]].concat()));
+    for setting in ["\x0dretention.ms\x03-1", "\x15taffrail.hold.groups\x04a,b", "\x18taffrail.hold.bytes.max\x027"] {
+        assert!(String::from_utf8_lossy(&changed).contains(setting), "{setting:?}");
     }
-    assert_eq!(encoded(&Event::ConfigChanged { id: id(5), config: TopicConfig::new().retention(retention) }), expected);
     let added = encoded(&Event::PartitionsAdded { id: id(5), total: 0x0102 });
-    assert_eq!((&added[..2], &added[18..]), (&[0, 2][..], &[0, 0, 1, 2][..]));
+    assert_eq!(added, [&[2][..], &[5; 16], &[0, 0, 1, 2, 0]].concat());
     let snapshot = samples().1.snapshot();
     assert_eq!(
-        (&snapshot[..4], &snapshot[8..10], &snapshot[10..19]),
-        (&b"TAFF"[..], &[0, 1][..], &[0, 0, 0, 0, 0, 0, 0, 11, 1][..])
+        (&snapshot[..4], &snapshot[8..11], &snapshot[11..33]),
+        (&b"TAFF"[..], &[0, 4, 23][..], CLUSTER_ID.as_bytes())
     );
 }
 
@@ -412,45 +395,50 @@ fn restore_validates_content_despite_valid_checksum() {
     for index in 0..content.len() {
         let mut flipped = content.clone();
         flipped[index] ^= 0x81;
-        if let Ok(image) = MetadataImage::restore(&framed::frame(1, &flipped)) {
+        if let Ok(image) = MetadataImage::restore(&framed::frame(4, &flipped)) {
             assert_eq!(MetadataImage::restore(&image.snapshot()), Ok(image));
         }
-        assert!(MetadataImage::restore(&framed::frame(1, &content[..index])).is_err());
+        assert!(MetadataImage::restore(&framed::frame(4, &content[..index])).is_err());
     }
     assert_eq!(
-        MetadataImage::restore(&framed::frame(4, &content)),
-        Err("unsupported snapshot version 4: expected at most 3".to_owned())
+        MetadataImage::restore(&framed::frame(3, &content)),
+        Err("unsupported snapshot version 3: expected 4".to_owned())
     );
-    let longer = framed::frame(1, &[&content[..], &[0]].concat());
+    let longer = framed::frame(4, &[&content[..], &[0]].concat());
     assert_eq!(MetadataImage::restore(&longer), Err("unexpected trailing bytes: 1".to_owned()));
-    let huge_count = [&[0; 9][..], &[0xff; 4][..]].concat();
+    let huge_count = [&[0; 17][..], &[0xff, 0xff, 0xff, 0x7f][..]].concat();
     assert_eq!(
-        MetadataImage::restore(&framed::frame(1, &huge_count)),
-        Err("cannot read the topic name: expected 2 bytes, found 0".to_owned())
+        MetadataImage::restore(&framed::frame(4, &huge_count)),
+        Err("unexpected end of input in field nodes".to_owned())
     );
 }
 
 #[test]
 fn decode_errors_name_the_invalid_field() {
-    let with_id = |kind: u8, rest: &[u8]| [&[0, kind][..], &[1; 16], rest].concat();
-    let setting = [&[0, 0, 0, 1, 0, 0, 0, 0, 0, 1][..], b"\0\x03abc\0\x011"].concat();
+    let with_id = |kind: u8, rest: &[u8]| [&[kind][..], &[1; 16], rest, &[0]].concat();
+    let config =
+        |partitions, overrides: &[u8]| [&[0, 0, 0, partitions][..], &[0xff; 8], &[1], overrides, &[0]].concat();
     let cases = [
-        (vec![1, 0], "unsupported event version 1: expected 0"),
-        (vec![0, 7], "unknown event kind 7"),
-        ([&[0, 6][..], &[0xff; 8]].concat(), "invalid next producer id -1"),
-        ([&[0, 4][..], &[0; 16]].concat(), "topic id must not be zero"),
-        (with_id(2, &[0, 0, 0, 0]), "setting partitions: must be between 1 and 100000, got 0"),
-        (with_id(3, &[0; 10]), "setting partitions: must be between 1 and 100000, got 0"),
-        (with_id(3, &[0xff; 10]), "cannot read the setting name: expected 2 bytes, found 0"),
-        (with_id(3, &setting), "unknown topic setting \"abc\"; the closest valid key is cleanup.policy"),
-        (b"\0\0\0\x01 ".to_vec(), "invalid cluster id \" \": cluster id must be printable ASCII without spaces"),
+        (vec![99], "unknown kind 99 of Event"),
+        (with_id(4, &[1, 7]), "unknown tag 7"),
+        ([&[6][..], &[0xff; 8]].concat(), "value out of range in field next"),
+        ([&[4][..], &[0; 17]].concat(), "topic id must not be zero"),
+        (with_id(2, &[0, 0, 0, 0]), "partitions: must be between 1 and 100000, got 0"),
+        (with_id(3, &config(0, &[1])), "must be between 1 and 100000, got 0"),
+        (with_id(3, &config(1, &[99])), "unexpected end of input in field overrides"),
         (
-            [&b"\0\x01\0\x0b__taffrail_"[..], &[1; 16], &[0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0]].concat(),
+            with_id(3, &config(1, b"\x02\x04abc\x021")),
+            "unknown topic setting \"abc\"; the closest valid key is cleanup.policy",
+        ),
+        (b"\0\x02 \0".to_vec(), "invalid cluster id \" \": cluster id must be printable ASCII without spaces"),
+        (
+            [&b"\x01\x0c__taffrail_"[..], &[1; 16], &config(1, &[1]), &[0, 0]].concat(),
             "invalid topic name \"__taffrail_\": the prefixes __taffrail_ and __cluster_metadata are reserved",
         ),
     ];
     for (bytes, reason) in cases {
-        assert_eq!(MetadataImage::decode(&bytes), Err(reason.to_owned()));
+        let error = MetadataImage::decode(&bytes).unwrap_err();
+        assert!(error.ends_with(reason), "{error}");
     }
 }
 

@@ -219,7 +219,24 @@ fn events_of_one_command_fit_in_one_metadata_log_entry() {
     let largest = TopicConfig::new().partitions(100_000);
     let error = expect_rejected(&image, create("t", 1, largest.clone().replication_factor(30)));
     assert!(matches!(error, Error::InvalidConfig { setting: "partitions", .. }));
-    let events = image.decide(now, create("t", 1, largest)).events;
+    let mut events = image.decide(now, create("t", 1, largest)).events;
+    // The event is largest if all replicas are untrusted, suspect and offline.
+    let Event::PartitionsChanged { partitions, .. } = &mut events[1] else { panic!("expected the new partitions") };
+    for (_, partition) in partitions {
+        partition.untrusted_replicas = std::mem::take(&mut partition.state.isr);
+        partition.suspect_replicas.clone_from(&partition.state.replicas);
+        partition.offline_replicas.clone_from(&partition.state.replicas);
+    }
     assert_eq!(4 + encoded(&events[1]).len() as u64, codec::partitions_changed_bytes(100_000, 3));
-    assert!(codec::partitions_changed_bytes(100_000, 3) < 4 << 20);
+    assert!(codec::partitions_changed_bytes(100_000, 3) < 8 << 20);
+}
+
+#[test]
+fn most_compact_partitions_stay_within_the_memory_limit_of_decoding() {
+    let Cluster { mut image, now, .. } = Cluster::new(1);
+    for event in image.decide(now, create("t", 1, TopicConfig::new().partitions(20_000))).events {
+        apply(&mut image, &MetadataImage::decode(&encoded(&event)).unwrap());
+    }
+    let restored = MetadataImage::restore(&image.snapshot()).unwrap();
+    assert_eq!(restored.topic("t").unwrap().partitions.len(), 20_000);
 }
