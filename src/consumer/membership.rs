@@ -382,7 +382,7 @@ mod tests {
         let name = "t".to_owned();
         let id = node.env().new_topic_id();
         let config = TopicConfig::new().partitions(8);
-        node.admin().execute("t", Command::CreateTopic { name, id, config }).unwrap();
+        node.admin().execute("t", Command::CreateTopic { name, id, config, assignments: Vec::new() }).unwrap();
         let mut members: Vec<Arc<MembershipManager>> = Vec::new();
         for round in 0..1_000 {
             if round % 150 == 0 {

@@ -14,7 +14,7 @@ pub enum TierProblem {
     Missing,
     /// An object is truncated or corrupt.
     Corrupt,
-    /// A newer release has written an object.
+    /// An object has the format of a later release, or of a build from before the first one.
     NewerFormat,
     /// The store does not behave as required. For example, it ignores the conditions of writes.
     Unsupported,
@@ -53,7 +53,7 @@ impl TierProblem {
             Self::Corrupt => {
                 "recover the object from an earlier version or from a copy of the bucket, or else attach the store"
             }
-            Self::NewerFormat => "upgrade taffrail",
+            Self::NewerFormat => "use the version of taffrail that wrote it",
             Self::Unsupported => "use a strongly consistent store that supports conditional writes",
             Self::OtherLog => "give each log its own prefix, or restore the other log into a new directory",
             Self::Fenced => "unless the partition has a new leader, stop this log and use the one that took over",

@@ -466,7 +466,7 @@ impl Log {
     ///   controller of a cluster does not respond within [`ClusterConfig::api_timeout()`].
     pub fn create_topic(&self, name: &str, config: TopicConfig) -> Result<TopicId> {
         let id = self.node().env().new_topic_id();
-        let command = Command::CreateTopic { name: name.to_owned(), id, config };
+        let command = Command::CreateTopic { name: name.to_owned(), id, config, assignments: Vec::new() };
         self.node().admin().execute(name, command)?;
         Ok(id)
     }
@@ -554,7 +554,7 @@ impl Log {
     /// Returns [`Error::UnknownTopic`] if the topic does not exist, or [`RequestError::InvalidPartitions`] if it
     /// already has at least `total` partitions. See [`Log::create_topic`] for the other errors.
     pub fn add_partitions(&self, name: &str, total: u32) -> Result<PartitionsAdded> {
-        let command = Command::AddPartitions { name: name.to_owned(), total };
+        let command = Command::AddPartitions { name: name.to_owned(), total, assignments: Vec::new() };
         match self.node().admin().execute(name, command)? {
             Reply::PartitionsAdded { previous_count } => Ok(PartitionsAdded { previous_count, new_count: total }),
             _ => Ok(PartitionsAdded { previous_count: total, new_count: total }),

@@ -1,12 +1,12 @@
 //! The API key, the response type and the supported versions of the nodes' requests. `flexible` gives the first version
 //! that uses compact lengths and tagged fields (KIP-482). Keys from 10000 up do not exist in Kafka.
 //!
-//! Nodes send each other the highest listed version of a request, unless `nodes` gives another one. The remaining
-//! versions are for Kafka clients.
+//! Nodes send each other the highest listed version of a request. The remaining versions are for Kafka clients.
 //!
 //! The requests that only Kafka clients send are listed in `client_apis`.
 //!
-//! The keys from 10500 to 10599 are for remote administration, and are listed in `wire::operator::messages`.
+//! The keys from 10500 to 10599 are for remote administration, and are listed in `wire::operator::messages`. Key 10200
+//! is in `cluster::rpc::admin_messages`.
 
 #[cfg(feature = "internals")]
 use super::message::MessageType;
@@ -34,8 +34,8 @@ pub(super) trait UniqueKey<const KEY: i16> {}
 
 /// Implements [`Request`] for each row of the form `key: Request => Response, versions, flexible first_version;`.
 macro_rules! apis {
-    ($($key:literal: $request:ident => $response:ident, $versions:expr $(, flexible $flexible:literal)? $(, nodes $nodes:literal)?;)*) => {
-        $(request!($key: messages::$request => messages::$response, $versions $(, flexible $flexible)? $(, nodes $nodes)?);)*
+    ($($key:literal: $request:ident => $response:ident, $versions:expr $(, flexible $flexible:literal)?;)*) => {
+        $(request!($key: messages::$request => messages::$response, $versions $(, flexible $flexible)?);)*
 
         $(impl $crate::protocol::apis::UniqueKey<$key> for () {})*
 
@@ -88,18 +88,6 @@ apis! {
     10314: ResolveTransactionRequest => ResolveTransactionResponse, 0..=0, flexible 0;
     10315: ReportDivergenceRequest => ReportDivergenceResponse, 0..=0, flexible 0;
 
-    // Topic administration
-    19: CreateTopicsRequest => CreateTopicsResponse, 2..=7, flexible 5;
-    20: DeleteTopicsRequest => DeleteTopicsResponse, 1..=6, flexible 4;
-    33: AlterConfigsRequest => AlterConfigsResponse, 0..=2, flexible 2;
-    37: CreatePartitionsRequest => CreatePartitionsResponse, 0..=3, flexible 2;
-    43: ElectLeadersRequest => ElectLeadersResponse, 0..=2, flexible 2;
-
-    // Reassignment
-    45: AlterPartitionReassignmentsRequest => AlterPartitionReassignmentsResponse, 0..=1, flexible 0, nodes 0;
-    64: UnregisterBrokerRequest => UnregisterBrokerResponse, 0..=0, flexible 0;
-    10200: CordonNodeRequest => CordonNodeResponse, 0..=0, flexible 0;
-
     // Controller
     56: AlterPartitionRequest => AlterPartitionResponse, 3..=3, flexible 0;
     59: FetchSnapshotRequest => FetchSnapshotResponse, 1..=1, flexible 0;
@@ -109,7 +97,6 @@ apis! {
     10100: FindControllerRequest => FindControllerResponse, 0..=0, flexible 0;
     10101: JoinQuorumRequest => JoinQuorumResponse, 0..=0, flexible 0;
     10102: ChangeVotersRequest => ChangeVotersResponse, 0..=0, flexible 0;
-    10210: ChangeSettingsRequest => ChangeSettingsResponse, 0..=0, flexible 0;
     10300: FetchMetadataRequest => FetchMetadataResponse, 0..=0, flexible 0;
     10301: ReportReplicasRequest => ReportReplicasResponse, 0..=0, flexible 0;
     10302: QuorumMessageRequest => QuorumMessageResponse, 0..=0, flexible 0;

@@ -13,6 +13,17 @@ apis! {
     14: SyncGroupRequest => SyncGroupResponse, 0..=5, flexible 4;
     15: DescribeGroupsRequest => DescribeGroupsResponse, 0..=6, flexible 5;
 
+    // Topic administration
+    19: CreateTopicsRequest => CreateTopicsResponse, 2..=7, flexible 5;
+    20: DeleteTopicsRequest => DeleteTopicsResponse, 1..=6, flexible 4;
+    33: AlterConfigsRequest => AlterConfigsResponse, 0..=2, flexible 2;
+    37: CreatePartitionsRequest => CreatePartitionsResponse, 0..=3, flexible 2;
+    43: ElectLeadersRequest => ElectLeadersResponse, 0..=2, flexible 2;
+
+    // Reassignment
+    45: AlterPartitionReassignmentsRequest => AlterPartitionReassignmentsResponse, 0..=1, flexible 0;
+    64: UnregisterBrokerRequest => UnregisterBrokerResponse, 0..=0, flexible 0;
+
     // Discovery, authentication and administration
     3: MetadataRequest => MetadataResponse, 0..=13, flexible 9;
     10: FindCoordinatorRequest => FindCoordinatorResponse, 0..=6, flexible 3;

@@ -214,6 +214,7 @@ variants! {
         NothingToRecover = 142,
         UnfinishedRecovery = 143,
         Superseded = 144,
+        OlderFormat = 145,
     }
 }
 

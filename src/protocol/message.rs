@@ -14,7 +14,7 @@ use crate::types::NodeId;
 /// A request or a response.
 pub(crate) trait Message: Field + Debug + Default + Clone + Send + Sync + 'static {
     const FORMAT: Format;
-    /// The version in which nodes send this message. By default, it is the newest one that is supported.
+    /// The version in which nodes send this message, which is the newest one that is supported.
     const VERSION: i16 = *Self::FORMAT.versions.end();
 
     /// Encodes the message in [`Self::VERSION`].
@@ -152,14 +152,13 @@ pub(crate) fn decode_prefix(
 
 /// Implements [`Request`] and [`Message`]: `request!(10000: PingRequest => PingResponse, 0..=0, flexible 0)`.
 macro_rules! request {
-    ($key:literal: $request:ty => $response:ty, $versions:expr $(, flexible $flexible:literal)? $(, nodes $nodes:literal)?) => {
+    ($key:literal: $request:ty => $response:ty, $versions:expr $(, flexible $flexible:literal)?) => {
         impl $crate::protocol::Request for $request {
             const API_KEY: i16 = $key;
             type Response = $response;
         }
 
         impl $crate::protocol::Message for $request {
-            $(const VERSION: i16 = $nodes;)?
             const FORMAT: $crate::protocol::Format = $crate::protocol::Format {
                 versions: $versions,
                 flexible_since: $crate::protocol::structs!(@first $(Some($flexible),)? None),
@@ -167,7 +166,6 @@ macro_rules! request {
         }
 
         impl $crate::protocol::Message for $response {
-            $(const VERSION: i16 = $nodes;)?
             const FORMAT: $crate::protocol::Format = <$request as $crate::protocol::Message>::FORMAT;
         }
     };

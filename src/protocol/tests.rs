@@ -288,7 +288,7 @@ fn variant_codes_are_stable() {
          NodeNotExportable IncompletePartition NotALog NotABackup UnfinishedBackup PendingBackup UnreplayedJournal
          UnfinishedRepair NoPartitions IsLog DanglingLink ExportTargetNotEmpty BackupInsideLog NoTopicConfigs
          IdsTooHighToExport NoReplica IsBackup NoMetadataLog PartitionOfLog NothingToRestore InvalidRestoreTarget
-         UnfinishedRestore NothingToRecover UnfinishedRecovery Superseded",
+         UnfinishedRestore NothingToRecover UnfinishedRecovery Superseded OlderFormat",
     );
     assert_variant_codes(
         MembershipProblem::VARIANT_CODES,

@@ -90,9 +90,9 @@ pub(super) async fn call(context: &RequestContext, topic: &str, command: Command
 /// Describes the actions of a command for the audit log.
 fn describe(topic: &str, command: &Command) -> Vec<String> {
     let action = match command {
-        Command::CreateTopic { .. } | Command::CreateAssignedTopic { .. } => format!("create topic {topic:?}"),
+        Command::CreateTopic { .. } => format!("create topic {topic:?}"),
         Command::DeleteTopic { .. } | Command::DeleteTopicById { .. } => format!("delete topic {topic:?}"),
-        Command::AddAssignedPartitions { total, .. } => format!("extend topic {topic:?} to {total} partitions"),
+        Command::AddPartitions { total, .. } => format!("extend topic {topic:?} to {total} partitions"),
         Command::UpdateTopicConfig { config, .. } => format!("configure topic {topic:?} with {:?}", config.settings()),
         Command::ChangeSettings { changes } => return changes.iter().map(describe_setting).collect(),
         other => format!("{other:?}"),
@@ -111,12 +111,12 @@ fn reserve_growth(context: &RequestContext, topic: &str, command: &Command) -> R
     let image = context.node().metadata().image();
     let current = image.topic(topic).map(|topic| &topic.config);
     let current_bytes = current.map_or(0, topic_bytes);
-    let is_creation = matches!(command, Command::CreateTopic { .. } | Command::CreateAssignedTopic { .. });
+    let is_creation = matches!(command, Command::CreateTopic { .. });
     let bytes = match command {
         // Even a topic that exists counts, because it may be deleted before the command runs.
-        Command::CreateTopic { config, .. } | Command::CreateAssignedTopic { config, .. } => topic_bytes(config),
+        Command::CreateTopic { config, .. } => topic_bytes(config),
         Command::UpdateTopicConfig { config, .. } => topic_bytes(config).saturating_sub(current_bytes),
-        Command::AddAssignedPartitions { total, .. } => {
+        Command::AddPartitions { total, .. } => {
             let grown = current.cloned().unwrap_or_default().partitions(*total);
             topic_bytes(&grown).saturating_sub(current_bytes)
         }

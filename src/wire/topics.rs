@@ -41,7 +41,8 @@ pub(super) fn authorize_creation(context: &RequestContext, name: &str) -> Result
 
 pub(super) async fn create(context: &RequestContext, name: &str, config: TopicConfig) -> Result<TopicId> {
     let id = context.node().env().new_topic_id();
-    admin::execute(context, name, Command::CreateTopic { name: name.to_owned(), id, config }).await?;
+    admin::execute(context, name, Command::CreateTopic { name: name.to_owned(), id, config, assignments: Vec::new() })
+        .await?;
     Ok(id)
 }
 
@@ -80,12 +81,15 @@ async fn create_topic(
         Err(error) => {
             // Clients that create a topic unless it exists expect an error about the name to take precedence.
             admin::sync_metadata(context).await;
-            admin::validate(context, Command::CreateTopic { name: name.clone(), id, config: TopicConfig::new() })?;
+            admin::validate(
+                context,
+                Command::CreateTopic { name: name.clone(), id, config: TopicConfig::new(), assignments: Vec::new() },
+            )?;
             return Err(error);
         }
     };
     take_partitions(budget, config.partitions)?;
-    let command = Command::CreateAssignedTopic { name: name.clone(), id, config: config.clone(), assignments };
+    let command = Command::CreateTopic { name: name.clone(), id, config: config.clone(), assignments };
     if validate_only {
         admin::validate(context, command)?;
         return Ok(CreatedTopic { id: None, config });
@@ -237,13 +241,7 @@ pub(super) async fn delete_topics(context: RequestContext, request: DeleteTopics
             Err(error) => Err(error),
         };
         let (error, error_message) = codes::fields(&deleted);
-        DeletableTopicResult {
-            name: topic_with_name.name,
-            topic_id: topic.topic_id,
-            error,
-            error_message,
-            was_missing: false,
-        }
+        DeletableTopicResult { name: topic_with_name.name, topic_id: topic.topic_id, error, error_message }
     });
     DeleteTopicsResponse { responses: responses.await, ..DeleteTopicsResponse::default() }
 }
@@ -311,7 +309,7 @@ async fn add_partitions(
         check_assignments(context, &replicas, added, config.replication_factor.unwrap_or(1))?;
     }
 
-    let command = Command::AddAssignedPartitions { name: name.clone(), total: *count, assignments: replicas };
+    let command = Command::AddPartitions { name: name.clone(), total: *count, assignments: replicas };
     if validate_only {
         return admin::validate(context, command);
     }
@@ -389,7 +387,7 @@ impl Elections<'_> {
         // One command elects the preferred leaders of all partitions, whereas unclean elections run one by one.
         let mut preferred = Ok(());
         if !self.is_unclean && !needed.is_empty() {
-            let command = Command::ElectPreferredLeadersOf { partitions: [(topic.clone(), needed)].into() };
+            let command = Command::ElectPreferredLeaders { partitions: Some([(topic.clone(), needed)].into()) };
             preferred = admin::execute(self.context, topic, command).await;
         }
 

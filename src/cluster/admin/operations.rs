@@ -38,7 +38,7 @@ impl ClusterOperations {
     }
 
     pub(crate) async fn elect_preferred_leaders(&self) -> Result<usize> {
-        match self.member.execute(Command::ElectPreferredLeaders, self.deadline).await? {
+        match self.member.execute(Command::ElectPreferredLeaders { partitions: None }, self.deadline).await? {
             Reply::LeadersElected { count } => Ok(count),
             _ => Ok(0),
         }

@@ -31,7 +31,7 @@ impl LeaderBalancer {
             if partitions.is_empty() {
                 continue;
             }
-            let command = Command::ElectPreferredLeadersOf { partitions };
+            let command = Command::ElectPreferredLeaders { partitions: Some(partitions) };
             if let Err(error) = member.execute(command, member.env.request_deadline()).await {
                 trace::warn(member.env.directory(), || format!("failed to elect the preferred leaders: {error}"));
             }

@@ -87,7 +87,6 @@ pub use readiness::Readiness;
 pub(crate) use service::ControllerService;
 #[cfg(feature = "tools")]
 pub(crate) use survivor::Survivor;
-pub(crate) use topic_admin::TOPIC_RESOURCE;
 pub(crate) use voter_storage::QuorumProtocol;
 
 /// The time to wait for the controller's response if the caller can continue without it.

@@ -3,26 +3,15 @@
 //! A request is sent again if its response is lost. Each request must therefore be idempotent, or its sender must
 //! recognize that an earlier attempt succeeded.
 
-use std::num::NonZeroU64;
-
-use super::connection::{ControllerConnection, check_error_field, is_unavailable, single_result};
+use super::connection::{ControllerConnection, is_unavailable};
 use super::publisher::MetadataPublisher;
 use crate::clock::{ClockReading, MonotonicTime};
+use crate::cluster::rpc::admin_messages::AdminRequest;
 use crate::config::TopicConfig;
 use crate::error::{Error, RequestError, Result};
 use crate::log::metadata::state_machine::{Command, MetadataImage, Reply};
 use crate::log::state_machine::StateMachine;
-use crate::protocol::{
-    AlterConfigsRequest, AlterConfigsResource, AlterPartitionReassignmentsRequest, ConfigEntry, CordonNodeRequest,
-    CreatableReplicaAssignment, CreatableTopic, CreatePartitionsAssignment, CreatePartitionsRequest,
-    CreatePartitionsTopic, CreateTopicsRequest, DeleteTopicState, DeleteTopicsRequest, ElectLeadersRequest,
-    ElectLeadersTopic, ReassignablePartition, ReassignableTopic, Request, UnregisterBrokerRequest, group_by_topic,
-};
-use crate::types::{NodeId, TopicId, TopicPartition};
-use crate::util::collections::SortedMap;
-
-/// Kafka's resource type for topics.
-pub(crate) const TOPIC_RESOURCE: i8 = 2;
+use crate::types::{NodeId, TopicId};
 
 /// One administrative call.
 pub(super) struct TopicAdmin<'a> {
@@ -51,15 +40,6 @@ impl TopicAdmin<'_> {
 
     async fn send(&self, command: Command) -> Result<Reply> {
         match command {
-            Command::CreateTopic { name, id, config } => {
-                self.create(name, id, &config, &[], /* is internal */ false).await
-            }
-            Command::CreateAssignedTopic { name, id, config, assignments } => {
-                self.create(name, id, &config, &assignments, /* is internal */ false).await
-            }
-            Command::EnsureInternalTopic { name, id, config } => {
-                self.create(name, id, &config, &[], /* is internal */ true).await
-            }
             Command::EnsureTopic { name, id, config } => self.ensure(name, id, config).await,
             Command::DeleteTopic { name } => {
                 let (id, _) = self.look_up(&name).await?;
@@ -69,88 +49,19 @@ impl TopicAdmin<'_> {
                 }
             }
             Command::DeleteTopicById { id } => self.delete(id).await,
-            Command::AddPartitions { name, total } => self.add_partitions(&name, total, &[]).await,
-            Command::AddAssignedPartitions { name, total, assignments } => {
+            Command::AddPartitions { name, total, assignments } => {
                 self.add_partitions(&name, total, &assignments).await
             }
-            Command::SetTopicConfig { name, config } => self.set_config(name, None, &config).await,
-            Command::UpdateTopicConfig { name, fingerprint, config } => {
-                self.set_config(name, Some(fingerprint), &config).await
-            }
-            Command::AlterReassignments { targets, throttle } => self.alter_reassignments(targets, throttle).await,
-            Command::CordonNode { node, is_cordoned } => {
-                let request = CordonNodeRequest { node_id: node, is_cordoned };
-                let response = self.connection.call(&request, self.deadline).await?;
-                check_error_field(response.error)?;
-                Ok(Reply::Done)
-            }
-            Command::ChangeSettings { changes } => {
-                let changes = changes.into_iter().map(|change| ConfigEntry { name: change.key, value: change.value });
-                let request = crate::protocol::ChangeSettingsRequest { changes: changes.collect() };
-                let response = self.connection.call(&request, self.deadline).await?;
-                check_error_field(response.error)?;
-                Ok(Reply::Done)
-            }
-            Command::UnregisterNode { node } => {
-                let request = UnregisterBrokerRequest { broker_id: node };
-                let response = self.connection.call(&request, self.deadline).await?;
-                check_error_field(response.error)?;
-                Ok(Reply::Done)
-            }
-            Command::ElectPreferredLeaders => self.elect_preferred_leaders(None).await,
-            Command::ElectPreferredLeadersOf { partitions } => {
-                let mut topics = Vec::with_capacity(partitions.len());
-                for (topic, indexes) in partitions {
-                    topics.push(ElectLeadersTopic { topic, partitions: indexes.into_iter().collect() });
-                }
-                self.elect_preferred_leaders(Some(topics)).await
-            }
-            _ => Err(Error::Internal { reason: "not an administrative command" }),
+            idempotent => self.call(idempotent).await,
         }
-    }
-
-    async fn elect_preferred_leaders(&self, topic_partitions: Option<Vec<ElectLeadersTopic>>) -> Result<Reply> {
-        let request = ElectLeadersRequest { topic_partitions, ..Default::default() };
-        let response = self.connection.call(&request, self.deadline).await?;
-        check_error_field(response.error)?;
-        Ok(Reply::LeadersElected { count: response.elected_count })
-    }
-
-    async fn create(
-        &self,
-        name: String,
-        id: TopicId,
-        config: &TopicConfig,
-        assignments: &[Vec<NodeId>],
-        is_internal: bool,
-    ) -> Result<Reply> {
-        let replication_factor = match config.replication_factor {
-            Some(factor) => i16::try_from(factor).unwrap_or(i16::MAX),
-            None => -1,
-        };
-        let mut topic = CreatableTopic {
-            name,
-            num_partitions: Some(config.partitions),
-            replication_factor,
-            assignments: Vec::new(),
-            configs: encode_config(config)?,
-            topic_id: Some(id),
-            is_internal,
-        };
-        for (partition_index, replicas) in (0..).zip(assignments) {
-            topic.assignments.push(CreatableReplicaAssignment { partition_index, broker_ids: replicas.clone() });
-        }
-        let request = CreateTopicsRequest { topics: vec![topic], ..Default::default() };
-        let response = self.connection.call(&request, self.deadline).await?;
-        let result = single_result(response.topics)?;
-        check_error_field(result.error)?;
-        Ok(Reply::Created { id: result.topic_id.unwrap_or(id) })
     }
 
     async fn ensure(&self, name: String, id: TopicId, config: TopicConfig) -> Result<Reply> {
         // This repeats only if the existing topic is deleted concurrently.
         loop {
-            match self.create(name.clone(), id, &config, &[], /* is internal */ false).await {
+            let create =
+                Command::CreateTopic { name: name.clone(), id, config: config.clone(), assignments: Vec::new() };
+            match self.call(create).await {
                 Err(Error::TopicExists { .. }) => self.sync().await?,
                 result => return result,
             }
@@ -164,35 +75,29 @@ impl TopicAdmin<'_> {
     }
 
     async fn delete(&self, id: TopicId) -> Result<Reply> {
-        let topics = vec![DeleteTopicState { name: None, topic_id: Some(id) }];
-        let request = DeleteTopicsRequest { topics, ..Default::default() };
-        let (response, is_retry) = self.call_noting_retry(&request).await?;
-        let result = single_result(response.responses)?;
-        check_error_field(result.error)?;
-        if result.was_missing && !is_retry { Ok(Reply::Conflict) } else { Ok(Reply::Done) }
+        match self.call_noting_retry(Command::DeleteTopicById { id }).await? {
+            // An earlier attempt may have deleted the topic before its response was lost.
+            (Ok(Reply::Conflict), Attempt::Retry) => Ok(Reply::Done),
+            (reply, _) => reply,
+        }
     }
 
     async fn add_partitions(&self, name: &str, total: u32, assignments: &[Vec<NodeId>]) -> Result<Reply> {
         let (_, previous_count) = self.look_up(name).await?;
-        let mut topic = CreatePartitionsTopic { name: name.to_owned(), count: total, assignments: None };
-        for replicas in assignments {
-            topic.assignments.get_or_insert_default().push(CreatePartitionsAssignment { broker_ids: replicas.clone() });
-        }
-        let request = CreatePartitionsRequest { topics: vec![topic], ..Default::default() };
-        let (response, is_retry) = self.call_noting_retry(&request).await?;
-        match single_result(response.results)?.error {
+        let command = Command::AddPartitions { name: name.to_owned(), total, assignments: assignments.to_vec() };
+        match self.call_noting_retry(command).await? {
             // An earlier attempt may have added the partitions before its response was lost.
-            Some(error @ Error::Request(RequestError::InvalidPartitions { partitions, .. }))
-                if is_retry && previous_count < total && partitions == total =>
+            (Err(error @ Error::Request(RequestError::InvalidPartitions { partitions, .. })), Attempt::Retry)
+                if previous_count < total && partitions == total =>
             {
                 self.sync().await?;
                 if !self.has_assignments(name, previous_count, assignments) {
                     return Err(error);
                 }
+                Ok(Reply::PartitionsAdded { previous_count })
             }
-            error => check_error_field(error)?,
+            (reply, _) => reply,
         }
-        Ok(Reply::PartitionsAdded { previous_count })
     }
 
     /// Returns `true` if the partitions from the index `first` onwards have these replicas.
@@ -207,53 +112,21 @@ impl TopicAdmin<'_> {
         true
     }
 
-    /// Returns the response, and whether the controller may also have executed an earlier attempt.
-    async fn call_noting_retry<R: Request + Sync>(&self, request: &R) -> Result<(R::Response, bool)> {
-        match self.connection.call_once(request, self.deadline).await {
-            Ok(response) => return Ok((response, false)),
+    async fn call(&self, command: Command) -> Result<Reply> {
+        let request = AdminRequest::new(command)?;
+        self.connection.call(&request, self.deadline).await?.into_result()
+    }
+
+    /// Returns the controller's reply or rejection, and the attempt that it answers.
+    async fn call_noting_retry(&self, command: Command) -> Result<(Result<Reply>, Attempt)> {
+        let request = AdminRequest::new(command)?;
+        match self.connection.call_once(&request, self.deadline).await {
+            Ok(response) => return Ok((response.into_result(), Attempt::First)),
             Err(error) if !is_unavailable(&error) => return Err(error),
             Err(_) => {}
         }
-        let response = self.connection.call(request, self.deadline).await?;
-        Ok((response, true))
-    }
-
-    async fn alter_reassignments(
-        &self,
-        targets: SortedMap<TopicPartition, Option<Vec<NodeId>>>,
-        throttle: Option<NonZeroU64>,
-    ) -> Result<Reply> {
-        let partitions = targets
-            .into_iter()
-            .map(|(name, replicas)| (name.topic, ReassignablePartition { partition_index: name.partition, replicas }));
-        let mut topics = Vec::new();
-        for (name, partitions) in group_by_topic(partitions) {
-            topics.push(ReassignableTopic { name, partitions });
-        }
-        let request = AlterPartitionReassignmentsRequest {
-            topics,
-            throttle_bytes_per_second: throttle.map_or(0, NonZeroU64::get),
-            ..Default::default()
-        };
         let response = self.connection.call(&request, self.deadline).await?;
-        check_error_field(response.error)?;
-        Ok(Reply::Done)
-    }
-
-    async fn set_config(&self, name: String, fingerprint: Option<String>, config: &TopicConfig) -> Result<Reply> {
-        let resource = AlterConfigsResource {
-            resource_type: TOPIC_RESOURCE,
-            resource_name: name,
-            configs: encode_config(config)?,
-            num_partitions: config.partitions,
-            replication_factor: config.replication_factor,
-            fingerprint,
-        };
-        let request = AlterConfigsRequest { resources: vec![resource], validate_only: false };
-        let response = self.connection.call(&request, self.deadline).await?;
-        let result = single_result(response.responses)?;
-        check_error_field(result.error)?;
-        if result.has_conflict { Ok(Reply::Conflict) } else { Ok(Reply::Done) }
+        Ok((response.into_result(), Attempt::Retry))
     }
 
     /// Returns a topic's current id and partition count.
@@ -265,12 +138,8 @@ impl TopicAdmin<'_> {
     }
 }
 
-fn encode_config(config: &TopicConfig) -> Result<Vec<ConfigEntry>> {
-    // Validate before encoding, because an invalid value may have no exact representation as text.
-    config.validate()?;
-    let stored = config.to_stored();
-    let mut entries = stored.overrides;
-    entries.extend(stored.defaults.into_iter().map(|(name, value)| (format!("default:{name}"), value)));
-    entries.extend(stored.min_insync_replicas.map(|count| ("min-isr".to_owned(), count.to_string())));
-    Ok(entries.into_iter().map(|(name, value)| ConfigEntry { name, value: Some(value) }).collect())
+enum Attempt {
+    First,
+    /// The controller may also have executed an earlier attempt.
+    Retry,
 }

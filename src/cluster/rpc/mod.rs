@@ -1,5 +1,6 @@
 //! Requests between nodes.
 
+pub(crate) mod admin_messages;
 pub(crate) mod appender;
 pub(crate) mod conditions;
 pub(crate) mod consumer_sessions;

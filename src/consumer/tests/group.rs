@@ -40,7 +40,13 @@ impl GroupFixture {
     pub(super) fn create_topic(&self, name: &str, partitions: u32) {
         let config = TopicConfig::new().partitions(partitions).durability(Durability::Os);
         let id = self.node.env().new_topic_id();
-        self.node.admin().execute(name, ControllerCommand::CreateTopic { name: name.to_owned(), id, config }).unwrap();
+        self.node
+            .admin()
+            .execute(
+                name,
+                ControllerCommand::CreateTopic { name: name.to_owned(), id, config, assignments: Vec::new() },
+            )
+            .unwrap();
     }
 
     pub(super) fn consumer(&self) -> ConsumerBuilder {

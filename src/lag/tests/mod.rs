@@ -65,7 +65,10 @@ impl Fixture {
 
     fn create_topic_with(&self, name: &str, config: TopicConfig) {
         let id = self.node.env().new_topic_id();
-        self.node.admin().execute(name, Command::CreateTopic { name: name.to_owned(), id, config }).unwrap();
+        self.node
+            .admin()
+            .execute(name, Command::CreateTopic { name: name.to_owned(), id, config, assignments: Vec::new() })
+            .unwrap();
     }
 
     fn partition(&self, topic: &str, partition: u32) -> Partition {

@@ -46,10 +46,8 @@ impl Admin<'_> {
     /// tries to create their directories every time it is opened.
     fn prepare_new_partitions(&self, guard: &mut AdminGuard<'_>, topic: &str, command: &Command) -> Result<()> {
         let total = match command {
-            Command::CreateTopic { config, .. }
-            | Command::CreateAssignedTopic { config, .. }
-            | Command::EnsureTopic { config, .. } => config.partitions,
-            Command::AddPartitions { total, .. } | Command::AddAssignedPartitions { total, .. } => *total,
+            Command::CreateTopic { config, .. } | Command::EnsureTopic { config, .. } => config.partitions,
+            Command::AddPartitions { total, .. } => *total,
             _ => return Ok(()),
         };
         if check_allowed_topic_name(topic).is_err() {
@@ -74,7 +72,7 @@ impl Admin<'_> {
         }
         // Check the disk space first, because a committed partition count cannot be reduced. If the topic has records
         // and its new partitions cannot be created, the log would fail to open.
-        let adds_partitions = matches!(command, Command::AddPartitions { .. } | Command::AddAssignedPartitions { .. });
+        let adds_partitions = matches!(command, Command::AddPartitions { .. });
         let grows_existing_topic = adds_partitions && current_count > 0 && current_count < total;
         if grows_existing_topic && total <= MAX_PARTITIONS {
             self.log_dir.check_space_for_partitions(total - current_count)?;

@@ -56,7 +56,6 @@ pub(crate) fn no_store_error(directory: &Path, topic: &str) -> Error {
 /// Returns the name of the topic whose remote storage `command` would enable.
 fn topic_enabled_by<'c>(command: &'c Command, image: &MetadataImage) -> Option<&'c str> {
     let (Command::CreateTopic { name, config, .. }
-    | Command::CreateAssignedTopic { name, config, .. }
     | Command::EnsureTopic { name, config, .. }
     | Command::SetTopicConfig { name, config }
     | Command::UpdateTopicConfig { name, config, .. }) = command
@@ -74,9 +73,7 @@ fn topic_changed_by<'a>(command: &'a Command, image: &'a MetadataImage) -> Optio
         Command::CreateTopic { name, .. }
         | Command::EnsureTopic { name, .. }
         | Command::DeleteTopic { name }
-        | Command::CreateAssignedTopic { name, .. }
         | Command::AddPartitions { name, .. }
-        | Command::AddAssignedPartitions { name, .. }
         | Command::SetTopicConfig { name, .. }
         | Command::UpdateTopicConfig { name, .. } => name,
         Command::DeleteTopicById { id } => image.topic_name(*id)?,

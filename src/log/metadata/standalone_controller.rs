@@ -175,7 +175,7 @@ impl StandaloneController {
         let exists = self.metadata.image().topic(&name).is_some();
         let id = id.unwrap_or_else(|| self.env.new_topic_id());
         let command = if exists {
-            Command::AddPartitions { name, total: partitions }
+            Command::AddPartitions { name, total: partitions, assignments: Vec::new() }
         } else {
             Command::ImportTopic { name, id, partitions }
         };

@@ -1,4 +1,4 @@
-//! Messages that administer topics. Tags from 10000 up are additions to Kafka's protocol.
+//! The messages with which Kafka clients administer topics.
 
 use std::time::Duration;
 
@@ -7,15 +7,6 @@ use crate::protocol::structs;
 use crate::types::{NodeId, TopicId};
 
 structs! {
-    /// Changes settings of users, clients or nodes. An entry without a value removes its setting.
-    struct ChangeSettingsRequest {
-        changes: Vec<ConfigEntry>,
-    }
-
-    struct ChangeSettingsResponse {
-        error: Option<Error>,
-    }
-
     struct CreateTopicsRequest {
         topics: Vec<CreatableTopic>,
         timeout: Duration,
@@ -28,10 +19,6 @@ structs! {
         replication_factor: i16,
         assignments: Vec<CreatableReplicaAssignment>,
         configs: Vec<ConfigEntry>,
-        /// The sender chooses the id, so that the controller can recognize a retry.
-        topic_id: Option<TopicId> [tag 10000],
-        /// Whether a node is creating a coordinator's state topic, which applications cannot create.
-        is_internal: bool [tag 10001],
     }
 
     struct CreatableReplicaAssignment {
@@ -88,8 +75,6 @@ structs! {
         topic_id: Option<TopicId> [versions 6..=6],
         error: Option<Error>,
         error_message: Option<String> [versions 5..=6],
-        /// Whether the topic had already been deleted, possibly by an earlier attempt of this request.
-        was_missing: bool [tag 10000],
     }
 
     struct CreatePartitionsRequest {
@@ -129,13 +114,6 @@ structs! {
         resource_type: i8,
         resource_name: String,
         configs: Vec<ConfigEntry>,
-        /// The topic's partition count. It is sent because this crate treats it as part of a topic's configuration, but
-        /// this request must not change it.
-        num_partitions: u32 [tag 10000],
-        replication_factor: Option<u32> [tag 10001],
-        /// If set, the change applies only if the topic's configuration still has this fingerprint, the text from
-        /// `TopicConfig::fingerprint`. This detects a concurrent change.
-        fingerprint: Option<String> [tag 10002],
     }
 
     struct AlterConfigsResponse {
@@ -148,8 +126,6 @@ structs! {
         error_message: Option<String>,
         resource_type: i8,
         resource_name: String,
-        /// Whether the change was rejected because the request's `fingerprint` did not match.
-        has_conflict: bool [tag 10000],
     }
 
     struct ElectLeadersRequest {
@@ -169,8 +145,6 @@ structs! {
         throttle_time: Duration,
         error: Option<Error> [versions 1..=2],
         replica_election_results: Vec<ReplicaElectionResult>,
-        /// The number of partitions whose leader changed.
-        elected_count: usize [tag 10000],
     }
 
     struct ReplicaElectionResult {

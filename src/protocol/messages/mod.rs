@@ -2,6 +2,7 @@
 //!
 //! Fields have Kafka's names, without the suffixes `_ms` and `_code`. Tagged fields that are not declared are skipped.
 
+#[cfg(feature = "wire")]
 mod admin;
 #[cfg(feature = "wire")]
 mod classic_groups;
@@ -15,6 +16,7 @@ mod produce;
 mod quorum;
 #[cfg(feature = "wire")]
 mod quotas;
+#[cfg(feature = "wire")]
 mod reassignment;
 #[cfg(feature = "wire")]
 mod security;
@@ -24,24 +26,14 @@ mod tools;
 mod transactions;
 mod unclean;
 
-pub(crate) use admin::*;
-#[cfg(feature = "wire")]
-pub(crate) use classic_groups::*;
-#[cfg(feature = "wire")]
-pub(crate) use clients::*;
 pub(crate) use common::*;
 pub(crate) use controller::*;
 pub(crate) use fetch::*;
 pub(crate) use groups::*;
 pub(crate) use produce::*;
 pub(crate) use quorum::*;
-#[cfg(feature = "wire")]
-pub(crate) use quotas::*;
-pub(crate) use reassignment::*;
-#[cfg(feature = "wire")]
-pub(crate) use security::*;
 pub(crate) use stats::*;
-#[cfg(feature = "wire")]
-pub(crate) use tools::*;
 pub(crate) use transactions::*;
 pub(crate) use unclean::*;
+#[cfg(feature = "wire")]
+pub(crate) use {admin::*, classic_groups::*, clients::*, quotas::*, reassignment::*, security::*, tools::*};

@@ -12,8 +12,6 @@ structs! {
         timeout: Duration,
         allow_replication_factor_change: bool [versions 1..=1] = true,
         topics: Vec<ReassignableTopic>,
-        /// 0 for no limit.
-        throttle_bytes_per_second: u64 [tag 10000],
     }
 
     struct ReassignableTopic {
@@ -54,15 +52,5 @@ structs! {
         throttle_time: Duration,
         error: Option<Error>,
         error_message: Option<String>,
-    }
-
-    /// Sets whether a node is cordoned, that is, excluded from receiving new replicas.
-    struct CordonNodeRequest {
-        node_id: NodeId,
-        is_cordoned: bool,
-    }
-
-    struct CordonNodeResponse {
-        error: Option<Error>,
     }
 }

@@ -87,7 +87,12 @@ impl Nodes {
     fn create_replicated_topic(&self) {
         let node = self.first().node();
         let config = TopicConfig::new().partitions(3).replication_factor(2);
-        let command = Command::CreateTopic { name: TOPIC.to_owned(), id: node.env().new_topic_id(), config };
+        let command = Command::CreateTopic {
+            name: TOPIC.to_owned(),
+            id: node.env().new_topic_id(),
+            config,
+            assignments: Vec::new(),
+        };
         let admin = node.admin();
         let mut creation = pin!(admin.execute_async(TOPIC, command, MonotonicTime(u64::MAX)));
         self.run_until(&mut || creation.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready());

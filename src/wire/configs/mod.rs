@@ -118,7 +118,6 @@ async fn alter_all(
             error_message,
             resource_type: resource.resource_type,
             resource_name: resource.resource_name.clone(),
-            has_conflict: false,
         }
     });
     responses.await

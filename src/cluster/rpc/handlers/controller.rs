@@ -1,36 +1,29 @@
 //! Handles the requests for the controller and the metadata quorum.
 //!
-//! A rejected command is reported in the result for its topic or partition. If the controller itself is unavailable,
-//! the whole request fails, which makes the sender retry it.
+//! A rejected command is reported in the response. If the controller itself is unavailable, the whole request fails,
+//! which makes the sender retry it.
 
-use std::num::NonZeroU64;
 use std::sync::Arc;
 
-use crate::cluster::membership::{ControllerService, TOPIC_RESOURCE, is_unavailable};
+use crate::cluster::membership::{ControllerService, is_unavailable};
+use crate::cluster::rpc::admin_messages::{AdminRequest, AdminResponse};
 use crate::cluster::rpc::router::{RequestContext, Router};
-use crate::config::TopicConfig;
 use crate::error::{Error, ProtocolError, Result};
 use crate::log::metadata::state_machine::{
     Command, DiskSpeed, Heartbeat, IsrChange, LogComparison, PRODUCER_ID_BLOCK_SIZE, PreviousRun, Registration,
-    ReplicaCondition, ReplicaLog, ReplicaReport, Reply, SettingChange, is_internal,
+    ReplicaCondition, ReplicaLog, ReplicaReport, Reply, is_internal,
 };
 use crate::protocol::{
     AcknowledgeLossRequest, AcknowledgeLossResponse, AllocateProducerIdsRequest, AllocateProducerIdsResponse,
-    AlterConfigsRequest, AlterConfigsResource, AlterConfigsResourceResponse, AlterConfigsResponse, AlterPartitionData,
-    AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, AlterPartitionRequest,
-    AlterPartitionResponse, AlterPartitionResult, AlterPartitionTopicResult, BrokerHeartbeatRequest,
-    BrokerHeartbeatResponse, BrokerRegistrationRequest, BrokerRegistrationResponse, ChangeSettingsRequest,
-    ChangeSettingsResponse, ChangeVotersRequest, ChangeVotersResponse, ConfigEntry, CordonNodeRequest,
-    CordonNodeResponse, CreatableTopic, CreatableTopicResult, CreatePartitionsRequest, CreatePartitionsResponse,
-    CreatePartitionsTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult, DeleteTopicsRequest,
-    DeleteTopicsResponse, ElectByLogsRequest, ElectByLogsResponse, ElectLeadersRequest, ElectLeadersResponse,
-    FetchMetadataRequest, FetchMetadataResponse, FetchSnapshotPartitionResult, FetchSnapshotRequest,
-    FetchSnapshotResponse, FetchSnapshotTopicResult, FindControllerRequest, JoinQuorumRequest, JoinQuorumResponse,
-    QuorumMessageRequest, QuorumMessageResponse, ReportDivergenceRequest, ReportDivergenceResponse, ReportLossRequest,
-    ReportLossResponse, ReportReplicasRequest, ReportReplicasResponse, Request, UnregisterBrokerRequest,
-    UnregisterBrokerResponse,
+    AlterPartitionData, AlterPartitionRequest, AlterPartitionResponse, AlterPartitionResult, AlterPartitionTopicResult,
+    BrokerHeartbeatRequest, BrokerHeartbeatResponse, BrokerRegistrationRequest, BrokerRegistrationResponse,
+    ChangeVotersRequest, ChangeVotersResponse, ElectByLogsRequest, ElectByLogsResponse, FetchMetadataRequest,
+    FetchMetadataResponse, FetchSnapshotPartitionResult, FetchSnapshotRequest, FetchSnapshotResponse,
+    FetchSnapshotTopicResult, FindControllerRequest, JoinQuorumRequest, JoinQuorumResponse, QuorumMessageRequest,
+    QuorumMessageResponse, ReportDivergenceRequest, ReportDivergenceResponse, ReportLossRequest, ReportLossResponse,
+    ReportReplicasRequest, ReportReplicasResponse, Request,
 };
-use crate::types::{NodeId, ProducerId, TopicId, check_topic_name};
+use crate::types::{NodeId, ProducerId, TopicId};
 use crate::util::collections::SortedMap;
 
 const UNEXPECTED_REPLY: Error = Error::Internal { reason: "the controller's reply does not match the command" };
@@ -45,15 +38,7 @@ pub(crate) fn register(router: &Router, service: &Arc<ControllerService>) {
     add(router, service, Handler::report_loss);
     add(router, service, Handler::acknowledge_loss);
     add(router, service, Handler::allocate_producer_ids);
-    add(router, service, Handler::alter_reassignments);
-    add(router, service, Handler::cordon_node);
-    add(router, service, Handler::unregister_node);
-    add(router, service, Handler::create_topics);
-    add(router, service, Handler::delete_topics);
-    add(router, service, Handler::create_partitions);
-    add(router, service, Handler::alter_configs);
-    add(router, service, Handler::change_settings);
-    add(router, service, Handler::elect_leaders);
+    add(router, service, Handler::administer);
     add(router, service, Handler::fetch_metadata);
     add(router, service, |handler, request| std::future::ready(handler.fetch_snapshot(&request)));
     add(router, service, |handler, request| std::future::ready(Ok(handler.quorum_message(&request))));
@@ -253,130 +238,16 @@ impl Handler {
         Ok(AllocateProducerIdsResponse { producer_id_start: first, producer_id_len, ..Default::default() })
     }
 
-    async fn alter_reassignments(
-        self,
-        request: AlterPartitionReassignmentsRequest,
-    ) -> Result<AlterPartitionReassignmentsResponse> {
-        let mut targets = SortedMap::new();
-        for topic in request.topics {
-            // The name is copied for each partition, so its length must be bounded.
-            if check_topic_name(&topic.name).is_err() {
-                return Err(Error::UnknownTopic { name: topic.name });
-            }
-            for partition in topic.partitions {
-                targets.insert((&topic.name, partition.partition_index).into(), partition.replicas);
-            }
+    async fn administer(self, request: AdminRequest) -> Result<AdminResponse> {
+        if let Command::EnsureInternalTopic { name, .. } = &request.command
+            && !is_internal(name)
+        {
+            return Err(Error::invalid_request("the topic is not internal"));
         }
-        let throttle = NonZeroU64::new(request.throttle_bytes_per_second);
-        let result = self.try_execute(Ok(Command::AlterReassignments { targets, throttle })).await?;
-        Ok(AlterPartitionReassignmentsResponse { error: result.err(), ..Default::default() })
-    }
-
-    async fn cordon_node(self, request: CordonNodeRequest) -> Result<CordonNodeResponse> {
-        let command = Command::CordonNode { node: request.node_id, is_cordoned: request.is_cordoned };
-        let result = self.try_execute(Ok(command)).await?;
-        Ok(CordonNodeResponse { error: result.err() })
-    }
-
-    async fn change_settings(self, request: ChangeSettingsRequest) -> Result<ChangeSettingsResponse> {
-        let mut changes = Vec::new();
-        for entry in &request.changes {
-            changes.push(SettingChange { key: entry.name.clone(), value: entry.value.clone() });
+        match self.service.execute(request.command).await {
+            Err(error) if is_unavailable(&error) => Err(error),
+            result => Ok(AdminResponse::new(result)),
         }
-        let result = self.try_execute(Ok(Command::ChangeSettings { changes })).await?;
-        Ok(ChangeSettingsResponse { error: result.err() })
-    }
-
-    async fn unregister_node(self, request: UnregisterBrokerRequest) -> Result<UnregisterBrokerResponse> {
-        let result = self.try_execute(Ok(Command::UnregisterNode { node: request.broker_id })).await?;
-        Ok(UnregisterBrokerResponse { error: result.err(), ..Default::default() })
-    }
-
-    async fn create_topics(self, request: CreateTopicsRequest) -> Result<CreateTopicsResponse> {
-        reject_if(request.validate_only, "validate_only")?;
-        let mut response = CreateTopicsResponse::default();
-        for topic in request.topics {
-            let result = self.try_execute(create_command(&topic)).await?;
-            let topic_id = match result {
-                Ok(Reply::Created { id } | Reply::AlreadyExists { id, .. }) => Some(id),
-                _ => None,
-            };
-            response.topics.push(CreatableTopicResult {
-                name: topic.name,
-                topic_id,
-                error: result.err(),
-                ..Default::default()
-            });
-        }
-        Ok(response)
-    }
-
-    async fn delete_topics(self, request: DeleteTopicsRequest) -> Result<DeleteTopicsResponse> {
-        let mut response = DeleteTopicsResponse::default();
-        for topic in request.topics {
-            let command = match topic.topic_id {
-                Some(id) => Ok(Command::DeleteTopicById { id }),
-                None => Err(Error::invalid_request("the topic id is missing")),
-            };
-            let reply = self.try_execute(command).await?;
-            response.responses.push(DeletableTopicResult {
-                name: topic.name,
-                topic_id: topic.topic_id,
-                was_missing: matches!(reply, Ok(Reply::Conflict)),
-                error: reply.err(),
-                error_message: None,
-            });
-        }
-        Ok(response)
-    }
-
-    async fn create_partitions(self, request: CreatePartitionsRequest) -> Result<CreatePartitionsResponse> {
-        reject_if(request.validate_only, "validate_only")?;
-        let mut response = CreatePartitionsResponse::default();
-        for topic in request.topics {
-            let mut assignments = Vec::new();
-            for assignment in topic.assignments.as_deref().unwrap_or_default() {
-                assignments.push(assignment.broker_ids.clone());
-            }
-            let command = Command::AddAssignedPartitions { name: topic.name.clone(), total: topic.count, assignments };
-            let error = self.try_execute(Ok(command)).await?.err();
-            response.results.push(CreatePartitionsTopicResult { name: topic.name, error, error_message: None });
-        }
-        Ok(response)
-    }
-
-    async fn alter_configs(self, request: AlterConfigsRequest) -> Result<AlterConfigsResponse> {
-        reject_if(request.validate_only, "validate_only")?;
-        let mut response = AlterConfigsResponse::default();
-        for resource in request.resources {
-            let reply = self.try_execute(alter_config_command(&resource)).await?;
-            response.responses.push(AlterConfigsResourceResponse {
-                has_conflict: matches!(reply, Ok(Reply::Conflict)),
-                error: reply.err(),
-                error_message: None,
-                resource_type: resource.resource_type,
-                resource_name: resource.resource_name,
-            });
-        }
-        Ok(response)
-    }
-
-    async fn elect_leaders(self, request: ElectLeadersRequest) -> Result<ElectLeadersResponse> {
-        // Kafka's election type 0 is a preferred leader election.
-        reject_if(request.election_type != 0, "an unclean election")?;
-        let command = match request.topic_partitions {
-            Some(topics) => {
-                let mut partitions = SortedMap::new();
-                for topic in topics {
-                    partitions.insert(topic.topic, topic.partitions.into_iter().collect());
-                }
-                Command::ElectPreferredLeadersOf { partitions }
-            }
-            None => Command::ElectPreferredLeaders,
-        };
-        let reply = self.service.execute(command).await?;
-        let Reply::LeadersElected { count } = reply else { return Err(UNEXPECTED_REPLY) };
-        Ok(ElectLeadersResponse { elected_count: count, ..Default::default() })
     }
 
     async fn fetch_metadata(self, request: FetchMetadataRequest) -> Result<FetchMetadataResponse> {
@@ -410,19 +281,6 @@ impl Handler {
         self.service.change_voters(request).await
     }
 
-    /// Executes the command for one item of a request, such as a topic. The inner result belongs to that item. The
-    /// outer error means that the controller is unavailable, and fails the whole request.
-    async fn try_execute(&self, command: Result<Command>) -> Result<Result<Reply>> {
-        let result = match command {
-            Ok(command) => self.service.execute(command).await,
-            Err(error) => Err(error),
-        };
-        match result {
-            Err(error) if is_unavailable(&error) => Err(error),
-            result => Ok(result),
-        }
-    }
-
     fn check_sender(&self, claimed: NodeId) -> Result<NodeId> {
         if claimed == self.from {
             Ok(claimed)
@@ -440,55 +298,6 @@ fn isr_change(topic_id: TopicId, data: &AlterPartitionData) -> IsrChange {
         partition_epoch: data.partition_epoch,
         isr: data.new_isr_with_epochs.iter().map(|member| (member.broker_id, member.broker_epoch)).collect(),
     }
-}
-
-fn create_command(topic: &CreatableTopic) -> Result<Command> {
-    let mut assignments = Vec::new();
-    for assignment in &topic.assignments {
-        reject_if(assignment.partition_index as usize != assignments.len(), "an assignment that is out of order")?;
-        assignments.push(assignment.broker_ids.clone());
-    }
-    let name = topic.name.clone();
-    let id = topic.topic_id.ok_or_else(|| Error::invalid_request("the topic id is missing"))?;
-    let config =
-        decode_config(topic.num_partitions.unwrap_or(1), topic.replication_factor.try_into().ok(), &topic.configs)?;
-    if topic.is_internal && is_internal(&name) {
-        Ok(Command::EnsureInternalTopic { name, id, config })
-    } else {
-        Ok(Command::CreateAssignedTopic { name, id, config, assignments })
-    }
-}
-
-fn alter_config_command(resource: &AlterConfigsResource) -> Result<Command> {
-    reject_if(resource.resource_type != TOPIC_RESOURCE, "this resource type")?;
-    let config = decode_config(resource.num_partitions, resource.replication_factor, &resource.configs)?;
-    let name = resource.resource_name.clone();
-    match resource.fingerprint.clone() {
-        Some(fingerprint) => Ok(Command::UpdateTopicConfig { name, fingerprint, config }),
-        None => Ok(Command::SetTopicConfig { name, config }),
-    }
-}
-
-fn decode_config(partitions: u32, replication_factor: Option<u32>, entries: &[ConfigEntry]) -> Result<TopicConfig> {
-    let mut stored = crate::config::StoredTopicConfig { partitions, replication_factor, ..Default::default() };
-    for entry in entries {
-        let value = entry.value.clone().unwrap_or_default();
-        match entry.name.strip_prefix("default:") {
-            Some(name) => stored.defaults.push((name.to_owned(), value)),
-            None if entry.name == "min-isr" => stored.min_insync_replicas = value.parse().ok(),
-            None => stored.overrides.push((entry.name.clone(), value)),
-        }
-    }
-    TopicConfig::from_stored(stored)
-}
-
-/// Returns an error that names `feature` as unsupported, if the request asks for that feature.
-fn reject_if(is_requested: bool, feature: &str) -> Result<()> {
-    if is_requested { Err(unsupported(feature)) } else { Ok(()) }
-}
-
-fn unsupported(feature: &str) -> Error {
-    Error::invalid_request(format!("{feature} is not supported"))
 }
 
 #[cfg(all(test, not(loom)))]
@@ -556,7 +365,7 @@ mod tests {
         let errors = [
             call(&node, &BrokerRegistrationRequest::default()).err(),
             call(&node, &BrokerHeartbeatRequest { broker_id: NodeId(1), ..Default::default() }).err(),
-            call(&node, &ElectLeadersRequest { election_type: 1, ..Default::default() }).err(),
+            call(&node, &AdminRequest { command: Command::FenceExpiredNodes }).err(),
             call(&node, &FetchSnapshotRequest::default()).err(),
         ];
         assert!(

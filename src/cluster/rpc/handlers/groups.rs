@@ -161,7 +161,15 @@ mod tests {
         let node = Node::new(Arc::new(ManualClock::default()));
         let id = TopicId([1; 16]);
         node.admin()
-            .execute("t", AdminCommand::CreateTopic { name: "t".to_owned(), id, config: TopicConfig::new() })
+            .execute(
+                "t",
+                AdminCommand::CreateTopic {
+                    name: "t".to_owned(),
+                    id,
+                    config: TopicConfig::new(),
+                    assignments: Vec::new(),
+                },
+            )
             .unwrap();
         let (_, name) = node.groups().offsets_partition_for("g").unwrap();
         let epoch = node.local_topics().get(OFFSETS_TOPIC).unwrap().partition(name.partition).unwrap().leader_epoch();

@@ -45,7 +45,10 @@ impl Fixture {
     fn create_topic(&self, name: &str, partitions: u32) {
         let config = TopicConfig::new().partitions(partitions);
         let id = self.node.env().new_topic_id();
-        self.node.admin().execute(name, AdminCommand::CreateTopic { name: name.to_owned(), id, config }).unwrap();
+        self.node
+            .admin()
+            .execute(name, AdminCommand::CreateTopic { name: name.to_owned(), id, config, assignments: Vec::new() })
+            .unwrap();
     }
 
     fn join(&self, group: &str, topic: &str, instance: Option<&str>) -> Arc<MembershipManager> {
@@ -137,7 +140,7 @@ fn partitions_are_rebalanced_as_members_change() {
     fixture
         .node
         .admin()
-        .execute("orders", AdminCommand::AddPartitions { name: "orders".to_owned(), total: 9 })
+        .execute("orders", AdminCommand::AddPartitions { name: "orders".to_owned(), total: 9, assignments: Vec::new() })
         .unwrap();
     fixture.run_for(&mut members, Duration::from_secs(6));
     assert_eq!(members[0].owned.len(), 9);
@@ -257,7 +260,7 @@ fn rebalance_does_not_wait_for_heartbeat_interval() {
     fixture
         .node
         .admin()
-        .execute("orders", AdminCommand::AddPartitions { name: "orders".to_owned(), total: 8 })
+        .execute("orders", AdminCommand::AddPartitions { name: "orders".to_owned(), total: 8, assignments: Vec::new() })
         .unwrap();
     assert_eq!(run_briefly(&mut members), [4, 4], "after partitions were added");
     members.pop();

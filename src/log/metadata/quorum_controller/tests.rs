@@ -122,7 +122,12 @@ fn now() -> ClockReading {
 }
 
 fn create(name: &str) -> Command {
-    Command::CreateTopic { name: name.to_owned(), id: TopicId([name.as_bytes()[0]; 16]), config: TopicConfig::new() }
+    Command::CreateTopic {
+        name: name.to_owned(),
+        id: TopicId([name.as_bytes()[0]; 16]),
+        config: TopicConfig::new(),
+        assignments: Vec::new(),
+    }
 }
 
 fn entry(index: u64, epoch: i32, topic: &str) -> Entry {

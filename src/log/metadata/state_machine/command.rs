@@ -30,10 +30,9 @@ pub(crate) enum Command {
         leader_epoch: LeaderEpoch,
         min_producer_id: ProducerId,
     },
-    /// Creates a topic. In a cluster, a retry with the same name and id succeeds.
-    CreateTopic { name: String, id: TopicId, config: TopicConfig },
-    /// Like `CreateTopic`, with the replicas of each partition in a cluster. If there are none, they are chosen.
-    CreateAssignedTopic { name: String, id: TopicId, config: TopicConfig, assignments: Vec<Vec<NodeId>> },
+    /// Creates a topic. In a cluster, a retry with the same name and id succeeds, and `assignments` has the replicas of
+    /// each partition. If it is empty, they are chosen.
+    CreateTopic { name: String, id: TopicId, config: TopicConfig, assignments: Vec<Vec<NodeId>> },
     /// Creates a topic, or checks that the existing one has the same partition count.
     EnsureTopic { name: String, id: TopicId, config: TopicConfig },
     /// Creates an internal topic unless it already exists.
@@ -43,10 +42,8 @@ pub(crate) enum Command {
     /// Deletes a topic, or replies with [`Reply::Conflict`] if it no longer exists. A retry cannot delete a newer topic
     /// with the same name.
     DeleteTopicById { id: TopicId },
-    /// Increases a topic's partition count to `total`.
-    AddPartitions { name: String, total: u32 },
-    /// Like `AddPartitions`, with the replicas of each new partition in a cluster. If there are none, they are chosen.
-    AddAssignedPartitions { name: String, total: u32, assignments: Vec<Vec<NodeId>> },
+    /// Increases a topic's partition count to `total`. `assignments` is as in `CreateTopic`, for the new partitions.
+    AddPartitions { name: String, total: u32, assignments: Vec<Vec<NodeId>> },
     /// Replaces a topic's configuration. The partition count must not change. In a cluster, the replication factor must
     /// not change either, and an unset replication factor or minimum ISR size keeps its current value.
     SetTopicConfig { name: String, config: TopicConfig },
@@ -96,10 +93,9 @@ pub(crate) enum Command {
     ReportLoss { partition: (TopicId, u32), epoch: LeaderEpoch, first_offset: Offset, end_offset: Option<Offset> },
     /// Clears a partition's loss report, provided that its latest loss started the leader epoch `epoch`.
     AcknowledgeLoss { partition: (TopicId, u32), epoch: LeaderEpoch },
-    /// Moves the leadership of every partition to its first replica, if that replica is in sync.
-    ElectPreferredLeaders,
-    /// Like `ElectPreferredLeaders`, for the given partition indexes of each topic.
-    ElectPreferredLeadersOf { partitions: SortedMap<String, SortedSet<u32>> },
+    /// Moves the leadership of each partition to its first replica, if that replica is in sync. `partitions` has the
+    /// indexes for each topic, or is `None` for all partitions.
+    ElectPreferredLeaders { partitions: Option<SortedMap<String, SortedSet<u32>>> },
     /// Ties a restored log to its bucket, unless it has one.
     AttachBucket { identity: super::BucketIdentity },
     /// Creates or changes a topic of a standalone log, so that it has the settings and the tier id from the catalog.

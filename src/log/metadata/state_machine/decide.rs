@@ -26,22 +26,19 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
             Ok((events, reply))
         }
         // A topic with the same name and id was created by an earlier attempt of this command.
-        Command::CreateAssignedTopic { name, id, .. } | Command::EnsureTopic { name, id, .. }
+        Command::CreateTopic { name, id, .. } | Command::EnsureTopic { name, id, .. }
             if image.is_cluster() && image.topic_name(id) == Some(name.as_str()) =>
         {
             Ok((Vec::new(), Reply::Created { id }))
         }
-        Command::CreateTopic { name, id, config } => {
-            decide(image, now, Command::CreateAssignedTopic { name, id, config, assignments: Vec::new() })
-        }
-        Command::CreateAssignedTopic { name, id, config, assignments } => {
+        Command::CreateTopic { name, id, config, assignments } => {
             check_name_and_id(image, &name, id)?;
             reject_internal(&name)?;
             create_topic(image, name, id, config, assignments)
         }
         Command::EnsureTopic { name, id, config } => match image.topic(&name) {
             Some(topic) => compare_with_existing(image, topic, config),
-            None => decide(image, now, Command::CreateTopic { name, id, config }),
+            None => decide(image, now, Command::CreateTopic { name, id, config, assignments: Vec::new() }),
         },
         Command::EnsureInternalTopic { name, id, config } => match image.topic(&name) {
             Some(topic) => Ok((Vec::new(), Reply::AlreadyExists { id: topic.id, differences: Vec::new() })),
@@ -52,8 +49,7 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
             Some(topic) => delete_topic(topic),
             None => Ok((Vec::new(), Reply::Conflict)),
         },
-        Command::AddPartitions { name, total } => add_partitions(image, &name, total, Vec::new()),
-        Command::AddAssignedPartitions { name, total, assignments } => add_partitions(image, &name, total, assignments),
+        Command::AddPartitions { name, total, assignments } => add_partitions(image, &name, total, assignments),
         Command::SetTopicConfig { name, config } => set_topic_config(image, existing_topic(image, &name)?, config),
         Command::UpdateTopicConfig { name, fingerprint, config } => {
             update_topic_config(image, existing_topic(image, &name)?, &fingerprint, config)
@@ -99,8 +95,10 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
         Command::RestoreTopic(topic) => restore_topic(image, *topic),
         Command::AssignMissingTiers { seed } => Ok((tier_commands::assign_missing_tiers(image, seed), Reply::Done)),
         Command::ConfirmCatalog { deleted } => Ok((tier_commands::confirm_catalog(image, &deleted), Reply::Done)),
-        Command::ElectPreferredLeaders => Ok(leadership::elect_preferred_leaders(image, |_, _| true)),
-        Command::ElectPreferredLeadersOf { partitions } => {
+        Command::ElectPreferredLeaders { partitions: None } => {
+            Ok(leadership::elect_preferred_leaders(image, |_, _| true))
+        }
+        Command::ElectPreferredLeaders { partitions: Some(partitions) } => {
             let is_selected =
                 |topic: &str, index| partitions.get(topic).is_some_and(|indexes| indexes.contains(&index));
             Ok(leadership::elect_preferred_leaders(image, is_selected))

@@ -59,5 +59,5 @@ fn partitions_are_rejected_before_they_overflow_a_checkpoint() {
     let largest = TopicConfig::new().partitions(100_000);
     let mut image = image_after([create(&name("a"), 1, largest.clone()), create(&name("b"), 2, TopicConfig::new())]);
     assert_too_large(&mut image, create(&name("c"), 3, largest));
-    assert_too_large(&mut image, Command::AddPartitions { name: name("b"), total: 100_000 });
+    assert_too_large(&mut image, Command::AddPartitions { name: name("b"), total: 100_000, assignments: Vec::new() });
 }

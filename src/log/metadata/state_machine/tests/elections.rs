@@ -17,10 +17,16 @@ fn leadership_fails_over_and_returns_to_the_preferred_replica() {
     cluster.fence(&[1]);
     assert_eq!(layout(&cluster), [(2, 1, vec![2, 3]), (2, 0, vec![2, 3]), (3, 0, vec![3, 2])]);
     cluster.restart(1);
-    assert_eq!(cluster.run(Command::ElectPreferredLeaders).unwrap(), Reply::LeadersElected { count: 0 });
+    assert_eq!(
+        cluster.run(Command::ElectPreferredLeaders { partitions: None }).unwrap(),
+        Reply::LeadersElected { count: 0 }
+    );
     cluster.set_isr(&[2, 3, 1]);
     cluster.assert_leader_isr_elr(Some(2), &[1, 2, 3], &[]);
-    assert_eq!(cluster.run(Command::ElectPreferredLeaders).unwrap(), Reply::LeadersElected { count: 1 });
+    assert_eq!(
+        cluster.run(Command::ElectPreferredLeaders { partitions: None }).unwrap(),
+        Reply::LeadersElected { count: 1 }
+    );
     assert_eq!(layout(&cluster)[0], (1, 2, vec![1, 2, 3]));
 }
 

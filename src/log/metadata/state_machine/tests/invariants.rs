@@ -43,7 +43,7 @@ impl Model {
             4 => self.lose_data(node),
             5 => self.cluster.reload(),
             6 => {
-                self.cluster.run(Command::ElectPreferredLeaders).unwrap();
+                self.cluster.run(Command::ElectPreferredLeaders { partitions: None }).unwrap();
             }
             7 | 8 => {
                 // The random node id doubles as a random minimum ISR size.

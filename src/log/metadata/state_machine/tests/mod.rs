@@ -28,7 +28,7 @@ fn id(id_byte: u8) -> TopicId {
 
 /// Returns the command that creates a topic whose id is `id_byte`, repeated 16 times.
 fn create(name: &str, id_byte: u8, config: TopicConfig) -> Command {
-    Command::CreateTopic { name: name.to_owned(), id: id(id_byte), config }
+    Command::CreateTopic { name: name.to_owned(), id: id(id_byte), config, assignments: Vec::new() }
 }
 
 fn ensure(name: &str, id_byte: u8, config: TopicConfig) -> Command {
@@ -104,7 +104,7 @@ fn internal_topic_is_created_once_and_protected() {
     assert!(matches!(run(&mut image, ensure(2)).unwrap(), Reply::AlreadyExists { id: existing_id, .. }
             if existing_id == id(1)));
     assert!(matches!(expect_rejected(&image, delete(name)), Error::InvalidName { .. }));
-    let add = Command::AddPartitions { name: name.to_owned(), total: 60 };
+    let add = Command::AddPartitions { name: name.to_owned(), total: 60, assignments: Vec::new() };
     assert!(matches!(expect_rejected(&image, add), Error::InvalidName { .. }));
     let configure = |config| Command::SetTopicConfig { name: name.to_owned(), config };
     let not_compacted = config.clone().cleanup_policy(CleanupPolicy::Delete);
@@ -185,7 +185,7 @@ fn invalid_config_changes_nothing() {
     let invalid = TopicConfig::new().partitions(0);
     let image = image_after([create("a", 1, TopicConfig::new())]);
     let configure = Command::SetTopicConfig { name: "a".to_owned(), config: TopicConfig::new().segment_bytes(1) };
-    let too_many = Command::AddPartitions { name: "a".to_owned(), total: 100_001 };
+    let too_many = Command::AddPartitions { name: "a".to_owned(), total: 100_001, assignments: Vec::new() };
     let commands = [create("b", 2, invalid.clone()), ensure("a", 2, invalid.clone()), ensure("b", 2, invalid)];
     for command in commands.into_iter().chain([configure, too_many, import("b", 2, 0)]) {
         assert!(matches!(expect_rejected(&image, command), Error::InvalidConfig { .. }));
@@ -210,7 +210,7 @@ fn ensure_creates_topic_or_reports_differences() {
 #[test]
 fn partition_count_only_increases() {
     let mut image = image_after([create("a", 1, TopicConfig::new().partitions(3))]);
-    let add = |name: &str, total| Command::AddPartitions { name: name.to_owned(), total };
+    let add = |name: &str, total| Command::AddPartitions { name: name.to_owned(), total, assignments: Vec::new() };
     for total in [0, 2, 3] {
         let error = expect_rejected(&image, add("a", total));
         assert!(matches!(
@@ -454,11 +454,11 @@ fn any_command() -> impl Strategy<Value = Command> {
         1 => proptest::sample::select(vec![CLUSTER_ID, "AAAAAAAAAAAAAAAAAAAAAQ", "x"])
             .prop_map(|cluster_id| Command::Format { cluster_id: cluster_id.to_owned() }),
         4 => (any_name(), id(), small_config())
-            .prop_map(|(name, id, config)| Command::CreateTopic { name, id, config }),
+            .prop_map(|(name, id, config)| Command::CreateTopic { name, id, config, assignments: Vec::new() }),
         2 => (any_name(), id(), small_config())
             .prop_map(|(name, id, config)| Command::EnsureTopic { name, id, config }),
         3 => any_name().prop_map(|name| Command::DeleteTopic { name }),
-        2 => (any_name(), 0..6_u32).prop_map(|(name, total)| Command::AddPartitions { name, total }),
+        2 => (any_name(), 0..6_u32).prop_map(|(name, total)| Command::AddPartitions { name, total, assignments: Vec::new() }),
         2 => (any_name(), small_config()).prop_map(|(name, config)| Command::SetTopicConfig { name, config }),
         2 => (any_name(), id(), 0..4_u32)
             .prop_map(|(name, id, partitions)| Command::ImportTopic { name, id, partitions }),

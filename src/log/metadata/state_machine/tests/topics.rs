@@ -43,7 +43,7 @@ fn small_topics_and_added_partitions_are_balanced() {
     assert_eq!(load(&cluster, 1), [4; 5]);
     let first = cluster.image.partition(id(1), 0).cloned();
     for total in 2..=6 {
-        cluster.run(Command::AddPartitions { name: "t1".to_owned(), total }).unwrap();
+        cluster.run(Command::AddPartitions { name: "t1".to_owned(), total, assignments: Vec::new() }).unwrap();
     }
     assert_eq!(cluster.image.partition(id(1), 0).cloned(), first);
     assert_eq!(load(&cluster, 1), [5; 5]);
