@@ -22,10 +22,11 @@ stored_struct! {
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub(crate) struct NodeState {
         pub(super) directory_id: [u8; 16],
-        /// The id of the metadata log that this directory follows. A reformatted controller has a different id and none of
-        /// the topics, so applying its metadata would delete every local replica.
+        /// The id of the metadata log that this directory follows. A reformatted controller has a different id and none
+        /// of the topics, so applying its metadata would delete every local replica.
         pub(super) log_id: Option<[u8; 16]>,
-        /// The position of the last image that the node applied. The node rejects a metadata log that does not include it.
+        /// The position of the last image that the node applied. The node rejects a metadata log that does not include
+        /// it.
         pub(super) applied: MetadataPosition,
         pub(super) start_count: u64,
         /// Whether unsynced writes may have been lost, and the controller may not know yet.

@@ -10,8 +10,8 @@ pub(crate) const MAX_VOTERS: usize = u8::MAX as usize;
 stored_struct! {
     /// The identity of a quorum member (KIP-853).
     ///
-    /// A node that loses its disk forgets its votes and the entries that it acknowledged. It gets a new directory id, so it
-    /// counts as a different member.
+    /// A node that loses its disk forgets its votes and the entries that it acknowledged. It gets a new directory id,
+    /// so it counts as a different member.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
     pub struct ReplicaKey {
         /// The id of the node.
@@ -24,8 +24,8 @@ stored_struct! {
 stored_struct! {
     /// The members of a quorum. Equivalent to Kafka's `VotersRecord`.
     ///
-    /// Each list is sorted, names a node at most once, and has at most 255 members. While a node's lost directory is being
-    /// replaced, the node is in both lists with different directory ids.
+    /// Each list is sorted, names a node at most once, and has at most 255 members. While a node's lost directory is
+    /// being replaced, the node is in both lists with different directory ids.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     #[non_exhaustive]
     pub struct VoterSet {

@@ -23,7 +23,8 @@ stored_struct! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub(crate) struct BucketImage {
         pub(crate) identity: BucketIdentity,
-        /// Counts the changes to topics and their tiers. Unlike the image's version, it ignores nodes, ISRs and producers.
+        /// Counts the changes to topics and their tiers. Unlike the image's version, it ignores nodes, ISRs and
+        /// producers.
         pub(crate) catalog_version: u64,
         /// The tiers that the catalog has yet to list as deleted.
         pub(crate) retired: Vec<TierId>,

@@ -100,8 +100,8 @@ stored_enum! {
         /// Replaces any earlier registration of the node. The node starts out fenced, with the node epoch `epoch`.
         NodeRegistered { registration: Registration, epoch: u64 } = 9,
         NodeStatusChanged { node: NodeId, status: NodeStatus } = 10,
-        /// Records that a node has stored metadata that includes its current registration. If the node later starts with
-        /// older metadata, its directory must have been restored from an old copy.
+        /// Records that a node has stored metadata that includes its current registration. If the node later starts
+        /// with older metadata, its directory must have been restored from an old copy.
         RegistrationStored { node: NodeId } = 11,
         /// Sets whether a node is excluded from receiving new replicas.
         NodeCordoned { node: NodeId, is_cordoned: bool } = 12,

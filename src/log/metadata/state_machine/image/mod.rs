@@ -44,8 +44,8 @@ stored_struct! {
         /// The first unallocated producer id.
         next_producer_id: i64,
         version: u64,
-        /// The most recent node registrations, which [`Self::includes`] uses to detect that the metadata log was *rolled
-        /// back*, for example to a backup. Such a log has different registrations at the same versions.
+        /// The most recent node registrations, which [`Self::includes`] uses to detect that the metadata log was
+        /// *rolled back*, for example to a backup. Such a log has different registrations at the same versions.
         history: History,
         pub(super) bucket: Option<super::BucketImage>,
     } not stored {
@@ -61,11 +61,11 @@ stored_struct! {
     pub(crate) struct TopicImage {
         pub(crate) name: String,
         pub(crate) id: TopicId,
-        /// The configuration, including the partition count. In a cluster, the replication factor and the minimum ISR size
-        /// are always set.
+        /// The configuration, including the partition count. In a cluster, the replication factor and the minimum ISR
+        /// size are always set.
         pub(crate) config: TopicConfig,
-        /// Whether the topic was added to the metadata because its partitions were found on disk, and its configuration has
-        /// not been set since.
+        /// Whether the topic was added to the metadata because its partitions were found on disk, and its configuration
+        /// has not been set since.
         pub(crate) imported: bool,
         /// The state of each partition. Empty in a standalone log.
         pub(crate) partitions: Vec<PartitionImage>,

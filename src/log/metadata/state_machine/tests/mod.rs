@@ -458,7 +458,8 @@ fn any_command() -> impl Strategy<Value = Command> {
         2 => (any_name(), id(), small_config())
             .prop_map(|(name, id, config)| Command::EnsureTopic { name, id, config }),
         3 => any_name().prop_map(|name| Command::DeleteTopic { name }),
-        2 => (any_name(), 0..6_u32).prop_map(|(name, total)| Command::AddPartitions { name, total, assignments: Vec::new() }),
+        2 => (any_name(), 0..6_u32)
+            .prop_map(|(name, total)| Command::AddPartitions { name, total, assignments: Vec::new() }),
         2 => (any_name(), small_config()).prop_map(|(name, config)| Command::SetTopicConfig { name, config }),
         2 => (any_name(), id(), 0..4_u32)
             .prop_map(|(name, id, partitions)| Command::ImportTopic { name, id, partitions }),
