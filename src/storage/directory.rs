@@ -13,6 +13,7 @@ pub(crate) const LOCK_FILE_NAME: &str = ".lock";
 /// The name of a file that every log directory has.
 pub(crate) const META_PROPERTIES_FILE: &str = "meta.properties";
 pub(crate) const NODE_STATE_FILE: &str = "node.taffrail";
+pub(crate) const METADATA_DIR: &str = "__taffrail_metadata-0";
 const MAX_LOCK_FILE_BYTES: u64 = 64;
 /// The name of the file that [`probe_directory`] creates.
 pub(crate) const PROBE_FILE_NAME: &str = "write-probe.tmp";

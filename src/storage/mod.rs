@@ -29,6 +29,7 @@ mod lease;
 #[cfg(any(test, feature = "testkit"))]
 mod memory;
 mod mmap;
+pub(crate) mod older_format;
 #[cfg(any(windows, test, feature = "testkit"))]
 mod pending_removals;
 mod platform;

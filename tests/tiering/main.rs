@@ -15,6 +15,7 @@ mod file_modes;
 mod fixture;
 mod full_disk;
 mod isolation;
+mod older_formats;
 mod probe;
 mod read_replicas;
 mod reads;

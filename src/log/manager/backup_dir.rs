@@ -24,7 +24,7 @@ use crate::storage::directory::{
 };
 use crate::storage::directory_names::DirectoryNames;
 use crate::storage::untrusted::{check_no_links, is_plain_name};
-use crate::storage::{DirEntry, LockMode, Storage, StorageFile, StorageLock};
+use crate::storage::{DirEntry, LockMode, Storage, StorageFile, StorageLock, older_format};
 use crate::types::{Offset, Timestamp};
 use crate::util::collections::SortedSet;
 use crate::util::field_reader::{FieldReader, put_string};
@@ -33,7 +33,7 @@ const COMPLETE_FILE: &str = "backup.taffrail";
 const PENDING_FILE: &str = "backup-pending.taffrail";
 const UNFINISHED_FILE: &str = "backup-unfinished.taffrail";
 /// The format version of a file that holds a `FileList`.
-const VERSION: u16 = 0;
+const VERSION: u16 = 1;
 /// The size limit for a file that holds a `FileList`.
 const MAX_LIST_BYTES: u64 = 1 << 30;
 /// The size of the chunks in which files are copied and compared.
@@ -473,6 +473,7 @@ fn truncate_if_longer(storage: &dyn Storage, path: &Path, len: u64) -> io::Resul
 /// Fails unless `root` is empty or holds a backup. Creates the directory if necessary.
 fn check_empty_or_backup(storage: &dyn Storage, root: &Path) -> Result<()> {
     let entries = list_or_create(storage, root)?;
+    older_format::check_log(storage, root, &entries)?;
     let is_empty = entries.iter().all(|entry| entry.name == LOCK_FILE_NAME || entry.name == "lost+found");
     if is_empty || is_backup(&entries) { Ok(()) } else { Err(invalid(root, LogDirProblem::NotABackup)) }
 }

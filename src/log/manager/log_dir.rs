@@ -32,13 +32,13 @@ use crate::partition::{CheckpointKind, FLAGS_FILE, is_own_file, is_tier_file};
 use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::properties::{self, MetaProperties};
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, write_atomically};
-pub(crate) use crate::storage::directory::NODE_STATE_FILE;
 use crate::storage::directory::{
     LOCK_FILE_NAME, acquire_lock, file_exists, list, list_or_create, lock_if_log, lock_partition_in_log, parent_of,
     remove_if_unused, restrict_access, sync_ancestors, sync_directory,
 };
+pub(crate) use crate::storage::directory::{METADATA_DIR, NODE_STATE_FILE};
 use crate::storage::directory_names::DirectoryNames;
-use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
+use crate::storage::{DirEntry, LockMode, Storage, StorageLock, older_format};
 use crate::types::{NodeId, Offset, TopicId, TopicPartition};
 use crate::util::sync::Mutex;
 use crate::util::trace;
@@ -57,7 +57,6 @@ pub(crate) const IMPORT_MARKER_FILE: &str = "import.taffrail";
 pub(crate) const RESTORE_MARKER_FILE: &str = "restore.taffrail";
 /// The prefix of taffrail's own directories.
 const RESERVED_PREFIX: &str = "__taffrail_";
-pub(crate) const METADATA_DIR: &str = "__taffrail_metadata-0";
 /// The identity of a voter in the metadata quorum. The file is in the directory of the metadata log.
 pub(crate) const VOTER_FILE: &str = "voter.taffrail";
 /// Exists while a repair replaces the metadata log.
@@ -110,6 +109,7 @@ impl LogDir {
     ) -> Result<Self> {
         let parent_lock = lock_parent_log(&*storage, directory)?;
         let mut entries = list_or_create(&*storage, directory)?;
+        older_format::check_log(&*storage, directory, &entries)?;
         check_no_import_needed(directory, &entries)?;
         if backup_dir::is_backup(&entries) {
             if is_standalone && contains(&entries, NODE_STATE_FILE) {

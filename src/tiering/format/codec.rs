@@ -6,7 +6,7 @@ use crate::storage::checkpoint::{ParseError, framed};
 use crate::types::Offset;
 use crate::util::field_reader::{FieldReader, put_string};
 
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
 
 /// An object, or a part of one, that is stored with a version and a checksum. Its key is stored too, so that an object
 /// that was copied to another key is not mistaken for the one that belongs there.

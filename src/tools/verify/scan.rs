@@ -24,7 +24,7 @@ use crate::partition::journal::PendingReplays;
 use crate::partition::{PartitionVerifier, Problem, ProblemKind, StoredCheckpoints, VerifiedPartition, enclosing_log};
 use crate::storage::checkpoint::{partition_metadata, properties};
 use crate::storage::directory::{file_exists, list, parent_of};
-use crate::storage::{DirEntry, Storage};
+use crate::storage::{DirEntry, Storage, older_format};
 use crate::tools::progress::Progress;
 use crate::types::{NodeId, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
@@ -82,6 +82,8 @@ pub(crate) struct Scanner<'a> {
 impl<'a> Scanner<'a> {
     pub(crate) fn new(storage: &'a dyn Storage, path: &Path, decode_records: bool) -> Result<Self> {
         let entries = list(storage, path)?;
+        older_format::check_log(storage, path, &entries)?;
+        older_format::check_partition(path, &entries)?;
         backup_dir::check_readable(storage, path, &entries)?;
         let checkpoints = StoredCheckpoints::read(storage, path)?;
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);

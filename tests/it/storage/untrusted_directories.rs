@@ -58,9 +58,9 @@ fn assert_refused<T>(result: Result<T>, path: &Path) {
 }
 
 /// Returns a file in the format of `.taffrail` files.
-fn framed(model: &[u8], content: &[u8]) -> Vec<u8> {
-    let checked = [&[0, 0], content].concat();
-    [&model[..4], &crc32fast::hash(&checked).to_be_bytes(), &checked].concat()
+fn framed(version: u8, content: &[u8]) -> Vec<u8> {
+    let checked = [&[0, version], content].concat();
+    [&b"TAFF"[..], &crc32fast::hash(&checked).to_be_bytes(), &checked].concat()
 }
 
 #[test]
@@ -105,12 +105,12 @@ fn stored_names_cannot_lead_out_of_the_directory() {
     let mut list = fs::read(backup.join("backup.taffrail")).unwrap();
     let start = list.windows(3).position(|name| name == b"t-0").unwrap();
     list[start..start + 3].copy_from_slice(b"../");
-    fs::write(backup.join("backup.taffrail"), framed(&list, &list[10..])).unwrap();
+    fs::write(backup.join("backup.taffrail"), framed(1, &list[10..])).unwrap();
     let error = Log::open(&backup).unwrap_err().to_string();
     assert!(error.contains("invalid path ../"), "{error}");
 
     let data = root.path().join("data");
-    fs::write(data.join("repair.taffrail"), framed(&list, b"../backup")).unwrap();
+    fs::write(data.join("repair.taffrail"), framed(0, b"../backup")).unwrap();
     let error = Verifier::new(&data).repair(RepairMode::Write).unwrap_err().to_string();
     assert!(error.contains("invalid path ../"), "{error}");
 }
