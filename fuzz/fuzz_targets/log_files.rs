@@ -24,7 +24,7 @@ const FILES: [&str; 7] = [
     METADATA_SNAPSHOT,
     "data/orders-0/partition.metadata",
 ];
-const METADATA_SNAPSHOT: &str = "data/__taffrail_metadata-0/catalogue.taffrail";
+const METADATA_SNAPSHOT: &str = "data/__taffrail_metadata-0/snapshot.taffrail";
 const CLEAN_SHUTDOWN_FILE: &str = "data/.kafka_cleanshutdown";
 /// The largest legitimate allocation for this small log is a segment's zero-filled preallocation.
 const MAX_ALLOCATION_BYTES: usize = 16 << 20;

@@ -15,7 +15,7 @@ pub enum TierProblem {
     /// An object is truncated or corrupt.
     Corrupt,
     /// An object has the format of a later release, or of a build from before the first one.
-    NewerFormat,
+    OtherFormat,
     /// The store does not behave as required. For example, it ignores the conditions of writes.
     Unsupported,
     /// The prefix belongs to another log.
@@ -53,7 +53,7 @@ impl TierProblem {
             Self::Corrupt => {
                 "recover the object from an earlier version or from a copy of the bucket, or else attach the store"
             }
-            Self::NewerFormat => "use the version of taffrail that wrote it",
+            Self::OtherFormat => "use the version of taffrail that wrote it",
             Self::Unsupported => "use a strongly consistent store that supports conditional writes",
             Self::OtherLog => "give each log its own prefix, or restore the other log into a new directory",
             Self::Fenced => "unless the partition has a new leader, stop this log and use the one that took over",

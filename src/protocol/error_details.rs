@@ -128,7 +128,7 @@ variants! {
         AccessDenied = 101,
         Missing = 102,
         Corrupt = 103,
-        NewerFormat = 104,
+        OtherFormat = 104,
         Unsupported = 105,
         OtherLog = 106,
         Fenced = 107,

@@ -318,7 +318,7 @@ fn variant_codes_are_stable() {
     );
     assert_variant_codes(
         crate::error::TierProblem::VARIANT_CODES,
-        "Unavailable AccessDenied Missing Corrupt NewerFormat Unsupported OtherLog Fenced Diverged NotOwner NoStore
+        "Unavailable AccessDenied Missing Corrupt OtherFormat Unsupported OtherLog Fenced Diverged NotOwner NoStore
          FeatureDisabled Misconfigured",
     );
 }

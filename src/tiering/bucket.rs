@@ -43,8 +43,8 @@ pub(crate) trait FaultObserver: fmt::Debug + Send + Sync {
 
 /// Returns `true` if the store has contradicted the log, rather than failed to answer.
 pub(crate) const fn is_fault(error: &Error) -> bool {
-    use TierProblem::{Corrupt, Diverged, Fenced, Missing, NewerFormat, OtherLog};
-    matches!(error, Error::Tier { problem: Missing | Corrupt | NewerFormat | OtherLog | Fenced | Diverged, .. })
+    use TierProblem::{Corrupt, Diverged, Fenced, Missing, OtherFormat, OtherLog};
+    matches!(error, Error::Tier { problem: Missing | Corrupt | OtherFormat | OtherLog | Fenced | Diverged, .. })
 }
 
 /// The catalog or a manifest, with the version that a conditional write must name to replace it.
@@ -343,7 +343,7 @@ impl Bucket {
                 self.raise(key, TierProblem::Corrupt, format!("the object is corrupt: {reason}"))
             }
             ParseError::UnsupportedVersion { found, known } => {
-                self.raise(key, TierProblem::NewerFormat, format!("the object has version {found}, not {known}"))
+                self.raise(key, TierProblem::OtherFormat, format!("the object has version {found}, not {known}"))
             }
         })
     }

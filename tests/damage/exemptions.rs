@@ -13,7 +13,7 @@ use crate::observers::Observer;
 use crate::oracle::Oracle;
 use crate::plan::Stop;
 
-const SEGMENT_LIST: &str = "segments.taffrail";
+const SEGMENT_LIST: &str = "inventory.taffrail";
 pub(crate) const FIRST_FRAME_BYTES: usize = 18;
 
 /// "A batch's checksum does not cover its base offset", so a batch can move in a log that may have gaps.
@@ -140,7 +140,7 @@ fn is_earlier_compaction(damage: &Damage, directory: &str) -> bool {
 }
 
 fn has_gaps(damage: &Damage, directory: &str) -> bool {
-    frame(damage, directory, "history.taffrail", ..).is_none_or(|flags| flags[0] & 1 == 1)
+    frame(damage, directory, "flags.taffrail", ..).is_none_or(|flags| flags[0] & 1 == 1)
 }
 
 fn last_segment<'a>(damage: &'a Damage, directory: &str) -> Option<&'a PathBuf> {

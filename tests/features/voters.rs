@@ -623,8 +623,8 @@ fn new_voter_catches_up_from_a_snapshot_in_several_chunks() {
     }
     cluster.restart(1);
     cluster.log(1).cluster().unwrap().add_voter(NodeId(1)).unwrap();
-    // `catalogue.taffrail` is the metadata snapshot.
-    assert!(cluster.storage(1).contents(format!("{METADATA_DIR}/catalogue.taffrail")).unwrap().len() > 256 << 10);
+    // `snapshot.taffrail` is the metadata snapshot.
+    assert!(cluster.storage(1).contents(format!("{METADATA_DIR}/snapshot.taffrail")).unwrap().len() > 256 << 10);
     cluster.log(1).cluster().unwrap().remove_voter(NodeId(0)).unwrap();
     cluster.wipe(0);
     cluster.power_loss(1);

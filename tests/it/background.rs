@@ -312,7 +312,7 @@ fn failing_producer_snapshots_are_reported() {
 #[test]
 fn failing_metadata_snapshots_are_reported() {
     let fixture = Fixture::new(TopicConfig::new());
-    fixture.fail(OperationKind::Create, "catalogue.taffrail");
+    fixture.fail(OperationKind::Create, "snapshot.taffrail");
     let change_config = |seconds| {
         let retention = Retention::forever().age(HOUR + Duration::from_secs(seconds));
         fixture.log.set_topic_config("t", TopicConfig::new().retention(retention)).unwrap();
@@ -320,7 +320,7 @@ fn failing_metadata_snapshots_are_reported() {
     for seconds in 0..1000 {
         change_config(seconds);
     }
-    fixture.assert_reported("catalogue.taffrail");
+    fixture.assert_reported("snapshot.taffrail");
     // The next change retries the snapshot.
     fixture.storage.clear_faults();
     change_config(0);

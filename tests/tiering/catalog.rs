@@ -309,7 +309,7 @@ fn tiers_and_pending_deletions_survive_a_snapshot_and_a_crash() {
     for step in 0..1000 {
         log.set_topic_config(TOPIC, tiered_topic().index_interval_bytes(step)).unwrap();
     }
-    assert!(fixture.storage.contents("/log/__taffrail_metadata-0/catalogue.taffrail").is_some());
+    assert!(fixture.storage.contents("/log/__taffrail_metadata-0/snapshot.taffrail").is_some());
     fixture.storage = Arc::new(fixture.storage.crash(1));
     drop(log);
 

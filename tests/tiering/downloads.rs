@@ -96,7 +96,7 @@ fn remove_files(storage: &MemoryStorage, pattern: &str) {
 
 /// Removes a file that is never synced, as a power loss can.
 fn lose_synced_offset(storage: &MemoryStorage) {
-    remove_files(storage, "events-0/segments.taffrail");
+    remove_files(storage, "events-0/inventory.taffrail");
 }
 
 /// Removes the files by which recovery tells a lost segment from a gap.
@@ -597,7 +597,7 @@ fn replicas_with_empty_disks_download_a_compacted_copy() {
 #[test]
 fn replicas_download_a_compacted_segment_that_all_have_lost() {
     for lost in
-        [&["00000000000000000011.log"][..], &["00000000000000000011.log", "segments.taffrail", "history.taffrail"]]
+        [&["00000000000000000011.log"][..], &["00000000000000000011.log", "inventory.taffrail", "flags.taffrail"]]
     {
         let fixture = Fixture::new();
         let cluster = uploaded_cluster(&fixture);

@@ -312,7 +312,7 @@ fn error_at_any_operation_keeps_the_history() {
 
 #[test]
 fn lost_files_never_advance_the_log_start() {
-    for other in [None, Some("/log/events-0/history.taffrail"), Some("/log/log-start-offset-checkpoint")] {
+    for other in [None, Some("/log/events-0/flags.taffrail"), Some("/log/log-start-offset-checkpoint")] {
         let (fixture, log) = uploaded(keeping_local(20));
         log.partition((TOPIC, 0)).unwrap().delete_records(Some(Offset(7))).unwrap();
         fixture.run(&log, 3);

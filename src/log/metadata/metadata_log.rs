@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   <log>/__taffrail_metadata-0/*.log                 Raft records, one batch per write
-//!   <log>/__taffrail_metadata-0/catalogue.taffrail    the latest snapshot, version 0:
+//!   <log>/__taffrail_metadata-0/snapshot.taffrail     the latest snapshot, version 0:
 //!
 //!      byte  0  8  index of the last included entry
 //!            8  4  epoch of that entry
@@ -16,7 +16,8 @@
 //! offset. If there is corruption below it, opening the partition fails, because truncating it would lose topics.
 //!
 //! A snapshot from another voter is ahead of the local log, so it cannot replace the current snapshot until its
-//! snapshot marker has been appended to the log. Until then it is kept in `received.taffrail`, in the same format.
+//! snapshot marker has been appended to the log. Until then it is kept in `received-snapshot.taffrail`, in the same
+//! format.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -40,8 +41,8 @@ use crate::types::{LeaderEpoch, Offset, TopicId};
 use crate::util::field_reader::FieldReader;
 use crate::util::trace;
 
-pub(crate) const SNAPSHOT_FILE: &str = "catalogue.taffrail";
-pub(crate) const RECEIVED_SNAPSHOT_FILE: &str = "received.taffrail";
+pub(crate) const SNAPSHOT_FILE: &str = "snapshot.taffrail";
+pub(crate) const RECEIVED_SNAPSHOT_FILE: &str = "received-snapshot.taffrail";
 pub(crate) const SNAPSHOT_VERSION: u16 = 0;
 /// The topic id of the metadata log. It ends in 1, like the id of Kafka's metadata topic.
 pub(crate) const METADATA_TOPIC_ID: TopicId = TopicId(*b"taffrail\0\0\0\0\0\0\0\x01");

@@ -1,6 +1,6 @@
 //! Stores a partition's *findings*: the corruption and data loss that have been neither repaired nor acknowledged.
 //!
-//! `corruption.taffrail` exists only while there are findings. Version 1 is a 4-byte count followed by entries, each of
+//! `findings.taffrail` exists only while there are findings. Version 1 is a 4-byte count followed by entries, each of
 //! which starts with a 1-byte type. Offsets, positions and sizes have 8 bytes. A *location* is a file name, a byte
 //! position, and the reason as text, which is empty for missing data.
 //!
@@ -26,7 +26,7 @@ use crate::types::Offset;
 use crate::util::field_reader::{FieldReader, put_string};
 use crate::util::sort::sort_by_key;
 
-pub(crate) const FINDINGS_FILE: &str = "corruption.taffrail";
+pub(crate) const FINDINGS_FILE: &str = "findings.taffrail";
 const VERSION: u16 = 1;
 const MAX_FILE_BYTES: u64 = 64 << 20;
 /// Beyond this many ranges in one segment, a new range is merged into an existing range.
@@ -40,7 +40,7 @@ const RESTART: u8 = 3;
 const PENDING_REPLAY: u8 = 4;
 const DISCARDING: u8 = 5;
 
-/// The content of `corruption.taffrail`. Most fields have a counterpart in the recovery report.
+/// The content of `findings.taffrail`. Most fields have a counterpart in the recovery report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Findings {
     /// In ascending order of their start offsets.

@@ -33,7 +33,7 @@ use crate::types::Offset;
 pub(crate) const FILE_NAMES: [&str; 2] = ["journal-0.taffrail", "journal-1.taffrail"];
 pub(super) const VERSION: u16 = 1;
 pub(super) const ENTRY_HEADER_BYTES: usize = 32;
-const TOKEN_PREFIX: &str = "journaled-v2-";
+const TOKEN_PREFIX: &str = "journaled-";
 const MAGIC: [u8; 4] = *b"TAFJ";
 /// The checksum covers an entry from this byte position onwards.
 const CHECKSUMMED_START: usize = 8;

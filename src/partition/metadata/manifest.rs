@@ -1,8 +1,8 @@
 //! The *manifest* records which data a partition should have, so that recovery can tell lost data from an unsynced
 //! tail.
 //!
-//! `segments.taffrail` consists of two checksummed frames (see `storage::checkpoint::framed`), both at version 1. Their
-//! contents are, with sizes in bytes:
+//! `inventory.taffrail` consists of two checksummed frames (see `storage::checkpoint::framed`), both at version 1.
+//! Their contents are, with sizes in bytes:
 //!
 //! ```text
 //!  first    8  offset below which the log is synced
@@ -45,7 +45,7 @@ use crate::util::field_reader::{FieldReader, put_string};
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
-const FILE_NAME: &str = "segments.taffrail";
+const FILE_NAME: &str = "inventory.taffrail";
 /// The file of `timestamp_cache`, which is valid only until the next retraction.
 pub(super) const TIMESTAMPS_FILE: &str = "timestamps.taffrail";
 const VERSION: u16 = 1;
@@ -59,7 +59,7 @@ const SEGMENT_ENTRY_BYTES: usize = 16;
 /// The size that is listed for a merged segment while it replaces its sources. No batch is this small.
 const MERGED_SEGMENT_SIZE: u64 = 1;
 
-/// The content of `segments.taffrail`.
+/// The content of `inventory.taffrail`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Manifest {
     pub(crate) synced_offset: Offset,
@@ -222,7 +222,7 @@ impl Manifest {
     }
 }
 
-/// Keeps `segments.taffrail` up to date. A failed update only weakens the checks of the next recovery.
+/// Keeps `inventory.taffrail` up to date. A failed update only weakens the checks of the next recovery.
 #[derive(Debug)]
 pub(crate) struct ManifestWriter {
     storage: Arc<dyn Storage>,

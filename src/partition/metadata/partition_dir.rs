@@ -15,13 +15,13 @@
 //!     *-offset-checkpoint         Kafka's format, one entry each
 //!     leader-epoch-checkpoint
 //!     partition.metadata          topic id
-//!     history.taffrail            partition flags
+//!     flags.taffrail              partition flags
 //!     aborted.taffrail            transaction index checksums
-//!     segments.taffrail           segment sizes and the synced offset
+//!     inventory.taffrail          segment sizes and the synced offset
 //!     timestamps.taffrail         largest timestamp of each sealed segment
-//!     corruption.taffrail         present until corruption is repaired or acknowledged
+//!     findings.taffrail           present until corruption is repaired or acknowledged
 //!     user-metadata.taffrail      the application's own value
-//!     journaled-v2-<id>.taffrail  present while entries in the log's journal apply
+//!     journaled-<id>.taffrail     present while entries in the log's journal apply
 //!     tier-<id>-*.taffrail        present if the partition is tiered; prevents opening it without its log
 //!     synced-<offset>.taffrail    the synced offset of the metadata log
 //!     sync-failed.taffrail        present after a failed fsync
@@ -32,7 +32,7 @@
 //! the partition was opened without a log. The partition's own files then take precedence over the log's, and are
 //! removed once the log has saved their contents.
 //!
-//! # `history.taffrail`
+//! # `flags.taffrail`
 //!
 //! Version 1 has this payload:
 //!
@@ -42,7 +42,7 @@
 //!                 bit 1: the log has had a transactional batch
 //!                 bit 2: the log has had a batch with a producer id
 //!                 bit 3: user-metadata.taffrail must exist
-//!                 bit 4: corruption.taffrail must exist
+//!                 bit 4: findings.taffrail must exist
 //!                 bit 5: tier-<id>-*.taffrail must exist
 //!                 bit 6: a segment may have been started before the previous one was synced
 //!        1     4  highest leader epoch ever started, big-endian, or -1 for the last entry of the epoch checkpoint
@@ -97,7 +97,7 @@ use crate::util::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use crate::util::trace;
 
 pub(crate) const EPOCH_CHECKPOINT_FILE: &str = "leader-epoch-checkpoint";
-pub(crate) const FLAGS_FILE: &str = "history.taffrail";
+pub(crate) const FLAGS_FILE: &str = "flags.taffrail";
 pub(crate) const USER_METADATA_FILE: &str = "user-metadata.taffrail";
 pub(crate) const SYNC_FAILED_FILE: &str = "sync-failed.taffrail";
 /// Exists in an export directory until all other files are durable.
@@ -208,11 +208,11 @@ impl PartitionFlags {
     }
 }
 
-/// The content of `history.taffrail`.
+/// The content of `flags.taffrail`.
 #[derive(Clone, Copy)]
 pub(crate) struct FlagsFile {
     pub(crate) flags: PartitionFlags,
-    /// Whether `corruption.taffrail` must exist.
+    /// Whether `findings.taffrail` must exist.
     pub(crate) requires_findings: bool,
     pub(crate) requires_tier_file: bool,
 }
@@ -233,7 +233,7 @@ impl FlagsFile {
     }
 }
 
-/// Reads the findings (the unresolved corruption and data loss) from `corruption.taffrail` in `directory`. A missing
+/// Reads the findings (the unresolved corruption and data loss) from `findings.taffrail` in `directory`. A missing
 /// file counts as empty, unless the flags require it.
 pub(crate) fn read_findings(storage: &dyn Storage, directory: &Path) -> Result<Findings> {
     let was_required = requires_findings_file(storage, directory)?;
@@ -252,7 +252,7 @@ fn missing_findings_error(directory: &Path) -> Error {
     Error::CorruptFile { path: directory.join(FINDINGS_FILE), reason }
 }
 
-/// Returns whether the flags in a partition directory show that `corruption.taffrail` must exist.
+/// Returns whether the flags in a partition directory show that `findings.taffrail` must exist.
 fn requires_findings_file(storage: &dyn Storage, directory: &Path) -> Result<bool> {
     match FlagsFile::read(storage, directory) {
         Ok(Some(file)) => Ok(file.requires_findings),
@@ -297,7 +297,7 @@ pub(crate) struct PartitionDir {
     pub(crate) snapshot_error: Mutex<Option<Box<Error>>>,
     pub(crate) corruption: CorruptionTracker,
     pub(crate) tier: TierTracker,
-    /// Maintains `segments.taffrail`. `None` under `CorruptionHandling::Fail`, which does not use that file.
+    /// Maintains `inventory.taffrail`. `None` under `CorruptionHandling::Fail`, which does not use that file.
     pub(crate) manifest: Option<ManifestWriter>,
 }
 
@@ -443,7 +443,7 @@ impl PartitionDir {
         Error::Cluster(ClusterError::ReplicaUnderRepair { partition })
     }
 
-    /// Loads the *findings* (the unresolved corruption and data loss) from `corruption.taffrail`. If that file is
+    /// Loads the *findings* (the unresolved corruption and data loss) from `findings.taffrail`. If that file is
     /// itself corrupt or missing, reports that and makes recovery verify the whole log.
     pub(crate) fn load_findings(&self, is_required: bool) -> Result<()> {
         let result = if self.fails_on_corruption() {
@@ -503,7 +503,7 @@ impl PartitionDir {
         Ok(())
     }
 
-    /// Durably records that `corruption.taffrail` must exist.
+    /// Durably records that `findings.taffrail` must exist.
     pub(crate) fn require_findings_file(&self) -> Result<()> {
         if requires_findings_file(&*self.storage, &self.path)? {
             return Ok(());
@@ -524,7 +524,7 @@ impl PartitionDir {
         self.sync_directory()
     }
 
-    /// Durably removes the manifest (`segments.taffrail`), so that recovery does not report deliberately removed
+    /// Durably removes the manifest (`inventory.taffrail`), so that recovery does not report deliberately removed
     /// segments as lost.
     pub(crate) fn invalidate_manifest(&self) -> Result<()> {
         match &self.manifest {
@@ -834,7 +834,7 @@ impl PartitionDir {
         Ok(flags.unwrap_or(PartitionFlags::UNKNOWN))
     }
 
-    /// Replaces the flags, without changing whether `corruption.taffrail` must exist.
+    /// Replaces the flags, without changing whether `findings.taffrail` must exist.
     pub(crate) fn write_flags(&self, flags: PartitionFlags) -> Result<()> {
         let requires_findings = requires_findings_file(&*self.storage, &self.path)?;
         self.write_flags_file(flags, requires_findings)

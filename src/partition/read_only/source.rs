@@ -142,8 +142,8 @@ impl LogSource {
 pub(crate) enum Visibility {
     /// All records in the files, whether or not they are synced.
     Written,
-    /// The records below the synced offset that the writer stores in the manifest (`segments.taffrail`). If the machine
-    /// has rebooted since then, all records count, because only data that reached the disk is left.
+    /// The records below the synced offset that the writer stores in the manifest (`inventory.taffrail`). If the
+    /// machine has rebooted since then, all records count, because only data that reached the disk is left.
     Synced,
     /// The records below the high watermark, which is taken to be the highest of the given offset, the high watermark
     /// checkpoint and the cleaner checkpoint, since only committed records are compacted.

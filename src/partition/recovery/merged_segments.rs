@@ -62,7 +62,7 @@ impl Merge {
 
 /// Returns the merged segments among `files`, which holds the base offset and size of each segment in ascending order.
 ///
-/// taffrail itself never leaves such a segment. `has_flags` is set if `history.taffrail` exists, which shows that
+/// taffrail itself never leaves such a segment. `has_flags` is set if `flags.taffrail` exists, which shows that
 /// taffrail has opened the directory before. In that case, a segment is examined only if it has outgrown the size that
 /// taffrail recorded in `manifest`.
 pub(crate) fn find_merges(

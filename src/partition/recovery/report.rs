@@ -105,7 +105,7 @@ pub struct TruncatedTail {
 
 /// A range of a segment that cannot be read.
 ///
-/// The partition records these ranges in `corruption.taffrail`. If that file is itself corrupt or missing, it is
+/// The partition records these ranges in `findings.taffrail`. If that file is itself corrupt or missing, it is
 /// reported as a range without offsets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]

@@ -1,4 +1,4 @@
-//! Two facts that a replica stores in `history.taffrail`, because its records do not show them. Both matter after a
+//! Two facts that a replica stores in `flags.taffrail`, because its records do not show them. Both matter after a
 //! replica has lost data:
 //!
 //! - The leader epoch in which it last caught up with its leader. An election ranks the replicas' logs by this epoch.

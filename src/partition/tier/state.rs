@@ -259,7 +259,7 @@ impl TierTracker {
 
     /// Makes the next save record that the log is synced up to `synced`, unless the file already covers `uploaded_end`.
     ///
-    /// A power loss can take back the synced offset in `segments.taffrail`. Recovery would then mistake a corrupt
+    /// A power loss can take back the synced offset in `inventory.taffrail`. Recovery would then mistake a corrupt
     /// uploaded batch for the start of an unsynced tail, and cut the newer records.
     pub(crate) fn record_sync(&self, synced: Offset, uploaded_end: Offset) {
         let mut recorded = self.synced_offset.lock();

@@ -63,7 +63,7 @@ pub(super) fn deleted_without_manifest(record: &Record, disabled: &[String], bef
 /// "Only the inventory tells a short segment from a compacted one", unless the bucket can restore the records.
 /// Returns whether a crash has left that file without the size of a sealed segment.
 pub(super) fn loss_resembles_compaction(disk: &MemoryStorage, directory: &Path) -> bool {
-    let file = disk.contents(directory.join("segments.taffrail")).unwrap_or_default();
+    let file = disk.contents(directory.join("inventory.taffrail")).unwrap_or_default();
     let list = file.get(FIRST_FRAME_BYTES..).unwrap_or_default();
     let is_valid = list.len() > 8 && list[4..8] == crc32fast::hash(&list[8..]).to_be_bytes();
     let mut sealed = disk.list(directory).unwrap_or_default();

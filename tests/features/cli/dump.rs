@@ -231,13 +231,13 @@ fn corrupt_partition_metadata_and_history_files_are_reported() {
     }
     fs::write(&path, original).unwrap();
 
-    let path = directory.join("history.taffrail");
+    let path = directory.join("flags.taffrail");
     let original = fs::read(&path).unwrap();
     for position in 0..original.len() {
         let mut bytes = original.clone();
         bytes[position] ^= 1;
         fs::write(&path, bytes).unwrap();
-        assert!(problems().iter().any(|problem| problem.starts_with("history.taffrail: ")), "byte {position}");
+        assert!(problems().iter().any(|problem| problem.starts_with("flags.taffrail: ")), "byte {position}");
     }
 }
 

@@ -319,9 +319,9 @@ fn recreated_topic_does_not_inherit_checkpoints() {
     assert_matches_any(&log, &after_crash, &[Model::from([("audit".to_owned(), topic)])], &|| "afterwards".to_owned());
 }
 
-/// Returns the size of `catalogue.taffrail`, which is the snapshot of the cluster metadata.
+/// Returns the size of `snapshot.taffrail`, which is the snapshot of the cluster metadata.
 fn metadata_snapshot_size(storage: &MemoryStorage) -> Option<usize> {
-    storage.contents("data/__taffrail_metadata-0/catalogue.taffrail").map(|bytes| bytes.len())
+    storage.contents("data/__taffrail_metadata-0/snapshot.taffrail").map(|bytes| bytes.len())
 }
 
 /// Runs enough commands to trigger several metadata snapshots, and injects power losses around each one.
@@ -336,7 +336,7 @@ fn metadata_snapshots_survive_power_loss() {
         let log = open(&storage).unwrap();
         let mut storage_before = storage.snapshot();
         let mut model_before = model.clone();
-        let old_snapshot = storage.contents("data/__taffrail_metadata-0/catalogue.taffrail");
+        let old_snapshot = storage.contents("data/__taffrail_metadata-0/snapshot.taffrail");
         for step in 0.. {
             if step % 8 == 0 {
                 storage_before = storage.snapshot();
@@ -346,7 +346,7 @@ fn metadata_snapshots_survive_power_loss() {
             let id = run(&log, &model, &command).unwrap();
             model = apply_to_model(&model, &command, id);
             commands += 1;
-            if storage.contents("data/__taffrail_metadata-0/catalogue.taffrail") != old_snapshot {
+            if storage.contents("data/__taffrail_metadata-0/snapshot.taffrail") != old_snapshot {
                 break;
             }
         }

@@ -137,7 +137,7 @@ fn remains_of_an_unfinished_replica_are_removed() {
     let cluster = cluster_with_records(2, 1);
     cluster.kill(2);
     let directory = Path::new(DIRECTORY).join("t-0");
-    let path = directory.join("history.taffrail");
+    let path = directory.join("flags.taffrail");
     let storage = cluster.storage(2);
     storage.create_directory(&directory).unwrap();
     storage.create(&path, 0).unwrap();

@@ -137,7 +137,7 @@ fn missing_first_segment_is_detected_without_the_segment_list_file() {
     let (cluster, [node, ..]) = start(topic().cleanup_policy(CleanupPolicy::Compact));
     cluster.stop(node);
     Damage::Delete.apply(&cluster.storage(node), segment_path(0));
-    Damage::Delete.apply(&cluster.storage(node), "/log/t-0/segments.taffrail");
+    Damage::Delete.apply(&cluster.storage(node), "/log/t-0/inventory.taffrail");
     cluster.restart(node);
     assert_repaired(&cluster);
 }
@@ -165,7 +165,7 @@ fn gap_below_the_log_start_does_not_hide_the_lost_end_of_another_segment() {
     corrupt(&cluster, node, 0);
     let storage = cluster.storage(node);
     Damage::Halve.apply(&storage, segment_path(4));
-    Damage::Delete.apply(&storage, "/log/t-0/segments.taffrail");
+    Damage::Delete.apply(&storage, "/log/t-0/inventory.taffrail");
     Damage::Delete.apply(&storage, "/log/recovery-point-offset-checkpoint");
     for id in 1..=3 {
         cluster.restart(id);
@@ -572,7 +572,7 @@ fn flipped_bit_outside_the_log_files_loses_nothing_even_without_another_replica(
     assert!(cluster.log(0).cluster().unwrap().describe().unwrap().possible_loss.is_empty());
 }
 
-/// On a full disk, only `segments.taffrail` records that the first segments were deleted on purpose.
+/// On a full disk, only `inventory.taffrail` records that the first segments were deleted on purpose.
 #[test]
 fn segments_deleted_on_full_disk_are_not_reported_as_lost_after_power_loss() {
     for seed in sample(0..12) {

@@ -148,7 +148,7 @@ fn rejects_read_only_directory() {
 fn rejects_unknown_format_version() {
     let storage = MemoryStorage::new(1);
     open_on(&storage, PartitionConfig::new()).unwrap().close().unwrap();
-    let path = "data/wal-0/history.taffrail";
+    let path = "data/wal-0/flags.taffrail";
     let valid = storage.contents(path).unwrap();
     // A `.taffrail` file consists of the magic "TAFF", a CRC-32, a format version and the payload.
     let mut future_version = 99_u16.to_be_bytes().to_vec();

@@ -119,7 +119,7 @@ fn deleted_value_is_reported_until_it_is_replaced() {
 fn deletion_is_reported_once_an_older_value_has_been_read() {
     let storage = MemoryStorage::new(1);
     let partition = open(&storage, config());
-    let flags_path = format!("{DIRECTORY}/history.taffrail");
+    let flags_path = format!("{DIRECTORY}/flags.taffrail");
     let flags = storage.contents(&flags_path).unwrap();
     partition.set_user_metadata(b"vote").unwrap();
     partition.close().unwrap();

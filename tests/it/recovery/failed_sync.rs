@@ -289,7 +289,7 @@ fn retried_switch_to_sync_durability_syncs_visible_records() {
     batch.push(&Record::new("v").key("k")).unwrap();
     batch.producer(ProducerId(1), ProducerEpoch(0), Sequence(0));
     partition.append(&mut batch).and_then(AppendInfo::wait).unwrap();
-    let disk_full = |operation: &Operation| operation.path.ends_with("history.taffrail.tmp").then_some(Fault::NoSpace);
+    let disk_full = |operation: &Operation| operation.path.ends_with("flags.taffrail.tmp").then_some(Fault::NoSpace);
     storage.fail_when(disk_full);
     partition.set_config(config().durability(Durability::Sync)).unwrap_err();
     storage.clear_faults();

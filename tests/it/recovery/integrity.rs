@@ -22,7 +22,7 @@ use crate::support::{fault_stride, wal};
 
 /// The size of a one-record batch in these tests.
 const BATCH_BYTES: usize = 70;
-const FINDINGS_FILE: &str = "data/t-0/corruption.taffrail";
+const FINDINGS_FILE: &str = "data/t-0/findings.taffrail";
 
 fn open(storage: &MemoryStorage, policy: CorruptionPolicy) -> Log {
     Log::builder("data").storage(storage.shared()).background_threads(false).corruption_policy(policy).open().unwrap()
@@ -135,7 +135,7 @@ fn tolerated_missing_segment_is_not_mistaken_for_a_compacted_range() {
     }
 }
 
-/// Returns a closed log with a compacted topic, in which only `corruption.taffrail` shows that offsets 4..8 were lost.
+/// Returns a closed log with a compacted topic, in which only `findings.taffrail` shows that offsets 4..8 were lost.
 fn log_with_recorded_loss() -> MemoryStorage {
     let [_, storage] = stopped_logs(CleanupPolicy::Compact);
     Damage::Delete.apply(&storage, segment_path(4));
@@ -280,7 +280,7 @@ fn damaged_segment_list_and_checkpoints_are_not_reported_as_data_loss() {
     for original in stopped_logs(CleanupPolicy::Delete) {
         for path in files_in(&original, "data") {
             let name = path.to_str().unwrap();
-            if name.ends_with("segments.taffrail") || name.ends_with("-checkpoint") && !name.contains("metadata") {
+            if name.ends_with("inventory.taffrail") || name.ends_with("-checkpoint") && !name.contains("metadata") {
                 for damage in [Damage::Delete, Damage::Empty, Damage::Halve]
                     .into_iter()
                     .chain((0..40).step_by(2 * fault_stride()).map(Damage::Flip))

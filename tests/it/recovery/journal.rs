@@ -210,7 +210,7 @@ fn start(builder: LogBuilder, rounds: usize) -> (Log, Model) {
 fn lose_unsynced_records(storage: &MemoryStorage) -> MemoryStorage {
     let segments = files_in(storage, "data").into_iter().filter(|path| is_segment(path));
     let durable: Vec<_> = segments.map(|path| (storage.durable_contents(&path).unwrap(), path)).collect();
-    let manifests = files_in(storage, "data").into_iter().filter(|path| path.ends_with("segments.taffrail"));
+    let manifests = files_in(storage, "data").into_iter().filter(|path| path.ends_with("inventory.taffrail"));
     let manifests: Vec<_> = manifests.map(|path| (storage.contents(&path).unwrap(), path)).collect();
     let rebooted = storage.crash(0);
     durable.iter().chain(&manifests).for_each(|(bytes, path)| rebooted.set_contents(path, bytes).unwrap());
@@ -628,7 +628,7 @@ fn replay_on_a_full_disk_uses_the_reserve_or_waits_for_space() {
 fn deleted_journal_is_reported_after_a_power_loss() {
     let (storage, _) = only_in_journal();
     for path in files_in(&storage, "data") {
-        if path.ends_with("segments.taffrail") || path.ends_with("journal-0.taffrail") {
+        if path.ends_with("inventory.taffrail") || path.ends_with("journal-0.taffrail") {
             storage.shared().remove(&path).unwrap();
         }
     }
@@ -666,7 +666,7 @@ fn assert_all_partitions_offline(storage: &MemoryStorage, context: &str) {
 #[test]
 fn deleted_journal_is_reported_after_an_interrupted_recovery() {
     let (storage, _) = only_in_journal();
-    remove_durably(&storage, &["segments.taffrail", FIRST_FILE]);
+    remove_durably(&storage, &["inventory.taffrail", FIRST_FILE]);
     for number in sample(0..) {
         let attempt = storage.snapshot();
         attempt.kill_at(number);
@@ -691,7 +691,7 @@ fn loss_of_either_journal_file_is_reported() {
     let intact = lose_unsynced_records(&storage);
     for file in [SECOND_FILE, FIRST_FILE] {
         let storage = intact.snapshot();
-        remove_durably(&storage, &["segments.taffrail", file]);
+        remove_durably(&storage, &["inventory.taffrail", file]);
         assert_all_partitions_offline(&storage.snapshot(), file);
         builder(&storage).open_read_only().unwrap().backup("backup").unwrap_err();
 

@@ -1,4 +1,4 @@
-//! Corrupts each byte of the metadata log and its snapshot (`catalogue.taffrail`) in turn. The `Log` must either open
+//! Corrupts each byte of the metadata log and its snapshot (`snapshot.taffrail`) in turn. The `Log` must either open
 //! with the same topics or report the location of the corruption. It must never lose a topic silently.
 //!
 //! A topic is *imported* if the log finds its partition directories but no metadata for it. The topic then keeps its
@@ -81,7 +81,7 @@ fn assert_locates_corruption(error: &Error, path: &str, position: u64) {
     assert!(crate::support::with_slashes(error).contains(&directory), "byte {position} of {path}: {error}");
     let has_location = match error {
         Error::Corrupt { .. } | Error::Data(DataError::CorruptMetadataLog { .. }) => true,
-        Error::CorruptFile { path: file, .. } => file.ends_with("catalogue.taffrail"),
+        Error::CorruptFile { path: file, .. } => file.ends_with("snapshot.taffrail"),
         _ => false,
     };
     assert!(has_location, "byte {position} of {path}: {error}");
@@ -142,7 +142,7 @@ fn snapshot_corruption_loses_no_topic() {
     let (storage, log) = populated_log(1_020);
     let expected = describe_topics(&log);
     log.close().unwrap();
-    let path = format!("{METADATA_DIR}/catalogue.taffrail");
+    let path = format!("{METADATA_DIR}/snapshot.taffrail");
     let (opened, rejected) = corrupt_each_byte(&storage, &path, 1, &expected);
     assert!(opened == 0 && rejected > scaled::<u64>(100));
     let (opened, rejected) = corrupt_each_byte(&storage, &metadata_segment_path(&storage), 17, &expected);

@@ -103,7 +103,7 @@ fn short_segment_is_reported_without_the_segment_list_if_the_log_was_never_compa
     send(&log, 4..6);
     log.close().unwrap();
     Damage::Halve.apply(&storage, "data/t-0/00000000000000000000.log");
-    Damage::Delete.apply(&storage, "data/t-0/segments.taffrail");
+    Damage::Delete.apply(&storage, "data/t-0/inventory.taffrail");
     assert_loss_is_reported(&storage, 2..4);
 }
 
@@ -199,7 +199,7 @@ fn compaction_does_not_hide_missing_records_that_were_never_synced() {
     log.close().unwrap();
     // Without the segment list, recovery cannot tell that these records were synced.
     Damage::Halve.apply(&storage, "data/t-0/00000000000000000000.log");
-    Damage::Delete.apply(&storage, "data/t-0/segments.taffrail");
+    Damage::Delete.apply(&storage, "data/t-0/inventory.taffrail");
 
     let log = builder(&storage).open().unwrap();
     let partition = log.raw_partition("t", 0).unwrap();

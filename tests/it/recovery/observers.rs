@@ -13,8 +13,8 @@ use crate::support::damage::{Damage, assert_verifies, files_in, reboot};
 use crate::support::kafka::FORMATTED_BROKER;
 
 const SEGMENT: &str = "/log/t-0/00000000000000000000.log";
-const SEGMENT_LIST: &str = "/log/t-0/segments.taffrail";
-const FLAGS: &str = "/log/t-0/history.taffrail";
+const SEGMENT_LIST: &str = "/log/t-0/inventory.taffrail";
+const FLAGS: &str = "/log/t-0/flags.taffrail";
 
 fn builder(storage: &MemoryStorage) -> LogBuilder {
     Log::builder("/log").storage(storage.shared()).background_threads(false).disk_reserve_bytes(4096).seed(1)
@@ -261,7 +261,7 @@ fn power_loss_after_the_flags_were_lost_is_no_corruption() {
     send_three(&log);
     log.partition(("t", 0)).unwrap().roll().unwrap();
     let storage = storage.kill();
-    Damage::Empty.apply(&storage, "/log/t-0/history.taffrail");
+    Damage::Empty.apply(&storage, "/log/t-0/flags.taffrail");
     let _log = builder(&storage).open().unwrap();
     for seed in 0..16 {
         assert_verifies(&storage.crash(seed), "/log", "after a power loss");
@@ -613,7 +613,7 @@ fn quarantined_segment_leaves_no_indexes() {
 fn first_file_of_a_forgotten_partition_does_not_block_its_name() {
     let (storage, log) = empty_log(CleanupPolicy::Delete);
     storage.create_directory(Path::new("/log/u-0")).unwrap();
-    storage.set_contents("/log/u-0/history.taffrail", &storage.contents(FLAGS).unwrap()).unwrap();
+    storage.set_contents("/log/u-0/flags.taffrail", &storage.contents(FLAGS).unwrap()).unwrap();
     log.create_topic("u", TopicConfig::new()).unwrap();
 }
 

@@ -39,7 +39,7 @@ fn rejects_directory_in_place_of_new_file() {
         "log-start-offset-checkpoint",
         "replication-offset-checkpoint",
         "leader-epoch-checkpoint",
-        "history.taffrail",
+        "flags.taffrail",
         "00000000000000000000.log",
     ];
     for (index, name) in names.iter().enumerate() {
@@ -61,7 +61,7 @@ fn rejects_directory_in_place_of_existing_file() {
     batch.push(&Record::new("v")).unwrap();
     partition.append(&mut batch).unwrap().wait().unwrap();
     partition.close().unwrap();
-    for name in ["recovery-point-offset-checkpoint", "leader-epoch-checkpoint", "history.taffrail"] {
+    for name in ["recovery-point-offset-checkpoint", "leader-epoch-checkpoint", "flags.taffrail"] {
         let file = path.join(name);
         let backup = temp_dir.path().join("aside");
         fs::rename(&file, &backup).unwrap();

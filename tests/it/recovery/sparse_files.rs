@@ -28,7 +28,7 @@ fn huge_sparse_file_is_not_read_into_memory() {
         ("recovery-point-offset-checkpoint", true),
         ("log-start-offset-checkpoint", true),
         ("leader-epoch-checkpoint", true),
-        ("history.taffrail", true),
+        ("flags.taffrail", true),
         ("00000000000000000000.index", true),
         ("00000000000000000000.timeindex", true),
         ("00000000000000000000.txnindex", false),

@@ -91,7 +91,7 @@ fn own_leftover_files_are_removed() {
         "replication-offset-checkpoint.tmp",
         "leader-epoch-checkpoint.tmp",
         "partition.metadata.tmp",
-        "history.taffrail.tmp",
+        "flags.taffrail.tmp",
         ".kafka_cleanshutdown.tmp",
     ];
     for name in leftovers {

@@ -144,7 +144,7 @@ fn power_loss_does_not_explain_damage_to_a_segment_that_was_synced_for_its_roll(
     for damage in [Damage::Delete, Damage::Halve, Damage::Flip(200)] {
         let storage = reboot(&storage.snapshot());
         // The manifest is never synced.
-        Damage::Empty.apply(&storage, format!("{PARTITION}/segments.taffrail"));
+        Damage::Empty.apply(&storage, format!("{PARTITION}/inventory.taffrail"));
         damage.apply(&storage, &files_named(&storage, PARTITION, ".log")[2]);
         assert_all_report_loss(&storage, &format!("{damage:?}"));
     }

@@ -321,7 +321,7 @@ fn metadata_snapshot_is_recovered() {
     // Each case has the damage and the number of topics whose settings are lost.
     for (damage, lost) in [(Damage::Flip(50), 0), (Damage::Halve, 1), (Damage::Delete, 1)] {
         let storage = intact.snapshot();
-        damage.apply(&storage, "data/__taffrail_metadata-0/catalogue.taffrail");
+        damage.apply(&storage, "data/__taffrail_metadata-0/snapshot.taffrail");
         assert_eq!((repair(&storage).lost_settings.len(), problems(&storage)), (lost, vec![]));
         let log = builder(&storage).open().unwrap();
         assert_eq!(log.describe_topic("state").unwrap().config, config("state").max_message_bytes(6010));
