@@ -117,7 +117,13 @@
 // Features select modules and public items. Their fields and small helpers in other modules are always compiled.
 #![cfg_attr(
     not(all(feature = "async", feature = "cli", feature = "internals", feature = "raft")),
-    allow(dead_code, unused_imports, unused_macros, reason = "only a build with all features shows what is unused")
+    allow(
+        dead_code,
+        unreachable_pub,
+        unused_imports,
+        unused_macros,
+        reason = "only a build with all features shows what is unused"
+    )
 )]
 
 #[cfg(not(target_pointer_width = "64"))]

@@ -95,11 +95,12 @@ impl LogBuilder {
 
     /// Sets the consensus protocol for the metadata of a cluster. Defaults to `RaftQuorum` with the `raft` feature, and
     /// otherwise to [`SingleNodeQuorum`](crate::testkit::quorum::SingleNodeQuorum). All voters must use the same
-    /// protocol. Requires the `testkit` feature.
+    /// protocol. Not part of the public API.
     ///
     /// `factory` is called when the node opens or creates its metadata log, and after a storage error. It must not call
     /// into the log. An error that it returns is reported as [`Error::InvalidConfig`].
-    #[cfg(feature = "testkit")]
+    #[doc(hidden)]
+    #[cfg(feature = "internals")]
     pub fn quorum<F>(mut self, factory: F) -> Self
     where
         F: Fn(&QuorumContext<'_>) -> std::result::Result<Box<dyn MetadataQuorum>, String> + Send + Sync + 'static,

@@ -10,7 +10,6 @@ pub(crate) mod disk_monitor;
 pub(crate) mod membership;
 pub(crate) mod peers;
 #[cfg(feature = "raft")]
-#[cfg_attr(not(feature = "testkit"), allow(unreachable_pub, reason = "public in `testkit`"))]
 pub(crate) mod quorum;
 pub(crate) mod rejoin_backoff;
 pub(crate) mod replica;

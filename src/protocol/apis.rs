@@ -40,8 +40,9 @@ macro_rules! apis {
         $(impl $crate::protocol::apis::UniqueKey<$key> for () {})*
 
         /// Every request, followed by its response.
+        // Unlike a static, a constant generates no code unless it is used.
         #[cfg(feature = "internals")]
-        pub(crate) static MESSAGE_TYPES: &[MessageType] = &[$(
+        pub(crate) const MESSAGE_TYPES: &[MessageType] = &[$(
             MessageType::of::<messages::$request>($key, stringify!($request)),
             MessageType::of::<messages::$response>($key, stringify!($response)),
         )*];

@@ -36,44 +36,34 @@
 //!     nodes.map(|node| Arc::new(network.join(node)) as _)
 //! });
 //! ```
-//!
-//! To test a custom [`MetadataQuorum`](crate::testkit::quorum::MetadataQuorum), run [`multi_voter_quorum_suite`] and,
-//! with a single voter, [`quorum_suite`]:
-//!
-//! ```
-//! use taffrail::testkit::quorum::SingleNodeQuorum;
-//! use taffrail::{NodeId, testkit};
-//!
-//! testkit::quorum_suite(0..10, &|raft_log, _seed| {
-//!     Box::new(SingleNodeQuorum::restore(NodeId(0), raft_log).expect("failed to restore the quorum"))
-//! });
-//! ```
 
 #[cfg(feature = "cluster")]
 mod cluster;
-#[cfg(feature = "cluster")]
-mod log_ext;
-#[cfg(feature = "cluster")]
-mod multi_voter;
 #[cfg(feature = "tiering")]
 mod object_store;
-mod partition_ext;
-#[cfg(feature = "cluster")]
-pub mod quorum;
 #[cfg(feature = "cluster")]
 mod replication;
-mod sealed;
-#[cfg(feature = "cluster")]
-mod single_voter;
 mod storage;
 #[cfg(feature = "cluster")]
 mod transport;
 
-#[doc(hidden)]
+#[cfg(feature = "cluster")]
+pub use self::{
+    cluster::{TestCluster, TestClusterBuilder},
+    replication::replication_suite,
+    transport::transport_suite,
+};
 #[cfg(feature = "tiering")]
+pub use object_store::object_store_suite;
+pub use storage::storage_suite;
+
+// The rest is for this repository's tests. A plain `cargo test` enables `internals` but not `wire`, so it does not build
+// the modules that generate messages.
+#[doc(hidden)]
+#[cfg(all(feature = "internals", feature = "tiering"))]
 pub mod bucket;
 #[doc(hidden)]
-#[cfg(feature = "internals")]
+#[cfg(all(feature = "internals", feature = "wire"))]
 pub mod fuzzing;
 #[doc(hidden)]
 #[cfg(feature = "internals")]
@@ -81,29 +71,27 @@ pub mod group_bench;
 #[doc(hidden)]
 #[cfg(feature = "internals")]
 pub mod group_records;
+#[cfg(feature = "internals")]
+mod hooks;
+#[doc(hidden)]
+#[cfg(all(feature = "internals", feature = "wire"))]
+pub mod messages;
+#[cfg(feature = "internals")]
+mod multi_voter;
 #[doc(hidden)]
 #[cfg(feature = "internals")]
-pub mod messages;
+pub mod quorum;
+#[cfg(feature = "internals")]
+mod single_voter;
 
-#[cfg(all(feature = "cluster", debug_assertions, not(loom)))]
 #[doc(hidden)]
+#[cfg(feature = "internals")]
+pub use self::{
+    cluster::{network::Faults, network::Network, nodes::Nodes, world::World},
+    hooks::{LogTestExt, PartitionTestExt},
+    multi_voter::multi_voter_quorum_suite,
+    single_voter::quorum_suite,
+};
+#[doc(hidden)]
+#[cfg(all(feature = "internals", debug_assertions, not(loom)))]
 pub use crate::util::sync::disk_waits::find_disk_waits;
-#[cfg(feature = "cluster")]
-#[doc(hidden)]
-pub use cluster::{Faults, Network, World};
-#[cfg(feature = "cluster")]
-pub use cluster::{TestCluster, TestClusterBuilder};
-#[cfg(feature = "cluster")]
-pub use log_ext::LogTestExt;
-#[cfg(feature = "cluster")]
-pub use multi_voter::multi_voter_quorum_suite;
-#[cfg(feature = "tiering")]
-pub use object_store::object_store_suite;
-pub use partition_ext::PartitionTestExt;
-#[cfg(feature = "cluster")]
-pub use replication::replication_suite;
-#[cfg(feature = "cluster")]
-pub use single_voter::quorum_suite;
-pub use storage::storage_suite;
-#[cfg(feature = "cluster")]
-pub use transport::transport_suite;

@@ -22,9 +22,9 @@ type Check = fn(&dyn ObjectStore);
 ///
 /// ```
 /// use std::sync::Arc;
-/// use taffrail::tiering::MemoryObjectStore;
+/// # use taffrail::tiering::MemoryObjectStore as MyStore;
 ///
-/// taffrail::testkit::object_store_suite(&|| Arc::new(MemoryObjectStore::new()));
+/// taffrail::testkit::object_store_suite(&|| Arc::new(MyStore::new()));
 /// ```
 ///
 /// # Panics

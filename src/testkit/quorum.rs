@@ -11,7 +11,16 @@
 //! whose format does not depend on the implementation.
 //!
 //! [`SingleNodeQuorum`] is the implementation for one voter, and `RaftQuorum` (feature `raft`) for any number. Other
-//! implementations can be tested with `taffrail::testkit::quorum_suite` and `multi_voter_quorum_suite`.
+//! implementations can be tested with `taffrail::testkit::quorum_suite` and `multi_voter_quorum_suite`:
+//!
+//! ```
+//! use taffrail::testkit::quorum::SingleNodeQuorum;
+//! use taffrail::{NodeId, testkit};
+//!
+//! testkit::quorum_suite(0..10, &|raft_log, _seed| {
+//!     Box::new(SingleNodeQuorum::restore(NodeId(0), raft_log).expect("failed to restore the quorum"))
+//! });
+//! ```
 
 #[cfg(feature = "raft")]
 pub use crate::cluster::quorum::RaftQuorum;

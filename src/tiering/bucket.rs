@@ -397,7 +397,7 @@ impl StoreBackoff {
     }
 }
 
-#[cfg(all(test, feature = "testkit"))]
+#[cfg(test)]
 mod tests {
     use std::cell::Cell;
 

@@ -20,6 +20,7 @@ pub use restore::{LoweredOffset, RestoreMode, RestoreReport, RestoredPartition, 
 #[cfg(feature = "cloud")]
 pub use store::cloud::CloudStore;
 pub use store::directory::DirectoryStore;
-#[cfg(feature = "testkit")]
+#[doc(hidden)]
+#[cfg(feature = "internals")]
 pub use store::memory::{MemoryObjectStore, StoreFault, StoreMethod, StoreRequest};
 pub use store::{Object, ObjectStore, ObjectVersion, PutCondition, PutOutcome};

@@ -74,10 +74,14 @@ impl TestClusterBuilder {
         };
         // Every fifth seed has the rules of Windows.
         let new_disk = if self.seed % 5 == 3 { new_windows_disk } else { MemoryStorage::new };
-        let inner = self.inner.seed(self.seed).disks(new_disk, Box::new(wrap_storage)).format_voters().unwrap();
-        let formatted = inner.config().get_voters().iter().map(|&id| (id.0, inner.storage(id).snapshot())).collect();
-        inner.world().network().faults = self.faults;
-        inner.start_nodes().unwrap();
+        let mut formatted = BTreeMap::new();
+        let prepare = |nodes: &testkit::Nodes| {
+            for &id in nodes.config().get_voters() {
+                formatted.insert(id.0, nodes.storage(id).snapshot());
+            }
+            nodes.world.network().faults = self.faults;
+        };
+        let inner = self.inner.seed(self.seed).disks(new_disk, Box::new(wrap_storage)).start_after(prepare).unwrap();
         TestCluster { inner, bad_blocks, formatted }
     }
 }
@@ -101,11 +105,11 @@ impl TestCluster {
     }
 
     pub fn config(&self) -> &ClusterConfig {
-        self.inner.config()
+        self.inner.nodes().config()
     }
 
     pub fn clock(&self) -> Arc<ManualClock> {
-        Arc::clone(&self.inner.world().clock)
+        Arc::clone(&self.inner.nodes().world.clock)
     }
 
     pub fn now(&self) -> MonotonicTime {
@@ -115,13 +119,13 @@ impl TestCluster {
     /// Sets a callback that is invoked each time the nodes have run. The callback returns the deadline for its next
     /// invocation. The nodes also run during blocking calls, so a callback that makes such a call is reentered.
     pub fn on_step(&self, step: impl Fn() -> MonotonicTime + Send + Sync + 'static) {
-        assert!(self.inner.world().on_step.set(Box::new(step)).is_ok());
+        assert!(self.inner.nodes().world.on_step.set(Box::new(step)).is_ok());
     }
 
     /// Returns the clock skew of a running node. The node sees the sum of the shared clock and the returned clock,
     /// which is reset when the node restarts.
     pub fn clock_skew(&self, id: u32) -> Arc<ManualClock> {
-        self.inner.world().clock_skew(NodeId(id))
+        self.inner.nodes().world.clock_skew(NodeId(id))
     }
 
     pub fn run_for(&self, duration: Duration) {
@@ -138,26 +142,26 @@ impl TestCluster {
 /// The network.
 impl TestCluster {
     pub fn set_faults(&self, faults: Faults) {
-        self.inner.world().network().faults = faults;
+        self.inner.nodes().world.network().faults = faults;
     }
 
     /// Drops later frames from `from` to `to`. Frames in flight still arrive.
     pub fn block(&self, from: u32, to: u32) {
-        self.inner.world().network().blocked.insert((NodeId(from), NodeId(to)));
+        self.inner.nodes().world.network().blocked.insert((NodeId(from), NodeId(to)));
     }
 
     pub fn unblock(&self, from: u32, to: u32) {
-        self.inner.world().network().blocked.remove(&(NodeId(from), NodeId(to)));
+        self.inner.nodes().world.network().blocked.remove(&(NodeId(from), NodeId(to)));
     }
 
     /// Holds back the frames that `from` sends to `to` during the next `duration`, and releases them afterwards.
     pub fn clog(&self, from: u32, to: u32, duration: Duration) {
-        self.inner.world().network().clogged.insert((NodeId(from), NodeId(to)), self.now().after(duration));
+        self.inner.nodes().world.network().clogged.insert((NodeId(from), NodeId(to)), self.now().after(duration));
     }
 
     /// Sets the links, as (sender, destination), on which the sender's transport reports a refused connection.
     pub fn set_refusals(&self, links: impl IntoIterator<Item = (u32, u32)>) {
-        self.inner.world().network().refusals =
+        self.inner.nodes().world.network().refusals =
             links.into_iter().map(|(from, to)| (NodeId(from), NodeId(to))).collect();
     }
 
@@ -173,17 +177,17 @@ impl TestCluster {
 
     /// Returns the number of frames sent so far, including dropped ones.
     pub fn frames_sent(&self) -> usize {
-        self.inner.world().network().frames_sent
+        self.inner.nodes().world.network().frames_sent
     }
 
     /// Returns the total size of the frames sent so far, including dropped ones.
     pub fn bytes_sent(&self) -> usize {
-        self.inner.world().network().bytes_sent
+        self.inner.nodes().world.network().bytes_sent
     }
 
     /// Sends a frame as if it came from the node `from`.
     pub fn inject(&self, from: u32, to: u32, frame: Frame) {
-        self.inner.world().network().send(NodeId(from), NodeId(to), frame, self.now());
+        self.inner.nodes().world.network().send(NodeId(from), NodeId(to), frame, self.now());
     }
 }
 
@@ -196,7 +200,7 @@ impl TestCluster {
 
     /// Formats the directory of an initial voter that is not running.
     pub fn format(&self, id: u32) -> Result<()> {
-        self.inner.format(NodeId(id))
+        self.inner.nodes().format(NodeId(id))
     }
 
     /// Runs until an unpaused node considers itself the active controller, and returns its id. If several do, returns
@@ -207,7 +211,7 @@ impl TestCluster {
             let quorum = log.cluster().ok()?.describe().ok()?.quorum;
             (quorum.leader == Some(id)).then_some((quorum.epoch, id.0))
         };
-        let find = || self.inner.world().runnable(None).into_iter().filter_map(epoch_and_id_if_leader).max();
+        let find = || self.inner.nodes().world.runnable(None).into_iter().filter_map(epoch_and_id_if_leader).max();
         self.run_until("a controller is active", || find().is_some());
         find().unwrap().1
     }
@@ -230,11 +234,11 @@ impl TestCluster {
     /// Stops running a node until it is resumed, and queues its incoming frames. As an exception, the node still runs
     /// while the test makes a blocking call on it.
     pub fn pause(&self, id: u32) {
-        self.inner.world().set_paused(NodeId(id), true);
+        self.inner.nodes().world.set_paused(NodeId(id), true);
     }
 
     pub fn resume(&self, id: u32) {
-        self.inner.world().set_paused(NodeId(id), false);
+        self.inner.nodes().world.set_paused(NodeId(id), false);
     }
 
     /// Shuts a node down cleanly.
@@ -255,18 +259,20 @@ impl TestCluster {
 
     /// Like [`Self::power_loss`], but the boot id stays the same.
     pub fn lose_unsynced_writes(&self, id: u32) {
-        self.inner.terminate(NodeId(id), self.storage(id).lose_unsynced_writes(self.inner.world().random()));
+        self.inner
+            .nodes()
+            .terminate(NodeId(id), self.storage(id).lose_unsynced_writes(self.inner.nodes().world.random()));
     }
 
     /// Like [`Self::kill`], but replaces the node's disk with an empty one.
     pub fn wipe(&self, id: u32) {
-        self.restore(id, self.inner.new_disk());
+        self.restore(id, self.inner.nodes().new_disk());
     }
 
     /// Like [`Self::kill`], but replaces the node's disk with `backup`.
     pub fn restore(&self, id: u32, backup: MemoryStorage) {
         self.bad_blocks.0.lock().unwrap().remove(&id);
-        self.inner.terminate(NodeId(id), backup);
+        self.inner.nodes().terminate(NodeId(id), backup);
     }
 
     /// Starts a node, killing it first if it is running. An unknown `id` adds a new node. Does not wait for the node to
@@ -277,7 +283,7 @@ impl TestCluster {
     }
 
     pub fn try_restart(&self, id: u32, config: ClusterConfig) -> Result<()> {
-        self.inner.restart_with(NodeId(id), config)
+        self.inner.nodes().restart_with(NodeId(id), config)
     }
 }
 
@@ -286,8 +292,8 @@ impl TestCluster {
     /// Creates a topic from node 0, and runs until it is known to all unpaused nodes that are connected to node 0.
     #[track_caller]
     pub fn create_topic(&self, name: &str, config: TopicConfig) {
-        let blocked = self.inner.world().network().blocked.clone();
-        let mut nodes = self.inner.world().runnable(None);
+        let blocked = self.inner.nodes().world.network().blocked.clone();
+        let mut nodes = self.inner.nodes().world.runnable(None);
         nodes.retain(|(id, _)| !blocked.contains(&(NodeId(0), *id)) && !blocked.contains(&(*id, NodeId(0))));
         let knows_topic = |(_, log): &(NodeId, Log)| log.partition_states(name).is_ok();
         self.run_until("no node knows an earlier topic of this name", || !nodes.iter().any(knows_topic));
@@ -299,7 +305,7 @@ impl TestCluster {
     /// Other nodes learn of a change a few milliseconds later.
     #[track_caller]
     pub fn state(&self, topic: &str, partition: u32) -> PartitionState {
-        let (_, log) = self.inner.world().runnable(None).swap_remove(0);
+        let (_, log) = self.inner.nodes().world.runnable(None).swap_remove(0);
         log.partition_states(topic).unwrap().swap_remove(partition as usize)
     }
 

@@ -6,7 +6,6 @@ pub(crate) mod feed;
 pub(crate) mod internal_topics;
 pub(crate) mod metadata_log;
 pub(crate) mod producer_ids;
-#[cfg_attr(not(feature = "testkit"), allow(unreachable_pub, reason = "public in `testkit`"))]
 pub(crate) mod quorum;
 pub(crate) mod quorum_controller;
 pub(crate) mod standalone_controller;

@@ -19,6 +19,8 @@ mod content;
 mod crash_outcomes;
 mod faults;
 mod file;
+#[cfg(feature = "internals")]
+mod hooks;
 mod inode;
 mod machine;
 mod namespace;
@@ -27,7 +29,6 @@ mod windows;
 
 use std::fmt;
 use std::io;
-use std::ops::Range;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
@@ -80,20 +81,9 @@ impl MemoryStorage {
     pub fn new(seed: u64) -> Self {
         let storage = Self::from_machine(SimulatedMachine::new(seed));
         if std::env::var_os("TAFFRAIL_WINDOWS_RULES").is_some_and(|value| value == "1") {
-            storage.enforce_windows_rules();
+            storage.machine.lock().has_windows_rules = true;
         }
         storage
-    }
-
-    /// Behaves from now on, also after a crash or kill, as `FileStorage` does on the strictest file systems of Windows.
-    ///
-    /// - Replacing a file that is open or locked fails with [`io::ErrorKind::PermissionDenied`].
-    /// - A removed file stays in its directory under a hidden name until it is closed. Until then, the directory cannot
-    ///   be removed. After a power loss, the file may take up space until the directory is next listed.
-    ///
-    /// Setting the environment variable `TAFFRAIL_WINDOWS_RULES=1` does this for every new storage.
-    pub fn enforce_windows_rules(&self) {
-        self.machine.lock().has_windows_rules = true;
     }
 
     /// Returns a handle to the same storage as a trait object.
@@ -112,13 +102,6 @@ impl MemoryStorage {
         Self::from_machine(self.machine.lock().crash(seed))
     }
 
-    /// Simulates a volume that fails and is mounted again while the operating system keeps running. This is like
-    /// [`Self::crash`], except that the boot id does not change.
-    #[must_use = "only the returned storage remains usable"]
-    pub fn lose_unsynced_writes(&self, seed: u64) -> Self {
-        Self::from_machine(self.machine.lock().lose_unsynced_writes(seed))
-    }
-
     /// Simulates killing the process and returns the storage as the next process finds it.
     ///
     /// The returned storage has all written data, synced or not, the same boot id, no locks, no faults and an operation
@@ -127,19 +110,6 @@ impl MemoryStorage {
     #[must_use = "only the returned storage remains usable"]
     pub fn kill(&self) -> Self {
         Self::from_machine(self.machine.lock().kill())
-    }
-
-    /// Returns an independent copy of the storage, in the state that [`Self::kill`] would return. Unlike `kill`, this
-    /// leaves `self` usable.
-    #[must_use]
-    pub fn snapshot(&self) -> Self {
-        Self::from_machine(self.machine.lock().next_process())
-    }
-
-    /// Returns whether power was lost through [`Self::crash_at`] or [`Self::crash`].
-    #[must_use]
-    pub fn has_lost_power(&self) -> bool {
-        self.machine.lock().has_lost_power()
     }
 
     /// Returns whether the process was killed through [`Self::kill_at`] or [`Self::kill`].
@@ -162,38 +132,6 @@ impl MemoryStorage {
         self.machine.lock().faults.operation_count
     }
 
-    /// Starts recording operations for [`Self::history`].
-    pub fn record_history(&self) {
-        self.machine.lock().faults.history.get_or_insert_default();
-    }
-
-    /// Returns the operations since [`Self::record_history`] in order, including failed ones.
-    #[must_use]
-    pub fn history(&self) -> Vec<Operation> {
-        self.machine.lock().faults.history.clone().unwrap_or_default()
-    }
-
-    /// Makes operation `number` fail. Has no effect if the fault cannot apply, such as a short write on a sync.
-    pub fn fail_at(&self, number: u64, fault: Fault) {
-        self.add_rule(FaultRule::At(number, fault));
-    }
-
-    /// Makes all matching operations from `number` onwards fail, until [`Self::clear_faults`] is called.
-    ///
-    /// - [`Fault::NoSpace`] matches operations that need disk space.
-    /// - [`Fault::PermissionDenied`] matches [mutating](OperationKind::is_mutating) operations.
-    /// - [`Fault::SyncFailure`] matches file and directory syncs.
-    /// - [`Fault::ShortWrite`] matches `write` and `extend`.
-    /// - [`Fault::Io`] matches all operations.
-    pub fn fail_from(&self, number: u64, fault: Fault) {
-        self.fail_between(number..u64::MAX, fault);
-    }
-
-    /// Makes the matching operations in a range fail. See [`Self::fail_from`] for which operations match.
-    pub fn fail_between(&self, numbers: Range<u64>, fault: Fault) {
-        self.add_rule(FaultRule::During(numbers, fault));
-    }
-
     /// Calls `rule` for each operation, and fails the operation if `rule` returns an applicable fault. Calling the
     /// storage from `rule` deadlocks.
     pub fn fail_when(&self, rule: impl Fn(&Operation) -> Option<Fault> + Send + Sync + 'static) {
@@ -213,20 +151,7 @@ impl MemoryStorage {
         self.machine.lock().faults.kill_at = Some(number);
     }
 
-    /// Simulates a full disk until [`Self::clear_disk_full`] is called.
-    ///
-    /// Growing a file or creating a directory entry fails. Overwriting existing bytes still succeeds. Deleting files
-    /// does not help, as if another program took all freed space at once. See also [`Self::set_capacity`].
-    pub fn set_disk_full(&self) {
-        self.machine.lock().faults.is_disk_full = true;
-    }
-
-    /// Undoes [`Self::set_disk_full`].
-    pub fn clear_disk_full(&self) {
-        self.machine.lock().faults.is_disk_full = false;
-    }
-
-    /// Clears all fault rules, the full-disk condition and any scheduled crash or kill.
+    /// Clears all faults, and any scheduled crash or kill.
     pub fn clear_faults(&self) {
         let faults = &mut self.machine.lock().faults;
         faults.rules.clear();
@@ -244,17 +169,10 @@ impl MemoryStorage {
 impl MemoryStorage {
     /// Sets the size of the disk in bytes. Default: `None` (unlimited).
     ///
-    /// A write that would take [`Self::used_bytes`] above the capacity writes what fits, and then fails with
+    /// Files and directories occupy whole blocks of 4 KiB. A write that does not fit writes what it can, and fails with
     /// [`io::ErrorKind::StorageFull`]. The capacity survives a crash, a kill and [`Self::clear_faults`].
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.machine.lock().capacity = bytes;
-    }
-
-    /// Returns the disk space in use. A file occupies whole blocks of 4 KiB until it has been both removed and closed.
-    /// A directory occupies one block.
-    #[must_use]
-    pub fn used_bytes(&self) -> u64 {
-        self.machine.lock().used_bytes()
     }
 
     /// Returns the paths of all files, sorted.
@@ -273,16 +191,6 @@ impl MemoryStorage {
         let number = machine.lookup_file(&path).ok()?;
         let inode = machine.inode(number)?;
         Some(inode.content().read(0..u64::MAX))
-    }
-
-    /// Returns a file's contents without its unsynced changes, or `None` if its path is not durable.
-    #[must_use]
-    pub fn durable_contents(&self, path: impl AsRef<Path>) -> Option<Bytes> {
-        let machine = self.machine.lock();
-        let path = normalize_path(path.as_ref()).ok()?;
-        let node = machine.namespace.durable().resolve(&path)?;
-        let inode = machine.inode(node.inode()?)?;
-        Some(inode.durable().read(0..u64::MAX))
     }
 
     /// Durably sets a file's contents, creating the file and its parent directories if necessary.
@@ -305,20 +213,6 @@ impl MemoryStorage {
     /// Fails if `path` is not an existing file.
     pub fn flip_bit(&self, path: impl AsRef<Path>, position: u64, bit: u8) -> io::Result<()> {
         self.update_inode(path.as_ref(), |inode| inode.flip_bit(position, bit))
-    }
-
-    /// Sets the modification time that later writes record. The initial value is 0.
-    pub fn set_time(&self, time: Timestamp) {
-        self.machine.lock().time = time;
-    }
-
-    /// Sets a file's modification time, as returned by [`Storage::modified`].
-    ///
-    /// # Errors
-    ///
-    /// Fails if `path` is not an existing file.
-    pub fn set_modified(&self, path: impl AsRef<Path>, time: Timestamp) -> io::Result<()> {
-        self.update_inode(path.as_ref(), |inode| inode.modified = time)
     }
 
     fn update_inode(&self, path: &Path, update: impl FnOnce(&mut Inode)) -> io::Result<()> {

@@ -1,23 +1,20 @@
 //! A deterministic cluster for an application's tests.
 
-mod network;
-mod world;
+pub(super) mod network;
+pub(super) mod nodes;
+pub(super) mod world;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use network::{Faults, Network};
-pub use world::World;
-
+use self::nodes::{Nodes, Options, StartHook};
 use crate::clock::{Clock, MonotonicTime};
 use crate::config::ClusterConfig;
 use crate::error::Result;
 use crate::log::handle::{Log, LogBuilder};
 use crate::storage::{MemoryStorage, Storage};
 use crate::types::NodeId;
-use crate::util::sync::Mutex;
 
 /// The virtual time after which [`TestCluster::run_until`] fails.
 const TIME_LIMIT: Duration = Duration::from_secs(120);
@@ -55,9 +52,7 @@ const TIME_LIMIT: Duration = Duration::from_secs(120);
 /// # Ok::<(), taffrail::Error>(())
 /// ```
 pub struct TestCluster {
-    world: Arc<World>,
-    disks: Mutex<BTreeMap<NodeId, MemoryStorage>>,
-    options: TestClusterBuilder,
+    nodes: Nodes,
 }
 
 impl TestCluster {
@@ -65,7 +60,7 @@ impl TestCluster {
     pub fn builder(data_nodes: u32) -> TestClusterBuilder {
         let config =
             ClusterConfig::new("test", [NodeId(0)]).offsets_topic_partitions(3).transaction_topic_partitions(3);
-        TestClusterBuilder {
+        let options = Options {
             data_nodes,
             seed: 0,
             interleaves_workers: false,
@@ -73,7 +68,8 @@ impl TestCluster {
             customize: Box::new(|_, builder| builder),
             new_disk: MemoryStorage::new,
             wrap_storage: Box::new(|_, storage| storage),
-        }
+        };
+        TestClusterBuilder { options }
     }
 
     /// Returns the log of a node. When the node is killed or restarted, this log and its clients are closed.
@@ -84,7 +80,7 @@ impl TestCluster {
     #[must_use]
     #[track_caller]
     pub fn log(&self, id: NodeId) -> Log {
-        let Some(log) = self.world.log(id) else { panic!("node {id} is not running") };
+        let Some(log) = self.nodes.world.log(id) else { panic!("node {id} is not running") };
         log
     }
 
@@ -92,18 +88,18 @@ impl TestCluster {
     /// returned handle.
     #[must_use]
     pub fn storage(&self, id: NodeId) -> MemoryStorage {
-        self.disks.lock().entry(id).or_insert_with(|| self.new_disk()).clone()
+        self.nodes.storage(id)
     }
 
     /// Returns the virtual time.
     #[must_use]
     pub fn now(&self) -> MonotonicTime {
-        self.world.clock.monotonic()
+        self.nodes.world.clock.monotonic()
     }
 
     /// Runs the nodes for `duration` of virtual time.
     pub fn run_for(&self, duration: Duration) {
-        self.world.run_due_nodes(None, self.now().after(duration), &mut || false);
+        self.nodes.world.run_due_nodes(None, self.now().after(duration), &mut || false);
     }
 
     /// Runs the nodes until `condition` is true.
@@ -113,18 +109,18 @@ impl TestCluster {
     /// Panics with `description` and the seed after two minutes of virtual time.
     #[track_caller]
     pub fn run_until(&self, description: &str, mut condition: impl FnMut() -> bool) {
-        let is_met = self.world.run(None, self.now().after(TIME_LIMIT), &mut condition);
-        assert!(is_met, "timed out waiting until {description} (seed {})", self.options.seed);
+        let is_met = self.nodes.world.run(None, self.now().after(TIME_LIMIT), &mut condition);
+        assert!(is_met, "timed out waiting until {description} (seed {})", self.nodes.options.seed);
     }
 
     /// Ends a node's process, if it is running. Its unsynced writes survive.
     pub fn kill(&self, id: NodeId) {
-        self.terminate(id, self.storage(id).kill());
+        self.nodes.terminate(id, self.storage(id).kill());
     }
 
     /// Like [`Self::kill`], but a random part of the unsynced writes is lost.
     pub fn power_loss(&self, id: NodeId) {
-        self.terminate(id, self.storage(id).crash(self.world.random()));
+        self.nodes.terminate(id, self.storage(id).crash(self.nodes.world.random()));
     }
 
     /// Starts a node, and kills it first if it is running. An unknown `id` adds a node. Does not wait for the node to
@@ -134,139 +130,85 @@ impl TestCluster {
     ///
     /// Returns the errors of [`LogBuilder::open`].
     pub fn restart(&self, id: NodeId) -> Result<()> {
-        self.restart_with(id, self.config().clone())
+        self.nodes.restart_with(id, self.nodes.config().clone())
     }
 
     /// Cuts the link between two nodes in both directions. Frames that are in flight still arrive.
     pub fn cut(&self, first: NodeId, second: NodeId) {
-        self.world.network().blocked.extend([(first, second), (second, first)]);
+        self.nodes.world.network().blocked.extend([(first, second), (second, first)]);
     }
 
     /// Cuts all links of a node.
     pub fn isolate(&self, id: NodeId) {
-        for &other in self.disks.lock().keys() {
+        for &other in self.nodes.disks.lock().keys() {
             self.cut(id, other);
         }
     }
 
     /// Restores all links.
     pub fn heal(&self) {
-        self.world.network().blocked.clear();
+        self.nodes.world.network().blocked.clear();
     }
 
-    fn log_builder(&self, id: NodeId) -> LogBuilder {
-        let storage = (self.options.wrap_storage)(id, self.storage(id).shared());
-        let builder = Log::builder("/log").storage(storage).disk_reserve_bytes(16 << 10);
-        builder.clock(self.world.clock.clone()).background_threads(false).seed(self.world.random())
-    }
-}
-
-/// For this repository's tests. Not part of the public API.
-#[doc(hidden)]
-impl TestCluster {
+    /// Returns the simulation behind the cluster. Not part of the public API.
+    #[doc(hidden)]
+    #[cfg(feature = "internals")]
     #[must_use]
-    pub fn world(&self) -> &World {
-        &self.world
-    }
-
-    pub const fn config(&self) -> &ClusterConfig {
-        &self.options.config
-    }
-
-    #[must_use]
-    pub fn new_disk(&self) -> MemoryStorage {
-        (self.options.new_disk)(self.world.random())
-    }
-
-    pub fn format(&self, id: NodeId) -> Result<()> {
-        self.log_builder(id).format(id, self.config())
+    pub const fn nodes(&self) -> &Nodes {
+        &self.nodes
     }
 
     /// Starts all nodes, and runs until each of them sees all as active.
-    pub fn start_nodes(&self) -> Result<()> {
-        let ids = (0..=self.options.data_nodes).map(NodeId);
+    fn start(nodes: Nodes) -> Result<Self> {
+        let cluster = Self { nodes };
+        let ids = (0..=cluster.nodes.options.data_nodes).map(NodeId);
         let mut handles = Vec::new();
         for id in ids.clone() {
-            self.restart(id)?;
-            handles.push(self.log(id).cluster()?);
+            cluster.restart(id)?;
+            handles.push(cluster.log(id).cluster()?);
         }
-        self.run_until("all nodes are active", || {
+        cluster.run_until("all nodes are active", || {
             handles.iter().all(|handle| {
                 let Ok(description) = handle.describe() else { return false };
                 let active = description.nodes.iter().filter(|node| node.is_active);
                 active.map(|node| node.id).eq(ids.clone())
             })
         });
-        Ok(())
-    }
-
-    pub fn restart_with(&self, id: NodeId, config: ClusterConfig) -> Result<()> {
-        if self.world.log(id).is_some() {
-            self.kill(id);
-        }
-        let process = self.world.new_process(id, self.storage(id));
-        let builder = self.log_builder(id).clock(process.clone()).cluster(id, config, Arc::clone(&process));
-        let log = (self.options.customize)(id, builder.client_only(id == NodeId(0))).open()?;
-        if self.options.interleaves_workers {
-            log.node().scheduler().partition_workers().interleave(self.world.random());
-        }
-        self.world.add_node(log, process);
-        Ok(())
-    }
-
-    /// Ends a node's process, and sets the disk with which it starts next.
-    pub fn terminate(&self, id: NodeId, next_disk: MemoryStorage) {
-        self.disks.lock().insert(id, next_disk);
-        self.world.terminate(id);
-    }
-}
-
-impl Drop for TestCluster {
-    fn drop(&mut self) {
-        // Closing a node that has panicked could panic again, which would abort all tests.
-        if !std::thread::panicking() {
-            self.world.terminate_all();
-        }
+        Ok(cluster)
     }
 }
 
 impl fmt::Debug for TestCluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TestCluster").field("seed", &self.options.seed).finish_non_exhaustive()
+        f.debug_struct("TestCluster").field("seed", &self.nodes.options.seed).finish_non_exhaustive()
     }
 }
-
-/// Changes a value each time a node starts.
-type StartHook<T> = Box<dyn Fn(NodeId, T) -> T + Send + Sync>;
 
 /// Builder for a [`TestCluster`], created by [`TestCluster::builder`].
 #[must_use]
 pub struct TestClusterBuilder {
-    data_nodes: u32,
-    seed: u64,
-    interleaves_workers: bool,
-    config: ClusterConfig,
-    customize: StartHook<LogBuilder>,
-    new_disk: fn(u64) -> MemoryStorage,
-    wrap_storage: StartHook<Arc<dyn Storage>>,
+    options: Options,
 }
 
 impl TestClusterBuilder {
     /// Sets the seed of all random choices, such as which writes survive a power loss. Default: 0.
-    pub fn seed(self, seed: u64) -> Self {
-        Self { seed, ..self }
+    pub fn seed(mut self, seed: u64) -> Self {
+        self.options.seed = seed;
+        self
     }
 
     /// Changes the cluster's configuration, which starts with the default timeouts and small internal topics.
     /// Several [voters](ClusterConfig::voters()) require the `raft` feature.
-    pub fn config(self, change: impl FnOnce(ClusterConfig) -> ClusterConfig) -> Self {
-        Self { config: change(self.config), ..self }
+    pub fn config(mut self, change: impl FnOnce(ClusterConfig) -> ClusterConfig) -> Self {
+        self.options.config = change(self.options.config);
+        self
     }
 
     /// Sets a function that changes a node's builder each time the node starts. It must keep the storage, the clock and
     /// the transport, and must not enable background threads.
-    pub fn customize(self, customize: impl Fn(NodeId, LogBuilder) -> LogBuilder + Send + Sync + 'static) -> Self {
-        Self { customize: Box::new(customize), ..self }
+    pub fn customize(mut self, customize: impl Fn(NodeId, LogBuilder) -> LogBuilder + Send + Sync + 'static) -> Self {
+        self.options.customize = Box::new(customize);
+        self
     }
 
     /// Starts the nodes, and runs until all of them have joined the cluster.
@@ -279,36 +221,36 @@ impl TestClusterBuilder {
     ///
     /// Panics if the cluster does not form, for example because a voter is not among its nodes.
     pub fn start(self) -> Result<TestCluster> {
-        let cluster = self.format_voters()?;
-        cluster.start_nodes()?;
-        Ok(cluster)
+        TestCluster::start(Nodes::new(self.options)?)
     }
 }
 
 /// For this repository's tests. Not part of the public API.
 #[doc(hidden)]
+#[cfg(feature = "internals")]
 impl TestClusterBuilder {
     /// Sets whether the seed reorders and delays the reads and writes of partitions.
-    pub fn interleave_workers(self, interleaves_workers: bool) -> Self {
-        Self { interleaves_workers, ..self }
+    pub fn interleave_workers(mut self, interleaves_workers: bool) -> Self {
+        self.options.interleaves_workers = interleaves_workers;
+        self
     }
 
-    pub fn disks(self, new_disk: fn(u64) -> MemoryStorage, wrap_storage: StartHook<Arc<dyn Storage>>) -> Self {
-        Self { new_disk, wrap_storage, ..self }
+    pub fn disks(mut self, new_disk: fn(u64) -> MemoryStorage, wrap_storage: StartHook<Arc<dyn Storage>>) -> Self {
+        self.options.new_disk = new_disk;
+        self.options.wrap_storage = wrap_storage;
+        self
     }
 
-    /// Returns a cluster in which no node runs yet.
-    pub fn format_voters(self) -> Result<TestCluster> {
-        let cluster = TestCluster { world: Arc::new(World::new(self.seed)), disks: Mutex::default(), options: self };
-        for &voter in cluster.config().get_voters() {
-            cluster.format(voter)?;
-        }
-        Ok(cluster)
+    /// Like [`Self::start`], but calls `prepare` after the voters are formatted and before any node runs.
+    pub fn start_after(self, prepare: impl FnOnce(&Nodes)) -> Result<TestCluster> {
+        let nodes = Nodes::new(self.options)?;
+        prepare(&nodes);
+        TestCluster::start(nodes)
     }
 }
 
 impl fmt::Debug for TestClusterBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TestClusterBuilder").field("seed", &self.seed).finish_non_exhaustive()
+        f.debug_struct("TestClusterBuilder").field("seed", &self.options.seed).finish_non_exhaustive()
     }
 }

@@ -3,14 +3,11 @@
 mod groups;
 mod journal;
 mod protocol;
-#[cfg(feature = "wire")]
 mod sasl;
 mod segment;
 #[cfg(feature = "tiering")]
 mod tiering;
-#[cfg(feature = "wire")]
 mod wire;
-#[cfg(feature = "wire")]
 mod wire_nodes;
 
 use bytes::Bytes;
@@ -20,12 +17,10 @@ pub use crate::protocol::sampler::FieldValues;
 pub use groups::group_state;
 pub use journal::journal;
 pub use protocol::messages;
-#[cfg(feature = "wire")]
 pub use sasl::sasl;
 pub use segment::segment_recovery;
 #[cfg(feature = "tiering")]
 pub use tiering::{TieringReport, tiered_objects};
-#[cfg(feature = "wire")]
 pub use wire::{WireReport, generate_request, wire};
 
 use crate::clock::ClockReading;

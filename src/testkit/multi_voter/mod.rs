@@ -68,7 +68,6 @@ pub fn multi_voter_quorum_suite(seeds: Range<u64>, factory: &QuorumFactory) {
 ///
 /// The first byte of `script` is the seed. Each following group of six bytes selects a recent message, an operation,
 /// and two pairs of a position and a value.
-#[cfg(feature = "internals")]
 pub fn forged_quorum_messages(script: &[u8], factory: &QuorumFactory) {
     let Some((&seed, script)) = script.split_first() else { return };
     Simulation::run(seed.into(), factory, |simulation| {
@@ -425,7 +424,6 @@ impl<'a> Simulation<'a> {
 
     /// Delivers an altered copy of a recent message. The bytes of `forgery` select the message, an operation, and two
     /// (position, value) pairs that the operation applies.
-    #[cfg(feature = "internals")]
     fn forge(&mut self, forgery: [u8; 6]) -> Result<(), String> {
         let [choice, operation, first_position, first_value, second_position, second_value] = forgery;
         let Some(packet) = self.recent.get(usize::from(choice) % MAX_RECENT_MESSAGES) else { return Ok(()) };
@@ -464,7 +462,6 @@ impl<'a> Simulation<'a> {
 }
 
 /// Resizes `message` to `position` bytes or changes the byte at `position`, depending on `operation`.
-#[cfg(feature = "internals")]
 fn alter_message(message: &mut Vec<u8>, operation: u8, position: usize, value: u8) {
     let operation = operation % 8;
     if operation == 0 {

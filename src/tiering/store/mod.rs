@@ -3,7 +3,7 @@
 #[cfg(feature = "cloud")]
 pub(super) mod cloud;
 pub(super) mod directory;
-#[cfg(feature = "testkit")]
+#[cfg(feature = "internals")]
 pub(super) mod memory;
 
 use std::ops::Range;

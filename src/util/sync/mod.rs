@@ -10,7 +10,7 @@
 //! [`Notify`] is the counterpart of [`Event`] for futures. [`ProcessLocal`] guards handles against `fork`.
 
 mod arc_cell;
-#[cfg(all(feature = "cluster", feature = "testkit", debug_assertions, not(loom)))]
+#[cfg(all(feature = "internals", debug_assertions, not(loom)))]
 pub(crate) mod disk_waits;
 mod event;
 mod group_commit;
@@ -26,7 +26,7 @@ pub(crate) use process_local::ProcessLocal;
 pub(crate) use signal::Signal;
 
 /// Stands in for the module that finds waits for the disk in tests.
-#[cfg(not(all(feature = "cluster", feature = "testkit", debug_assertions, not(loom))))]
+#[cfg(not(all(feature = "internals", debug_assertions, not(loom))))]
 pub(crate) mod disk_waits {
     #[cfg(not(loom))]
     pub(crate) use parking_lot::{Condvar, Mutex, MutexGuard};
