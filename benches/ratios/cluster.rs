@@ -47,7 +47,7 @@ impl Cluster {
         nodes[0]
             .cluster()
             .expect("the log is standalone")
-            .wait_for_nodes(NODES.len(), config.get_api_timeout())
+            .wait_for_nodes(NODES.len(), Duration::from_secs(60))
             .expect("failed to form the cluster");
         let topic = TopicConfig::new().partitions(partitions).replication_factor(3);
         nodes[0].create_topic(TOPIC, topic).expect("failed to create the topic");

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use std::{hint, thread};
 
 use parking_lot::Mutex;
-use taffrail::config::TieringConfig;
 use taffrail::testkit::bucket::list_bucket;
 use taffrail::tiering::ObjectStore;
 use taffrail::{Durability, Log, Offset, ReadOptions, Record, StartOffset, TopicConfig};
@@ -15,6 +14,9 @@ use crate::memory::touch_free_memory;
 use crate::setup::{EVENT, TIMEOUT, TOPIC, builder, create_topic, evict, produce};
 use crate::store::SlowStore;
 use crate::{BenchResult, Comparison, percentile};
+
+/// The default of `TieringConfig::reader_threads`.
+const READER_THREADS: usize = 10;
 
 const EVENTS: u64 = 3_000_000;
 const CHUNK_BYTES: u32 = 4 << 20;
@@ -109,7 +111,7 @@ fn read_raw(store: &SlowStore) -> BenchResult<f64> {
     let next_range = || ranges.lock().pop();
     let started = Instant::now();
     thread::scope(|scope| {
-        for _ in 0..TieringConfig::new().get_reader_threads() {
+        for _ in 0..READER_THREADS {
             scope.spawn(|| {
                 while let Some((key, range)) = next_range() {
                     hint::black_box(store.get(key, Some(range)).expect("the store has no faults"));

@@ -88,30 +88,6 @@ impl CleanerConfig {
         self
     }
 
-    /// Returns the value of [`dedupe_buffer_size`](Self::dedupe_buffer_size()).
-    #[must_use]
-    pub const fn get_dedupe_buffer_size(&self) -> usize {
-        self.dedupe_buffer_size
-    }
-
-    /// Returns the value of [`io_buffer_size`](Self::io_buffer_size()).
-    #[must_use]
-    pub const fn get_io_buffer_size(&self) -> usize {
-        self.io_buffer_size
-    }
-
-    /// Returns the value of [`max_io_bytes_per_second`](Self::max_io_bytes_per_second()).
-    #[must_use]
-    pub const fn get_max_io_bytes_per_second(&self) -> Option<u64> {
-        self.max_io_bytes_per_second
-    }
-
-    /// Returns the value of [`backoff`](Self::backoff()).
-    #[must_use]
-    pub const fn get_backoff(&self) -> Duration {
-        self.backoff
-    }
-
     pub(crate) fn validate(&self) -> Result<()> {
         if self.dedupe_buffer_size < 4 * SLOT_BYTES {
             return Err(invalid_setting("dedupe_buffer_size", "must be at least 96 bytes"));

@@ -13,7 +13,6 @@ use crate::util::collections::SortedSet;
 /// use std::time::Duration;
 /// use taffrail::{ClusterConfig, NodeId};
 /// let cluster = ClusterConfig::new("shop", [NodeId(1)]).session_timeout(Duration::from_secs(6));
-/// assert_eq!(cluster.get_voters(), [NodeId(1)]);
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[must_use]
@@ -225,114 +224,6 @@ impl ClusterConfig {
     pub const fn leader_balance_interval(mut self, interval: Option<Duration>) -> Self {
         self.leader_balance_interval = interval;
         self
-    }
-
-    /// Returns the cluster id.
-    #[must_use]
-    pub fn get_id(&self) -> &str {
-        &self.id
-    }
-
-    /// Returns the voters that create the cluster, and through which a new node finds it.
-    #[must_use]
-    pub fn get_voters(&self) -> &[NodeId] {
-        &self.voters
-    }
-
-    /// Returns the value of [`election_timeout`](Self::election_timeout()).
-    #[must_use]
-    pub const fn get_election_timeout(&self) -> Duration {
-        self.election_timeout
-    }
-
-    /// Returns the value of [`metadata_snapshot_interval`](Self::metadata_snapshot_interval()).
-    #[must_use]
-    pub const fn get_metadata_snapshot_interval(&self) -> u64 {
-        self.metadata_snapshot_interval
-    }
-
-    /// Returns the value of [`heartbeat_interval`](Self::heartbeat_interval()).
-    #[must_use]
-    pub const fn get_heartbeat_interval(&self) -> Duration {
-        self.heartbeat_interval
-    }
-
-    /// Returns the value of [`session_timeout`](Self::session_timeout()).
-    #[must_use]
-    pub const fn get_session_timeout(&self) -> Duration {
-        self.session_timeout
-    }
-
-    /// Returns the value of [`max_replica_lag`](Self::max_replica_lag()).
-    #[must_use]
-    pub const fn get_max_replica_lag(&self) -> Duration {
-        self.max_replica_lag
-    }
-
-    /// Returns the value of [`max_fetch_wait`](Self::max_fetch_wait()).
-    #[must_use]
-    pub const fn get_max_fetch_wait(&self) -> Duration {
-        self.max_fetch_wait
-    }
-
-    /// Returns the value of [`request_timeout`](Self::request_timeout()).
-    #[must_use]
-    pub const fn get_request_timeout(&self) -> Duration {
-        self.request_timeout
-    }
-
-    /// Returns the value of [`api_timeout`](Self::api_timeout()).
-    #[must_use]
-    pub const fn get_api_timeout(&self) -> Duration {
-        self.api_timeout
-    }
-
-    /// Returns the value of [`retry_backoff`](Self::retry_backoff()).
-    #[must_use]
-    pub const fn get_retry_backoff(&self) -> Duration {
-        self.retry_backoff
-    }
-
-    /// Returns the value of [`shutdown_timeout`](Self::shutdown_timeout()).
-    #[must_use]
-    pub const fn get_shutdown_timeout(&self) -> Duration {
-        self.shutdown_timeout
-    }
-
-    /// Returns the value of [`offsets_topic_partitions`](Self::offsets_topic_partitions()).
-    #[must_use]
-    pub const fn get_offsets_topic_partitions(&self) -> u32 {
-        self.offsets_topic_partitions
-    }
-
-    /// Returns the value of [`transaction_topic_partitions`](Self::transaction_topic_partitions()).
-    #[must_use]
-    pub const fn get_transaction_topic_partitions(&self) -> u32 {
-        self.transaction_topic_partitions
-    }
-
-    /// Returns the value of [`internal_topic_durability`](Self::internal_topic_durability()).
-    #[must_use]
-    pub const fn get_internal_topic_durability(&self) -> Durability {
-        self.internal_topic_durability
-    }
-
-    /// Returns the value of [`fetch_from_followers`](Self::fetch_from_followers()).
-    #[must_use]
-    pub const fn get_fetch_from_followers(&self) -> bool {
-        self.fetch_from_followers
-    }
-
-    /// Returns the value of [`io_threads`](Self::io_threads()), or `None` if it follows the number of cores.
-    #[must_use]
-    pub const fn get_io_threads(&self) -> Option<usize> {
-        self.io_threads
-    }
-
-    /// Returns the value of [`leader_balance_interval`](Self::leader_balance_interval()).
-    #[must_use]
-    pub const fn get_leader_balance_interval(&self) -> Option<Duration> {
-        self.leader_balance_interval
     }
 
     pub(crate) fn validate(&self) -> Result<()> {

@@ -59,18 +59,6 @@ impl DiskQuota {
         Self { max_bytes, policy }
     }
 
-    /// Returns the limit in bytes.
-    #[must_use]
-    pub const fn get_max_bytes(&self) -> u64 {
-        self.max_bytes
-    }
-
-    /// Returns the action that the log takes at the limit.
-    #[must_use]
-    pub const fn get_policy(&self) -> QuotaPolicy {
-        self.policy
-    }
-
     pub(crate) fn validate(&self) -> Result<()> {
         if self.max_bytes == 0 {
             return Err(Error::InvalidConfig { setting: "disk_quota", reason: "must be at least 1 byte".to_owned() });

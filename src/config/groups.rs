@@ -99,34 +99,10 @@ impl GroupConfig {
         self
     }
 
-    /// Returns the value of [`session_timeout`](Self::session_timeout()).
-    #[must_use]
-    pub const fn get_session_timeout(&self) -> Duration {
-        self.session_timeout
-    }
-
     /// Returns the value of [`heartbeat_interval`](Self::heartbeat_interval()).
     #[must_use]
     pub const fn get_heartbeat_interval(&self) -> Duration {
         self.heartbeat_interval
-    }
-
-    /// Returns the value of [`offsets_retention`](Self::offsets_retention()).
-    #[must_use]
-    pub const fn get_offsets_retention(&self) -> Duration {
-        self.offsets_retention
-    }
-
-    /// Returns the value of [`max_members`](Self::max_members()).
-    #[must_use]
-    pub const fn get_max_members(&self) -> usize {
-        self.max_members
-    }
-
-    /// Returns the value of [`initial_rebalance_delay`](Self::initial_rebalance_delay()).
-    #[must_use]
-    pub const fn get_initial_rebalance_delay(&self) -> Duration {
-        self.initial_rebalance_delay
     }
 
     /// Checks the settings without a log. Opening a log runs the same checks.

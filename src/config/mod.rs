@@ -12,7 +12,7 @@
 //! | [`ClusterConfig`] | the id, voters and timeouts of a cluster |
 //!
 //! Start from the defaults and chain setters. Each setter documents its default and the equivalent Kafka property.
-//! Read a value with its `get_` method, such as [`PartitionConfig::get_retention`].
+//! The settings that a log returns have getters, such as [`PartitionConfig::get_retention`].
 //! [`TopicConfig::set`] accepts Kafka's property names and values as text, and so do the builders of producers,
 //! consumers and readers. With the `serde` feature, the properties can come from a file; see `Settings`.
 //!

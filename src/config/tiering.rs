@@ -10,7 +10,6 @@ const MAX_THREADS: usize = 1024;
 /// ```
 /// use taffrail::config::TieringConfig;
 /// let config = TieringConfig::new().cache_bytes(1 << 30).reader_threads(32);
-/// assert_eq!(config.get_object_bytes(), 64 << 20);
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[must_use]
@@ -95,42 +94,6 @@ impl TieringConfig {
     pub const fn object_bytes(mut self, bytes: u64) -> Self {
         self.object_bytes = bytes;
         self
-    }
-
-    /// Returns the value of [`Self::reader_threads()`].
-    #[must_use]
-    pub const fn get_reader_threads(&self) -> usize {
-        self.reader_threads
-    }
-
-    /// Returns the value of [`Self::copier_threads()`].
-    #[must_use]
-    pub const fn get_copier_threads(&self) -> usize {
-        self.copier_threads
-    }
-
-    /// Returns the value of [`Self::max_copy_bytes_per_second()`].
-    #[must_use]
-    pub const fn get_max_copy_bytes_per_second(&self) -> Option<u64> {
-        self.max_copy_bytes_per_second
-    }
-
-    /// Returns the value of [`Self::max_fetch_bytes_per_second()`].
-    #[must_use]
-    pub const fn get_max_fetch_bytes_per_second(&self) -> Option<u64> {
-        self.max_fetch_bytes_per_second
-    }
-
-    /// Returns the value of [`Self::cache_bytes()`].
-    #[must_use]
-    pub const fn get_cache_bytes(&self) -> u64 {
-        self.cache_bytes
-    }
-
-    /// Returns the value of [`Self::object_bytes()`].
-    #[must_use]
-    pub const fn get_object_bytes(&self) -> u64 {
-        self.object_bytes
     }
 
     /// Returns the size at which a chunk ends, which is 4 MiB unless objects are smaller than by default.

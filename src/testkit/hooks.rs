@@ -2,10 +2,14 @@
 //!
 //! Each method of a trait calls the private inherent method of the same name.
 
+use std::time::Duration;
+
 use crate::clock::ClockReading;
+use crate::config::ClusterConfig;
 use crate::error::Result;
 use crate::log::handle::Log;
 use crate::partition::{CompactionReport, CompactionStatus, MaintenanceReport, Partition};
+use crate::types::NodeId;
 
 /// Lets a test put the partitions of a [`Log`] into states that its clients cannot produce.
 #[doc(hidden)]
@@ -42,5 +46,43 @@ impl PartitionTestExt for Partition {
 
     fn compact_all_at(&self, now: ClockReading) -> Result<CompactionReport> {
         Self::compact_all_at(self, now)
+    }
+}
+
+#[doc(hidden)]
+impl ClusterConfig {
+    #[must_use]
+    pub fn get_voters(&self) -> &[NodeId] {
+        &self.voters
+    }
+
+    #[must_use]
+    pub const fn get_election_timeout(&self) -> Duration {
+        self.election_timeout
+    }
+
+    #[must_use]
+    pub const fn get_heartbeat_interval(&self) -> Duration {
+        self.heartbeat_interval
+    }
+
+    #[must_use]
+    pub const fn get_session_timeout(&self) -> Duration {
+        self.session_timeout
+    }
+
+    #[must_use]
+    pub const fn get_max_replica_lag(&self) -> Duration {
+        self.max_replica_lag
+    }
+
+    #[must_use]
+    pub const fn get_request_timeout(&self) -> Duration {
+        self.request_timeout
+    }
+
+    #[must_use]
+    pub const fn get_retry_backoff(&self) -> Duration {
+        self.retry_backoff
     }
 }

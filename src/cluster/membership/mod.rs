@@ -225,7 +225,7 @@ impl ClusterMember {
         });
         let membership = executor.spawn_control(Arc::clone(&member).run(fetcher, directory, succession));
         executor.spawn(Arc::clone(&member).resign_on_failure(membership)).detach();
-        if let Some(interval) = env.cluster().and_then(ClusterConfig::get_leader_balance_interval) {
+        if let Some(interval) = env.cluster().and_then(|config| config.leader_balance_interval) {
             let topics = Arc::clone(log_manager.topics());
             executor.spawn(LeaderBalancer { member: Arc::clone(&member), topics, interval }.run()).detach();
         }

@@ -17,6 +17,9 @@ use taffrail::{Error, ErrorKind, Partition, Timestamp};
 
 use crate::support::compacted::*;
 
+/// The default of `CleanerConfig::backoff`.
+const CLEANER_BACKOFF: Duration = Duration::from_secs(15);
+
 /// Appends 20 records with three distinct keys in four segments. The record values count up from `first`.
 fn fill(partition: &Partition, first: u64) {
     for n in first..first + 20 {
@@ -154,7 +157,7 @@ fn transient_error_is_retried() {
     assert_eq!(error.kind(), ErrorKind::Retriable);
     assert!(matches!(partition.compaction_error(), Some(Error::Io { .. })), "the error must be reported");
     assert_eq!(partition.compact(1).unwrap(), CompactionStatus::Idle);
-    clock.advance(CleanerConfig::new().get_backoff());
+    clock.advance(CLEANER_BACKOFF);
     assert!(matches!(partition.compact(1), Ok(CompactionStatus::InProgress { .. })));
     assert_eq!(finish_round(&partition), Some(CompactionStopReason::Complete));
     assert!(partition.compaction_error().is_none() && record_lines(&partition).len() == 3);
@@ -170,7 +173,7 @@ fn persistent_error_exhausts_retries() {
     let mut tried_at = Vec::new();
     for tick in 0..200 {
         let before = attempts();
-        clock.advance(CleanerConfig::new().get_backoff());
+        clock.advance(CLEANER_BACKOFF);
         assert!(!matches!(partition.compact(1 << 20), Ok(CompactionStatus::Finished(_))));
         tried_at.extend((attempts() > before).then_some(tick));
     }

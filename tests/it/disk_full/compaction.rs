@@ -365,7 +365,7 @@ fn every_node_of_a_cluster_compacts_to_stay_within_its_quota() {
         }
         cluster.run_until("all replicas are in sync", || cluster.isr("state", 0).len() == 3);
         for node in 1..=3 {
-            assert!(cluster.log(node).stats().unwrap().bytes <= quota.get_max_bytes());
+            assert!(cluster.log(node).stats().unwrap().bytes <= MIB / 2);
             assert_eq!(cluster.values(node, "user", 0), ["first"]);
         }
     }

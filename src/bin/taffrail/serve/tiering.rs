@@ -32,14 +32,20 @@ pub(super) struct TieringArguments {
 
 impl TieringArguments {
     pub(super) fn config(&self) -> TieringConfig {
-        let defaults = TieringConfig::new();
-        defaults
-            .reader_threads(self.download_threads.map_or(defaults.get_reader_threads(), usize::from))
-            .copier_threads(self.upload_threads.map_or(defaults.get_copier_threads(), usize::from))
-            .max_fetch_bytes_per_second(self.max_download_rate)
-            .max_copy_bytes_per_second(self.max_upload_rate)
-            .cache_bytes(self.cache_size.unwrap_or(defaults.get_cache_bytes()))
-            .object_bytes(self.object_size.unwrap_or(defaults.get_object_bytes()))
+        let mut config = TieringConfig::new();
+        if let Some(threads) = self.download_threads {
+            config = config.reader_threads(threads.into());
+        }
+        if let Some(threads) = self.upload_threads {
+            config = config.copier_threads(threads.into());
+        }
+        if let Some(bytes) = self.cache_size {
+            config = config.cache_bytes(bytes);
+        }
+        if let Some(bytes) = self.object_size {
+            config = config.object_bytes(bytes);
+        }
+        config.max_fetch_bytes_per_second(self.max_download_rate).max_copy_bytes_per_second(self.max_upload_rate)
     }
 }
 
