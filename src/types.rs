@@ -282,8 +282,7 @@ pub struct LeaderEpoch(pub i32);
 
 impl LeaderEpoch {
     /// Converts from Kafka's `i32` representation. Returns `None` if `value` is negative (unknown).
-    #[must_use]
-    pub const fn from_i32(value: i32) -> Option<Self> {
+    pub(crate) const fn from_i32(value: i32) -> Option<Self> {
         if value < 0 { None } else { Some(Self(value)) }
     }
 }

@@ -82,7 +82,7 @@ fn run(partition: &Partition, batches: usize, foreground: Foreground) {
         let base_offset = partition.append(&mut batch).expect("failed to append a batch").offsets.start;
         if matches!(foreground, Foreground::Tail) {
             let fetched = partition.read(base_offset, ReadOptions::default()).expect("failed to read the partition");
-            black_box(fetched.records().map(|record| record.value().map_or(0, touch)).sum::<u64>());
+            black_box(fetched.iter().map(|record| record.value().map_or(0, touch)).sum::<u64>());
         }
     }
 }
@@ -125,7 +125,7 @@ fn scan(partition: &Partition, end: Offset, stop: &AtomicBool) {
         let mut offset = Offset(0);
         while offset < end && !stop.load(Ordering::Relaxed) {
             let fetched = partition.read(offset, ReadOptions::default()).expect("failed to read the partition");
-            black_box(fetched.records().map(|record| record.value().map_or(0, touch)).sum::<u64>());
+            black_box(fetched.iter().map(|record| record.value().map_or(0, touch)).sum::<u64>());
             offset = fetched.next_offset();
         }
     }

@@ -42,12 +42,6 @@ impl ConsumerRecord {
     pub fn partition(&self) -> u32 {
         self.partition
     }
-
-    /// Returns the record without its topic and partition.
-    #[must_use]
-    pub fn into_record(self) -> OwnedRecord {
-        self.record
-    }
 }
 
 impl Deref for ConsumerRecord {

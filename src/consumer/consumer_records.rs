@@ -82,13 +82,8 @@ impl ConsumerRecords {
         self.fetched.is_empty()
     }
 
-    /// Returns an iterator over the records. Same as [`records`](Self::records).
-    pub fn iter(&self) -> ConsumerRecordsIter<'_> {
-        self.records()
-    }
-
     /// Returns an iterator over the records visible at the configured isolation level, in offset order.
-    pub fn records(&self) -> ConsumerRecordsIter<'_> {
+    pub fn iter(&self) -> ConsumerRecordsIter<'_> {
         ConsumerRecordsIter { topic: &self.topic, partition: self.partition, records: self.fetched.records() }
     }
 }
@@ -98,7 +93,7 @@ impl<'a> IntoIterator for &'a ConsumerRecords {
     type IntoIter = ConsumerRecordsIter<'a>;
 
     fn into_iter(self) -> ConsumerRecordsIter<'a> {
-        self.records()
+        self.iter()
     }
 }
 

@@ -75,7 +75,6 @@ use settings::AtomicSettings;
 use write::flusher::Flusher;
 use write::writer::Writer;
 
-pub use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 pub use compaction::{CompactionReport, CompactionStatus, CompactionStopReason};
 pub use maintenance::{MaintenanceReport, PartitionStats};
 pub use open::PartitionBuilder;

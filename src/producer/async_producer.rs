@@ -207,12 +207,6 @@ impl DeliveryFuture {
     pub(super) const fn new(delivery: Delivery) -> Self {
         Self { delivery, reply: None }
     }
-
-    /// Returns the index of the partition that the record was sent to.
-    #[must_use]
-    pub fn partition(&self) -> u32 {
-        self.delivery.partition()
-    }
 }
 
 impl Future for DeliveryFuture {

@@ -76,12 +76,6 @@ pub struct AsyncTransactionalProducer {
 }
 
 impl AsyncTransactionalProducer {
-    /// Returns the transactional id.
-    #[must_use]
-    pub fn id(&self) -> &str {
-        &self.txn_manager.id
-    }
-
     /// Begins a transaction, like [`TransactionalProducer::begin`], once the previous one has ended.
     ///
     /// # Errors

@@ -85,7 +85,7 @@ pub use async_producer::{AsyncProducer, DeliveryFuture};
 pub use async_transaction::{AsyncTransaction, AsyncTransactionalProducer};
 pub use builder::{BufferFullPolicy, ProducerBuilder};
 pub use delivery::{Delivery, RecordMetadata};
-pub use partitioner::{DefaultPartitioner, KeySpreadPartitioner, Partitioner, PartitionerContext, murmur2};
+pub use partitioner::{DefaultPartitioner, KeySpreadPartitioner, Partitioner, PartitionerContext};
 pub use transaction::{Transaction, TransactionalProducer, TransactionalProducerBuilder};
 
 use accumulator::RecordAccumulator;

@@ -184,15 +184,7 @@ impl Partitioner for KeySpreadPartitioner {
 /// Returns the hash that Kafka's producer uses for keys: 32-bit murmur2 with the seed `0x9747b28c`.
 ///
 /// Kafka's result is signed, and equals `murmur2(bytes).cast_signed()`.
-///
-/// ```
-/// use taffrail::producer::murmur2;
-/// let partition = |key: &str, partitions: u32| (murmur2(key.as_bytes()) & 0x7fff_ffff) % partitions;
-/// assert_eq!(murmur2(b"foobar").cast_signed(), -790_332_482);
-/// assert_eq!(partition("abc", 10), 7);
-/// ```
-#[must_use]
-pub fn murmur2(bytes: &[u8]) -> u32 {
+pub(super) fn murmur2(bytes: &[u8]) -> u32 {
     const SEED: u32 = 0x9747_b28c;
     const M: u32 = 0x5bd1_e995;
     // Kafka uses a 32-bit length.

@@ -185,7 +185,7 @@ impl fmt::Debug for TransactionalProducerBuilder {
 ///
 /// let mut reader = log.reader().topics(["orders"]).open()?;
 /// let orders = reader.poll(Duration::from_secs(1))?;
-/// let values: Vec<_> = orders.records().map(|record| record.value_str()).collect();
+/// let values: Vec<_> = orders.iter().map(|record| record.value_str()).collect();
 /// assert_eq!(values, [Some("placed")]);
 /// # log.close()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -217,12 +217,6 @@ enum SessionState {
 }
 
 impl TransactionalProducer {
-    /// Returns the transactional id.
-    #[must_use]
-    pub fn id(&self) -> &str {
-        &self.txn_manager.id
-    }
-
     /// Returns the current producer id. It changes when its epochs are exhausted, about every 32,000 transactions.
     #[must_use]
     pub fn producer_id(&self) -> ProducerId {
@@ -608,7 +602,7 @@ impl Transaction<'_> {
     /// }
     /// transaction.send_offsets(input.transaction_offsets())?;
     /// transaction.commit()?;
-    /// # assert_eq!(orders.records().count(), 1);
+    /// # assert_eq!(orders.iter().count(), 1);
     /// # let offsets = log.describe_group("billing")?.offsets;
     /// # assert_eq!(offsets.iter().map(|entry| entry.committed.offset.0).sum::<u64>(), 1);
     /// # Ok::<(), Box<dyn std::error::Error>>(())

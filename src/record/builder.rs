@@ -84,7 +84,10 @@ impl<'a> Record<'a> {
         self
     }
 
-    /// Sets the timestamp, in milliseconds since the Unix epoch. Defaults to [`BatchBuilder::default_timestamp`].
+    /// Sets the timestamp, in milliseconds since the Unix epoch.
+    ///
+    /// The default is the current time. A [`BatchBuilder`] reads it once per batch, from the system clock unless the
+    /// builder comes from [`Partition::batch_builder`](crate::Partition::batch_builder).
     #[inline]
     pub const fn timestamp(mut self, timestamp: Timestamp) -> Self {
         self.timestamp = Some(timestamp);
@@ -250,10 +253,7 @@ impl BatchBuilder {
     }
 
     /// Sets the timestamp for records that are subsequently pushed to this batch without one.
-    ///
-    /// If unset, the builder reads its clock once per batch, at the first such record. That is the system clock, unless
-    /// the builder comes from [`Partition::batch_builder`](crate::Partition::batch_builder).
-    pub fn default_timestamp(&mut self, timestamp: Timestamp) {
+    pub(crate) fn default_timestamp(&mut self, timestamp: Timestamp) {
         self.batch.default_timestamp = Some(timestamp);
     }
 

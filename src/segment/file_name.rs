@@ -13,9 +13,9 @@ const DIGITS: usize = 20;
 /// ```
 /// use taffrail::{Offset, segment::SegmentFileName};
 ///
-/// let name = SegmentFileName::new(Offset(100), ".index");
+/// let name = SegmentFileName::parse("00000000000000000100.index").expect("the name is valid");
 /// assert_eq!(name.to_string(), "00000000000000000100.index");
-/// assert_eq!(SegmentFileName::parse("00000000000000000100.index"), Some(name));
+/// assert_eq!((name.offset, name.suffix), (Offset(100), ".index"));
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -28,14 +28,12 @@ pub struct SegmentFileName<'a> {
 
 impl<'a> SegmentFileName<'a> {
     /// Creates a name. `suffix` includes its leading dot.
-    #[must_use]
-    pub const fn new(offset: Offset, suffix: &'a str) -> Self {
+    pub(crate) const fn new(offset: Offset, suffix: &'a str) -> Self {
         Self { offset, suffix }
     }
 
     /// Returns the name of a segment's `.log` file.
-    #[must_use]
-    pub const fn log(base_offset: Offset) -> Self {
+    pub(crate) const fn log(base_offset: Offset) -> Self {
         Self::new(base_offset, ".log")
     }
 
@@ -48,8 +46,7 @@ impl<'a> SegmentFileName<'a> {
     }
 
     /// Returns the path of the file with this name in `directory`.
-    #[must_use]
-    pub fn path_in(self, directory: &Path) -> PathBuf {
+    pub(crate) fn path_in(self, directory: &Path) -> PathBuf {
         directory.join(self.to_string())
     }
 

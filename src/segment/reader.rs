@@ -72,7 +72,7 @@ impl SegmentReader {
     /// # Errors
     ///
     /// Returns [`Error::Io`] if the file's metadata cannot be read.
-    pub fn modified(&self) -> Result<Timestamp> {
+    pub(crate) fn modified(&self) -> Result<Timestamp> {
         let files = &self.log.files;
         let modified = files.with_log_path(|path| files.storage().modified(path));
         modified.map_err(|e| Error::io("read the modification time of", self.path(), e))
@@ -173,7 +173,7 @@ impl SegmentReader {
     ///
     /// Returns [`Error::Corrupt`], [`DataError::LegacyFormat`] or [`Error::Io`] under the same conditions as
     /// [`SegmentReader::read`].
-    pub fn position_of(&self, offset: Offset, bounds: &ReadBounds<'_>) -> Result<Option<u64>> {
+    pub(crate) fn position_of(&self, offset: Offset, bounds: &ReadBounds<'_>) -> Result<Option<u64>> {
         let location = self.locate(offset, bounds)?;
         Ok(location.map(|location| location.position))
     }
@@ -198,7 +198,6 @@ impl SegmentReader {
     /// Returns the largest timestamp in the segment, or `None` if no record has one.
     ///
     /// This trusts the time index, and only scans the batches from the last offset index entry onwards.
-    /// [`SegmentReader::scan_largest_timestamp`] does not depend on the indexes.
     ///
     /// # Errors
     ///
@@ -226,7 +225,7 @@ impl SegmentReader {
     /// # Errors
     ///
     /// Returns [`Error::Io`] if the `.log` file cannot be read.
-    pub fn scan_largest_timestamp(&self) -> Result<Option<Timestamp>> {
+    pub(crate) fn scan_largest_timestamp(&self) -> Result<Option<Timestamp>> {
         self.log.largest_timestamp_from(0)
     }
 
@@ -237,7 +236,7 @@ impl SegmentReader {
     /// # Errors
     ///
     /// Returns [`Error::Io`] if the `.log` file cannot be read.
-    pub fn first_timestamp(&self) -> Result<Option<Timestamp>> {
+    pub(crate) fn first_timestamp(&self) -> Result<Option<Timestamp>> {
         self.log.first_timestamp()
     }
 
@@ -247,7 +246,7 @@ impl SegmentReader {
     ///
     /// Returns [`Error::Io`] if the transaction index cannot be read, or [`Error::CorruptFile`] if it is corrupt. It
     /// cannot be rebuilt from this segment alone.
-    pub fn aborted_transactions(&self) -> Result<Arc<Vec<AbortedTransaction>>> {
+    pub(crate) fn aborted_transactions(&self) -> Result<Arc<Vec<AbortedTransaction>>> {
         self.txn_cache.entries(&self.log)
     }
 

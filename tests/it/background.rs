@@ -186,7 +186,7 @@ impl Fixture {
             let _unsynced = partition.append(&mut wal::batch(1, &"x".repeat(30_000)))?;
             partitions.push(partition);
         }
-        Partition::sync_many(&partitions)
+        partitions.iter().try_for_each(Partition::sync)
     }
 
     fn run_for_a_minute(&self) {

@@ -7,9 +7,8 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use taffrail::segment::{AbortedTransaction, SegmentFileName, TimeIndex, TxnIndex};
+use taffrail::segment::{TimeIndex, TxnIndex};
 use taffrail::storage::{Fault, MemoryStorage};
-use taffrail::types::ProducerId;
 use taffrail::{BatchBuilder, Error, Offset, OffsetIndex, Record, Segment};
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
@@ -96,7 +95,7 @@ fn read_offsets(segment: &Segment, from: u64) -> Vec<u64> {
 }
 
 fn file_path(directory: impl AsRef<Path>, suffix: &str) -> PathBuf {
-    SegmentFileName::new(Offset(100), suffix).path_in(directory.as_ref())
+    directory.as_ref().join(format!("00000000000000000100{suffix}"))
 }
 
 #[test]
@@ -201,8 +200,8 @@ fn indexes_open_from_their_paths() {
     assert!(matches!(OffsetIndex::open(path(".timeindex")), Err(Error::InvalidName { .. })));
 
     assert!(matches!(TxnIndex::open(path(".txnindex")), Err(Error::Io { .. })));
-    let mut aborted = TxnIndex::new(Offset(100));
-    assert!(aborted.append(AbortedTransaction::new(ProducerId(1), Offset(100), Offset(102), Offset(103))));
-    fs::write(path(".txnindex"), aborted.to_bytes()).unwrap();
-    assert_eq!(TxnIndex::open(path(".txnindex")).unwrap().entries(), aborted.entries());
+    // The version, the producer id, and the first, last and last stable offsets.
+    let entry = [vec![0, 0], [1, 100, 102, 103].map(u64::to_be_bytes).concat()].concat();
+    fs::write(path(".txnindex"), &entry).unwrap();
+    assert_eq!(TxnIndex::open(path(".txnindex")).unwrap().to_bytes(), entry);
 }

@@ -49,7 +49,7 @@ fn read_committed(log: &Log, topic: &str, partition: u32) -> Vec<String> {
         if records.is_empty() {
             return values;
         }
-        values.extend(records.records().map(|record| format!("{}:{}", record.offset(), record.value_str().unwrap())));
+        values.extend(records.iter().map(|record| format!("{}:{}", record.offset(), record.value_str().unwrap())));
     }
 }
 

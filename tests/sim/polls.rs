@@ -168,7 +168,7 @@ impl World {
             Some(partition) => partition.log_start_offset().0,
             None => 0,
         };
-        let first = match records.records().next() {
+        let first = match records.iter().next() {
             Some(record) => record.offset().0,
             None => 0,
         };

@@ -104,7 +104,7 @@ pub(crate) fn values_below(log: &Log, topic: &str, index: u32, end: Offset) -> V
     let mut offset = partition.log_start_offset();
     while offset < partition.last_stable_offset() {
         let fetched = partition.read(offset, ReadOptions::new()).unwrap();
-        let records = fetched.records().filter(|record| record.offset() < end);
+        let records = fetched.iter().filter(|record| record.offset() < end);
         values.extend(records.map(|record| record.value_str().unwrap().to_owned()));
         offset = fetched.next_offset();
     }
@@ -117,7 +117,7 @@ pub(crate) fn read_values(partition: &mut ReadOnlyPartition, max_bytes: usize) -
     let end = partition.status()?.last_stable_offset;
     loop {
         let fetched = partition.read(ReadOptions::new().max_bytes(max_bytes))?;
-        values.extend(fetched.records().map(|record| record.value_str().unwrap().to_owned()));
+        values.extend(fetched.iter().map(|record| record.value_str().unwrap().to_owned()));
         if fetched.next_offset() >= end {
             return Ok(values);
         }

@@ -288,7 +288,7 @@ fn compacted_topic_is_downloaded_with_its_epochs() {
     compact_and_swap(&fixture, &old);
 
     let (log, _) = take_over(&fixture, "/new");
-    let partition = log.partition((TOPIC, 0)).unwrap();
+    let partition = log.raw_partition(TOPIC, 0).unwrap();
     assert_eq!(partition.local_log_start_offset()..partition.high_watermark(), Offset(0)..Offset(100));
     assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(0)), Some((LeaderEpoch(0), Offset(30))));
     assert!(log.recovery_problems().is_empty());
@@ -397,7 +397,7 @@ fn lost_epochs_and_producer_ids_are_not_reused() {
         log = take_over(&fixture, directory).0;
         fixture.run(&log, 2);
         append(&log, 10..15);
-        let partition = log.partition((TOPIC, 0)).unwrap();
+        let partition = log.raw_partition(TOPIC, 0).unwrap();
         assert_eq!(partition.end_offset_for_epoch(lost_epoch), Some((LeaderEpoch(0), Offset(10))));
         assert!(log.transactional_producer("id").open().unwrap().producer_id().0 > lost_id.0 + (1 << 39));
     }

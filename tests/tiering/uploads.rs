@@ -410,8 +410,8 @@ fn upload_syncs_the_markers_that_follow_its_object() {
     transaction.send(TOPIC, Record::new(&[7; 1024])).unwrap().wait().unwrap();
     partition.sync().unwrap();
     transaction.commit().unwrap();
-    assert_eq!(partition.synced_offset(), Offset(1));
+    assert_eq!(partition.stats().synced_offset, Offset(1));
     fixture.run(&log, 2);
     assert_eq!(listed(&fixture).offsets, Offset(0)..Offset(1));
-    assert_eq!(partition.synced_offset(), Offset(2));
+    assert_eq!(partition.stats().synced_offset, Offset(2));
 }

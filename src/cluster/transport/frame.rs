@@ -65,8 +65,7 @@ impl Frame {
     }
 
     /// Converts the frame into its chunks.
-    #[must_use]
-    pub fn into_chunks(self) -> Vec<Bytes> {
+    pub(crate) fn into_chunks(self) -> Vec<Bytes> {
         self.chunks
     }
 

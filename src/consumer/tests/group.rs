@@ -101,7 +101,7 @@ fn first_offsets(consumer: &mut Consumer) -> Vec<(u32, u64)> {
     let mut offsets = Vec::new();
     let mut records = consumer.poll(Duration::ZERO).unwrap();
     while !records.is_empty() {
-        let first = records.records().next().unwrap().offset().0;
+        let first = records.iter().next().unwrap().offset().0;
         offsets.push((records.partition(), first));
         records = consumer.try_poll().unwrap();
     }
@@ -224,7 +224,7 @@ fn rejoined_member_cannot_commit_lost_partitions() {
         attempts.iter().all(|(_, error)| matches!(error, Some(Error::Group(GroupError::UnknownMemberId { .. })))),
         "{attempts:?}"
     );
-    assert_eq!(first.records().next().map(|record| record.offset()), Some(Offset(0)), "nothing was committed");
+    assert_eq!(first.iter().next().map(|record| record.offset()), Some(Offset(0)), "nothing was committed");
     consumer.commit().unwrap();
     // `close` returns only after the member has left.
     consumer.close().unwrap();

@@ -133,7 +133,7 @@ fn end_transaction(partition: &Partition, producer: i64, result: TransactionResu
 /// Polls once and returns the topic, partition and offsets, or `None` if there were no records.
 fn poll_once(reader: &mut Reader) -> Result<Option<(String, u32, Vec<u64>)>, Error> {
     let records = reader.try_poll()?;
-    let offsets: Vec<_> = records.records().map(|record| record.offset().0).collect();
+    let offsets: Vec<_> = records.iter().map(|record| record.offset().0).collect();
     assert_eq!(records.is_empty(), offsets.is_empty());
     Ok((!records.is_empty()).then(|| (records.topic().to_owned(), records.partition(), offsets)))
 }

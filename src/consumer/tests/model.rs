@@ -352,7 +352,7 @@ impl Model {
                 false
             }
             Ok(records) => {
-                let offsets: Vec<_> = records.records().map(|record| record.offset().0).collect();
+                let offsets: Vec<_> = records.iter().map(|record| record.offset().0).collect();
                 let model = self
                     .partitions
                     .iter_mut()

@@ -200,7 +200,7 @@ fn poll_concurrently(reader: &mut Reader, trigger: impl FnOnce()) -> Result<Vec<
         let poller = scope.spawn(move || {
             started_tx.send(()).unwrap();
             let records = poll_expecting_wakeup(reader)?;
-            Ok(records.records().map(|record| record.offset().0).collect())
+            Ok(records.iter().map(|record| record.offset().0).collect())
         });
         started_rx.recv().unwrap();
         trigger();

@@ -81,24 +81,10 @@ impl PartitionHandle {
         self.partition.last_stable_offset()
     }
 
-    /// Returns the offset below which records are synced to disk.
-    #[must_use]
-    pub fn synced_offset(&self) -> Offset {
-        self.partition.synced_offset()
-    }
-
     /// Returns the leader epoch assigned to new batches.
     #[must_use]
     pub fn leader_epoch(&self) -> LeaderEpoch {
         self.partition.leader_epoch()
-    }
-
-    /// Returns the largest leader epoch at or below `epoch`, and its exclusive end offset (KIP-101, KIP-279).
-    ///
-    /// See [`Partition::end_offset_for_epoch`] for details.
-    #[must_use]
-    pub fn end_offset_for_epoch(&self, epoch: LeaderEpoch) -> Option<(LeaderEpoch, Offset)> {
-        self.partition.end_offset_for_epoch(epoch)
     }
 
     /// Reads batches starting at `offset`, waiting up to [`ReadOptions::max_wait`] if none are available.
@@ -175,14 +161,6 @@ impl PartitionHandle {
     #[must_use]
     pub fn cleanup_stall(&self) -> Option<CleanupStall> {
         self.partition.cleanup_stall()
-    }
-
-    /// Returns the most recent compaction error, if any.
-    ///
-    /// See [`Partition::compaction_error`] for details.
-    #[must_use]
-    pub fn compaction_error(&self) -> Option<Error> {
-        self.partition.compaction_error()
     }
 
     /// Returns the error that poisoned the partition, or `None` if it is healthy or closed. A poisoned partition

@@ -14,26 +14,14 @@ use crate::types::{LeaderEpoch, Offset};
 
 /// The leader epochs of a partition and their start offsets (Kafka: `LeaderEpochFileCache`, stored in
 /// `leader-epoch-checkpoint`).
-///
-/// ```
-/// use taffrail::partition::LeaderEpochCache;
-/// use taffrail::types::LeaderEpoch;
-/// use taffrail::Offset;
-/// let mut epochs = LeaderEpochCache::new();
-/// epochs.assign(LeaderEpoch(2), Offset(6));
-/// epochs.assign(LeaderEpoch(5), Offset(20));
-/// assert_eq!(epochs.epoch_for_offset(Offset(19)), Some(LeaderEpoch(2)));
-/// assert_eq!(epochs.end_offset_for(LeaderEpoch(4), Offset(30)), Some((LeaderEpoch(2), Offset(20))));
-/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LeaderEpochCache {
+pub(crate) struct LeaderEpochCache {
     entries: Vec<(LeaderEpoch, Offset)>,
 }
 
 impl LeaderEpochCache {
     /// Creates an empty cache.
-    #[must_use]
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::default()
     }
 
@@ -43,7 +31,7 @@ impl LeaderEpochCache {
     ///
     /// Returns [`Corruption::Malformed`] if an epoch is negative, or if epochs or start offsets are not strictly
     /// increasing.
-    pub fn from_entries(entries: Vec<(LeaderEpoch, Offset)>) -> Result<Self, Corruption> {
+    pub(crate) fn from_entries(entries: Vec<(LeaderEpoch, Offset)>) -> Result<Self, Corruption> {
         if let Some((epoch, _)) = entries.iter().find(|(epoch, _)| epoch.0 < 0) {
             return Err(Corruption::Malformed { reason: format!("leader epoch {epoch} is negative") });
         }
@@ -61,20 +49,17 @@ impl LeaderEpochCache {
     }
 
     /// Returns each epoch and its start offset, in ascending order.
-    #[must_use]
-    pub fn entries(&self) -> &[(LeaderEpoch, Offset)] {
+    pub(crate) fn entries(&self) -> &[(LeaderEpoch, Offset)] {
         &self.entries
     }
 
     /// Returns the latest epoch, if any.
-    #[must_use]
-    pub fn latest(&self) -> Option<LeaderEpoch> {
+    pub(crate) fn latest(&self) -> Option<LeaderEpoch> {
         self.entries.last().map(|(epoch, _)| *epoch)
     }
 
     /// Returns the epoch that contains `offset`, or `None` if `offset` precedes the first entry.
-    #[must_use]
-    pub fn epoch_for_offset(&self, offset: Offset) -> Option<LeaderEpoch> {
+    pub(crate) fn epoch_for_offset(&self, offset: Offset) -> Option<LeaderEpoch> {
         let next_index = self.entries.partition_point(|(_, start)| *start <= offset);
         let index = next_index.checked_sub(1)?;
         let (epoch, _) = self.entries.get(index)?;
@@ -85,7 +70,7 @@ impl LeaderEpochCache {
     ///
     /// Does nothing if `epoch` is negative, or if it is already the latest epoch and starts at or before `start`.
     /// Otherwise, entries with an equal or higher epoch or start offset are removed first.
-    pub fn assign(&mut self, epoch: LeaderEpoch, start: Offset) -> bool {
+    pub(crate) fn assign(&mut self, epoch: LeaderEpoch, start: Offset) -> bool {
         let is_current =
             self.entries.last().is_some_and(|(latest, epoch_start)| *latest == epoch && start >= *epoch_start);
         if is_current || epoch.0 < 0 {
@@ -98,7 +83,7 @@ impl LeaderEpochCache {
     }
 
     /// Removes the epochs that start at or after `end`. Returns `true` if the cache changed.
-    pub fn truncate_from_end(&mut self, end: Offset) -> bool {
+    pub(crate) fn truncate_from_end(&mut self, end: Offset) -> bool {
         let new_len = self.entries.partition_point(|(_, start)| *start < end);
         let changed = new_len < self.entries.len();
         self.entries.truncate(new_len);
@@ -107,7 +92,7 @@ impl LeaderEpochCache {
 
     /// Removes the epochs that end at or before `start`, and makes the epoch that contains `start` begin there. Returns
     /// `true` if the cache changed.
-    pub fn truncate_from_start(&mut self, start: Offset) -> bool {
+    pub(crate) fn truncate_from_start(&mut self, start: Offset) -> bool {
         let next_index = self.entries.partition_point(|(_, epoch_start)| *epoch_start <= start);
         let Some(index) = next_index.checked_sub(1) else { return false };
         let (epoch, previous_start) = self.entries[index];
@@ -122,8 +107,7 @@ impl LeaderEpochCache {
     ///
     /// If `requested` precedes all known epochs, returns `requested` and the start offset of the first epoch. Returns
     /// `None` if `requested` is negative or above the latest epoch, or if the cache is empty.
-    #[must_use]
-    pub fn end_offset_for(&self, requested: LeaderEpoch, log_end: Offset) -> Option<(LeaderEpoch, Offset)> {
+    pub(crate) fn end_offset_for(&self, requested: LeaderEpoch, log_end: Offset) -> Option<(LeaderEpoch, Offset)> {
         end_offset_for(&self.entries, requested, log_end)
     }
 }
@@ -168,4 +152,189 @@ pub(crate) fn divergent_offset(
         return None;
     }
     Some(epoch_end.min(position))
+}
+
+/// Tests the leader epoch cache against results from Kafka's `LeaderEpochFileCache` and against a simple model.
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn entries(list: &[(i32, u64)]) -> Vec<(LeaderEpoch, Offset)> {
+        list.iter().map(|&(epoch, start)| (LeaderEpoch(epoch), Offset(start))).collect()
+    }
+
+    /// Builds a cache from (leader epoch, start offset) pairs.
+    fn epochs(list: &[(i32, u64)]) -> LeaderEpochCache {
+        LeaderEpochCache::from_entries(entries(list)).unwrap()
+    }
+
+    /// Returns a cache in which epochs 2, 3 and 5 start at offsets 6, 8 and 20.
+    fn sample_cache() -> LeaderEpochCache {
+        epochs(&[(2, 6), (3, 8), (5, 20)])
+    }
+
+    #[test]
+    fn epoch_ends_at_start_of_next_epoch() {
+        // Each case has the requested epoch and the expected (epoch, end offset).
+        let cases = [
+            (-1, None),
+            (0, Some((0, 6))),
+            (2, Some((2, 8))),
+            (3, Some((3, 20))),
+            (4, Some((3, 20))),
+            (5, Some((5, 30))),
+            (6, None),
+        ];
+        for (requested, expected) in cases {
+            let expected = expected.map(|(epoch, end)| (LeaderEpoch(epoch), Offset(end)));
+            assert_eq!(
+                sample_cache().end_offset_for(LeaderEpoch(requested), Offset(30)),
+                expected,
+                "epoch {requested}"
+            );
+        }
+        assert_eq!(LeaderEpochCache::new().end_offset_for(LeaderEpoch(0), Offset(30)), None);
+    }
+
+    #[test]
+    fn assign_removes_conflicting_entries() {
+        let mut cache = sample_cache();
+        assert!(!cache.assign(LeaderEpoch(5), Offset(25)));
+        assert_eq!(cache, sample_cache());
+        assert!(cache.assign(LeaderEpoch(5), Offset(15)));
+        assert_eq!(cache, epochs(&[(2, 6), (3, 8), (5, 15)]));
+        assert!(cache.assign(LeaderEpoch(4), Offset(30)));
+        assert_eq!(cache, epochs(&[(2, 6), (3, 8), (4, 30)]));
+        assert!(cache.assign(LeaderEpoch(6), Offset(8)));
+        assert_eq!(cache, epochs(&[(2, 6), (6, 8)]));
+        assert!(!cache.assign(LeaderEpoch(-1), Offset(40)));
+        assert!(!cache.assign(LeaderEpoch(6), Offset(8)));
+        assert_eq!(cache, epochs(&[(2, 6), (6, 8)]));
+    }
+
+    #[test]
+    fn truncate_from_end_removes_later_epochs() {
+        let mut cache = sample_cache();
+        assert!(cache.truncate_from_end(Offset(20)));
+        assert_eq!(cache, epochs(&[(2, 6), (3, 8)]));
+        assert!(!cache.truncate_from_end(Offset(9)));
+        assert_eq!(cache, epochs(&[(2, 6), (3, 8)]));
+        assert!(cache.truncate_from_end(Offset(0)));
+        assert_eq!(cache, LeaderEpochCache::new());
+    }
+
+    #[test]
+    fn truncate_from_start_moves_first_epoch() {
+        let mut cache = sample_cache();
+        assert!(!cache.truncate_from_start(Offset(3)));
+        assert_eq!(cache, sample_cache());
+        assert!(!cache.truncate_from_start(Offset(6)));
+        assert_eq!(cache, sample_cache());
+        assert!(cache.truncate_from_start(Offset(8)));
+        assert_eq!(cache, epochs(&[(3, 8), (5, 20)]));
+        assert!(cache.truncate_from_start(Offset(12)));
+        assert_eq!(cache, epochs(&[(3, 12), (5, 20)]));
+        assert!(cache.truncate_from_start(Offset(50)));
+        assert_eq!(cache, epochs(&[(5, 50)]));
+    }
+
+    #[test]
+    fn follower_finds_divergence_point() {
+        let leader = epochs(&[(1, 0), (3, 10)]);
+        let mut follower = epochs(&[(1, 0), (2, 10)]);
+        let diverged = leader.end_offset_for(LeaderEpoch(2), Offset(12));
+        assert_eq!(diverged, Some((LeaderEpoch(1), Offset(10))));
+        let follower_end = follower.end_offset_for(LeaderEpoch(1), Offset(15));
+        assert_eq!(follower_end, Some((LeaderEpoch(1), Offset(10))));
+        assert!(follower.truncate_from_end(Offset(10)));
+        assert_eq!(leader.end_offset_for(LeaderEpoch(1), Offset(12)), Some((LeaderEpoch(1), Offset(10))));
+        assert_eq!(follower, epochs(&[(1, 0)]));
+    }
+
+    #[test]
+    fn non_increasing_entries_are_corrupt() {
+        let lists: [&[(i32, u64)]; 5] =
+            [&[(2, 6), (2, 8)], &[(3, 6), (2, 8)], &[(2, 6), (3, 6)], &[(2, 6), (3, 5)], &[(-1, 0), (3, 5)]];
+        for list in lists {
+            assert!(
+                matches!(LeaderEpochCache::from_entries(entries(list)), Err(Corruption::Malformed { .. })),
+                "{list:?}"
+            );
+        }
+        assert_eq!(LeaderEpochCache::from_entries(Vec::new()), Ok(LeaderEpochCache::new()));
+        assert_eq!(LeaderEpochCache::from_entries(entries(&[(0, 0)])).unwrap().entries(), entries(&[(0, 0)]));
+    }
+
+    /// A direct implementation of Kafka's rules that uses linear search. Each entry is an epoch and its start offset.
+    #[derive(Clone, Debug, Default)]
+    struct Model(Vec<(i32, u64)>);
+
+    impl Model {
+        fn assign(&mut self, epoch: i32, start: u64) {
+            match self.0.last() {
+                Some(&(latest, entry_start)) if latest == epoch && start >= entry_start => {}
+                _ => {
+                    while self.0.last().is_some_and(|&(other, entry_start)| other >= epoch || entry_start >= start) {
+                        self.0.pop();
+                    }
+                    self.0.push((epoch, start));
+                }
+            }
+        }
+
+        fn truncate_from_end(&mut self, end: u64) {
+            self.0.retain(|&(_, start)| start < end);
+        }
+
+        fn truncate_from_start(&mut self, start: u64) {
+            let dropped = self.0.iter().copied().rfind(|&(_, entry_start)| entry_start <= start);
+            self.0.retain(|&(_, entry_start)| entry_start > start);
+            if let Some((epoch, _)) = dropped {
+                self.0.insert(0, (epoch, start));
+            }
+        }
+
+        fn epoch_at(&self, offset: u64) -> Option<i32> {
+            self.0.iter().rfind(|&&(_, start)| start <= offset).map(|&(epoch, _)| epoch)
+        }
+
+        fn end_offset_for(&self, requested: i32, log_end: u64) -> Option<(i32, u64)> {
+            let floor_epoch = self.0.iter().rfind(|&&(epoch, _)| epoch <= requested).map(|&(epoch, _)| epoch);
+            match self.0.iter().find(|&&(epoch, _)| epoch > requested) {
+                Some(&(_, start)) => Some((floor_epoch.unwrap_or(requested), start)),
+                None if floor_epoch == Some(requested) => Some((requested, log_end)),
+                None => None,
+            }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn epoch_cache_matches_model(steps in prop::collection::vec((0_u8..6, 0_i32..8, 0_u64..40), 0..40)) {
+            let mut epochs = LeaderEpochCache::new();
+            let mut model = Model::default();
+            for (kind, epoch, offset) in steps {
+                let before = epochs.clone();
+                let changed = match kind {
+                    0 => { model.truncate_from_end(offset); epochs.truncate_from_end(Offset(offset)) }
+                    1 => { model.truncate_from_start(offset); epochs.truncate_from_start(Offset(offset)) }
+                    _ => { model.assign(epoch, offset); epochs.assign(LeaderEpoch(epoch), Offset(offset)) }
+                };
+                prop_assert_eq!(epochs.entries(), entries(&model.0));
+                prop_assert_eq!(changed, epochs != before);
+                prop_assert_eq!(LeaderEpochCache::from_entries(epochs.entries().to_vec()), Ok(epochs.clone()));
+                prop_assert_eq!(epochs.latest(), model.0.last().map(|&(epoch, _)| LeaderEpoch(epoch)));
+                for probe in 0..45 {
+                    prop_assert_eq!(epochs.epoch_for_offset(Offset(probe)), model.epoch_at(probe).map(LeaderEpoch));
+                }
+                for requested in 0..10 {
+                    let expected =
+                        model.end_offset_for(requested, 50).map(|(epoch, end)| (LeaderEpoch(epoch), Offset(end)));
+                    prop_assert_eq!(epochs.end_offset_for(LeaderEpoch(requested), Offset(50)), expected);
+                }
+            }
+        }
+    }
 }

@@ -45,24 +45,6 @@ impl Partition {
         self.inner.flusher.sync_to(offset, self.inner.flusher.state().generation())
     }
 
-    /// Syncs each partition up to its log end offset.
-    ///
-    /// # Errors
-    ///
-    /// Returns the first error from [`Partition::sync`]. The remaining partitions are still synced.
-    pub fn sync_many<'p>(partitions: impl IntoIterator<Item = &'p Self>) -> Result<()> {
-        let mut first_error = None;
-        for partition in partitions {
-            if let Err(error) = partition.sync() {
-                first_error.get_or_insert(error);
-            }
-        }
-        match first_error {
-            Some(error) => Err(error),
-            None => Ok(()),
-        }
-    }
-
     /// Writes and syncs zeros after the records, so that the next `bytes` bytes of appends are faster to sync.
     ///
     /// A sync that only overwrites a file needs no update of the file system's metadata. By default, a partition keeps

@@ -153,14 +153,12 @@ impl TimeIndex {
     }
 
     /// Returns the last entry, if any.
-    #[must_use]
-    pub fn last(&self) -> Option<TimeIndexEntry> {
+    pub(crate) fn last(&self) -> Option<TimeIndexEntry> {
         self.0.last()
     }
 
     /// Returns the first entry, if any.
-    #[must_use]
-    pub fn first(&self) -> Option<TimeIndexEntry> {
+    pub(crate) fn first(&self) -> Option<TimeIndexEntry> {
         self.0.first()
     }
 
@@ -171,14 +169,12 @@ impl TimeIndex {
     }
 
     /// Returns the number of entries.
-    #[must_use]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
 
     /// Returns `true` if the index has no entries.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 

@@ -47,17 +47,6 @@ pub struct AbortedTransaction {
 }
 
 impl AbortedTransaction {
-    /// Creates an entry.
-    #[must_use]
-    pub const fn new(
-        producer_id: ProducerId,
-        first_offset: Offset,
-        last_offset: Offset,
-        last_stable_offset: Offset,
-    ) -> Self {
-        Self { producer_id, first_offset, last_offset, last_stable_offset }
-    }
-
     fn as_words(&self) -> [u64; 4] {
         [self.producer_id.0.cast_unsigned(), self.first_offset.0, self.last_offset.0, self.last_stable_offset.0]
     }
@@ -90,17 +79,6 @@ impl AbortedTransaction {
 }
 
 /// The aborted transactions of a segment, ordered by marker offset (Kafka: `TransactionIndex`).
-///
-/// ```
-/// use taffrail::segment::{AbortedTransaction, TxnIndex};
-/// use taffrail::types::ProducerId;
-/// use taffrail::Offset;
-/// let mut index = TxnIndex::new(Offset(1000));
-/// let aborted = AbortedTransaction::new(ProducerId(1000), Offset(1001), Offset(1012), Offset(1013));
-/// assert!(index.append(aborted));
-/// assert_eq!(index.overlapping(Offset(1005), Offset(1020)), [aborted]);
-/// assert_eq!(index.overlapping(Offset(1013), Offset(1020)), []);
-/// ```
 #[derive(Debug)]
 pub struct TxnIndex {
     base_offset: Offset,
@@ -109,8 +87,7 @@ pub struct TxnIndex {
 
 impl TxnIndex {
     /// Creates an empty index for the segment with the given base offset.
-    #[must_use]
-    pub fn new(base_offset: Offset) -> Self {
+    pub(crate) fn new(base_offset: Offset) -> Self {
         Self { base_offset, entries: AppendOnlyVec::new() }
     }
 
@@ -133,7 +110,7 @@ impl TxnIndex {
     /// # Errors
     ///
     /// Returns [`Corruption::Malformed`] if an entry is incomplete, has a version other than 0, or has offsets that
-    /// [`TxnIndex::append`] would reject.
+    /// are out of order.
     pub fn from_bytes(base_offset: Offset, bytes: &[u8]) -> Result<Self, Corruption> {
         let malformed = |reason: String| Err(Corruption::Malformed { reason });
         if !bytes.len().is_multiple_of(ENTRY_BYTES) {
@@ -192,50 +169,21 @@ impl TxnIndex {
     }
 
     /// Returns the last entry, if any.
-    #[must_use]
-    pub fn last(&self) -> Option<AbortedTransaction> {
+    pub(crate) fn last(&self) -> Option<AbortedTransaction> {
         self.get(self.len().checked_sub(1)?)
     }
 
     /// Returns the number of entries.
-    #[must_use]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }
 
     /// Returns `true` if the index has no entries.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Returns the aborted transactions that overlap `from..up_to`. A `read_committed` consumer must skip their
-    /// records.
-    #[must_use]
-    pub fn overlapping(&self, from: Offset, up_to: Offset) -> Vec<AbortedTransaction> {
-        let mut overlapping = Vec::new();
-        for entry in self.entries_from(from) {
-            if entry.first_offset < up_to {
-                overlapping.push(entry);
-            }
-            // Every transaction that started before `up_to` had ended by this abort, so no later entry overlaps.
-            if entry.last_stable_offset >= up_to {
-                break;
-            }
-        }
-        overlapping
-    }
-
-    /// Appends an entry and returns whether it was accepted.
-    ///
-    /// The entry's last offset must be greater than that of the previous entry. It must not be less than the entry's
-    /// first offset or the segment's base offset.
-    #[must_use = "the entry may have been rejected"]
-    pub fn append(&mut self, entry: AbortedTransaction) -> bool {
-        self.push(entry)
-    }
-
-    /// Appends like [`TxnIndex::append`] while readers share the index. There must be only one writer.
+    /// Appends an entry and returns whether it was accepted. Readers may share the index, but only one thread may write.
     pub(crate) fn push(&self, entry: AbortedTransaction) -> bool {
         let accepted = self.accepts(&entry);
         if accepted {
@@ -255,11 +203,7 @@ impl TxnIndex {
         in_order && in_range && offsets.iter().all(|offset| *offset <= Offset::MAX)
     }
 
-    /// Removes the transactions whose marker is at or after `offset`.
-    pub fn truncate(&mut self, offset: Offset) {
-        *self = self.truncated(offset);
-    }
-
+    /// Returns a copy without the transactions whose marker is at or after `offset`.
     pub(crate) fn truncated(&self, offset: Offset) -> Self {
         let index = Self::new(self.base_offset);
         for i in 0..self.count_before(offset) {

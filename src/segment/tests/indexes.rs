@@ -130,14 +130,12 @@ fn golden_transaction_index() {
         "000000000000000003e800000000000003e900000000000003f400000000000003f5\
                      000000000000000003e900000000000003ed00000000000003f700000000000003f8",
     );
-    let mut index = TxnIndex::from_bytes(Offset(1000), &bytes).unwrap();
+    let index = TxnIndex::from_bytes(Offset(1000), &bytes).unwrap();
     assert_eq!(index.entries(), entries);
     assert_eq!(index.to_bytes(), bytes);
-    assert!(!index.append(entries[1]));
-    assert_eq!(index.overlapping(Offset(1000), Offset(1005)), [entries[0]]);
-    assert_eq!(index.overlapping(Offset(1013), Offset(1020)), [entries[1]]);
-    index.truncate(Offset(1015));
-    assert_eq!(index.entries(), [entries[0]]);
+    assert!(!index.push(entries[1]));
+    assert!(index.entries_from(Offset(1013)).eq([entries[1]]));
+    assert_eq!(index.truncated(Offset(1015)).entries(), [entries[0]]);
     assert!(TxnIndex::from_bytes(Offset(1000), &[0, 1]).is_err());
     assert!(TxnIndex::from_bytes(Offset(1000), &[vec![0, 1], vec![0; 32]].concat()).is_err(), "version 1");
 

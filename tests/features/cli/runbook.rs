@@ -37,7 +37,7 @@ impl Workspace {
             // The partitions are synced together below.
             let _append = partition.append(&mut batch).unwrap();
         }
-        Partition::sync_many(&partitions).unwrap();
+        partitions.iter().try_for_each(Partition::sync).unwrap();
 
         let workspace = Self::new();
         for (path, contents) in snapshot_storage(&storage) {

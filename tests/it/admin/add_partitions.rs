@@ -59,7 +59,7 @@ fn read(mut reader: Reader, total: impl Fn() -> Option<u64>) -> Received {
     let started = Instant::now();
     while total().is_none_or(|total| count < total) {
         let records = reader.poll(Duration::from_millis(50)).unwrap();
-        count += records.records().count() as u64;
+        count += records.iter().count() as u64;
         collect_records(&records, &mut received);
         assert!(started.elapsed() < WATCHDOG, "timed out after {count} of {:?} records", total());
     }

@@ -164,7 +164,7 @@ fn recreated_topic_has_no_committed_offsets(mode: Mode) {
     let fixture = fixture.kill_and_reopen();
     let mut consumer = fixture.log.consumer("billing").assign([("orders", 0)]).open().unwrap();
     assert!(consumer.committed([("orders", 0)]).unwrap().is_empty());
-    assert_eq!(fixture.try_poll(&mut consumer).unwrap().records().count(), 8);
+    assert_eq!(fixture.try_poll(&mut consumer).unwrap().iter().count(), 8);
 }
 
 /// If the commit were accepted, a topic created later with that name would inherit the offset.

@@ -99,7 +99,7 @@ fn log_works_without_background_threads() {
     // The append is deliberately not awaited.
     let _ = log.raw_partition("orders", 1).unwrap().append(&mut batch).unwrap();
     let records = reader.poll(Duration::from_secs(10)).unwrap();
-    assert_eq!(records.records().next().unwrap().value_str(), Some("not awaited"));
+    assert_eq!(records.iter().next().unwrap().value_str(), Some("not awaited"));
     log.close().unwrap();
 }
 
@@ -118,7 +118,7 @@ fn reader_receives_produced_records_in_order(mode: Mode) {
     while received.len() < 1001 {
         let records = reader.poll(Duration::from_secs(10)).unwrap();
         assert_eq!(records.partition(), metadata.partition);
-        received.extend(records.records().map(|record| record.value_str().unwrap().to_owned()));
+        received.extend(records.iter().map(|record| record.value_str().unwrap().to_owned()));
     }
     assert_eq!(received[0], "first");
     assert!(received[1..].iter().enumerate().all(|(index, value)| *value == index.to_string()));
@@ -170,7 +170,7 @@ fn read_topic(log: &Log, topic: &str) -> Vec<String> {
             return values;
         }
         values.extend(
-            records.records().map(|record| String::from_utf8_lossy(record.value().unwrap_or_default()).into_owned()),
+            records.iter().map(|record| String::from_utf8_lossy(record.value().unwrap_or_default()).into_owned()),
         );
     }
 }

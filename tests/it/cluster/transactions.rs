@@ -101,7 +101,7 @@ impl Fixture {
         while offset < log.log_end_offset() {
             let fetched =
                 log.try_read(offset, ReadOptions::new().isolation_level(IsolationLevel::ReadCommitted)).unwrap();
-            values.extend(fetched.records().map(|record| record.value_str().unwrap().to_owned()));
+            values.extend(fetched.iter().map(|record| record.value_str().unwrap().to_owned()));
             offset = fetched.next_offset();
         }
         values
@@ -435,7 +435,7 @@ fn consume_transform_produce_is_exactly_once_over_a_lossy_network() {
         let mut consumer = log.consumer("group").subscribe(["input"]).open().unwrap();
         let records = consumer.poll(60 * SECOND).unwrap();
         let transaction = producer.begin().unwrap();
-        for record in records.records() {
+        for record in records.iter() {
             send(&transaction, record.value_str().unwrap());
         }
         transaction.send_offsets(consumer.transaction_offsets()).unwrap();

@@ -46,7 +46,7 @@ fn committed_offset_survives_close_and_crash(mode: Mode) {
         fixture.send("orders", 0, 5);
         let mut consumer = fixture.member("orders").max_bytes(1).open().unwrap();
         let records = fixture.poll(&mut consumer).unwrap();
-        assert_eq!(records.records().count(), 1);
+        assert_eq!(records.iter().count(), 1);
         fixture.try_poll(&mut consumer).unwrap();
         consumer.commit().unwrap();
         fixture.try_poll(&mut consumer).unwrap();
@@ -339,7 +339,7 @@ fn zero_auto_commit_interval_does_not_spin() {
     log.create_topic("orders", TopicConfig::new()).unwrap();
     log.producer().open().unwrap().send("orders", Record::new("v")).unwrap().wait().unwrap();
     let mut consumer = log.consumer("g").subscribe(["orders"]).auto_commit(Duration::ZERO).open().unwrap();
-    assert_eq!(consumer.poll(Duration::ZERO).unwrap().records().count(), 1);
+    assert_eq!(consumer.poll(Duration::ZERO).unwrap().iter().count(), 1);
     clock.0.store(0, Ordering::Relaxed);
     assert!(consumer.poll(Duration::from_millis(400)).unwrap().is_empty());
     assert!(clock.0.load(Ordering::Relaxed) < 5_000, "{clock:?}");

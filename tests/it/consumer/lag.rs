@@ -38,7 +38,7 @@ fn consume(log: &Log, group: &str, count: usize) {
     let mut consumer = log.consumer(group).subscribe(["orders"]).max_bytes(1).open().unwrap();
     for _ in 0..count {
         let records = consumer.poll(Duration::from_secs(10)).unwrap();
-        assert_eq!(records.records().count(), 1);
+        assert_eq!(records.iter().count(), 1);
     }
     consumer.commit().unwrap();
     consumer.close().unwrap();

@@ -25,7 +25,7 @@ fn disconnected_consumer_stops_at_lease_expiry_and_resumes() {
     fixture.send("orders", 0, 100);
     let listener = RecordingListener::default();
     let mut first = fixture.member("orders").max_bytes(1).rebalance_listener(listener.clone()).open().unwrap();
-    assert_eq!(first.poll(Duration::ZERO).unwrap().records().count(), 1);
+    assert_eq!(first.poll(Duration::ZERO).unwrap().iter().count(), 1);
     listener.take_events();
     fixture.storage.fail_when(|operation| {
         let is_offsets_topic = operation.path.to_string_lossy().contains("__consumer_offsets");
@@ -38,7 +38,7 @@ fn disconnected_consumer_stops_at_lease_expiry_and_resumes() {
     for elapsed_secs in 1..=60 {
         fixture.advance(Duration::from_secs(1));
         let result = first.try_poll();
-        let count = result.as_ref().map_or(0, |records| records.records().count());
+        let count = result.as_ref().map_or(0, |records| records.iter().count());
         total += count;
         // The lease lasts about as long as the default session timeout of 45 seconds.
         match elapsed_secs {

@@ -37,7 +37,7 @@ fn first_poll_waits_for_assignment(mode: Mode) {
     let mut consumer = fixture.member("orders").open().unwrap();
     assert_eq!((assigned_names(&consumer).len(), consumer.member_id()), (0, None));
     let records = fixture.poll(&mut consumer).unwrap();
-    assert_eq!((records.topic(), records.partition(), records.records().count()), ("orders", 1, 3));
+    assert_eq!((records.topic(), records.partition(), records.iter().count()), ("orders", 1, 3));
     assert_eq!(assigned_names(&consumer), ["orders-0", "orders-1", "orders-2", "orders-3"]);
     assert!(consumer.member_id().is_some());
 }

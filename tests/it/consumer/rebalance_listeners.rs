@@ -285,7 +285,7 @@ fn blocked_poll_auto_commits() {
     let (log, clock) = open_with_auto_advancing_clock(&storage);
     log.producer().open().unwrap().send("orders", Record::new("v")).unwrap().wait().unwrap();
     let mut consumer = log.consumer("g").subscribe(["orders"]).auto_commit(interval).open().unwrap();
-    assert_eq!(consumer.poll(Duration::ZERO).unwrap().records().count(), 1);
+    assert_eq!(consumer.poll(Duration::ZERO).unwrap().iter().count(), 1);
     assert!(consumer.try_poll().unwrap().is_empty());
     assert_eq!(committed_offset(&consumer, "orders", 0), None);
 
@@ -314,7 +314,7 @@ fn blocked_poll_wakes_for_newly_assigned_partition() {
     let listener = RecordingListener::default();
     let mut consumer = fixture.member("orders").rebalance_listener(listener.clone()).open().unwrap();
     consumer.poll(Duration::ZERO).unwrap();
-    let poller = std::thread::spawn(move || consumer.poll(Duration::MAX).unwrap().records().count());
+    let poller = std::thread::spawn(move || consumer.poll(Duration::MAX).unwrap().iter().count());
     // These pauses are not needed for the test to pass. They only make it likely that the poll is blocked at each step.
     let pause = || std::thread::sleep(Duration::from_millis(100));
     pause();

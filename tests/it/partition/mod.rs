@@ -14,7 +14,6 @@ mod export_without_metadata;
 mod fetch_lifetime;
 mod follower_append;
 mod invalid_input;
-mod leader_epochs;
 mod linked_segments;
 mod many_segments;
 mod model;

@@ -81,18 +81,6 @@ fn sync_to_makes_records_visible() {
     assert_eq!(committed_record_count(&partition, 0), 4);
 }
 
-#[test]
-fn sync_many_syncs_every_partition() {
-    let storage = MemoryStorage::new(1);
-    let open = |name: &str| Partition::builder(name).storage(storage.shared()).open().unwrap();
-    let partitions = [open("data/wal-0"), open("data/wal-1"), open("data/other-0")];
-    for partition in &partitions {
-        let _ = partition.append(&mut batch(1, 10, 1)).unwrap();
-    }
-    Partition::sync_many(&partitions).unwrap();
-    assert!(partitions.iter().all(|partition| partition.synced_offset() == Offset(1)));
-}
-
 /// With `Durability::Os`, appends do not sync, but an explicit sync still makes them survive a power loss.
 #[test]
 fn explicit_sync_works_with_os_durability() {

@@ -42,7 +42,7 @@ fn create_topic(fixture: &ClientFixture, name: &str, partitions: u32) {
 /// Polls once and returns the topic, partition and offsets, or `None` if there were no records.
 fn poll_once(fixture: &ClientFixture, reader: &mut Reader) -> Result<Option<(String, u32, Vec<u64>)>> {
     let records = fixture.poll_in_order(reader)?;
-    let offsets: Vec<_> = records.records().map(|record| record.offset().0).collect();
+    let offsets: Vec<_> = records.iter().map(|record| record.offset().0).collect();
     assert_eq!(records.is_empty(), offsets.is_empty());
     assert_owned_records_match(&records);
     Ok((!records.is_empty()).then(|| (records.topic().to_owned(), records.partition(), offsets)))

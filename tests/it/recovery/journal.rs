@@ -360,7 +360,7 @@ fn checkpoint_advances_in_steps_and_ends_before_its_file_is_reused() {
         for partition in &partitions {
             append(partition, "v").unwrap();
         }
-        Partition::sync_many(&partitions).unwrap();
+        partitions.iter().try_for_each(Partition::sync).unwrap();
         log.tick();
         assert!(segment_syncs() - before < COUNT as usize / 2, "round {round}");
     }
@@ -387,7 +387,7 @@ fn commit_that_fails_after_writing_some_of_its_tails_loses_nothing() {
             (is_journal(&operation.path) && operation.range.contains(&failing_position)).then_some(Fault::NoSpace)
         });
         storage.record_history();
-        Partition::sync_many(&partitions).unwrap();
+        partitions.iter().try_for_each(Partition::sync).unwrap();
         assert_eq!(synced_paths(&storage) == [FIRST_FILE], failing_position == u64::MAX);
         storage.clear_faults();
 
@@ -409,7 +409,7 @@ fn busy_journaled_segment_grows_in_aligned_steps_and_recovers() {
         for partition in &partitions {
             append(partition, &"x".repeat(15_000)).unwrap();
         }
-        Partition::sync_many(&partitions).unwrap();
+        partitions.iter().try_for_each(Partition::sync).unwrap();
         lengths.push(file_len());
     }
     let batch_bytes = lengths[0];
@@ -454,7 +454,7 @@ fn few_partitions_and_large_tails_bypass_the_journal() {
         for partition in &partitions {
             append(partition, value).unwrap();
         }
-        Partition::sync_many(&partitions).unwrap();
+        partitions.iter().try_for_each(Partition::sync).unwrap();
         assert_eq!(journal_files(&storage), 0);
     }
 }
@@ -475,7 +475,7 @@ fn journal_is_bounded_and_removed_on_close() {
             for partition in &partitions {
                 append(partition, &"x".repeat(value_bytes)).unwrap();
             }
-            Partition::sync_many(&partitions).unwrap();
+            partitions.iter().try_for_each(Partition::sync).unwrap();
             log.tick();
         }
         let files = files_in(&storage, "data").into_iter().filter(|path| is_journal(path));
@@ -532,7 +532,7 @@ fn failed_segment_sync_keeps_the_entries_until_the_partition_is_reopened() {
             allowed.insert(partition.log_end_offset(), "other".to_owned());
             append(partition, "other").unwrap();
         }
-        Partition::sync_many(&others).unwrap();
+        others.iter().try_for_each(Partition::sync).unwrap();
         log.tick();
     }
     let rebooted = lose_unsynced_records(&storage.snapshot());
@@ -736,7 +736,7 @@ fn partition_that_fails_to_close_after_a_checkpoint_reports_no_loss() {
         for partition in &others {
             append(partition, "other").unwrap();
         }
-        Partition::sync_many(&others).unwrap();
+        others.iter().try_for_each(Partition::sync).unwrap();
         log.tick();
     }
     storage.fail_when(|operation| operation.path.starts_with("data/t-0").then_some(Fault::SyncFailure));

@@ -342,7 +342,7 @@ fn timestamp_lookup_stops_at_last_stable_offset(mode: Mode) {
     fixture.settle();
     assert_eq!(partition.offset_for_timestamp(start_time).unwrap().map(|found| found.offset.0), Some(0));
     reader.seek_to_time("orders", start_time).unwrap();
-    assert_eq!(fixture.try_poll(&mut reader).unwrap().records().count(), 1);
+    assert_eq!(fixture.try_poll(&mut reader).unwrap().iter().count(), 1);
 }
 
 /// Starts a transaction, then fences its producer if `is_fenced`, or else lets the transaction time out. Runs `action`

@@ -66,7 +66,7 @@ fn committed_offsets_are_not_resent(mode: Mode) {
     let (fixture, mut producer, mut consumer) = setup(mode);
     assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 2);
     assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 0);
-    assert_eq!(fixture.poll(&mut consumer).unwrap().records().count(), 1);
+    assert_eq!(fixture.poll(&mut consumer).unwrap().iter().count(), 1);
     assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 1);
     fixture.clock.advance(Duration::from_secs(1));
     let start = fixture.now();
@@ -129,7 +129,7 @@ fn seek_to_committed_replays_aborted_input(mode: Mode) {
     let (fixture, mut producer, mut consumer) = setup(mode);
     assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 2);
     let poll_twice = |consumer: &mut Consumer| {
-        let mut offsets = [0, 1].map(|_| fixture.poll_in_order(consumer).unwrap().records().next().unwrap().offset().0);
+        let mut offsets = [0, 1].map(|_| fixture.poll_in_order(consumer).unwrap().iter().next().unwrap().offset().0);
         offsets.sort_unstable();
         offsets
     };
@@ -150,5 +150,5 @@ fn seek_to_committed_falls_back_to_start_offset(mode: Mode) {
     let (fixture, _producer, mut consumer) = setup(mode);
     consumer.pause(("orders", 0)).unwrap();
     consumer.seek_to_committed(("orders", 1)).unwrap();
-    assert_eq!(fixture.poll(&mut consumer).unwrap().records().next().unwrap().offset(), Offset(0));
+    assert_eq!(fixture.poll(&mut consumer).unwrap().iter().next().unwrap().offset(), Offset(0));
 }

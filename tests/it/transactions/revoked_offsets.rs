@@ -196,7 +196,7 @@ fn revocation_without_uncommitted_records_is_allowed(mode: Mode) {
             assert_eq!(process(&fixture, &mut first, &transaction, 2), 2);
             transaction.send_offsets(first.transaction_offsets()).unwrap();
         } else {
-            (0..2).for_each(|_| assert_eq!(fixture.poll(&mut first).unwrap().records().count(), 1));
+            (0..2).for_each(|_| assert_eq!(fixture.poll(&mut first).unwrap().iter().count(), 1));
         }
         if covered_by == "the consumer" {
             first.commit().unwrap();

@@ -13,7 +13,6 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use taffrail::partition::LeaderEpochCache;
 use taffrail::segment::SegmentFileName;
 use taffrail::types::{LeaderEpoch, TopicId};
 use taffrail::{Offset, Result, TopicPartition};
@@ -73,7 +72,7 @@ pub(super) struct PartitionFiles {
     pub(super) segments: Vec<SegmentFile>,
     pub(super) snapshots: Vec<Snapshot>,
     pub(super) checkpoints: Vec<Checkpoint>,
-    pub(super) epochs: LeaderEpochCache,
+    pub(super) epochs: Vec<(LeaderEpoch, Offset)>,
     pub(super) topic_id: Option<TopicId>,
     pub(super) tier: Option<Tier>,
     /// Whether the partition was shut down cleanly.
@@ -113,7 +112,7 @@ impl PartitionFiles {
             segments: Vec::new(),
             snapshots: Vec::new(),
             checkpoints: Vec::new(),
-            epochs: LeaderEpochCache::new(),
+            epochs: Vec::new(),
             topic_id: None,
             tier: file_names.iter().find_map(|name| parse_tier(name)),
             is_clean: false,
@@ -142,21 +141,13 @@ impl PartitionFiles {
             }
             Some(SegmentFileName { suffix: ".index" | ".timeindex" | ".txnindex", .. }) => {}
             _ => match name {
-                LEADER_EPOCH_FILE => self.read_leader_epochs(&path)?,
+                LEADER_EPOCH_FILE => {
+                    self.epochs = parse_checkpoint(&read_file(&path)?, parse_epoch_entry).unwrap_or_default();
+                }
                 METADATA_FILE => self.topic_id = parse_topic_id(&read_file(&path)?).ok(),
                 _ if is_other_known_file(name) => {}
                 _ => self.unknown_files.push(name.to_owned()),
             },
-        }
-        Ok(())
-    }
-
-    fn read_leader_epochs(&mut self, path: &Path) -> Result<()> {
-        let bytes = read_file(path)?;
-        if let Ok(entries) = parse_checkpoint(&bytes, parse_epoch_entry)
-            && let Ok(epochs) = LeaderEpochCache::from_entries(entries)
-        {
-            self.epochs = epochs;
         }
         Ok(())
     }

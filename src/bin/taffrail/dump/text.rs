@@ -85,7 +85,7 @@ fn write_directory(out: &mut impl Write, files: &PartitionFiles) -> io::Result<(
         let source = if checkpoint.in_partition_dir { "" } else { " (from the parent directory)" };
         writeln!(out, "{} {}{source}", checkpoint.label, checkpoint.offset)?;
     }
-    for (epoch, start) in files.epochs.entries() {
+    for (epoch, start) in &files.epochs {
         writeln!(out, "leader epoch {epoch} from offset {start}")?;
     }
     for snapshot in &files.snapshots {
