@@ -20,13 +20,14 @@ pub(crate) type SettingValues = SortedMap<&'static str, String>;
 /// Configuration for a topic. The defaults match Kafka's: one partition, 7 days of retention, and a maximum segment age
 /// of 7 days.
 ///
-/// Read values with the `get_` methods, or as Kafka-style key-value pairs from [`settings`](Self::settings). A
+/// Read values with the `get_` methods of this type and of its [`partition_config`](Self::partition_config),
+/// or as Kafka-style key-value pairs from [`settings`](Self::settings). A
 /// configuration also records which values were set on the topic and which are defaults, and `==` compares that too.
 ///
 /// ```
 /// use taffrail::{Compression, Retention, TopicConfig};
 /// let config = TopicConfig::new().partitions(4).retention(Retention::forever()).compression(Compression::Lz4);
-/// assert_eq!((config.get_partitions(), config.get_segment_bytes()), (4, 1 << 30));
+/// assert_eq!((config.get_partitions(), config.partition_config().get_segment_bytes()), (4, 1 << 30));
 /// let text = [("retention.ms", "-1".to_owned()), ("compression.type", "lz4".to_owned())];
 /// assert_eq!(config.settings(), text);
 /// ```
@@ -196,6 +197,18 @@ impl TopicConfig {
         &self.partition.retention
     }
 
+    /// Returns the value of [`Self::cleanup_policy()`].
+    #[must_use]
+    pub const fn get_cleanup_policy(&self) -> CleanupPolicy {
+        self.partition.cleanup_policy
+    }
+
+    /// Returns the value of [`Self::durability()`].
+    #[must_use]
+    pub const fn get_durability(&self) -> Durability {
+        self.partition.durability
+    }
+
     /// Returns the effective configuration of each partition. As in Kafka, retention does not apply under
     /// [`CleanupPolicy::Compact`], and the limits on timestamps do not apply under [`TimestampType::LogAppendTime`].
     /// The topic still stores those settings. The result also reflects `flush.ms` and `flush.messages`; see
@@ -342,9 +355,9 @@ impl TopicConfig {
     }
 }
 
-/// Generates [`TopicConfig`] setters and getters for fields of its [`PartitionConfig`].
-macro_rules! partition_accessors {
-    ($($(#[$attribute:meta])* $setting:ident, $getter:ident: $kind:ty;)*) => {
+/// Generates [`TopicConfig`] setters for fields of its [`PartitionConfig`].
+macro_rules! partition_setters {
+    ($($(#[$attribute:meta])* $setting:ident: $kind:ty;)*) => {
         impl TopicConfig {
             $(
                 $(#[$attribute])*
@@ -352,76 +365,70 @@ macro_rules! partition_accessors {
                     self.partition.$setting = $setting;
                     self.changed_by(stringify!($setting))
                 }
-
-                #[doc = concat!("Returns the value of [`Self::", stringify!($setting), "()`].")]
-                #[must_use]
-                pub const fn $getter(&self) -> $kind {
-                    self.partition.$setting
-                }
             )*
         }
     };
 }
 
-partition_accessors! {
+partition_setters! {
     /// Sets the durability guarantee for acknowledged records. Default: [`Durability::Auto`].
     #[doc(alias = "flush.ms")]
     #[doc(alias = "flush.messages")]
-    durability, get_durability: Durability;
+    durability: Durability;
     /// Sets how old records are removed (Kafka: `cleanup.policy`). Default: [`CleanupPolicy::Delete`].
     #[doc(alias = "cleanup.policy")]
-    cleanup_policy, get_cleanup_policy: CleanupPolicy;
+    cleanup_policy: CleanupPolicy;
     /// Sets the maximum segment size in bytes, up to 2^31 − 1 (Kafka: `segment.bytes`). Default: 1 GiB.
     #[doc(alias = "segment.bytes")]
-    segment_bytes, get_segment_bytes: u32;
+    segment_bytes: u32;
     /// Sets the age at which the active segment is rolled, or `None` to never roll by age (Kafka: `segment.ms`).
     /// Default: 7 days.
     ///
     /// Age is the difference between the timestamps of an incoming record and the segment's first record.
     #[doc(alias = "segment.ms")]
-    max_segment_age, get_max_segment_age: Option<Duration>;
+    max_segment_age: Option<Duration>;
     /// Sets the number of log bytes between index entries (Kafka: `index.interval.bytes`). Default: 4,096.
     ///
     /// A value of 0 indexes every batch except the first.
     #[doc(alias = "index.interval.bytes")]
-    index_interval_bytes, get_index_interval_bytes: u32;
+    index_interval_bytes: u32;
     /// Sets the maximum index size in bytes (Kafka: `segment.index.bytes`). Default: 10 MiB.
     ///
     /// A segment is rolled when one of its indexes is full.
     #[doc(alias = "segment.index.bytes")]
-    segment_index_bytes, get_segment_index_bytes: u32;
+    segment_index_bytes: u32;
     /// Sets the maximum batch size in bytes (Kafka: `max.message.bytes`). Default: 1,048,588.
     ///
     /// The limit applies after compression and includes the batch header.
     #[doc(alias = "max.message.bytes")]
-    max_message_bytes, get_max_message_bytes: u32;
+    max_message_bytes: u32;
     /// Sets the maximum decompressed size of a batch's records, in bytes. Default: 64 MiB. Kafka has no
     /// limit per batch.
     ///
     /// Appending a larger batch fails with [`DataError::DecompressedSizeExceeded`]. The log can still contain a larger
     /// batch if it was replicated, written by a Kafka broker, or appended before the limit was lowered. Reading such a
     /// batch fails with the same error.
-    max_decompressed_bytes, get_max_decompressed_bytes: usize;
+    max_decompressed_bytes: usize;
     /// Sets the source of record timestamps (Kafka: `message.timestamp.type`). Default: [`TimestampType::CreateTime`].
     #[doc(alias = "message.timestamp.type")]
-    timestamp_type, get_timestamp_type: TimestampType;
+    timestamp_type: TimestampType;
     /// Sets how far in the past a record's timestamp may be (Kafka: `message.timestamp.before.max.ms`). Default: `None`
     /// (unlimited).
     #[doc(alias = "message.timestamp.before.max.ms")]
-    max_timestamp_before, get_max_timestamp_before: Option<Duration>;
+    max_timestamp_before: Option<Duration>;
     /// Sets how far in the future a record's timestamp may be (Kafka: `message.timestamp.after.max.ms`). Default:
     /// 1 hour (KIP-1030). `None` means unlimited.
     ///
     /// A future timestamp delays retention by age for its segment and all later ones.
     #[doc(alias = "message.timestamp.after.max.ms")]
-    max_timestamp_after, get_max_timestamp_after: Option<Duration>;
+    max_timestamp_after: Option<Duration>;
     /// Sets the delay before a batch is synced if no caller waits for it. If the durability setting requires a sync,
     /// readers see the batch only after that sync. Default: 5 ms. Kafka leaves flushing to the operating system.
-    flush_interval, get_flush_interval: Duration;
+    flush_interval: Duration;
     /// Sets how often maintenance checkpoints the recovery point and the high watermark. Default: 5 s.
-    checkpoint_interval, get_checkpoint_interval: Duration;
+    checkpoint_interval: Duration;
     /// Sets how long a partition must go without appends before its in-memory indexes are released. Default: 10 s.
-    index_idle_timeout, get_index_idle_timeout: Duration;
+    index_idle_timeout: Duration;
     /// Sets how long the state of an inactive producer is kept (Kafka's broker-wide `producer.id.expiration.ms`). Must
     /// be at least 1 ms. Default: 24 hours.
     ///
@@ -429,29 +436,29 @@ partition_accessors! {
     /// time the partition was opened. A producer with an open transaction never expires. After expiration, a retried
     /// batch is no longer recognized as a duplicate.
     #[doc(alias = "producer.id.expiration.ms")]
-    producer_id_expiration, get_producer_id_expiration: Duration;
+    producer_id_expiration: Duration;
     /// Sets the fraction of cleanable bytes that must be dirty to trigger compaction (Kafka:
     /// `min.cleanable.dirty.ratio`). Default: 0.5.
     #[doc(alias = "min.cleanable.dirty.ratio")]
-    min_cleanable_dirty_ratio, get_min_cleanable_dirty_ratio: Ratio;
+    min_cleanable_dirty_ratio: Ratio;
     /// Sets how old a segment's newest record must be, by timestamp, before the segment can be compacted (Kafka:
     /// `min.compaction.lag.ms`). Default: 0.
     #[doc(alias = "min.compaction.lag.ms")]
-    min_compaction_lag, get_min_compaction_lag: Duration;
+    min_compaction_lag: Duration;
     /// Sets the age at which a dirty segment triggers compaction regardless of the dirty ratio (Kafka:
     /// `max.compaction.lag.ms`). Default: `None` (unlimited).
     ///
     /// Age is measured from the timestamp of the segment's first batch. In a compacted partition, this also caps the
     /// maximum segment age.
     #[doc(alias = "max.compaction.lag.ms")]
-    max_compaction_lag, get_max_compaction_lag: Option<Duration>;
+    max_compaction_lag: Option<Duration>;
     /// Sets how long tombstones and transaction markers are kept after compaction has removed the records they apply to
     /// (Kafka: `delete.retention.ms`). Default: 24 hours.
     ///
     /// A consumer that reads the whole log within this time observes every deletion. A log that is short of
     /// space removes the markers earlier, but not the tombstones of the application's topics.
     #[doc(alias = "delete.retention.ms")]
-    delete_retention, get_delete_retention: Duration;
+    delete_retention: Duration;
 }
 
 #[cfg(test)]

@@ -59,7 +59,7 @@ impl TopicModel {
     pub(super) fn add_possible_config(&mut self, config: &TopicConfig) {
         self.may_use_append_time |= uses_append_time(config);
         self.is_compacted |= is_compacted(config);
-        self.min_delete_retention = self.min_delete_retention.min(config.get_delete_retention());
+        self.min_delete_retention = self.min_delete_retention.min(config.partition_config().get_delete_retention());
         if !self.configs.contains(config) {
             self.configs.push(config.clone());
         }
@@ -85,7 +85,7 @@ impl TopicModel {
         self.may_be_new = false;
         self.may_use_append_time = self.configs.iter().any(uses_append_time);
         self.is_compacted = self.configs.iter().any(is_compacted);
-        let min_retention = self.configs.iter().map(TopicConfig::get_delete_retention).min();
+        let min_retention = self.configs.iter().map(|config| config.partition_config().get_delete_retention()).min();
         self.min_delete_retention = min_retention.unwrap_or_default();
     }
 
@@ -131,5 +131,5 @@ fn is_compacted(config: &TopicConfig) -> bool {
 }
 
 fn uses_append_time(config: &TopicConfig) -> bool {
-    config.get_timestamp_type() == taffrail::config::TimestampType::LogAppendTime
+    config.partition_config().get_timestamp_type() == taffrail::config::TimestampType::LogAppendTime
 }

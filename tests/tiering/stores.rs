@@ -263,7 +263,7 @@ fn bucket_of_version_1_can_be_restored() {
     let (log, report) = Fixture::new().builder("/log").object_store(store).restore(RestoreMode::Rehearsal).unwrap();
     assert_eq!(report.partitions[0].offsets, Offset(0)..Offset(12));
     assert_eq!(log.describe_topic("untiered").unwrap().config.get_partitions(), 2);
-    assert_eq!(log.describe_topic(TOPIC).unwrap().config.get_segment_bytes(), 2048);
+    assert_eq!(log.describe_topic(TOPIC).unwrap().config.partition_config().get_segment_bytes(), 2048);
     assert_eq!(log.list_groups().unwrap().len(), 1);
     let partition = log.partition((TOPIC, 0)).unwrap();
     let mut values = Vec::new();

@@ -59,7 +59,7 @@ pub(super) struct ServerConfig {
 impl ServerConfig {
     /// Returns the size to which a client's batch may decompress, whatever its topic allows.
     pub(super) fn max_decompressed_bytes(&self) -> usize {
-        self.max_request_bytes.max(TopicConfig::new().get_max_decompressed_bytes())
+        self.max_request_bytes.max(TopicConfig::new().partition.max_decompressed_bytes)
     }
 }
 

@@ -124,7 +124,7 @@ fn concurrent_changes_to_a_topic_all_take_effect() {
     let configs = || cluster.logs.each_ref().map(|log| log.describe_topic("orders").unwrap().config);
     wait_until("the nodes agree", || configs().windows(2).all(|pair| pair[0] == pair[1]));
     let [config, ..] = configs();
-    assert_eq!((config.get_partitions(), config.get_max_message_bytes()), (2, 99_999));
+    assert_eq!((config.get_partitions(), config.partition_config().get_max_message_bytes()), (2, 99_999));
     assert!(config.settings().contains(&("retention.ms", "-1".to_owned())));
 }
 

@@ -101,7 +101,7 @@ fn converted_log_keeps_its_state_and_gains_nodes() {
         is_replicated("__consumer_offsets") && is_replicated("__transaction_state")
     });
     let remote = cluster.log(1);
-    assert_eq!(remote.describe_topic("t").unwrap().config.get_segment_bytes(), 1 << 20);
+    assert_eq!(remote.describe_topic("t").unwrap().config.partition_config().get_segment_bytes(), 1 << 20);
     assert_eq!(send(&remote, "c"), Offset(7));
     remote.transactional_producer("id").open().unwrap();
     let records = remote.consumer("g").assign([("t", 0)]).open().unwrap().poll(MINUTE).unwrap();

@@ -261,10 +261,10 @@ fn unusual_settings_do_not_delete_records() {
     append_setting(&storage, "payments", "retention.ms", "1");
     assert_eq!(import(&storage).unwrap().skipped_settings[0].name, "min.insync.replicas");
     let log = builder(&storage, "data").open().unwrap();
-    assert_eq!(config(&log, "orders").get_timestamp_type(), TimestampType::LogAppendTime);
+    assert_eq!(config(&log, "orders").partition_config().get_timestamp_type(), TimestampType::LogAppendTime);
     assert_eq!(config(&log, "orders").get_retention(), &Retention::forever());
     assert_eq!(config(&log, "payments").get_retention(), &Retention::forever());
-    assert!(config(&log, "profiles").get_min_compaction_lag() > 100_000 * DAY);
+    assert!(config(&log, "profiles").partition_config().get_min_compaction_lag() > 100_000 * DAY);
     log.compact(("profiles", 0)).unwrap();
 }
 
@@ -277,7 +277,8 @@ fn settings_without_an_effect_are_imported() {
     import(&storage).unwrap();
     let log = builder(&storage, "data").open().unwrap();
     assert_eq!(config(&log, "profiles").get_retention().get_age(), Some(365 * DAY));
-    assert_eq!(config(&log, "orders").get_max_timestamp_before(), Some(DAY));
+    let max_before = ("message.timestamp.before.max.ms", DAY.as_millis().to_string());
+    assert!(config(&log, "orders").settings().contains(&max_before));
 }
 
 #[test]
