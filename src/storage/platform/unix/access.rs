@@ -8,12 +8,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use super::location::{Location, Status};
 use crate::storage::platform::FileId;
 
-const GROUP: u32 = 0o070;
-const OTHERS: u32 = 0o007;
 const SET_GROUP_ID: u32 = 0o2000;
-/// Permission bits of the class *others*. Those of the group are three bits higher.
-const READ: u32 = 0o4;
-const SEARCH: u32 = 0o1;
 
 /// The rule that chooses the permissions of new files and directories.
 #[derive(Clone, Copy, Debug)]
@@ -65,22 +60,59 @@ impl CreationMode {
     }
 }
 
+/// An operation that permissions allow or deny. The values are the permission bits of the class *others*.
+#[derive(Clone, Copy)]
+enum Access {
+    ReadFile = 0o4,
+    SearchDirectory = 0o1,
+    ListDirectory = 0o5,
+}
+
+/// A set of classes, stored as all of their permission bits. It never includes the owner.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Classes(u32);
+
+impl Classes {
+    const NONE: Self = Self(0);
+    const GROUP: Self = Self(0o070);
+    const OTHERS: Self = Self(0o007);
+    const GROUP_AND_OTHERS: Self = Self(0o077);
+
+    /// Returns the classes to which `mode` does not grant `access`.
+    fn lacking(access: Access, mode: u32) -> Self {
+        let mut classes = Self::NONE;
+        for (class, needed) in [(Self::GROUP, (access as u32) << 3), (Self::OTHERS, access as u32)] {
+            if mode & needed != needed {
+                classes.insert(class);
+            }
+        }
+        classes
+    }
+
+    const fn insert(&mut self, other: Self) {
+        self.0 |= other.0;
+    }
+
+    const fn have_permissions_in(self, mode: u32) -> bool {
+        mode & self.0 != 0
+    }
+
+    /// Returns `mode` without any permissions for these classes.
+    const fn removed_from(self, mode: u32) -> u32 {
+        mode & !self.0
+    }
+}
+
 fn inherited_mode(location: &Location) -> u32 {
-    let mut mode = 0o777;
     // If the parent cannot be inspected, creating an entry in it fails too. If it belongs to another user, as under
     // `sudo`, that user must still be able to read the new file.
     if location.is_inside_open_directory()
         && let Ok(parent) = location.parent().status()
         && parent.owner == rustix::process::geteuid().as_raw()
     {
-        if parent.mode & (SEARCH << 3) == 0 {
-            mode &= !GROUP;
-        }
-        if parent.mode & SEARCH == 0 {
-            mode &= !OTHERS;
-        }
+        return Classes::lacking(Access::SearchDirectory, parent.mode).removed_from(0o777);
     }
-    mode
+    0o777
 }
 
 fn private_mode(location: &Location) -> io::Result<u32> {
@@ -97,8 +129,8 @@ pub(crate) fn copy_permissions(copy: &fs::File, source: &fs::File) -> io::Result
         let changed = fchown(copy, None, Some(source.gid()));
         if changed.is_err() {
             // With another group, both classes keep only what both had.
-            let common = mode & (mode >> 3) & OTHERS;
-            mode = (mode & !(GROUP | OTHERS)) | (common << 3) | common;
+            let common = mode & (mode >> 3) & Classes::OTHERS.0;
+            mode = Classes::GROUP_AND_OTHERS.removed_from(mode) | (common << 3) | common;
         }
     }
     copy.set_permissions(fs::Permissions::from_mode(mode))
@@ -107,10 +139,10 @@ pub(crate) fn copy_permissions(copy: &fs::File, source: &fs::File) -> io::Result
 /// Denies everyone but the owner access to a directory and its files. Returns whether the directory had allowed any.
 pub(crate) fn make_private(directory: &Location) -> io::Result<bool> {
     let mode = directory.status()?.mode;
-    if mode & (GROUP | OTHERS) == 0 {
+    if !Classes::GROUP_AND_OTHERS.have_permissions_in(mode) {
         return Ok(false);
     }
-    directory.set_mode(mode & !(GROUP | OTHERS))?;
+    directory.set_mode(Classes::GROUP_AND_OTHERS.removed_from(mode))?;
     for name in directory.names()? {
         let file = directory.join(name);
         // A link shares its permissions with a file that may belong to someone else.
@@ -118,7 +150,7 @@ pub(crate) fn make_private(directory: &Location) -> io::Result<bool> {
             && status.links == 1
             && !file.is_symlink()
         {
-            file.set_mode(status.mode & !(GROUP | OTHERS))?;
+            file.set_mode(Classes::GROUP_AND_OTHERS.removed_from(status.mode))?;
         }
     }
     Ok(true)
@@ -128,30 +160,25 @@ pub(crate) fn make_private(directory: &Location) -> io::Result<bool> {
 pub(crate) fn restrict(copy: &Location, source: &Location) -> io::Result<()> {
     let source_status = source.status()?;
     let copy_status = copy.status()?;
-    let mut denied = denied_by_source(source, &source_status, copy_status.group)?;
+    let mut denied = denied_by_source(source, &source_status, &copy_status)?;
 
     // Also deny the users who cannot search a directory above the source. Skip the directories that are above the copy
     // too, because they already keep those users from reaching the copy.
-    let mut copy_directory = None;
-    if !source_status.is_directory && !copy_status.is_directory {
-        copy_directory = Some(copy.parent().id()?);
-    }
-    let are_siblings = copy_directory.is_some() && copy_directory == Some(source.parent().id()?);
+    let are_files = !source_status.is_directory && !copy_status.is_directory;
+    let copy_directory = if are_files { Some(copy.parent().id()?) } else { None };
+    let are_siblings = are_files && copy_directory == Some(source.parent().id()?);
+    let is_above_copy = |id| ancestors(copy, &copy_status, None).iter().any(|ancestor| ancestor.id == id);
     for ancestor in ancestors(source, &source_status, copy_directory) {
-        let denied_by_ancestor = denied_classes(&ancestor, SEARCH, copy_status.group);
-        if copy_status.mode & denied_by_ancestor == 0 {
-            continue;
-        }
-        let is_shared = ancestors(copy, &copy_status, None).iter().any(|other| other.id == ancestor.id);
-        if !is_shared {
-            denied |= denied_by_ancestor;
+        let classes = denied_classes(Access::SearchDirectory, &ancestor, &copy_status);
+        if classes.have_permissions_in(copy_status.mode) && !is_above_copy(ancestor.id) {
+            denied.insert(classes);
         }
     }
 
-    if copy_status.mode & denied == 0 {
+    if !denied.have_permissions_in(copy_status.mode) {
         return Ok(());
     }
-    copy.set_mode(copy_status.mode & !denied)?;
+    copy.set_mode(denied.removed_from(copy_status.mode))?;
     // Under `sudo`, the owner of a file must still be able to read its replacement.
     if are_siblings && copy_status.owner != source_status.owner && rustix::process::geteuid().is_root() {
         fchown(copy.open_read_only()?, Some(source_status.owner), None)?;
@@ -159,34 +186,31 @@ pub(crate) fn restrict(copy: &Location, source: &Location) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns all permission bits of the classes of users that cannot read `source` or, if it is a directory, one of its
-/// files.
-fn denied_by_source(source: &Location, source_status: &Status, copy_group: u32) -> io::Result<u32> {
+/// Returns the classes of `copy` in which some user may be unable to read `source`, or one of the files in it.
+fn denied_by_source(source: &Location, source_status: &Status, copy: &Status) -> io::Result<Classes> {
     if !source_status.is_directory {
-        return Ok(denied_classes(source_status, READ, copy_group));
+        return Ok(denied_classes(Access::ReadFile, source_status, copy));
     }
-    let mut denied = denied_classes(source_status, READ | SEARCH, copy_group);
+    let mut denied = denied_classes(Access::ListDirectory, source_status, copy);
     for name in source.names()? {
         // An entry that cannot be inspected cannot be copied either.
         if let Ok(file) = source.join(name).status()
             && !file.is_directory
         {
-            denied |= denied_classes(&file, READ, copy_group);
+            denied.insert(denied_classes(Access::ReadFile, &file, copy));
         }
     }
     Ok(denied)
 }
 
-/// Returns all permission bits of the classes of users that lack the `needed` permissions for a source.
-fn denied_classes(source: &Status, needed: u32, copy_group: u32) -> u32 {
-    let allows_others = source.mode & needed == needed;
-    let allows_group = (source.mode >> 3) & needed == needed;
-    match (allows_group, allows_others) {
-        (true, true) => 0,
+/// Returns the classes of `copy` in which some user may lack `access` to `source`.
+fn denied_classes(access: Access, source: &Status, copy: &Status) -> Classes {
+    match Classes::lacking(access, source.mode) {
+        Classes::NONE => Classes::NONE,
         // The copy's group keeps its access only if it is also the source's group. Members of a different group count
         // as *others* for the source.
-        (true, false) if source.group == copy_group => OTHERS,
-        _ => GROUP | OTHERS,
+        Classes::OTHERS if source.group == copy.group => Classes::OTHERS,
+        _ => Classes::GROUP_AND_OTHERS,
     }
 }
 
