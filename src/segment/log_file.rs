@@ -113,7 +113,7 @@ impl LogFile {
     pub(super) fn continue_writeback(&self) {
         let Some(range) = self.writeback_range() else { return };
         self.writeback_position.store(range.end, Ordering::Relaxed);
-        self.file().start_range_writeback(range);
+        self.file().start_writeback(range);
     }
 
     pub(super) fn max_decompressed_bytes(&self) -> usize {

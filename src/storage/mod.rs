@@ -385,19 +385,12 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
     /// another sync can make them durable. A failure may be reported only once, even if several syncs overlap.
     fn sync(&self) -> io::Result<()>;
 
-    /// Indicates that the file will be synced soon.
+    /// Indicates that the unsynced bytes in `range`, which may extend past the end of the file, can be written to disk.
     ///
-    /// An implementation may start to write the unsynced bytes to disk. This makes nothing durable, and the next
-    /// [`sync`](Self::sync) must report any failure. The default does nothing.
-    fn start_writeback(&self) {}
-
-    /// Like [`start_writeback`](Self::start_writeback), for a range that is not expected to change again.
-    ///
-    /// A log calls this steadily for segments that it does not sync. The call may block, but should not delay writes
-    /// after the range. The default calls `start_writeback`.
-    fn start_range_writeback(&self, _range: Range<u64>) {
-        self.start_writeback();
-    }
+    /// A log calls this shortly before a sync, and steadily for segments that it does not sync. It makes nothing
+    /// durable, and the next [`sync`](Self::sync) must report any failure. The call may block, but should not delay
+    /// writes after the range. The default does nothing.
+    fn start_writeback(&self, _range: Range<u64>) {}
 
     /// Returns the file length in bytes. This includes preallocated zeros, so it does not indicate where the log data
     /// ends.

@@ -234,12 +234,8 @@ impl StorageFile for File {
         self.inner.sync()
     }
 
-    fn start_writeback(&self) {
-        self.inner.start_writeback();
-    }
-
-    fn start_range_writeback(&self, range: Range<u64>) {
-        self.inner.start_range_writeback(range);
+    fn start_writeback(&self, range: Range<u64>) {
+        self.inner.start_writeback(range);
     }
 
     fn len(&self) -> io::Result<u64> {

@@ -245,9 +245,9 @@ impl StorageFile for HookedFile {
         self.storage.run_hook(HookPoint::AfterSync, &self.path)
     }
 
-    fn start_range_writeback(&self, range: Range<u64>) {
+    fn start_writeback(&self, range: Range<u64>) {
         self.storage.writebacks.lock().unwrap().push(range.clone());
-        self.inner.start_range_writeback(range);
+        self.inner.start_writeback(range);
     }
 
     fn release(&self) {

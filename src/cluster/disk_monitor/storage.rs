@@ -260,12 +260,8 @@ impl StorageFile for MonitoredFile {
         self.activity.track(|| self.inner.is_empty())
     }
 
-    fn start_writeback(&self) {
-        self.inner.start_writeback();
-    }
-
-    fn start_range_writeback(&self, range: Range<u64>) {
-        self.inner.start_range_writeback(range);
+    fn start_writeback(&self, range: Range<u64>) {
+        self.inner.start_writeback(range);
     }
 
     fn release_range(&self, range: Range<u64>) {

@@ -427,12 +427,8 @@ impl StorageFile for ReservingFile {
         self.inner.read(range)
     }
 
-    fn start_writeback(&self) {
-        self.inner.start_writeback();
-    }
-
-    fn start_range_writeback(&self, range: Range<u64>) {
-        self.inner.start_range_writeback(range);
+    fn start_writeback(&self, range: Range<u64>) {
+        self.inner.start_writeback(range);
     }
 
     fn release_range(&self, range: Range<u64>) {

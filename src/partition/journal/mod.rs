@@ -385,7 +385,7 @@ impl Journal {
             commit.add_tail(client, &mut writer.dependents);
             if commit.bytes.len() >= WRITEBACK_BYTES {
                 written = self.write(writer, &*file, commit);
-                file.start_writeback();
+                file.start_writeback(0..writer.position);
             }
             if written.is_err() || !self.fits_entry(end - writer.position - commit.bytes.len() as u64) {
                 break;

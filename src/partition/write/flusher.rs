@@ -354,7 +354,7 @@ impl JournalClient for Flusher {
 
     fn start_writeback(&self) {
         if let Some(active) = self.published.view().segments.last() {
-            active.log_file().start_writeback();
+            active.log_file().start_writeback(0..u64::MAX);
         }
     }
 

@@ -803,17 +803,11 @@ impl StorageFile for FileHandle {
     }
 
     #[cfg(target_os = "linux")]
-    fn start_writeback(&self) {
+    fn start_writeback(&self, range: Range<u64>) {
+        self.has_steady_writeback.store(true, Ordering::Relaxed);
         // A closed file has no unsynced bytes.
         let Some(file) = self.file.read().clone() else { return };
-        crate::storage::mmap::start_writeback(&file, 0..self.mmap_slot.length());
-    }
-
-    #[cfg(target_os = "linux")]
-    fn start_range_writeback(&self, range: Range<u64>) {
-        self.has_steady_writeback.store(true, Ordering::Relaxed);
-        let Some(file) = self.file.read().clone() else { return };
-        crate::storage::mmap::start_writeback(&file, range);
+        crate::storage::mmap::start_writeback(&file, range.start..range.end.min(self.mmap_slot.length()));
     }
 
     fn len(&self) -> io::Result<u64> {
