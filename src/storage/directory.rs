@@ -58,6 +58,18 @@ pub(crate) fn sync_directory(storage: &dyn Storage, directory: &Path) -> Result<
     storage.sync_directory(directory).map_err(|error| Error::io("sync", directory, error))
 }
 
+/// Stores a value in `name`, the name of an empty file. Renames the file with the `previous` value, if there is one.
+///
+/// Unlike an overwrite, a rename cannot be torn and needs no free space. The caller must sync the directory.
+pub(crate) fn store_in_name(storage: &dyn Storage, directory: &Path, previous: Option<&str>, name: &str) -> Result<()> {
+    let path = directory.join(name);
+    match previous.map(|previous| directory.join(previous)) {
+        Some(from) if from == path => Ok(()),
+        Some(from) => storage.rename(&from, &path).map_err(|error| Error::io("rename", from, error)),
+        None => storage.create(&path, 0).map(drop).map_err(|error| Error::io("create", path, error)),
+    }
+}
+
 /// Checks that `directory` accepts writes: creates a file, passes it to `write`, and removes it again.
 pub(crate) fn probe_directory(
     storage: &dyn Storage,

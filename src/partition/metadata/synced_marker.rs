@@ -1,12 +1,13 @@
 //! The empty file `synced-<offset>.taffrail`, whose name shows how far the metadata log is synced.
 //!
 //! The metadata log acknowledges nothing above this offset. Recovery can therefore cut whatever is invalid above it,
-//! and never takes a corrupt acknowledged entry for a torn write. Unlike an overwrite, a rename cannot be torn and
-//! needs no free space. A tiered partition keeps such an offset in the name of its tier file.
+//! and never takes a corrupt acknowledged entry for a torn write. A tiered partition keeps such an offset in the
+//! name of its tier file.
 
 use super::partition_dir::PartitionDir;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::storage::DirEntry;
+use crate::storage::directory::store_in_name;
 use crate::types::Offset;
 
 /// Returns the recorded offset, given the entries of a partition's directory. There are several files if one version
@@ -21,15 +22,13 @@ pub(crate) fn find(entries: &[DirEntry]) -> Option<Offset> {
 /// Durably records that the log is synced up to `offset`. The log must never be truncated below that offset.
 pub(crate) fn write(dir: &PartitionDir, offset: Offset) -> Result<()> {
     let name = format!("synced-{offset}.taffrail");
-    let path = dir.join(&name);
     let mut markers = dir.list()?;
     markers.retain(|entry| parse(&entry.name).is_some());
     if markers.is_empty() {
-        dir.storage.create(&path, 0).map_err(|error| Error::io("create", &path, error))?;
+        store_in_name(&*dir.storage, &dir.path, None, &name)?;
     }
-    for outdated in markers.iter().filter(|entry| entry.name != name) {
-        let from = dir.join(&outdated.name);
-        dir.storage.rename(&from, &path).map_err(|error| Error::io("rename", from, error))?;
+    for previous in &markers {
+        store_in_name(&*dir.storage, &dir.path, Some(&previous.name), &name)?;
     }
     dir.sync_directory()
 }

@@ -11,8 +11,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::error::{Error, Result};
-use crate::storage::directory::{list, sync_directory};
+use crate::error::Result;
+use crate::storage::directory::{list, store_in_name, sync_directory};
 use crate::storage::{DirEntry, Storage};
 use crate::types::{Offset, TierId, Timestamp};
 
@@ -131,7 +131,7 @@ impl TierFiles {
             };
             if wanted.name() != file.name() {
                 self.is_durable = false;
-                self.rename(file, wanted)?;
+                store_in_name(&*self.storage, &self.directory, Some(&file.name()), &wanted.name())?;
             }
             if !saved.contains(&wanted) {
                 saved.push(wanted);
@@ -148,8 +148,7 @@ impl TierFiles {
     /// Creates `file` durably, so that a crash cannot leave only former tiers.
     fn create(&mut self, file: TierFile) -> Result<()> {
         self.is_durable = false;
-        let path = self.directory.join(file.name());
-        self.storage.create(&path, 0).map_err(|error| Error::io("create", &path, error))?;
+        store_in_name(&*self.storage, &self.directory, None, &file.name())?;
         self.files.push(file);
         sync_directory(&*self.storage, &self.directory)?;
         self.is_durable = true;
@@ -161,11 +160,5 @@ impl TierFiles {
             self.files = TierFile::parse_all(&list(&*self.storage, &self.directory)?);
         }
         Ok(())
-    }
-
-    fn rename(&self, from: TierFile, to: TierFile) -> Result<()> {
-        let path = self.directory.join(from.name());
-        let file = self.storage.open(&path, 0).map_err(|error| Error::io("open", &path, error))?;
-        file.rename(&self.directory.join(to.name())).map_err(|error| Error::io("rename", &path, error))
     }
 }

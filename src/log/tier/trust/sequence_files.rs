@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use crate::error::{Error, Result, TierProblem};
 use crate::log::runtime::environment::Environment;
-use crate::storage::directory::{list, sync_directory};
+use crate::storage::directory::{list, store_in_name, sync_directory};
 use crate::tiering::bucket::Bucket;
 use crate::tiering::format::{Manifest, PartitionPrefix};
 use crate::types::TierId;
@@ -34,14 +34,10 @@ impl SequenceFiles {
     /// Durably records that `manifest` is about to be written.
     pub(crate) fn record(&self, prefix: PartitionPrefix, manifest: &Manifest) -> Result<()> {
         let storage = self.env.storage();
-        let path = self.path(prefix, manifest.sequence);
+        let name = file_name(prefix, manifest.sequence);
         self.with_sequences(|sequences| {
-            let result = match sequences.get(&prefix) {
-                Some(&previous) if previous == manifest.sequence => Ok(()),
-                Some(&previous) => storage.rename(&self.path(prefix, previous), &path),
-                None => storage.create(&path, 0).map(drop),
-            };
-            match result.map_err(|error| Error::io("create", &path, error)) {
+            let previous = sequences.get(&prefix).map(|&sequence| file_name(prefix, sequence));
+            match store_in_name(storage, self.env.directory(), previous.as_deref(), &name) {
                 Ok(()) => {
                     sequences.insert(prefix, manifest.sequence);
                 }
