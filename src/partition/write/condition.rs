@@ -3,7 +3,6 @@
 use crate::error::{Error, Result};
 use crate::partition::Partition;
 use crate::partition::producers::state::DuplicateBatch;
-use crate::partition::read::fetch::find_truncation;
 use crate::record::header::BatchHeader;
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::mutants;
@@ -55,10 +54,7 @@ impl Partition {
     fn has_predecessor(&self, condition: AppendCondition, header: &BatchHeader) -> bool {
         match condition {
             AppendCondition::Fence => true,
-            AppendCondition::At { offset, last_epoch } => {
-                let (view, offsets) = self.inner.published.load();
-                find_truncation(&view, offsets, offset, last_epoch).is_none()
-            }
+            AppendCondition::At { offset, last_epoch } => self.has_position(offset, last_epoch),
             AppendCondition::AfterOwnBatch { offset } => {
                 let producer = header.producer_id().and_then(|id| self.producer_state(id));
                 let previous = producer.as_ref().and_then(|producer| producer.recent_batches.last());
