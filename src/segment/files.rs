@@ -4,9 +4,9 @@
 //! immediately, and removed when the last reference to the segment is dropped.
 //!
 //! ```text
-//!   new ─────────────────────────────────► Live ──► Deleted     <name> ──► <name>.<serial>.deleted
-//!   create_pending ──► Pending ──────────► Live                 <base>.log.pending ──► <base>.log
-//!   create_cleaned ──► Cleaned ──► Swap ──► Live                <name>.cleaned ──► <name>.swap ──► <name>
+//!   Live ──► Deleted               <name> ──► <name>.<serial>.deleted
+//!   Pending ──► Live               <base>.log.pending ──► <base>.log
+//!   Cleaned ──► Swap ──► Live      <name>.cleaned ──► <name>.swap ──► <name>
 //! ```
 //!
 //! The `state` lock is held while opening or renaming an index. A lazy open therefore uses the segment's current name,
@@ -16,6 +16,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use super::config::SegmentConfig;
 use super::file_name::SegmentFileName;
 use crate::error::{Error, Result};
 use crate::record::header::HEADER_BYTES;
@@ -123,60 +124,40 @@ fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
 }
 
 impl SegmentFiles {
-    /// Creates the `.log` if `create` is set, and otherwise opens the existing file. `capacity` and `max_index_bytes`
-    /// are the sizes in bytes that the `.log` and each index are expected to reach.
-    pub(super) fn new(
+    /// Opens an existing `.log` file of `len` bytes.
+    pub(super) fn open(
         storage: &Arc<dyn Storage>,
         directory: &Path,
         base_offset: Offset,
-        capacity: u64,
-        max_index_bytes: u64,
-        create: bool,
+        len: u64,
+        config: &SegmentConfig,
     ) -> Result<Self> {
-        let state = FileState::Live;
-        let path = directory.join(file_name_in_state(base_offset, FileKind::Log, state));
-        let log = if create {
-            storage.create(&path, capacity).map_err(|e| Error::io("create", path, e))?
-        } else {
-            storage.open(&path, capacity).map_err(|e| Error::io("open", path, e))?
-        };
-        let files = Self::from_log(storage, directory, base_offset, log, max_index_bytes, state);
+        let path = SegmentFileName::log(base_offset).path_in(directory);
+        let log = storage.open(&path, len.max(config.segment_bytes.into())).map_err(|e| Error::io("open", path, e))?;
+        let files = Self::from_log(storage, directory, base_offset, log, config, FileState::Live);
         // The previous process may not have synced an existing transaction index.
-        if !create {
-            files.mark_txn_index_dirty();
-        }
+        files.mark_txn_index_dirty();
         Ok(files)
     }
 
-    /// Creates a `.log.pending` file.
-    pub(super) fn create_pending(
+    /// Creates the `.log` file under the name that it has in `state`.
+    pub(super) fn create(
         storage: &Arc<dyn Storage>,
         directory: &Path,
         base_offset: Offset,
-        capacity: u64,
-        max_index_bytes: u64,
+        config: &SegmentConfig,
+        state: FileState,
     ) -> Result<Self> {
-        let path = directory.join(file_name_in_state(base_offset, FileKind::Log, FileState::Pending));
-        let log = storage.create(&path, capacity).map_err(|e| Error::io("create", path, e))?;
-        Ok(Self::from_log(storage, directory, base_offset, log, max_index_bytes, FileState::Pending))
-    }
-
-    /// Creates a `.log.cleaned` file, first removing any files left by an earlier compaction attempt.
-    pub(super) fn create_cleaned(
-        storage: &Arc<dyn Storage>,
-        directory: &Path,
-        base_offset: Offset,
-        capacity: u64,
-        max_index_bytes: u64,
-    ) -> Result<Self> {
-        let state = FileState::Cleaned;
-        for kind in FileKind::ALL {
-            let path = directory.join(file_name_in_state(base_offset, kind, state));
-            ignore_not_found(storage.remove(&path)).map_err(|e| Error::io("remove", path, e))?;
+        if state == FileState::Cleaned {
+            // An earlier attempt to compact may have left its files.
+            for kind in FileKind::ALL {
+                let path = directory.join(file_name_in_state(base_offset, kind, state));
+                ignore_not_found(storage.remove(&path)).map_err(|e| Error::io("remove", path, e))?;
+            }
         }
         let path = directory.join(file_name_in_state(base_offset, FileKind::Log, state));
-        let log = storage.create(&path, capacity).map_err(|e| Error::io("create", path, e))?;
-        Ok(Self::from_log(storage, directory, base_offset, log, max_index_bytes, state))
+        let log = storage.create(&path, config.segment_bytes.into()).map_err(|e| Error::io("create", path, e))?;
+        Ok(Self::from_log(storage, directory, base_offset, log, config, state))
     }
 
     fn from_log(
@@ -184,7 +165,7 @@ impl SegmentFiles {
         directory: &Path,
         base_offset: Offset,
         log: Arc<dyn StorageFile>,
-        max_index_bytes: u64,
+        config: &SegmentConfig,
         state: FileState,
     ) -> Self {
         Self {
@@ -195,7 +176,7 @@ impl SegmentFiles {
             offset_index: OnceLock::new(),
             time_index: OnceLock::new(),
             txn_index: OnceLock::new(),
-            max_index_bytes,
+            max_index_bytes: config.segment_index_bytes.into(),
             txn_index_version: AtomicU64::new(0),
             synced_txn_index_version: AtomicU64::new(0),
             is_txn_index_new: AtomicBool::new(false),

@@ -218,7 +218,7 @@ pub(super) fn recover_log(
     }
     indexer.append_time_entry(&time_index);
     report.max_timestamp = indexer.max_time_entry.map(|entry| entry.timestamp);
-    let indexes = spill_indexes(Arc::new(offset_index), Arc::new(time_index), /* rebuilt */ true);
+    let indexes = spill_indexes(Arc::new(offset_index), Arc::new(time_index));
     Ok(RecoveryOutput { report, indexes, aborted })
 }
 

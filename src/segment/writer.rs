@@ -23,9 +23,9 @@ use bytes::Bytes;
 
 use super::bounds::ReadBounds;
 use super::config::SegmentConfig;
-use super::files::{FileKind, SegmentFiles};
+use super::files::{FileKind, FileState, SegmentFiles};
 use super::index::active_indexes::ActiveIndexes;
-use super::index::cache::LoadedIndexes;
+use super::index::cache::{IndexState, LoadedIndexes};
 use super::index::offset_index::OffsetIndex;
 use super::index::time_index::TimeIndex;
 use super::index::txn_index::AbortedTransaction;
@@ -116,8 +116,8 @@ impl Segment {
         config: &SegmentConfig,
         created: Timestamp,
     ) -> Result<Self> {
-        let segment = Self::new(storage, directory, base_offset, 0, config, /* create */ true)?;
-        Ok(segment.init_empty(created))
+        let files = SegmentFiles::create(storage, directory, base_offset, config, FileState::Live)?;
+        Ok(Self::from_files(files, base_offset, 0, config).init_empty(created))
     }
 
     /// Like [`Self::create_unsynced`], but names the file `.log.pending` until [`Self::install_pending`] is called.
@@ -128,9 +128,7 @@ impl Segment {
         config: &SegmentConfig,
         created: Timestamp,
     ) -> Result<Self> {
-        let capacity = config.segment_bytes.into();
-        let index_bytes = config.segment_index_bytes.into();
-        let files = SegmentFiles::create_pending(storage, directory, base_offset, capacity, index_bytes)?;
+        let files = SegmentFiles::create(storage, directory, base_offset, config, FileState::Pending)?;
         Ok(Self::from_files(files, base_offset, 0, config).init_empty(created))
     }
 
@@ -147,7 +145,8 @@ impl Segment {
         len: u64,
         config: &SegmentConfig,
     ) -> Result<Self> {
-        Self::new(storage, directory, base_offset, len, config, /* create */ false)
+        let files = SegmentFiles::open(storage, directory, base_offset, len, config)?;
+        Ok(Self::from_files(files, base_offset, len, config))
     }
 
     /// Returns the reader. Clone the `Arc` to read from other threads.
@@ -367,9 +366,7 @@ impl Segment {
         base_offset: Offset,
         config: &SegmentConfig,
     ) -> Result<Self> {
-        let capacity = config.segment_bytes.into();
-        let index_bytes = config.segment_index_bytes.into();
-        let files = SegmentFiles::create_cleaned(storage, directory, base_offset, capacity, index_bytes)?;
+        let files = SegmentFiles::create(storage, directory, base_offset, config, FileState::Cleaned)?;
         Ok(Self::from_files(files, base_offset, 0, config).init_empty(Timestamp::default()))
     }
 
@@ -387,20 +384,6 @@ impl Segment {
     pub(crate) fn reopen_for_recovery(reader: &Arc<SegmentReader>) -> Result<Self> {
         reader.log.files.clear_sync_failure();
         Self::reopen_for_append(reader)
-    }
-
-    fn new(
-        storage: &Arc<dyn Storage>,
-        directory: &Path,
-        base_offset: Offset,
-        len: u64,
-        config: &SegmentConfig,
-        create: bool,
-    ) -> Result<Self> {
-        let capacity = len.max(config.segment_bytes.into());
-        let files =
-            SegmentFiles::new(storage, directory, base_offset, capacity, config.segment_index_bytes.into(), create)?;
-        Ok(Self::from_files(files, base_offset, len, config))
     }
 
     fn from_files(files: SegmentFiles, base_offset: Offset, len: u64, config: &SegmentConfig) -> Self {
@@ -665,12 +648,7 @@ impl Segment {
         let offset_index =
             OffsetIndex(offset_index.0.truncated(|entry| entry.position < size && entry.offset < end_offset));
         let time_index = TimeIndex(time_index.0.truncated(|entry| entry.offset < end_offset));
-        let indexes = LoadedIndexes {
-            offset_index: Some(Arc::new(offset_index)),
-            time_index: Some(Arc::new(time_index)),
-            rebuilt: false,
-            sealed_timestamp: None,
-        };
+        let indexes = LoadedIndexes::new(Arc::new(offset_index), Arc::new(time_index));
         let reader = SegmentReader::new(self.reader.log.with_size(size), indexes);
         reader.log.files.mark_txn_index_dirty();
         let retained = txn_index.truncated(end_offset);
@@ -714,7 +692,7 @@ impl Segment {
     ) -> Result<SegmentRecovery> {
         let RecoveryOutput { report, indexes, aborted } = recover_log(&self.reader.log, options, checks)?;
         self.active_indexes = None;
-        self.reader.indexes.replace(indexes, /* is_active */ false);
+        self.reader.indexes.replace(indexes, IndexState::Rebuilt);
         self.rebuild_txn_index(options.start_position, &aborted)?;
         Ok(report)
     }

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::cache::{IndexCache, LoadedIndexes, spill_indexes};
+use super::cache::{IndexCache, IndexState, LoadedIndexes, spill_indexes};
 use super::indexer::Indexer;
 use super::offset_index::OffsetIndex;
 use super::sparse_index::SparseIndex;
@@ -71,13 +71,8 @@ impl ActiveIndexes {
 
     /// Makes these indexes the ones that readers get from `cache`.
     fn publish(&self, cache: &IndexCache) {
-        let indexes = LoadedIndexes {
-            offset_index: Some(Arc::clone(&self.offset_index)),
-            time_index: Some(Arc::clone(&self.time_index)),
-            rebuilt: false,
-            sealed_timestamp: None,
-        };
-        cache.replace(indexes, /* is_active */ true);
+        let indexes = LoadedIndexes::new(Arc::clone(&self.offset_index), Arc::clone(&self.time_index));
+        cache.replace(indexes, IndexState::Active);
     }
 
     /// Indexes the batches that were written at byte `start`.
@@ -101,20 +96,19 @@ impl ActiveIndexes {
     /// Adds the final time index entry, and moves the indexes from memory to disk.
     pub(crate) fn seal(self, cache: &IndexCache) {
         self.indexer.append_time_entry(&self.time_index);
-        let mut indexes = spill_indexes(self.offset_index, self.time_index, /* rebuilt */ false);
+        let mut indexes = spill_indexes(self.offset_index, self.time_index);
         if self.has_seen_all_batches
             && let Some(entry) = self.indexer.max_time_entry
         {
             indexes.sealed_timestamp = Some(entry.timestamp);
         }
-        cache.replace(indexes, /* is_active */ false);
+        cache.replace(indexes, IndexState::Stored);
     }
 
     /// Moves the current entries from memory to disk. Appending can continue.
     pub(crate) fn release_memory(&mut self, cache: &IndexCache) {
-        let indexes =
-            spill_indexes(Arc::clone(&self.offset_index), Arc::clone(&self.time_index), /* rebuilt */ false);
-        cache.replace(indexes.clone(), /* is_active */ true);
+        let indexes = spill_indexes(Arc::clone(&self.offset_index), Arc::clone(&self.time_index));
+        cache.replace(indexes.clone(), IndexState::Active);
         if let (Some(offset_index), Some(time_index)) = (indexes.offset_index, indexes.time_index) {
             self.offset_index = offset_index;
             self.time_index = time_index;

@@ -21,18 +21,26 @@ use crate::error::Result;
 use crate::segment::log_file::LogFile;
 use crate::segment::validator::BatchValidator;
 use crate::types::{Offset, Timestamp};
-use crate::util::sync::atomic::{AtomicBool, Ordering};
 use crate::util::sync::{self, ArcCell, Mutex};
 
 /// The offset index and the time index, shared by the writer and the readers of a segment.
 #[derive(Debug)]
 pub(crate) struct IndexCache {
     indexes: ArcCell<LoadedIndexes>,
-    /// Serializes loading, rebuilding and replacing the indexes. The lock is held during I/O, but not needed to use or
-    /// append to indexes that are already loaded.
-    load_lock: Mutex<()>,
-    /// Set while the writer appends to the indexes. Readers must not rebuild them during that time.
-    is_active: AtomicBool,
+    /// This lock also serializes loading, rebuilding and replacing the indexes. It is held during I/O, but not needed
+    /// to use or append to indexes that are already loaded.
+    state: Mutex<IndexState>,
+}
+
+/// Decides whether a reader rebuilds the indexes when an entry does not match the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum IndexState {
+    /// The indexes are those in the files, which may be corrupt. A reader rebuilds them.
+    Stored,
+    /// They were rebuilt from the log. A wrong entry means that the log is corrupt, so another rebuild would not help.
+    Rebuilt,
+    /// The writer appends to them, so a reader must not replace them.
+    Active,
 }
 
 /// The current indexes of a segment. Each is `None` until it is loaded.
@@ -40,14 +48,15 @@ pub(crate) struct IndexCache {
 pub(crate) struct LoadedIndexes {
     pub(crate) offset_index: Option<Arc<OffsetIndex>>,
     pub(crate) time_index: Option<Arc<TimeIndex>>,
-    /// Whether the indexes were rebuilt from the log. If so, an entry that does not match the log means that the log is
-    /// corrupt, and another rebuild would not help.
-    pub(crate) rebuilt: bool,
     /// The largest timestamp, if this process has written the whole segment and sealed it.
     pub(crate) sealed_timestamp: Option<Timestamp>,
 }
 
 impl LoadedIndexes {
+    pub(crate) const fn new(offset_index: Arc<OffsetIndex>, time_index: Arc<TimeIndex>) -> Self {
+        Self { offset_index: Some(offset_index), time_index: Some(time_index), sealed_timestamp: None }
+    }
+
     fn offset_index_from(&self, from: Offset) -> Option<&Arc<OffsetIndex>> {
         let index = self.offset_index.as_ref()?;
         if index.0.is_checked_from(from) { Some(index) } else { None }
@@ -61,11 +70,7 @@ impl LoadedIndexes {
 
 impl IndexCache {
     pub(crate) fn new(indexes: LoadedIndexes) -> Self {
-        Self {
-            indexes: ArcCell::new(sync::Arc::new(indexes)),
-            load_lock: Mutex::new(()),
-            is_active: AtomicBool::new(false),
-        }
+        Self { indexes: ArcCell::new(sync::Arc::new(indexes)), state: Mutex::new(IndexState::Stored) }
     }
 
     /// Returns the offset index, loading or rebuilding it on first use.
@@ -150,11 +155,12 @@ impl IndexCache {
         validator: &BatchValidator<'_>,
         load: impl Fn(&mut LoadedIndexes) -> io::Result<bool>,
     ) -> Result<sync::Arc<LoadedIndexes>> {
-        let _guard = self.load_lock.lock();
+        let mut state = self.state.lock();
         let mut indexes = LoadedIndexes::clone(&self.indexes.load());
-        match load(&mut indexes) {
-            Ok(true) => {}
-            Ok(false) | Err(_) => indexes = build_indexes(log, validator)?,
+        let is_loaded = load(&mut indexes).unwrap_or(false);
+        if !is_loaded {
+            indexes = build_indexes(log, validator)?;
+            *state = IndexState::Rebuilt;
         }
         self.indexes.store(sync::Arc::new(indexes));
         Ok(self.indexes.load())
@@ -163,19 +169,20 @@ impl IndexCache {
     /// Rebuilds the indexes after an entry turned out to be wrong. Does nothing and returns `false` if they have
     /// already been rebuilt or the writer is appending to them.
     pub(crate) fn try_rebuild(&self, log: &LogFile, validator: &BatchValidator<'_>) -> Result<bool> {
-        let _guard = self.load_lock.lock();
-        if self.indexes.load().rebuilt || self.is_active.load(Ordering::Acquire) {
+        let mut state = self.state.lock();
+        if *state != IndexState::Stored {
             return Ok(false);
         }
         let indexes = build_indexes(log, validator)?;
         self.indexes.store(sync::Arc::new(indexes));
+        *state = IndexState::Rebuilt;
         Ok(true)
     }
 
-    /// Publishes the writer's indexes. `is_active` must be set if the writer will append to them.
-    pub(crate) fn replace(&self, indexes: LoadedIndexes, is_active: bool) {
-        let _guard = self.load_lock.lock();
-        self.is_active.store(is_active, Ordering::Release);
+    /// Publishes the writer's indexes.
+    pub(crate) fn replace(&self, indexes: LoadedIndexes, new_state: IndexState) {
+        let mut state = self.state.lock();
+        *state = new_state;
         self.indexes.store(sync::Arc::new(indexes));
     }
 }
@@ -220,25 +227,19 @@ fn build_indexes(log: &LogFile, validator: &BatchValidator<'_>) -> Result<Loaded
         let is_readable = build_skipping_corruption(scan, interval, &offset_index, &time_index).map_err(read_error)?;
         if !is_readable {
             // Keep the files, which may describe batches that become readable again.
-            let offset_index = Some(Arc::new(offset_index));
-            let time_index = Some(Arc::new(time_index));
-            return Ok(LoadedIndexes { offset_index, time_index, rebuilt: true, sealed_timestamp: None });
+            return Ok(LoadedIndexes::new(Arc::new(offset_index), Arc::new(time_index)));
         }
     }
-    Ok(spill_indexes(Arc::new(offset_index), Arc::new(time_index), /* rebuilt */ true))
+    Ok(spill_indexes(Arc::new(offset_index), Arc::new(time_index)))
 }
 
 /// Writes the indexes to disk and releases their memory. An index that cannot be written stays in memory.
-pub(crate) fn spill_indexes(
-    mut offset_index: Arc<OffsetIndex>,
-    mut time_index: Arc<TimeIndex>,
-    rebuilt: bool,
-) -> LoadedIndexes {
+pub(crate) fn spill_indexes(mut offset_index: Arc<OffsetIndex>, mut time_index: Arc<TimeIndex>) -> LoadedIndexes {
     if let Some(spilled) = offset_index.0.spill() {
         offset_index = Arc::new(OffsetIndex(spilled));
     }
     if let Some(spilled) = time_index.0.spill() {
         time_index = Arc::new(TimeIndex(spilled));
     }
-    LoadedIndexes { offset_index: Some(offset_index), time_index: Some(time_index), rebuilt, sealed_timestamp: None }
+    LoadedIndexes::new(offset_index, time_index)
 }

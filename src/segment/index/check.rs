@@ -17,9 +17,10 @@ use std::io;
 use super::offset_index::{IndexEntry, OffsetIndex};
 use super::time_index::{TimeIndex, TimeIndexEntry};
 use crate::error::Corruption;
+use crate::segment::file_scan::FileScan;
 use crate::segment::log_file::LogFile;
 use crate::segment::validator::BatchValidator;
-use crate::types::{Offset, Timestamp};
+use crate::types::Timestamp;
 
 pub(crate) fn offset_index_matches_log(log: &LogFile, index: &OffsetIndex) -> io::Result<bool> {
     let mut last_indexed = 0;
@@ -63,53 +64,47 @@ fn is_entry_missing_after(log: &LogFile, last_indexed: u64) -> io::Result<bool> 
 
 /// Returns `true` if the first and last entries match the log, and no later batch has a larger timestamp.
 pub(crate) fn time_index_matches_log(log: &LogFile, index: &TimeIndex, offset_index: &OffsetIndex) -> io::Result<bool> {
+    let scan_from = |position| log.scan(position..log.size(), &BatchValidator::new(log.base_offset));
     if index.is_empty() {
-        // An empty index is valid only if no batch has a timestamp, that is, none has one larger than -1.
-        let sentinel = TimeIndexEntry { timestamp: Timestamp(-1), offset: log.base_offset };
-        return time_entry_matches_log(log, sentinel, offset_index, /* is_last */ true);
+        return is_largest_timestamp(&mut scan_from(0), None);
     }
     if index.0.is_fully_checked() {
         let Some(first) = index.first() else { return Ok(false) };
-        if !time_entry_matches_log(log, first, offset_index, /* is_last */ false)? {
+        // This entry is at or before the first indexed batch that has a timestamp, so the scan is short.
+        let matches_log = skip_to_time_entry(&mut scan_from(0), first)?;
+        if !matches_log {
             return Ok(false);
         }
     }
     let Some(last) = index.last() else { return Ok(false) };
-    time_entry_matches_log(log, last, offset_index, /* is_last */ true)
+    let mut scan = scan_from(offset_index.lookup(last.offset).position);
+    let matches_log = skip_to_time_entry(&mut scan, last)?;
+    if !matches_log {
+        return Ok(false);
+    }
+    is_largest_timestamp(&mut scan, Some(last.timestamp))
 }
 
-/// Returns `true` if the batch that ends at the entry's offset has the entry's timestamp. With `is_last`, also requires
-/// that no later batch has a larger one.
+/// Moves to the batch that ends at the entry's offset. Returns whether it exists and has the entry's timestamp.
 ///
 /// Also returns `true` on reaching an invalid header, because corruption in the log does not invalidate the index.
-fn time_entry_matches_log(
-    log: &LogFile,
-    entry: TimeIndexEntry,
-    offset_index: &OffsetIndex,
-    is_last: bool,
-) -> io::Result<bool> {
-    // A negative timestamp stands for an empty index. There is no batch to match, so only check the timestamps.
-    let mut matched = entry.timestamp.0 < 0;
-    // Only the last entry needs the offset index to find its batch. The first entry is at or before the first indexed
-    // batch that has a timestamp, so scan for it from the start of the file.
-    let start = if matched || !is_last { 0 } else { offset_index.lookup(entry.offset).position };
-    let mut scan = log.scan(start..log.size(), &BatchValidator::new(log.base_offset));
-    while !scan.is_at_end() {
-        let Some(header) = scan.peek_header()? else { return Ok(true) };
-        let last_offset: Offset = header.last_offset();
-        if !matched && last_offset >= entry.offset {
-            if last_offset != entry.offset || header.max_timestamp() != Some(entry.timestamp) {
-                return Ok(false);
-            }
-            if !is_last {
-                return Ok(true);
-            }
-            matched = true;
+fn skip_to_time_entry(scan: &mut FileScan<'_>, entry: TimeIndexEntry) -> io::Result<bool> {
+    while let Some(header) = scan.peek_header()? {
+        if header.last_offset() >= entry.offset {
+            return Ok(header.last_offset() == entry.offset && header.max_timestamp() == Some(entry.timestamp));
         }
-        if matched && header.max_timestamp().is_some_and(|timestamp| timestamp > entry.timestamp) {
+        scan.advance(&header);
+    }
+    Ok(!scan.is_at_end())
+}
+
+/// Returns whether no remaining batch has a larger timestamp than `timestamp`. Stops at an invalid header.
+fn is_largest_timestamp(scan: &mut FileScan<'_>, timestamp: Option<Timestamp>) -> io::Result<bool> {
+    while let Some(header) = scan.peek_header()? {
+        if header.max_timestamp() > timestamp {
             return Ok(false);
         }
         scan.advance(&header);
     }
-    Ok(matched)
+    Ok(true)
 }
