@@ -5,6 +5,8 @@
 //! entries to the snapshot gives the current state, the [`MetadataImage`]. A read-only log reads the image with
 //! [`read_image`], and a backup stores it with [`files_for_image`].
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
 
 use crate::error::{Error, Result};
@@ -59,7 +61,7 @@ fn read_raft_log(source: &PartitionSource) -> Result<RaftLog> {
                 let result = replay.replay_record(record.value().unwrap_or_default());
                 result.map_err(|reason| corrupt(record.offset(), reason))?;
             }
-            Ok(/* continue the scan */ true)
+            Ok(ControlFlow::Continue(()))
         })?;
         replay.finish().map_err(|reason| corrupt(end.unwrap_or_default(), reason))
     })

@@ -9,7 +9,7 @@
 //! 3. Data is corrupt or missing.
 
 use std::io;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -31,8 +31,8 @@ const MAX_INDEX_BYTES: u64 = 64 << 20;
 /// The size of one read. Most scans look only for a few new batches.
 const CHUNK_BYTES: u64 = 64 << 10;
 
-/// Receives a verified batch. Returns `false` to end the scan.
-type Visitor<'a> = &'a mut dyn FnMut(&BatchLocation, &[u8]) -> Result<bool>;
+/// Receives a verified batch.
+type Visitor<'a> = &'a mut dyn FnMut(&BatchLocation, &[u8]) -> Result<ControlFlow<()>>;
 
 /// A `.log` file, or a `.log.swap` file that is about to replace one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -177,7 +177,7 @@ impl PartitionFiles {
             };
             let scanned = self.scan_segment(index, from, hint, &mut |batch, bytes| {
                 *last = Some(*batch);
-                if batch.header.next_offset() > from { visit(batch, bytes) } else { Ok(true) }
+                if batch.header.next_offset() > from { visit(batch, bytes) } else { Ok(ControlFlow::Continue(())) }
             })?;
             let Some(segment_end) = scanned else { return Ok(None) };
             end = segment_end;
@@ -210,8 +210,8 @@ impl PartitionFiles {
             let reason = match scan.peek().map_err(io_error)? {
                 Ok((header, bytes)) => {
                     let batch = BatchLocation { segment: base_offset, position, header };
-                    let should_continue = visit(&batch, bytes)?;
-                    if !should_continue {
+                    let flow = visit(&batch, bytes)?;
+                    if flow.is_break() {
                         return Ok(None);
                     }
                     scan.advance(&header);

@@ -2,7 +2,7 @@
 //!
 //! The transaction indexes are not used, because after a crash they are complete only once a writer has recovered them.
 
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 
 use super::files::{BatchLocation, PartitionFiles};
 use crate::error::{Error, Result};
@@ -53,7 +53,7 @@ impl Lookahead {
             }
             offsets.end = header.next_offset();
             let last_stable = producers.update_last_stable(offsets.end);
-            Ok(last_stable < end)
+            Ok(if last_stable < end { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
         })?;
         let Some(log_end) = log_end else { return Ok(next) };
         // Every transaction below the last stable offset had a marker, so a truncation or a repair has removed one.

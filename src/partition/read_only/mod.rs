@@ -15,7 +15,7 @@ mod tail;
 #[cfg(feature = "tiering")]
 mod tiered;
 
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -261,7 +261,7 @@ impl ReadOnlyPartition {
                     if batch.header.max_timestamp() >= Some(timestamp) {
                         found = this.find_record(bytes, files.local_log_start, Some(timestamp))?;
                     }
-                    Ok(found.is_none())
+                    Ok(if found.is_none() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
                 })?;
                 if found.is_some() {
                     break;
@@ -408,7 +408,7 @@ impl ReadOnlyPartition {
                 }
                 let size = bytes_from_segment(files, tail, files.segment_index(batch.segment));
                 found.bytes_to_log_end = size.saturating_sub(batch.position);
-                Ok(false)
+                Ok(ControlFlow::Break(()))
             })?;
         }
         Ok(found)
@@ -449,12 +449,12 @@ fn collect_batches(
     let scanned = files.scan(offsets.start, last_batch, &mut |batch, bytes| {
         let is_added = collected.try_add(&batch.header, bytes, offsets.end, max_bytes);
         if !is_added {
-            return Ok(false);
+            return Ok(ControlFlow::Break(()));
         }
         if collected.first_transactional.is_none() && batch.header.is_transactional() {
             collected.first_transactional = Some(*batch);
         }
-        Ok(collected.end < offsets.end)
+        Ok(if collected.end < offsets.end { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     });
     match scanned {
         Ok(Some(log_end)) => collected.end = log_end,
@@ -486,7 +486,7 @@ fn max_timestamp(files: &PartitionFiles, tail: &Tail, index: usize) -> Result<Op
     if max.is_none() {
         files.scan_segment(index, segment.base_offset, None, &mut |batch, _| {
             max = max.max(batch.header.max_timestamp());
-            Ok(true)
+            Ok(ControlFlow::Continue(()))
         })?;
     }
     Ok(max)

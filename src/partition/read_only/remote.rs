@@ -4,7 +4,7 @@
 //! has stopped listing it. If a cached manifest lacks an offset or lists a missing object, the current one therefore
 //! shows what happened.
 
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -121,11 +121,11 @@ impl RemoteRecords {
         }
     }
 
-    /// Visits the batches in `offsets`. `visit` returns `false` to end the scan.
+    /// Visits the batches in `offsets`.
     pub(super) fn scan(
         &self,
         offsets: Range<Offset>,
-        visit: &mut dyn FnMut(&BatchHeader, &[u8]) -> Result<bool>,
+        visit: &mut dyn FnMut(&BatchHeader, &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
         let mut position = offsets.start;
         while position < offsets.end {
@@ -134,8 +134,8 @@ impl RemoteRecords {
                 if header.base_offset() >= offsets.end {
                     break;
                 }
-                let should_continue = visit(header, bytes)?;
-                if !should_continue {
+                let flow = visit(header, bytes)?;
+                if flow.is_break() {
                     return Ok(());
                 }
             }
@@ -160,7 +160,7 @@ impl RemoteRecords {
         let mut bytes = Vec::new();
         self.scan(offsets.start..end_offset, &mut |_, batch| {
             bytes.extend_from_slice(batch);
-            Ok(/* continue the scan */ true)
+            Ok(ControlFlow::Continue(()))
         })?;
         Ok(BatchesChecksum { end_offset, len: bytes.len() as u64, checksum: crc32c(&bytes) })
     }

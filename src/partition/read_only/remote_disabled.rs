@@ -1,7 +1,7 @@
 //! Replaces the module `remote` without the feature `tiering`. Tiered partitions are rejected.
 
 use std::convert::Infallible;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::path::Path;
 
 use super::files::BatchLocation;
@@ -41,7 +41,7 @@ impl RemoteRecords {
         &self,
         _: Range<Offset>,
         _: u32,
-        _: &mut dyn FnMut(&BatchLocation, &[u8]) -> Result<bool>,
+        _: &mut dyn FnMut(&BatchLocation, &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
         match self.never {}
     }

@@ -3,6 +3,8 @@
 //! A read-only tool cannot ask the writer for the log end offset, the high watermark or the last stable offset. It
 //! keeps a [`Tail`] instead, and advances it over the batches that were appended since its last operation.
 
+use std::ops::ControlFlow;
+
 use super::files::{BatchLocation, PartitionFiles};
 use crate::error::{Error, Result};
 use crate::partition::producers::snapshot_codec;
@@ -54,7 +56,7 @@ impl Tail {
         let log_end = loop {
             let scanned = files.scan(self.log_end, &mut last_batch, &mut |batch, bytes| {
                 self.push(&batch.header, bytes);
-                Ok(true)
+                Ok(ControlFlow::Continue(()))
             });
             match scanned {
                 Ok(log_end) => break log_end.unwrap_or(self.log_end),

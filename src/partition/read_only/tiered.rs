@@ -1,6 +1,6 @@
 //! The operations of a [`ReadOnlyPartition`] below the local log start offset.
 
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 
 use super::files::{BatchLocation, PartitionFiles};
 use super::remote::RemoteRecords;
@@ -91,7 +91,7 @@ impl ReadOnlyPartition {
             if let Ok(Some((_, timestamp))) = self.find_record(bytes, offset, None) {
                 next_timestamp = timestamp;
             }
-            Ok(false)
+            Ok(ControlFlow::Break(()))
         })?;
         Ok(next_timestamp)
     }
@@ -127,7 +127,7 @@ impl RemoteRecords {
         &self,
         offsets: Range<Offset>,
         segment_bytes: u32,
-        visit: &mut dyn FnMut(&BatchLocation, &[u8]) -> Result<bool>,
+        visit: &mut dyn FnMut(&BatchLocation, &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
         let mut segment = offsets.start;
         let mut position = 0;

@@ -14,7 +14,7 @@
 //! meanwhile.
 
 use std::io;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::path::Path;
 
 use super::cut::{Boundary, Dependencies, Window};
@@ -159,7 +159,7 @@ impl PartitionCopy {
                 if !is_copied {
                     return Err(changed.clone());
                 }
-                Ok(/* continue the scan */ true)
+                Ok(ControlFlow::Continue(()))
             };
             if let Some(remote) = files.remote_at(from) {
                 remote.scan_as_segments(from..files.local_log_start, segment_bytes, &mut copy_batch)?;
@@ -271,7 +271,7 @@ impl PartitionCopy {
         let (from, hint) = if self.needs_full_comparison { (base, None) } else { (copy.end_offset, Some(last_batch)) };
         files.scan_segment(index, from, hint, &mut |batch, bytes| {
             if batch.header.next_offset() > limit {
-                return Ok(/* continue the scan */ false);
+                return Ok(ControlFlow::Break(()));
             }
             self.has_transactions |= batch.header.is_transactional();
             let is_new = batch.header.next_offset() > copy.end_offset;
@@ -284,7 +284,7 @@ impl PartitionCopy {
                 }
                 *copy = ending_with(*copy, batch);
             }
-            Ok(/* continue the scan */ true)
+            Ok(ControlFlow::Continue(()))
         })?;
         Ok(())
     }

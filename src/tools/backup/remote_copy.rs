@@ -4,7 +4,7 @@
 //! segments that have since left the log's disk are kept if they match the checksums in the store, so only the offsets
 //! between them are downloaded.
 
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 
 use super::segment_copy::{CopyReader, empty_segment, ending_with};
 use super::staging::Staging;
@@ -98,7 +98,7 @@ impl RemoteCopy<'_, '_> {
                 };
                 self.staging.append(&mut copy, bytes)?;
                 self.segments.insert(batch.segment, ending_with(copy, batch));
-                Ok(/* continue the scan */ true)
+                Ok(ControlFlow::Continue(()))
             })?;
         }
         Ok(())

@@ -6,6 +6,8 @@
 //! A *shard* is the state machine of a coordinator for one partition of its topic. The export replays each partition
 //! into a shard, and queries it with `decide`.
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
 
 use super::partition::{Maxima, open_producers};
@@ -164,7 +166,7 @@ fn replay<M: CoordinatorShard + Default>(
             }
             match loaded.load_errors.pop() {
                 Some(error) => Err(error),
-                None => Ok(/* continue the scan */ true),
+                None => Ok(ControlFlow::Continue(())),
             }
         })?;
         Ok((loaded, open_producers(&producers)))

@@ -5,7 +5,7 @@
 //! transactions.
 
 use std::io::IoSlice;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -132,7 +132,7 @@ impl ScannedPartition {
                 let size = segments.entry(batch.segment).or_default();
                 size.batches += 1;
                 size.bytes += header.size();
-                Ok(/* continue the scan */ true)
+                Ok(ControlFlow::Continue(()))
             };
             let log_start = if local_only { files.local_log_start } else { files.log_start() };
             if let Some(remote) = files.remote_at(log_start) {
@@ -203,7 +203,7 @@ impl ScannedPartition {
         let mut writer = SegmentWriter::create(target, &self.source.name, segment.base_offset)?;
         files.scan_segment(index, self.log_start, None, &mut |batch, bytes| {
             self.copy_batch(&batch.header, bytes, &mut writer, on_copied)?;
-            Ok(/* continue the scan */ true)
+            Ok(ControlFlow::Continue(()))
         })?;
         writer.flush(on_copied)?;
         // Retention uses the modification time for a segment whose records have no timestamps.
@@ -228,7 +228,7 @@ impl ScannedPartition {
                 None => current.insert(SegmentWriter::create(target, &self.source.name, batch.segment)?),
             };
             self.copy_batch(&batch.header, bytes, writer, on_copied)?;
-            Ok(/* continue the scan */ true)
+            Ok(ControlFlow::Continue(()))
         })?;
         match current {
             Some(last) => last.finish(on_copied),

@@ -4,7 +4,7 @@
 //! afterwards must reach the local records. It may also delete objects meanwhile, so an unreadable object counts only
 //! if the current manifest still lists it.
 
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -161,7 +161,7 @@ impl RemoteVerifier<'_> {
             let mut found = None;
             let log_end = files.scan(last_offset, &mut None, &mut |batch, _| {
                 found = Some(batch.header.checksum());
-                Ok(/* continue the scan */ false)
+                Ok(ControlFlow::Break(()))
             })?;
             match log_end {
                 Some(log_end) => Ok(log_end >= manifest.end),
