@@ -126,7 +126,7 @@ pub(crate) use self::{
     internal_api::{AppendTicket, ListenerGuard, WeakPartition},
     metadata::offset_checkpoints::{CheckpointKind, OffsetCheckpoints},
     metadata::partition_dir::{FLAGS_FILE, SYNC_FAILED_FILE, is_own_file, is_tier_file},
-    open::LogContext,
+    open::{LogContext, PartitionKind},
     producers::state::{AppendOrigin, OpenTransaction},
     read::fetch::FetchSplitter,
     read::offset_location::{AppendTotals, OffsetLocation},

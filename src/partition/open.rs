@@ -64,11 +64,19 @@ pub(crate) struct LogContext {
     pub(crate) topic_id: TopicId,
     /// Schedules a flush for appends that no caller waits on.
     pub(crate) flush_listener: Option<Arc<dyn FlushListener>>,
-    /// Makes opening fail, rather than truncate, if there is damage that no crash explains.
-    pub(crate) fail_on_corruption: bool,
-    /// Makes the partition a replica in a cluster. It starts as a follower, and always uses
-    /// `HighWatermarkMode::Manual`, because replication advances its high watermark.
-    pub(crate) replicated: bool,
+    pub(crate) kind: PartitionKind,
+}
+
+/// What a log uses a partition for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PartitionKind {
+    /// The only copy of a topic's partition.
+    Standalone,
+    /// A replica in a cluster. It starts as a follower, and always uses `HighWatermarkMode::Manual`, because
+    /// replication advances its high watermark.
+    Replica,
+    /// The metadata log. Opening fails, rather than truncates, if there is damage that no crash explains.
+    Metadata,
 }
 
 impl PartitionBuilder {
@@ -159,7 +167,7 @@ impl PartitionBuilder {
             check_no_group_hold(&self.config)?;
         }
         self.cleaner.validate()?;
-        let replicated = self.log.as_ref().is_some_and(|log| log.replicated);
+        let replicated = self.log.as_ref().is_some_and(|log| log.kind == PartitionKind::Replica);
         if replicated {
             self.config.high_watermark_mode = HighWatermarkMode::Manual;
         }
@@ -167,12 +175,10 @@ impl PartitionBuilder {
         let (dir, listener) = match self.log {
             None => (PartitionDir::open_unmanaged(storage, &self.directory, self.corruption_policy)?, None),
             Some(log) => {
-                let handling = if log.fail_on_corruption {
-                    CorruptionHandling::Fail
-                } else if replicated {
-                    CorruptionHandling::Repair
-                } else {
-                    CorruptionHandling::Report(self.corruption_policy)
+                let handling = match log.kind {
+                    PartitionKind::Standalone => CorruptionHandling::Report(self.corruption_policy),
+                    PartitionKind::Replica => CorruptionHandling::Repair,
+                    PartitionKind::Metadata => CorruptionHandling::Fail,
                 };
                 let dir = PartitionDir::open_in_log(storage, &self.directory, log.checkpoints, handling)?;
                 dir.ensure_topic_id(log.topic_id)?;
@@ -194,7 +200,6 @@ impl PartitionBuilder {
             open_segments: &[],
             replaced: &mut SortedSet::new(),
             clean_shutdown,
-            replicated,
             requested_high_watermark: None,
         }
         .load()?;

@@ -14,7 +14,7 @@ use crate::error::{ClusterError, Error, ProtocolError, Result};
 use crate::log::replica::Replica;
 use crate::log::runtime::executor::{Executor, Task};
 use crate::log::runtime::partition_workers::PartitionWorkers;
-use crate::partition::{AppendTicket, LogContext, OffsetCheckpoints, Partition};
+use crate::partition::{AppendTicket, LogContext, OffsetCheckpoints, Partition, PartitionKind};
 use crate::protocol::{FetchPartitionData, FetchRequest, FetchResponse, FetchTopic, ForgottenTopic, ReplicaState};
 use crate::record::{BatchBuilder, Record};
 use crate::storage::MemoryStorage;
@@ -59,8 +59,7 @@ impl Fixture {
                 checkpoints: Arc::clone(&checkpoints),
                 topic_id: TOPIC,
                 flush_listener: None,
-                fail_on_corruption: false,
-                replicated: true,
+                kind: PartitionKind::Replica,
             };
             let builder = Partition::builder(format!("/log/orders-{index}")).storage(Arc::clone(&storage));
             let partition = builder.in_log(context).open().unwrap();

@@ -32,7 +32,9 @@ use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::tier::node_tier::NodeTier;
 use crate::partition::journal::Journal;
-use crate::partition::{LogContext, OffsetCheckpoints, Partition, QuotaShare, QuotaUsage, SYNC_FAILED_FILE};
+use crate::partition::{
+    LogContext, OffsetCheckpoints, Partition, PartitionKind, QuotaShare, QuotaUsage, SYNC_FAILED_FILE,
+};
 use crate::storage::checkpoint::skip_if_disk_full;
 use crate::storage::directory::file_exists;
 use crate::storage::directory_names::DirectoryNames;
@@ -791,8 +793,7 @@ impl LogManager {
             checkpoints: Arc::clone(&self.checkpoints),
             topic_id: request.metadata.id,
             flush_listener: Some(Arc::clone(&flusher) as _),
-            fail_on_corruption: false,
-            replicated: self.env.has_failover(),
+            kind: if self.env.has_failover() { PartitionKind::Replica } else { PartitionKind::Standalone },
         };
         // The coordinators decide for themselves which corrupt records they can skip.
         let policy = if is_internal(&name.topic) { CorruptionPolicy::Tolerate } else { self.corruption_policy };

@@ -12,7 +12,7 @@ use crate::error::{CloseReason, Error, LogDirProblem, Result};
 use crate::log::metadata::metadata_log::MetadataLog;
 use crate::log::metadata::quorum_controller::QuorumController;
 use crate::log::metadata::state_machine::{Command, MetadataImage};
-use crate::partition::{CheckpointKind, LogContext, OffsetCheckpoints, Partition};
+use crate::partition::{CheckpointKind, LogContext, OffsetCheckpoints, Partition, PartitionKind};
 use crate::storage::Storage;
 use crate::storage::directory::{LOCK_FILE_NAME, file_exists, list, list_or_create, sync_directory};
 use crate::storage::untrusted::check_no_links;
@@ -94,8 +94,7 @@ impl NewLog {
             checkpoints: Arc::clone(&self.checkpoints),
             topic_id,
             flush_listener: None,
-            fail_on_corruption: false,
-            replicated: false,
+            kind: PartitionKind::Standalone,
         };
         Partition::builder(self.dir.path(&name.to_string()))
             .config(config)

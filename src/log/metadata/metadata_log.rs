@@ -33,7 +33,7 @@ use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{EntryId, Persist, RaftLog, RaftLogLoader};
 pub(crate) use crate::log::metadata::state_machine::MAX_SNAPSHOT_BYTES;
 use crate::log::metadata::state_machine::missing_feature_error;
-use crate::partition::{AppendTicket, LogContext, OffsetCheckpoints, Partition, ReadLimit, ReadOptions};
+use crate::partition::{AppendTicket, LogContext, OffsetCheckpoints, Partition, PartitionKind, ReadLimit, ReadOptions};
 use crate::record::builder::{BatchBuilder, Record};
 use crate::storage::checkpoint::{check_readable_size, read_framed, write_framed};
 use crate::storage::directory::make_private;
@@ -69,8 +69,7 @@ impl MetadataLog {
             checkpoints: Arc::clone(checkpoints),
             topic_id: METADATA_TOPIC_ID,
             flush_listener: None,
-            fail_on_corruption: true,
-            replicated: false,
+            kind: PartitionKind::Metadata,
         };
         let config = PartitionConfig::new()
             .durability(Durability::Sync)

@@ -13,6 +13,7 @@ use bytes::Bytes;
 
 use super::findings::Findings;
 use super::segment_repair::{CHUNK_BYTES, RepairStep, SegmentRepair, WantedRange};
+use super::tracker::Loss;
 #[cfg(doc)]
 use crate::error::DataError;
 use crate::error::{ClusterError, Error, Result};
@@ -114,8 +115,8 @@ impl Partition {
         inner.health.check_writable()?;
         if self.is_replicated() {
             inner.dir.corruption.with_state(|state| {
-                for is_acknowledged in state.unrepairable.values_mut() {
-                    *is_acknowledged = true;
+                for loss in state.unrepairable.values_mut() {
+                    *loss = Loss::Acknowledged;
                 }
             });
         } else {
@@ -255,7 +256,7 @@ impl Partition {
     pub(crate) fn mark_unrepairable(&self, base: Offset) -> bool {
         let is_new = self.inner.dir.corruption.with_state(|state| {
             let is_new = !state.unrepairable.contains_key(&base);
-            state.unrepairable.entry(base).or_default();
+            state.unrepairable.entry(base).or_insert(Loss::Unacknowledged);
             is_new
         });
         self.inner.published.notify();
@@ -271,7 +272,7 @@ impl Partition {
             let mut is_repairing = ranges.is_empty() && state.findings.replay_from.is_some();
             for range in ranges {
                 let is_lost = match range.segment() {
-                    Some(base) => state.unrepairable.get(&base) == Some(&false),
+                    Some(base) => state.unrepairable.get(&base) == Some(&Loss::Unacknowledged),
                     // The findings file itself was lost, which no repair resolves.
                     None => true,
                 };
@@ -287,7 +288,7 @@ impl Partition {
 
     /// Returns whether a repair of the segment at `base` may leave out the offsets that no replica has.
     pub(crate) fn is_loss_acknowledged(&self, base: Offset) -> bool {
-        self.inner.dir.corruption.with_state(|state| state.unrepairable.get(&base) == Some(&true))
+        self.inner.dir.corruption.with_state(|state| state.unrepairable.get(&base) == Some(&Loss::Acknowledged))
     }
 
     /// Rebuilds the producer state and the transaction indexes, if they were derived from corrupt data. This changes

@@ -9,7 +9,7 @@ use crate::config::CorruptionPolicy;
 use crate::error::{Corruption, Error};
 use crate::partition::recovery::report::CorruptRange;
 use crate::types::Offset;
-use crate::util::collections::{SortedMap, SortedSet};
+use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 use crate::util::{metrics, trace};
 
@@ -43,14 +43,34 @@ pub(crate) struct CorruptionTracker {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct CorruptionState {
     pub(crate) findings: Findings,
-    /// The contents of the findings file, or `None` if there is no file. After a failed write this is an empty vector,
-    /// which forces the next save to update the file.
-    pub(crate) stored: Option<Vec<u8>>,
-    /// The segments that no replica can repair, by base offset. The value is `true` once the application has
-    /// acknowledged the loss.
-    pub(crate) unrepairable: SortedMap<Offset, bool>,
+    pub(crate) stored: FindingsFile,
+    /// The segments that no replica can repair, by base offset.
+    pub(crate) unrepairable: SortedMap<Offset, Loss>,
     /// Set while the log lacks uploaded records that reads may take for a gap.
     pub(crate) is_incomplete: bool,
+}
+
+/// What is known about the file that stores the findings.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) enum FindingsFile {
+    #[default]
+    Absent,
+    Contains(Vec<u8>),
+    /// The file is corrupt or a write has failed, so the next save must replace or remove it.
+    Unknown,
+}
+
+impl FindingsFile {
+    pub(crate) fn of(findings: &Findings) -> Self {
+        findings.encode().map_or(Self::Absent, Self::Contains)
+    }
+}
+
+/// Whether the application has accepted the loss of the records that no replica has.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Loss {
+    Unacknowledged,
+    Acknowledged,
 }
 
 impl CorruptionState {
@@ -161,15 +181,8 @@ impl CorruptionTracker {
             if self.handling != CorruptionHandling::Repair {
                 return;
             }
-            let mut corrupt_segments = SortedSet::new();
-            for range in &state.findings.ranges {
-                if range.was_durable
-                    && let Some(base) = range.segment()
-                {
-                    corrupt_segments.insert(base);
-                }
-            }
-            if let Some(&base) = corrupt_segments.first() {
+            let durable_ranges = state.findings.ranges.iter().filter(|range| range.was_durable);
+            if let Some(base) = durable_ranges.filter_map(CorruptRange::segment).min() {
                 state.findings.require_replay(base);
             }
         });

@@ -77,7 +77,7 @@ use super::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
 use crate::config::CorruptionPolicy;
 use crate::error::{ClusterError, Corruption, DataError, Error, LogDirProblem, Result, TierProblem};
 use crate::partition::corruption::findings::{FINDINGS_FILE, Findings};
-use crate::partition::corruption::tracker::{CorruptionHandling, CorruptionTracker};
+use crate::partition::corruption::tracker::{CorruptionHandling, CorruptionTracker, FindingsFile};
 use crate::partition::replica::history::ReplicaHistory;
 use crate::partition::tier::state::TierTracker;
 use crate::segment::{PENDING_LOG_SUFFIX, SegmentFileName};
@@ -423,6 +423,11 @@ impl PartitionDir {
         self.corruption.handling() == CorruptionHandling::Fail
     }
 
+    /// Returns whether the partition is part of a cluster, and so can get lost records back from other replicas.
+    pub(crate) fn is_replica(&self) -> bool {
+        self.corruption.handling() == CorruptionHandling::Repair
+    }
+
     /// Fails if the partition rejects clients because of corruption.
     #[inline]
     pub(crate) fn check_online(&self) -> Result<()> {
@@ -455,18 +460,16 @@ impl PartitionDir {
             }
         };
         let (stored, mut findings) = match result {
-            Ok(findings) => (findings.encode(), findings),
+            Ok(findings) => (FindingsFile::of(&findings), findings),
             Err(Error::CorruptFile { path, reason }) => {
                 trace::warn(&path, || format!("verifying the whole log: {reason}"));
                 let ranges = vec![Findings::stand_in(path, &reason)];
                 let findings = Findings { ranges, replay_from: Some(Offset::ZERO), ..Findings::default() };
-                // Remember the stored content as empty bytes. No findings encode to that, so the next save replaces or
-                // removes the file.
-                (Some(Vec::new()), findings)
+                (FindingsFile::Unknown, findings)
             }
             Err(error) => return Err(error),
         };
-        if self.corruption.handling() == CorruptionHandling::Repair {
+        if self.is_replica() {
             // A stand-in range reports that the findings file was unreadable. It belongs to no segment, so a replica
             // would wait forever for its repair.
             findings.ranges.retain(|range| !range.is_stand_in());
@@ -483,15 +486,14 @@ impl PartitionDir {
         if self.fails_on_corruption() {
             return Ok(());
         }
-        let bytes = self.corruption.findings().encode();
-        let has_findings = bytes.is_some();
-        if self.corruption.with_state(|state| state.stored != bytes) {
-            let result = match &bytes {
-                Some(bytes) => self.write_file(FINDINGS_FILE, bytes),
-                None => self.remove_findings_file(),
+        let wanted = FindingsFile::of(&self.corruption.findings());
+        let has_findings = wanted != FindingsFile::Absent;
+        if self.corruption.with_state(|state| state.stored != wanted) {
+            let result = match &wanted {
+                FindingsFile::Contains(bytes) => self.write_file(FINDINGS_FILE, bytes),
+                _ => self.remove_findings_file(),
             };
-            // After a failure, the content of the file is unknown, so the next call must not skip the write.
-            let stored = if result.is_ok() { bytes } else { Some(Vec::new()) };
+            let stored = if result.is_ok() { wanted } else { FindingsFile::Unknown };
             self.corruption.with_state(|state| state.stored = stored);
             result?;
         }
@@ -871,7 +873,7 @@ impl PartitionDir {
         let found = match self.read_topic_id() {
             // A replica does not restore a corrupt id, because its directory may be left over from a deleted topic with
             // the same name. The node checks for such a directory before it opens the replica.
-            Err(error @ Error::CorruptFile { .. }) if self.corruption.handling() != CorruptionHandling::Repair => {
+            Err(error @ Error::CorruptFile { .. }) if !self.is_replica() => {
                 trace::warn(&self.path, || format!("restoring the topic id from the metadata: {error}"));
                 None
             }

@@ -34,7 +34,6 @@ pub(crate) struct MetadataStore {
     current: LogMetadata,
     /// Whether epochs have been dropped in memory that may still be in the leader epoch checkpoint.
     has_forgotten_epochs: bool,
-    is_replicated: bool,
     dir: Arc<PartitionDir>,
     published: Arc<PublishedState>,
     health: Arc<Health>,
@@ -57,7 +56,6 @@ impl MetadataStore {
         let store = Self {
             current,
             has_forgotten_epochs: false,
-            is_replicated: handles.role.is_some(),
             dir: Arc::clone(&handles.dir),
             published: Arc::clone(&handles.published),
             health: Arc::clone(&handles.health),
@@ -272,7 +270,7 @@ impl MetadataStore {
     /// It therefore defers the checkpoint until the next append. Losing the change in a crash before that is harmless.
     fn replace_empty_epochs(&mut self, epochs: LeaderEpochCache) -> Result<()> {
         match self.replace_epochs(epochs.clone()) {
-            Err(error) if self.is_replicated && lacked_space(&error) => {
+            Err(error) if self.dir.is_replica() && lacked_space(&error) => {
                 self.dir.defer_epochs();
                 self.apply_epochs(epochs);
                 Ok(())

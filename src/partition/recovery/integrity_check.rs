@@ -82,7 +82,7 @@ impl<'a> IntegrityCheck<'a> {
             flags,
             findings: &self.dir.corruption.findings(),
             writes: self.writes,
-            is_replica: self.dir.corruption.handling() == CorruptionHandling::Repair,
+            is_replica: self.dir.is_replica(),
         });
         create_missing_segments(self.dir, &mut contents.segment_files, &expected.incomplete)?;
         Ok(expected)
@@ -152,7 +152,7 @@ impl<'a> IntegrityCheck<'a> {
         let (position, reason) = state.corrupt_tail.take().unwrap_or((segment.size(), Corruption::Missing));
         // A replica does not mark the range as durable, because the lost records may never have been committed. The
         // node decides later whether to restore them.
-        let was_durable = self.dir.corruption.handling() != CorruptionHandling::Repair;
+        let was_durable = !self.dir.is_replica();
         self.dir.corruption.with_state(|known| known.findings.ranges.retain(|range| range.offsets.start < lost.start));
         self.dir.corruption.add(&CorruptRange {
             path: segment.reader().path(),
@@ -207,7 +207,7 @@ impl<'a> IntegrityCheck<'a> {
         let findings = self.dir.corruption.findings();
         let readers = readers_of(&state.segments);
         let sealed_readers = &readers[..readers.len().saturating_sub(1)];
-        let is_replica = self.dir.corruption.handling() == CorruptionHandling::Repair;
+        let is_replica = self.dir.is_replica();
         for range in &findings.ranges {
             let Some(base) = range.segment() else { continue };
             let Some(sealed) = sealed_readers.iter().find(|reader| reader.base_offset() == base) else { continue };

@@ -104,8 +104,6 @@ pub(crate) struct LogLoader<'a> {
     /// handles must not be reused. The set is kept across failed attempts.
     pub(crate) replaced: &'a mut SortedSet<Offset>,
     pub(crate) clean_shutdown: bool,
-    /// Whether a cluster assigns all leader epochs, including the first.
-    pub(crate) replicated: bool,
     /// On reopen, the high watermark that the application last requested.
     pub(crate) requested_high_watermark: Option<Offset>,
 }
@@ -220,7 +218,7 @@ impl LogLoader<'_> {
     ) -> Result<RecoveryState> {
         // The node detects a lost directory by itself.
         let may_have_lost_tail = expected.end > expected.known_end && contents.has_flags;
-        if self.replicated {
+        if self.dir.is_replica() {
             // See `record_unknown_loss`.
             expected.end = expected.known_end;
         }
@@ -281,7 +279,7 @@ impl LogLoader<'_> {
     /// lost. A replica leaves the loss to the controller instead, because no other replica may ever have that offset.
     fn record_unknown_loss(&self, state: &mut RecoveryState) {
         state.report.suspect(PossibleLoss::Unsynced);
-        if !self.replicated {
+        if !self.dir.is_replica() {
             let found_end = state.end.max(state.log_start);
             state.expected.end = state.expected.end.max(found_end.plus(1));
         }
@@ -517,7 +515,7 @@ impl LogLoader<'_> {
             let expects_producers = !self.dir.is_unmanaged() && !self.dir.fails_on_corruption();
             let has_unsynced_rolls = match self.config.durability {
                 Durability::Os => true,
-                Durability::Auto => self.replicated,
+                Durability::Auto => self.dir.is_replica(),
                 Durability::Sync => false,
             };
             PartitionFlags { has_producers: expects_producers, has_unsynced_rolls, ..PartitionFlags::NONE }
@@ -745,7 +743,7 @@ impl LogLoader<'_> {
     fn expect_unreadable_records(&self, state: &mut RecoveryState, bytes: u64) {
         // After a crash, their number is unknown. Leave room for one per byte, so that they keep their offsets if they
         // become readable again. A replica gets them from the others instead.
-        let count = if self.clean_shutdown || self.replicated { 1 } else { bytes };
+        let count = if self.clean_shutdown || self.dir.is_replica() { 1 } else { bytes };
         let found_end = state.end.max(state.log_start);
         state.expected.end = state.expected.end.max(found_end.plus(count));
         state.report.suspect(PossibleLoss::Unsynced);
@@ -903,7 +901,8 @@ impl LogLoader<'_> {
         state.epochs.truncate_from_start(log_start);
         let manages_epochs = self.config.high_watermark_mode == HighWatermarkMode::Automatic;
         let next = match highest_epoch {
-            None if self.replicated => None,
+            // A cluster assigns all leader epochs, including the first.
+            None if self.dir.is_replica() => None,
             None => Some(LeaderEpoch(0)),
             Some(LeaderEpoch(latest)) if manages_epochs && !state.report.clean_shutdown => {
                 latest.checked_add(1).map(LeaderEpoch)

@@ -14,7 +14,6 @@ use super::expected_log::ExpectedLog;
 use super::report::{CorruptRange, RecoveryReport};
 use super::saved_tails::SavedTails;
 use crate::error::{Corruption, Error, Result};
-use crate::partition::corruption::tracker::CorruptionHandling;
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::partition_dir::{PartitionDir, PartitionFlags};
 use crate::partition::producers::snapshot_files::SnapshotFiles;
@@ -347,7 +346,7 @@ fn replay_segment(
     now: Timestamp,
 ) -> Result<Vec<AbortedTransaction>> {
     let mut aborted = Vec::new();
-    let is_replica = dir.corruption.handling() == CorruptionHandling::Repair;
+    let is_replica = dir.is_replica();
     let mut has_bad_checksum = false;
     let skipped = reader.for_each_batch(range.start, range.end, &mut |header, bytes| {
         if is_replica && verify_checksum(bytes, header).is_err() {

@@ -4,7 +4,6 @@
 
 use crate::config::{BucketAccess, PartitionTiering};
 use crate::error::{Error, Result};
-use crate::partition::corruption::tracker::CorruptionHandling;
 use crate::partition::metadata::partition_dir::{FlagsFile, PartitionDir};
 use crate::partition::recovery::integrity_check::RecoveryCause;
 use crate::partition::recovery::replay::RecoveryState;
@@ -33,7 +32,7 @@ pub(crate) fn load_tier(dir: &PartitionDir, config: Option<PartitionTiering>) ->
 pub(crate) fn expect_unknown_loss(dir: &PartitionDir, state: &mut RecoveryState, cause: RecoveryCause) {
     let Some(tier) = dir.tier.state() else { return };
     let end = state.end.max(state.log_start);
-    let is_replica = dir.corruption.handling() == CorruptionHandling::Repair;
+    let is_replica = dir.is_replica();
     if is_replica && end < tier.tiered_offset {
         state.report.possible_loss = PossibleLoss::Synced;
     }

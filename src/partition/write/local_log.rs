@@ -14,7 +14,6 @@ use super::segment_swap;
 use crate::clock::{Clock, MonotonicTime};
 use crate::config::PartitionConfig;
 use crate::error::{Corruption, Error, Result};
-use crate::partition::corruption::tracker::CorruptionHandling;
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
 use crate::partition::metadata::partition_dir::PartitionDir;
@@ -447,11 +446,7 @@ impl LocalLog {
             }
             Ok(None) => segment.truncation_point_at(segment.size(), offset),
             // Only a replica can get back the unreadable records below `offset`.
-            Err(error @ Error::Corrupt { reason: Corruption::Unreadable, .. })
-                if self.dir.corruption.handling() != CorruptionHandling::Repair =>
-            {
-                Err(error)
-            }
+            Err(error @ Error::Corrupt { reason: Corruption::Unreadable, .. }) if !self.dir.is_replica() => Err(error),
             Err(Error::Corrupt { position, .. }) => {
                 let valid_end = segment.truncation_point_at(position, offset)?;
                 let lower_bound = view.local_log_start.min(offset);

@@ -46,7 +46,6 @@ use super::quota::QuotaShare;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::config::{PartitionConfig, PartitionTiering};
 use crate::error::{ClusterError, Error, RequestError, Result};
-use crate::partition::corruption::tracker::CorruptionHandling;
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
 use crate::partition::journal::{MAX_TAIL_BYTES, UnsyncedTail};
@@ -739,7 +738,7 @@ impl Writer {
         // A replica reports missing first segments as lost, unless the log start checkpoint or the manifest shows that
         // they were deleted. After a deletion on a full disk, only the manifest shows it. A power loss could tear the
         // manifest during the update below, so save the checkpoint first.
-        if self.dir.corruption.handling() == CorruptionHandling::Repair
+        if self.dir.is_replica()
             && let Err(error) = self.dir.save_staged_checkpoint(CheckpointKind::LogStart)
         {
             trace::warn(&self.dir.path, || format!("failed to record the list of segments: {error}"));
@@ -1469,7 +1468,6 @@ impl Writer {
             open_segments: &previous_view.segments.to_vec(),
             replaced: &mut self.replaced_segments,
             clean_shutdown: false,
-            replicated: self.role.is_some(),
             requested_high_watermark: Some(self.high_watermark.requested()),
         }
         .load()?;

@@ -26,8 +26,8 @@ use crate::log::metadata::feed::Snapshot;
 use crate::log::metadata::metadata_log::MetadataLog;
 use crate::log::metadata::quorum::RaftLog;
 use crate::partition::{
-    LogContext, OffsetCheckpoints, PartitionVerifier, Problem, ProblemKind, StoredCheckpoints, VerifiedPartition,
-    is_affected_by_repair, repair_partition, schedule_replica_repair,
+    LogContext, OffsetCheckpoints, PartitionKind, PartitionVerifier, Problem, ProblemKind, StoredCheckpoints,
+    VerifiedPartition, is_affected_by_repair, repair_partition, schedule_replica_repair,
 };
 use crate::storage::Storage;
 use crate::storage::directory::{list, list_or_create, lock_unmanaged_partition, parent_of, sync_directory};
@@ -216,8 +216,7 @@ impl Plan {
                 checkpoints: Arc::clone(&checkpoints),
                 topic_id: partition.topic_id.unwrap_or_else(|| derive_topic_id(&partition.summary.partition.topic)),
                 flush_listener: None,
-                fail_on_corruption: false,
-                replicated: false,
+                kind: PartitionKind::Standalone,
             };
             let discarded = repair_partition(storage, partition, Some(context))?;
             if let Some(planned) = self.report.discarded_offsets.get_mut(&partition.summary.partition) {
