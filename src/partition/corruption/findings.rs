@@ -19,7 +19,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use crate::error::{Corruption, Error, Result};
-use crate::partition::recovery::report::{CorruptRange, TruncatedTail};
+use crate::partition::recovery::report::{CorruptRange, RecoveryReport, TruncatedTail};
 use crate::storage::Storage;
 use crate::storage::checkpoint::framed;
 use crate::types::Offset;
@@ -120,6 +120,34 @@ impl Findings {
         }
         sort_by_key(&mut self.ranges, |range| range.offsets.start);
         true
+    }
+
+    /// Removes a range whose records are readable again.
+    pub(crate) fn remove_restored(&mut self, range: &CorruptRange) {
+        self.ranges.retain(|other| other != range);
+        if self.lost_offsets.as_ref() == Some(&range.offsets) {
+            self.lost_offsets = None;
+        }
+        self.require_replay(range.segment().unwrap_or_default());
+    }
+
+    /// Adds the losses in `report`. The lost offsets are combined, and the other losses replace earlier ones.
+    pub(crate) fn add_losses(&mut self, report: &RecoveryReport) {
+        self.restarted_at = report.restarted_at.or(self.restarted_at);
+        let Some(lost) = &report.lost_offsets else { return };
+        let earlier = self.lost_offsets.as_ref().unwrap_or(lost);
+        self.lost_offsets = Some(earlier.start.min(lost.start)..earlier.end.max(lost.end));
+        if report.truncated_tail.is_some() {
+            self.truncated_tail.clone_from(&report.truncated_tail);
+        }
+    }
+
+    /// Adds the findings to `report`. A loss that is only in `report` stays there.
+    pub(crate) fn add_to_report(self, report: &mut RecoveryReport) {
+        report.corrupt_ranges = self.ranges;
+        report.truncated_tail = self.truncated_tail.or(report.truncated_tail.clone());
+        report.lost_offsets = self.lost_offsets.or(report.lost_offsets.clone());
+        report.restarted_at = self.restarted_at.or(report.restarted_at);
     }
 
     /// Records that the producer state and the transaction indexes must be rebuilt, starting at or before `offset`.

@@ -23,9 +23,7 @@
 //! offset need no retraction.
 //!
 //! An outdated file has no sizes for the newest segments. If one of those loses its end, the result looks like an
-//! offset gap left by compaction. The last byte, `has_contiguous_tail`, distinguishes the two cases. Every deliberate
-//! gap is preceded by a retraction, which clears that byte. While the byte is set, a gap after one of the newest
-//! segments therefore means that data was lost.
+//! offset gap left by compaction. The last byte distinguishes the two cases (see [`NewerSegments`]).
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -56,24 +54,44 @@ const PAGE_BYTES: usize = 4096;
 const MAX_BOOT_ID_BYTES: usize = 1024;
 /// The encoded size of a segment's base offset and size.
 const SEGMENT_ENTRY_BYTES: usize = 16;
-/// The size that is listed for a merged segment while it replaces its sources. No batch is this small.
-const MERGED_SEGMENT_SIZE: u64 = 1;
 
 /// The content of `inventory.taffrail`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Manifest {
-    pub(crate) synced_offset: Offset,
-    /// Whether the first frame is invalid although the second is not.
-    lacks_synced_offset: bool,
+    /// `None` if the first frame is invalid.
+    synced_offset: Option<Offset>,
     boot_id: String,
-    /// The base offset and size of each segment, in ascending order. A size of 0 allows the file to have any size.
-    segments: Vec<(Offset, u64)>,
+    /// In ascending order.
+    segments: Vec<ListedSegment>,
     /// The log start offset, or zero if it is unknown.
     pub(crate) log_start: Offset,
     /// The segments below this offset existed before the last reboot.
     boot_start: Offset,
-    /// Whether the last of `segments`, and every later segment, ends at the base offset of the next one.
-    has_contiguous_tail: bool,
+    pub(crate) newer_segments: NewerSegments,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ListedSegment {
+    base: Offset,
+    /// The size in bytes that the file must at least have.
+    size: u64,
+}
+
+impl ListedSegment {
+    /// The size of a segment that is active or about to be replaced. Its file may have any size, or be missing.
+    const ANY_SIZE: u64 = 0;
+    /// The size of a merged segment while it replaces its sources. No batch is this small.
+    const MERGING_SIZE: u64 = 1;
+}
+
+/// What is known about the segments that were sealed after the manifest was written.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum NewerSegments {
+    /// The file is missing or was retracted. A retraction precedes every deliberate offset gap.
+    #[default]
+    MayHaveGaps,
+    /// Each must end at the base offset of the next one. A gap means that data was lost.
+    Contiguous,
 }
 
 /// Returns the name and content of the manifest for a copy of a partition. `segments` holds the base offset and size of
@@ -83,7 +101,7 @@ pub(crate) fn manifest_for_copy(
     log_start: Offset,
     synced_offset: Offset,
 ) -> (&'static str, Vec<u8>) {
-    let manifest = Manifest { log_start, has_contiguous_tail: true, ..Manifest::new(segments, synced_offset) };
+    let manifest = Manifest::new(segments, synced_offset).completed(log_start);
     (FILE_NAME, manifest.encode(|size| size).concat())
 }
 
@@ -98,9 +116,13 @@ impl Manifest {
         let rest = bytes.split_off(FIRST_FRAME_BYTES.min(bytes.len()));
         let first = framed::unframe(&bytes, VERSION).unwrap_or_default();
         let second = framed::unframe(&rest, VERSION).unwrap_or_default();
-        let synced_offset = read_offset(&mut FieldReader::new(&first)).unwrap_or_default();
-        let lacks_synced_offset = first.is_empty() && !second.is_empty();
-        Ok(Self { synced_offset, lacks_synced_offset, ..Self::decode_segments(&second).unwrap_or_default() })
+        let synced_offset = read_offset(&mut FieldReader::new(&first)).ok();
+        Ok(Self { synced_offset, ..Self::decode_segments(&second).unwrap_or_default() })
+    }
+
+    /// Returns the offset below which the log is known to be synced.
+    pub(crate) fn synced_offset(&self) -> Offset {
+        self.synced_offset.unwrap_or_default()
     }
 
     /// Returns `true` if the operating system has kept running since the file was written, so that even unsynced writes
@@ -111,7 +133,7 @@ impl Manifest {
 
     /// Returns whether the synced offset is the one that the writer last recorded.
     pub(crate) fn has_latest_synced_offset(&self, storage: &dyn Storage) -> bool {
-        !self.lacks_synced_offset && self.is_from_current_boot(storage)
+        self.synced_offset.is_some() && self.is_from_current_boot(storage)
     }
 
     /// Returns the offset below which segments existed before the last reboot, or `None` if the manifest is not from
@@ -122,29 +144,35 @@ impl Manifest {
 
     /// Returns whether the manifest has a size for the segment at `base`, and that size is below `len` bytes.
     pub(crate) fn has_grown(&self, base: Offset, len: u64) -> bool {
-        let recorded_size = size_of_segment(&self.segments, base);
-        recorded_size > 0 && recorded_size < len
+        self.listed_size(base).is_some_and(|size| size < len)
     }
 
     /// Returns whether the manifest has a size for the segment at `base`, and that size is not `len` bytes.
     pub(crate) fn has_other_size(&self, base: Offset, len: u64) -> bool {
-        let recorded_size = size_of_segment(&self.segments, base);
-        // Zero means that no size is recorded. Neither it nor the placeholder can be compared with the file.
-        recorded_size > MERGED_SEGMENT_SIZE && recorded_size != len
+        self.listed_size(base).is_some_and(|size| size != ListedSegment::MERGING_SIZE && size != len)
+    }
+
+    fn listed_size(&self, base: Offset) -> Option<u64> {
+        let size = self.segments[self.index_of(base)?].size;
+        if size == ListedSegment::ANY_SIZE { None } else { Some(size) }
+    }
+
+    fn set_size(&mut self, base: Offset, size: u64) {
+        if let Some(index) = self.index_of(base) {
+            self.segments[index].size = size;
+        }
+    }
+
+    fn index_of(&self, base: Offset) -> Option<usize> {
+        self.segments.binary_search_by_key(&base, |segment| segment.base).ok()
     }
 
     pub(crate) fn first_base_offset(&self) -> Option<Offset> {
-        self.segments.first().map(|(base, _)| *base)
+        self.segments.first().map(|segment| segment.base)
     }
 
     pub(crate) fn active_base_offset(&self) -> Option<Offset> {
-        self.segments.last().map(|(base, _)| *base)
-    }
-
-    /// Returns whether the segments that were sealed after this manifest was written must have no offset gaps between
-    /// them. Only then does [`Self::unrecorded_segments`] include them.
-    pub(crate) const fn has_contiguous_tail(&self) -> bool {
-        self.has_contiguous_tail
+        self.segments.last().map(|segment| segment.base)
     }
 
     /// Returns the base offsets of the sealed segments in `files` that are newer than this manifest, or have another
@@ -155,7 +183,8 @@ impl Manifest {
         let Some((_active, sealed)) = files.split_last() else { return Vec::new() };
         let mut unrecorded = Vec::new();
         for &(base, len) in sealed {
-            let is_newer = self.has_contiguous_tail && self.active_base_offset().is_some_and(|active| base >= active);
+            let is_newer = self.newer_segments == NewerSegments::Contiguous
+                && self.active_base_offset().is_some_and(|active| base >= active);
             let was_corrupt = findings.ranges.iter().any(|range| range.segment() == Some(base));
             if is_newer || (self.has_other_size(base, len) && !was_corrupt) {
                 unrecorded.push(base);
@@ -168,20 +197,29 @@ impl Manifest {
     /// segments that end within `expected`. `files` holds base offsets and sizes in ascending order.
     pub(crate) fn incomplete_segments(&self, files: &[(Offset, u64)], expected: Range<Offset>) -> Vec<Range<Offset>> {
         let mut incomplete = Vec::new();
-        for (&(base, size), &(end, _)) in self.segments.iter().zip(self.segments.iter().skip(1)) {
-            let is_expected = expected.start < end && end <= expected.end;
-            if is_expected && size_of_segment(files, base) < size {
-                incomplete.push(base..end);
+        for (listed, next) in self.segments.iter().zip(self.segments.iter().skip(1)) {
+            let is_expected = expected.start < next.base && next.base <= expected.end;
+            let file = files.binary_search_by_key(&listed.base, |(base, _)| *base);
+            let file_size = file.map_or(0, |index| files[index].1);
+            if is_expected && file_size < listed.size {
+                incomplete.push(listed.base..next.base);
             }
         }
         incomplete
     }
 
-    fn new(mut segments: Vec<(Offset, u64)>, synced_offset: Offset) -> Self {
-        if let Some((_, active_size)) = segments.last_mut() {
-            *active_size = 0;
+    /// Returns a retracted manifest, which expects neither a log start offset nor anything of newer segments.
+    fn new(segments: Vec<(Offset, u64)>, synced_offset: Offset) -> Self {
+        let mut segments: Vec<_> = segments.into_iter().map(|(base, size)| ListedSegment { base, size }).collect();
+        if let Some(active) = segments.last_mut() {
+            active.size = ListedSegment::ANY_SIZE;
         }
-        Self { synced_offset, segments, ..Self::default() }
+        Self { synced_offset: Some(synced_offset), segments, ..Self::default() }
+    }
+
+    /// Adds the expectations that a retracted manifest lacks.
+    fn completed(self, log_start: Offset) -> Self {
+        Self { log_start, newer_segments: NewerSegments::Contiguous, ..self }
     }
 
     fn decode_segments(bytes: &[u8]) -> std::result::Result<Self, String> {
@@ -191,12 +229,12 @@ impl Manifest {
         for _ in 0..count {
             let base = read_offset(&mut reader)?;
             let size = reader.u64("the segment size")?;
-            manifest.segments.push((base, size));
+            manifest.segments.push(ListedSegment { base, size });
         }
-        // A file from an earlier release lacks the following fields. It ends here, or continues with zeros.
-        manifest.log_start = read_offset(&mut reader).unwrap_or_default();
-        manifest.boot_start = read_offset(&mut reader).unwrap_or_default();
-        manifest.has_contiguous_tail = reader.u8("the contiguous tail flag") == Ok(1);
+        manifest.log_start = read_offset(&mut reader)?;
+        manifest.boot_start = read_offset(&mut reader)?;
+        let are_contiguous = reader.flag("the contiguity of newer segments")?;
+        manifest.newer_segments = if are_contiguous { NewerSegments::Contiguous } else { NewerSegments::MayHaveGaps };
         Ok(manifest)
     }
 
@@ -209,16 +247,16 @@ impl Manifest {
         // The list can be long, so it is sized once and filled in place.
         bytes.resize(start + self.segments.len() * SEGMENT_ENTRY_BYTES, 0);
         let (entries, _) = bytes[start..].as_chunks_mut::<SEGMENT_ENTRY_BYTES>();
-        for (entry, (base, size)) in entries.iter_mut().zip(&self.segments) {
+        for (entry, ListedSegment { base, size }) in entries.iter_mut().zip(&self.segments) {
             entry[..8].copy_from_slice(&base.0.to_be_bytes());
             entry[8..].copy_from_slice(&size.to_be_bytes());
         }
         bytes.extend(self.log_start.0.to_be_bytes());
         bytes.extend(self.boot_start.0.to_be_bytes());
-        bytes.push(u8::from(self.has_contiguous_tail));
+        bytes.push(u8::from(self.newer_segments == NewerSegments::Contiguous));
         let overhead = FIRST_FRAME_BYTES + framed::HEADER_BYTES;
         bytes.resize(pad(overhead + bytes.len()) - overhead, 0);
-        [first_frame(self.synced_offset), framed::frame(VERSION, &bytes)]
+        [first_frame(self.synced_offset()), framed::frame(VERSION, &bytes)]
     }
 }
 
@@ -262,7 +300,7 @@ impl ManifestWriter {
     ) {
         let mut synced_offset = self.synced_offset.lock();
         *synced_offset = synced.max(*synced_offset);
-        let manifest = Manifest { log_start, has_contiguous_tail: true, ..self.new_manifest(segments, *synced_offset) };
+        let manifest = self.new_manifest(segments, *synced_offset).completed(log_start);
         if stored == Some(&manifest) {
             return;
         }
@@ -284,10 +322,7 @@ impl ManifestWriter {
     ) -> Result<()> {
         let mut manifest = self.new_manifest(segments, synced);
         for segment in replaced {
-            if let Ok(index) = manifest.segments.binary_search_by_key(&segment.base_offset(), |(base, _)| *base) {
-                let (_, size) = &mut manifest.segments[index];
-                *size = 0;
-            }
+            manifest.set_size(segment.base_offset(), ListedSegment::ANY_SIZE);
         }
         self.replace_durably(&manifest)
     }
@@ -295,14 +330,14 @@ impl ManifestWriter {
     /// Like [`Self::retract`], for a recovery that has found the log to end at `end`. The file keeps the boot id of
     /// `stored`, because its synced offset stays outdated until the recovery is complete.
     pub(crate) fn retract_lost(&self, stored: &Manifest, segments: Vec<(Offset, u64)>, end: Offset) -> Result<()> {
-        let manifest = self.new_manifest(segments, stored.synced_offset.min(end));
+        let manifest = self.new_manifest(segments, stored.synced_offset().min(end));
         self.replace_durably(&Manifest { boot_id: stored.boot_id.clone(), ..manifest })
     }
 
     fn replace_durably(&self, manifest: &Manifest) -> Result<()> {
-        self.remove_cached_timestamps()?;
+        self.remove(TIMESTAMPS_FILE)?;
         let mut synced_offset = self.synced_offset.lock();
-        *synced_offset = manifest.synced_offset;
+        *synced_offset = manifest.synced_offset();
         let result = self.write_and_sync(manifest);
         drop(synced_offset);
         if result.is_ok() { sync_directory(&*self.storage, &self.directory) } else { self.invalidate() }
@@ -310,7 +345,8 @@ impl ManifestWriter {
 
     /// Durably sets the synced offset of a closed partition.
     pub(crate) fn set_synced_offset(&self, synced_offset: Offset) -> Result<()> {
-        let manifest = Manifest { synced_offset, ..Manifest::read(&*self.storage, &self.directory)? };
+        let manifest =
+            Manifest { synced_offset: Some(synced_offset), ..Manifest::read(&*self.storage, &self.directory)? };
         self.write_and_sync(&manifest).map_err(|error| Error::io("write", self.path(), error))
     }
 
@@ -321,12 +357,10 @@ impl ManifestWriter {
     /// removal of the other segments is interrupted, the next recovery therefore examines it again.
     pub(crate) fn expect_merge(&self, base: Offset, len: u64, is_replaced: impl Fn(Offset) -> bool) -> Result<()> {
         let mut manifest = Manifest::read(&*self.storage, &self.directory)?;
-        manifest.has_contiguous_tail = false;
-        manifest.segments.retain(|(other, _)| !is_replaced(*other));
-        if let Some((_, size)) = manifest.segments.iter_mut().find(|(other, _)| *other == base) {
-            // An empty segment gets size zero, because the placeholder would make it look truncated.
-            *size = len.min(MERGED_SEGMENT_SIZE);
-        }
+        manifest.newer_segments = NewerSegments::MayHaveGaps;
+        manifest.segments.retain(|segment| !is_replaced(segment.base));
+        // The placeholder would make an empty segment look truncated.
+        manifest.set_size(base, if len == 0 { ListedSegment::ANY_SIZE } else { ListedSegment::MERGING_SIZE });
         self.write_and_sync(&manifest).map_err(|error| Error::io("write", self.path(), error))
     }
 
@@ -364,10 +398,11 @@ impl ManifestWriter {
 
     /// Durably removes the file and the cached timestamps. This needs no free space.
     pub(crate) fn invalidate(&self) -> Result<()> {
-        self.remove_cached_timestamps()?;
+        self.remove(TIMESTAMPS_FILE)?;
         let mut synced_offset = self.synced_offset.lock();
         *synced_offset = Offset::ZERO;
-        self.remove().map_err(|error| Error::io("remove", self.path(), error))?;
+        self.release_file();
+        self.remove(FILE_NAME)?;
         drop(synced_offset);
         sync_directory(&*self.storage, &self.directory)
     }
@@ -398,17 +433,9 @@ impl ManifestWriter {
         file.sync()
     }
 
-    fn remove(&self) -> io::Result<()> {
-        self.release_file();
-        match self.storage.remove(&self.path()) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            result => result,
-        }
-    }
-
-    /// The caller must sync the directory.
-    fn remove_cached_timestamps(&self) -> Result<()> {
-        let path = self.directory.join(TIMESTAMPS_FILE);
+    /// Removes a file if it exists. The caller must sync the directory.
+    fn remove(&self, name: &str) -> Result<()> {
+        let path = self.directory.join(name);
         match self.storage.remove(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Error::io("remove", path, error)),
             _ => Ok(()),
@@ -418,13 +445,6 @@ impl ManifestWriter {
     fn path(&self) -> PathBuf {
         self.directory.join(FILE_NAME)
     }
-}
-
-/// Returns the size that `segments` lists for the segment at `base`, or 0 if it is not listed.
-fn size_of_segment(segments: &[(Offset, u64)], base: Offset) -> u64 {
-    let Ok(index) = segments.binary_search_by_key(&base, |(base, _)| *base) else { return 0 };
-    let (_, size) = segments[index];
-    size
 }
 
 fn first_frame(synced_offset: Offset) -> Vec<u8> {

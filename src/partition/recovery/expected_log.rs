@@ -152,7 +152,7 @@ impl Evidence<'_> {
         if !self.flags().has_unsynced_rolls {
             end = end.max(self.last_file());
         }
-        self.manifest.synced_offset.max(end.unwrap_or_default())
+        self.manifest.synced_offset().max(end.unwrap_or_default())
     }
 
     fn known_end(&self) -> Offset {

@@ -5,19 +5,18 @@
 //! 1. `start` reads the manifest, and `expect` decides what the log must contain.
 //! 2. `prepare` updates the findings before the batches are verified.
 //! 3. `check_segment_ends` and `record_lost_tail` add the losses that the verification has revealed.
-//! 4. `save_findings` stores the findings.
+//! 4. `save_findings` stores the findings, and `retract_lost_data` removes what is gone from the manifest.
 //! 5. `finish` writes the new manifest.
 
 use std::ops::Range;
 
 use super::expected_log::{Evidence, ExpectedLog, UnsyncedWrites};
 use super::leftover_files::DirectoryContents;
-use super::replay::{RecoveryState, readers_of};
-use super::report::{CorruptRange, RecoveryReport};
+use super::replay::RecoveryState;
+use super::report::CorruptRange;
 use crate::error::{Corruption, Error, Result};
-use crate::partition::corruption::findings::Findings;
 use crate::partition::corruption::tracker::{CorruptionHandling, CorruptionState};
-use crate::partition::metadata::manifest::Manifest;
+use crate::partition::metadata::manifest::{Manifest, NewerSegments};
 use crate::partition::metadata::partition_dir::{CheckpointedOffsets, PartitionDir, PartitionFlags};
 use crate::segment::{Decoding, ReadBounds, Segment, SegmentFileName};
 use crate::types::Offset;
@@ -41,25 +40,16 @@ pub(crate) enum RecoveryCause {
 }
 
 impl<'a> IntegrityCheck<'a> {
-    pub(crate) fn start(
-        dir: &'a PartitionDir,
-        contents: &DirectoryContents,
-        cause: RecoveryCause,
-        requires_findings: bool,
-    ) -> Result<Self> {
+    pub(crate) fn start(dir: &'a PartitionDir, contents: &DirectoryContents, cause: RecoveryCause) -> Result<Self> {
         let storage = &*dir.storage;
-        if cause != RecoveryCause::Reopen || dir.fails_on_corruption() {
-            dir.load_findings(requires_findings)?;
-        }
         let manifest = if dir.manifest.is_some() { Manifest::read(storage, &dir.path)? } else { Manifest::default() };
         if cause == RecoveryCause::Reopen {
             return Ok(Self { dir, manifest, writes: UnsyncedWrites::MayBeLost });
         }
         if let Some(writer) = &dir.manifest {
-            // Record the base offset from which segments were written entirely since the machine last booted, and so
-            // cannot have been through a power loss. After a reboot, that excludes every segment that has data.
-            writer
-                .set_boot_start(manifest.boot_start(storage).unwrap_or(first_unwritten_base(&contents.segment_files)));
+            // After a reboot, every segment that has data may have been through a power loss.
+            let boot_start = manifest.boot_start(storage).unwrap_or(first_unwritten_base(&contents.segment_files));
+            writer.set_boot_start(boot_start);
         }
         let was_clean = cause == RecoveryCause::CleanShutdown;
         let writes = UnsyncedWrites::new(storage, &manifest, was_clean, contents.has_failed_sync);
@@ -94,23 +84,12 @@ impl<'a> IntegrityCheck<'a> {
         let tracker = &self.dir.corruption;
         for range in tracker.findings().ranges {
             if is_restored(state, &range)? {
-                tracker.with_state(|CorruptionState { findings, .. }| {
-                    findings.ranges.retain(|other| *other != range);
-                    if findings.lost_offsets.as_ref() == Some(&range.offsets) {
-                        findings.lost_offsets = None;
-                    }
-                    findings.require_replay(range.segment().unwrap_or_default());
-                });
+                tracker.with_state(|known| known.findings.remove_restored(&range));
             }
         }
         for offsets in &state.expected.incomplete {
-            let Some(segment) = state.segments.iter().find(|segment| segment.base_offset() == offsets.start) else {
-                continue;
-            };
-            let range = missing_range(segment, state.log_start, offsets.end)?;
-            // A segment that still reaches its end was compacted after the manifest was written.
-            if !range.offsets.is_empty() {
-                tracker.add(&range);
+            if let Some(segment) = state.segments.iter().find(|segment| segment.base_offset() == offsets.start) {
+                self.report_missing_end(segment, state.log_start, offsets.end)?;
             }
         }
         state.replay_from = tracker.findings().replay_from;
@@ -120,28 +99,41 @@ impl<'a> IntegrityCheck<'a> {
     /// Reports the sealed segments that end too early, among those that the manifest does not describe. Call this
     /// after the segments are verified.
     pub(crate) fn check_segment_ends(&self, state: &RecoveryState) -> Result<()> {
-        // With compaction enabled, reads accept an offset gap even if the log has never had one, so they would not
-        // notice lost records. Check every segment of such a log, unless the manifest guarantees that its last segment
-        // and all later ones end without a gap.
-        let reads_would_miss_loss = !state.expected.has_had_gaps && !state.contiguous;
-        let checks_all = reads_would_miss_loss && !self.manifest.has_contiguous_tail();
         let known_ranges = self.dir.corruption.findings().ranges;
         for (segment, next) in state.segments.iter().zip(state.segments.iter().skip(1)) {
             let base = segment.base_offset();
             let end = next.base_offset();
-            let is_unrecorded = state.expected.unrecorded_segments.contains(&base);
-            if !checks_all && !is_unrecorded {
+            let covers_end = |range: &CorruptRange| range.segment() == Some(base) && range.offsets.end >= end;
+            if !self.must_check_end(state, base) || known_ranges.iter().any(covers_end) {
                 continue;
             }
-            let is_reported =
-                known_ranges.iter().any(|range| range.segment() == Some(base) && range.offsets.end >= end);
-            if is_reported || segment.reader().end_offset_before(Offset::MAX)? >= end {
-                continue;
+            if segment.reader().end_offset_before(Offset::MAX)? < end {
+                self.report_missing_end(segment, state.log_start, end)?;
             }
-            let range = missing_range(segment, state.log_start, end)?;
-            if !range.offsets.is_empty() {
-                self.dir.corruption.add(&range);
-            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether nothing else would reveal that the sealed segment at `base` has lost its last records.
+    fn must_check_end(&self, state: &RecoveryState, base: Offset) -> bool {
+        let is_unrecorded = state.expected.unrecorded_segments.contains(&base);
+        // With compaction enabled, reads accept an offset gap even if the log has never had one.
+        let reads_would_miss_loss = !state.expected.has_had_gaps && !state.contiguous;
+        match self.manifest.newer_segments {
+            NewerSegments::Contiguous => is_unrecorded,
+            NewerSegments::MayHaveGaps => is_unrecorded || reads_would_miss_loss,
+        }
+    }
+
+    /// Reports the offsets between the last valid batch of a sealed segment and `end`, where the segment should end.
+    fn report_missing_end(&self, segment: &Segment, log_start: Offset, end: Offset) -> Result<()> {
+        let offsets = segment.reader().valid_end_offset(end)?.max(log_start)..end;
+        // A short segment that still reaches its end was compacted after the manifest was written.
+        if !offsets.is_empty() {
+            let path = segment.reader().path();
+            let reason = Corruption::Missing;
+            let range = CorruptRange { path, position: segment.size(), offsets, reason, was_durable: true };
+            self.dir.corruption.add(&range);
         }
         Ok(())
     }
@@ -154,74 +146,69 @@ impl<'a> IntegrityCheck<'a> {
         // node decides later whether to restore them.
         let was_durable = !self.dir.is_replica();
         self.dir.corruption.with_state(|known| known.findings.ranges.retain(|range| range.offsets.start < lost.start));
-        self.dir.corruption.add(&CorruptRange {
-            path: segment.reader().path(),
-            position,
-            offsets: lost,
-            reason,
-            was_durable,
-        });
+        let range = CorruptRange { path: segment.reader().path(), position, offsets: lost, reason, was_durable };
+        self.dir.corruption.add(&range);
         self.dir.save_findings()
     }
 
     /// Merges the report with the earlier findings and saves them. Call this before updating the checkpoints or the
     /// manifest. Once they are updated, another recovery can no longer detect the loss.
-    pub(crate) fn save_findings(&self, state: &mut RecoveryState) -> Result<()> {
+    pub(crate) fn save_findings(&self, state: &RecoveryState) -> Result<()> {
         let tracker = &self.dir.corruption;
-        let report = &state.report;
         let active_base = state.segments.last().map(Segment::base_offset);
         tracker.with_state(|CorruptionState { findings, .. }| {
             findings.replay_from = None;
             // Forget the ranges that were truncated from the end of the active segment.
             findings.ranges.retain(|range| range.offsets.start < state.end || range.segment() < active_base);
             if matches!(tracker.handling(), CorruptionHandling::Report(_)) {
-                copy_losses_to_findings(report, findings);
+                findings.add_losses(&state.report);
             }
         });
         tracker.require_replay_after_repair();
-        // A standalone log must open after a power loss even if the disk is too full to save the findings. A replica
-        // with a gap must fail instead: once its recovery point has passed the unsaved gap, it would forget the gap and
-        // rejoin the ISR without those records.
-        let is_replica_with_gap =
-            tracker.handling() == CorruptionHandling::Repair && !tracker.findings().ranges.is_empty();
-        if let Err(error) = self.dir.save_findings() {
-            let can_open_anyway = error.is_disk_full() && !tracker.needs_repair() && !is_replica_with_gap;
-            if !can_open_anyway {
-                return Err(error);
-            }
+        match self.dir.save_findings() {
+            Err(error) if error.is_disk_full() && self.can_open_with_unsaved_findings() => Ok(()),
+            result => result,
         }
-        let has_all_writes = report.clean_shutdown || (self.writes == UnsyncedWrites::Survived && report.is_intact());
-        // An empty active segment can be missing without any loss.
-        let has_all_segments = self.manifest.active_base_offset() <= active_base;
-        if !(has_all_writes && has_all_segments)
-            && let Some(writer) = &self.dir.manifest
-        {
-            // The manifest may list data that is gone. Durably stop expecting that data before the log grows again.
-            writer.retract_lost(&self.manifest, state.segment_sizes(), state.end)?;
-        }
-        Ok(())
     }
 
-    /// Completes the report, makes reads fail at the missing ranges, and writes the manifest of the recovered log.
+    /// A standalone log must open after a power loss even if the disk is full. A replica with a gap must fail instead:
+    /// once its recovery point has passed the unsaved gap, it would forget it and rejoin the ISR without those records.
+    fn can_open_with_unsaved_findings(&self) -> bool {
+        let is_replica_with_gap = self.dir.is_replica() && !self.dir.corruption.findings().ranges.is_empty();
+        !is_replica_with_gap && !self.dir.corruption.needs_repair()
+    }
+
+    /// If the manifest may list data that is gone, durably stops expecting that data before the log grows again.
+    pub(crate) fn retract_lost_data(&self, state: &RecoveryState) -> Result<()> {
+        let Some(writer) = &self.dir.manifest else { return Ok(()) };
+        let report = &state.report;
+        let has_all_writes = report.clean_shutdown || (self.writes == UnsyncedWrites::Survived && report.is_intact());
+        // An empty active segment can be missing without any loss.
+        let has_all_segments = self.manifest.active_base_offset() <= state.segments.last().map(Segment::base_offset);
+        if has_all_writes && has_all_segments {
+            return Ok(());
+        }
+        writer.retract_lost(&self.manifest, state.segment_sizes(), state.end)
+    }
+
+    /// Makes reads fail at the missing ranges, completes the report, and writes the manifest of the recovered log.
     pub(crate) fn finish(self, state: &mut RecoveryState, synced_offset: Offset) {
         let findings = self.dir.corruption.findings();
-        let readers = readers_of(&state.segments);
-        let sealed_readers = &readers[..readers.len().saturating_sub(1)];
-        let is_replica = self.dir.is_replica();
+        let sealed = &state.segments[..state.segments.len().saturating_sub(1)];
         for range in &findings.ranges {
             let Some(base) = range.segment() else { continue };
-            let Some(sealed) = sealed_readers.iter().find(|reader| reader.base_offset() == base) else { continue };
+            let Some(segment) = sealed.iter().find(|segment| segment.base_offset() == base) else { continue };
             // Reads notice a short file only while the log has no gaps, and the repair of another segment can add one.
-            let ends_early = range.position >= sealed.size() && !range.offsets.is_empty();
-            if range.is_missing() || (is_replica && ends_early) {
-                sealed.mark_incomplete();
+            let ends_early = range.position >= segment.size() && !range.offsets.is_empty();
+            if range.is_missing() || (self.dir.is_replica() && ends_early) {
+                segment.reader().mark_incomplete();
             }
         }
-        copy_findings_to_report(findings, &mut state.report);
+        findings.add_to_report(&mut state.report);
         if let Some(writer) = &self.dir.manifest {
-            let synced_offset = synced_offset.max(self.manifest.synced_offset.min(state.end));
-            let clean_manifest = if state.report.clean_shutdown { Some(&self.manifest) } else { None };
-            writer.record_segments(state.segment_sizes(), state.log_start, synced_offset, clean_manifest);
+            let synced_offset = synced_offset.max(self.manifest.synced_offset().min(state.end));
+            let stored = if state.report.clean_shutdown { Some(&self.manifest) } else { None };
+            writer.record_segments(state.segment_sizes(), state.log_start, synced_offset, stored);
         }
     }
 }
@@ -231,19 +218,6 @@ impl<'a> IntegrityCheck<'a> {
 fn first_unwritten_base(files: &[(Offset, u64)]) -> Offset {
     let Some(&(active_base, active_size)) = files.last() else { return Offset::ZERO };
     if active_size == 0 { active_base } else { active_base.plus(1) }
-}
-
-/// Returns the range between the last valid batch of a sealed segment and `end`, where the segment should end.
-fn missing_range(segment: &Segment, log_start: Offset, end: Offset) -> Result<CorruptRange> {
-    let reader = segment.reader();
-    let first_missing = reader.valid_end_offset(end)?.max(log_start);
-    Ok(CorruptRange {
-        path: reader.path(),
-        position: reader.size(),
-        offsets: first_missing..end,
-        reason: Corruption::Missing,
-        was_durable: true,
-    })
 }
 
 /// Creates an empty file for each of the `incomplete` segments that has none, and adds it to `files`.
@@ -263,36 +237,6 @@ fn create_missing_segments(
     Ok(())
 }
 
-/// Adds the losses in `report` to `findings`. The lost offsets are combined, and the other losses replace earlier ones.
-fn copy_losses_to_findings(report: &RecoveryReport, findings: &mut Findings) {
-    if report.truncated_tail.is_some() && report.lost_offsets.is_some() {
-        findings.truncated_tail.clone_from(&report.truncated_tail);
-    }
-    if report.restarted_at.is_some() {
-        findings.restarted_at = report.restarted_at;
-    }
-    if let Some(lost) = &report.lost_offsets {
-        findings.lost_offsets = match &findings.lost_offsets {
-            Some(earlier) => Some(earlier.start.min(lost.start)..earlier.end.max(lost.end)),
-            None => Some(lost.clone()),
-        };
-    }
-}
-
-/// Copies `findings` into `report`. A loss that is only in `report` stays there.
-fn copy_findings_to_report(findings: Findings, report: &mut RecoveryReport) {
-    report.corrupt_ranges = findings.ranges;
-    if findings.truncated_tail.is_some() {
-        report.truncated_tail = findings.truncated_tail;
-    }
-    if findings.lost_offsets.is_some() {
-        report.lost_offsets = findings.lost_offsets;
-    }
-    if findings.restarted_at.is_some() {
-        report.restarted_at = findings.restarted_at;
-    }
-}
-
 /// Returns whether a previously corrupt range now contains at least one batch and no corruption.
 fn is_restored(state: &RecoveryState, range: &CorruptRange) -> Result<bool> {
     let mut segments = state.segments.iter().peekable();
@@ -308,10 +252,7 @@ fn is_restored(state: &RecoveryState, range: &CorruptRange) -> Result<bool> {
             contiguous: state.contiguous,
             ..ReadBounds::default()
         };
-        let end_in_segment = match next_base_offset {
-            Some(next_base_offset) => up_to.min(next_base_offset),
-            None => up_to,
-        };
+        let end_in_segment = up_to.min(next_base_offset.unwrap_or(Offset::MAX));
         while offset < end_in_segment {
             match segment.reader().read_with(offset, READ_BYTES, &bounds, Decoding::ChecksumOnly) {
                 Ok(read) if read.next_offset > offset => {

@@ -129,13 +129,15 @@ impl LogLoader<'_> {
         let checkpoints = self.dir.read_checkpoints()?;
         let flags_file = self.read_flags_file()?;
         let stored_flags = flags_file.map(|file| file.flags);
-        let requires_findings = flags_file.is_some_and(|file| file.requires_findings);
         let cause = self.cause(&contents);
         if cause == RecoveryCause::Reopen {
             // After a failed write, the file may have another log start offset than the one that was read from memory.
             skip_if_disk_full(self.dir.save_staged_checkpoint(CheckpointKind::LogStart))?;
         }
-        let integrity = IntegrityCheck::start(self.dir, &contents, cause, requires_findings)?;
+        if cause != RecoveryCause::Reopen || self.dir.fails_on_corruption() {
+            self.dir.load_findings(flags_file.is_some_and(|file| file.requires_findings))?;
+        }
+        let integrity = IntegrityCheck::start(self.dir, &contents, cause)?;
         let expected = integrity.expect(&mut contents, checkpoints, stored_flags)?;
         let obsolete = split_off_obsolete(&mut contents.segment_files, expected.log_start);
         let mut state = self.load_or_create_segments(contents, &checkpoints, stored_flags, expected)?;
@@ -163,7 +165,8 @@ impl LogLoader<'_> {
         crate::partition::tier::recovery::expect_unknown_loss(self.dir, &mut state, cause);
         self.handle_lost_tail(&mut state, &integrity)?;
         let end = self.resolve_log_end(&mut state, &obsolete)?;
-        integrity.save_findings(&mut state)?;
+        integrity.save_findings(&state)?;
+        integrity.retract_lost_data(&state)?;
         if let Some(lost) = &state.report.lost_offsets {
             trace::error(&self.dir.path, || format!("lost synced records at offsets {}..{}", lost.start, lost.end));
         }

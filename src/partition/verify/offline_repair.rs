@@ -91,7 +91,7 @@ pub(crate) fn schedule_replica_repair(storage: &dyn Storage, verified: &Verified
     let mut ranges = corrupt_ranges(verified);
     ranges.retain(|range| verified.segments.contains(&range.path));
     if !ranges.is_empty() && !verified.is_clean {
-        let synced_offset = Manifest::read(storage, &verified.path)?.synced_offset;
+        let synced_offset = Manifest::read(storage, &verified.path)?.synced_offset();
         ranges.retain(|range| range.offsets.start < synced_offset);
     }
     if ranges.is_empty() {
@@ -201,7 +201,7 @@ fn record_log_as_synced(dir: &PartitionDir, verified: &VerifiedPartition) -> Res
 /// Writes each segment that has unsynced records back unchanged. After a failed sync, this is the only way to make the
 /// next sync cover those bytes.
 fn rewrite_unsynced_segments(dir: &PartitionDir, verified: &VerifiedPartition) -> Result<()> {
-    let synced_offset = Manifest::read(&*dir.storage, &dir.path)?.synced_offset;
+    let synced_offset = Manifest::read(&*dir.storage, &dir.path)?.synced_offset();
     let config = SegmentConfig::from(&PartitionConfig::new());
     let mut segment_end = verified.summary.offsets.end;
     for entry in dir.list()?.iter().rev() {
