@@ -324,11 +324,16 @@ impl<'a> Batch<'a> {
     /// to read them.
     #[inline]
     pub fn records(&self) -> Records<'a> {
-        let records = match &self.entry.decompressed {
+        Records::new(&self.entry.header, self.record_bytes())
+    }
+
+    /// Returns the encoded records, without compression.
+    #[inline]
+    pub(super) fn record_bytes(&self) -> &'a [u8] {
+        match &self.entry.decompressed {
             Some(decompressed) => decompressed,
             None => self.bytes().get(HEADER_BYTES..).unwrap_or_default(),
-        };
-        Records::new(&self.entry.header, records)
+        }
     }
 
     /// Returns the same records as [`records`](Self::records) in owned handles, without copying them.

@@ -149,15 +149,11 @@ impl LeaderAppender {
     }
 
     fn append_untrusted(&self, replica: &Arc<Replica>, batch: &[u8], options: &AppendOptions) -> Result<Attempt> {
-        let converted = match options.recompression {
-            Some(target) => Some(replica.partition().recompress(batch, target, &self.decompression_slots)?),
-            None => None,
-        };
-        let batch = converted.as_deref().unwrap_or(batch);
         let (appended, stored) = replica.partition().append_encoded(
             batch,
             AppendOrigin::VerifiedClient,
             options.preconditions(),
+            options.recompression,
             &self.decompression_slots,
         )?;
         if let (Some(leader), Some(stored)) = (replica.cluster(), stored) {

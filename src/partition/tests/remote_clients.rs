@@ -15,7 +15,13 @@ fn invalid_client_batches_are_rejected() {
     let valid = encoded_at(idempotent_batch(0), 0, 0);
     let reject = |bytes: &[u8]| {
         partition
-            .append_encoded(bytes, AppendOrigin::Client, AppendPreconditions::default(), &DecompressionSlots::default())
+            .append_encoded(
+                bytes,
+                AppendOrigin::Client,
+                AppendPreconditions::default(),
+                None,
+                &DecompressionSlots::default(),
+            )
             .unwrap_err()
     };
     for len in 0..valid.len() {
@@ -65,6 +71,7 @@ fn batch_appended_locally_can_be_sent_to_another_leader() {
                     batch.encode().unwrap(),
                     AppendOrigin::Client,
                     AppendPreconditions::default(),
+                    None,
                     &DecompressionSlots::default(),
                 )
                 .unwrap();

@@ -29,6 +29,7 @@ fn follower_rejects_appends_and_deletions() {
                 &encoded_at(batch(1), 0, 0),
                 AppendOrigin::Client,
                 AppendPreconditions::default(),
+                None,
                 &DecompressionSlots::default(),
             )
             .map(drop),

@@ -155,25 +155,16 @@ impl Partition {
         batch: &[u8],
         origin: AppendOrigin,
         expected: AppendPreconditions,
+        recompression: Option<Recompression>,
         slots: &DecompressionSlots,
     ) -> Result<(AppendInfo<'_>, Option<Vec<u8>>)> {
         let inner = &*self.inner;
         inner.health.check_writable()?;
         let validator = LogValidator { settings: &inner.settings, clock: &*inner.clock, slots };
-        let ValidatedBatch { header, mut bytes, append_time } = validator.validate(batch)?;
+        let ValidatedBatch { header, mut bytes, append_time } = validator.validate(batch, recompression)?;
         let appended = self.append_bytes(ProducerCheck::Batch(origin), expected, &header, &mut bytes, append_time)?;
         let is_written = !appended.duplicate && expected.condition != Some(AppendCondition::Fence);
         Ok((appended, is_written.then_some(bytes)))
-    }
-
-    /// Converts an untrusted batch to another codec, for [`Self::append_encoded`].
-    pub(crate) fn recompress(
-        &self,
-        batch: &[u8],
-        target: Recompression,
-        slots: &DecompressionSlots,
-    ) -> Result<Vec<u8>> {
-        LogValidator { settings: &self.inner.settings, clock: &*self.inner.clock, slots }.recompress(batch, target)
     }
 
     /// Appends a batch and clears the builder.

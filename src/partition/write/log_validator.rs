@@ -9,7 +9,7 @@ use super::decompression_slots::DecompressionSlots;
 use crate::clock::Clock;
 use crate::error::{Error, RequestError, Result};
 use crate::partition::settings::AtomicSettings;
-use crate::record::batches::Batches;
+use crate::record::batches::{Batch, Batches};
 use crate::record::header::{self, BatchHeader};
 use crate::record::rewrite::recompression::Recompression;
 use crate::types::{Compression, Timestamp};
@@ -37,21 +37,42 @@ struct TimestampRange {
 }
 
 impl LogValidator<'_> {
-    pub(crate) fn validate(&self, bytes: &[u8]) -> Result<ValidatedBatch> {
-        let mut header = self.parse_header(bytes)?;
-        let append_time = if self.settings.uses_log_append_time() { Some(self.clock.wall()) } else { None };
-        let copy = Bytes::copy_from_slice(bytes);
-        let decode = |max_bytes| {
-            let capacity = DecompressionSlots::buffer_capacity(max_bytes);
-            self.check_records(&Batches::parse_first(copy.clone(), max_bytes, capacity)?)
-        };
+    /// Validates a batch, and converts it to the codec of `recompression`, if one is given. As in Kafka, the batch must
+    /// be within the size limit before and after the conversion.
+    pub(crate) fn validate(&self, bytes: &[u8], recompression: Option<Recompression>) -> Result<ValidatedBatch> {
+        let header = self.parse_header(bytes)?;
         let max_bytes = self.settings.max_decompressed_bytes();
-        let timestamps = match header.compression() {
-            Compression::None => decode(max_bytes)?,
-            _ => self.slots.run(bytes.len(), max_bytes, decode)?,
+        if header.compression() == Compression::None && recompression.is_none() {
+            return self.validate_within(max_bytes, bytes, None);
+        }
+        self.slots.run(bytes.len(), max_bytes, |limit| self.validate_within(limit, bytes, recompression))
+    }
+
+    /// Implements [`Self::validate`] for records that decompress to at most `limit` bytes.
+    fn validate_within(
+        &self,
+        limit: usize,
+        bytes: &[u8],
+        recompression: Option<Recompression>,
+    ) -> Result<ValidatedBatch> {
+        let capacity = DecompressionSlots::buffer_capacity(limit);
+        let batches = Batches::parse_first(Bytes::copy_from_slice(bytes), limit, capacity)?;
+        let batch = batches.get(0).ok_or(Error::Internal { reason: "a parsed batch is missing" })?;
+        let timestamps = self.check_records(batch)?;
+
+        let mut header = *batch.header();
+        let mut bytes = if let Some(target) = recompression {
+            let mut converted = target.apply(batch, limit, capacity)?;
+            header = self.parse_header(&converted)?;
+            // The slot bounds the memory only until this function returns.
+            converted.shrink_to_fit();
+            converted
+        } else {
+            // Nothing else refers to the copy, so this reuses its buffer.
+            Vec::from(batches.into_bytes())
         };
-        // All clones of `copy` have been dropped, so the conversion reuses the buffer.
-        let mut bytes = Vec::from(copy);
+
+        let append_time = if self.settings.uses_log_append_time() { Some(self.clock.wall()) } else { None };
         if let Some(time) = append_time {
             header::set_log_append_time(&mut bytes, &mut header, time);
         } else {
@@ -67,18 +88,6 @@ impl LogValidator<'_> {
         Ok(ValidatedBatch { header, bytes, append_time })
     }
 
-    /// Converts a batch to another codec. As in Kafka, it must be within the size limit before and after. The result
-    /// has yet to be validated.
-    pub(crate) fn recompress(&self, bytes: &[u8], target: Recompression) -> Result<Vec<u8>> {
-        self.parse_header(bytes)?;
-        self.slots.run(bytes.len(), self.settings.max_decompressed_bytes(), |limit| {
-            let converted = target.apply(bytes, limit, DecompressionSlots::buffer_capacity(limit))?;
-            // Reject an oversized result before it leaves the slot, which bounds the memory.
-            self.parse_header(&converted)?;
-            Ok(converted)
-        })
-    }
-
     fn parse_header(&self, bytes: &[u8]) -> Result<BatchHeader> {
         let header = BatchHeader::parse(bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
         self.settings.check_batch_size(&header)?;
@@ -87,11 +96,10 @@ impl LogValidator<'_> {
     }
 
     /// Checks the keys. Returns the smallest and the largest timestamp, or `None` if no record has one.
-    fn check_records(&self, batches: &Batches) -> Result<Option<TimestampRange>> {
+    fn check_records(&self, batch: Batch<'_>) -> Result<Option<TimestampRange>> {
         let requires_keys = self.settings.is_compacted();
         let mut range: Option<TimestampRange> = None;
-        let records = batches.iter().flat_map(|batch| batch.records());
-        for (index, record) in (0..).zip(records) {
+        for (index, record) in (0..).zip(batch.records()) {
             if requires_keys && record.key().is_none() {
                 return Err(Error::Request(RequestError::NullKey { index }));
             }

@@ -72,7 +72,7 @@ impl Compression {
         BatchError::Corrupt(Corruption::Compression { codec: self.name(), reason: reason.to_string() })
     }
 
-    fn limit_error(self, limit: usize) -> BatchError {
+    pub(super) fn limit_error(self, limit: usize) -> BatchError {
         BatchError::DecompressedSizeExceeded { codec: self.name(), limit }
     }
 }

@@ -2,9 +2,10 @@
 
 use crate::error::{Error, Result};
 use crate::record::BatchError;
-use crate::record::compression::{Compressor, decompress};
+use crate::record::batches::Batch;
+use crate::record::compression::Compressor;
 use crate::record::encode::write_header;
-use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
+use crate::record::header::HEADER_BYTES;
 use crate::types::Compression;
 
 /// Larger batches get the codec's default level. At the highest ones, they would hold a shared slot for up to a minute.
@@ -19,22 +20,23 @@ pub(crate) struct Recompression {
 }
 
 impl Recompression {
-    /// Returns `batch` in this codec. Verifies its checksum, but not its records. They may decompress to `limit` bytes,
-    /// into a buffer of at least `capacity` bytes.
-    pub(crate) fn apply(self, batch: &[u8], limit: usize, capacity: usize) -> Result<Vec<u8>> {
+    /// Returns `batch` in this codec. Fails if its records exceed `limit` bytes, the most that a reader decompresses.
+    /// The buffer starts with at least `capacity` bytes.
+    pub(crate) fn apply(self, batch: Batch<'_>, limit: usize, capacity: usize) -> Result<Vec<u8>> {
         let converted = self.convert(batch, limit, capacity);
         converted.map_err(|rejection| rejection.into_error(|reason| Error::InvalidBatch { position: 0, reason }))
     }
 
-    fn convert(self, batch: &[u8], limit: usize, capacity: usize) -> std::result::Result<Vec<u8>, BatchError> {
-        let mut header = BatchHeader::parse(batch)?;
-        verify_checksum(batch, &header)?;
-        let payload = batch.get(HEADER_BYTES..).unwrap_or_default();
-        let records = decompress(header.compression(), payload, limit, capacity)?;
+    fn convert(self, batch: Batch<'_>, limit: usize, capacity: usize) -> std::result::Result<Vec<u8>, BatchError> {
+        let mut header = *batch.header();
+        let records = batch.record_bytes();
+        if records.len() > limit {
+            return Err(header.compression().limit_error(limit));
+        }
         let mut out = Vec::with_capacity(capacity);
         let level = if records.len() <= MAX_BYTES_WITH_LEVEL { self.level } else { None };
         let mut compressor = Compressor::with_level(self.codec, level)?;
-        let end = compressor.compress(self.codec, &records, &mut out, HEADER_BYTES)?;
+        let end = compressor.compress(self.codec, records, &mut out, HEADER_BYTES)?;
         out.truncate(end);
         header.set_uncompressed();
         header.attributes |= self.codec.attribute();
