@@ -13,7 +13,8 @@ use super::retention::clock_monitor::ClockMonitor;
 use super::retention::pending_deletes::PendingDeletes;
 use super::retention::pins::PinRegistry;
 use super::settings::AtomicSettings;
-use super::write::flush_state::{FlushListener, FlushState};
+use super::write::flush_scheduler::{FlushListener, FlushScheduler};
+use super::write::flush_state::FlushState;
 use crate::clock::Clock;
 use crate::types::Offset;
 use crate::util::sync::Mutex;
@@ -51,7 +52,8 @@ impl Handles {
         let published = Arc::new(published);
         let producers = Arc::new(Mutex::new(producers));
         let settings = Arc::new(settings);
-        let flush = Arc::new(FlushState::new(synced_offset, listener, &clock, &settings, &published));
+        let scheduler = FlushScheduler::new(listener, Arc::clone(&clock), Arc::clone(&settings));
+        let flush = Arc::new(FlushState::new(synced_offset, scheduler, &settings, &published));
         let health = Arc::new(Health::new(&dir, &published, &flush));
         let high_watermark =
             Arc::new(HighWatermark::new(settings.high_watermark_mode(), &published, &flush, &producers));

@@ -94,7 +94,7 @@ impl Partition {
     pub(crate) fn poll_synced(&self, ticket: AppendTicket) -> Option<Result<()>> {
         let result = self.inner.flusher.poll_synced(ticket.end, ticket.generation);
         if result.is_none() {
-            self.inner.flusher.state().request_flush();
+            self.inner.flusher.state().scheduler.request_flush();
         }
         result
     }
@@ -106,7 +106,7 @@ impl Partition {
 
     /// Returns whether the partition was reopened after the append, and recovery has kept the append.
     pub(crate) fn was_recovered(&self, ticket: AppendTicket) -> bool {
-        self.inner.flusher.state().was_recovered(ticket.end, ticket.generation)
+        self.inner.flusher.state().reopens.recovered_end(ticket.generation).is_some_and(|end| ticket.end <= end)
     }
 
     /// Durably records the synced offset, so that recovery takes no damage below it for a torn write. The partition
@@ -165,14 +165,14 @@ impl Partition {
 
     /// Returns the time of the next periodic flush, or `None` if none is needed.
     pub(crate) fn flush_deadline(&self) -> Option<MonotonicTime> {
-        self.inner.flusher.state().flush_deadline()
+        self.inner.flusher.state().scheduler.deadline()
     }
 
     /// Requests the next periodic flush now instead of at its deadline. Called when a reader has run out of visible
     /// records. Does not block.
     pub(crate) fn expedite_flush(&self) {
         if self.flush_deadline().is_some() && self.inner.flusher.needs_flush() && self.is_writable() {
-            self.inner.flusher.state().request_flush_for_reader();
+            self.inner.flusher.state().scheduler.request_flush_for_reader();
         }
     }
 

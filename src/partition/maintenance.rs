@@ -112,12 +112,12 @@ impl Partition {
         let wall = inner.clock_monitor.observe(now);
         inner.settings.clear_cached_wall_time();
         let mut report = MaintenanceReport::default();
-        if inner.flusher.state().flush_deadline().is_some_and(|deadline| deadline <= now.monotonic) {
+        if inner.flusher.state().scheduler.deadline().is_some_and(|deadline| deadline <= now.monotonic) {
             report.synced = skip_if_disk_full(inner.flusher.flush())?;
         }
         let mut writer = inner.writer.lock();
         inner.health.check_writable()?;
-        writer.retry_failed_deletes();
+        writer.log.retry_failed_deletes();
         if writer.is_checkpoint_due(now.monotonic) {
             drop(writer);
             match inner.flusher.sync_sealed() {
@@ -186,7 +186,7 @@ impl Partition {
     /// and of renaming the files of deleted segments.
     pub(crate) fn cleanup_errors(&self) -> Vec<Error> {
         let mut errors = Vec::new();
-        let delete_error = self.inner.writer.lock().delete_error();
+        let delete_error = self.inner.writer.lock().log.delete_error();
         if let Some(error) = delete_error {
             errors.push(error);
         }

@@ -92,7 +92,7 @@ pub use retention::rules::{DeletedSegment, DeletionReason, SegmentSummary};
 #[cfg(feature = "tiering")]
 pub use tier::stats::TierStats;
 pub use write::append::AppendInfo;
-pub use write::writer::TruncateMode;
+pub use write::truncate::TruncateMode;
 
 pub(crate) use producers::snapshot_codec::{fuzz as fuzz_snapshot, parse as parse_producer_snapshot};
 pub(crate) use producers::state::ProducerState;
@@ -133,7 +133,7 @@ pub(crate) use self::{
     read::raw_fetch::RawFetch,
     retention::rules::{AgeLimit, GroupProgress},
     write::batch_limits::BatchLimits,
-    write::flush_state::FlushListener,
+    write::flush_scheduler::FlushListener,
     write::quota::{QuotaShare, QuotaUsage},
 };
 
@@ -302,15 +302,16 @@ impl Partition {
 /// Cleaner                  compaction rounds and failures
 /// PartitionRetention         how far the log start offset advances
 /// Flusher                  syncs outside the writer lock
-/// Writer                   every change to the log; the writer lock guards it and its four parts:
+/// Writer                   every change to the log; the writer lock guards it and its five parts:
 ///   LocalLog                 segment files
 ///   MetadataStore            leader epochs, flags, cleaner checkpoint
 ///   ProducerStateManager     producer validation, snapshots, aborted transactions
 ///   JournalState             the records that are durable only in the log's journal
+///   RollState                a roll that waits for its sync
 /// Role                     leader or follower, if the partition is replicated
 /// Health                   open, poisoned or closed
 /// HighWatermark            how far the high watermark and last stable offset advance
-/// FlushState               synced offset, group commit, flush timer
+/// FlushState               synced offset, group commit, time of the next flush
 /// PublishedState           the segments and offsets that readers see
 /// ProducerState, PinRegistry, PendingDeletes, AtomicSettings, PartitionDir
 /// ```

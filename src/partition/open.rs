@@ -12,7 +12,7 @@ use super::published::PublishedState;
 use super::reconfigure::check_no_group_hold;
 use super::recovery::loader::LogLoader;
 use super::settings::AtomicSettings;
-use super::write::flush_state::FlushListener;
+use super::write::flush_scheduler::FlushListener;
 use super::write::quota::{DiskFullHandler, QuotaShare};
 use super::write::writer::Writer;
 use super::{ClockMonitor, Components, Partition};
@@ -232,7 +232,8 @@ impl Partition {
 
     /// Lets the log's journal (a write-ahead log that all its partitions share) make the partition's appends durable.
     pub(crate) fn set_journal(&self, journal: &Arc<Journal>) {
-        self.inner.flusher.state().set_journal(Arc::clone(journal), Arc::downgrade(&self.inner.flusher) as _);
+        let flusher = &self.inner.flusher;
+        flusher.state().scheduler.set_journal(Arc::clone(journal), Arc::downgrade(flusher) as _);
     }
 
     /// Lets the log free space when an append does not fit.

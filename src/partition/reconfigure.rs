@@ -1,6 +1,7 @@
 //! Reads and changes the configuration of an open partition.
 
 use super::Partition;
+use super::write::writer::ConfigOutcome;
 #[cfg(doc)]
 use crate::config::Durability;
 use crate::config::PartitionConfig;
@@ -53,12 +54,10 @@ impl Partition {
         let mut writer = inner.writer.lock();
         inner.health.check_readable()?;
         let tier_result = writer.set_tier(config.tier.take());
-        let needs_flush = writer.set_config(config);
+        let outcome = writer.set_config(config);
         drop(writer);
         inner.published.notify();
-        // `needs_flush` is also set if an earlier call required syncs but failed to flush, so that flush is retried
-        // here.
-        if needs_flush? {
+        if outcome? == ConfigOutcome::NeedsFlush {
             inner.flusher.flush()?;
         }
         tier_result?;

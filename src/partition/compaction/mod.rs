@@ -667,7 +667,7 @@ impl Cleaner {
             return Ok(StepResult::Finished(CompactionStopReason::Interrupted));
         }
         let cleaned = end.max(plan.selection.first_dirty);
-        writer.set_cleaned_offset(cleaned)?;
+        writer.metadata.set_cleaned_offset(cleaned)?;
         report.cleaned_offset = cleaned;
         let is_complete = end >= plan.selection.first_uncleanable;
         let stop_reason = if is_complete { CompactionStopReason::Complete } else { CompactionStopReason::MapFull };

@@ -18,6 +18,7 @@ use crate::partition::Partition;
 use crate::partition::compaction::CleanedSegmentWriter;
 use crate::partition::published::LogSegments;
 use crate::partition::replica::follower_append::parse_fetched_batches;
+use crate::partition::write::roll::{Roll, RollOutcome};
 use crate::partition::write::writer::Writer;
 use crate::record::header::BatchHeader;
 use crate::segment::{Decoding, SegmentConfig, SegmentReader};
@@ -266,8 +267,8 @@ pub(crate) fn seal_segment(partition: &Partition, base: Offset) -> Result<MutexG
     let is_active = || inner.published.view().segments.last().is_some_and(|active| active.base_offset() == base);
     let mut writer = inner.lock_writer()?;
     while base < inner.published.log_end() && is_active() {
-        let has_rolled = writer.try_roll_unchecked(inner.published.log_end())?;
-        if !has_rolled {
+        let roll = Roll::new(&mut writer, inner.published.log_end()).run_unchecked()?;
+        if roll == RollOutcome::NeedsSync {
             drop(writer);
             inner.flusher.sync_for_roll()?;
             writer = inner.lock_writer()?;

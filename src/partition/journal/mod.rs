@@ -79,12 +79,15 @@ pub(crate) trait JournalClient: Send + Sync {
     /// Returns the partition's directory.
     fn directory(&self) -> &Path;
 
-    /// Returns the unsynced tail for a commit. If there is one, the journal must later call [`Self::finish_commit`].
+    /// Returns the unsynced tail for a commit. If there is one, the journal must later finish or abort the commit.
     /// Returns `None` if the partition is busy or must sync its own files.
     fn begin_commit(&self) -> Option<UnsyncedTail>;
 
-    /// Reports whether the entry from [`Self::begin_commit`] has become durable.
-    fn finish_commit(&self, end: Offset, generation: u64, is_durable: bool);
+    /// Reports that the entry from [`Self::begin_commit`] has become durable.
+    fn finish_commit(&self, end: Offset, generation: u64);
+
+    /// Reports that the entry from [`Self::begin_commit`] may not be durable.
+    fn abort_commit(&self);
 
     /// Starts to write the active segment to disk, which shortens the next [`Self::sync_segment`].
     fn start_writeback(&self);
@@ -329,7 +332,10 @@ impl Journal {
         // commit.
         self.advance_checkpoint(&writer);
         for Participant { client, end, generation } in commit.participants {
-            client.finish_commit(end, generation, result.is_ok());
+            match result {
+                Ok(()) => client.finish_commit(end, generation),
+                Err(_) => client.abort_commit(),
+            }
         }
     }
 
@@ -601,7 +607,9 @@ mod tests {
             None
         }
 
-        fn finish_commit(&self, _end: Offset, _generation: u64, _is_durable: bool) {}
+        fn finish_commit(&self, _end: Offset, _generation: u64) {}
+
+        fn abort_commit(&self) {}
 
         fn start_writeback(&self) {}
 

@@ -58,6 +58,8 @@ pub(crate) struct ProducerFiles {
 pub(crate) enum ProducerCheck<'a> {
     Batch(AppendOrigin),
     Marker(&'a EndTxnMarker, TransactionVersion),
+    /// For the markers that a restore derives from the producer state itself.
+    Skip,
 }
 
 impl ProducerStateManager {
@@ -103,11 +105,15 @@ impl ProducerStateManager {
         self.producers.lock().clear_verification_guards();
     }
 
-    /// Validates a batch that has a producer id against the producer state. If the batch is a duplicate, returns the
-    /// offsets of the original. For a duplicate marker, that range is empty.
+    /// Validates a batch against the producer state. If the batch is a duplicate, returns the offsets of the original.
+    /// For a duplicate marker, that range is empty.
+    #[inline]
     pub(crate) fn check(&self, check: ProducerCheck<'_>, header: &BatchHeader) -> Result<Option<DuplicateBatch>> {
         match check {
-            ProducerCheck::Batch(origin) => self.producers.lock().check_batch(header, origin),
+            ProducerCheck::Batch(origin) if header.producer_id().is_some() => {
+                self.producers.lock().check_batch(header, origin)
+            }
+            ProducerCheck::Batch(_) | ProducerCheck::Skip => Ok(None),
             ProducerCheck::Marker(marker, version) => {
                 let mut producers = self.producers.lock();
                 // Any marker shows that the coordinator is ending the transaction. Revoke the producer's permission to

@@ -653,7 +653,7 @@ impl Partition {
                 let now = self.inner.clock.monotonic().max(start.after(waited));
                 let mut wake_at = deadline;
                 flush_is_due = false;
-                if let Some(flush_at) = self.inner.flusher.state().flush_deadline()
+                if let Some(flush_at) = self.inner.flusher.state().scheduler.deadline()
                     && self.inner.health.status() == Status::Open
                 {
                     flush_is_due = flush_at <= now;

@@ -12,6 +12,7 @@ use crate::partition::Partition;
 use crate::partition::health::FailedWrite;
 use crate::partition::internal_api::AppendTicket;
 use crate::partition::published::LogSegments;
+use crate::partition::write::truncate::Truncation;
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::sync::Arc;
 
@@ -185,7 +186,7 @@ impl Partition {
     /// Asks the log's flush threads to sync now if any record is not durable. Does not block.
     pub(crate) fn request_flush(&self) {
         if self.inner.flusher.needs_flush() && self.is_writable() {
-            self.inner.flusher.state().request_flush();
+            self.inner.flusher.state().scheduler.request_flush();
         }
     }
 
@@ -229,7 +230,7 @@ impl Partition {
     pub(crate) fn restart_at_leader_start(&self, offset: Offset) -> Result<()> {
         let _removal = self.inner.lock_removals()?;
         self.inner.retention.check_unpinned(offset)?;
-        self.inner.lock_writer()?.truncate_fully_and_start_at(offset)?;
+        Truncation::remove_all(&mut *self.inner.lock_writer()?, offset)?;
         self.inner.published.notify();
         Ok(())
     }
@@ -238,7 +239,7 @@ impl Partition {
     /// `offset`. A crash leaves either that log or a prefix of the old one.
     pub(crate) fn truncate_fully_and_start_at(&self, offset: Offset) -> Result<()> {
         let _removal = self.inner.lock_removals()?;
-        self.inner.lock_writer()?.truncate_fully_and_start_at(offset)?;
+        Truncation::remove_all(&mut *self.inner.lock_writer()?, offset)?;
         self.inner.published.notify();
         Ok(())
     }

@@ -7,9 +7,11 @@
 #[cfg(doc)]
 use crate::error::RequestError;
 use crate::error::{Corruption, Error, Result};
-use crate::partition::Partition;
+use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::write::append::AppendInfo;
-use crate::partition::write::writer::OFFSET_OVERFLOW;
+use crate::partition::write::roll::{Roll, RollOutcome};
+use crate::partition::write::writer::{OFFSET_OVERFLOW, Writer};
+use crate::partition::{Components, Partition};
 use crate::record::header::{self, BatchHeader, HEADER_BYTES};
 use crate::types::{LeaderEpoch, Offset};
 
@@ -44,8 +46,7 @@ impl Partition {
     pub(crate) fn append_from_leader(&self, batches: &[u8], epoch: LeaderEpoch) -> Result<AppendInfo<'_>> {
         self.inner.health.check_writable()?;
         let headers = parse_fetched_batches(batches, epoch)?;
-        let mut remaining_bytes = batches;
-        let mut remaining = headers.as_slice();
+        let mut append = FollowerAppend { partition: &self.inner, bytes: batches, headers: &headers };
         // The writer lock is released for each sync before a roll. To detect a change by another thread during that
         // time, `progress` holds the log end offset and the number of truncations after the last appended chunk.
         let mut progress = None;
@@ -57,9 +58,9 @@ impl Partition {
             {
                 return Err(Error::LogChanged { offset: end });
             }
-            let result = writer.append_as_follower(&mut remaining_bytes, &mut remaining);
+            let result = append.write_chunks(&mut writer);
             let end = self.inner.published.log_end();
-            if remaining.len() < headers.len() {
+            if append.headers.len() < headers.len() {
                 progress = Some((end, writer.rewind_count()));
             }
             let generation = self.inner.flusher.state().generation();
@@ -70,8 +71,7 @@ impl Partition {
                 // first batches may already have been appended.
                 self.free_space(batches.len() as u64, error);
             }
-            result?;
-            if remaining.is_empty() {
+            if result? == RollOutcome::Done {
                 let first_offset = headers.first().map_or(end, BatchHeader::base_offset);
                 return Ok(AppendInfo {
                     offsets: first_offset..end,
@@ -82,10 +82,115 @@ impl Partition {
                     append_time: None,
                 });
             }
-            // The active segment must be synced before it can roll.
             self.inner.flusher.sync_for_roll()?;
         }
     }
+}
+
+/// The validated batches that a follower has yet to append.
+struct FollowerAppend<'a> {
+    partition: &'a Components,
+    bytes: &'a [u8],
+    headers: &'a [BatchHeader],
+}
+
+impl FollowerAppend<'_> {
+    /// Appends the batches in chunks that fit in a segment, until all are written or a roll needs a sync. A larger
+    /// batch gets a segment of its own.
+    fn write_chunks(&mut self, writer: &mut Writer) -> Result<RollOutcome> {
+        writer.check_follower()?;
+        if let Some(first) = self.headers.first()
+            && first.base_offset() < self.partition.published.log_end()
+        {
+            self.prepare_for_spanning_batch(writer, first)?;
+        }
+        let limit = u64::from(writer.config().effective_segment_bytes());
+        while let Some(first) = self.headers.first() {
+            let chunk = next_chunk(self.headers, limit);
+            self.store_metadata(writer, chunk)?;
+            let roll = Roll::new(writer, first.base_offset()).make_room(total_size(chunk), chunk)?;
+            if roll == RollOutcome::NeedsSync {
+                return Ok(roll);
+            }
+            if let Err(error) = self.write(writer, chunk) {
+                // The end of an open transaction can still fit, because it may use the disk reserve.
+                let leading = match writer.producers.until_transaction_end(chunk) {
+                    Some(leading) if error.is_disk_full() && leading.len() < chunk.len() => leading,
+                    _ => return Err(error),
+                };
+                self.partition.health.check_open()?;
+                self.write(writer, leading)?;
+            }
+        }
+        Ok(RollOutcome::Done)
+    }
+
+    /// Prepares for the roll that replaces the empty segment with one at the base offset of `first`. Fails unless the
+    /// log is empty and `first` contains its start offset, as happens when the leader's log starts mid-batch.
+    fn prepare_for_spanning_batch(&self, writer: &mut Writer, first: &BatchHeader) -> Result<()> {
+        let view = self.partition.published.view();
+        let end = self.partition.published.log_end();
+        let is_empty = view.local_log_start == end && view.segments.len() == 1 && writer.active_size() == 0;
+        if !is_empty || first.last_offset() < end {
+            return Err(Error::LogEndOffsetMismatch { expected: first.base_offset(), actual: end });
+        }
+        // Invalidate the journal entries. The new segment may get the name of a deleted segment, whose entries must not
+        // be replayed into it.
+        writer.leave_journal()?;
+        // Checkpoint the log start offset, because the new first segment will start below it.
+        self.partition.dir.write_checkpoint(CheckpointKind::LogStart, end)?;
+        writer.log.remove_stray_segments(&view)
+    }
+
+    /// Validates a chunk's leader epochs, then persists the flags and epochs. The call can be repeated.
+    fn store_metadata(&self, writer: &mut Writer, chunk: &[BatchHeader]) -> Result<()> {
+        let epochs = writer.metadata.epochs_after_append(chunk)?;
+        if chunk.iter().any(|header| header.producer_id().is_some()) {
+            writer.enable_producer_tracking();
+        }
+        let mut flags = writer.metadata.flags();
+        let mut next_offset = self.partition.published.log_end();
+        for header in chunk {
+            flags.has_gaps |= header.base_offset() > next_offset;
+            flags.has_transactions |= header.is_transactional();
+            next_offset = header.next_offset();
+        }
+        writer.metadata.update_flags(flags)?;
+        if let Some(epochs) = epochs {
+            writer.metadata.update_epochs(epochs)?;
+        }
+        Ok(())
+    }
+
+    /// Writes and publishes the leading batches, which have the headers in `chunk`, and moves past them.
+    fn write(&mut self, writer: &mut Writer, chunk: &[BatchHeader]) -> Result<()> {
+        let Some(last) = chunk.last() else { return Ok(()) };
+        let (bytes, rest) = self.bytes.split_at(usize::try_from(total_size(chunk)).unwrap_or(usize::MAX));
+        writer.write_batches(bytes, chunk)?;
+        writer.publish_log_end(last.next_offset());
+        self.bytes = rest;
+        self.headers = &self.headers[chunk.len()..];
+        Ok(())
+    }
+}
+
+/// Returns the leading batches that fit in one segment. The first batch is always included.
+fn next_chunk(headers: &[BatchHeader], segment_bytes: u64) -> &[BatchHeader] {
+    let base = headers.first().map_or(Offset::ZERO, BatchHeader::base_offset);
+    let mut size = 0;
+    for (index, header) in headers.iter().enumerate() {
+        size += header.size();
+        // Indexes store offsets relative to the segment's base offset, in 31 bits.
+        let overflows_index = i32::try_from(header.last_offset().0 - base.0).is_err();
+        if index > 0 && (overflows_index || size > segment_bytes) {
+            return &headers[..index];
+        }
+    }
+    headers
+}
+
+fn total_size(headers: &[BatchHeader]) -> u64 {
+    headers.iter().map(BatchHeader::size).sum()
 }
 
 /// Validates framing, checksums and the order of offsets and epochs. Returns the headers of the complete batches up to

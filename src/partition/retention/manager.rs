@@ -22,6 +22,7 @@ use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::producers::snapshot_files;
 use crate::partition::published::{LogSegments, PublishedState};
 use crate::partition::write::flusher::Flusher;
+use crate::partition::write::roll::{Roll, RollOutcome};
 use crate::partition::write::writer::{PendingDeletion, Writer};
 use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
 use crate::types::{Offset, Timestamp};
@@ -405,11 +406,10 @@ impl PartitionRetention {
         let mut writer = self.flusher.finish_roll_and_lock()?;
         let includes_active = || self.count_unchanged(planned) == self.published.view().segments.len();
         while includes_active() {
-            let has_rolled = writer.try_roll(self.published.log_end())?;
-            if has_rolled {
+            let roll = Roll::new(&mut writer, self.published.log_end()).run()?;
+            if roll == RollOutcome::Done {
                 break;
             }
-            // The active segment must be synced before it can roll.
             drop(writer);
             self.flusher.sync_for_roll()?;
             writer = self.flusher.finish_roll_and_lock()?;
@@ -451,7 +451,7 @@ impl PartitionRetention {
         if let Some(offset) = deletion.snapshot {
             let is_synced = snapshot_files::sync(&self.dir, offset)?;
             if !is_synced {
-                self.lock_writer()?.ensure_durable_snapshot(offset)?;
+                self.lock_writer()?.producers.ensure_durable_snapshot(offset)?;
             }
         }
         if deletion.needs_directory_sync {

@@ -11,6 +11,8 @@ use super::state::{CompactionSuspension, TierState, UploadStatus};
 use crate::config::PartitionTiering;
 use crate::error::{Error, Result, TierProblem};
 use crate::partition::producers::snapshot_codec;
+use crate::partition::producers::state_manager::ProducerCheck;
+use crate::partition::write::append::{AppendOutcome, AppendPreconditions};
 use crate::partition::{Partition, ProducerState, SegmentSummary};
 use crate::record::control::{EndTxnMarker, TransactionResult, marker_batch};
 use crate::record::header::BatchHeader;
@@ -256,14 +258,15 @@ impl Partition {
             inner.dir.check_online()?;
         }
         if epoch > writer.metadata().epoch {
-            writer.begin_leader_epoch(epoch)?;
+            writer.metadata.begin_epoch(epoch)?;
         }
         for marker in self.missing_markers(point) {
             let mut bytes = marker_batch(&marker);
             let header = BatchHeader::parse(&bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
             loop {
-                let appended = writer.append_as_leader(/* expected */ None, &header, &mut bytes)?;
-                if appended.is_some() {
+                let expected = AppendPreconditions::default();
+                let outcome = self.append_locked(&mut writer, ProducerCheck::Skip, expected, &header, &mut bytes)?;
+                if !matches!(outcome, AppendOutcome::RollNeedsSync) {
                     break;
                 }
                 drop(writer);

@@ -1,5 +1,7 @@
-//! The leader's append API. Batches are validated and sealed (encoded, compressed and checksummed) here, before the
-//! writer lock is taken.
+//! Appends a batch as the leader.
+//!
+//! The batch is validated and sealed (encoded, compressed and checksummed) before the writer lock is taken.
+//! [`Partition::append_locked`] has all steps under that lock. The fsync happens after it (see `flusher.rs`).
 
 use std::ops::Range;
 use std::sync::{Arc, Weak};
@@ -7,15 +9,17 @@ use std::sync::{Arc, Weak};
 use super::condition::AppendCondition;
 use super::decompression_slots::DecompressionSlots;
 use super::log_validator::{LogValidator, ValidatedBatch};
+use super::roll::{Roll, RollOutcome};
+use super::writer::{OFFSET_OVERFLOW, Writer};
 #[cfg(doc)]
 use crate::error::{ClusterError, DataError, RequestError, TransactionError};
 use crate::error::{Error, Result};
 use crate::partition::Partition;
-use crate::partition::producers::state::AppendOrigin;
+use crate::partition::producers::state::{AppendOrigin, DuplicateBatch};
 use crate::partition::producers::state_manager::ProducerCheck;
 use crate::partition::replica::role::LeadershipId;
 use crate::record::builder::BatchBuilder;
-use crate::record::header::BatchHeader;
+use crate::record::header::{self, BatchHeader};
 use crate::record::rewrite::BatchRewriter;
 use crate::record::rewrite::recompression::Recompression;
 use crate::types::{LeaderEpoch, Offset, Timestamp};
@@ -60,6 +64,16 @@ impl AppendPreconditions {
     pub(crate) const fn in_epoch(leader_epoch: Option<LeaderEpoch>) -> Self {
         Self { log_end: None, leader_epoch, condition: None }
     }
+}
+
+/// The result of one attempt to append a batch.
+#[must_use]
+pub(crate) enum AppendOutcome {
+    Written(Range<Offset>),
+    /// Nothing was written, because the batch is a producer's retry of this one.
+    Duplicate(DuplicateBatch),
+    /// Nothing was written. Sync the full segment outside the writer lock, and try again.
+    RollNeedsSync,
 }
 
 impl AppendInfo<'_> {
@@ -199,7 +213,9 @@ impl Partition {
         self.append_bytes(ProducerCheck::Batch(origin), expected, &header, batch.sealed_bytes_mut(), append_time)
     }
 
-    /// Appends a sealed batch. `append_time` is its timestamp, if the partition uses `LogAppendTime`.
+    /// Appends a sealed batch, and tries again after a sync for a roll or after freeing space.
+    ///
+    /// `append_time` is its timestamp, if the partition uses `LogAppendTime`.
     #[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
     #[inline(always)]
     pub(crate) fn append_bytes(
@@ -220,40 +236,33 @@ impl Partition {
             let mut writer = inner.writer.lock();
             inner.health.check_open()?;
             let leadership = writer.check_leader(expected.leader_epoch)?;
-            // If the batch is a producer's retry, `original` describes the copy that is already in the log.
-            let original = match expected.condition {
-                None => writer.check_producer(check, header)?,
-                Some(condition) => self.check_condition(condition, header, writer.check_producer(check, header))?,
-            };
-            let duplicate = original.is_some();
-            let append_time = match &original {
-                Some(original) if append_time.is_some() => original.timestamp,
-                _ => append_time,
-            };
-            let offsets = match original {
-                Some(original) => Ok(Some(original.offsets)),
-                None => writer.append_as_leader(expected.log_end, header, bytes),
-            };
+            let outcome = self.append_locked(&mut writer, check, expected, header, bytes);
             let generation = inner.flusher.state().generation();
             let has_waiters = inner.published.changed().has_waiters();
             drop(writer);
+
             // Wake readers even if the append failed, because it may still have rolled the segment, which syncs earlier
             // records.
+            let duplicate = matches!(outcome, Ok(AppendOutcome::Duplicate(_)));
             if has_waiters && !duplicate {
                 inner.published.changed().notify();
             }
             inner.published.notify_observer();
-            if let Err(error) = &offsets {
-                inner.health.record_failed_write(header.size(), error);
-            }
-            match offsets {
-                Ok(Some(offsets)) => {
+
+            match outcome {
+                Ok(AppendOutcome::Written(offsets)) => {
                     return Ok(AppendInfo { offsets, duplicate, partition: self, generation, leadership, append_time });
                 }
-                // Nothing was appended, because the active segment must be synced before it can roll.
-                Ok(None) => inner.flusher.sync_for_roll()?,
-                Err(error) if retries == MAX_DISK_FULL_RETRIES => return Err(error),
+                Ok(AppendOutcome::Duplicate(DuplicateBatch { offsets, timestamp })) => {
+                    let append_time = if append_time.is_some() { timestamp } else { None };
+                    return Ok(AppendInfo { offsets, duplicate, partition: self, generation, leadership, append_time });
+                }
+                Ok(AppendOutcome::RollNeedsSync) => inner.flusher.sync_for_roll()?,
                 Err(error) => {
+                    inner.health.record_failed_write(header.size(), &error);
+                    if retries == MAX_DISK_FULL_RETRIES {
+                        return Err(error);
+                    }
                     let has_room = self.free_space(header.size(), &error);
                     if !has_room {
                         return Err(error);
@@ -262,6 +271,76 @@ impl Partition {
                 }
             }
         }
+    }
+
+    /// Makes one attempt to append a sealed batch. The caller has checked the partition's health and role.
+    ///
+    /// A failure leaves only changes that are harmless on retry, such as an empty segment or a new epoch at the log end.
+    #[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
+    #[inline(always)]
+    pub(in crate::partition) fn append_locked(
+        &self,
+        writer: &mut Writer,
+        check: ProducerCheck<'_>,
+        expected: AppendPreconditions,
+        header: &BatchHeader,
+        bytes: &mut [u8],
+    ) -> Result<AppendOutcome> {
+        // 1. Check the producer's epoch and sequence, and an appender's condition.
+        let original = match expected.condition {
+            None => writer.producers.check(check, header)?,
+            Some(condition) => self.check_condition(condition, header, writer.producers.check(check, header))?,
+        };
+        if let Some(original) = original {
+            return Ok(AppendOutcome::Duplicate(original));
+        }
+
+        // 2. Check that the log may continue at its end. Even a corrupt partition accepts transaction markers, so that
+        // it does not block transactions that include other partitions.
+        let start = writer.published.log_end();
+        if !header.is_control() {
+            if !self.is_replicated() {
+                writer.dir.check_online()?;
+            }
+            writer.dir.tier.check_no_conflict(start)?;
+        }
+        if let Some(expected) = expected.log_end
+            && expected != start
+        {
+            return Err(Error::LogEndOffsetMismatch { expected, actual: start });
+        }
+
+        // 3. Assign the base offset and the leader epoch, which is checkpointed first if it is new. The checksum covers
+        // neither, so they are patched in place.
+        let epoch = writer.metadata.ensure_epoch(start)?;
+        header::set_base_offset(bytes, start);
+        header::set_leader_epoch(bytes, epoch);
+        let mut header = *header;
+        header.assign(start, epoch);
+        let end = header.next_offset();
+        if end > Offset::MAX {
+            return Err(Error::InvalidRecord { reason: OFFSET_OVERFLOW });
+        }
+
+        // 4. Roll if the batch does not fit in the active segment.
+        let headers = std::slice::from_ref(&header);
+        let roll = Roll::new(writer, start).make_room(bytes.len() as u64, headers)?;
+        if roll == RollOutcome::NeedsSync {
+            return Ok(AppendOutcome::RollNeedsSync);
+        }
+
+        // 5. Update the flags that tell recovery to look for producers and transactions.
+        if header.producer_id().is_some() {
+            writer.enable_producer_tracking();
+            let mut flags = writer.metadata.flags();
+            flags.has_transactions |= header.is_transactional();
+            writer.metadata.update_flags(flags)?;
+        }
+
+        // 6. Write the batch, and publish it.
+        writer.write_batches(bytes, headers)?;
+        writer.publish_log_end(end);
+        Ok(AppendOutcome::Written(start..end))
     }
 
     /// Appends a batch that has the offsets and sequence numbers of `header` but no records, as if it were compacted.
@@ -306,12 +385,12 @@ impl Partition {
         if writer.active_size() == 0 {
             return Ok(());
         }
-        let mut result = writer.try_roll(inner.published.log_end());
+        let mut result = Roll::new(&mut writer, inner.published.log_end()).run();
         drop(writer);
-        // `Ok(false)` means that the active segment must be synced before it can roll.
-        while matches!(result, Ok(false)) {
+        while matches!(result, Ok(RollOutcome::NeedsSync)) {
             inner.flusher.sync_for_roll()?;
-            result = inner.lock_writer().and_then(|mut writer| writer.resume_roll());
+            result =
+                inner.lock_writer().and_then(|mut writer| Roll::new(&mut writer, inner.published.log_end()).resume());
         }
         inner.published.notify();
         result?;

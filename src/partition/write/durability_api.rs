@@ -132,7 +132,7 @@ impl Partition {
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     pub fn begin_leader_epoch(&self, epoch: LeaderEpoch) -> Result<()> {
         self.check_not_replicated()?;
-        self.inner.lock_writer()?.begin_leader_epoch(epoch)
+        self.inner.lock_writer()?.metadata.begin_epoch(epoch)
     }
 
     /// Returns the error that poisoned the partition, or `None` if it is healthy or closed. A poisoned partition

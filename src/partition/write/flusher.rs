@@ -16,7 +16,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::flush_state::{FlushState, JournalHandle, PendingSync};
+use super::flush_scheduler::JournalHandle;
+use super::flush_state::FlushState;
+use super::pending_sync::PendingSync;
 use super::writer::Writer;
 use crate::error::{Error, Result};
 use crate::partition::handles::Handles;
@@ -97,9 +99,7 @@ impl Flusher {
 
     /// Syncs up to `offset`, which was observed in the given group commit generation.
     pub(crate) fn sync_to(&self, offset: Offset, generation: u64) -> Result<()> {
-        if self.state.has_dirty_flags() {
-            self.flush_flags_before_sync()?;
-        }
+        self.flush_flags_before_sync()?;
         self.try_journal_commit(offset, generation);
         let publish = |end| {
             self.on_synced(Offset(end));
@@ -111,7 +111,7 @@ impl Flusher {
 
     /// Makes the records below `offset` durable through the journal, if that is possible and worthwhile.
     fn try_journal_commit(&self, offset: Offset, generation: u64) {
-        let Some(JournalHandle { journal, key, .. }) = self.state.journal() else { return };
+        let Some(JournalHandle { journal, key, .. }) = self.state.scheduler.journal() else { return };
         let is_done = || self.state.synced_offset() >= offset || self.state.generation() != generation;
         if !is_done() && journal.is_in_demand() && self.writer.lock().can_journal() {
             journal.commit(*key, is_done);
@@ -124,35 +124,38 @@ impl Flusher {
         if is_published {
             self.published.notify();
         } else {
-            self.resume_timer();
+            self.reschedule();
         }
     }
 
-    /// Starts the flush timer again after an abandoned sync, because every sync stops the timer when it begins.
-    fn resume_timer(&self) {
+    /// Schedules the flush again after an abandoned sync, because every sync cancels it when it begins.
+    fn reschedule(&self) {
         let _writer = self.writer.lock();
         if self.needs_flush() && self.health.check_open().is_ok() {
-            self.state.start_timer();
+            self.state.scheduler.schedule();
         }
     }
 
     /// Writes pending changes to the `PartitionFlags`. This happens before the sync, so that a full disk only causes an
     /// error. During the sync, any failure would poison the partition.
     fn flush_flags_before_sync(&self) -> Result<()> {
+        if !self.state.has_dirty_flags() {
+            return Ok(());
+        }
         let writer = self.writer.lock();
         if self.health.check_writable().is_err() {
             // Let the group commit report the result, because closing may have synced the requested offset.
             return Ok(());
         }
-        let Err(error) = writer.flush_flags() else { return Ok(()) };
+        let Err(error) = writer.metadata.flush_flags() else { return Ok(()) };
         if !error.is_disk_full() {
             return Err(self.health.poison(error));
         }
         self.health.record_failed_write(0, &error);
-        self.state.restart_timer();
+        self.state.scheduler.postpone();
         if self.needs_flush() {
-            // Records appended before syncs became required have not started the timer.
-            self.state.start_timer();
+            // Records appended before syncs became required have not scheduled a flush.
+            self.state.scheduler.schedule();
         }
         Err(error)
     }
@@ -183,11 +186,11 @@ impl Flusher {
         target
     }
 
-    /// Syncs the active segment so that it can be rolled. Call this when [`Writer::try_roll`] returns `false`.
+    /// Syncs the active segment so that it can be rolled. Call this after `RollOutcome::NeedsSync`.
     pub(crate) fn sync_for_roll(&self) -> Result<()> {
         // Sync through the group commit first, so that a failure reaches everyone who is waiting for these records.
         self.flush()?;
-        let is_roll_waiting = self.writer.lock().is_roll_waiting();
+        let is_roll_waiting = self.writer.lock().roll_state.is_waiting();
         if is_roll_waiting {
             self.sync_own_files()?;
         }
@@ -204,11 +207,11 @@ impl Flusher {
         let mut writer = self.writer.lock();
         self.health.check_writable()?;
         while writer.has_pending_segment() {
-            let mut sealed = writer.sealed_sync();
+            let mut sealed = PendingSync::of_sealed_segments(&writer);
             self.unlock_and_sync(writer, &mut sealed)?;
             writer = self.writer.lock();
             self.health.check_writable()?;
-            writer.complete_sync(&sealed);
+            sealed.complete(&mut writer);
             writer.install_pending_segment()?;
         }
         Ok(writer)
@@ -217,9 +220,7 @@ impl Flusher {
     /// Syncs the partition's own files, bypassing the journal and the group commit, even if the synced offset is at the
     /// log end.
     pub(crate) fn sync_own_files(&self) -> Result<()> {
-        if self.state.has_dirty_flags() {
-            self.flush_flags_before_sync()?;
-        }
+        self.flush_flags_before_sync()?;
         let synced = self.run_sync()?;
         self.publish_synced(synced.end, synced.generation);
         Ok(())
@@ -228,7 +229,7 @@ impl Flusher {
     /// Returns a target that covers the whole log.
     fn flush_target(&self) -> FlushTarget {
         loop {
-            let reopen_count = self.state.reopen_count();
+            let reopen_count = self.state.reopens.published_count();
             let generation = self.state.generation();
             let end = self.published.log_end();
             if self.state.generation() == generation {
@@ -250,20 +251,18 @@ impl Flusher {
     /// Syncs everything written so far in the partition's own files, and returns what was synced.
     fn run_sync(&self) -> Result<PendingSync> {
         let mut writer = self.finish_roll_and_lock()?;
-        let mut pending = writer.prepare_sync()?;
+        let mut pending = PendingSync::of_whole_log(&mut writer)?;
         self.unlock_and_sync(writer, &mut pending)?;
         self.sync_count.fetch_add(1, Ordering::Relaxed);
-        let has_other_files =
-            !pending.sealed.is_empty() || !pending.snapshots.is_empty() || pending.directory_version.is_some();
-        if has_other_files || pending.uses_journal || pending.roll_request.is_some() {
-            self.writer.lock().complete_sync(&pending);
+        if pending.needs_completion() {
+            pending.complete(&mut self.writer.lock());
         }
         Ok(pending)
     }
 
     /// Releases the writer lock and syncs the files in `pending`, which other threads may be syncing too.
     fn unlock_and_sync(&self, writer: MutexGuard<'_, Writer>, pending: &mut PendingSync) -> Result<()> {
-        let in_progress = self.state.begin_segment_sync();
+        let in_progress = self.state.running_syncs.begin();
         drop(writer);
 
         self.sync_pending(pending)?;
@@ -275,7 +274,8 @@ impl Flusher {
     /// of segments synced.
     pub(crate) fn sync_sealed(&self) -> Result<usize> {
         let writer = self.finish_roll_and_lock()?;
-        let mut pending = writer.prepare_sealed_sync()?;
+        writer.metadata.flush_flags()?;
+        let mut pending = PendingSync::of_sealed_segments(&writer);
         if pending.sealed.is_empty() && pending.directory_version.is_none() {
             // No other sync depends on this one, so neither has to wait for the other.
             drop(writer);
@@ -284,11 +284,11 @@ impl Flusher {
             self.unlock_and_sync(writer, &mut pending)?;
         }
         let mut writer = self.writer.lock();
-        let is_completed = writer.complete_sync(&pending);
-        if is_completed && !pending.sealed.is_empty() {
+        pending.complete(&mut writer);
+        if pending.generation == self.state.generation() && !pending.sealed.is_empty() {
             self.state.mark_synced(pending.end);
             if pending.end >= self.published.log_end() {
-                self.state.clear_timer();
+                self.state.scheduler.cancel();
             }
             // The partition may have switched to requiring syncs since the segments were sealed.
             self.on_synced(self.state.recovery_point());
@@ -299,8 +299,13 @@ impl Flusher {
     }
 
     fn sync_pending(&self, pending: &mut PendingSync) -> Result<()> {
-        // A snapshot whose sync fails is left out, so that it is not marked as synced.
-        pending.snapshots.retain(|offset| self.sync_snapshot(*offset));
+        for offset in std::mem::take(&mut pending.snapshots) {
+            match snapshot_files::sync(&self.dir, offset) {
+                Ok(_) => pending.snapshots.push(offset),
+                // The snapshot is not marked as synced, but the partition stays healthy.
+                Err(error) => snapshot_files::record_failure(&self.dir, &error),
+            }
+        }
         for segment in &pending.sealed {
             segment.sync().map_err(|error| self.health.poison(error))?;
         }
@@ -312,17 +317,6 @@ impl Flusher {
         }
         Ok(())
     }
-
-    /// Syncs a producer snapshot. On failure, records the error and returns `false`, but does not poison the partition.
-    fn sync_snapshot(&self, offset: Offset) -> bool {
-        match snapshot_files::sync(&self.dir, offset) {
-            Ok(_) => true,
-            Err(error) => {
-                snapshot_files::record_failure(&self.dir, &error);
-                false
-            }
-        }
-    }
 }
 
 impl JournalClient for Flusher {
@@ -333,7 +327,7 @@ impl JournalClient for Flusher {
     fn begin_commit(&self) -> Option<UnsyncedTail> {
         // Waiting for the lock would let one slow partition delay all the others.
         let Some(mut writer) = self.writer.try_lock() else {
-            self.state.offer_to_journal();
+            self.state.scheduler.offer_to_journal();
             return None;
         };
         if self.health.check_open().is_err() {
@@ -342,14 +336,15 @@ impl JournalClient for Flusher {
         writer.take_journal_tail()
     }
 
-    fn finish_commit(&self, end: Offset, generation: u64, is_durable: bool) {
-        if is_durable {
-            self.sync_count.fetch_add(1, Ordering::Relaxed);
-            self.publish_synced(end, generation);
-        } else {
-            self.writer.lock().abandon_journal_tail();
-            self.resume_timer();
-        }
+    fn finish_commit(&self, end: Offset, generation: u64) {
+        self.sync_count.fetch_add(1, Ordering::Relaxed);
+        self.publish_synced(end, generation);
+    }
+
+    fn abort_commit(&self) {
+        // The next entry starts at the beginning of the segment, so that it leaves no gap.
+        self.writer.lock().journal.set_tail_start(0);
+        self.reschedule();
     }
 
     fn start_writeback(&self) {

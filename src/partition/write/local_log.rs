@@ -9,7 +9,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::flush_state::PendingSync;
 use super::segment_swap;
 use crate::clock::{Clock, MonotonicTime};
 use crate::config::PartitionConfig;
@@ -73,6 +72,13 @@ pub(crate) struct LocalLogFiles {
     /// Whether a file has been created, renamed or removed since the last directory sync.
     pub(crate) directory_dirty: bool,
     pub(crate) saved_tails: SavedTails,
+}
+
+/// A value that changes whenever a segment is created or deleted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct DirectoryVersion {
+    active_base: Offset,
+    delete_sequence: u64,
 }
 
 impl LocalLog {
@@ -338,22 +344,22 @@ impl LocalLog {
         self.active().sync()
     }
 
-    /// Returns a value that changes whenever a segment is created or deleted, or `None` if the directory is synced.
-    pub(crate) fn unsynced_directory_version(&self) -> Option<(Offset, u64)> {
+    /// Returns the version of the directory, or `None` if it is synced.
+    pub(crate) fn unsynced_directory_version(&self) -> Option<DirectoryVersion> {
         if !self.files.directory_dirty {
             return None;
         }
-        Some((self.files.active.base_offset(), self.delete_sequence))
+        Some(DirectoryVersion { active_base: self.files.active.base_offset(), delete_sequence: self.delete_sequence })
     }
 
     pub(crate) fn mark_directory_synced(&mut self) {
         self.files.directory_dirty = false;
     }
 
-    /// Marks the sealed segments in `pending` as synced, and the directory too unless it has changed since.
-    pub(crate) fn mark_synced(&mut self, pending: &PendingSync) {
-        self.remove_from_unsynced(&pending.sealed);
-        if pending.directory_version == self.unsynced_directory_version() {
+    /// Marks the `sealed` segments as synced, and the directory too unless it has changed since `version`.
+    pub(crate) fn mark_synced(&mut self, sealed: &[Arc<SegmentReader>], version: Option<DirectoryVersion>) {
+        self.remove_from_unsynced(sealed);
+        if version == self.unsynced_directory_version() {
             self.mark_directory_synced();
         }
     }

@@ -7,12 +7,16 @@ pub(super) mod batch_split;
 pub(super) mod condition;
 pub(super) mod decompression_slots;
 pub(super) mod durability_api;
+pub(super) mod flush_scheduler;
 pub(super) mod flush_state;
 pub(super) mod flusher;
 pub(super) mod journal_state;
 pub(super) mod local_log;
 pub(super) mod log_validator;
+pub(super) mod pending_sync;
 pub(super) mod quota;
+pub(super) mod roll;
+pub(super) mod roll_state;
 pub(super) mod segment_swap;
 #[cfg(feature = "tiering")]
 mod tier_writer;

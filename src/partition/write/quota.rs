@@ -68,11 +68,15 @@ impl QuotaShare {
         Self { usage: Arc::clone(usage), bytes: 0, is_exempt }
     }
 
-    /// Counts an append of `bytes`, or rejects it. Transaction markers are always accepted, so that transactions can
-    /// end.
-    pub(crate) fn try_add(&mut self, bytes: u64, are_markers: bool) -> io::Result<()> {
+    /// Counts an append of `bytes`, even if it exceeds the quota.
+    pub(crate) fn add(&mut self, bytes: u64) {
+        self.set(self.bytes + bytes);
+    }
+
+    /// Counts an append of `bytes`, or rejects it.
+    pub(crate) fn try_add(&mut self, bytes: u64) -> io::Result<()> {
         let max_bytes = self.usage.quota.max_bytes;
-        let may_exceed = are_markers || self.is_exempt || !self.usage.rejects_excess.load(Ordering::Relaxed);
+        let may_exceed = self.is_exempt || !self.usage.rejects_excess.load(Ordering::Relaxed);
         let add = |used: u64| {
             let total = used + bytes;
             if may_exceed || total <= max_bytes { Some(total) } else { None }

@@ -1,5 +1,7 @@
 //! Changes a partition's log to match the manifest of its tier.
 
+use super::roll::Roll;
+use super::truncate::Truncation;
 use super::writer::Writer;
 use crate::error::{Error, Result};
 use crate::partition::ProducerState;
@@ -26,37 +28,38 @@ impl TierWriter<'_> {
     /// Implements [`Partition::restart_from_tier`](crate::Partition::restart_from_tier). The caller must poison the
     /// partition if this fails.
     pub(crate) fn restart(&mut self, manifest: &Manifest, producers: ProducerState) -> Result<()> {
-        let _suspended = self.writer.high_watermark.suspend_requests();
         let start = manifest.end;
         if start < self.writer.published.view().local_log_start {
             // After a crash, recovery would otherwise apply the new snapshot to the old log.
-            self.writer.restart(&self.writer.published.view(), Offset::ZERO)?;
+            Truncation::new(self.writer).restart(Offset::ZERO)?;
         }
-        let view = self.writer.published.view();
-        self.writer.delete_all_segments(&view, start)?;
+        let local_start = self.writer.published.view().local_log_start;
+        let mut truncation = Truncation::new(self.writer);
+        truncation.delete_all_segments(start)?;
+        let writer = &mut *truncation.writer;
         // A crash from here on leaves an empty log at the old local start, so keep the snapshot at that offset.
-        if self.writer.producers.has_snapshot(view.local_log_start) {
-            self.writer.producers.remove_snapshots_above(view.local_log_start)?;
+        if writer.producers.has_snapshot(local_start) {
+            writer.producers.remove_snapshots_above(local_start)?;
         } else {
-            self.writer.producers.clear()?;
+            writer.producers.clear()?;
         }
-        let mut flags = self.writer.metadata.flags();
+        let mut flags = writer.metadata.flags();
         flags.has_producers = true;
         flags.has_transactions |= !producers.open_transactions().is_empty();
-        self.writer.metadata.update_flags(flags)?;
-        self.writer.producers.install(start, producers)?;
-        self.store_epochs_of(manifest)?;
-        self.writer.dir.tier.with_state(|state| {
+        writer.metadata.update_flags(flags)?;
+        writer.producers.install(start, producers)?;
+        writer.metadata.set_truncated_epochs(epochs_of(manifest))?;
+        writer.dir.tier.with_state(|state| {
             state.tiered_offset = start;
             state.max_evicted_timestamp = manifest.max_timestamp();
         });
-        self.writer.dir.tier.save(manifest.log_start)?;
-        if !self.writer.dir.tier.requires_file() {
-            return Err(Error::io("create a file in", &self.writer.dir.path, std::io::ErrorKind::StorageFull.into()));
+        writer.dir.tier.save(manifest.log_start)?;
+        if !writer.dir.tier.requires_file() {
+            return Err(Error::io("create a file in", &writer.dir.path, std::io::ErrorKind::StorageFull.into()));
         }
-        self.writer.start_empty_log(&view, start)?;
-        self.writer.producers.prune_snapshots();
-        trace::info(&self.writer.dir.path, || format!("restarted at the tiered offset {start}"));
+        truncation.start_empty_log(start)?;
+        truncation.writer.producers.prune_snapshots();
+        trace::info(&truncation.writer.dir.path, || format!("restarted at the tiered offset {start}"));
         Ok(())
     }
 
@@ -66,10 +69,10 @@ impl TierWriter<'_> {
         if self.writer.published.log_end() < manifest.end {
             self.writer.record_gaps()?;
             self.writer.sync_all()?;
-            self.writer.roll(manifest.end)?;
+            Roll::new(self.writer, manifest.end).finish()?;
             self.writer.published.advance_log_end(manifest.end);
         }
-        self.store_epochs_of(manifest)?;
+        self.writer.metadata.set_truncated_epochs(epochs_of(manifest))?;
         self.writer.published.update_view(|view| view.epochs = self.writer.metadata().epochs.entries().to_vec());
         Ok(())
     }
@@ -120,13 +123,13 @@ impl TierWriter<'_> {
     pub(crate) fn read_producer_snapshot(&mut self, end: Offset) -> Result<(Offset, ProducerState)> {
         self.writer.producers.read_snapshot(end)
     }
+}
 
-    fn store_epochs_of(&mut self, manifest: &Manifest) -> Result<()> {
-        let mut epochs = LeaderEpochCache::new();
-        for &(epoch, start) in &manifest.epochs {
-            epochs.assign(epoch, start);
-        }
-        epochs.truncate_from_start(manifest.log_start);
-        self.writer.metadata.set_truncated_epochs(epochs)
+fn epochs_of(manifest: &Manifest) -> LeaderEpochCache {
+    let mut epochs = LeaderEpochCache::new();
+    for &(epoch, start) in &manifest.epochs {
+        epochs.assign(epoch, start);
     }
+    epochs.truncate_from_start(manifest.log_start);
+    epochs
 }

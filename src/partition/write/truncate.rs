@@ -1,13 +1,34 @@
-//! The API for removing records from the end of the log, and for restarting it at another offset.
+//! Removes records from the end of the log, or restarts it at another offset.
 
-use super::writer::TruncateMode;
+use std::sync::Arc;
+
+use super::batch_split::BatchSplit;
+use super::writer::{OFFSET_OVERFLOW, Writer};
 #[cfg(doc)]
 use crate::config::HighWatermarkMode;
-use crate::error::Result;
 #[cfg(doc)]
-use crate::error::{DataError, Error, RequestError};
+use crate::error::DataError;
+use crate::error::{Error, RequestError, Result};
 use crate::partition::Partition;
+use crate::partition::metadata::leader_epochs::LeaderEpochCache;
+use crate::partition::metadata::offset_checkpoints::CheckpointKind;
+use crate::partition::metadata::partition_dir::PartitionDir;
+use crate::partition::published::LogSegments;
+use crate::partition::replica::high_watermark::SuspendedRequests;
+use crate::segment::SegmentConfig;
 use crate::types::Offset;
+use crate::util::{sync, trace};
+
+/// Controls whether [`Partition::truncate_to`](crate::Partition::truncate_to) may remove committed records.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum TruncateMode {
+    /// Reject truncation below the high watermark.
+    #[default]
+    UncommittedOnly,
+    /// Allow truncation below the high watermark, even though readers may have seen the records.
+    Force,
+}
 
 impl Partition {
     /// Durably removes the records at and after `offset`, and returns the new log end offset.
@@ -62,7 +83,15 @@ impl Partition {
         self.inner.health.check_writable()?;
         let mut cleaner = self.inner.cleaner.pause();
         let removal = self.inner.lock_removals()?;
-        self.inner.lock_writer()?.truncate_exactly(offset, mode, || cleaner.reset())?;
+        let mut writer = self.inner.lock_writer()?;
+        let end = self.log_end_offset();
+        self.inner.published.view().check_not_deleted(self.name(), offset, end)?;
+        if offset < end {
+            Truncation::new(&mut writer).remove_records(offset, mode, || cleaner.reset())?;
+        } else {
+            writer.metadata.remove_empty_epoch(end)?;
+        }
+        drop(writer);
         drop(removal);
         drop(cleaner);
         self.inner.published.notify();
@@ -92,7 +121,17 @@ impl Partition {
     /// offset unless `offset` is below it.
     pub(crate) fn truncate_whole_batches(&self, offset: Offset, mode: TruncateMode) -> Result<Offset> {
         let _removal = self.inner.lock_removals()?;
-        self.inner.lock_writer()?.truncate_whole_batches(offset, mode)?;
+        let mut writer = self.inner.lock_writer()?;
+        writer.check_follower()?;
+        let end = self.log_end_offset();
+        if offset < end {
+            // A replica must not fetch the records below its log start offset again.
+            let log_start = if self.is_replicated() { LogStart::Keep } else { LogStart::MoveBack };
+            Truncation::new(&mut writer).remove_batches(offset, mode, log_start)?;
+        } else {
+            writer.metadata.remove_empty_epoch(end)?;
+        }
+        drop(writer);
         self.inner.published.notify();
         Ok(self.log_end_offset())
     }
@@ -121,4 +160,283 @@ impl Partition {
         self.check_not_replicated()?;
         self.truncate_fully_and_start_at(offset)
     }
+}
+
+/// One truncation or restart of the log, under the removal lock and the writer lock.
+pub(crate) struct Truncation<'w> {
+    pub(super) writer: &'w mut Writer,
+    /// The log as it was before.
+    view: sync::Arc<LogSegments>,
+    /// A request to advance the high watermark could refer to removed records.
+    _suspended: SuspendedRequests,
+}
+
+/// What happens to the log start offset if the first removed batch starts below it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LogStart {
+    /// It moves back no further than to the requested offset.
+    Keep,
+    /// It moves back to the start of that batch.
+    MoveBack,
+}
+
+impl<'w> Truncation<'w> {
+    pub(super) fn new(writer: &'w mut Writer) -> Self {
+        let suspended = writer.high_watermark.suspend_requests();
+        Self { view: writer.published.view(), writer, _suspended: suspended }
+    }
+
+    /// Removes the records from `offset` onwards, even if it is inside a batch.
+    ///
+    /// `abort_compaction` must delete any unfinished compaction output. If such files remained, recovery would discard
+    /// the segment that replaces a split batch.
+    fn remove_records(mut self, offset: Offset, mode: TruncateMode, abort_compaction: impl FnOnce()) -> Result<()> {
+        let end = self.writer.published.log_end();
+        let bounds = self.view.truncation_bounds(offset, end);
+        if !BatchSplit::is_needed(&self.view, offset, &bounds)? {
+            return self.remove_batches(offset, mode, LogStart::Keep);
+        }
+        self.check_allowed(offset, mode)?;
+        abort_compaction();
+        let config = SegmentConfig::from(self.writer.config());
+        let split = BatchSplit::prepare(&self.writer.dir, &self.view, offset, &bounds, &config)?;
+        self.truncate(offset, Some(split)).map_err(|error| self.writer.health.poison(error))?;
+        trace::info(&self.writer.dir.path, || format!("truncated log from offset {end} to {offset}, inside a batch"));
+        Ok(())
+    }
+
+    /// Removes the batch that contains `offset` and all later ones.
+    fn remove_batches(mut self, offset: Offset, mode: TruncateMode, log_start: LogStart) -> Result<()> {
+        let end = self.writer.published.log_end();
+        let mut new_end = self.writer.log.truncation_point(&self.view, offset)?;
+        if new_end < self.view.local_log_start && log_start == LogStart::Keep {
+            new_end = new_end.max(self.view.local_log_start.min(offset));
+            self.check_allowed(new_end, mode)?;
+            // A restart loses the leader epochs and producers of any remote records, so it must precede those too.
+            new_end = new_end.min(self.view.log_start());
+            self.restart(new_end).map_err(|error| self.writer.health.poison(error))?;
+        } else {
+            self.check_allowed(new_end, mode)?;
+            self.truncate(new_end, None).map_err(|error| self.writer.health.poison(error))?;
+        }
+        trace::info(&self.writer.dir.path, || format!("truncated log from offset {end} to {new_end}"));
+        Ok(())
+    }
+
+    /// Implements [`Partition::truncate_fully_and_start_at`].
+    pub(crate) fn remove_all(writer: &mut Writer, start: Offset) -> Result<()> {
+        writer.check_follower()?;
+        check_may_remove_uploaded(&writer.dir)?;
+        if start > Offset::MAX {
+            return Err(Error::InvalidRecord { reason: OFFSET_OVERFLOW });
+        }
+        let mut truncation = Truncation::new(writer);
+        truncation.restart(start).map_err(|error| truncation.writer.health.poison(error))?;
+        trace::info(&truncation.writer.dir.path, || format!("truncated the whole log and restarted at offset {start}"));
+        Ok(())
+    }
+
+    /// Fails if `mode` does not allow the log to end at `new_end`.
+    fn check_allowed(&self, new_end: Offset, mode: TruncateMode) -> Result<()> {
+        let writer = &*self.writer;
+        // Invalidate any sync in progress. It could otherwise advance the high watermark after this check, and
+        // acknowledge records that are about to be removed.
+        writer.flush.group_commit().invalidate_in_flight(writer.published.log_end().0);
+        let high_watermark = writer.published.high_watermark();
+        if new_end < high_watermark && mode == TruncateMode::UncommittedOnly {
+            return Err(Error::Request(RequestError::BelowHighWatermark { requested: new_end, high_watermark }));
+        }
+        if new_end < high_watermark {
+            check_may_remove_uploaded(&writer.dir)?;
+        }
+        Ok(())
+    }
+
+    /// Truncates the log to `new_end`, which must be a batch or segment boundary, or inside the batch of `split`.
+    ///
+    /// The order of the steps ensures that a crash leaves a prefix of the log:
+    ///
+    /// 1. Lower the recovery point on disk, so that later appends are not mistaken for synced data.
+    /// 2. Lower the published offsets, so that readers stop at the new end.
+    /// 3. Delete whole segments from newest to oldest, each durably before the next.
+    /// 4. Truncate and sync the segment that contains the new end.
+    /// 5. Publish the new view. Bytes that readers already hold do not change.
+    ///
+    /// If `split` is given, steps 2 to 4 keep its original batch whole. That batch is then replaced by the shortened
+    /// one (see `batch_split.rs`).
+    fn truncate(&mut self, new_end: Offset, split: Option<BatchSplit>) -> Result<()> {
+        let Self { writer, view, .. } = self;
+        writer.begin_truncation()?;
+        let bounds = view.truncation_bounds(new_end, writer.published.log_end());
+        let (unchanged_end, boundary) = match &split {
+            Some(split) => (split.original.start, split.original.end),
+            None => (new_end, new_end),
+        };
+        let epochs = writer.metadata.epochs_after_truncation(new_end);
+        writer.metadata.persist_highest_epoch(&epochs)?;
+        let mut recovery_point = writer.flush.recovery_point().min(unchanged_end);
+        if !view.contiguous && recovery_point > view.local_log_start {
+            // If the recovery point were inside an offset gap, recovery would mistake the gap for a corrupt base
+            // offset. Move the recovery point back to the end of a batch.
+            recovery_point = writer.log.truncation_point(view, recovery_point)?;
+        }
+        writer.dir.write_checkpoint(CheckpointKind::RecoveryPoint, recovery_point)?;
+        writer.metadata.truncate_cleaner_checkpoint(view, unchanged_end)?;
+        writer.flush.truncate(new_end);
+        writer.retract_from(new_end)?;
+        writer.high_watermark.lower_requested(new_end);
+        writer.producers.truncate(writer.metadata.flags(), boundary)?;
+        writer.published.lower_all(boundary);
+        if writer.high_watermark.is_manual() {
+            let high_watermark = writer.published.high_watermark().min(new_end);
+            writer.dir.write_checkpoint(CheckpointKind::HighWatermark, high_watermark)?;
+        }
+        // The checkpoint can be ahead of the view if an earlier segment deletion failed partway.
+        writer.dir.write_checkpoint(CheckpointKind::LogStart, view.local_log_start.min(new_end))?;
+        let mut segments = writer.log.truncate(view, new_end, boundary, &bounds)?;
+        if let Some(split) = split {
+            writer.published.update_view(|view| view.segments = segments);
+            writer.producers.record_txn_index_checksum(writer.metadata.flags());
+            if writer.metadata.flags().has_producers {
+                // The earlier segments may now be entirely below the log start offset, and recovery deletes those.
+                writer.producers.ensure_durable_snapshot(unchanged_end)?;
+            }
+            segments = writer.log.replace_last_batch(split.segment, new_end, &bounds)?;
+            writer.producers.truncate(writer.metadata.flags(), new_end)?;
+        }
+        writer.producers.remove_snapshots_above(new_end)?;
+        forget_corruption_from(&writer.dir, new_end)?;
+        writer.metadata.set_truncated_epochs(epochs)?;
+        writer.published.update_view(|view| {
+            view.segments = segments;
+            view.epochs = writer.metadata().epochs.entries().to_vec();
+            view.local_log_start = view.local_log_start.min(new_end);
+        });
+        writer.producers.record_txn_index_checksum(writer.metadata.flags());
+        self.sync_after_truncation(new_end)
+    }
+
+    /// Replaces the log with an empty one at `start`.
+    ///
+    /// The log start offset changes on disk only after all segments, snapshots and epochs are gone. Until then, a crash
+    /// leaves a prefix of the old log, as in [`Self::truncate`].
+    pub(super) fn restart(&mut self, start: Offset) -> Result<()> {
+        self.delete_all_segments(start)?;
+        self.writer.producers.clear()?;
+        self.writer.metadata.set_truncated_epochs(self.writer.metadata.epochs_after_restart(start))?;
+        self.writer.dir.tier.restart_at(start)?;
+        self.start_empty_log(start)
+    }
+
+    /// Durably deletes the segments of a log that is about to restart at `start`.
+    pub(super) fn delete_all_segments(&mut self, start: Offset) -> Result<()> {
+        let Self { writer, view, .. } = self;
+        writer.begin_truncation()?;
+        let obsolete_count = count_obsolete_segments(view)?;
+        let lowest = view.local_log_start.min(start);
+        writer.metadata.flush_flags()?;
+        writer.metadata.persist_highest_epoch(&LeaderEpochCache::new())?;
+        writer.flush.truncate(lowest);
+        writer.retract_from(Offset::ZERO)?;
+        writer.high_watermark.lower_requested(lowest);
+        writer.published.lower_all(lowest);
+        writer.dir.write_checkpoint(CheckpointKind::LogStart, view.local_log_start)?;
+        writer.dir.write_checkpoint(CheckpointKind::RecoveryPoint, writer.flush.recovery_point())?;
+        writer.dir.write_checkpoint(CheckpointKind::HighWatermark, lowest)?;
+        writer.metadata.truncate_cleaner_checkpoint(view, lowest)?;
+        writer.log.remove_stray_segments(view)?;
+        // First delete the segments that lie entirely below the log start offset. If a crash left only those, the log
+        // would end below its start offset, which recovery reports as a loss.
+        let segments = view.segments.to_vec();
+        let (obsolete, current) = segments.split_at(obsolete_count);
+        for segment in obsolete {
+            writer.log.delete_newest_first(std::slice::from_ref(segment))?;
+        }
+        writer.log.delete_newest_first(current)?;
+        forget_corruption_from(&writer.dir, Offset::ZERO)
+    }
+
+    /// Completes a restart. It takes effect on disk with the checkpoint of the log start offset.
+    pub(super) fn start_empty_log(&mut self, start: Offset) -> Result<()> {
+        let Self { writer, view, .. } = self;
+        writer.dir.write_checkpoint(CheckpointKind::LogStart, start)?;
+        writer.log.create_first_segment(start)?;
+        let segments = vec![Arc::clone(writer.log.active())].into();
+        let epochs = writer.metadata().epochs.entries().to_vec();
+        let view = LogSegments {
+            segments,
+            local_log_start: start,
+            tier_start: writer.dir.tier.log_start(),
+            epochs,
+            contiguous: view.contiguous,
+        };
+        writer.published.restart_at(view, start);
+        writer.producers.record_txn_index_checksum(writer.metadata.flags());
+        self.sync_after_truncation(start)
+    }
+
+    /// Updates the synced offset and high watermark after a truncation. The truncated segment is already synced. If the
+    /// partition requires syncs, earlier segments are synced here, because there may be no waiter left to trigger a
+    /// sync.
+    fn sync_after_truncation(&mut self, new_end: Offset) -> Result<()> {
+        let writer = &mut *self.writer;
+        // Advance the generation, the counter by which readers detect a truncation. A `RecordRange` that was created
+        // during this truncation must fail, because it may already have returned removed records.
+        writer.flush.group_commit().invalidate_in_flight(new_end.0);
+        writer.fit_tier_to_log()?;
+        writer.metadata.flush_flags()?;
+        if writer.settings.requires_sync() {
+            writer.log.sync_sealed()?;
+        }
+        // A concurrent sync of another file may have poisoned the partition.
+        writer.health.check_open()?;
+        if writer.log.unsynced_sealed().is_empty() {
+            writer.log.mark_directory_synced();
+            writer.flush.mark_synced(new_end);
+        }
+        let durable = if writer.settings.requires_sync() { new_end } else { writer.published.high_watermark() };
+        writer.high_watermark.mark_durable(durable);
+        writer.high_watermark.refresh_last_stable();
+        writer.record_segments();
+        Ok(())
+    }
+}
+
+/// Fails in a tiered partition of a standalone log, which would then contradict its manifest.
+fn check_may_remove_uploaded(dir: &PartitionDir) -> Result<()> {
+    if !dir.is_replica() && dir.tier.id().is_some() {
+        return Err(Error::Request(RequestError::ManagedPartition {
+            reason: "cannot truncate the committed records of a tiered partition, because they may be uploaded",
+        }));
+    }
+    Ok(())
+}
+
+/// Forgets the known corruption in data that a truncation has removed.
+fn forget_corruption_from(dir: &PartitionDir, end: Offset) -> Result<()> {
+    dir.corruption.with_state(|state| {
+        for removed in state.findings.ranges.extract_if(.., |range| range.offsets.start >= end) {
+            // This range may have been the only reason why no replica could repair its segment, so allow another
+            // attempt.
+            if let Some(base) = removed.segment() {
+                state.unrepairable.remove(&base);
+            }
+        }
+        if state.findings.replay_from.is_some_and(|offset| offset >= end) {
+            state.findings.replay_from = None;
+        }
+    });
+    dir.save_findings()
+}
+
+/// Returns the number of leading segments that lie entirely below the log start offset.
+fn count_obsolete_segments(view: &LogSegments) -> Result<usize> {
+    let index = view.segment_index(view.local_log_start);
+    let Some(segment) = view.segments.get(index) else { return Ok(index) };
+    let is_sealed = index + 1 < view.segments.len();
+    // An offset gap at the end of a sealed segment can contain the log start offset.
+    if !view.contiguous && is_sealed && segment.end_offset_before(Offset::MAX)? < view.local_log_start {
+        return Ok(index + 1);
+    }
+    Ok(index)
 }

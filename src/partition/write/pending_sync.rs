@@ -1,0 +1,91 @@
+//! The steps of a sync that need the writer lock: collecting the files before, and marking them as synced afterwards.
+
+use std::sync::Arc;
+
+use super::local_log::DirectoryVersion;
+use super::roll_state::SyncRequest;
+use super::writer::Writer;
+use crate::error::Result;
+use crate::partition::journal::MAX_TAIL_BYTES;
+use crate::segment::SegmentReader;
+use crate::types::Offset;
+
+/// The files that one sync must cover.
+pub(super) struct PendingSync {
+    pub(super) end: Offset,
+    /// The group commit generation. A truncation or reopen starts a new one, which invalidates this sync.
+    pub(super) generation: u64,
+    pub(super) sealed: Vec<Arc<SegmentReader>>,
+    /// Offsets of the unsynced producer snapshots.
+    pub(super) snapshots: Vec<Offset>,
+    /// The active segment. Appends made during this sync are left to the next one.
+    pub(super) active: Option<Arc<SegmentReader>>,
+    /// Set if the directory needs a sync.
+    pub(super) directory_version: Option<DirectoryVersion>,
+    /// Whether the partition has a token file, which shows that it may have entries in the journal. If so, the
+    /// journal's checkpoint may sync the same segment concurrently.
+    uses_journal: bool,
+    /// Identifies the roll that is waiting for this sync, if any.
+    roll_request: Option<SyncRequest>,
+}
+
+impl PendingSync {
+    /// Collects the files to sync, and extends the preallocation so that the same fsync covers it.
+    pub(super) fn of_whole_log(writer: &mut Writer) -> Result<Self> {
+        if !writer.settings.requires_sync() {
+            writer.log.trim_unsynced_preallocation().map_err(|error| writer.health.poison(error))?;
+        } else if writer.journal.tail_bytes(writer.log.active()) > MAX_TAIL_BYTES {
+            // Writing zeros ahead of this much data costs more than it saves.
+            writer.log.restart_preallocation();
+        } else if writer.roll_state.is_idle() {
+            writer.log.preallocate()?;
+        }
+        writer.metadata.flush_flags().map_err(|error| writer.health.poison(error))?;
+        writer.journal.set_tail_start(writer.active_size());
+        writer.flush.scheduler.cancel();
+        Ok(Self {
+            end: writer.published.log_end(),
+            active: Some(Arc::clone(writer.log.active())),
+            roll_request: writer.roll_state.sync_request(),
+            ..Self::of_sealed_segments(writer)
+        })
+    }
+
+    /// Collects the files to sync, except the active segment. The synced offset may advance afterwards only if the
+    /// caller has flushed the partition's flags.
+    pub(super) fn of_sealed_segments(writer: &Writer) -> Self {
+        Self {
+            // A failed append may have left an empty segment that starts after the log end offset.
+            end: writer.log.active().base_offset().min(writer.published.log_end()),
+            generation: writer.flush.generation(),
+            sealed: writer.log.unsynced_sealed().to_vec(),
+            snapshots: writer.producers.unsynced_snapshots(),
+            active: None,
+            directory_version: writer.log.unsynced_directory_version(),
+            uses_journal: writer.journal.has_token(),
+            roll_request: None,
+        }
+    }
+
+    /// Returns whether [`Self::complete`] has anything to record. Most syncs can skip it, and with it the writer lock.
+    pub(super) fn needs_completion(&self) -> bool {
+        let has_other_files = !self.sealed.is_empty() || !self.snapshots.is_empty() || self.directory_version.is_some();
+        has_other_files || self.uses_journal || self.roll_request.is_some()
+    }
+
+    /// Marks the files as synced, unless a truncation or reopen has invalidated the sync.
+    ///
+    /// Files stay listed as unsynced until this point, so that a concurrent sync or close covers them too. If the
+    /// active segment was sealed in the meantime it stays listed, because it may have grown after its fsync.
+    pub(super) fn complete(&self, writer: &mut Writer) {
+        writer.producers.mark_snapshots_synced(&self.snapshots);
+        if writer.flush.generation() != self.generation {
+            return;
+        }
+        writer.log.mark_synced(&self.sealed, self.directory_version);
+        writer.journal.mark_synced(self.end);
+        if let Some(request) = self.roll_request {
+            writer.roll_state.complete_sync(request);
+        }
+    }
+}
