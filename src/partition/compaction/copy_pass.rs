@@ -9,6 +9,7 @@
 //! from the group's last segment. The output must reach into that segment, because recovery from an interrupted swap
 //! deletes only the old segments that overlap the output's offset range.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::super::metadata::partition_dir::PartitionDir;
@@ -55,9 +56,8 @@ pub(super) struct CopyPass {
 /// Consecutive source segments that are being rewritten together.
 #[derive(Debug)]
 struct SegmentGroup {
-    /// The group consists of `plan.sources[start_index..end_index]`.
-    start_index: usize,
-    end_index: usize,
+    /// Indexes into the plan's sources. Never empty.
+    sources: Range<usize>,
     /// Index of the group's last source that contains a batch.
     last_non_empty: usize,
     /// Whether no later group in this pass contains a batch.
@@ -123,7 +123,7 @@ impl CopyPass {
             self.group = self.start_next_group(dir, plan)?;
         }
         let Some(mut group) = self.group.take() else { return Ok(CopyStatus::Complete) };
-        if group.index >= group.end_index {
+        if !group.sources.contains(&group.index) {
             return group.finish(plan);
         }
         let Some(source) = plan.sources.get(group.index) else { return group.finish(plan) };
@@ -143,9 +143,7 @@ impl CopyPass {
             group.position = 0;
             group.next_offset = next_base.unwrap_or(group.next_offset);
         } else {
-            let ends_source = group.position + batches.size_bytes() as u64 == source.size();
-            bytes += self.write_retained(plan, &mut group, &batches, ends_source)?;
-            group.position += batches.size_bytes() as u64;
+            bytes += self.write_retained(plan, &mut group, source, &batches)?;
         }
         self.group = Some(group);
         Ok(CopyStatus::InProgress { bytes })
@@ -182,8 +180,7 @@ impl CopyPass {
     /// Returns the end offset of the current group, or zero between groups.
     pub(super) fn group_end_offset(&self, plan: &CompactionPlan) -> Offset {
         let Some(group) = &self.group else { return Offset::ZERO };
-        let Some(last_index) = group.end_index.checked_sub(1) else { return Offset::ZERO };
-        plan.end_offsets.get(last_index).copied().unwrap_or(Offset::ZERO)
+        plan.end_offsets.get(group.sources.end - 1).copied().unwrap_or(Offset::ZERO)
     }
 
     /// Starts the next group, or returns `None` if no sources remain.
@@ -201,52 +198,38 @@ impl CopyPass {
             let index_bytes = source.index_sizes()?;
             candidates.push(GroupCandidate { base, end: *end, bytes: source.size(), index_bytes });
         }
-        let end_index = self.next_source + first_group_len(&candidates, &plan.segment_config);
-        let mut last_non_empty = self.next_source;
-        let mut paths = Vec::new();
-        for (position, source) in sources[self.next_source..end_index].iter().enumerate() {
-            if source.size() > 0 {
-                last_non_empty = self.next_source + position;
-            }
-            paths.push(source.path());
-        }
+        let indexes = self.next_source..self.next_source + first_group_len(&candidates, &plan.segment_config);
+        let paths: Vec<_> = sources[indexes.clone()].iter().map(|source| source.path()).collect();
         let output = CleanedSegmentWriter::new(dir, first.base_offset(), plan.segment_config, &paths)?;
-        let group = SegmentGroup {
-            start_index: self.next_source,
-            end_index,
-            last_non_empty,
-            is_final: sources[end_index..].iter().all(|source| source.size() == 0),
-            index: self.next_source,
+        self.next_source = indexes.end;
+        Ok(Some(SegmentGroup {
+            last_non_empty: indexes.clone().rfind(|&index| sources[index].size() > 0).unwrap_or(indexes.start),
+            is_final: sources[indexes.end..].iter().all(|source| source.size() == 0),
+            index: indexes.start,
+            sources: indexes,
             position: 0,
             next_offset: first.base_offset(),
             output,
             removed_markers: Vec::new(),
             records_kept: 0,
             records_dropped: 0,
-        };
-        self.next_source = end_index;
-        Ok(Some(group))
+        }))
     }
 
-    /// Filters `batches` into the group's output. Returns the number of bytes written. `ends_source` is `true` if
-    /// `batches` includes the last batch of its source segment.
+    /// Filters the next `batches` of `source` into the group's output. Returns the number of bytes written.
     fn write_retained(
         &mut self,
         plan: &CompactionPlan,
         group: &mut SegmentGroup,
+        source: &SegmentReader,
         batches: &Batches,
-        ends_source: bool,
     ) -> Result<u64> {
         let filter = record_filter(plan, &self.map, &self.live_counts, self.map_end);
-        let source_base = plan.sources.get(group.index).map_or(group.next_offset, |source| source.base_offset());
         let mut run = BatchRun::default();
         let mut written = 0;
-        for (index, batch) in batches.iter().enumerate() {
-            let ends_group = ends_source && group.index == group.last_non_empty && index + 1 == batches.len();
-            // The module documentation explains why the group's last batch may have to keep its header.
-            let reaches_last_source =
-                group.start_index == group.last_non_empty || run.next_offset(&group.output) > source_base;
-            let must_keep_header = ends_group && (group.is_final || !reaches_last_source);
+        for batch in batches {
+            group.position += batch.header().size();
+            let must_keep_header = group.must_keep_header(source, run.next_offset(&group.output));
             let decision = filter.filter_batch(&batch, &mut self.transactions, &mut self.deferred, must_keep_header);
             group.next_offset = batch.header().next_offset();
             if let Some(marker) = decision.removed_marker {
@@ -366,6 +349,14 @@ fn rewrite<'a>(
 }
 
 impl SegmentGroup {
+    /// Returns whether the batch of `source` that ends at `position` must keep its header, given the end offset of the
+    /// output so far. The module documentation explains why the group's last batch may have to.
+    fn must_keep_header(&self, source: &SegmentReader, output_end: Offset) -> bool {
+        let ends_group = self.index == self.last_non_empty && self.position == source.size();
+        let output_reaches_source = self.index == self.sources.start || output_end > source.base_offset();
+        ends_group && (self.is_final || !output_reaches_source)
+    }
+
     /// Adds what remains of a batch that had `original_records` records to the output. Returns the size of `bytes`.
     fn add_rewritten(
         &mut self,
@@ -388,9 +379,9 @@ impl SegmentGroup {
     fn finish(self, plan: &CompactionPlan) -> Result<CopyStatus<'_>> {
         let Some(source) = plan.sources.get(self.last_non_empty) else { return Ok(CopyStatus::Complete) };
         Ok(CopyStatus::GroupReady(CleanedGroup {
-            old: plan.sources.get(self.start_index..self.end_index).unwrap_or_default(),
+            old: plan.sources.get(self.sources.clone()).unwrap_or_default(),
             new: self.output.finish(source)?,
-            end: plan.end_offsets.get(self.end_index - 1).copied().unwrap_or(plan.selection.first_uncleanable),
+            end: plan.end_offsets.get(self.sources.end - 1).copied().unwrap_or(plan.selection.first_uncleanable),
             removed_markers: self.removed_markers,
             records_kept: self.records_kept,
             records_dropped: self.records_dropped,
