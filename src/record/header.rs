@@ -475,6 +475,14 @@ pub fn verify_checksum(batch: &[u8], header: &BatchHeader) -> Result<(), Corrupt
     if computed == header.checksum { Ok(()) } else { Err(Corruption::Checksum { stored: header.checksum, computed }) }
 }
 
+/// Checks that a negative leader epoch is −1, which means no epoch. Any other negative value is corrupt.
+#[cold]
+pub(crate) fn validate_absent_epoch(bytes: &[u8]) -> Result<(), Corruption> {
+    // The leader epoch is at bytes 12..16 of the batch header.
+    let raw = i32::from_be_bytes(std::array::from_fn(|i| bytes.get(12 + i).copied().unwrap_or(u8::MAX)));
+    if raw == -1 { Ok(()) } else { Err(Corruption::Epoch { found: raw, expected: None }) }
+}
+
 /// Skips the batches at the start of `bytes` that end at or before `target`, reading only their offsets and lengths.
 /// The first batch must start at `offset`. Returns the number of bytes skipped and the base offset of the next batch.
 ///

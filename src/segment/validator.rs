@@ -5,7 +5,7 @@
 
 use super::bounds::ReadBounds;
 use crate::error::Corruption;
-use crate::record::header::BatchHeader;
+use crate::record::header::{BatchHeader, validate_absent_epoch};
 use crate::types::{LeaderEpoch, Offset};
 
 /// The offset and leader epoch constraints on the batches of one segment.
@@ -97,12 +97,4 @@ impl<'a> BatchValidator<'a> {
         }
         Ok(())
     }
-}
-
-/// Checks that a negative leader epoch is −1, which means no epoch. Any other negative value is corrupt.
-#[cold]
-fn validate_absent_epoch(bytes: &[u8]) -> Result<(), Corruption> {
-    // The leader epoch is at bytes 12..16 of the batch header.
-    let raw = i32::from_be_bytes(std::array::from_fn(|i| bytes.get(12 + i).copied().unwrap_or(u8::MAX)));
-    if raw == -1 { Ok(()) } else { Err(Corruption::Epoch { found: raw, expected: None }) }
 }

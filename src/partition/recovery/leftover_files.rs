@@ -77,33 +77,19 @@ pub(crate) fn clean_up_directory(
     let entries = if removed_leftovers { dir.list()? } else { entries };
     let swapped = complete_interrupted_swap(dir, &entries, replaced, open_segment)?;
     let entries = if swapped { dir.list()? } else { entries };
-    let segment_files: Vec<_> = entries.iter().filter_map(as_segment_file).collect();
+    let segment_files = files_with_suffix(&entries, ".log");
     let removed_indexes = remove_orphaned_indexes(dir, &entries, &segment_files)?;
     if removed_leftovers || swapped || removed_indexes {
         dir.sync_directory()?;
     }
-    let has_flags = entries.iter().any(|entry| entry.name == FLAGS_FILE);
-    let has_failed_sync = entries.iter().any(|entry| entry.name == SYNC_FAILED_FILE);
-    let has_active_txn_index = match segment_files.last() {
-        Some(&(base, _)) => {
-            file_names(&entries).any(|name| SegmentFileName::parse_offset(name, ".txnindex") == Some(base))
-        }
-        None => false,
-    };
-    let mut pending_files = Vec::new();
-    for entry in &entries {
-        if !entry.is_directory
-            && let Some(base) = SegmentFileName::parse_offset(&entry.name, PENDING_LOG_SUFFIX)
-        {
-            pending_files.push((base, entry.len));
-        }
-    }
+    let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
+    let active_txn_index = segment_files.last().map(|&(base, _)| SegmentFileName::new(base, ".txnindex").to_string());
     Ok(DirectoryContents {
         segment_files,
-        pending_files,
-        has_active_txn_index,
-        has_flags,
-        has_failed_sync,
+        pending_files: files_with_suffix(&entries, PENDING_LOG_SUFFIX),
+        has_active_txn_index: active_txn_index.is_some_and(|name| exists(&name)),
+        has_flags: exists(FLAGS_FILE),
+        has_failed_sync: exists(SYNC_FAILED_FILE),
         journal_tokens: JournalToken::find(&dir.path, &entries),
         snapshots: SnapshotFiles::from_entries(&entries),
         saved_tails: SavedTails::from_entries(&entries),
@@ -111,13 +97,17 @@ pub(crate) fn clean_up_directory(
     })
 }
 
-/// Returns the base offset and size of a `.log` file, or `None` for any other entry.
-fn as_segment_file(entry: &DirEntry) -> Option<(Offset, u64)> {
-    if entry.is_directory {
-        return None;
+/// Returns the offset and size of each file that is named after an offset and ends in `suffix`.
+pub(crate) fn files_with_suffix(entries: &[DirEntry], suffix: &str) -> Vec<(Offset, u64)> {
+    let mut files = Vec::new();
+    for entry in entries {
+        if !entry.is_directory
+            && let Some(offset) = SegmentFileName::parse_offset(&entry.name, suffix)
+        {
+            files.push((offset, entry.len));
+        }
     }
-    let base = SegmentFileName::parse_offset(&entry.name, ".log")?;
-    Some((base, entry.len))
+    files
 }
 
 /// Returns the names of the entries that are not directories.
@@ -158,13 +148,7 @@ fn remove_orphaned_indexes(dir: &PartitionDir, entries: &[DirEntry], segment_fil
 /// Removes temporary files and uncommitted `.swap` files. Returns whether anything was removed.
 fn remove_leftovers(dir: &PartitionDir, entries: &[DirEntry]) -> Result<bool> {
     let mut changed = false;
-    let mut cleaned_bases = SortedSet::new();
-    for name in file_names(entries) {
-        if let Some(base) = cleaned_base_offset(name) {
-            cleaned_bases.insert(base);
-        }
-    }
-    if let Some(&min_cleaned) = cleaned_bases.first() {
+    if let Some(min_cleaned) = file_names(entries).filter_map(cleaned_base_offset).min() {
         for name in file_names(entries) {
             let is_uncommitted = swap_base_offset(name).is_some_and(|base| base >= min_cleaned);
             if is_uncommitted {
@@ -200,7 +184,7 @@ fn complete_interrupted_swap(
     replaced.extend(swaps.all.iter().map(|file| file.base));
     // A single new segment that follows all others holds a shortened batch.
     if let &[swap_base] = swaps.log_bases.as_slice()
-        && let Some((last_base, last_len)) = entries.iter().filter_map(as_segment_file).max()
+        && let Some((last_base, last_len)) = files_with_suffix(entries, ".log").into_iter().max()
         && last_base < swap_base
     {
         let last_segment = open_segment(last_base, last_len)?;
@@ -262,12 +246,7 @@ impl<'a> SwapFiles<'a> {
 
     /// Returns the combined offset range of the `.log.swap` files, or `None` if there are none.
     fn covered_offsets(&self, dir: &PartitionDir, entries: &[DirEntry]) -> Result<Option<Range<Offset>>> {
-        let mut segments = Vec::new();
-        for entry in entries {
-            if let Some((base, _)) = as_segment_file(entry) {
-                segments.push(base);
-            }
-        }
+        let segments: Vec<_> = files_with_suffix(entries, ".log").iter().map(|(base, _)| *base).collect();
         let mut covered: Option<Range<Offset>> = None;
         for &base in &self.log_bases {
             let end = swap_end_offset(&*dir.storage, &dir.path, base, &segments)?;

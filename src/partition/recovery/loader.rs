@@ -82,15 +82,6 @@ pub(crate) struct LoadedLog {
     pub(crate) report: RecoveryReport,
 }
 
-/// The offsets that recovery has determined.
-#[derive(Clone, Copy)]
-struct RecoveredOffsets {
-    log_end: Offset,
-    synced_offset: Offset,
-    /// The cleaner checkpoint.
-    cleaned_offset: Option<Offset>,
-}
-
 /// The inputs for one run of recovery.
 pub(crate) struct LogLoader<'a> {
     pub(crate) dir: &'a PartitionDir,
@@ -178,7 +169,7 @@ impl LogLoader<'_> {
         let is_journal_replayed = journal_tokens.is_empty();
         let rewrite_from =
             if is_journal_replayed && !has_failed_sync { state.expected.synced_end } else { Offset::ZERO };
-        let synced = self.sync_recovered(&mut state, verified_from, rewrite_from, end)?;
+        let synced = self.sync_recovered(&mut state, verified_from, rewrite_from)?;
         // These tokens were the only evidence of a lost journal until the findings were saved.
         for token in &journal_tokens {
             token.remove(&*self.dir.storage)?;
@@ -190,13 +181,13 @@ impl LogLoader<'_> {
         }
 
         // Adjust the metadata files to the recovered log.
-        let cleaned_offset = self.repair_cleaner_checkpoint(&checkpoints, state.log_start, end)?;
+        let cleaned_offset = self.repair_cleaner_checkpoint(checkpoints.cleaned_offset, &state)?;
         self.repair_high_watermark_checkpoint(&checkpoints, end)?;
         crate::partition::tier::recovery::fit_tier_to_log(self.dir, state.log_start, end)?;
         self.recover_leader_epoch(&mut state, end)?;
         self.dir.finish_creation()?;
         integrity.finish(&mut state, synced);
-        self.finish(state, verified_from, RecoveredOffsets { log_end: end, synced_offset: synced, cleaned_offset })
+        self.finish(state, verified_from, synced, cleaned_offset)
     }
 
     fn cause(&self, contents: &DirectoryContents) -> RecoveryCause {
@@ -470,10 +461,9 @@ impl LogLoader<'_> {
             Some(flags) => flags,
             None => self.write_initial_flags(is_unwritten)?,
         };
-        let entries = self.read_valid_epochs()?;
+        let epochs = self.read_valid_epochs()?;
         let imported = stored_flags.is_none() && !is_unwritten;
-        let rebuild_epochs = imported || entries.as_ref().is_none_or(Vec::is_empty);
-        let epochs = LeaderEpochCache::from_entries(entries.unwrap_or_default()).unwrap_or_default();
+        let rebuild_epochs = imported || epochs.entries().is_empty();
         let mut segments = Vec::with_capacity(segment_files.len());
         for (base, len) in segment_files {
             segments.push(self.open_segment(base, len)?);
@@ -548,16 +538,15 @@ impl LogLoader<'_> {
         Ok(())
     }
 
-    /// Reads the epoch checkpoint. Returns `None` if it is missing or invalid, and must be rebuilt from the log.
-    fn read_valid_epochs(&self) -> Result<Option<Vec<(LeaderEpoch, Offset)>>> {
-        let Some(entries) = self.dir.read_epochs()? else { return Ok(None) };
-        if let Err(reason) = LeaderEpochCache::from_entries(entries.clone()) {
+    /// Reads the epoch checkpoint. A missing or invalid one counts as empty, and is rebuilt from the log.
+    fn read_valid_epochs(&self) -> Result<LeaderEpochCache> {
+        let epochs = LeaderEpochCache::from_entries(self.dir.read_epochs()?.unwrap_or_default());
+        if let Err(reason) = &epochs {
             trace::warn(&self.dir.path, || {
                 format!("rebuilding invalid leader epoch checkpoint from the log: {reason}")
             });
-            return Ok(None);
         }
-        Ok(Some(entries))
+        Ok(epochs.unwrap_or_default())
     }
 
     /// Reads the flags, replacing a corrupt file with [`PartitionFlags::UNKNOWN`].
@@ -606,7 +595,7 @@ impl LogLoader<'_> {
         if state.report.clean_shutdown && !epochs_are_unknown && state.replay_from.is_none() {
             if let Some(end) = confirmed_clean_end(state, &state.segments[last], has_active_txn_index)? {
                 state.end = end;
-                self.rebuild_producers(state, end)?;
+                state.rebuild_producers(self.dir, end)?;
                 return Ok(LogPosition { segment: last, byte: state.segments[last].size() });
             }
             trace::warn(&self.dir.path, || "active segment changed after a clean shutdown, running recovery");
@@ -629,7 +618,7 @@ impl LogLoader<'_> {
         let start = state.offset_at(from)?;
         // Later snapshots may describe records lost to a truncation or power loss.
         state.snapshots.remove_above(self.dir, start)?;
-        self.rebuild_producers(state, start)?;
+        state.rebuild_producers(self.dir, start)?;
         self.continue_scan(state, from)
     }
 
@@ -681,14 +670,6 @@ impl LogLoader<'_> {
         state.segments.push(self.open_segment(base, len)?);
         state.write_snapshot(self.dir, index);
         self.continue_scan(state, LogPosition::start_of_segment(index))
-    }
-
-    /// Rebuilds the producer state up to `end`, if the partition has ever had a producer.
-    fn rebuild_producers(&self, state: &mut RecoveryState, end: Offset) -> Result<()> {
-        if state.flags.has_producers {
-            state.rebuild_producers(self.dir, end)?;
-        }
-        Ok(())
     }
 
     /// Cuts the invalid tail of a segment, unless the tail held durable records that may still be restored.
@@ -814,13 +795,8 @@ impl LogLoader<'_> {
     ///
     /// `from` is the position from which the log may be unsynced according to the checkpoint. The records below
     /// `rewrite_from` are known to have been synced since that checkpoint was written.
-    fn sync_recovered(
-        &self,
-        state: &mut RecoveryState,
-        from: LogPosition,
-        rewrite_from: Offset,
-        end: Offset,
-    ) -> Result<Offset> {
+    fn sync_recovered(&self, state: &mut RecoveryState, from: LogPosition, rewrite_from: Offset) -> Result<Offset> {
+        let end = state.end;
         if state.report.clean_shutdown {
             return Ok(end);
         }
@@ -874,13 +850,9 @@ impl LogLoader<'_> {
     }
 
     /// Resets a cleaner checkpoint that is beyond the log end, so that new records are not treated as compacted.
-    fn repair_cleaner_checkpoint(
-        &self,
-        checkpoints: &CheckpointedOffsets,
-        log_start: Offset,
-        end: Offset,
-    ) -> Result<Option<Offset>> {
-        let Some(cleaned) = checkpoints.cleaned_offset else { return Ok(None) };
+    fn repair_cleaner_checkpoint(&self, cleaned: Option<Offset>, state: &RecoveryState) -> Result<Option<Offset>> {
+        let RecoveryState { log_start, end, .. } = *state;
+        let Some(cleaned) = cleaned else { return Ok(None) };
         if cleaned <= end {
             return Ok(Some(cleaned));
         }
@@ -930,8 +902,14 @@ impl LogLoader<'_> {
     }
 
     /// Assembles the result of recovery. `from` is the position from which the log may be unsynced.
-    fn finish(self, state: RecoveryState, from: LogPosition, recovered: RecoveredOffsets) -> Result<LoadedLog> {
-        let RecoveredOffsets { log_end, synced_offset, cleaned_offset } = recovered;
+    fn finish(
+        self,
+        state: RecoveryState,
+        from: LogPosition,
+        synced_offset: Offset,
+        cleaned_offset: Option<Offset>,
+    ) -> Result<LoadedLog> {
+        let log_end = state.end;
         let RecoveryState {
             mut segments,
             high_watermark,

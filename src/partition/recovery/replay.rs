@@ -162,9 +162,7 @@ impl RecoveryState {
         let scan = segment.recover(&options, &mut replayer)?;
         if scan.next_offset.is_none() && start_position > 0 {
             // The batch at `start_position` was invalid, so scan the whole segment to find where the log ends.
-            if self.flags.has_producers {
-                self.rebuild_producers(dir, base)?;
-            }
+            self.rebuild_producers(dir, base)?;
             return self.verify_segment(dir, index, 0);
         }
         self.end = scan.next_offset.unwrap_or(base);
@@ -233,6 +231,9 @@ impl RecoveryState {
     /// Rebuilds the producer state up to `end` from the newest snapshot. If a transaction index is invalid, first
     /// rebuilds that index by replaying the log from its segment onwards.
     pub(crate) fn rebuild_producers(&mut self, dir: &PartitionDir, end: Offset) -> Result<()> {
+        if !self.flags.has_producers {
+            return Ok(());
+        }
         let readers = SegmentList::from(readers_of(&self.segments));
         if let Some(first_invalid) = self.first_invalid_txn_index(&readers)? {
             self.replay_producers(dir, &readers, first_invalid, end)?;
@@ -313,15 +314,10 @@ fn end_within(readers: &SegmentList, index: usize, end: Offset) -> Offset {
 
 /// Returns the entries of the segment's transaction index whose abort marker is below `end`.
 fn indexed_aborts_below(reader: &SegmentReader, end: Offset) -> Result<Vec<AbortedTransaction>> {
-    let mut entries = Vec::new();
-    if reader.base_offset() < end {
-        for entry in reader.aborted_transactions()?.iter() {
-            if entry.last_offset < end {
-                entries.push(*entry);
-            }
-        }
+    if end <= reader.base_offset() {
+        return Ok(Vec::new());
     }
-    Ok(entries)
+    Ok(reader.aborted_transactions()?.iter().copied().filter(|entry| entry.last_offset < end).collect())
 }
 
 /// Returns whether the segment's transaction index contains every entry in `aborted`.

@@ -212,7 +212,9 @@ pub(crate) fn parse_fetched_batches(bytes: &[u8], epoch: LeaderEpoch) -> Result<
             return Err(Error::InvalidRecord { reason: OFFSET_OVERFLOW });
         }
         header::verify_checksum(batch, &header).map_err(invalid)?;
-        check_epoch(batch, &header).map_err(invalid)?;
+        if header.leader_epoch().is_none() {
+            header::validate_absent_epoch(batch).map_err(invalid)?;
+        }
         let next_offset = headers.last().map_or(Offset::ZERO, BatchHeader::next_offset);
         if header.base_offset() < next_offset {
             return Err(invalid(Corruption::UnexpectedBaseOffset {
@@ -231,15 +233,4 @@ pub(crate) fn parse_fetched_batches(bytes: &[u8], epoch: LeaderEpoch) -> Result<
         position += size;
     }
     Ok(headers)
-}
-
-/// Rejects negative leader epochs other than −1, which means no epoch.
-fn check_epoch(batch: &[u8], header: &BatchHeader) -> std::result::Result<(), Corruption> {
-    // The leader epoch is at bytes 12..16 of the batch header.
-    let epoch_bytes = std::array::from_fn(|index| batch.get(12 + index).copied().unwrap_or_default());
-    let raw = i32::from_be_bytes(epoch_bytes);
-    if header.leader_epoch().is_none() && raw != -1 {
-        return Err(Corruption::Epoch { found: raw, expected: None });
-    }
-    Ok(())
 }

@@ -25,6 +25,7 @@ use crate::partition::producers::snapshot_codec;
 use crate::partition::producers::snapshot_files::MAX_SNAPSHOT_BYTES;
 use crate::partition::producers::txn_index_checksums::TxnIndexChecksums;
 use crate::partition::recovery::expected_log::{Evidence, ExpectedLog, UnsyncedWrites};
+use crate::partition::recovery::leftover_files::files_with_suffix;
 use crate::partition::recovery::merged_segments::{Merge, current_segments, find_merges};
 use crate::partition::recovery::unsynced_tail::find_torn_segment;
 use crate::segment::{FileScan, ReadBounds, Region, SegmentFileName};
@@ -173,9 +174,9 @@ impl StoredState {
         };
 
         // Determine the offsets that the segments must cover.
-        let logs = files(&entries, ".log");
+        let logs = files_with_suffix(&entries, ".log");
         let is_metadata_log = name.topic.starts_with("__taffrail_");
-        let swaps = files(&entries, ".log.swap");
+        let swaps = files_with_suffix(&entries, ".log.swap");
         let last_segment = logs.last().map(|(base, _)| *base).max(manifest.active_base_offset());
         let is_splitting_batch = matches!((last_segment, &swaps[..]), (Some(last), &[(swap, _)]) if last < swap);
         let current: Vec<_> =
@@ -246,7 +247,7 @@ impl StoredState {
 
     /// Fills `segments` with the segment files that exist, and with those that other files show to be missing.
     fn list_segments(&mut self, entries: &[DirEntry], manifest: &Manifest) {
-        let logs = files(entries, ".log");
+        let logs = files_with_suffix(entries, ".log");
         for &(base, _) in &logs {
             self.segments.insert(base, SegmentStatus::Present);
         }
@@ -255,7 +256,7 @@ impl StoredState {
         }
         // A broker's directory has no manifest, but an index without a `.log` file also reveals a missing segment.
         if self.is_clean {
-            for (base, _) in files(entries, ".index") {
+            for (base, _) in files_with_suffix(entries, ".index") {
                 self.expect_segment(base);
             }
         }
@@ -287,7 +288,7 @@ impl StoredState {
     /// Reports the invalid producer snapshots, except those that a crash may have torn. Recovery writes snapshots at
     /// any offset, and the writer from the recovery point onwards.
     fn check_snapshots(&mut self, storage: &dyn Storage, directory: &Path, entries: &[DirEntry]) -> Result<()> {
-        for (offset, _) in files(entries, ".snapshot") {
+        for (offset, _) in files_with_suffix(entries, ".snapshot") {
             if offset < self.boot_start || (!self.is_clean && offset >= self.recovery_point) {
                 continue;
             }
@@ -301,19 +302,6 @@ impl StoredState {
         }
         Ok(())
     }
-}
-
-/// Returns the offset and size of each file that is named after an offset and ends in `suffix`.
-fn files(entries: &[DirEntry], suffix: &str) -> Vec<(Offset, u64)> {
-    let mut files = Vec::new();
-    for entry in entries {
-        if !entry.is_directory
-            && let Some(offset) = SegmentFileName::parse_offset(&entry.name, suffix)
-        {
-            files.push((offset, entry.len));
-        }
-    }
-    files
 }
 
 /// Returns the first corruption in a `.log.swap` file, as a problem of the segment that recovery will make of it.
