@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use super::Partition;
 use super::corruption::findings::FINDINGS_FILE;
-use super::metadata::manifest::manifest_for_copy;
+use super::metadata::inventory::inventory_for_copy;
 use super::metadata::offset_checkpoints::CheckpointKind;
 use super::metadata::partition_dir::{PartitionDir, PartitionFlags};
 use super::metadata::store::LogMetadata;
@@ -177,10 +177,10 @@ impl ExportSource {
         if let Some(bytes) = &self.producer_snapshot {
             target.write_file(&snapshot_files::file_name(self.end), bytes)?;
         }
-        // The manifest, which lists the segments, and the checksums of the transaction indexes let recovery detect that
-        // the copy has lost one of those files.
-        let (name, manifest) = manifest_for_copy(self.view.segments.sizes(), self.view.local_log_start, self.end);
-        target.write_file(name, &manifest)?;
+        // The inventory, which lists the segments, and the checksums of the transaction indexes let recovery detect
+        // that the copy has lost one of those files.
+        let (name, inventory) = inventory_for_copy(self.view.segments.sizes(), self.view.local_log_start, self.end);
+        target.write_file(name, &inventory)?;
         if self.flags.has_transactions {
             TxnIndexChecksums::default().record_missing(target, &self.view.segments, self.end);
         }

@@ -139,7 +139,7 @@ pub(crate) use self::{
 
 #[cfg(feature = "tools")]
 pub(crate) use self::{
-    metadata::manifest::manifest_for_copy,
+    metadata::inventory::inventory_for_copy,
     metadata::partition_dir::enclosing_log,
     read_only::{BatchLocation, LogSource, PartitionFiles, PartitionSource, RemoteRecords, Tail, Visibility},
     verify::offline_repair::{is_affected_by_repair, repair_partition, schedule_replica_repair},
@@ -322,7 +322,7 @@ impl Partition {
 /// - The *group commit* lets concurrent waiters share one fsync. Its *generation* changes on each truncation or reopen
 ///   (`flusher.rs`).
 /// - The *flags* record whether the log has ever had offset gaps, transactions or producers (`partition_dir.rs`).
-/// - The *manifest* is a file that lists the expected segments and the synced offset (`manifest.rs`).
+/// - The *inventory* is a file that lists the expected segments and the synced offset (`inventory.rs`).
 /// - The *findings* are the corruption and data loss that have been neither repaired nor acknowledged (`findings.rs`).
 /// - The *journal* is a write-ahead log that the partitions of a `Log` share. Its entries are replayed into a partition
 ///   only if the partition's directory has the matching *journal token* file.
@@ -464,8 +464,8 @@ impl Components {
             segment.release_files();
         }
         self.retention.pending_deletes().release_files();
-        if let Some(manifest) = &self.dir.manifest {
-            manifest.release_file();
+        if let Some(inventory) = &self.dir.inventory {
+            inventory.release_file();
         }
         if result.is_err() {
             self.dir.mark_failed_sync();

@@ -16,7 +16,7 @@ use crate::util::{metrics, trace};
 /// The response to corruption in durable data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CorruptionHandling {
-    /// Opening fails. In this mode, the partition writes neither the manifest (its list of expected segments) nor the
+    /// Opening fails. In this mode, the partition writes neither the inventory (its list of expected segments) nor the
     /// findings file (its record of unresolved corruption).
     Fail,
     /// The node restores the data from another replica.

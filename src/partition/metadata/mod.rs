@@ -1,7 +1,7 @@
 //! A partition's directory, and the small files that describe its segments.
 
+pub(super) mod inventory;
 pub(crate) mod leader_epochs;
-pub(super) mod manifest;
 pub(super) mod offset_checkpoints;
 pub(super) mod partition_dir;
 pub(super) mod store;

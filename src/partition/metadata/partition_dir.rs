@@ -72,7 +72,7 @@ use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::manifest::ManifestWriter;
+use super::inventory::InventoryWriter;
 use super::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
 use crate::config::CorruptionPolicy;
 use crate::error::{ClusterError, Corruption, DataError, Error, LogDirProblem, Result, TierProblem};
@@ -298,7 +298,7 @@ pub(crate) struct PartitionDir {
     pub(crate) corruption: CorruptionTracker,
     pub(crate) tier: TierTracker,
     /// Maintains `inventory.taffrail`. `None` under `CorruptionHandling::Fail`, which does not use that file.
-    pub(crate) manifest: Option<ManifestWriter>,
+    pub(crate) inventory: Option<InventoryWriter>,
 }
 
 /// The owner of the lock file, the offset checkpoints and the clean-shutdown file.
@@ -350,7 +350,7 @@ impl PartitionDir {
         Ok(Self {
             tier: TierTracker::new(&storage, directory, &entries),
             corruption: CorruptionTracker::new(CorruptionHandling::Report(policy), &name.topic),
-            manifest: Some(ManifestWriter::new(&storage, directory)),
+            inventory: Some(InventoryWriter::new(&storage, directory)),
             storage,
             path: directory.to_owned(),
             name,
@@ -395,11 +395,11 @@ impl PartitionDir {
             checkpoints.begin_creation(&name);
         }
         let store = CheckpointStore::Log { checkpoints };
-        let uses_manifest = handling != CorruptionHandling::Fail;
+        let uses_inventory = handling != CorruptionHandling::Fail;
         Ok(Self {
             tier: TierTracker::new(&storage, directory, &entries),
             corruption: CorruptionTracker::new(handling, &name.topic),
-            manifest: if uses_manifest { Some(ManifestWriter::new(&storage, directory)) } else { None },
+            inventory: if uses_inventory { Some(InventoryWriter::new(&storage, directory)) } else { None },
             storage,
             path: directory.to_owned(),
             name,
@@ -526,11 +526,11 @@ impl PartitionDir {
         self.sync_directory()
     }
 
-    /// Durably removes the manifest (`inventory.taffrail`), so that recovery does not report deliberately removed
+    /// Durably removes the inventory (`inventory.taffrail`), so that recovery does not report deliberately removed
     /// segments as lost.
-    pub(crate) fn invalidate_manifest(&self) -> Result<()> {
-        match &self.manifest {
-            Some(manifest) => manifest.invalidate(),
+    pub(crate) fn invalidate_inventory(&self) -> Result<()> {
+        match &self.inventory {
+            Some(inventory) => inventory.invalidate(),
             None => Ok(()),
         }
     }

@@ -10,14 +10,14 @@
 //! ```
 //!
 //! An outdated entry would make lookups skip records. Before any sealed segment changes, the partition calls
-//! `ManifestWriter::retract`, which durably removes this file. Other programs do not remove it, so an entry also
+//! `InventoryWriter::retract`, which durably removes this file. Other programs do not remove it, so an entry also
 //! applies only to a `.log` file with the same size and modification time.
 
 use std::io::IoSlice;
 
 use bytes::{Buf, BufMut};
 
-use super::manifest::TIMESTAMPS_FILE;
+use super::inventory::TIMESTAMPS_FILE;
 use super::partition_dir::PartitionDir;
 use crate::error::{Error, Result};
 use crate::partition::segment_list::SegmentList;
@@ -53,9 +53,9 @@ pub(in crate::partition) fn save(dir: &PartitionDir, segments: &SegmentList) {
 }
 
 fn is_enabled(dir: &PartitionDir, segments: &SegmentList) -> bool {
-    // Only the writer of the manifest (the stored list of segments) removes an outdated cache file, so the cache
-    // requires a manifest. With corruption, the cache could make a lookup skip a segment that has lost data.
-    segments.len() >= MIN_SEGMENTS && dir.manifest.is_some() && dir.corruption.findings().ranges.is_empty()
+    // Only the writer of the inventory (the stored list of segments) removes an outdated cache file, so the cache
+    // requires an inventory. With corruption, the cache could make a lookup skip a segment that has lost data.
+    segments.len() >= MIN_SEGMENTS && dir.inventory.is_some() && dir.corruption.findings().ranges.is_empty()
 }
 
 fn read(dir: &PartitionDir, segments: &SegmentList) -> Result<()> {

@@ -4,7 +4,7 @@
 //! repeats the operation if the *writer*, the process that has the log open, has interfered. A listing shows the
 //! directory as it would be after recovery, but changes nothing. This module uses these terms:
 //!
-//! - The *manifest* is a file that lists the expected segments and the synced offset.
+//! - The *inventory* is a file that lists the expected segments and the synced offset.
 //! - The *flags* record, for example, whether the log has ever had offset gaps. A directory that a Kafka broker wrote
 //!   has no flags file.
 //! - The *findings* are the corruption and data loss that the writer has recorded and not yet resolved.
@@ -24,7 +24,7 @@ use super::remote::{RemoteRecords, RemoteSource};
 use crate::error::{DataError, Error, Result};
 use crate::partition::corruption::findings::Findings;
 use crate::partition::journal::{self, JournalToken, PendingReplays};
-use crate::partition::metadata::manifest::Manifest;
+use crate::partition::metadata::inventory::Inventory;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::{
     CheckpointedOffsets, EPOCH_CHECKPOINT_FILE, FLAGS_FILE, PartitionFlags, SYNC_FAILED_FILE, read_findings,
@@ -142,7 +142,7 @@ impl LogSource {
 pub(crate) enum Visibility {
     /// All records in the files, whether or not they are synced.
     Written,
-    /// The records below the synced offset that the writer stores in the manifest (`inventory.taffrail`). If the
+    /// The records below the synced offset that the writer stores in the inventory (`inventory.taffrail`). If the
     /// machine has rebooted since then, all records count, because only data that reached the disk is left.
     Synced,
     /// The records below the high watermark, which is taken to be the highest of the given offset, the high watermark
@@ -206,8 +206,8 @@ impl PartitionSource {
     fn list(&self) -> Result<PartitionFiles> {
         let storage = &*self.log.storage;
         let directory = self.directory();
-        let manifest = Manifest::read(storage, &directory)?;
-        if !manifest.is_from_current_boot(storage) {
+        let inventory = Inventory::read(storage, &directory)?;
+        if !inventory.is_from_current_boot(storage) {
             // Only a reboot can leave the segments without data that is in the journal. Otherwise they contain
             // everything that was written, synced or not.
             self.log.pending_replays.check(storage, &self.log.directory, &directory)?;
@@ -217,7 +217,7 @@ impl PartitionSource {
         // List the segment files.
         let entries = list_partition(storage, &directory)?;
         older_format::check_partition(&directory, &entries)?;
-        self.check_journal_exists(&directory, &entries, &manifest)?;
+        self.check_journal_exists(&directory, &entries, &inventory)?;
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
         let has_flags = exists(FLAGS_FILE);
         let mut segments = segment_files(storage, &directory, &entries);
@@ -233,18 +233,18 @@ impl PartitionSource {
         let was_clean = file_exists(storage, &closed_directory.join(clean_shutdown_file::NAME))?;
         let mut expected = self.expect(&Evidence {
             files: &sizes,
-            manifest: &manifest,
+            inventory: &inventory,
             checkpoints,
             synced_marker: synced_marker::find(&entries),
             flags: stored_flags,
             findings: &findings,
-            writes: UnsyncedWrites::new(storage, &manifest, was_clean, exists(SYNC_FAILED_FILE)),
+            writes: UnsyncedWrites::new(storage, &inventory, was_clean, exists(SYNC_FAILED_FILE)),
             is_replica: self.is_replica(),
         })?;
 
         // Hide the segments that recovery would remove.
         let is_swapping = segments.iter().any(SegmentFile::is_swap);
-        let merges = if is_swapping { Vec::new() } else { self.find_merges(&sizes, has_flags, &manifest)? };
+        let merges = if is_swapping { Vec::new() } else { self.find_merges(&sizes, has_flags, &inventory)? };
         apply_merges(&mut segments, &merges);
         if !merges.is_empty() {
             expected.has_had_gaps = true;
@@ -274,7 +274,7 @@ impl PartitionSource {
             segments,
             local_log_start: log_start,
             remote,
-            high_watermark: self.high_watermark(&manifest, &checkpoints, &expected),
+            high_watermark: self.high_watermark(&inventory, &checkpoints, &expected),
             missing: missing_ranges(&expected, &findings),
             loss: self.loss_error(&findings),
             lost_tail: findings.lost_offsets,
@@ -305,12 +305,12 @@ impl PartitionSource {
     /// Returns the offset up to which records are visible, or `None` if all are.
     fn high_watermark(
         &self,
-        manifest: &Manifest,
+        inventory: &Inventory,
         checkpoints: &CheckpointedOffsets,
         expected: &ExpectedLog,
     ) -> Option<Offset> {
         match self.visibility {
-            Visibility::Synced if manifest.has_latest_synced_offset(&*self.log.storage) => Some(expected.synced_end),
+            Visibility::Synced if inventory.has_latest_synced_offset(&*self.log.storage) => Some(expected.synced_end),
             Visibility::Written | Visibility::Synced => None,
             Visibility::Replicated(known) => {
                 Some(known).max(checkpoints.high_watermark).max(checkpoints.cleaned_offset)
@@ -319,9 +319,9 @@ impl PartitionSource {
     }
 
     /// Fails if records may have been lost together with a file of the journal.
-    fn check_journal_exists(&self, directory: &Path, entries: &[DirEntry], manifest: &Manifest) -> Result<()> {
+    fn check_journal_exists(&self, directory: &Path, entries: &[DirEntry], inventory: &Inventory) -> Result<()> {
         // The journal is needed only after a reboot, and a replica can fetch the records again.
-        if manifest.is_from_current_boot(&*self.log.storage) || self.is_replica() {
+        if inventory.is_from_current_boot(&*self.log.storage) || self.is_replica() {
             return Ok(());
         }
         let tokens = JournalToken::find(directory, entries);
@@ -332,10 +332,10 @@ impl PartitionSource {
     fn expect(&self, evidence: &Evidence<'_>) -> Result<ExpectedLog> {
         let mut expected = ExpectedLog::new(evidence);
         if !expected.unrecorded_segments.is_empty() {
-            // The writer may have compacted these segments since the manifest was read. The writer updates the manifest
-            // before it replaces a segment, so reading the manifest again reveals that.
-            let manifest = Manifest::read(&*self.log.storage, &self.directory())?;
-            let latest = ExpectedLog::new(&Evidence { manifest: &manifest, ..*evidence });
+            // The writer may have compacted these segments since the inventory was read. The writer updates the
+            // inventory before it replaces a segment, so reading the inventory again reveals that.
+            let inventory = Inventory::read(&*self.log.storage, &self.directory())?;
+            let latest = ExpectedLog::new(&Evidence { inventory: &inventory, ..*evidence });
             expected.unrecorded_segments.retain(|base| latest.unrecorded_segments.contains(base));
         }
         Ok(expected)
@@ -378,13 +378,13 @@ impl PartitionSource {
     }
 
     /// Returns the merged segments among `files`, which holds the base offset and size of each segment.
-    fn find_merges(&self, files: &[(Offset, u64)], has_flags: bool, manifest: &Manifest) -> Result<Vec<Merge>> {
+    fn find_merges(&self, files: &[(Offset, u64)], has_flags: bool, inventory: &Inventory) -> Result<Vec<Merge>> {
         if let Some(known) = self.log.merges.lock().get(&self.name)
             && known.applies_to(files)
         {
             return Ok(known.merges.clone());
         }
-        let merges = match find_merges(&*self.log.storage, &self.directory(), files, has_flags, manifest) {
+        let merges = match find_merges(&*self.log.storage, &self.directory(), files, has_flags, inventory) {
             // The writer has deleted a segment, so the next listing differs and the operation is repeated.
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             result => result?,

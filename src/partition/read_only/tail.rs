@@ -24,7 +24,8 @@ pub(crate) struct Tail {
     pub(crate) high_watermark: Offset,
     pub(crate) last_stable: Offset,
     /// The largest high watermark read from the files so far, or `None` if all records are visible. It is remembered
-    /// because one of those files, the manifest (`inventory.taffrail`), can be unreadable while the writer rewrites it.
+    /// because one of those files, the inventory (`inventory.taffrail`), can be unreadable while the writer rewrites
+    /// it.
     visible_end: Option<Offset>,
     producers: ProducerState,
 }

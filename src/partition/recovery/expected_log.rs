@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 use crate::partition::corruption::findings::Findings;
-use crate::partition::metadata::manifest::Manifest;
+use crate::partition::metadata::inventory::Inventory;
 use crate::partition::metadata::partition_dir::{CheckpointedOffsets, PartitionFlags};
 use crate::storage::Storage;
 use crate::types::Offset;
@@ -23,12 +23,12 @@ pub(crate) enum UnsyncedWrites {
 }
 
 impl UnsyncedWrites {
-    pub(crate) fn new(storage: &dyn Storage, manifest: &Manifest, was_clean: bool, has_failed_sync: bool) -> Self {
+    pub(crate) fn new(storage: &dyn Storage, inventory: &Inventory, was_clean: bool, has_failed_sync: bool) -> Self {
         if has_failed_sync {
             Self::MayBeLost
         } else if was_clean {
             Self::None
-        } else if manifest.is_from_current_boot(storage) {
+        } else if inventory.is_from_current_boot(storage) {
             Self::Survived
         } else {
             Self::MayBeLost
@@ -40,7 +40,7 @@ impl UnsyncedWrites {
 pub(crate) struct Evidence<'a> {
     /// The base offset and size of each segment file, in ascending order.
     pub(crate) files: &'a [(Offset, u64)],
-    pub(crate) manifest: &'a Manifest,
+    pub(crate) inventory: &'a Inventory,
     pub(crate) checkpoints: CheckpointedOffsets,
     /// The offset in the name of the metadata log's `synced-<offset>.taffrail`, or of the tier file.
     pub(crate) synced_marker: Option<Offset>,
@@ -142,9 +142,9 @@ impl Evidence<'_> {
         self.files.last().map(|(base, _)| *base)
     }
 
-    /// Either file can be outdated. The manifest is retracted before the log start offset is lowered.
+    /// Either file can be outdated. The inventory is retracted before the log start offset is lowered.
     pub(crate) fn stored_log_start(&self) -> Offset {
-        self.checkpoints.log_start.unwrap_or_default().max(self.manifest.log_start)
+        self.checkpoints.log_start.unwrap_or_default().max(self.inventory.log_start)
     }
 
     fn synced_end(&self) -> Offset {
@@ -152,14 +152,14 @@ impl Evidence<'_> {
         if !self.flags().has_unsynced_rolls {
             end = end.max(self.last_file());
         }
-        self.manifest.synced_offset().max(end.unwrap_or_default())
+        self.inventory.synced_offset().max(end.unwrap_or_default())
     }
 
     fn known_end(&self) -> Offset {
         if self.writes != UnsyncedWrites::Survived {
             return self.synced_end();
         }
-        let mut written_end = self.manifest.active_base_offset();
+        let mut written_end = self.inventory.active_base_offset();
         if self.is_replica {
             written_end = written_end.max(self.checkpoints.high_watermark);
         }
@@ -176,7 +176,7 @@ impl Evidence<'_> {
         }
         let has_existed = self.checkpoints.recovery_point.is_some();
         let is_directory_lost = has_existed && self.files.is_empty() && self.flags.is_none();
-        let active = self.manifest.active_base_offset();
+        let active = self.inventory.active_base_offset();
         match self.writes {
             UnsyncedWrites::Survived | UnsyncedWrites::MayBeLost if is_directory_lost => Some(self.stored_log_start()),
             UnsyncedWrites::Survived if self.last_file() < active => active.max(Some(self.stored_log_start())),
@@ -185,7 +185,7 @@ impl Evidence<'_> {
     }
 
     fn incomplete_segments(&self, end: Offset) -> Vec<Range<Offset>> {
-        let mut incomplete = self.manifest.incomplete_segments(self.files, self.stored_log_start()..end);
+        let mut incomplete = self.inventory.incomplete_segments(self.files, self.stored_log_start()..end);
         incomplete = self.join_merged_segments(incomplete);
         if let Some(lost) = self.loss_before_first_file()
             && !incomplete.iter().any(|offsets| offsets.start < lost.end)
@@ -195,14 +195,14 @@ impl Evidence<'_> {
         incomplete
     }
 
-    /// If the manifest predates a compaction, the records of a missing segment may be in the file before it. Replaces
+    /// If the inventory predates a compaction, the records of a missing segment may be in the file before it. Replaces
     /// such segments with that file, which must then reach the next one.
     fn join_merged_segments(&self, incomplete: Vec<Range<Offset>>) -> Vec<Range<Offset>> {
         let mut joined = Vec::new();
         for mut offsets in incomplete {
             if self.has_had_gaps()
                 && let Some((base, len)) = self.file_at(offsets.start)
-                && self.manifest.has_other_size(base, len)
+                && self.inventory.has_other_size(base, len)
                 && let Some(&(next_base, _)) = self.files.iter().find(|(other, _)| *other > base)
                 && next_base <= self.known_end()
             {
@@ -216,11 +216,11 @@ impl Evidence<'_> {
 
     /// Returns the offsets before the first file that were not deleted on purpose.
     ///
-    /// A deletion on a full disk is recorded only in the manifest, so without one the cause is unknown. A replica then
+    /// A deletion on a full disk is recorded only in the inventory, so without one the cause is unknown. A replica then
     /// assumes a loss. Otherwise the other replicas could adopt its log start offset, and delete their copies too.
     fn loss_before_first_file(&self) -> Option<Range<Offset>> {
         let &(first_file, _) = self.files.first()?;
-        let start = match self.manifest.first_base_offset() {
+        let start = match self.inventory.first_base_offset() {
             Some(first_listed) => self.stored_log_start().max(first_listed),
             None if self.is_replica => self.stored_log_start(),
             None => return None,
@@ -229,17 +229,17 @@ impl Evidence<'_> {
     }
 
     fn unrecorded_segments(&self, incomplete: &[Range<Offset>]) -> Vec<Offset> {
-        let mut segments = self.manifest.unrecorded_segments(self.files, self.findings);
+        let mut segments = self.inventory.unrecorded_segments(self.files, self.findings);
         // A missing segment that may have been unsynced must not pass for a gap after the previous one.
-        for offsets in self.manifest.incomplete_segments(self.files, self.stored_log_start()..Offset::MAX) {
+        for offsets in self.inventory.incomplete_segments(self.files, self.stored_log_start()..Offset::MAX) {
             if let Some((base, _)) = self.file_at(offsets.start)
                 && !incomplete.contains(&offsets)
             {
                 segments.push(base);
             }
         }
-        // Nor must the segment that was active when the manifest was written.
-        if let Some(active) = self.manifest.active_base_offset()
+        // Nor must the segment that was active when the inventory was written.
+        if let Some(active) = self.inventory.active_base_offset()
             && let Some((base, _)) = self.file_at(active)
             && base < active
         {

@@ -1,12 +1,12 @@
-//! Compares the segments with the [`ExpectedLog`] during recovery, and keeps the findings and the manifest up to date.
+//! Compares the segments with the [`ExpectedLog`] during recovery, and keeps the findings and the inventory up to date.
 //!
 //! The loader calls the methods of [`IntegrityCheck`] in this order:
 //!
-//! 1. `start` reads the manifest, and `expect` decides what the log must contain.
+//! 1. `start` reads the inventory, and `expect` decides what the log must contain.
 //! 2. `prepare` updates the findings before the batches are verified.
 //! 3. `check_segment_ends` and `record_lost_tail` add the losses that the verification has revealed.
-//! 4. `save_findings` stores the findings, and `retract_lost_data` removes what is gone from the manifest.
-//! 5. `finish` writes the new manifest.
+//! 4. `save_findings` stores the findings, and `retract_lost_data` removes what is gone from the inventory.
+//! 5. `finish` writes the new inventory.
 
 use std::ops::Range;
 
@@ -16,7 +16,7 @@ use super::replay::RecoveryState;
 use super::report::CorruptRange;
 use crate::error::{Corruption, Error, Result};
 use crate::partition::corruption::tracker::{CorruptionHandling, CorruptionState};
-use crate::partition::metadata::manifest::{Manifest, NewerSegments};
+use crate::partition::metadata::inventory::{Inventory, NewerSegments};
 use crate::partition::metadata::partition_dir::{CheckpointedOffsets, PartitionDir, PartitionFlags};
 use crate::segment::{Decoding, ReadBounds, Segment, SegmentFileName};
 use crate::types::Offset;
@@ -26,7 +26,7 @@ const READ_BYTES: usize = 1 << 20;
 /// The information that one recovery run has about the data that should exist.
 pub(crate) struct IntegrityCheck<'a> {
     dir: &'a PartitionDir,
-    manifest: Manifest,
+    inventory: Inventory,
     writes: UnsyncedWrites,
 }
 
@@ -42,18 +42,19 @@ pub(crate) enum RecoveryCause {
 impl<'a> IntegrityCheck<'a> {
     pub(crate) fn start(dir: &'a PartitionDir, contents: &DirectoryContents, cause: RecoveryCause) -> Result<Self> {
         let storage = &*dir.storage;
-        let manifest = if dir.manifest.is_some() { Manifest::read(storage, &dir.path)? } else { Manifest::default() };
+        let inventory =
+            if dir.inventory.is_some() { Inventory::read(storage, &dir.path)? } else { Inventory::default() };
         if cause == RecoveryCause::Reopen {
-            return Ok(Self { dir, manifest, writes: UnsyncedWrites::MayBeLost });
+            return Ok(Self { dir, inventory, writes: UnsyncedWrites::MayBeLost });
         }
-        if let Some(writer) = &dir.manifest {
+        if let Some(writer) = &dir.inventory {
             // After a reboot, every segment that has data may have been through a power loss.
-            let boot_start = manifest.boot_start(storage).unwrap_or(first_unwritten_base(&contents.segment_files));
+            let boot_start = inventory.boot_start(storage).unwrap_or(first_unwritten_base(&contents.segment_files));
             writer.set_boot_start(boot_start);
         }
         let was_clean = cause == RecoveryCause::CleanShutdown;
-        let writes = UnsyncedWrites::new(storage, &manifest, was_clean, contents.has_failed_sync);
-        Ok(Self { dir, manifest, writes })
+        let writes = UnsyncedWrites::new(storage, &inventory, was_clean, contents.has_failed_sync);
+        Ok(Self { dir, inventory, writes })
     }
 
     /// Returns what the log must contain. Creates an empty file in place of each missing sealed segment, so that the
@@ -66,7 +67,7 @@ impl<'a> IntegrityCheck<'a> {
     ) -> Result<ExpectedLog> {
         let expected = ExpectedLog::new(&Evidence {
             files: &contents.segment_files,
-            manifest: &self.manifest,
+            inventory: &self.inventory,
             checkpoints,
             synced_marker: contents.synced_marker,
             flags,
@@ -96,7 +97,7 @@ impl<'a> IntegrityCheck<'a> {
         Ok(())
     }
 
-    /// Reports the sealed segments that end too early, among those that the manifest does not describe. Call this
+    /// Reports the sealed segments that end too early, among those that the inventory does not describe. Call this
     /// after the segments are verified.
     pub(crate) fn check_segment_ends(&self, state: &RecoveryState) -> Result<()> {
         let known_ranges = self.dir.corruption.findings().ranges;
@@ -119,7 +120,7 @@ impl<'a> IntegrityCheck<'a> {
         let is_unrecorded = state.expected.unrecorded_segments.contains(&base);
         // With compaction enabled, reads accept an offset gap even if the log has never had one.
         let reads_would_miss_loss = !state.expected.has_had_gaps && !state.contiguous;
-        match self.manifest.newer_segments {
+        match self.inventory.newer_segments {
             NewerSegments::Contiguous => is_unrecorded,
             NewerSegments::MayHaveGaps => is_unrecorded || reads_would_miss_loss,
         }
@@ -128,7 +129,7 @@ impl<'a> IntegrityCheck<'a> {
     /// Reports the offsets between the last valid batch of a sealed segment and `end`, where the segment should end.
     fn report_missing_end(&self, segment: &Segment, log_start: Offset, end: Offset) -> Result<()> {
         let offsets = segment.reader().valid_end_offset(end)?.max(log_start)..end;
-        // A short segment that still reaches its end was compacted after the manifest was written.
+        // A short segment that still reaches its end was compacted after the inventory was written.
         if !offsets.is_empty() {
             let path = segment.reader().path();
             let reason = Corruption::Missing;
@@ -152,7 +153,7 @@ impl<'a> IntegrityCheck<'a> {
     }
 
     /// Merges the report with the earlier findings and saves them. Call this before updating the checkpoints or the
-    /// manifest. Once they are updated, another recovery can no longer detect the loss.
+    /// inventory. Once they are updated, another recovery can no longer detect the loss.
     pub(crate) fn save_findings(&self, state: &RecoveryState) -> Result<()> {
         let tracker = &self.dir.corruption;
         let active_base = state.segments.last().map(Segment::base_offset);
@@ -178,20 +179,20 @@ impl<'a> IntegrityCheck<'a> {
         !is_replica_with_gap && !self.dir.corruption.needs_repair()
     }
 
-    /// If the manifest may list data that is gone, durably stops expecting that data before the log grows again.
+    /// If the inventory may list data that is gone, durably stops expecting that data before the log grows again.
     pub(crate) fn retract_lost_data(&self, state: &RecoveryState) -> Result<()> {
-        let Some(writer) = &self.dir.manifest else { return Ok(()) };
+        let Some(writer) = &self.dir.inventory else { return Ok(()) };
         let report = &state.report;
         let has_all_writes = report.clean_shutdown || (self.writes == UnsyncedWrites::Survived && report.is_intact());
         // An empty active segment can be missing without any loss.
-        let has_all_segments = self.manifest.active_base_offset() <= state.segments.last().map(Segment::base_offset);
+        let has_all_segments = self.inventory.active_base_offset() <= state.segments.last().map(Segment::base_offset);
         if has_all_writes && has_all_segments {
             return Ok(());
         }
-        writer.retract_lost(&self.manifest, state.segment_sizes(), state.end)
+        writer.retract_lost(&self.inventory, state.segment_sizes(), state.end)
     }
 
-    /// Makes reads fail at the missing ranges, completes the report, and writes the manifest of the recovered log.
+    /// Makes reads fail at the missing ranges, completes the report, and writes the inventory of the recovered log.
     pub(crate) fn finish(self, state: &mut RecoveryState, synced_offset: Offset) {
         let findings = self.dir.corruption.findings();
         let sealed = &state.segments[..state.segments.len().saturating_sub(1)];
@@ -205,9 +206,9 @@ impl<'a> IntegrityCheck<'a> {
             }
         }
         findings.add_to_report(&mut state.report);
-        if let Some(writer) = &self.dir.manifest {
-            let synced_offset = synced_offset.max(self.manifest.synced_offset().min(state.end));
-            let stored = if state.report.clean_shutdown { Some(&self.manifest) } else { None };
+        if let Some(writer) = &self.dir.inventory {
+            let synced_offset = synced_offset.max(self.inventory.synced_offset().min(state.end));
+            let stored = if state.report.clean_shutdown { Some(&self.inventory) } else { None };
             writer.record_segments(state.segment_sizes(), state.log_start, synced_offset, stored);
         }
     }

@@ -1,7 +1,7 @@
 //! Loads a partition from disk and recovers it after a crash, like Kafka's `LogLoader`.
 //!
 //! 1. Clean up leftover files and replay any entries in the log's journal. Then read the checkpoints, leader epochs and
-//!    flags, and compare the segments with the manifest (the stored list of expected segments).
+//!    flags, and compare the segments with the inventory (the stored list of expected segments).
 //! 2. Verify every batch from the recovery point onwards. After a clean shutdown, check only the active segment from
 //!    its last index entry.
 //! 3. Cut the unsynced tail at its first invalid batch, and delete segments below the log start offset.
@@ -45,8 +45,8 @@ use crate::config::{CorruptionPolicy, Durability, HighWatermarkMode, PartitionCo
 use crate::error::{Corruption, DataError, Error, Result};
 use crate::partition::corruption::tracker::CorruptionHandling;
 use crate::partition::journal::{JournalContents, JournalToken};
+use crate::partition::metadata::inventory::Inventory;
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
-use crate::partition::metadata::manifest::Manifest;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::{CheckpointedOffsets, FlagsFile, PartitionDir, PartitionFlags};
 use crate::partition::metadata::store::LogMetadata;
@@ -352,8 +352,8 @@ impl LogLoader<'_> {
             return Ok(false);
         }
         let storage = &*self.dir.storage;
-        let manifest = Manifest::read(storage, &self.dir.path)?;
-        let merges = find_merges(storage, &self.dir.path, &contents.segment_files, contents.has_flags, &manifest)?;
+        let inventory = Inventory::read(storage, &self.dir.path)?;
+        let merges = find_merges(storage, &self.dir.path, &contents.segment_files, contents.has_flags, &inventory)?;
         let set_aside = |base| self.quarantine(base, &mut Vec::new());
         for merge in &merges {
             replace_sources(self.dir, &mut contents.snapshots, merge, self.segment_config, &set_aside)?;
@@ -368,8 +368,8 @@ impl LogLoader<'_> {
         }
         // Records are written to the segments before the journal. Only a reboot can lose those writes.
         let storage = &*self.dir.storage;
-        let manifest = Manifest::read(storage, &self.dir.path)?;
-        Ok(!manifest.is_from_current_boot(storage))
+        let inventory = Inventory::read(storage, &self.dir.path)?;
+        Ok(!inventory.is_from_current_boot(storage))
     }
 
     fn log_directory(&self) -> &Path {

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::error::{Error, Result};
-use crate::partition::metadata::manifest::Manifest;
+use crate::partition::metadata::inventory::Inventory;
 use crate::partition::metadata::partition_dir::{PartitionDir, PartitionFlags};
 use crate::partition::producers::snapshot_files::SnapshotFiles;
 use crate::record::batches::Batches;
@@ -64,18 +64,18 @@ impl Merge {
 ///
 /// taffrail itself never leaves such a segment. `has_flags` is set if `flags.taffrail` exists, which shows that
 /// taffrail has opened the directory before. In that case, a segment is examined only if it has outgrown the size that
-/// taffrail recorded in `manifest`.
+/// taffrail recorded in `inventory`.
 pub(crate) fn find_merges(
     storage: &dyn Storage,
     directory: &Path,
     files: &[(Offset, u64)],
     has_flags: bool,
-    manifest: &Manifest,
+    inventory: &Inventory,
 ) -> Result<Vec<Merge>> {
     let mut merges: Vec<Merge> = Vec::new();
     for (index, &(base, len)) in files.iter().enumerate() {
         let is_replaced = merges.last().is_some_and(|merge| merge.replaces(base));
-        let may_be_merged = !has_flags || manifest.has_grown(base, len);
+        let may_be_merged = !has_flags || inventory.has_grown(base, len);
         if is_replaced || !may_be_merged {
             continue;
         }
@@ -204,8 +204,8 @@ pub(crate) fn replace_sources(
     // If taffrail has opened the directory before, its metadata must not make the removed records look lost.
     if let Some(flags) = flags {
         dir.write_flags(PartitionFlags { has_gaps: true, ..flags })?;
-        if let Some(manifest) = &dir.manifest {
-            manifest.expect_merge(base, merge.len, |source| merge.replaces(source))?;
+        if let Some(inventory) = &dir.inventory {
+            inventory.expect_merge(base, merge.len, |source| merge.replaces(source))?;
         }
     }
     // Remove the indexes, which may still be those of the first source. Also remove the later producer snapshots, so

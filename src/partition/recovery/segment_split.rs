@@ -31,7 +31,7 @@ pub(crate) fn split_next(dir: &PartitionDir, contents: &mut DirectoryContents, c
         // Delete later producer snapshots, so that recovery replays the parts and rebuilds their transaction indexes.
         contents.snapshots.remove_above(dir, base)?;
         // Remove the recorded segment sizes, or the first part would look like a segment that has lost data.
-        dir.invalidate_manifest()?;
+        dir.invalidate_inventory()?;
         write_swap_files(dir, &segment, size, &parts)?;
         return Ok(true);
     }

@@ -13,7 +13,7 @@ use crate::config::{CorruptionPolicy, HighWatermarkMode, PartitionConfig};
 use crate::error::{CloseReason, Corruption, Error, Result};
 use crate::partition::corruption::findings::FINDINGS_FILE;
 use crate::partition::corruption::tracker::CorruptionHandling;
-use crate::partition::metadata::manifest::{Manifest, ManifestWriter};
+use crate::partition::metadata::inventory::{Inventory, InventoryWriter};
 use crate::partition::metadata::partition_dir::{PartitionDir, file_base_offset, read_findings};
 use crate::partition::open::{LogContext, PartitionBuilder};
 use crate::partition::published::LogSegments;
@@ -91,7 +91,7 @@ pub(crate) fn schedule_replica_repair(storage: &dyn Storage, verified: &Verified
     let mut ranges = corrupt_ranges(verified);
     ranges.retain(|range| verified.segments.contains(&range.path));
     if !ranges.is_empty() && !verified.is_clean {
-        let synced_offset = Manifest::read(storage, &verified.path)?.synced_offset();
+        let synced_offset = Inventory::read(storage, &verified.path)?.synced_offset();
         ranges.retain(|range| range.offsets.start < synced_offset);
     }
     if ranges.is_empty() {
@@ -195,13 +195,13 @@ fn record_log_as_synced(dir: &PartitionDir, verified: &VerifiedPartition) -> Res
             end = end.min(swap_base);
         }
     }
-    ManifestWriter::new(&dir.storage, &dir.path).set_synced_offset(end)
+    InventoryWriter::new(&dir.storage, &dir.path).set_synced_offset(end)
 }
 
 /// Writes each segment that has unsynced records back unchanged. After a failed sync, this is the only way to make the
 /// next sync cover those bytes.
 fn rewrite_unsynced_segments(dir: &PartitionDir, verified: &VerifiedPartition) -> Result<()> {
-    let synced_offset = Manifest::read(&*dir.storage, &dir.path)?.synced_offset();
+    let synced_offset = Inventory::read(&*dir.storage, &dir.path)?.synced_offset();
     let config = SegmentConfig::from(&PartitionConfig::new());
     let mut segment_end = verified.summary.offsets.end;
     for entry in dir.list()?.iter().rev() {

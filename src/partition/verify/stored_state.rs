@@ -1,7 +1,7 @@
 //! Reads everything in a partition directory except its segments, without locking or changing it.
 //!
 //! The verifier calls [`StoredState::read`] to learn what the segments should contain, and then scans them. Besides
-//! Kafka's checkpoints, that information comes from the *manifest* (the expected segments and the synced offset), the
+//! Kafka's checkpoints, that information comes from the *inventory* (the expected segments and the synced offset), the
 //! *flags* (for example, whether the log has ever had offset gaps) and the *findings* (the unresolved corruption and
 //! data loss).
 
@@ -13,8 +13,8 @@ use super::stored_tier::StoredTier;
 use crate::error::{Error, Result};
 use crate::partition::corruption::findings::Findings;
 use crate::partition::journal::{self, JournalToken};
+use crate::partition::metadata::inventory::Inventory;
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
-use crate::partition::metadata::manifest::Manifest;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::{
     CheckpointedOffsets, EPOCH_CHECKPOINT_FILE, EXPORT_MARKER_FILE, FLAGS_FILE, FLAGS_VERSION, MAX_FLAGS_BYTES,
@@ -131,7 +131,7 @@ impl StoredState {
     ) -> Result<Self> {
         // Read the synced offsets before the listing, so that a running writer cannot make the log appear too short.
         let local = StoredCheckpoints::read(storage, path)?;
-        let manifest = Manifest::read(storage, path)?;
+        let inventory = Inventory::read(storage, path)?;
         let entries = list_partition(storage, path)?;
         older_format::check_partition(path, &entries)?;
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
@@ -145,7 +145,7 @@ impl StoredState {
         }
         let flags = read_flags(storage, path, &mut problems)?;
         check_user_metadata(storage, path, flags.unwrap_or(PartitionFlags::UNKNOWN), &mut problems)?;
-        let boot_start = manifest.boot_start(storage);
+        let boot_start = inventory.boot_start(storage);
         let may_have_rebooted = boot_start.is_none();
         if may_have_rebooted {
             // After a power loss, some records may be only in the log's write-ahead journal.
@@ -177,25 +177,26 @@ impl StoredState {
         let logs = files_with_suffix(&entries, ".log");
         let is_metadata_log = name.topic.starts_with("__taffrail_");
         let swaps = files_with_suffix(&entries, ".log.swap");
-        let last_segment = logs.last().map(|(base, _)| *base).max(manifest.active_base_offset());
+        let last_segment = logs.last().map(|(base, _)| *base).max(inventory.active_base_offset());
         let is_splitting_batch = matches!((last_segment, &swaps[..]), (Some(last), &[(swap, _)]) if last < swap);
         let current: Vec<_> =
             current_segments(storage, path, &entries).iter().map(|(base, file)| (*base, file.len)).collect();
         let evidence = Evidence {
             files: if is_splitting_batch { &logs } else { &current },
-            manifest: &manifest,
+            inventory: &inventory,
             checkpoints,
             synced_marker: synced_marker::find(&entries),
             flags,
             findings: &findings,
-            writes: UnsyncedWrites::new(storage, &manifest, is_clean, exists(SYNC_FAILED_FILE)),
+            writes: UnsyncedWrites::new(storage, &inventory, is_clean, exists(SYNC_FAILED_FILE)),
             is_replica: parent.is_cluster_node && !is_metadata_log,
         };
         let mut expected = ExpectedLog::new(&evidence);
 
         // Recovery would first complete an interrupted compaction.
         let is_swapping = !swaps.is_empty();
-        let merges = if is_swapping { Vec::new() } else { find_merges(storage, path, &logs, !is_imported, &manifest)? };
+        let merges =
+            if is_swapping { Vec::new() } else { find_merges(storage, path, &logs, !is_imported, &inventory)? };
         if is_swapping || !merges.is_empty() {
             expected.has_had_gaps = true;
         }
@@ -221,7 +222,7 @@ impl StoredState {
             tier: StoredTier::default(),
             problems,
         };
-        state.list_segments(&entries, &manifest);
+        state.list_segments(&entries, &inventory);
         if let Some(torn) = find_torn_segment(storage, path, &logs, &state.expected, state.epochs.entries())? {
             state.segments.retain(|base, _| *base <= torn);
         }
@@ -246,7 +247,7 @@ impl StoredState {
     }
 
     /// Fills `segments` with the segment files that exist, and with those that other files show to be missing.
-    fn list_segments(&mut self, entries: &[DirEntry], manifest: &Manifest) {
+    fn list_segments(&mut self, entries: &[DirEntry], inventory: &Inventory) {
         let logs = files_with_suffix(entries, ".log");
         for &(base, _) in &logs {
             self.segments.insert(base, SegmentStatus::Present);
@@ -254,14 +255,14 @@ impl StoredState {
         for offsets in &self.expected.incomplete {
             self.segments.insert(offsets.start, SegmentStatus::Incomplete);
         }
-        // A broker's directory has no manifest, but an index without a `.log` file also reveals a missing segment.
+        // A broker's directory has no inventory, but an index without a `.log` file also reveals a missing segment.
         if self.is_clean {
             for (base, _) in files_with_suffix(entries, ".index") {
                 self.expect_segment(base);
             }
         }
         // If later segments follow, recovery attributes the loss to the previous one.
-        if let Some(base) = manifest.active_base_offset()
+        if let Some(base) = inventory.active_base_offset()
             && logs.last() < Some(&(base, 0))
         {
             self.expect_segment(base);

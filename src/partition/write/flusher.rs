@@ -240,8 +240,8 @@ impl Flusher {
 
     /// Publishes a completed sync. No new generation of the group commit can start while this runs.
     fn on_synced(&self, end: Offset) {
-        if let Some(manifest) = &self.dir.manifest {
-            manifest.record_sync(end);
+        if let Some(inventory) = &self.dir.inventory {
+            inventory.record_sync(end);
         }
         if self.settings.requires_sync() {
             self.high_watermark.mark_durable(end);

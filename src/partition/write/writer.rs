@@ -1,7 +1,7 @@
 //! Orders the steps of each change to the log across its segments, metadata and producer state.
 //!
 //! Readers see the log through the published offsets and the *view*, an immutable list of segments (`LogSegments`). The
-//! *manifest* is a file that lists the expected segments, so that recovery can detect lost ones. The *journal* is
+//! *inventory* is a file that lists the expected segments, so that recovery can detect lost ones. The *journal* is
 //! shared by all partitions of a log: they copy their unsynced bytes to it, and one fsync makes all the copies durable.
 //! A failure that leaves the files in an unknown state *poisons* the partition, which then rejects writes until it is
 //! reopened.
@@ -383,11 +383,11 @@ impl Writer {
         }
     }
 
-    /// Durably updates the manifest (the list of expected segments), so that recovery does not report the data at and
+    /// Durably updates the inventory (the list of expected segments), so that recovery does not report the data at and
     /// after `end` as lost.
     pub(super) fn retract_from(&self, end: Offset) -> Result<()> {
         let view = self.published.view();
-        let Some(manifest) = &self.dir.manifest else { return Ok(()) };
+        let Some(inventory) = &self.dir.inventory else { return Ok(()) };
         let mut kept = view.segments.sizes();
         kept.truncate(view.segments.count_starting_before(end));
         // Offset gaps can make the log end anywhere in the last kept segment, so record at most that segment's base
@@ -397,20 +397,20 @@ impl Writer {
             None => Offset::ZERO,
         };
         self.dir.tier.retract_sync(synced)?;
-        manifest.retract(kept, &[], synced)
+        inventory.retract(kept, &[], synced)
     }
 
-    /// Updates the quota and the manifest after a change to the list of segments or to the log start offset.
+    /// Updates the quota and the inventory after a change to the list of segments or to the log start offset.
     pub(super) fn record_segments(&mut self) {
         self.update_quota();
-        let Some(manifest) = &self.dir.manifest else { return };
+        let Some(inventory) = &self.dir.inventory else { return };
         if self.has_pending_segment() {
-            // The manifest must not expect a `.log` file that does not exist yet. The installation updates it.
+            // The inventory must not expect a `.log` file that does not exist yet. The installation updates it.
             return;
         }
-        // A replica reports missing first segments as lost, unless the log start checkpoint or the manifest shows that
-        // they were deleted. After a deletion on a full disk, only the manifest shows it. A power loss could tear the
-        // manifest during the update below, so save the checkpoint first.
+        // A replica reports missing first segments as lost, unless the log start checkpoint or the inventory shows that
+        // they were deleted. After a deletion on a full disk, only the inventory shows it. A power loss could tear the
+        // inventory during the update below, so save the checkpoint first.
         if self.dir.is_replica()
             && let Err(error) = self.dir.save_staged_checkpoint(CheckpointKind::LogStart)
         {
@@ -418,7 +418,7 @@ impl Writer {
             return;
         }
         let view = self.published.view();
-        manifest.record_segments(view.segments.sizes(), view.local_log_start, self.flush.recovery_point(), None);
+        inventory.record_segments(view.segments.sizes(), view.local_log_start, self.flush.recovery_point(), None);
     }
 
     /// Makes the whole log durable under the writer lock.
@@ -557,9 +557,9 @@ impl Writer {
         if self.dir.fails_on_corruption() {
             return Ok(false);
         }
-        if let Some(manifest) = &self.dir.manifest {
+        if let Some(inventory) = &self.dir.inventory {
             let kept = view.segments.sizes().split_off(1);
-            manifest.retract(kept, &[], self.flush.recovery_point())?;
+            inventory.retract(kept, &[], self.flush.recovery_point())?;
         }
         if self.metadata.flags().has_producers {
             self.producers.ensure_durable_snapshot(next.base_offset())?;
@@ -660,8 +660,8 @@ impl Writer {
         }
         let flags = self.metadata.flags();
         self.metadata.update_flags(PartitionFlags { has_gaps: has_gaps || flags.has_gaps, ..flags })?;
-        if let Some(manifest) = &self.dir.manifest {
-            manifest.retract(self.published.view().segments.sizes(), old, self.flush.recovery_point())?;
+        if let Some(inventory) = &self.dir.inventory {
+            inventory.retract(self.published.view().segments.sizes(), old, self.flush.recovery_point())?;
         }
         self.producers.prepare_swap(old);
         self.log.swap_segments(old, new)?;
@@ -743,8 +743,8 @@ impl Writer {
         if self.settings.requires_sync() {
             self.high_watermark.mark_durable(end);
         }
-        if let Some(manifest) = &self.dir.manifest {
-            manifest.record_sync(end);
+        if let Some(inventory) = &self.dir.inventory {
+            inventory.record_sync(end);
         }
         // The records are durable, so a full disk only causes a recovery on the next open.
         skip_if_disk_full(self.record_clean_shutdown())?;

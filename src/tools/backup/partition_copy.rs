@@ -25,7 +25,7 @@ use super::staging::Staging;
 use crate::error::{Error, Result};
 use crate::log::manager::backup_dir::{BackupDir, BackupFile, COPY_BYTES, FileCopy};
 use crate::log::metadata::state_machine::TopicImage;
-use crate::partition::{BatchLocation, PartitionFiles, PartitionSource, RemoteRecords, Tail, manifest_for_copy};
+use crate::partition::{BatchLocation, PartitionFiles, PartitionSource, RemoteRecords, Tail, inventory_for_copy};
 use crate::segment::IndexEntry;
 use crate::types::{LeaderEpoch, Offset, TopicId};
 use crate::util::collections::SortedMap;
@@ -227,12 +227,12 @@ impl PartitionCopy {
             files.push(BackupFile { directory: directory.clone(), name: segment_name(base), copy });
             sizes.push((base, copy.len));
         }
-        // The manifest lists the segments and says how far they are synced. Use the start of the last segment as the
-        // synced offset. It rarely changes, so later backups can reuse the manifest. The recovery point checkpoint has
+        // The inventory lists the segments and says how far they are synced. Use the start of the last segment as the
+        // synced offset. It rarely changes, so later backups can reuse the inventory. The recovery point checkpoint has
         // the exact end offset.
         let synced_offset = end.segment_base;
-        let manifest = manifest_for_copy(sizes, self.log_start.min(end.offset), synced_offset);
-        for (name, bytes) in self.metadata_files.iter().chain([&manifest]) {
+        let inventory = inventory_for_copy(sizes, self.log_start.min(end.offset), synced_offset);
+        for (name, bytes) in self.metadata_files.iter().chain([&inventory]) {
             files.push(staging.add_file(&directory, name, bytes)?);
         }
         Ok(files)

@@ -1,4 +1,4 @@
-//! The *manifest* records which data a partition should have, so that recovery can tell lost data from an unsynced
+//! The *inventory* records which data a partition should have, so that recovery can tell lost data from an unsynced
 //! tail.
 //!
 //! `inventory.taffrail` consists of two checksummed frames (see `storage::checkpoint::framed`), both at version 1.
@@ -57,7 +57,7 @@ const SEGMENT_ENTRY_BYTES: usize = 16;
 
 /// The content of `inventory.taffrail`.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Manifest {
+pub(crate) struct Inventory {
     /// `None` if the first frame is invalid.
     synced_offset: Option<Offset>,
     boot_id: String,
@@ -84,7 +84,7 @@ impl ListedSegment {
     const MERGING_SIZE: u64 = 1;
 }
 
-/// What is known about the segments that were sealed after the manifest was written.
+/// What is known about the segments that were sealed after the inventory was written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum NewerSegments {
     /// The file is missing or was retracted. A retraction precedes every deliberate offset gap.
@@ -94,18 +94,18 @@ pub(crate) enum NewerSegments {
     Contiguous,
 }
 
-/// Returns the name and content of the manifest for a copy of a partition. `segments` holds the base offset and size of
-/// each segment, in ascending order.
-pub(crate) fn manifest_for_copy(
+/// Returns the name and content of the inventory for a copy of a partition. `segments` holds the base offset and size
+/// of each segment, in ascending order.
+pub(crate) fn inventory_for_copy(
     segments: Vec<(Offset, u64)>,
     log_start: Offset,
     synced_offset: Offset,
 ) -> (&'static str, Vec<u8>) {
-    let manifest = Manifest::new(segments, synced_offset).completed(log_start);
-    (FILE_NAME, manifest.encode(|size| size).concat())
+    let inventory = Inventory::new(segments, synced_offset).completed(log_start);
+    (FILE_NAME, inventory.encode(|size| size).concat())
 }
 
-impl Manifest {
+impl Inventory {
     /// Reads the file in a partition directory. A missing or invalid frame counts as empty.
     pub(crate) fn read(storage: &dyn Storage, directory: &Path) -> Result<Self> {
         let mut bytes = match read_all(storage, &directory.join(FILE_NAME), MAX_FILE_BYTES) {
@@ -136,18 +136,18 @@ impl Manifest {
         self.synced_offset.is_some() && self.is_from_current_boot(storage)
     }
 
-    /// Returns the offset below which segments existed before the last reboot, or `None` if the manifest is not from
+    /// Returns the offset below which segments existed before the last reboot, or `None` if the inventory is not from
     /// the current boot. In those segments, a power loss may have damaged the files that are never synced.
     pub(crate) fn boot_start(&self, storage: &dyn Storage) -> Option<Offset> {
         if self.is_from_current_boot(storage) { Some(self.boot_start) } else { None }
     }
 
-    /// Returns whether the manifest has a size for the segment at `base`, and that size is below `len` bytes.
+    /// Returns whether the inventory has a size for the segment at `base`, and that size is below `len` bytes.
     pub(crate) fn has_grown(&self, base: Offset, len: u64) -> bool {
         self.listed_size(base).is_some_and(|size| size < len)
     }
 
-    /// Returns whether the manifest has a size for the segment at `base`, and that size is not `len` bytes.
+    /// Returns whether the inventory has a size for the segment at `base`, and that size is not `len` bytes.
     pub(crate) fn has_other_size(&self, base: Offset, len: u64) -> bool {
         self.listed_size(base).is_some_and(|size| size != ListedSegment::MERGING_SIZE && size != len)
     }
@@ -175,7 +175,7 @@ impl Manifest {
         self.segments.last().map(|segment| segment.base)
     }
 
-    /// Returns the base offsets of the sealed segments in `files` that are newer than this manifest, or have another
+    /// Returns the base offsets of the sealed segments in `files` that are newer than this inventory, or have another
     /// size than it says. Compaction has not produced these files, so each must end at the base offset of the next one.
     ///
     /// Another size does not count for a segment in `findings`, which may have been restored from a copy.
@@ -208,7 +208,7 @@ impl Manifest {
         incomplete
     }
 
-    /// Returns a retracted manifest, which expects neither a log start offset nor anything of newer segments.
+    /// Returns a retracted inventory, which expects neither a log start offset nor anything of newer segments.
     fn new(segments: Vec<(Offset, u64)>, synced_offset: Offset) -> Self {
         let mut segments: Vec<_> = segments.into_iter().map(|(base, size)| ListedSegment { base, size }).collect();
         if let Some(active) = segments.last_mut() {
@@ -217,25 +217,25 @@ impl Manifest {
         Self { synced_offset: Some(synced_offset), segments, ..Self::default() }
     }
 
-    /// Adds the expectations that a retracted manifest lacks.
+    /// Adds the expectations that a retracted inventory lacks.
     fn completed(self, log_start: Offset) -> Self {
         Self { log_start, newer_segments: NewerSegments::Contiguous, ..self }
     }
 
     fn decode_segments(bytes: &[u8]) -> std::result::Result<Self, String> {
         let mut reader = FieldReader::new(bytes);
-        let mut manifest = Self { boot_id: reader.string("the boot id")?.to_owned(), ..Self::default() };
+        let mut inventory = Self { boot_id: reader.string("the boot id")?.to_owned(), ..Self::default() };
         let count = reader.u32("the segment count")?;
         for _ in 0..count {
             let base = read_offset(&mut reader)?;
             let size = reader.u64("the segment size")?;
-            manifest.segments.push(ListedSegment { base, size });
+            inventory.segments.push(ListedSegment { base, size });
         }
-        manifest.log_start = read_offset(&mut reader)?;
-        manifest.boot_start = read_offset(&mut reader)?;
+        inventory.log_start = read_offset(&mut reader)?;
+        inventory.boot_start = read_offset(&mut reader)?;
         let are_contiguous = reader.flag("the contiguity of newer segments")?;
-        manifest.newer_segments = if are_contiguous { NewerSegments::Contiguous } else { NewerSegments::MayHaveGaps };
-        Ok(manifest)
+        inventory.newer_segments = if are_contiguous { NewerSegments::Contiguous } else { NewerSegments::MayHaveGaps };
+        Ok(inventory)
     }
 
     /// Returns the two frames, whose total size `pad` may increase.
@@ -262,19 +262,19 @@ impl Manifest {
 
 /// Keeps `inventory.taffrail` up to date. A failed update only weakens the checks of the next recovery.
 #[derive(Debug)]
-pub(crate) struct ManifestWriter {
+pub(crate) struct InventoryWriter {
     storage: Arc<dyn Storage>,
     directory: PathBuf,
     /// The highest synced offset since the last retraction. The lock serializes changes to the file.
     synced_offset: Mutex<Offset>,
-    /// The value for [`Manifest::boot_start`].
+    /// The value for [`Inventory::boot_start`].
     boot_start: Mutex<Offset>,
     /// A cached handle for writing the synced offset. Opening the file after each sync would add half the cost of a
     /// fast fsync.
     file: Mutex<Option<Arc<dyn StorageFile>>>,
 }
 
-impl ManifestWriter {
+impl InventoryWriter {
     pub(crate) fn new(storage: &Arc<dyn Storage>, directory: &Path) -> Self {
         Self {
             storage: Arc::clone(storage),
@@ -296,15 +296,15 @@ impl ManifestWriter {
         segments: Vec<(Offset, u64)>,
         log_start: Offset,
         synced: Offset,
-        stored: Option<&Manifest>,
+        stored: Option<&Inventory>,
     ) {
         let mut synced_offset = self.synced_offset.lock();
         *synced_offset = synced.max(*synced_offset);
-        let manifest = self.new_manifest(segments, *synced_offset).completed(log_start);
-        if stored == Some(&manifest) {
+        let inventory = self.new_inventory(segments, *synced_offset).completed(log_start);
+        if stored == Some(&inventory) {
             return;
         }
-        if let Err(error) = self.write(&manifest) {
+        if let Err(error) = self.write(&inventory) {
             trace::warn(&self.path(), || format!("failed to record the list of segments: {error}"));
         }
     }
@@ -320,48 +320,48 @@ impl ManifestWriter {
         replaced: &[Arc<SegmentReader>],
         synced: Offset,
     ) -> Result<()> {
-        let mut manifest = self.new_manifest(segments, synced);
+        let mut inventory = self.new_inventory(segments, synced);
         for segment in replaced {
-            manifest.set_size(segment.base_offset(), ListedSegment::ANY_SIZE);
+            inventory.set_size(segment.base_offset(), ListedSegment::ANY_SIZE);
         }
-        self.replace_durably(&manifest)
+        self.replace_durably(&inventory)
     }
 
     /// Like [`Self::retract`], for a recovery that has found the log to end at `end`. The file keeps the boot id of
     /// `stored`, because its synced offset stays outdated until the recovery is complete.
-    pub(crate) fn retract_lost(&self, stored: &Manifest, segments: Vec<(Offset, u64)>, end: Offset) -> Result<()> {
-        let manifest = self.new_manifest(segments, stored.synced_offset().min(end));
-        self.replace_durably(&Manifest { boot_id: stored.boot_id.clone(), ..manifest })
+    pub(crate) fn retract_lost(&self, stored: &Inventory, segments: Vec<(Offset, u64)>, end: Offset) -> Result<()> {
+        let inventory = self.new_inventory(segments, stored.synced_offset().min(end));
+        self.replace_durably(&Inventory { boot_id: stored.boot_id.clone(), ..inventory })
     }
 
-    fn replace_durably(&self, manifest: &Manifest) -> Result<()> {
+    fn replace_durably(&self, inventory: &Inventory) -> Result<()> {
         self.remove(TIMESTAMPS_FILE)?;
         let mut synced_offset = self.synced_offset.lock();
-        *synced_offset = manifest.synced_offset();
-        let result = self.write_and_sync(manifest);
+        *synced_offset = inventory.synced_offset();
+        let result = self.write_and_sync(inventory);
         drop(synced_offset);
         if result.is_ok() { sync_directory(&*self.storage, &self.directory) } else { self.invalidate() }
     }
 
     /// Durably sets the synced offset of a closed partition.
     pub(crate) fn set_synced_offset(&self, synced_offset: Offset) -> Result<()> {
-        let manifest =
-            Manifest { synced_offset: Some(synced_offset), ..Manifest::read(&*self.storage, &self.directory)? };
-        self.write_and_sync(&manifest).map_err(|error| Error::io("write", self.path(), error))
+        let inventory =
+            Inventory { synced_offset: Some(synced_offset), ..Inventory::read(&*self.storage, &self.directory)? };
+        self.write_and_sync(&inventory).map_err(|error| Error::io("write", self.path(), error))
     }
 
-    /// Durably removes from the manifest the segments that a Kafka broker, while it used this directory, has compacted
+    /// Durably removes from the inventory the segments that a Kafka broker, while it used this directory, has compacted
     /// into the segment at `base`. That segment will have `len` bytes.
     ///
-    /// The merged segment is listed with a placeholder size, so that [`Manifest::has_grown`] stays true for it. If the
+    /// The merged segment is listed with a placeholder size, so that [`Inventory::has_grown`] stays true for it. If the
     /// removal of the other segments is interrupted, the next recovery therefore examines it again.
     pub(crate) fn expect_merge(&self, base: Offset, len: u64, is_replaced: impl Fn(Offset) -> bool) -> Result<()> {
-        let mut manifest = Manifest::read(&*self.storage, &self.directory)?;
-        manifest.newer_segments = NewerSegments::MayHaveGaps;
-        manifest.segments.retain(|segment| !is_replaced(segment.base));
+        let mut inventory = Inventory::read(&*self.storage, &self.directory)?;
+        inventory.newer_segments = NewerSegments::MayHaveGaps;
+        inventory.segments.retain(|segment| !is_replaced(segment.base));
         // The placeholder would make an empty segment look truncated.
-        manifest.set_size(base, if len == 0 { ListedSegment::ANY_SIZE } else { ListedSegment::MERGING_SIZE });
-        self.write_and_sync(&manifest).map_err(|error| Error::io("write", self.path(), error))
+        inventory.set_size(base, if len == 0 { ListedSegment::ANY_SIZE } else { ListedSegment::MERGING_SIZE });
+        self.write_and_sync(&inventory).map_err(|error| Error::io("write", self.path(), error))
     }
 
     /// Records a completed sync. The log must not be truncated during the call.
@@ -407,12 +407,12 @@ impl ManifestWriter {
         sync_directory(&*self.storage, &self.directory)
     }
 
-    fn new_manifest(&self, segments: Vec<(Offset, u64)>, synced_offset: Offset) -> Manifest {
+    fn new_inventory(&self, segments: Vec<(Offset, u64)>, synced_offset: Offset) -> Inventory {
         let boot_start = *self.boot_start.lock();
-        Manifest { boot_id: boot_id(&*self.storage), boot_start, ..Manifest::new(segments, synced_offset) }
+        Inventory { boot_id: boot_id(&*self.storage), boot_start, ..Inventory::new(segments, synced_offset) }
     }
 
-    fn write(&self, manifest: &Manifest) -> io::Result<Arc<dyn StorageFile>> {
+    fn write(&self, inventory: &Inventory) -> io::Result<Arc<dyn StorageFile>> {
         self.release_file();
         let file = match self.storage.open(&self.path(), 0) {
             Ok(file) => file,
@@ -423,13 +423,13 @@ impl ManifestWriter {
             file.truncate(0)?;
         }
         let size = usize::try_from(file.len()?).unwrap_or_default();
-        let [first, second] = manifest.encode(|needed| needed.max(size).next_multiple_of(PAGE_BYTES));
+        let [first, second] = inventory.encode(|needed| needed.max(size).next_multiple_of(PAGE_BYTES));
         file.write(0, &[IoSlice::new(&first), IoSlice::new(&second)])?;
         Ok(file)
     }
 
-    fn write_and_sync(&self, manifest: &Manifest) -> io::Result<()> {
-        let file = self.write(manifest)?;
+    fn write_and_sync(&self, inventory: &Inventory) -> io::Result<()> {
+        let file = self.write(inventory)?;
         file.sync()
     }
 
