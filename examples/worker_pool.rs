@@ -16,7 +16,6 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use taffrail::config::GroupConfig;
-use taffrail::error::GroupError;
 use taffrail::{Consumer, Durability, Error, Log, Producer, Record, TopicConfig};
 
 type AppResult<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
@@ -94,11 +93,7 @@ fn work(mut consumer: Consumer, results: &Sender<usize>, exit: &Receiver<Exit>) 
 fn commit(consumer: &mut Consumer) -> taffrail::Result<()> {
     match consumer.commit() {
         // The worker was too slow and lost its partitions. The next poll rejoins, and the jobs are processed again.
-        Err(Error::Group(
-            GroupError::UnknownMemberId { .. }
-            | GroupError::FencedMemberEpoch { .. }
-            | GroupError::StaleMemberEpoch { .. },
-        )) => Ok(()),
+        Err(Error::UnknownMemberId { .. } | Error::FencedMemberEpoch { .. } | Error::StaleMemberEpoch { .. }) => Ok(()),
         other => other,
     }
 }

@@ -528,8 +528,8 @@ fn public_structs_can_gain_fields() {
 #[test]
 fn public_variants_can_gain_fields() {
     let mut violations = Vec::new();
-    // Applications cannot name `ProtocolError`.
-    for source in sources().iter().filter(|source| source.path != "error/protocol.rs") {
+    // Applications cannot name `OtherError`.
+    for source in sources().iter().filter(|source| source.path != "error/other.rs") {
         for item in source.code.split("\n}") {
             let Some((_, declaration)) = item.rsplit_once("\npub enum ") else { continue };
             let lines: Vec<_> = declaration.lines().map(str::trim_start).collect();

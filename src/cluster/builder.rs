@@ -12,9 +12,9 @@ use super::replication::{Replication, ReplicationContext};
 use super::startup::{format_voter, open_member};
 use super::transport::Transport;
 use crate::config::ClusterConfig;
-use crate::error::Result;
 #[cfg(doc)]
-use crate::error::{DataError, Error};
+use crate::error::Error;
+use crate::error::Result;
 use crate::log::handle::{Log, LogBuilder, NodeOpener};
 use crate::log::metadata::quorum::{MetadataQuorum, QuorumContext};
 use crate::log::node::Node;
@@ -149,7 +149,7 @@ impl Log {
     /// # Errors
     ///
     /// - [`Error::InvalidLogDir`] if the directory is already formatted or contains a standalone log.
-    /// - [`DataError::InconsistentClusterId`] if it belongs to another cluster.
+    /// - A non-retriable error if it belongs to another cluster.
     /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] if `cluster` is invalid or `node_id` is not one of its
     ///   voters, or if it has several voters and the `raft` feature is disabled.
     /// - [`Error::Locked`] if the directory is open.

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::membership::NodeState;
 use crate::clock::Clock;
 use crate::config::ClusterConfig;
-use crate::error::{CloseReason, DataError, Error, LogDirProblem, Result};
+use crate::error::{CloseReason, Error, LogDirProblem, OtherError, Result};
 use crate::log::manager::log_dir::{LogDir, METADATA_DIR};
 use crate::log::metadata::controller_client::ControllerMode;
 use crate::log::metadata::metadata_log::MetadataLog;
@@ -146,7 +146,11 @@ fn check_same_ids(log_dir: &LogDir, image: &MetadataImage, node_id: NodeId, clus
     {
         let found = format!("cluster {found}");
         let expected = format!("cluster {}", cluster.id);
-        return Err(Error::Data(DataError::InconsistentClusterId { path: log_dir.directory.clone(), found, expected }));
+        return Err(Error::Other(OtherError::InconsistentClusterId {
+            path: log_dir.directory.clone(),
+            found,
+            expected,
+        }));
     }
     for partition in image.topics().flat_map(|topic| &topic.partitions) {
         // Step 1 recorded the converted node as the leader of every partition.

@@ -10,7 +10,7 @@ use super::rpc::handlers;
 use super::rpc::router::Router;
 use super::transport::Transport;
 use crate::config::ClusterConfig;
-use crate::error::{DataError, Error, LogDirProblem, Result};
+use crate::error::{Error, LogDirProblem, OtherError, Result};
 use crate::log::manager::backup_dir;
 use crate::log::manager::log_dir::{LogDir, METADATA_DIR, NODE_STATE_FILE, check_meta_properties};
 use crate::log::metadata::controller_client::ControllerMode;
@@ -144,7 +144,7 @@ fn lock_directory(
     let log_dir = match LogDir::open(Arc::clone(&options.storage), &options.directory, required_id) {
         Ok(log_dir) => log_dir,
         // Do not report the id mismatch of a standalone log, because configuring its cluster id would not help.
-        Err(Error::Data(DataError::InconsistentClusterId { path, .. })) if is_standalone() => {
+        Err(Error::Other(OtherError::InconsistentClusterId { path, .. })) if is_standalone() => {
             return Err(Error::InvalidLogDir { path, reason: LogDirProblem::Standalone });
         }
         Err(error) => return Err(error),

@@ -48,8 +48,6 @@ mod topic_tiering;
 
 use std::time::Duration;
 
-#[cfg(doc)]
-use crate::error::DataError;
 use crate::error::{Error, Result};
 use crate::types::named_variants;
 
@@ -332,7 +330,7 @@ impl PartitionConfig {
     /// Sets the maximum decompressed size of a batch's records, in bytes. Default: 64 MiB. Kafka has no
     /// limit per batch.
     ///
-    /// Appending a larger batch fails with [`DataError::DecompressedSizeExceeded`]. The log can still contain a larger
+    /// Appending a larger batch fails with [`Error::DecompressedSizeExceeded`]. The log can still contain a larger
     /// batch if it was replicated, written by a Kafka broker, or appended before the limit was lowered. Reading such a
     /// batch fails with the same error.
     pub const fn max_decompressed_bytes(mut self, bytes: usize) -> Self {

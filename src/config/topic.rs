@@ -3,8 +3,6 @@
 use std::time::Duration;
 
 use super::{CleanupPolicy, Durability, PartitionConfig, Ratio, Retention, TimestampType};
-#[cfg(doc)]
-use crate::error::DataError;
 use crate::error::{Error, Result};
 use crate::types::Compression;
 use crate::util::collections::SortedMap;
@@ -405,7 +403,7 @@ partition_setters! {
     /// Sets the maximum decompressed size of a batch's records, in bytes. Default: 64 MiB. Kafka has no
     /// limit per batch.
     ///
-    /// Appending a larger batch fails with [`DataError::DecompressedSizeExceeded`]. The log can still contain a larger
+    /// Appending a larger batch fails with [`Error::DecompressedSizeExceeded`]. The log can still contain a larger
     /// batch if it was replicated, written by a Kafka broker, or appended before the limit was lowered. Reading such a
     /// batch fails with the same error.
     max_decompressed_bytes: usize;

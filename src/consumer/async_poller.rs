@@ -23,7 +23,7 @@ use super::poll_waiter;
 use super::position::{FetchPosition, Position};
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;
-use crate::error::{DataError, Error, ErrorKind, GroupError, Result};
+use crate::error::{Error, ErrorKind, OtherError, Result};
 use crate::log::node::Node;
 use crate::log::runtime::client_thread::{ClientThread, Reply};
 use crate::types::{Offset, TopicId};
@@ -271,8 +271,8 @@ fn recurs_until_resolved(error: &Error) -> bool {
             error,
             Error::OffsetOutOfRange { .. }
                 | Error::LogTruncation { .. }
-                | Error::Group(GroupError::NoCommittedOffset { .. })
-                | Error::Data(DataError::DecompressedSizeExceeded { .. })
+                | Error::Other(OtherError::NoCommittedOffset { .. })
+                | Error::DecompressedSizeExceeded { .. }
         )
 }
 

@@ -13,8 +13,6 @@ use super::position::{OffsetResetPolicy, StartOffset};
 use super::position_initializer::PositionInitializer;
 use super::rebalance::RebalanceListener;
 use crate::error::{Error, Result};
-#[cfg(doc)]
-use crate::error::{GroupError, RequestError};
 use crate::log::fetch::partition_client::RetryPolicy;
 use crate::log::group::state_machine::{
     Assignor, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberDetails, Subscription, check_group_id,
@@ -108,7 +106,7 @@ impl ConsumerBuilder {
     ///
     /// When a static member is closed or dropped, its partitions stay reserved for one session timeout, and the next
     /// consumer with the same id receives them immediately. If a consumer joins while another with the same id is still
-    /// active, the older one is replaced and fails with [`GroupError::FencedInstanceId`]. After the log is reopened,
+    /// active, the older one is replaced and fails with [`Error::FencedInstanceId`]. After the log is reopened,
     /// the reservation lasts for [`GroupConfig::session_timeout`](crate::config::GroupConfig::session_timeout()) even
     /// if the member had a shorter timeout. [`Log::remove_static_member`](crate::Log::remove_static_member) ends the
     /// reservation early.
@@ -271,7 +269,7 @@ impl ConsumerBuilder {
     /// # Errors
     ///
     /// - [`Error::InvalidName`] if the group id or a topic name is invalid, or the instance id or rack is empty.
-    /// - [`RequestError::InvalidPattern`] if the pattern is empty or not a valid regular expression.
+    /// - A non-retriable error if the pattern is empty or not a valid regular expression.
     /// - [`Error::InvalidConfig`] if the consumer has both a subscription and a manual assignment or has neither, if a
     ///   timeout is not between 1 ms and 2^31 ms, or if `max_poll_records` is 0.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a manually assigned partition does not exist.

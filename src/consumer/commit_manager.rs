@@ -33,7 +33,7 @@ use super::membership::MembershipManager;
 use super::subscription_state::SubscriptionState;
 use super::txn_offset_tracker::TxnOffsetTracker;
 use crate::clock::MonotonicTime;
-use crate::error::{Error, GroupError, MembershipProblem, Result};
+use crate::error::{Error, MembershipProblem, Result};
 use crate::log::group::client::{PendingReply, RouteProperties};
 use crate::log::group::state_machine::{MemberIdentity, OffsetAndMetadata, TransactionOffsets};
 use crate::types::{TopicId, TopicPartition};
@@ -529,10 +529,10 @@ impl CommitRequest {
             }
             let Some(result) = self.take_response(wait) else { return Poll::Pending };
             match result {
-                Err(Error::Group(GroupError::StaleMemberEpoch { .. })) if self.retries_left > 0 => {
+                Err(Error::StaleMemberEpoch { .. }) if self.retries_left > 0 => {
                     self.retries_left -= 1;
                 }
-                Err(Error::Group(GroupError::UnknownMemberId { member, .. })) => {
+                Err(Error::UnknownMemberId { member, .. }) => {
                     return Poll::Ready(Err(session.unknown_member_error(member)));
                 }
                 result => return Poll::Ready(result),
@@ -574,7 +574,7 @@ impl CommitRequest {
 fn cancellation_error(session: &GroupSession) -> Error {
     let mut error = session.not_a_member_error();
     // `Removed` means that the session knows no specific cause.
-    if let Error::Group(GroupError::UnknownMemberId { reason, .. }) = &mut error
+    if let Error::UnknownMemberId { reason, .. } = &mut error
         && matches!(reason, MembershipProblem::Removed)
     {
         *reason = MembershipProblem::PartitionReassigned;

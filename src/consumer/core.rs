@@ -8,7 +8,7 @@ use super::position::Position;
 use super::position_initializer::PositionInitializer;
 use super::subscription_state::PartitionSelector;
 use crate::clock::MonotonicTime;
-use crate::error::{Error, GroupError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::group::state_machine::PartitionSet;
 use crate::types::TopicPartition;
 
@@ -36,7 +36,7 @@ impl ConsumerCore {
         }
         // The position is still unknown, because an open transaction may replace the committed offset (KIP-447).
         let partition = TopicPartition { topic: topic.to_owned(), partition };
-        Err(Error::Group(GroupError::UnstableOffsetCommit { group: self.session.group().to_owned(), partition }))
+        Err(Error::Other(OtherError::UnstableOffsetCommit { group: self.session.group().to_owned(), partition }))
     }
 
     /// Clears the selected positions, so that they are initialized again from the committed offsets.
@@ -58,7 +58,7 @@ impl ConsumerCore {
             return Ok(());
         }
         match self.initialize_positions(Wait::Never) {
-            Err(Error::Group(GroupError::CoordinatorLoading { .. })) => Ok(()),
+            Err(Error::Other(OtherError::CoordinatorLoading { .. })) => Ok(()),
             result => result,
         }
     }

@@ -36,7 +36,7 @@ use super::ready_set::ReadySet;
 use super::subscription_state::{Buffered, PartitionSelector, ReturnedRecords, SubscriptionState, TopicPartitionState};
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;
-use crate::error::{ClusterError, Error, ProtocolError, RequestError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::fetch::prefetcher::{PrefetchOptions, Prefetcher};
 use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
 use crate::log::group::state_machine::PartitionSet;
@@ -216,7 +216,7 @@ impl Fetcher {
 
     fn not_assigned_error(&self, topic: &str, partition: Option<u32>) -> Error {
         match self.node.find_known_topic(topic, partition) {
-            Ok(_) => Error::Request(RequestError::NotAssigned { topic: topic.to_owned(), partition }),
+            Ok(_) => Error::Other(OtherError::NotAssigned { topic: topic.to_owned(), partition }),
             Err(error) => error,
         }
     }
@@ -291,7 +291,7 @@ impl Fetcher {
         for (&index, result) in indexes.iter().zip(results) {
             match result {
                 Ok(offset) => positions.push(Position::from(offset)),
-                Err(Error::Protocol(ProtocolError::UnknownTopicId { .. })) => {
+                Err(Error::Other(OtherError::UnknownTopicId { .. })) => {
                     return Err(Error::UnknownTopic { name: states[index].topic.to_string() });
                 }
                 Err(error) => return Err(error),
@@ -737,7 +737,7 @@ impl Fetcher {
         }
         let Target::Local(replica) = route.target() else { return Ok(None) };
         match read_local(replica, state.fetch_position, self.options) {
-            Err(Error::Cluster(ClusterError::ReplicaUnderRepair { .. })) => Ok(None),
+            Err(Error::Other(OtherError::ReplicaUnderRepair { .. })) => Ok(None),
             Err(error) if replica.can_lose_leadership() => {
                 // If the replica is no longer the leader, ignore the error, because new metadata will redirect the
                 // fetch. Otherwise, buffer the error like one from another node. If a stale leader could have caused

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::fetcher::Fetcher;
 use super::membership::MembershipManager;
-use crate::error::{Error, GroupError, MembershipProblem, RequestError, Result};
+use crate::error::{Error, MembershipProblem, OtherError, Result};
 use crate::log::group::state_machine::{
     Epoch, MemberConfig, MemberDetails, MemberIdentity, PartitionSet, Subscription, check_details, check_timeout,
 };
@@ -124,7 +124,7 @@ impl GroupSession {
             None if self.subscription.is_some() => MembershipProblem::NotJoined,
             None => MembershipProblem::NotSubscribed,
         };
-        Error::Group(GroupError::UnknownMemberId { group: self.group.clone(), member, reason })
+        Error::UnknownMemberId { group: self.group.clone(), member, reason }
     }
 
     /// Validates `subscription` and replaces the current one with it.
@@ -217,7 +217,7 @@ pub(super) fn with_validated_subscription(
 ) -> Result<MemberDetails> {
     if subscription.pattern.as_deref() == Some("") {
         let reason = "the pattern must not be empty".to_owned();
-        return Err(Error::Request(RequestError::InvalidPattern { pattern: String::new(), reason }));
+        return Err(Error::Other(OtherError::InvalidPattern { pattern: String::new(), reason }));
     }
     if subscription == Subscription::default() {
         let reason = "subscribe to at least one topic or assign at least one partition".to_owned();

@@ -13,8 +13,6 @@ use super::rebalance::{RebalanceListener, Rebalancer};
 use super::subscription_state::PartitionSelector;
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;
-#[cfg(doc)]
-use crate::error::{ClusterError, GroupError, RequestError};
 use crate::error::{Error, Result};
 use crate::log::group::state_machine::{Subscription, TransactionOffsets};
 use crate::types::{Timestamp, TopicPartition};
@@ -147,7 +145,7 @@ use crate::util::sync::ProcessLocal;
 ///
 /// A transaction may span several polls. If a later poll revokes a partition that an earlier poll read from,
 /// [`Transaction::send_offsets`](crate::producer::Transaction::send_offsets) returns
-/// [`GroupError::RevokedBeforeCommit`]. Abort the transaction and call [`Consumer::seek_to_committed`].
+/// [`Error::RevokedBeforeCommit`]. Abort the transaction and call [`Consumer::seek_to_committed`].
 ///
 /// If the output goes to an external system, store the position there together with the output, and seek to it when the
 /// partition is assigned.
@@ -195,9 +193,9 @@ impl Consumer {
     ///
     /// - The per-partition errors of [`Reader::poll`](crate::Reader::poll); [`Consumer::last_error_partition`]
     ///   identifies the partition. Deleting a subscribed topic is not an error: the group revokes its partitions.
-    /// - [`GroupError::FencedInstanceId`] if another consumer took over the instance id,
-    ///   [`GroupError::GroupMaxSizeReached`] if the group is full, or [`GroupError::InconsistentGroupProtocol`] if its
-    ///   members use Kafka's classic protocol. These persist until [`Consumer::subscribe`] is called.
+    /// - [`Error::FencedInstanceId`] if another consumer took over the instance id, or another non-retriable error if
+    ///   the group is full or its members use Kafka's classic protocol. These persist until [`Consumer::subscribe`] is
+    ///   called.
     /// - A storage error, such as [`Error::Io`], if it keeps the consumer from joining or its session has expired. In a
     ///   cluster, a retriable error instead, once the coordinator has been unavailable for
     ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()). The consumer keeps trying, and these errors
@@ -312,7 +310,7 @@ impl Consumer {
     /// If no position has changed, nothing is sent and group membership is not checked.
     ///
     /// Do not call this while a transaction is processing this consumer's records, because it makes the consumer forget
-    /// earlier revocations. The transaction would then not fail with [`GroupError::RevokedBeforeCommit`].
+    /// earlier revocations. The transaction would then not fail with [`Error::RevokedBeforeCommit`].
     ///
     /// Equivalent to Kafka's `commitSync`.
     ///
@@ -321,20 +319,20 @@ impl Consumer {
     /// After these errors the offsets are not committed, and the next owner reads the records again. In a cluster, an
     /// earlier attempt whose response was lost may still have committed them.
     ///
-    /// - [`GroupError::UnknownMemberId`] or [`GroupError::FencedMemberEpoch`] if the consumer was removed from the
+    /// - [`Error::UnknownMemberId`] or [`Error::FencedMemberEpoch`] if the consumer was removed from the
     ///   group or has not joined yet. The next poll rejoins.
-    /// - [`GroupError::UnknownMemberId`] if partitions are assigned manually and the group has members.
-    /// - [`GroupError::FencedInstanceId`] if another consumer took over the instance id.
+    /// - [`Error::UnknownMemberId`] if partitions are assigned manually and the group has members.
+    /// - [`Error::FencedInstanceId`] if another consumer took over the instance id.
     ///
     /// Other errors:
     ///
     /// - [`Error::UnknownTopic`] if a topic was deleted concurrently. The next commit covers the remaining topics.
     /// - [`Error::Io`] or [`Error::Poisoned`] if storage fails. The outcome is unknown, and the next commit sends the
     ///   offsets again.
-    /// - [`GroupError::StaleMemberEpoch`] if the member epoch keeps changing and the automatic retries run out.
-    /// - A [retriable](crate::ErrorKind::Retriable) error such as [`ClusterError::RequestTimedOut`] or
-    ///   [`ClusterError::NotEnoughReplicas`] if the coordinator stays unavailable. The outcome is unknown.
-    /// - [`ClusterError::NotEnoughReplicasAfterAppend`] if the ISR shrank during the commit. Committing again is safe.
+    /// - [`Error::StaleMemberEpoch`] if the member epoch keeps changing and the automatic retries run out.
+    /// - A [retriable](crate::ErrorKind::Retriable) error if the coordinator stays unavailable. The outcome is unknown.
+    /// - An [unknown outcome](crate::ErrorKind::OutcomeUnknown) if the ISR shrank during the commit. Committing again
+    ///   is safe.
     /// - [`Error::Closed`] if the log is closed.
     #[doc(alias = "commitSync")]
     pub fn commit(&mut self) -> Result<()> {
@@ -384,7 +382,7 @@ impl Consumer {
     /// # Errors
     ///
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a partition does not exist. Nothing is committed.
-    /// - [`GroupError::OffsetMetadataTooLarge`] if the metadata exceeds the size limit.
+    /// - A non-retriable error if the metadata exceeds the size limit.
     /// - [`Error::InvalidRecord`] if an offset is 2^63 or greater.
     /// - Any error of [`Consumer::commit`].
     #[doc(alias = "commitSync")]
@@ -404,9 +402,9 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// Returns [`GroupError::CoordinatorLoading`] if the coordinator is not ready, [`Error::Closed`] if the log is
-    /// closed, or a storage error if the offsets cannot be loaded. In a cluster, returns a retriable error if the
-    /// coordinator stays unavailable for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
+    /// Returns a retriable error if the coordinator is not ready, [`Error::Closed`] if the log is closed, or a storage
+    /// error if the offsets cannot be loaded. In a cluster, returns a retriable error if the coordinator stays
+    /// unavailable for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     pub fn committed(
         &self,
         partitions: impl IntoIterator<Item = impl Into<TopicPartition>>,
@@ -435,7 +433,7 @@ impl Consumer {
     /// - [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit) is enabled, because that commits outside the
     ///   transaction.
     /// - A partition was revoked or lost before its consumed offsets were committed
-    ///   ([`GroupError::RevokedBeforeCommit`]). Its new owner reads those records again,
+    ///   ([`Error::RevokedBeforeCommit`]). Its new owner reads those records again,
     ///   so the transaction must abort. Any poll can revoke partitions, so this affects transactions that span several
     ///   polls.
     ///
@@ -458,8 +456,7 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// - [`GroupError::UnstableOffsetCommit`] if the position is not known yet because a
-    ///   transactional offset commit is pending.
+    /// - A retriable error if the position is not known yet because a transactional offset commit is pending.
     /// - Any error of [`Reader::position`](crate::Reader::position).
     /// - Any error from looking up the committed offset or resolving the start offset.
     pub fn position(&mut self, partition: impl Into<TopicPartition>) -> Result<Position> {
@@ -475,7 +472,7 @@ impl Consumer {
     /// # Errors
     ///
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist.
-    /// - [`RequestError::NotAssigned`] if it is not currently assigned to this consumer.
+    /// - A non-retriable error if it is not currently assigned to this consumer.
     /// - [`Error::OffsetOutOfRange`] if the offset is 2^63 or greater.
     /// - [`Error::Closed`] if the log is closed.
     pub fn seek(&mut self, partition: impl Into<TopicPartition>, position: impl Into<Position>) -> Result<()> {
@@ -525,7 +522,7 @@ impl Consumer {
     ///
     /// Abort the transaction first. This call makes the consumer forget earlier revocations of all partitions, so an
     /// open transaction could then commit output for a revoked partition instead of failing with
-    /// [`GroupError::RevokedBeforeCommit`].
+    /// [`Error::RevokedBeforeCommit`].
     ///
     /// # Errors
     ///
@@ -597,8 +594,7 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// Returns [`RequestError::InvalidPattern`] if the pattern is empty or invalid, or any error of
-    /// [`Consumer::subscribe`].
+    /// Returns a non-retriable error if the pattern is empty or invalid, or any error of [`Consumer::subscribe`].
     pub fn subscribe_pattern(&mut self, pattern: impl Into<String>) -> Result<()> {
         self.resubscribe(Subscription { pattern: Some(pattern.into()), ..Subscription::default() })
     }

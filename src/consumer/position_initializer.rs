@@ -17,7 +17,7 @@ use super::fetcher::Fetcher;
 use super::group_session::Wait;
 use super::position::{FetchPosition, StartOffset};
 use crate::clock::MonotonicTime;
-use crate::error::{Error, GroupError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::group::client::PendingReply;
 use crate::log::group::state_machine::{CommittedOffsets, OffsetCommit};
 use crate::log::manager::local_topics::Topics;
@@ -187,7 +187,7 @@ impl PositionInitializer {
                 result
             };
             match result {
-                Err(Error::Group(GroupError::UnstableOffsetCommit { partition, .. }))
+                Err(Error::Other(OtherError::UnstableOffsetCommit { partition, .. }))
                     if partitions.contains(&partition) =>
                 {
                     // One unstable offset fails the whole request, so ask again without that partition.

@@ -10,8 +10,6 @@ use super::poll_waiter;
 use super::position::{OffsetResetPolicy, Position, StartOffset};
 use super::subscription_state::PartitionSelector;
 use super::waker::PollWaker;
-#[cfg(doc)]
-use crate::error::{ClusterError, DataError, RequestError};
 use crate::error::{Error, Result};
 use crate::log::node::Node;
 use crate::types::{IsolationLevel, Offset, Timestamp, TopicPartition};
@@ -241,8 +239,8 @@ impl Reader {
     ///   beginning. Partitions that the recreated topic lacks are unassigned if they came from
     ///   [`ReaderBuilder::topics`].
     /// - [`Error::UnknownPartition`] if a recreated topic lacks a partition passed to [`ReaderBuilder::partitions`].
-    /// - [`Error::Io`], [`DataError::CodecDisabled`], [`DataError::DecompressedSizeExceeded`] or
-    ///   [`DataError::LegacyFormat`] if a batch cannot be read or decoded.
+    /// - [`Error::Io`], [`Error::DecompressedSizeExceeded`] or a non-retriable error if a batch cannot be read or
+    ///   decoded.
     pub fn poll(&mut self, timeout: Duration) -> Result<ConsumerRecords> {
         poll_waiter::poll(&mut *self.fetcher, timeout)
     }
@@ -272,7 +270,7 @@ impl Reader {
     ///
     /// - [`Error::TimedOut`] if no record arrives within `timeout`, for example because the leader is unreachable, the
     ///   partition is paused, or a transaction below `end` is still open. The call can be repeated.
-    /// - [`RequestError::NotAssigned`] if the partition is not assigned to this reader.
+    /// - A non-retriable error if the partition is not assigned to this reader.
     /// - Any error of [`Reader::poll`]. [`Error::LogTruncation`] and a position beyond the log are reported even if the
     ///   position has reached `end`. After an election or a seek, that check needs the leader, and can fail like
     ///   [`Log::end_offset`](crate::Log::end_offset).
@@ -311,7 +309,7 @@ impl Reader {
     /// # Errors
     ///
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist.
-    /// - [`RequestError::NotAssigned`] if it is not assigned to this reader.
+    /// - A non-retriable error if it is not assigned to this reader.
     /// - [`Error::OffsetOutOfRange`] if the offset is 2^63 or greater.
     /// - [`Error::Closed`] if the log is closed.
     pub fn seek(&mut self, partition: impl Into<TopicPartition>, position: impl Into<Position>) -> Result<()> {
@@ -329,7 +327,7 @@ impl Reader {
     /// No position changes if an error is returned.
     ///
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the named topic or partition does not exist.
-    /// - [`RequestError::NotAssigned`] if it is not assigned.
+    /// - A non-retriable error if it is not assigned.
     /// - [`Error::Closed`] if the log is closed.
     #[doc(alias = "seekToBeginning")]
     pub fn seek_to_beginning<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
@@ -341,9 +339,7 @@ impl Reader {
     /// # Errors
     ///
     /// Returns the same errors as [`Reader::seek_to_beginning`]. In a cluster, this call waits for the leaders, and
-    /// returns [`ClusterError::LeaderNotAvailable`], [`ClusterError::OffsetNotAvailable`],
-    /// [`ClusterError::RequestTimedOut`] or another retriable error after
-    /// [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
+    /// returns a retriable error after [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     #[doc(alias = "seekToEnd")]
     pub fn seek_to_end<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
         self.fetcher.seek_to(partitions.into(), StartOffset::Latest)
@@ -371,8 +367,8 @@ impl Reader {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist, or
-    /// [`RequestError::NotAssigned`] if it is not assigned.
+    /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist, or a
+    /// non-retriable error if it is not assigned.
     ///
     /// In a cluster, a position that no poll has resolved to an offset yet is looked up on the leader, which can fail
     /// like [`Reader::seek_to_end`].

@@ -16,7 +16,7 @@ use super::core::ConsumerCore;
 use super::position::Position;
 use super::subscription_state::PartitionSelector;
 #[cfg(doc)]
-use crate::error::GroupError;
+use crate::error::Error;
 use crate::error::Result;
 use crate::log::group::state_machine::{AssignmentChanges, PartitionSet};
 use crate::types::TopicPartition;
@@ -104,7 +104,7 @@ pub trait RebalanceListener: Send {
     /// Handles partitions that were lost, for example because the poll interval or the session expired.
     ///
     /// Another member may already be reading them from the last committed offset, so commits fail here, typically with
-    /// [`GroupError::UnknownMemberId`]. The default implementation calls
+    /// [`Error::UnknownMemberId`]. The default implementation calls
     /// [`RebalanceListener::on_partitions_revoked`].
     ///
     /// # Errors

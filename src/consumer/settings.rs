@@ -9,7 +9,7 @@ use crate::config::settings::{
     parse_enum, parse_number, set,
 };
 #[cfg(doc)]
-use crate::error::RequestError;
+use crate::error::Error;
 use crate::error::Result;
 use crate::log::group::state_machine::Assignor;
 use crate::types::{IsolationLevel, Named};
@@ -136,8 +136,8 @@ impl ConsumerBuilder {
     ///
     /// # Errors
     ///
-    /// - [`RequestError::UnknownSetting`] if the key is unknown. It names the closest valid key.
-    /// - [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the value is malformed or not supported. Ranges are
+    /// - A non-retriable error if the key is unknown. Its message names the closest valid key.
+    /// - [`Error::InvalidConfig`] if the value is malformed or not supported. Ranges are
     ///   checked by [`open`](Self::open).
     #[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::configuration]: crate#cargo-features")]
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {
@@ -164,8 +164,8 @@ impl ReaderBuilder {
     ///
     /// # Errors
     ///
-    /// - [`RequestError::UnknownSetting`] if the key is unknown. It names the closest valid key.
-    /// - [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the value is malformed or not supported. Ranges are
+    /// - A non-retriable error if the key is unknown. Its message names the closest valid key.
+    /// - [`Error::InvalidConfig`] if the value is malformed or not supported. Ranges are
     ///   checked by [`open`](Self::open).
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {
         let lookup = Lookup::new("reader", key, value).setters(READER_SETTERS.iter().copied(), &mut self);

@@ -23,7 +23,7 @@ use super::committed_offset::PartitionOffsets;
 use super::position::{FetchPosition, Position};
 use crate::clock::MonotonicTime;
 use crate::config::Durability;
-use crate::error::{ClusterError, Error, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::group::state_machine::PartitionSet;
 use crate::log::manager::local_topics::{Route, Target, Topic, Topics};
 use crate::partition::{FetchSplitter, ListenerGuard, RawFetch};
@@ -165,7 +165,7 @@ impl Prefetch {
     /// position is valid.
     pub(super) fn fall_back_to_leader(&mut self, error: &Error, now: MonotonicTime) {
         let backoff = match error {
-            Error::Cluster(ClusterError::RequestTimedOut { .. }) => UNREACHABLE_FOLLOWER_BACKOFF,
+            Error::Other(OtherError::RequestTimedOut { .. }) => UNREACHABLE_FOLLOWER_BACKOFF,
             _ => FOLLOWER_BACKOFF,
         };
         self.use_leader_until = Some(now.after(backoff));

@@ -3,29 +3,22 @@
 //! A call that returns an error has changed nothing, unless the variant documents otherwise. Data that fails validation
 //! is reported as a [`Corruption`] and is never returned to a reader.
 
-mod cluster;
-mod data;
-mod group;
-mod protocol;
-mod request;
+mod membership;
+pub(crate) mod other;
 mod tier;
-mod transaction;
 
 use std::fmt;
 use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
-use crate::types::{LeaderEpoch, NodeId, Offset, ParseError, ProducerEpoch, ProducerId, TopicPartition};
+use crate::types::{LeaderEpoch, NodeId, Offset, ParseError, ProducerEpoch, ProducerId, Sequence, TopicPartition};
 
-pub use cluster::ClusterError;
-pub use data::DataError;
-pub use group::{GroupError, MembershipProblem};
-pub(crate) use protocol::ProtocolError;
-pub use request::RequestError;
+pub use membership::MembershipProblem;
+pub(crate) use other::OtherError;
 pub use tier::TierProblem;
-pub use transaction::TransactionError;
 
 /// A result whose error type is [`Error`].
 ///
@@ -403,8 +396,8 @@ pub enum CloseReason {
 
 /// The error type for all operations in this crate.
 ///
-/// Most applications need only [`Error::kind`] and the message. The failures that applications commonly act on have
-/// their own variants. The others are grouped by subject, such as [`Error::Group`] and [`Error::Cluster`].
+/// Most applications need only [`Error::kind`] and the message. A failure has its own variant only if an application
+/// may need to handle it differently than other errors of its kind. The rest are [`Error::Other`].
 ///
 /// ```
 /// use taffrail::{Error, TopicConfig};
@@ -463,6 +456,19 @@ pub enum Error {
         /// The error for the first range of offsets that cannot be read.
         cause: Arc<Error>,
     },
+    /// A backup, an export or a read-only listing would hide that a partition has lost data.
+    /// [`Partition::recovery`](crate::Partition::recovery) has the details.
+    #[error(
+        "{partition} has an unacknowledged loss: {reason}; restore the log from a backup, or accept the loss with \
+         `Partition::acknowledge_corruption`"
+    )]
+    #[non_exhaustive]
+    UnacknowledgedLoss {
+        /// The affected partition.
+        partition: TopicPartition,
+        /// A description of the loss.
+        reason: String,
+    },
     /// A batch supplied by the caller is corrupt.
     #[error("invalid batch at byte {position} of the input: {reason}")]
     #[non_exhaustive]
@@ -480,6 +486,20 @@ pub enum Error {
         path: PathBuf,
         /// The validation failure.
         reason: Corruption,
+    },
+    /// A record in the metadata log cannot be read. Nothing was changed.
+    #[error(
+        "metadata log in {} is corrupt at offset {offset}: {reason}; repair it with `Verifier::repair`",
+        path.display()
+    )]
+    #[non_exhaustive]
+    CorruptMetadataLog {
+        /// The directory of the metadata log.
+        path: PathBuf,
+        /// The offset of the record.
+        offset: Offset,
+        /// A description of the problem.
+        reason: String,
     },
     /// The requested offset is outside the range of the log.
     #[error(
@@ -543,6 +563,18 @@ pub enum Error {
         /// The limit in bytes.
         limit: u64,
     },
+    /// The decompressed size of a batch exceeds the configured limit, so it cannot be read or appended.
+    #[error(
+        "{codec} batch decompresses to more than {limit} bytes; raise `max_decompressed_bytes` if this is \
+         expected"
+    )]
+    #[non_exhaustive]
+    DecompressedSizeExceeded {
+        /// The name of the codec.
+        codec: &'static str,
+        /// The limit in bytes.
+        limit: usize,
+    },
     /// A record exceeds the limits of the record format or the producer's buffer memory. Also returned if an offset
     /// commit or a partition's user metadata is too large.
     ///
@@ -605,6 +637,28 @@ pub enum Error {
         /// The topic's partition count.
         partitions: u32,
     },
+    /// The requested partition count conflicts with the topic's current count, which can only increase.
+    #[error(
+        "cannot set the partition count of topic {topic:?} to {requested}: it is {partitions}, and only changes when \
+         partitions are added"
+    )]
+    #[non_exhaustive]
+    InvalidPartitions {
+        /// The topic name.
+        topic: String,
+        /// The current partition count.
+        partitions: u32,
+        /// The requested partition count.
+        requested: u32,
+    },
+    /// The node does not lead the partition. Nothing was written.
+    #[error("the node is not the leader of {partition}; use a producer or consumer, which finds the leader")]
+    #[doc(alias = "NOT_LEADER_OR_FOLLOWER")]
+    #[non_exhaustive]
+    NotLeader {
+        /// The affected partition.
+        partition: TopicPartition,
+    },
     /// A send in this transaction failed, so it cannot be committed. Abort it and retry in a new transaction.
     #[error(
         "cannot commit the transaction because a send failed ({cause}){}",
@@ -626,6 +680,25 @@ pub enum Error {
         /// The error of the last attempt.
         cause: Arc<Error>,
     },
+    /// The transaction exceeded its timeout and was aborted (Kafka: `transaction.timeout.ms`).
+    #[error("the transaction of {id:?} exceeded its `transaction_timeout` of {timeout:?} and was aborted")]
+    #[non_exhaustive]
+    TransactionTimedOut {
+        /// The transactional id.
+        id: String,
+        /// The transaction timeout.
+        timeout: Duration,
+    },
+    /// The transaction was aborted or had already ended. Its unwritten records are discarded.
+    #[error("the transaction was aborted or has already ended; begin a new one")]
+    TransactionAborted,
+    /// The operation is not allowed in the current transaction state. Nothing was written.
+    #[error("invalid transaction state: {reason}")]
+    #[non_exhaustive]
+    InvalidTransactionState {
+        /// A description of the problem.
+        reason: &'static str,
+    },
     /// The group does not exist.
     #[error("unknown group {}", Abbreviated(group))]
     #[doc(alias = "GROUP_ID_NOT_FOUND")]
@@ -633,6 +706,78 @@ pub enum Error {
     UnknownGroup {
         /// The group id.
         group: String,
+    },
+    /// The operation requires an empty group. Close the group's consumers first.
+    ///
+    /// A static member stays in the group for one session timeout after it is closed, or after the log is reopened.
+    #[error("group {group:?} is not empty; close its consumers first")]
+    #[doc(alias = "NON_EMPTY_GROUP")]
+    #[non_exhaustive]
+    GroupNotEmpty {
+        /// The group id.
+        group: String,
+    },
+    /// The consumer is not a member of the group, usually because it exceeded a timeout.
+    #[error("group {} rejected a request from {}: {reason}", Abbreviated(group), membership::describe_member(member))]
+    #[doc(alias = "UNKNOWN_MEMBER_ID")]
+    #[non_exhaustive]
+    UnknownMemberId {
+        /// The group id.
+        group: String,
+        /// The member id. Empty if the consumer has none.
+        member: String,
+        /// Why the group does not accept the consumer.
+        reason: MembershipProblem,
+    },
+    /// The member's epoch is fenced, so its assignment is no longer valid. It must rejoin the group.
+    #[error("member {member} of group {group:?} is fenced at epoch {epoch} and must rejoin")]
+    #[doc(alias = "FENCED_MEMBER_EPOCH")]
+    #[non_exhaustive]
+    FencedMemberEpoch {
+        /// The group id.
+        group: String,
+        /// The member id.
+        member: String,
+        /// The member epoch in the request.
+        epoch: u32,
+    },
+    /// The member's epoch has advanced since the commit was prepared. Commit again with the current epoch.
+    #[error("member {member} of group {group:?} tried to commit with stale epoch {epoch}; retry")]
+    #[doc(alias = "STALE_MEMBER_EPOCH")]
+    #[non_exhaustive]
+    StaleMemberEpoch {
+        /// The group id.
+        group: String,
+        /// The member id.
+        member: String,
+        /// The member epoch in the request.
+        epoch: u32,
+    },
+    /// Another member has joined with the same instance id (Kafka: `group.instance.id`).
+    #[error("another member of group {group:?} has joined with the instance id {instance:?}")]
+    #[doc(alias = "FENCED_INSTANCE_ID")]
+    #[non_exhaustive]
+    FencedInstanceId {
+        /// The group id.
+        group: String,
+        /// The instance id.
+        instance: String,
+    },
+    /// A partition was revoked or lost before the offsets consumed from it were committed, so another consumer will
+    /// process the same records.
+    ///
+    /// Abort the transaction that contains the results of processing those records, then call
+    /// `Consumer::seek_to_committed`.
+    #[error(
+        "{partition} was revoked or lost before its consumed offsets were committed (group {group:?}); abort \
+         the transaction"
+    )]
+    #[non_exhaustive]
+    RevokedBeforeCommit {
+        /// The group id.
+        group: String,
+        /// The affected partition.
+        partition: TopicPartition,
     },
     /// A topic with this name already exists.
     #[error("topic {name:?} already exists")]
@@ -713,6 +858,13 @@ pub enum Error {
     /// The operation timed out.
     #[error("the operation timed out")]
     TimedOut,
+    /// A cluster did not reach the requested state in time. It may still reach it later.
+    #[error("timed out waiting for {condition}")]
+    #[non_exhaustive]
+    WaitTimedOut {
+        /// A description of the requested state, and of the part that was not reached.
+        condition: String,
+    },
     /// The producer was fenced by a newer instance with a higher epoch. Nothing was written.
     #[error(
         "epoch {} of producer {} is fenced by epoch {}: another instance has taken over, or its transaction timed \
@@ -727,6 +879,30 @@ pub enum Error {
         epoch: ProducerEpoch,
         /// The producer's current epoch.
         current: ProducerEpoch,
+    },
+    /// The transactional id has expired (after 7 days without use) or maps to a different producer id. Open a new
+    /// producer.
+    #[error("transactional id {id:?} has expired or belongs to another producer id; open a new producer")]
+    #[doc(alias = "INVALID_PRODUCER_ID_MAPPING")]
+    #[non_exhaustive]
+    InvalidProducerIdMapping {
+        /// The transactional id.
+        id: String,
+    },
+    /// A batch from an idempotent producer has an unexpected sequence number. Nothing was written.
+    #[error(
+        "batch from producer {} starts at sequence {}, expected {}: earlier batches are missing, or it is an \
+         old duplicate",
+        producer_id.0, found.0, expected.0
+    )]
+    #[non_exhaustive]
+    OutOfOrderSequence {
+        /// The producer id.
+        producer_id: ProducerId,
+        /// The expected sequence number.
+        expected: Sequence,
+        /// The base sequence of the batch.
+        found: Sequence,
     },
     /// A batch was not acknowledged within the producer's `delivery_timeout`.
     #[error(
@@ -774,37 +950,6 @@ pub enum Error {
         /// A description of what happened.
         detail: String,
     },
-    /// Stored data cannot be used, because it is incomplete, has an unsupported format or belongs elsewhere.
-    #[error(transparent)]
-    Data(DataError),
-    /// The arguments of a call conflict with the state or the settings of its target.
-    #[error(transparent)]
-    Request(RequestError),
-    /// A consumer group rejected a member, an offset commit or an administrative change.
-    #[error(transparent)]
-    Group(GroupError),
-    /// A transaction cannot begin or continue.
-    #[error(transparent)]
-    Transaction(TransactionError),
-    /// A cluster is partly unavailable, or rejected a request.
-    #[error(transparent)]
-    Cluster(ClusterError),
-    /// A node rejected a request that the library or a Kafka client sent, usually because of outdated metadata.
-    /// The details are private, so handle it by its [kind](Self::kind).
-    #[error(transparent)]
-    #[non_exhaustive]
-    Protocol(#[doc(hidden)] ProtocolError),
-    /// Another node reported an error that has no more specific variant.
-    #[error("another node reported an error (Kafka error code {code}): {message}")]
-    #[non_exhaustive]
-    Remote {
-        /// Kafka's error code.
-        code: i16,
-        /// The category of the error.
-        kind: ErrorKind,
-        /// The error message.
-        message: String,
-    },
     /// A thread panicked during the operation, or an internal invariant does not hold. The outcome is unknown.
     #[error("internal error: {reason}")]
     #[non_exhaustive]
@@ -812,10 +957,16 @@ pub enum Error {
         /// A description of the problem.
         reason: &'static str,
     },
+    /// Any other failure. Handle it by its [kind](Self::kind), and report its message.
+    ///
+    /// Match it with `_`, because a later release may give some of these failures their own variants.
+    #[error(transparent)]
+    Other(#[doc(hidden)] OtherError),
 }
 
 // A derived `clone` is `#[inline]`, so every codegen unit that clones an error would compile its own copy.
 impl Clone for Error {
+    #[expect(clippy::too_many_lines, reason = "one arm per variant")]
     fn clone(&self) -> Self {
         match self {
             Self::Io { operation, path, source } => {
@@ -830,10 +981,16 @@ impl Clone for Error {
             Self::PartitionOffline { partition, cause } => {
                 Self::PartitionOffline { partition: partition.clone(), cause: Arc::clone(cause) }
             }
+            Self::UnacknowledgedLoss { partition, reason } => {
+                Self::UnacknowledgedLoss { partition: partition.clone(), reason: reason.clone() }
+            }
             Self::InvalidBatch { position, reason } => {
                 Self::InvalidBatch { position: *position, reason: reason.clone() }
             }
             Self::CorruptFile { path, reason } => Self::CorruptFile { path: path.clone(), reason: reason.clone() },
+            Self::CorruptMetadataLog { path, offset, reason } => {
+                Self::CorruptMetadataLog { path: path.clone(), offset: *offset, reason: reason.clone() }
+            }
             Self::OffsetOutOfRange { partition, requested, log_start_offset, log_end_offset } => {
                 Self::OffsetOutOfRange {
                     partition: partition.clone(),
@@ -852,6 +1009,7 @@ impl Clone for Error {
             },
             Self::LogChanged { offset } => Self::LogChanged { offset: *offset },
             Self::BatchTooLarge { size, limit } => Self::BatchTooLarge { size: *size, limit: *limit },
+            Self::DecompressedSizeExceeded { codec, limit } => Self::DecompressedSizeExceeded { codec, limit: *limit },
             Self::RecordTooLarge { size, limit, container } => {
                 Self::RecordTooLarge { size: *size, limit: *limit, container }
             }
@@ -862,9 +1020,34 @@ impl Clone for Error {
             Self::UnknownPartition { topic, partition, partitions } => {
                 Self::UnknownPartition { topic: topic.clone(), partition: *partition, partitions: *partitions }
             }
+            Self::InvalidPartitions { topic, partitions, requested } => {
+                Self::InvalidPartitions { topic: topic.clone(), partitions: *partitions, requested: *requested }
+            }
+            Self::NotLeader { partition } => Self::NotLeader { partition: partition.clone() },
             Self::TransactionAbortable { cause } => Self::TransactionAbortable { cause: Arc::clone(cause) },
             Self::CommitOutcomeUnknown { cause } => Self::CommitOutcomeUnknown { cause: Arc::clone(cause) },
+            Self::TransactionTimedOut { id, timeout } => {
+                Self::TransactionTimedOut { id: id.clone(), timeout: *timeout }
+            }
+            Self::TransactionAborted => Self::TransactionAborted,
+            Self::InvalidTransactionState { reason } => Self::InvalidTransactionState { reason },
             Self::UnknownGroup { group } => Self::UnknownGroup { group: group.clone() },
+            Self::GroupNotEmpty { group } => Self::GroupNotEmpty { group: group.clone() },
+            Self::UnknownMemberId { group, member, reason } => {
+                Self::UnknownMemberId { group: group.clone(), member: member.clone(), reason: *reason }
+            }
+            Self::FencedMemberEpoch { group, member, epoch } => {
+                Self::FencedMemberEpoch { group: group.clone(), member: member.clone(), epoch: *epoch }
+            }
+            Self::StaleMemberEpoch { group, member, epoch } => {
+                Self::StaleMemberEpoch { group: group.clone(), member: member.clone(), epoch: *epoch }
+            }
+            Self::FencedInstanceId { group, instance } => {
+                Self::FencedInstanceId { group: group.clone(), instance: instance.clone() }
+            }
+            Self::RevokedBeforeCommit { group, partition } => {
+                Self::RevokedBeforeCommit { group: group.clone(), partition: partition.clone() }
+            }
             Self::TopicExists { name } => Self::TopicExists { name: name.clone() },
             Self::BufferExhausted { limit } => Self::BufferExhausted { limit: *limit },
             Self::LogTruncation { partition, epoch, position, divergent_offset } => Self::LogTruncation {
@@ -879,8 +1062,13 @@ impl Clone for Error {
             Self::Closed { path, reason } => Self::Closed { path: path.clone(), reason: *reason },
             Self::Poisoned { path, cause } => Self::Poisoned { path: path.clone(), cause: Arc::clone(cause) },
             Self::TimedOut => Self::TimedOut,
+            Self::WaitTimedOut { condition } => Self::WaitTimedOut { condition: condition.clone() },
             Self::ProducerFenced { producer_id, epoch, current } => {
                 Self::ProducerFenced { producer_id: *producer_id, epoch: *epoch, current: *current }
+            }
+            Self::InvalidProducerIdMapping { id } => Self::InvalidProducerIdMapping { id: id.clone() },
+            Self::OutOfOrderSequence { producer_id, expected, found } => {
+                Self::OutOfOrderSequence { producer_id: *producer_id, expected: *expected, found: *found }
             }
             Self::DeliveryTimedOut { partition, is_outcome_unknown, cause } => Self::DeliveryTimedOut {
                 partition: partition.clone(),
@@ -890,18 +1078,12 @@ impl Clone for Error {
             Self::DeliveryUnknown { partition, cause } => {
                 Self::DeliveryUnknown { partition: partition.clone(), cause: Arc::clone(cause) }
             }
-            Self::Remote { code, kind, message } => Self::Remote { code: *code, kind: *kind, message: message.clone() },
             Self::Internal { reason } => Self::Internal { reason },
             Self::FlushIncomplete { cause } => Self::FlushIncomplete { cause: Arc::clone(cause) },
-            Self::Data(error) => Self::Data(error.clone()),
-            Self::Request(error) => Self::Request(error.clone()),
-            Self::Group(error) => Self::Group(error.clone()),
             Self::Tier { location, problem, detail } => {
                 Self::Tier { location: location.clone(), problem: *problem, detail: detail.clone() }
             }
-            Self::Transaction(error) => Self::Transaction(error.clone()),
-            Self::Cluster(error) => Self::Cluster(error.clone()),
-            Self::Protocol(error) => Self::Protocol(error.clone()),
+            Self::Other(error) => Self::Other(error.clone()),
         }
     }
 }
@@ -936,22 +1118,20 @@ impl From<Error> for io::Error {
             Error::Io { source, .. } => source.kind(),
             _ if error.is_disk_full() => io::ErrorKind::StorageFull,
             _ if error.kind() == ErrorKind::Corruption => io::ErrorKind::InvalidData,
-            Error::InvalidBatch { .. } | Error::Data(DataError::DecompressedSizeExceeded { .. }) => {
-                io::ErrorKind::InvalidData
-            }
+            Error::InvalidBatch { .. } | Error::DecompressedSizeExceeded { .. } => io::ErrorKind::InvalidData,
             Error::UnknownTopic { .. }
             | Error::UnknownPartition { .. }
             | Error::UnknownGroup { .. }
-            | Error::Group(GroupError::UnknownInstanceId { .. }) => io::ErrorKind::NotFound,
-            Error::TopicExists { .. } | Error::Request(RequestError::TopicNameCollision { .. }) => {
+            | Error::Other(OtherError::UnknownInstanceId { .. }) => io::ErrorKind::NotFound,
+            Error::TopicExists { .. } | Error::Other(OtherError::TopicNameCollision { .. }) => {
                 io::ErrorKind::AlreadyExists
             }
             Error::InvalidConfig { .. }
-            | Error::Request(
-                RequestError::UnknownSetting { .. }
-                | RequestError::InvalidPattern { .. }
-                | RequestError::InvalidTimestamp { .. }
-                | RequestError::NullKey { .. },
+            | Error::Other(
+                OtherError::UnknownSetting { .. }
+                | OtherError::InvalidPattern { .. }
+                | OtherError::InvalidTimestamp { .. }
+                | OtherError::NullKey { .. },
             )
             | Error::InvalidName { .. }
             | Error::InvalidRecord { .. }
@@ -959,13 +1139,16 @@ impl From<Error> for io::Error {
             | Error::RecordTooLarge { .. }
             | Error::OffsetOutOfRange { .. } => io::ErrorKind::InvalidInput,
             Error::TimedOut
-            | Error::Cluster(ClusterError::WaitTimedOut { .. } | ClusterError::RequestTimedOut { .. })
+            | Error::WaitTimedOut { .. }
+            | Error::Other(OtherError::RequestTimedOut { .. })
             | Error::DeliveryTimedOut { .. }
-            | Error::Transaction(TransactionError::TransactionTimedOut { .. }) => io::ErrorKind::TimedOut,
-            Error::Data(
-                DataError::CodecDisabled { .. } | DataError::LegacyFormat { .. } | DataError::UnsupportedVersion { .. },
-            )
-            | Error::Cluster(ClusterError::UnsupportedProtocol { .. }) => io::ErrorKind::Unsupported,
+            | Error::TransactionTimedOut { .. } => io::ErrorKind::TimedOut,
+            Error::Other(
+                OtherError::CodecDisabled { .. }
+                | OtherError::LegacyFormat { .. }
+                | OtherError::UnsupportedVersion { .. }
+                | OtherError::UnsupportedProtocol { .. },
+            ) => io::ErrorKind::Unsupported,
             Error::Locked { .. } => io::ErrorKind::ResourceBusy,
             _ => io::ErrorKind::Other,
         };
@@ -977,9 +1160,7 @@ impl From<Error> for io::Error {
 fn ends_producer(cause: &Error) -> bool {
     match cause {
         Error::DeliveryUnknown { cause, .. } | Error::DeliveryTimedOut { cause, .. } => ends_producer(cause),
-        Error::ProducerFenced { .. }
-        | Error::Closed { .. }
-        | Error::Transaction(TransactionError::InvalidProducerIdMapping { .. }) => true,
+        Error::ProducerFenced { .. } | Error::Closed { .. } | Error::InvalidProducerIdMapping { .. } => true,
         _ => false,
     }
 }
@@ -988,7 +1169,7 @@ fn ends_producer(cause: &Error) -> bool {
 /// cannot distinguish a leader that is down from one that is waiting for its followers.
 fn describe_write_failure(cause: &Error) -> String {
     match cause {
-        Error::Cluster(ClusterError::RequestTimedOut { node }) => format!(
+        Error::Other(OtherError::RequestTimedOut { node }) => format!(
             "the write timed out; check that both the in-sync followers and the leader (node {node}) are running and \
              reachable"
         ),
@@ -1010,25 +1191,13 @@ impl Error {
         Self::InvalidRecord { reason }
     }
 
-    /// Creates an [`Error::InvalidLogDir`], with which a custom metadata quorum can stop its node.
-    #[must_use]
-    pub fn invalid_log_dir(path: impl Into<PathBuf>, reason: LogDirProblem) -> Self {
-        Self::InvalidLogDir { path: path.into(), reason }
-    }
-
-    /// Creates a [`ClusterError::QuorumStopped`], with which a custom metadata quorum reports an internal error.
-    #[must_use]
-    pub fn quorum_stopped(reason: impl Into<String>) -> Self {
-        Self::Cluster(ClusterError::QuorumStopped { reason: reason.into() })
-    }
-
     #[cold]
     pub(crate) fn closed(path: impl Into<PathBuf>, reason: CloseReason) -> Self {
         Self::Closed { path: path.into(), reason }
     }
 
     pub(crate) fn invalid_request(reason: impl Into<String>) -> Self {
-        Self::Cluster(ClusterError::InvalidRequest { reason: reason.into() })
+        Self::Other(OtherError::InvalidRequest { reason: reason.into() })
     }
 
     /// Returns `true` if the operation failed because the disk is full, or because it would exceed the log's
@@ -1042,7 +1211,7 @@ impl Error {
             | Self::DeliveryUnknown { cause, .. }
             | Self::FlushIncomplete { cause }
             | Self::CommitOutcomeUnknown { cause }
-            | Self::Request(RequestError::AppenderFailed { cause })
+            | Self::Other(OtherError::AppenderFailed { cause })
             | Self::TransactionAbortable { cause } => cause.is_disk_full(),
             _ => false,
         }
@@ -1079,9 +1248,7 @@ impl Error {
     pub(crate) const fn is_missing_metadata(&self) -> bool {
         matches!(
             self,
-            Self::UnknownTopic { .. }
-                | Self::UnknownPartition { .. }
-                | Self::Protocol(ProtocolError::MetadataNotLoaded)
+            Self::UnknownTopic { .. } | Self::UnknownPartition { .. } | Self::Other(OtherError::MetadataNotLoaded)
         )
     }
 
@@ -1105,11 +1272,18 @@ impl Error {
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Io { source, .. } => classify_io_error(source),
-            Self::Corrupt { .. } | Self::CorruptFile { .. } | Self::PartitionOffline { .. } => ErrorKind::Corruption,
+            Self::Corrupt { .. }
+            | Self::CorruptFile { .. }
+            | Self::PartitionOffline { .. }
+            | Self::UnacknowledgedLoss { .. }
+            | Self::CorruptMetadataLog { .. } => ErrorKind::Corruption,
             Self::LogEndOffsetMismatch { .. }
             | Self::LogChanged { .. }
             | Self::Locked { .. }
             | Self::BufferExhausted { .. }
+            | Self::StaleMemberEpoch { .. }
+            | Self::NotLeader { .. }
+            | Self::WaitTimedOut { .. }
             | Self::DeliveryTimedOut { is_outcome_unknown: false, .. }
             | Self::TimedOut => ErrorKind::Retriable,
             Self::DeliveryUnknown { .. }
@@ -1117,7 +1291,6 @@ impl Error {
             | Self::FlushIncomplete { .. }
             | Self::CommitOutcomeUnknown { .. } => ErrorKind::OutcomeUnknown,
             Self::Poisoned { .. } => ErrorKind::Poisoned,
-            Self::Remote { kind, .. } => *kind,
             Self::InvalidBatch { .. }
             | Self::AppendConflict { .. }
             | Self::OffsetOutOfRange { .. }
@@ -1136,14 +1309,21 @@ impl Error {
             | Self::Forked
             | Self::Closed { .. }
             | Self::ProducerFenced { .. }
+            | Self::DecompressedSizeExceeded { .. }
+            | Self::OutOfOrderSequence { .. }
+            | Self::InvalidPartitions { .. }
+            | Self::UnknownMemberId { .. }
+            | Self::FencedMemberEpoch { .. }
+            | Self::RevokedBeforeCommit { .. }
+            | Self::FencedInstanceId { .. }
+            | Self::GroupNotEmpty { .. }
+            | Self::InvalidProducerIdMapping { .. }
+            | Self::TransactionTimedOut { .. }
+            | Self::TransactionAborted
+            | Self::InvalidTransactionState { .. }
             | Self::Internal { .. } => ErrorKind::NonRetriable,
-            Self::Data(error) => error.kind(),
-            Self::Request(error) => error.kind(),
-            Self::Group(error) => error.kind(),
             Self::Tier { problem, .. } => problem.kind(),
-            Self::Transaction(error) => error.kind(),
-            Self::Cluster(error) => error.kind(),
-            Self::Protocol(error) => error.kind(),
+            Self::Other(error) => error.kind(),
         }
     }
 }
@@ -1243,12 +1423,8 @@ mod tests {
             timeout(false).during_flush(),
             Error::TimedOut.after_append(partition()),
             Error::CommitOutcomeUnknown { cause: cause() },
-            Error::Cluster(ClusterError::LeadershipLost { partition: partition() }),
-            Error::Cluster(ClusterError::NotEnoughReplicasAfterAppend {
-                partition: partition(),
-                in_sync: 1,
-                required: 2,
-            }),
+            Error::Other(OtherError::LeadershipLost { partition: partition() }),
+            Error::Other(OtherError::NotEnoughReplicasAfterAppend { partition: partition(), in_sync: 1, required: 2 }),
         ];
         for error in errors {
             assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");

@@ -8,7 +8,7 @@
 //! groups have consumed them.
 
 use super::compute::{LagInputs, RetentionLimits, resume_offset};
-use crate::error::{Error, ProtocolError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::fetch::partition_client::RetryPolicy;
 use crate::log::fetch::read_service::{LeaderStats, LocateSpec, PartitionQuery};
 use crate::log::group::state_machine::OffsetAndMetadata;
@@ -116,7 +116,7 @@ pub(super) async fn collect(node: &Node, targets: &[LagTarget<'_>]) -> Result<Ve
         match response {
             Ok(stats) => inputs.push(target.inputs(&stats, &holds, &cache)),
             // The topic was deleted during the query.
-            Err(Error::Protocol(ProtocolError::UnknownTopicId { .. }))
+            Err(Error::Other(OtherError::UnknownTopicId { .. }))
                 if node.local_topics().get_by_id(target.topic.id).is_err() => {}
             Err(error) => return Err(error),
         }

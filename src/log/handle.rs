@@ -12,8 +12,6 @@ use crate::config::ClusterConfig;
 use crate::config::{CleanerConfig, CorruptionPolicy, DiskQuota, GroupConfig, JournalConfig, TopicConfig};
 use crate::consumer::{ConsumerBuilder, PartitionSelector, ReaderBuilder};
 use crate::error::{CloseReason, Error, Result};
-#[cfg(doc)]
-use crate::error::{ClusterError, DataError, GroupError, RequestError};
 use crate::lag::{GroupLag, LagMonitorBuilder, MonitorRegistry, group_lag};
 use crate::log::manager::disk_reserve::DEFAULT_RESERVE_BYTES;
 use crate::log::manager::scrubber::ScrubOptions;
@@ -283,9 +281,9 @@ impl LogBuilder {
     /// - [`Error::InvalidLogDir`] if this node is the only voter and is not formatted, or if the directory belongs to
     ///   another node id. Also if a standalone log is opened as a node of a cluster, or the reverse.
     /// - [`Error::InvalidName`] or [`Error::InvalidConfig`] if the cluster id or a setting is invalid.
-    /// - [`DataError::InconsistentClusterId`] if the directory belongs to another cluster.
-    /// - [`DataError::InconsistentTopicId`] if the partition directories of a topic have different topic ids.
-    /// - [`DataError::CorruptMetadataLog`], [`Error::Corrupt`] or [`Error::CorruptFile`] if the cluster metadata is
+    /// - A non-retriable error if the directory belongs to another cluster, or if the partition directories of a topic
+    ///   have different topic ids.
+    /// - [`Error::CorruptMetadataLog`], [`Error::Corrupt`] or [`Error::CorruptFile`] if the cluster metadata is
     ///   corrupt.
     /// - [`Error::Io`] if a file operation fails.
     #[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::runbook#import]: crate#cargo-features")]
@@ -452,9 +450,10 @@ impl Log {
     ///
     /// The topic is not created after these errors:
     ///
-    /// - [`Error::TopicExists`] or [`RequestError::TopicNameCollision`] if the name is in use.
+    /// - [`Error::TopicExists`] if the name is in use, or another non-retriable error if it differs from a topic's name
+    ///   only in case, dots and underscores.
     /// - [`Error::InvalidName`] or [`Error::InvalidConfig`] if an argument is invalid.
-    /// - [`ClusterError::InvalidReplicationFactor`] if the cluster has too few nodes.
+    /// - A non-retriable error if the cluster has too few nodes.
     /// - [`Error::InvalidLogDir`] if a file or a non-empty directory has the name of one of its partitions.
     /// - [`Error::Closed`] if the log is closed.
     ///
@@ -462,8 +461,7 @@ impl Log {
     ///
     /// - [`Error::Io`] if a file operation fails. Creating the missing partitions is retried automatically.
     /// - [`Error::Poisoned`] if writing the metadata log fails. The next topic change reopens the metadata log.
-    /// - [`ClusterError::RequestTimedOut`], [`Error::TimedOut`] or [`ClusterError::QuorumUnavailable`] if the
-    ///   controller of a cluster does not respond within [`ClusterConfig::api_timeout()`].
+    /// - A retriable error if the controller of a cluster does not respond within [`ClusterConfig::api_timeout()`].
     pub fn create_topic(&self, name: &str, config: TopicConfig) -> Result<TopicId> {
         let id = self.node().env().new_topic_id();
         let command = Command::CreateTopic { name: name.to_owned(), id, config, assignments: Vec::new() };
@@ -479,7 +477,7 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// Returns [`RequestError::InvalidPartitions`] if the topic exists with a different partition count. See
+    /// Returns [`Error::InvalidPartitions`] if the topic exists with a different partition count. See
     /// [`Log::create_topic`] for the other errors.
     pub fn ensure_topic(&self, name: &str, config: TopicConfig) -> Result<EnsureTopicResult> {
         let id = self.node().env().new_topic_id();
@@ -505,8 +503,8 @@ impl Log {
     /// - [`Error::Closed`] if the log is closed.
     /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The topic may still have been deleted, in
     ///   which case removing its files is retried automatically.
-    /// - [`ClusterError::RequestTimedOut`], [`Error::TimedOut`] or [`ClusterError::QuorumUnavailable`] if the
-    ///   controller of a cluster does not respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
+    /// - A retriable error if the controller of a cluster does not respond within [`ClusterConfig::api_timeout()`]. The
+    ///   outcome is unknown.
     pub fn delete_topic(&self, name: &str) -> Result<()> {
         self.node().admin().execute(name, Command::DeleteTopic { name: name.to_owned() })?;
         Ok(())
@@ -551,7 +549,7 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::UnknownTopic`] if the topic does not exist, or [`RequestError::InvalidPartitions`] if it
+    /// Returns [`Error::UnknownTopic`] if the topic does not exist, or [`Error::InvalidPartitions`] if it
     /// already has at least `total` partitions. See [`Log::create_topic`] for the other errors.
     pub fn add_partitions(&self, name: &str, total: u32) -> Result<PartitionsAdded> {
         let command = Command::AddPartitions { name: name.to_owned(), total, assignments: Vec::new() };
@@ -585,11 +583,11 @@ impl Log {
     ///
     /// - [`Error::UnknownTopic`] if the topic does not exist.
     /// - [`Error::InvalidConfig`] if a setting is invalid, or `config` changes the replication factor.
-    /// - [`RequestError::InvalidPartitions`] if `config` has a different partition count.
+    /// - [`Error::InvalidPartitions`] if `config` has a different partition count.
     /// - [`Error::Closed`] if the log is closed.
     /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The change may still take effect.
-    /// - [`ClusterError::RequestTimedOut`], [`Error::TimedOut`] or [`ClusterError::QuorumUnavailable`] if the
-    ///   controller of a cluster does not respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
+    /// - A retriable error if the controller of a cluster does not respond within [`ClusterConfig::api_timeout()`]. The
+    ///   outcome is unknown.
     pub fn set_topic_config(&self, name: &str, config: TopicConfig) -> Result<()> {
         self.node().admin().execute(name, Command::SetTopicConfig { name: name.to_owned(), config })?;
         Ok(())
@@ -703,7 +701,7 @@ impl Log {
     /// # Errors
     ///
     /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist, or
-    /// [`Error::Closed`] if the log is closed. In a cluster, returns [`ClusterError::NotLeader`] if this node has no
+    /// [`Error::Closed`] if the log is closed. In a cluster, returns [`Error::NotLeader`] if this node has no
     /// open replica of the partition.
     pub fn partition(&self, partition: impl Into<TopicPartition>) -> Result<PartitionHandle> {
         let TopicPartition { topic, partition } = partition.into();
@@ -818,8 +816,8 @@ impl Log {
     ///
     /// No offset is changed after these errors:
     ///
-    /// - [`GroupError::GroupNotEmpty`] if the group has members. Close its consumers first.
-    /// - [`GroupError::NoCommittedOffset`] if the target is a shift and a partition has no committed offset.
+    /// - [`Error::GroupNotEmpty`] if the group has members. Close its consumers first.
+    /// - A non-retriable error if the target is a shift and a partition has no committed offset.
     /// - [`Error::UnknownGroup`] if the selector is `All` and the group does not exist.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a selected partition does not exist.
     /// - [`Error::InvalidName`] if the group id is invalid.
@@ -845,8 +843,8 @@ impl Log {
     /// No offset is deleted after these errors:
     ///
     /// - [`Error::UnknownGroup`] if the group does not exist.
-    /// - [`GroupError::GroupSubscribedToTopic`] if a member subscribes to one of the topics.
-    /// - [`GroupError::UnstableOffsetCommit`] if a transactional offset commit is pending.
+    /// - A non-retriable error if a member subscribes to one of the topics.
+    /// - A retriable error if a transactional offset commit is pending.
     ///
     /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
     /// In a cluster, returns a retriable error if a node that the call needs stays unavailable for
@@ -870,7 +868,7 @@ impl Log {
     /// # Errors
     ///
     /// - [`Error::UnknownGroup`] if the group does not exist.
-    /// - [`GroupError::UnknownInstanceId`] if it has no member with this instance id.
+    /// - A non-retriable error if it has no member with this instance id.
     ///
     /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
     /// In a cluster, returns a retriable error if a node that the call needs stays unavailable for
@@ -887,8 +885,8 @@ impl Log {
     /// The group is unchanged after these errors:
     ///
     /// - [`Error::UnknownGroup`] if the group does not exist.
-    /// - [`GroupError::GroupNotEmpty`] if it has members.
-    /// - [`GroupError::UnstableOffsetCommit`] if a transactional offset commit is pending.
+    /// - [`Error::GroupNotEmpty`] if it has members.
+    /// - A retriable error if a transactional offset commit is pending.
     ///
     /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
     /// In a cluster, returns a retriable error if a node that the call needs stays unavailable for

@@ -7,7 +7,7 @@ use std::future::pending;
 use std::sync::Arc;
 
 use crate::clock::MonotonicTime;
-use crate::error::{ClusterError, Error, GroupError, ProtocolError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::manager::local_topics::{LocalTopics, Target};
 use crate::log::replica::Replica;
 use crate::log::runtime::executor::{BoxFuture, Executor, race};
@@ -24,7 +24,7 @@ pub(crate) struct Leader {
 }
 
 impl Leader {
-    /// Looks up the leader of a partition. Returns [`ClusterError::LeaderNotAvailable`] if it has none.
+    /// Looks up the leader of a partition. Returns [`OtherError::LeaderNotAvailable`] if it has none.
     pub(crate) fn find(topics: &LocalTopics, topic: TopicId, partition: u32) -> Result<Self> {
         let topic = topics.get_by_id(topic)?;
         let route = topic.route(partition)?;
@@ -32,7 +32,7 @@ impl Leader {
         match (route.target(), route.state.leader) {
             (Target::Local(replica), Some(node)) => Ok(Self { node, epoch, replica: Some(Arc::clone(replica)) }),
             (Target::Remote(node), _) => Ok(Self { node, epoch, replica: None }),
-            _ => Err(Error::Cluster(ClusterError::LeaderNotAvailable { partition: (&*topic.name, partition).into() })),
+            _ => Err(Error::Other(OtherError::LeaderNotAvailable { partition: (&*topic.name, partition).into() })),
         }
     }
 
@@ -50,32 +50,29 @@ impl Leader {
 pub(crate) const fn is_routing_error(error: &Error) -> bool {
     matches!(
         error,
-        Error::Cluster(
-            ClusterError::NotLeader { .. }
-                | ClusterError::LeaderNotAvailable { .. }
-                | ClusterError::LeadershipLost { .. }
-                | ClusterError::OffsetNotAvailable { .. }
-                | ClusterError::ReplicaUnderRepair { .. }
-                | ClusterError::RequestTimedOut { .. }
-        ) | Error::Protocol(
-            ProtocolError::FencedLeaderEpoch { .. }
-                | ProtocolError::UnknownLeaderEpoch { .. }
-                | ProtocolError::UnknownTopicId { .. }
-                | ProtocolError::NotCoordinator { .. }
-                | ProtocolError::NotController { .. }
-                | ProtocolError::NodeUnavailable { .. }
-        ) | Error::UnknownTopic { .. }
+        Error::NotLeader { .. }
+            | Error::UnknownTopic { .. }
             | Error::UnknownPartition { .. }
-            | Error::Group(GroupError::CoordinatorLoading { .. })
+            | Error::Other(
+                OtherError::LeaderNotAvailable { .. }
+                    | OtherError::LeadershipLost { .. }
+                    | OtherError::OffsetNotAvailable { .. }
+                    | OtherError::ReplicaUnderRepair { .. }
+                    | OtherError::RequestTimedOut { .. }
+                    | OtherError::FencedLeaderEpoch { .. }
+                    | OtherError::UnknownLeaderEpoch { .. }
+                    | OtherError::UnknownTopicId { .. }
+                    | OtherError::NotCoordinator { .. }
+                    | OtherError::NotController { .. }
+                    | OtherError::NodeUnavailable { .. }
+                    | OtherError::CoordinatorLoading { .. }
+            )
     )
 }
 
 /// Returns `true` if `error` can come from a new leader that has yet to apply its election.
 pub(crate) const fn is_leader_starting(error: &Error) -> bool {
-    matches!(
-        error,
-        Error::Cluster(ClusterError::NotLeader { .. }) | Error::Protocol(ProtocolError::UnknownLeaderEpoch { .. })
-    )
+    matches!(error, Error::NotLeader { .. } | Error::Other(OtherError::UnknownLeaderEpoch { .. }))
 }
 
 /// Makes one attempt of an operation against the given leader.
@@ -120,7 +117,7 @@ impl<'a> LeaderCall<'a> {
                         result => return result,
                     }
                 }
-                Err(error @ Error::Cluster(ClusterError::LeaderNotAvailable { .. })) => (None, error),
+                Err(error @ Error::Other(OtherError::LeaderNotAvailable { .. })) => (None, error),
                 Err(error) => return Err(error),
             };
             // Back off, but retry at once if the leader epoch changes, or if the partition gains or loses its leader.
@@ -154,7 +151,7 @@ impl<'a> LeaderCall<'a> {
             }
         };
         self.executor.timeout_at(self.deadline, replaced).await;
-        Error::Cluster(ClusterError::RequestTimedOut { node: leader.node })
+        Error::Other(OtherError::RequestTimedOut { node: leader.node })
     }
 
     /// Waits until `condition` holds for the partition's current leader, which is `None` if there is no leader.

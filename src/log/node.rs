@@ -91,7 +91,7 @@ use super::runtime::thread_wait::ThreadWait;
 use super::startup::{BaseComponents, NodeOptions, open_standalone};
 use super::tier::manager::UploadManager;
 use crate::clock::Clock;
-use crate::error::{CloseReason, Error, ProtocolError, Result};
+use crate::error::{CloseReason, Error, OtherError, Result};
 use crate::storage::checkpoint::properties::MetaProperties;
 use crate::types::TopicPartition;
 use crate::util::sync::{Mutex, MutexGuard, ProcessLocal};
@@ -437,7 +437,7 @@ impl Node {
     pub(crate) fn check_metadata_loaded(&self) -> Result<()> {
         self.check_open()?;
         match self.controller.cluster() {
-            Some(member) if !member.has_applied_metadata() => Err(Error::Protocol(ProtocolError::MetadataNotLoaded)),
+            Some(member) if !member.has_applied_metadata() => Err(Error::Other(OtherError::MetadataNotLoaded)),
             _ => Ok(()),
         }
     }

@@ -24,7 +24,7 @@ use crate::clock::Clock;
 use crate::config::{
     CleanerConfig, ClusterConfig, CorruptionPolicy, DiskQuota, GroupConfig, JournalConfig, invalid_setting,
 };
-use crate::error::{DataError, Error, LogDirProblem, Result};
+use crate::error::{Error, LogDirProblem, OtherError, Result};
 use crate::log::manager::scrubber::ScrubOptions;
 use crate::log::metadata::state_machine::check_cluster_id;
 use crate::log::tier::node_tier::NodeTier;
@@ -231,7 +231,7 @@ fn as_metadata_error(log_dir: &LogDir, error: Error) -> Error {
         Error::CorruptFile { .. } => (Offset::ZERO, error.to_string()),
         _ => return error,
     };
-    Error::Data(DataError::CorruptMetadataLog { path: log_dir.path(METADATA_DIR), offset, reason })
+    Error::CorruptMetadataLog { path: log_dir.path(METADATA_DIR), offset, reason }
 }
 
 /// Checks the cluster id in the metadata log against `meta.properties` and the configured id. Missing ids are ignored.
@@ -243,7 +243,7 @@ fn check_cluster_ids_match(
 ) -> Result<()> {
     let Some(metadata_id) = metadata_id else { return Ok(()) };
     let mismatch = |found: String, expected: String| {
-        Err(Error::Data(DataError::InconsistentClusterId { path: directory.to_owned(), found, expected }))
+        Err(Error::Other(OtherError::InconsistentClusterId { path: directory.to_owned(), found, expected }))
     };
     let describe_metadata_id = || format!("cluster {metadata_id} (from the metadata log)");
     if let Some(properties_id) = meta.and_then(|meta| meta.cluster_id.as_deref())

@@ -52,8 +52,6 @@ use std::sync::{Arc, OnceLock, Weak};
 use crate::clock::Clock;
 use crate::config::{CleanerConfig, PartitionConfig};
 use crate::error::{CloseReason, Error, Result};
-#[cfg(doc)]
-use crate::error::{ClusterError, DataError, RequestError};
 use crate::partition::metadata::leader_epochs::end_offset_for;
 use crate::types::{LeaderEpoch, Offset, TopicPartition};
 use crate::util::sync::{Mutex, MutexGuard, ProcessLocal};
@@ -153,9 +151,9 @@ pub(crate) use self::{
 /// Clones are cheap handles to the same partition. Calling [`Partition::close`] or dropping the last handle syncs the
 /// log, writes its checkpoints and records a clean shutdown.
 ///
-/// In a cluster, a partition is this node's replica. Appends and deletions fail with [`ClusterError::NotLeader`] unless
-/// it is the leader. The methods for replicating, truncating and reopening it fail with
-/// [`RequestError::ManagedPartition`], because the cluster performs those operations itself.
+/// In a cluster, a partition is this node's replica. Appends and deletions fail with [`Error::NotLeader`] unless it is
+/// the leader. The methods for replicating, truncating and reopening it fail with a non-retriable error, because the
+/// cluster performs those operations itself.
 ///
 /// ```
 /// use taffrail::{BatchBuilder, Partition, PartitionConfig, ReadOptions, Record};
@@ -208,7 +206,7 @@ impl Partition {
     /// - [`Error::Locked`] if the partition or its enclosing log is already open.
     /// - [`Error::InvalidConfig`] if `config` is not valid.
     /// - [`Error::InvalidName`] if the path does not end in a name, such as `.`.
-    /// - [`DataError::LegacyFormat`] or [`DataError::UnsupportedVersion`] if a file has an unsupported format.
+    /// - A non-retriable error if a file has an unsupported format.
     /// - [`Error::Tier`] if the partition belongs to a tiered topic, which only its `Log` can open.
     /// - [`Error::InvalidLogDir`] if the directory holds a whole log or an incomplete export.
     /// - [`Error::Io`] if a file operation fails.

@@ -18,9 +18,9 @@ use super::write::writer::Writer;
 use super::{ClockMonitor, Components, Partition};
 use crate::clock::{Clock, SystemClock};
 use crate::config::{CleanerConfig, CorruptionPolicy, HighWatermarkMode, PartitionConfig};
-use crate::error::Result;
 #[cfg(doc)]
-use crate::error::{Error, RequestError};
+use crate::error::Error;
+use crate::error::Result;
 use crate::partition::journal::Journal;
 use crate::segment::SegmentConfig;
 use crate::storage::{FileStorage, Storage};
@@ -271,8 +271,8 @@ impl Partition {
     /// # Errors
     ///
     /// Returns [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used. If recovery fails,
-    /// returns [`Error::Poisoned`] with the new cause and leaves the partition poisoned. Returns
-    /// [`RequestError::ManagedPartition`] in a cluster, which recovers its replicas automatically.
+    /// returns [`Error::Poisoned`] with the new cause and leaves the partition poisoned. Returns a non-retriable error
+    /// in a cluster, which recovers its replicas automatically.
     pub fn reopen(&self) -> Result<()> {
         self.check_not_replicated()?;
         self.recover()

@@ -5,7 +5,7 @@ use super::write::writer::ConfigOutcome;
 #[cfg(doc)]
 use crate::config::Durability;
 use crate::config::PartitionConfig;
-use crate::error::{Error, RequestError, Result};
+use crate::error::{Error, OtherError, Result};
 
 impl Partition {
     /// Returns the current configuration.
@@ -22,13 +22,12 @@ impl Partition {
     ///
     /// - [`Error::InvalidConfig`] if the config is invalid, changes the high watermark mode, or uses
     ///   [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups).
-    /// - [`RequestError::ManagedPartition`] if the partition belongs to a `Log`. Set the topic config
-    ///   instead.
+    /// - A non-retriable error if the partition belongs to a `Log`. Set the topic config instead.
     /// - Any error from [`Partition::sync`]. On a poisoned partition, the call fails only if the change needs a sync.
     ///   In that case, the durability is unchanged, but all other settings are applied.
     pub fn set_config(&self, config: PartitionConfig) -> Result<()> {
         if !self.inner.dir.is_unmanaged() {
-            return Err(Error::Request(RequestError::ManagedPartition {
+            return Err(Error::Other(OtherError::ManagedPartition {
                 reason: "cannot configure a partition that belongs to a log; use `Log::set_topic_config`",
             }));
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::clock::Clock;
 use crate::config::{Durability, HighWatermarkMode, PartitionConfig, TimestampType};
-use crate::error::{DataError, Error, RequestError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::record::builder::BatchBuilder;
 use crate::record::header::{BatchHeader, HEADER_BYTES};
 use crate::types::{Compression, Offset, Timestamp};
@@ -183,7 +183,7 @@ impl AtomicSettings {
         let records_size = size - HEADER_BYTES;
         let limit = self.max_decompressed_bytes();
         if header.compression() != Compression::None && records_size > limit {
-            return Err(Error::Data(DataError::DecompressedSizeExceeded { codec: header.compression().name(), limit }));
+            return Err(Error::DecompressedSizeExceeded { codec: header.compression().name(), limit });
         }
         Ok(())
     }
@@ -193,7 +193,7 @@ impl AtomicSettings {
         if let Some(index) = batch.first_null_key()
             && self.is_compacted()
         {
-            return Err(Error::Request(RequestError::NullKey { index }));
+            return Err(Error::Other(OtherError::NullKey { index }));
         }
         if self.uses_log_append_time() {
             return Ok(Some(clock.wall()));
@@ -223,12 +223,12 @@ impl AtomicSettings {
         self.cached_wall_time.store(now, Ordering::Relaxed);
         if min.0 < now.saturating_sub(max_before_ms) {
             let reason = "further in the past than message.timestamp.before.max.ms allows";
-            return Err(Error::Request(RequestError::InvalidTimestamp { timestamp: min, reason }));
+            return Err(Error::Other(OtherError::InvalidTimestamp { timestamp: min, reason }));
         }
         if max.0 > now.saturating_add(max_after_ms) {
             let reason =
                 "further in the future than message.timestamp.after.max.ms allows; timestamps are in milliseconds";
-            return Err(Error::Request(RequestError::InvalidTimestamp { timestamp: max, reason }));
+            return Err(Error::Other(OtherError::InvalidTimestamp { timestamp: max, reason }));
         }
         Ok(())
     }

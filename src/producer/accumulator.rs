@@ -14,7 +14,7 @@ use super::linger_queue::LingerQueue;
 use super::partition_queue::PartitionQueue;
 use super::standalone_sender::StandaloneSender;
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::error::{Error, Result, TransactionError};
+use crate::error::{Error, Result};
 use crate::log::manager::local_topics::Topic;
 use crate::log::produce::StandaloneLeader;
 use crate::log::runtime::clock_driver::ClockDriver;
@@ -233,7 +233,7 @@ impl RecordAccumulator {
     pub(super) fn abort_batches(&self) {
         // The transaction has ended, so flushing fails the open batches instead of writing them.
         self.flush_open_batches();
-        self.fail_unacknowledged(&Error::Transaction(TransactionError::TransactionAborted));
+        self.fail_unacknowledged(&Error::TransactionAborted);
     }
 
     /// Flushes all batches, which also waits for those that other threads are appending or queueing. In a cluster, then

@@ -6,8 +6,6 @@ use std::time::Duration;
 
 use super::Producer;
 use super::partitioner::{DefaultPartitioner, Partitioner};
-#[cfg(doc)]
-use crate::error::DataError;
 use crate::error::{Error, Result};
 use crate::log::node::Node;
 use crate::types::{Acks, Compression};
@@ -234,7 +232,7 @@ impl ProducerBuilder {
     ///
     /// - [`Error::InvalidConfig`] if `batch_size` is out of range or exceeds `buffer_memory`, or `delivery_timeout` is
     ///   zero.
-    /// - [`DataError::CodecDisabled`] if the codec's feature is disabled.
+    /// - A non-retriable error if the codec's feature is disabled.
     /// - [`Error::Closed`] if the log is closed.
     /// - Any error from the metadata log or the controller while allocating an id for an idempotent producer.
     pub fn open(self) -> Result<Producer> {

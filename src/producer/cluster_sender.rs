@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::context::ProducerContext;
 use super::linger_queue::BatchId;
 use super::partition_queue::{BatchCompletion, BatchMetadata, PartitionQueue, ProducerBatch, Sender};
-use crate::error::{Error, Result, TransactionError};
+use crate::error::{Error, Result};
 use crate::log::produce::{Acknowledgement, ClosedBatch, PartitionSender};
 use crate::log::runtime::executor::{BoxFuture, Task};
 use crate::partition::AppendCondition;
@@ -150,7 +150,7 @@ impl ClosedBatch for ProducerBatch {
         // Only the first failure is logged, because an outage fails many batches at once.
         if let Err(error) = &result
             && !self.completion.queue.context.has_unreported_failures()
-            && !matches!(error, Error::AppendConflict { .. } | Error::Transaction(TransactionError::TransactionAborted))
+            && !matches!(error, Error::AppendConflict { .. } | Error::TransactionAborted)
         {
             self.completion.queue.log_failure(error);
         }

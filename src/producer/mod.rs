@@ -66,9 +66,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
-use crate::error::Result;
 #[cfg(doc)]
-use crate::error::{DataError, Error, RequestError};
+use crate::error::Error;
+use crate::error::Result;
 use crate::log::node::Node;
 use crate::log::runtime::client_thread::ClientThread;
 use crate::log::runtime::executor::Task;
@@ -199,10 +199,10 @@ impl Producer {
     /// - [`Error::UnknownTopic`] or
     ///   [`Error::UnknownPartition`] if the destination does not exist.
     /// - [`Error::InvalidName`] if the topic is internal.
-    /// - [`RequestError::NullKey`] if the topic is compacted and the record has no key.
-    /// - [`RequestError::InvalidTimestamp`] if the timestamp is out of range.
+    /// - A non-retriable error if the topic is compacted and the record has no key, or if the timestamp is out of
+    ///   range.
     /// - [`Error::BatchTooLarge`] or
-    ///   [`DataError::DecompressedSizeExceeded`] if the record exceeds the topic's
+    ///   [`Error::DecompressedSizeExceeded`] if the record exceeds the topic's
     ///   size limits.
     /// - [`Error::RecordTooLarge`] if it exceeds the producer's total buffer memory.
     /// - [`Error::BufferExhausted`] if no buffer memory is available. See

@@ -31,7 +31,7 @@ use super::batch_size::BatchSize;
 use super::buffer_pool::Buffer;
 use super::context::ProducerContext;
 use super::linger_queue::{BatchId, LingerQueue};
-use crate::error::{DataError, Error, Result};
+use crate::error::{Error, Result};
 use crate::log::manager::local_topics::Topic;
 use crate::log::produce::Acknowledgement;
 use crate::log::runtime::executor::BoxFuture;
@@ -195,7 +195,7 @@ impl PartitionQueue {
         }
         if size > limit.max(self.max_compressible_bytes()) {
             let limit = self.limits.max_decompressed_bytes();
-            return Err(Error::Data(DataError::DecompressedSizeExceeded { codec: compression.name(), limit }));
+            return Err(Error::DecompressedSizeExceeded { codec: compression.name(), limit });
         }
         Ok(())
     }
@@ -591,7 +591,7 @@ impl BatchCompletion {
 
 /// Returns `true` for the size errors that `send` returns directly for the record that filled the batch.
 pub(super) fn is_too_large(error: &Error) -> bool {
-    matches!(error, Error::BatchTooLarge { .. } | Error::Data(DataError::DecompressedSizeExceeded { .. }))
+    matches!(error, Error::BatchTooLarge { .. } | Error::DecompressedSizeExceeded { .. })
 }
 
 const HEADER_BYTES: u64 = crate::record::header::HEADER_BYTES as u64;

@@ -7,7 +7,7 @@
 //!
 //! - If the log is unchanged, the sequence is reused.
 //! - After [`Error::Poisoned`], the sequence advances, because the batch may have been written.
-//! - After [`RequestError::OutOfOrderSequence`] or another producer state mismatch, the batch was not written. It is
+//! - After [`Error::OutOfOrderSequence`] or another producer state mismatch, the batch was not written. It is
 //!   retried at sequence 0, with a producer id that the partition has never seen.
 //!
 //! A mismatch has two possible causes. Reopening or truncating the partition may have removed earlier batches of this
@@ -18,7 +18,7 @@
 //! rejects writes after a storage failure) needs intervention, through
 //! [`Log::reopen_partition`](crate::Log::reopen_partition).
 
-use crate::error::{Error, RequestError, Result, TransactionError};
+use crate::error::{Error, Result};
 use crate::log::node::Node;
 use crate::log::produce::StandaloneLeader;
 use crate::partition::AppendInfo;
@@ -90,9 +90,7 @@ impl Sequencer {
 fn is_producer_state_mismatch(error: &Error) -> bool {
     matches!(
         error,
-        Error::Request(RequestError::OutOfOrderSequence { .. })
-            | Error::ProducerFenced { .. }
-            | Error::Transaction(TransactionError::InvalidTransactionState { .. })
+        Error::OutOfOrderSequence { .. } | Error::ProducerFenced { .. } | Error::InvalidTransactionState { .. }
     )
 }
 

@@ -7,7 +7,7 @@ use crate::config::settings::{
     parse_duration, parse_enum, parse_number, set,
 };
 #[cfg(doc)]
-use crate::error::RequestError;
+use crate::error::Error;
 use crate::error::Result;
 use crate::types::{Acks, Compression, Named};
 
@@ -104,8 +104,8 @@ impl ProducerBuilder {
     ///
     /// # Errors
     ///
-    /// - [`RequestError::UnknownSetting`] if the key is unknown. It names the closest valid key.
-    /// - [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the value is malformed or not supported. Ranges are
+    /// - A non-retriable error if the key is unknown. Its message names the closest valid key.
+    /// - [`Error::InvalidConfig`] if the value is malformed or not supported. Ranges are
     ///   checked by [`open`](Self::open).
     #[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::configuration]: crate#cargo-features")]
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {
@@ -135,8 +135,8 @@ impl TransactionalProducerBuilder {
     ///
     /// # Errors
     ///
-    /// - [`RequestError::UnknownSetting`] if the key is unknown. It names the closest valid key.
-    /// - [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the value is malformed or not supported. Ranges are
+    /// - A non-retriable error if the key is unknown. Its message names the closest valid key.
+    /// - [`Error::InvalidConfig`] if the value is malformed or not supported. Ranges are
     ///   checked by [`open`](Self::open).
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {
         let lookup = Lookup::new("producer", key, value).setters(TRANSACTIONAL_SETTERS.iter().copied(), &mut self);

@@ -14,7 +14,7 @@ use super::linger_queue::BatchId;
 use super::partition_queue::{BatchCompletion, BatchMetadata, PartitionQueue, ProducerBatch, Sender};
 use super::sequencer::Sequencer;
 use super::transaction_manager::TxnPartition;
-use crate::error::{Error, Result, TransactionError};
+use crate::error::{Error, Result};
 use crate::log::manager::local_topics::Topic;
 use crate::log::produce::{Acknowledgement, StandaloneLeader};
 use crate::log::state_machine::ProducerIdentity;
@@ -178,7 +178,7 @@ impl StandaloneSender {
             Ok(appended) => appended,
             // The batch would start a transaction in the partition, but the partition has no record that the
             // coordinator verified that transaction. Verify it now and try again.
-            Err(Error::Transaction(TransactionError::TransactionAborted)) => {
+            Err(Error::TransactionAborted) => {
                 self.verify_transaction(state)?;
                 self.leader.append(builder)?
             }

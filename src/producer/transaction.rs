@@ -26,9 +26,7 @@ use super::partitioner::Partitioner;
 use super::standalone_sender::StandaloneSender;
 use super::transaction_manager::{TransactionManager, abortable_error};
 use super::{BufferFullPolicy, Producer};
-#[cfg(doc)]
-use crate::error::{ClusterError, DataError};
-use crate::error::{Error, GroupError, Result, TransactionError};
+use crate::error::{Error, Result};
 use crate::log::group::state_machine::{TransactionOffsets, TxnOffsetsStatus};
 use crate::log::node::Node;
 use crate::log::state_machine::ProducerIdentity;
@@ -127,13 +125,12 @@ impl TransactionalProducerBuilder {
     ///
     /// - [`Error::InvalidConfig`] if a setting is out of range.
     /// - [`Error::InvalidName`] if the id is empty or longer than 32,767 bytes.
-    /// - [`TransactionError::ConcurrentTransactions`] if the previous transaction cannot complete because one of its
-    ///   partitions rejects writes.
-    /// - [`DataError::CodecDisabled`] if the codec's feature is disabled.
+    /// - A retriable error if the previous transaction cannot complete because one of its partitions rejects writes.
+    /// - A non-retriable error if the codec's feature is disabled.
     /// - [`Error::Closed`] if the log is closed.
     /// - A storage error, such as [`Error::Io`], if the coordinator cannot write its state.
-    /// - A retriable error, such as [`ClusterError::RequestTimedOut`], if a cluster has no available coordinator within
-    ///   its [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
+    /// - A retriable error if a cluster has no available coordinator within its
+    ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     #[doc(alias = "initTransactions")]
     pub fn open(self) -> Result<TransactionalProducer> {
         let Self { node, id, timeout, producer } = self;
@@ -237,8 +234,8 @@ impl TransactionalProducer {
     /// Returns [`Error::Closed`] if the log is closed.
     ///
     /// If the result of the previous commit or abort is unknown, this call retries it and returns any error.
-    /// [`TransactionError::TransactionTimedOut`], [`TransactionError::TransactionAborted`] and
-    /// [`TransactionError::InvalidTransactionState`] mean that the transaction ended differently than requested. After
+    /// [`Error::TransactionTimedOut`], [`Error::TransactionAborted`] and
+    /// [`Error::InvalidTransactionState`] mean that the transaction ended differently than requested. After
     /// these errors, call `begin` again to continue. After any other error, the result is still unknown. If the
     /// producer was fenced, it can never learn the result.
     #[doc(alias = "beginTransaction")]
@@ -324,7 +321,7 @@ impl TransactionalProducer {
     /// Updates the session for the reason why a commit failed, and returns the error to report.
     fn on_commit_rejected(&mut self, error: Error) -> Error {
         match &error {
-            Error::Transaction(TransactionError::TransactionTimedOut { .. } | TransactionError::TransactionAborted) => {
+            Error::TransactionTimedOut { .. } | Error::TransactionAborted => {
                 self.state = SessionState::NeedsReinit;
                 error
             }
@@ -386,7 +383,7 @@ impl TransactionalProducer {
         let Some(sender) = StandaloneSender::of(queue) else { return Ok(()) };
         match sender.sync_unless_lost(*ticket) {
             Ok(true) => Ok(()),
-            Ok(false) => Err(Error::Transaction(TransactionError::TransactionAborted)),
+            Ok(false) => Err(Error::TransactionAborted),
             Err(error) => Err(Error::CommitOutcomeUnknown { cause: Arc::new(error) }),
         }
     }
@@ -429,7 +426,7 @@ impl TransactionalProducer {
             return Err(Error::InvalidConfig { setting: "auto_commit", reason: reason.to_owned() });
         }
         if let Some(partition) = revoked_before_commit {
-            return Err(Error::Group(GroupError::RevokedBeforeCommit { group, partition }));
+            return Err(Error::RevokedBeforeCommit { group, partition });
         }
         if offsets.is_empty() {
             return Ok(());
@@ -449,7 +446,7 @@ impl TransactionalProducer {
                 (offsets.clone(), &topic_ids),
             );
             // A rebalance advances the member epoch. If the member has kept its partitions, retry with the new epoch.
-            if !matches!(result, Err(Error::Group(GroupError::StaleMemberEpoch { .. }))) {
+            if !matches!(result, Err(Error::StaleMemberEpoch { .. })) {
                 break result;
             }
             let Some(owner) = &txn_offsets.owner else { break result };
@@ -458,8 +455,8 @@ impl TransactionalProducer {
             member = Some(current);
         };
         // The coordinator does not say why it removed the member, so prefer the consumer's own error.
-        if matches!(result, Err(Error::Group(GroupError::UnknownMemberId { .. })))
-            && let Some(error @ Error::Group(GroupError::UnknownMemberId { .. })) = txn_offsets.membership_error
+        if matches!(result, Err(Error::UnknownMemberId { .. }))
+            && let Some(error @ Error::UnknownMemberId { .. }) = txn_offsets.membership_error
         {
             return Err(error);
         }
@@ -477,9 +474,9 @@ impl TransactionalProducer {
             return Ok(false);
         }
         if let SessionState::EndInDoubt(TransactionResult::Committed) = self.state {
-            return Err(Error::Transaction(TransactionError::InvalidTransactionState {
+            return Err(Error::InvalidTransactionState {
                 reason: "the result of the commit is unknown; call `begin` to resolve it",
-            }));
+            });
         }
         Ok(true)
     }
@@ -612,11 +609,11 @@ impl Transaction<'_> {
     ///
     /// After any error, the transaction can only be aborted, and the consumer has to resume from its committed offsets.
     ///
-    /// - [`GroupError::UnknownMemberId`], [`GroupError::FencedMemberEpoch`] or [`GroupError::FencedInstanceId`] if the
+    /// - [`Error::UnknownMemberId`], [`Error::FencedMemberEpoch`] or [`Error::FencedInstanceId`] if the
     ///   consumer was removed from the group or replaced.
-    /// - [`GroupError::StaleMemberEpoch`] if the consumer has released a partition since the offsets were taken. Other
+    /// - [`Error::StaleMemberEpoch`] if the consumer has released a partition since the offsets were taken. Other
     ///   rebalances do not affect the transaction.
-    /// - [`GroupError::RevokedBeforeCommit`] if a later poll revoked a partition that the consumer had read from.
+    /// - [`Error::RevokedBeforeCommit`] if a later poll revoked a partition that the consumer had read from.
     /// - [`Error::UnknownTopic`] if one of the topics was deleted or belongs to another log.
     /// - [`Error::InvalidConfig`] if the consumer uses
     ///   [`ConsumerBuilder::auto_commit`](crate::consumer::ConsumerBuilder::auto_commit).
@@ -659,9 +656,9 @@ impl Transaction<'_> {
     ///
     /// - [`Error::TransactionAbortable`] if a send failed, or if the transaction is empty and the coordinator is
     ///   unavailable.
-    /// - [`TransactionError::TransactionTimedOut`] if the transaction exceeded its timeout.
+    /// - [`Error::TransactionTimedOut`] if the transaction exceeded its timeout.
     /// - [`Error::ProducerFenced`] if another producer acquired the transactional id, even if the transaction is empty.
-    /// - [`TransactionError::TransactionAborted`] if the coordinator aborted it and no longer knows the reason, or
+    /// - [`Error::TransactionAborted`] if the coordinator aborted it and no longer knows the reason, or
     ///   if its only batch was lost before it was synced.
     ///
     /// The result is unknown after [`Error::CommitOutcomeUnknown`], which reports a storage failure or an unavailable
@@ -679,7 +676,7 @@ impl Transaction<'_> {
     }
 
     /// Aborts the transaction. Read-committed consumers never see its records, and deliveries of unwritten records fail
-    /// with [`TransactionError::TransactionAborted`].
+    /// with [`Error::TransactionAborted`].
     ///
     /// # Errors
     ///
@@ -716,25 +713,18 @@ impl fmt::Debug for Transaction<'_> {
 const fn has_ended_differently(error: &Error) -> bool {
     matches!(
         error,
-        Error::Transaction(
-            TransactionError::TransactionTimedOut { .. }
-                | TransactionError::TransactionAborted
-                | TransactionError::InvalidTransactionState { .. }
-        )
+        Error::TransactionTimedOut { .. } | Error::TransactionAborted | Error::InvalidTransactionState { .. }
     )
 }
 
 /// Returns `true` if the transactional id has expired, or belongs to another producer now.
 const fn has_lost_transactional_id(error: &Error) -> bool {
-    matches!(
-        error,
-        Error::ProducerFenced { .. } | Error::Transaction(TransactionError::InvalidProducerIdMapping { .. })
-    )
+    matches!(error, Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. })
 }
 
 /// Returns `true` if a partition reports that the transaction has ended. Only the coordinator knows why.
 const fn is_fenced_or_aborted(error: &Error) -> bool {
-    matches!(error, Error::ProducerFenced { .. } | Error::Transaction(TransactionError::TransactionAborted))
+    matches!(error, Error::ProducerFenced { .. } | Error::TransactionAborted)
 }
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -19,7 +19,7 @@
 
 use std::sync::Arc;
 
-use crate::error::{Error, Result, TransactionError};
+use crate::error::{Error, OtherError, Result};
 use crate::log::node::Node;
 use crate::log::produce::StandaloneLeader;
 use crate::log::state_machine::ProducerIdentity;
@@ -175,7 +175,7 @@ impl TransactionManager {
                 state.partitions.extend(entries.iter().map(TxnPartition::key));
                 state.registration = Registration::HasPartitions;
             }
-            Err(Error::Transaction(TransactionError::ConcurrentTransactions)) => {}
+            Err(Error::Other(OtherError::ConcurrentTransactions)) => {}
             // After any other error, the request may still have added the partitions.
             Err(_) => state.registration = state.registration.max(Registration::InDoubt),
         }
@@ -191,7 +191,7 @@ impl State {
     /// Returns the producer id and epoch if a transaction is open and has not failed.
     fn check_open(&self) -> Result<ProducerIdentity> {
         if self.phase == Phase::Idle {
-            return Err(Error::Transaction(TransactionError::TransactionAborted));
+            return Err(Error::TransactionAborted);
         }
         if let Some(failure) = &self.failure {
             return Err(abortable_error(failure));

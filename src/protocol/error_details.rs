@@ -66,17 +66,16 @@ pub(super) fn put_variant(code: i64, fields: &[&dyn Detail], out: &mut Vec<u8>) 
     }
 }
 
-/// Expands to a pattern or an expression for an enum variant, which may be nested in a variant of another enum:
+/// Expands to a pattern or an expression for an enum variant, which may be nested in `Error::Other`:
 ///
 /// - `Error::UnknownTopic { name }` stays as it is.
-/// - `Error::NotLeader { partition } in Cluster(ClusterError)` becomes
-///   `Error::Cluster(ClusterError::NotLeader { partition })`.
+/// - `Error::NotController { node } in Other` becomes `Error::Other(OtherError::NotController { node })`.
 macro_rules! variant {
     ($type:ident::$name:ident $({ $($field:tt)* })?) => {
         $type::$name $({ $($field)* })?
     };
-    ($type:ident::$name:ident $({ $($field:tt)* })? in $wrapper:ident($reason:ident)) => {
-        $type::$wrapper($reason::$name $({ $($field)* })?)
+    ($type:ident::$name:ident $({ $($field:tt)* })? in Other) => {
+        $type::Other(OtherError::$name $({ $($field)* })?)
     };
 }
 pub(super) use variant;
@@ -89,7 +88,7 @@ pub(super) use variant;
 macro_rules! variants {
     (
         $type:ident {
-            $($name:ident $({ $($field:ident),* })? $(in $wrapper:ident($reason:ident))? = $code:literal,)*
+            $($name:ident $({ $($field:ident),* })? $(in $wrapper:ident)? = $code:literal,)*
         }
         $(except $other:pat)?
     ) => {
@@ -101,7 +100,7 @@ macro_rules! variants {
         impl Detail for $type {
             fn put(&self, out: &mut Vec<u8>) {
                 match self {
-                    $(variant!($type::$name $({ $($field),* })? $(in $wrapper($reason))?) => {
+                    $(variant!($type::$name $({ $($field),* })? $(in $wrapper)?) => {
                         put_variant($code, &[$($($field),*)?], out);
                     })*
                     $($other => {})?
@@ -112,7 +111,7 @@ macro_rules! variants {
                 match i64::take(input)? {
                     $($code => {
                         $($(let $field = Detail::take(input)?;)*)?
-                        Some(variant!($type::$name $({ $($field),* })? $(in $wrapper($reason))?))
+                        Some(variant!($type::$name $({ $($field),* })? $(in $wrapper)?))
                     })*
                     _ => None,
                 }

@@ -2,7 +2,7 @@
 //!
 //! A code does not identify the variant or its fields. These *details* are sent in a side table that accompanies the
 //! message. The table has one entry for each non-zero code in the message: the code again, and the length-prefixed
-//! details. An error whose details are missing or not understood becomes [`Error::Remote`].
+//! details. An error whose details are missing or not understood becomes [`OtherError::Remote`].
 //!
 //! Entries are matched to codes by their order. Adding an error field to a released message therefore needs a new
 //! message version. This applies even to a tagged field, because an older node would skip the unknown field, and then
@@ -16,9 +16,7 @@ use super::error_details::{Detail, DetailReader, put_bytes, put_variant, variant
 use super::field::Field;
 #[cfg(feature = "internals")]
 use super::sampler::Sampler;
-use crate::error::{
-    ClusterError, DataError, Error, ErrorKind, GroupError, ProtocolError, RequestError, TransactionError,
-};
+use crate::error::{Error, ErrorKind, OtherError};
 use crate::types::NodeId;
 
 /// The maximum nesting depth of decoded errors. Deeper causes keep only their error code.
@@ -132,7 +130,7 @@ fn take_entry(input: &mut DetailReader<'_>) -> Option<Error> {
 /// Returns the error for a code that the node `from` sent without usable details.
 fn from_code(from: NodeId, code: i16) -> Error {
     if code == BROKER_NOT_AVAILABLE {
-        return Error::Protocol(ProtocolError::NodeUnavailable { node: from });
+        return Error::Other(OtherError::NodeUnavailable { node: from });
     }
     let kind = if code == NOT_ENOUGH_REPLICAS_AFTER_APPEND {
         ErrorKind::OutcomeUnknown
@@ -141,7 +139,7 @@ fn from_code(from: NodeId, code: i16) -> Error {
     } else {
         ErrorKind::NonRetriable
     };
-    Error::Remote { code, kind, message: "no details".to_owned() }
+    Error::Other(OtherError::Remote { code, kind, message: "no details".to_owned() })
 }
 
 /// Generates a constant for each of Kafka's error codes, the function `error_code`, and the encoding of the details.
@@ -149,15 +147,15 @@ fn from_code(from: NodeId, code: i16) -> Error {
 /// Each row has a code, followed by the variants of [`Error`] that are sent with it. For example:
 ///
 /// ```text
-/// BROKER_NOT_AVAILABLE = 8: NodeUnavailable { node } in Protocol(ProtocolError) = 126;
+/// BROKER_NOT_AVAILABLE = 8: NodeUnavailable { node } in Other = 126;
 /// ```
 ///
-/// This gives Kafka's code 8 to `Error::Protocol(ProtocolError::NodeUnavailable { node })`. Its details are the number
+/// This gives Kafka's code 8 to `Error::Other(OtherError::NodeUnavailable { node })`. Its details are the number
 /// 126, which identifies the variant, followed by the listed fields in order.
 macro_rules! error_codes {
     ($(
         $name:ident = $code:literal:
-        $($variant:ident $({ $($field:ident),* })? $(in $wrapper:ident($reason:ident))? = $variant_code:literal),+;
+        $($variant:ident $({ $($field:ident),* })? $(in $wrapper:ident)? = $variant_code:literal),+;
     )*) => {
         $(const $name: i16 = $code;)*
 
@@ -165,27 +163,27 @@ macro_rules! error_codes {
         #[allow(clippy::match_same_arms, reason = "several variants share a code")]
         pub(crate) fn error_code(error: &Error) -> i16 {
             match error {
-                $($(variant!(Error::$variant { .. } $(in $wrapper($reason))?) => $name,)+)*
+                $($(variant!(Error::$variant { .. } $(in $wrapper)?) => $name,)+)*
                 // These errors are sent without details, and arrive as `NodeUnavailable`. If they arrived unchanged,
                 // the receiver would wrongly conclude that its own log is closed, forked, locked or starting.
                 Error::Closed { .. }
                 | Error::Forked
                 | Error::Locked { .. }
-                | Error::Protocol(ProtocolError::MetadataNotLoaded) => BROKER_NOT_AVAILABLE,
-                Error::Remote { code: 0, .. } => UNKNOWN_SERVER_ERROR,
-                Error::Remote { code, .. } => *code,
+                | Error::Other(OtherError::MetadataNotLoaded) => BROKER_NOT_AVAILABLE,
+                Error::Other(OtherError::Remote { code: 0, .. }) => UNKNOWN_SERVER_ERROR,
+                Error::Other(OtherError::Remote { code, .. }) => *code,
             }
         }
 
         variants! {
             Error {
-                Remote { code, kind, message } = 100,
-                $($($variant $({ $($field),* })? $(in $wrapper($reason))? = $variant_code,)+)*
+                Remote { code, kind, message } in Other = 100,
+                $($($variant $({ $($field),* })? $(in $wrapper)? = $variant_code,)+)*
             }
             except Error::Closed { .. }
                 | Error::Forked
                 | Error::Locked { .. }
-                | Error::Protocol(ProtocolError::MetadataNotLoaded)
+                | Error::Other(OtherError::MetadataNotLoaded)
         }
     };
 }
@@ -194,17 +192,17 @@ error_codes! {
     UNKNOWN_SERVER_ERROR = -1:
         LogEndOffsetMismatch { expected, actual } = 101,
         AppendConflict { partition, expected, log_end_offset } = 208,
-        AppenderFailed { cause } in Request(RequestError) = 209,
-        NoCommittedOffset { group, partition } in Group(GroupError) = 102,
-        CorruptCoordinatorState { path, offset, reason } in Data(DataError) = 103,
-        NotAssigned { topic, partition } in Request(RequestError) = 104,
+        AppenderFailed { cause } in Other = 209,
+        NoCommittedOffset { group, partition } in Other = 102,
+        CorruptCoordinatorState { path, offset, reason } in Other = 103,
+        NotAssigned { topic, partition } in Other = 104,
         BufferExhausted { limit } = 105,
-        ProducerIdsExhausted in Transaction(TransactionError) = 106,
+        ProducerIdsExhausted in Other = 106,
         Internal { reason } = 107;
     OFFSET_OUT_OF_RANGE = 1:
         OffsetOutOfRange { partition, requested, log_start_offset, log_end_offset } = 108,
-        BelowHighWatermark { requested, high_watermark } in Request(RequestError) = 109,
-        AboveHighWatermark { partition, requested, high_watermark } in Request(RequestError) = 110,
+        BelowHighWatermark { requested, high_watermark } in Other = 109,
+        AboveHighWatermark { partition, requested, high_watermark } in Other = 110,
         LogTruncation { partition, epoch, position, divergent_offset } = 111;
     CORRUPT_MESSAGE = 2:
         Corrupt { path, position, offsets, reason } = 112,
@@ -212,113 +210,110 @@ error_codes! {
     UNKNOWN_TOPIC_OR_PARTITION = 3:
         UnknownTopic { name } = 114,
         UnknownPartition { topic, partition, partitions } = 115;
-    LEADER_NOT_AVAILABLE = 5: LeaderNotAvailable { partition } in Cluster(ClusterError) = 116;
+    LEADER_NOT_AVAILABLE = 5: LeaderNotAvailable { partition } in Other = 116;
     NOT_LEADER_OR_FOLLOWER = 6:
         LogChanged { offset } = 117,
-        NotLeader { partition } in Cluster(ClusterError) = 118,
-        LeadershipLost { partition } in Cluster(ClusterError) = 119;
+        NotLeader { partition } = 118,
+        LeadershipLost { partition } in Other = 119;
     REQUEST_TIMED_OUT = 7:
         TimedOut = 120,
-        RequestTimedOut { node } in Cluster(ClusterError) = 121,
+        RequestTimedOut { node } in Other = 121,
         CommitOutcomeUnknown { cause } = 122,
         DeliveryTimedOut { partition, is_outcome_unknown, cause } = 123,
         DeliveryUnknown { partition, cause } = 124,
         FlushIncomplete { cause } = 206,
-        WaitTimedOut { condition } in Cluster(ClusterError) = 125;
-    BROKER_NOT_AVAILABLE = 8: NodeUnavailable { node } in Protocol(ProtocolError) = 126;
-    REPLICA_NOT_AVAILABLE = 9: ReplicaUnderRepair { partition } in Cluster(ClusterError) = 127;
+        WaitTimedOut { condition } = 125;
+    BROKER_NOT_AVAILABLE = 8: NodeUnavailable { node } in Other = 126;
+    REPLICA_NOT_AVAILABLE = 9: ReplicaUnderRepair { partition } in Other = 127;
     MESSAGE_TOO_LARGE = 10:
-        DecompressedSizeExceeded { codec, limit } in Data(DataError) = 128,
+        DecompressedSizeExceeded { codec, limit } = 128,
         BatchTooLarge { size, limit } = 129,
-        RequestTooLarge { size, limit } in Protocol(ProtocolError) = 130,
+        RequestTooLarge { size, limit } in Other = 130,
         RecordTooLarge { size, limit, container } = 131;
-    OFFSET_METADATA_TOO_LARGE = 12: OffsetMetadataTooLarge { partition, size, limit } in Group(GroupError) = 132;
-    COORDINATOR_LOAD_IN_PROGRESS = 14: CoordinatorLoading { group } in Group(GroupError) = 133;
-    NOT_COORDINATOR = 16: NotCoordinator { partition } in Protocol(ProtocolError) = 134;
+    OFFSET_METADATA_TOO_LARGE = 12: OffsetMetadataTooLarge { partition, size, limit } in Other = 132;
+    COORDINATOR_LOAD_IN_PROGRESS = 14: CoordinatorLoading { group } in Other = 133;
+    NOT_COORDINATOR = 16: NotCoordinator { partition } in Other = 134;
     INVALID_TOPIC_EXCEPTION = 17:
         InvalidName { name, reason } = 135,
-        TopicNameCollision { name, existing } in Request(RequestError) = 136;
-    NOT_ENOUGH_REPLICAS = 19: NotEnoughReplicas { partition, in_sync, required } in Cluster(ClusterError) = 137;
-    NOT_ENOUGH_REPLICAS_AFTER_APPEND = 20:
-        NotEnoughReplicasAfterAppend { partition, in_sync, required } in Cluster(ClusterError) = 138;
+        TopicNameCollision { name, existing } in Other = 136;
+    NOT_ENOUGH_REPLICAS = 19: NotEnoughReplicas { partition, in_sync, required } in Other = 137;
+    NOT_ENOUGH_REPLICAS_AFTER_APPEND = 20: NotEnoughReplicasAfterAppend { partition, in_sync, required } in Other = 138;
     ILLEGAL_GENERATION = 22:
-        RevokedBeforeCommit { group, partition } in Group(GroupError) = 139,
-        IllegalGeneration { group, generation } in Protocol(ProtocolError) = 140;
-    INCONSISTENT_GROUP_PROTOCOL = 23: InconsistentGroupProtocol { group, reason } in Group(GroupError) = 141;
+        RevokedBeforeCommit { group, partition } = 139,
+        IllegalGeneration { group, generation } in Other = 140;
+    INCONSISTENT_GROUP_PROTOCOL = 23: InconsistentGroupProtocol { group, reason } in Other = 141;
     UNKNOWN_MEMBER_ID = 25:
-        UnknownMemberId { group, member, reason } in Group(GroupError) = 142,
-        UnknownInstanceId { group, instance } in Group(GroupError) = 143;
-    INVALID_SESSION_TIMEOUT = 26: InvalidSessionTimeout { timeout } in Protocol(ProtocolError) = 144;
-    REBALANCE_IN_PROGRESS = 27: RebalanceInProgress { group } in Protocol(ProtocolError) = 145;
-    INVALID_TIMESTAMP = 32: InvalidTimestamp { timestamp, reason } in Request(RequestError) = 146;
-    UNSUPPORTED_VERSION = 35: UnsupportedProtocol { node, feature } in Cluster(ClusterError) = 147;
+        UnknownMemberId { group, member, reason } = 142,
+        UnknownInstanceId { group, instance } in Other = 143;
+    INVALID_SESSION_TIMEOUT = 26: InvalidSessionTimeout { timeout } in Other = 144;
+    REBALANCE_IN_PROGRESS = 27: RebalanceInProgress { group } in Other = 145;
+    INVALID_TIMESTAMP = 32: InvalidTimestamp { timestamp, reason } in Other = 146;
+    UNSUPPORTED_VERSION = 35: UnsupportedProtocol { node, feature } in Other = 147;
     TOPIC_ALREADY_EXISTS = 36:
         TopicExists { name } = 148,
-        DuplicateTopicId { name, id, existing } in Data(DataError) = 149;
-    INVALID_PARTITIONS = 37: InvalidPartitions { topic, partitions, requested } in Request(RequestError) = 150;
-    INVALID_REPLICATION_FACTOR = 38: InvalidReplicationFactor { requested, nodes } in Cluster(ClusterError) = 151;
-    INVALID_REPLICA_ASSIGNMENT = 39: InvalidReassignment { reason } in Cluster(ClusterError) = 152;
+        DuplicateTopicId { name, id, existing } in Other = 149;
+    INVALID_PARTITIONS = 37: InvalidPartitions { topic, partitions, requested } = 150;
+    INVALID_REPLICATION_FACTOR = 38: InvalidReplicationFactor { requested, nodes } in Other = 151;
+    INVALID_REPLICA_ASSIGNMENT = 39: InvalidReassignment { reason } in Other = 152;
     INVALID_CONFIG = 40:
         InvalidConfig { setting, reason } = 153,
-        UnknownSetting { kind, name, closest } in Request(RequestError) = 154;
+        UnknownSetting { kind, name, closest } in Other = 154;
     NOT_CONTROLLER = 41:
-        NotController { node } in Protocol(ProtocolError) = 155,
-        QuorumUnavailable in Cluster(ClusterError) = 156,
-        QuorumStopped { reason } in Cluster(ClusterError) = 157;
+        NotController { node } in Other = 155,
+        QuorumUnavailable in Other = 156,
+        QuorumStopped { reason } in Other = 157;
     INVALID_REQUEST = 42:
-        InvalidRequest { reason } in Cluster(ClusterError) = 158,
-        InvalidVoterChange { node, reason } in Cluster(ClusterError) = 159;
-    UNSUPPORTED_FOR_MESSAGE_FORMAT = 43: LegacyFormat { path, position, magic } in Data(DataError) = 160;
+        InvalidRequest { reason } in Other = 158,
+        InvalidVoterChange { node, reason } in Other = 159;
+    UNSUPPORTED_FOR_MESSAGE_FORMAT = 43: LegacyFormat { path, position, magic } in Other = 160;
     POLICY_VIOLATION = 44:
-        OffsetPinned { pinned, requested } in Request(RequestError) = 161,
-        CleanupPolicyMismatch { reason } in Request(RequestError) = 162,
-        ManagedPartition { reason } in Request(RequestError) = 163,
-        InvalidLeaderEpoch { reason } in Request(RequestError) = 164,
-        ReplicationViolation { reason } in Cluster(ClusterError) = 165;
-    OUT_OF_ORDER_SEQUENCE_NUMBER = 45:
-        OutOfOrderSequence { producer_id, expected, found } in Request(RequestError) = 166;
-    INVALID_PRODUCER_EPOCH = 47: TransactionTimedOut { id, timeout } in Transaction(TransactionError) = 167;
+        OffsetPinned { pinned, requested } in Other = 161,
+        CleanupPolicyMismatch { reason } in Other = 162,
+        ManagedPartition { reason } in Other = 163,
+        InvalidLeaderEpoch { reason } in Other = 164,
+        ReplicationViolation { reason } in Other = 165;
+    OUT_OF_ORDER_SEQUENCE_NUMBER = 45: OutOfOrderSequence { producer_id, expected, found } = 166;
+    INVALID_PRODUCER_EPOCH = 47: TransactionTimedOut { id, timeout } = 167;
     INVALID_TXN_STATE = 48:
-        TransactionAborted in Transaction(TransactionError) = 168,
-        InvalidTransactionState { reason } in Transaction(TransactionError) = 169;
-    INVALID_PRODUCER_ID_MAPPING = 49: InvalidProducerIdMapping { id } in Transaction(TransactionError) = 170;
-    CONCURRENT_TRANSACTIONS = 51: ConcurrentTransactions in Transaction(TransactionError) = 171;
-    TRANSACTION_COORDINATOR_FENCED = 52:
-        CoordinatorFenced { producer_id, epoch, current } in Transaction(TransactionError) = 172;
+        TransactionAborted = 168,
+        InvalidTransactionState { reason } = 169;
+    INVALID_PRODUCER_ID_MAPPING = 49: InvalidProducerIdMapping { id } = 170;
+    CONCURRENT_TRANSACTIONS = 51: ConcurrentTransactions in Other = 171;
+    TRANSACTION_COORDINATOR_FENCED = 52: CoordinatorFenced { producer_id, epoch, current } in Other = 172;
     KAFKA_STORAGE_ERROR = 56:
         Io { operation, path, source } = 173,
         CorruptFile { path, reason } = 174,
         Tier { location, problem, detail } = 207,
         PartitionOffline { partition, cause } = 175,
-        UnacknowledgedLoss { partition, reason } in Data(DataError) = 176,
-        UnsupportedVersion { path, found, supported } in Data(DataError) = 177,
+        UnacknowledgedLoss { partition, reason } = 176,
+        UnsupportedVersion { path, found, supported } in Other = 177,
         InvalidLogDir { path, reason } = 178,
-        CorruptMetadataLog { path, offset, reason } in Data(DataError) = 179,
+        CorruptMetadataLog { path, offset, reason } = 179,
         Poisoned { path, cause } = 180;
-    NON_EMPTY_GROUP = 68: GroupNotEmpty { group } in Group(GroupError) = 181;
+    NON_EMPTY_GROUP = 68: GroupNotEmpty { group } = 181;
     GROUP_ID_NOT_FOUND = 69: UnknownGroup { group } = 182;
-    FETCH_SESSION_ID_NOT_FOUND = 70: InvalidFetchSession in Protocol(ProtocolError) = 183;
-    FENCED_LEADER_EPOCH = 74: FencedLeaderEpoch { partition, epoch, current } in Protocol(ProtocolError) = 184;
-    UNKNOWN_LEADER_EPOCH = 75: UnknownLeaderEpoch { partition, epoch, current } in Protocol(ProtocolError) = 185;
-    UNSUPPORTED_COMPRESSION_TYPE = 76: CodecDisabled { codec } in Data(DataError) = 186;
-    STALE_BROKER_EPOCH = 77: StaleNodeEpoch { node } in Protocol(ProtocolError) = 187;
-    OFFSET_NOT_AVAILABLE = 78: OffsetNotAvailable { partition } in Cluster(ClusterError) = 188;
-    GROUP_MAX_SIZE_REACHED = 81: GroupMaxSizeReached { group, limit } in Group(GroupError) = 189;
-    FENCED_INSTANCE_ID = 82: FencedInstanceId { group, instance } in Group(GroupError) = 190;
-    GROUP_SUBSCRIBED_TO_TOPIC = 86: GroupSubscribedToTopic { group, topic } in Group(GroupError) = 191;
+    FETCH_SESSION_ID_NOT_FOUND = 70: InvalidFetchSession in Other = 183;
+    FENCED_LEADER_EPOCH = 74: FencedLeaderEpoch { partition, epoch, current } in Other = 184;
+    UNKNOWN_LEADER_EPOCH = 75: UnknownLeaderEpoch { partition, epoch, current } in Other = 185;
+    UNSUPPORTED_COMPRESSION_TYPE = 76: CodecDisabled { codec } in Other = 186;
+    STALE_BROKER_EPOCH = 77: StaleNodeEpoch { node } in Other = 187;
+    OFFSET_NOT_AVAILABLE = 78: OffsetNotAvailable { partition } in Other = 188;
+    GROUP_MAX_SIZE_REACHED = 81: GroupMaxSizeReached { group, limit } in Other = 189;
+    FENCED_INSTANCE_ID = 82: FencedInstanceId { group, instance } = 190;
+    GROUP_SUBSCRIBED_TO_TOPIC = 86: GroupSubscribedToTopic { group, topic } in Other = 191;
     INVALID_RECORD = 87:
-        NullKey { index } in Request(RequestError) = 192,
+        NullKey { index } in Other = 192,
         InvalidRecord { reason } = 193;
-    UNSTABLE_OFFSET_COMMIT = 88: UnstableOffsetCommit { group, partition } in Group(GroupError) = 194;
+    UNSTABLE_OFFSET_COMMIT = 88: UnstableOffsetCommit { group, partition } in Other = 194;
     PRODUCER_FENCED = 90: ProducerFenced { producer_id, epoch, current } = 195;
-    INVALID_UPDATE_VERSION = 95: StalePartitionEpoch { partition } in Protocol(ProtocolError) = 196;
-    UNKNOWN_TOPIC_ID = 100: UnknownTopicId { id } in Protocol(ProtocolError) = 197;
-    DUPLICATE_BROKER_REGISTRATION = 101: DuplicateNodeId { node } in Cluster(ClusterError) = 198;
-    INCONSISTENT_TOPIC_ID = 103: InconsistentTopicId { path, found, expected } in Data(DataError) = 199;
-    INCONSISTENT_CLUSTER_ID = 104: InconsistentClusterId { path, found, expected } in Data(DataError) = 200;
-    INELIGIBLE_REPLICA = 107: IneligibleReplica { partition, node } in Protocol(ProtocolError) = 201;
-    FENCED_MEMBER_EPOCH = 110: FencedMemberEpoch { group, member, epoch } in Group(GroupError) = 202;
-    STALE_MEMBER_EPOCH = 113: StaleMemberEpoch { group, member, epoch } in Group(GroupError) = 203;
+    INVALID_UPDATE_VERSION = 95: StalePartitionEpoch { partition } in Other = 196;
+    UNKNOWN_TOPIC_ID = 100: UnknownTopicId { id } in Other = 197;
+    DUPLICATE_BROKER_REGISTRATION = 101: DuplicateNodeId { node } in Other = 198;
+    INCONSISTENT_TOPIC_ID = 103: InconsistentTopicId { path, found, expected } in Other = 199;
+    INCONSISTENT_CLUSTER_ID = 104: InconsistentClusterId { path, found, expected } in Other = 200;
+    INELIGIBLE_REPLICA = 107: IneligibleReplica { partition, node } in Other = 201;
+    FENCED_MEMBER_EPOCH = 110: FencedMemberEpoch { group, member, epoch } = 202;
+    STALE_MEMBER_EPOCH = 113: StaleMemberEpoch { group, member, epoch } = 203;
     TRANSACTION_ABORTABLE = 120: TransactionAbortable { cause } = 204;
-    INVALID_REGULAR_EXPRESSION = 128: InvalidPattern { pattern, reason } in Request(RequestError) = 205;
+    INVALID_REGULAR_EXPRESSION = 128: InvalidPattern { pattern, reason } in Other = 205;
 }

@@ -7,10 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::*;
-use crate::error::{
-    CloseReason, ClusterError, Corruption, DataError, Error, ErrorKind, GroupError, LogDirProblem, MembershipProblem,
-    ProtocolError, TransactionError,
-};
+use crate::error::{CloseReason, Corruption, Error, ErrorKind, LogDirProblem, MembershipProblem, OtherError};
 use crate::types::{NodeId, Offset, TopicId};
 
 const PEER: NodeId = NodeId(7);
@@ -194,18 +191,18 @@ fn errors_keep_their_variants_and_fields() {
     let reason = MembershipProblem::SessionTimeout { timeout: Duration::MAX };
     let errors = [
         Error::Poisoned { path: "a".into(), cause: Arc::new(corrupt) },
-        Error::Group(GroupError::UnknownMemberId { group: "g".into(), member: "m".into(), reason }),
-        Error::Data(DataError::InconsistentTopicId {
+        Error::UnknownMemberId { group: "g".into(), member: "m".into(), reason },
+        Error::Other(OtherError::InconsistentTopicId {
             path: "a".into(),
             found: Some(TopicId([1; 16])),
             expected: TopicId([2; 16]),
         }),
-        Error::Cluster(ClusterError::NotLeader { partition: ("t", 1).into() }),
-        Error::Cluster(ClusterError::LeadershipLost { partition: ("t", 2).into() }),
+        Error::NotLeader { partition: ("t", 1).into() },
+        Error::Other(OtherError::LeadershipLost { partition: ("t", 2).into() }),
         Error::invalid_record("reason"),
-        Error::Transaction(TransactionError::ConcurrentTransactions),
-        Error::Protocol(ProtocolError::NodeUnavailable { node: NodeId(1) }),
-        Error::Remote { code: 0, kind: ErrorKind::Poisoned, message: "m".into() },
+        Error::Other(OtherError::ConcurrentTransactions),
+        Error::Other(OtherError::NodeUnavailable { node: NodeId(1) }),
+        Error::Other(OtherError::Remote { code: 0, kind: ErrorKind::Poisoned, message: "m".into() }),
     ];
     for error in &errors {
         assert_eq!(format!("{:?}", round_trip_error(error)), format!("{error:?}"));
@@ -227,11 +224,11 @@ fn io_errors_keep_their_message_and_category() {
 fn closed_forked_and_locked_errors_arrive_as_node_unavailable() {
     let locked = Error::Locked { path: "a".into(), owner: None };
     for error in [Error::closed("a", CloseReason::LogClosed), Error::Forked, locked] {
-        assert!(matches!(round_trip_error(&error), Error::Protocol(ProtocolError::NodeUnavailable { node: PEER })));
+        assert!(matches!(round_trip_error(&error), Error::Other(OtherError::NodeUnavailable { node: PEER })));
         let response = round_trip(&TestResponse { errors: vec![Some(error), Some(Error::TimedOut)] });
         assert!(matches!(
             response.errors[..],
-            [Some(Error::Protocol(ProtocolError::NodeUnavailable { node: PEER })), Some(Error::TimedOut)]
+            [Some(Error::Other(OtherError::NodeUnavailable { node: PEER })), Some(Error::TimedOut)]
         ));
     }
 }
@@ -241,14 +238,12 @@ fn errors_without_usable_details_keep_their_code() {
     let encoded = TestResponse { errors: vec![Some(Error::TimedOut)] }.encode();
     let mut unknown_variant = encoded.error_details;
     *unknown_variant.last_mut().unwrap() = b'x';
-    for details in [
-        Vec::new(),
-        vec![0xff],
-        unknown_variant,
-        encode_error(&Error::Transaction(TransactionError::TransactionAborted)),
-    ] {
+    for details in [Vec::new(), vec![0xff], unknown_variant, encode_error(&Error::TransactionAborted)] {
         let response = TestResponse::decode(PEER, &encoded.body, &details).unwrap();
-        assert!(matches!(response.errors[..], [Some(Error::Remote { code: 7, kind: ErrorKind::Retriable, .. })]));
+        assert!(matches!(
+            response.errors[..],
+            [Some(Error::Other(OtherError::Remote { code: 7, kind: ErrorKind::Retriable, .. }))]
+        ));
     }
 }
 
@@ -259,7 +254,10 @@ fn error_details_are_bounded() {
 
     let errors = vec![Some(Error::UnknownGroup { group: "g".repeat(1 << 20) }); 5];
     let errors = round_trip(&TestResponse { errors }).errors;
-    assert!(matches!(errors[3..], [Some(Error::UnknownGroup { .. }), Some(Error::Remote { code: 69, .. })]));
+    assert!(matches!(
+        errors[3..],
+        [Some(Error::UnknownGroup { .. }), Some(Error::Other(OtherError::Remote { code: 69, .. }))]
+    ));
 }
 
 /// Asserts that the variants in `names` have consecutive codes from 100, and that there are no other variants.
@@ -327,9 +325,9 @@ fn variant_codes_are_stable() {
 fn unknown_variant_code_falls_back_to_kafka_code() {
     // Zigzag varints: Kafka's code 6, 5 bytes of details, the variant code 118, the topic and the partition.
     let mut bytes = [12, 10, 0xec, 0x01, 2, b't', 0];
-    assert_eq!(encode_error(&Error::Cluster(ClusterError::NotLeader { partition: ("t", 0).into() })), bytes);
+    assert_eq!(encode_error(&Error::NotLeader { partition: ("t", 0).into() }), bytes);
 
     bytes[3] = 0x7f;
     let error = decode_error(PEER, &bytes).unwrap();
-    assert!(matches!(error, Error::Remote { code: 6, kind: ErrorKind::Retriable, .. }), "{error:?}");
+    assert!(matches!(error, Error::Other(OtherError::Remote { code: 6, kind: ErrorKind::Retriable, .. })), "{error:?}");
 }

@@ -10,8 +10,6 @@ use std::slice;
 
 use bytes::Bytes;
 
-#[cfg(doc)]
-use crate::error::DataError;
 use crate::error::{Corruption, Error, Result};
 use crate::record::control::ControlRecord;
 use crate::record::decode::{self, Records};
@@ -69,8 +67,8 @@ impl Batches {
     /// # Errors
     ///
     /// - [`Error::InvalidBatch`] with the position of the first corrupt or incomplete batch.
-    /// - [`DataError::CodecDisabled`] if a batch uses a codec whose Cargo feature is disabled.
-    /// - [`DataError::DecompressedSizeExceeded`] if a batch exceeds `max_decompressed_bytes`.
+    /// - A non-retriable error if a batch uses a codec whose Cargo feature is disabled.
+    /// - [`Error::DecompressedSizeExceeded`] if a batch exceeds `max_decompressed_bytes`.
     pub fn parse(bytes: Bytes, max_decompressed_bytes: usize) -> Result<Self> {
         let mut batches = Self::new(bytes);
         let mut position = 0;

@@ -12,9 +12,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::clock::{Clock, SystemClock};
-#[cfg(doc)]
-use crate::error::DataError;
-use crate::error::{Error, RequestError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::record::decode::{Header, RecordView};
 pub(crate) use crate::record::encode::CompressionBuffer;
 use crate::record::encode::{BatchEncoder, RecordParts, nullable_len, record_size};
@@ -300,8 +298,8 @@ impl BatchBuilder {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::RecordTooLarge`] if the batch would exceed 2^31 − 1 bytes, or
-    /// [`RequestError::InvalidTimestamp`] if the timestamp is negative. The builder is unchanged on error.
+    /// Returns [`Error::RecordTooLarge`] if the batch would exceed 2^31 − 1 bytes, or a non-retriable error if the
+    /// timestamp is negative. The builder is unchanged on error.
     #[expect(clippy::inline_always, reason = "the caller knows which fields are null, which saves a tenth of the time")]
     #[inline(always)]
     pub fn push(&mut self, record: &Record<'_>) -> Result<()> {
@@ -385,7 +383,7 @@ impl BatchBuilder {
     ///
     /// - [`Error::InvalidRecord`] if the batch is empty, is transactional without a producer, or has a negative
     ///   producer id, epoch or sequence number, or if compression fails.
-    /// - [`DataError::CodecDisabled`] if the codec's Cargo feature is disabled.
+    /// - A non-retriable error if the codec's Cargo feature is disabled.
     /// - [`Error::RecordTooLarge`] if the compressed batch exceeds 2^31 − 1 bytes.
     #[inline]
     pub fn encode(&mut self) -> Result<&[u8]> {
@@ -496,7 +494,7 @@ impl BatchState {
 
 #[cold]
 fn negative_timestamp_error(timestamp: Timestamp) -> Error {
-    Error::Request(RequestError::InvalidTimestamp { timestamp, reason: "timestamps must not be negative" })
+    Error::Other(OtherError::InvalidTimestamp { timestamp, reason: "timestamps must not be negative" })
 }
 
 #[cfg(test)]
@@ -573,7 +571,7 @@ mod tests {
         let mut builder = two_records();
         let before = builder.encode().unwrap().to_vec();
         let negative = Record::new("3").timestamp(Timestamp(-1));
-        assert!(matches!(builder.push(&negative), Err(Error::Request(RequestError::InvalidTimestamp { .. }))));
+        assert!(matches!(builder.push(&negative), Err(Error::Other(OtherError::InvalidTimestamp { .. }))));
         assert_eq!(builder.encode().unwrap(), before);
     }
 

@@ -36,7 +36,7 @@ use super::records::SegmentRecords;
 use super::recovery::{RecoveryChecks, RecoveryOptions, RecoveryOutput, SegmentRecovery, recover_log};
 use super::roll::{self, RollParams, RollReason, SegmentState};
 use super::validator::{BatchValidator, ExpectedOffset};
-use crate::error::{Corruption, DataError, Error, Result};
+use crate::error::{Corruption, Error, OtherError, Result};
 use crate::record::batches::Batches;
 use crate::record::builder::BatchBuilder;
 use crate::record::header::BatchHeader;
@@ -599,7 +599,7 @@ impl Segment {
         match self.reader.position_of(offset, bounds) {
             Ok(None) => Ok(()),
             Ok(Some(position))
-            | Err(Error::Corrupt { position, .. } | Error::Data(DataError::LegacyFormat { position, .. })) => {
+            | Err(Error::Corrupt { position, .. } | Error::Other(OtherError::LegacyFormat { position, .. })) => {
                 self.shrink(position, /* file_len */ position, offset)
             }
             Err(error) => Err(error),

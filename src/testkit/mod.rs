@@ -93,5 +93,8 @@ pub use self::{
     single_voter::quorum_suite,
 };
 #[doc(hidden)]
+#[cfg(feature = "internals")]
+pub use crate::error::other::OtherError;
+#[doc(hidden)]
 #[cfg(all(feature = "internals", debug_assertions, not(loom)))]
 pub use crate::util::sync::disk_waits::find_disk_waits;

@@ -9,7 +9,7 @@ use super::context::user_state::{Item, topic_bytes};
 use super::security::{Operation, Resource};
 use crate::cluster::membership::ClusterMember;
 use crate::config::TopicConfig;
-use crate::error::{Error, ErrorKind, ProtocolError, Result, TierProblem};
+use crate::error::{Error, ErrorKind, OtherError, Result, TierProblem};
 use crate::log::metadata::state_machine::{Command, MetadataImage, Reply, SettingChange};
 use crate::log::runtime::executor::{BoxFuture, join_all};
 use crate::log::state_machine::StateMachine as _;
@@ -76,7 +76,7 @@ pub(super) async fn call(context: &RequestContext, topic: &str, command: Command
         context.session.user_state.release(context.principal(), &growth);
     }
     match result {
-        Err(error @ Error::Protocol(ProtocolError::NodeUnavailable { .. })) => {
+        Err(error @ Error::Other(OtherError::NodeUnavailable { .. })) => {
             Err(codes::with_message(&codes::REQUEST_TIMED_OUT, error))
         }
         // As a storage error, this would be retried.

@@ -4,7 +4,7 @@
 //! request is not copied many times.
 
 use crate::config::settings::table;
-use crate::error::{ClusterError, DataError, Error, ErrorKind, GroupError, Result};
+use crate::error::{Error, ErrorKind, OtherError, Result};
 pub(super) use crate::protocol::error_code as of;
 
 /// The longest error message in bytes. Messages can quote the request, but must fit a two-byte length.
@@ -81,7 +81,7 @@ codes! {
 }
 
 const fn from_code(code: i16) -> Error {
-    Error::Remote { code, kind: ErrorKind::NonRetriable, message: String::new() }
+    Error::Other(OtherError::Remote { code, kind: ErrorKind::NonRetriable, message: String::new() })
 }
 
 /// Returns a bare error with the code of `error`.
@@ -91,26 +91,26 @@ pub(super) fn bare(error: &Error) -> Error {
 
 /// Returns an error with the code of `error` and the given message.
 pub(super) fn with_message(error: &Error, message: impl std::fmt::Display) -> Error {
-    Error::Remote { code: of(error), kind: ErrorKind::NonRetriable, message: message.to_string() }
+    Error::Other(OtherError::Remote { code: of(error), kind: ErrorKind::NonRetriable, message: message.to_string() })
 }
 
 /// Returns the text for a response's `error_message`, or `None` if the error is bare. Clients know Kafka's settings,
 /// but not this crate's API, so errors that refer to the API get a text of their own.
 pub(super) fn message(error: &Error) -> Option<String> {
     let mut text = match error {
-        Error::Remote { message, .. } => message.clone(),
-        Error::Cluster(ClusterError::InvalidRequest { reason }) => reason.clone(),
+        Error::Other(OtherError::Remote { message, .. }) => message.clone(),
+        Error::Other(OtherError::InvalidRequest { reason }) => reason.clone(),
         Error::InvalidConfig { setting, reason } => format!("invalid setting {}: {reason}", setting_key(setting)),
         Error::Closed { .. } => "the server is stopping, or no longer has the partition".to_owned(),
         Error::PartitionOffline { partition, cause, .. } => format!("{partition} is offline because {cause}"),
         Error::BatchTooLarge { size, limit } => format!("batch of {size} bytes exceeds the limit of {limit} bytes"),
-        Error::Group(GroupError::GroupMaxSizeReached { group, limit }) => {
+        Error::Other(OtherError::GroupMaxSizeReached { group, limit }) => {
             format!("group {group:?} has reached its limit of {limit} members")
         }
-        Error::Cluster(ClusterError::InvalidReplicationFactor { requested, nodes }) => {
+        Error::Other(OtherError::InvalidReplicationFactor { requested, nodes }) => {
             format!("cannot place {requested} replicas on {nodes} nodes")
         }
-        Error::Data(DataError::DecompressedSizeExceeded { codec, limit }) => {
+        Error::DecompressedSizeExceeded { codec, limit } => {
             format!("{codec} batch decompresses to more than {limit} bytes (taffrail.decompressed.bytes.max)")
         }
         _ => error.to_string(),
@@ -139,7 +139,7 @@ pub(super) fn fields<T>(result: &Result<T>) -> (Option<Error>, Option<String>) {
 pub(super) fn for_partition(error: &Error) -> Error {
     match error {
         // The partition was deleted or moved, or the node is shutting down.
-        Error::Closed { .. } | Error::Cluster(ClusterError::ReplicaUnderRepair { .. }) => NOT_LEADER_OR_FOLLOWER,
+        Error::Closed { .. } | Error::Other(OtherError::ReplicaUnderRepair { .. }) => NOT_LEADER_OR_FOLLOWER,
         _ => bare(error),
     }
 }
@@ -176,9 +176,9 @@ mod tests {
             TopicConfig::new().segment_index_bytes(1).validate().unwrap_err(),
             TopicConfig::new().retention(oversized_hold).validate().unwrap_err(),
             Error::BatchTooLarge { size: 2, limit: 1 },
-            Error::Group(GroupError::GroupMaxSizeReached { group: "g".to_owned(), limit: 1 }),
-            Error::Cluster(ClusterError::InvalidReplicationFactor { requested: 2, nodes: 1 }),
-            Error::Data(DataError::DecompressedSizeExceeded { codec: "gzip", limit: 1 }),
+            Error::Other(OtherError::GroupMaxSizeReached { group: "g".to_owned(), limit: 1 }),
+            Error::Other(OtherError::InvalidReplicationFactor { requested: 2, nodes: 1 }),
+            Error::DecompressedSizeExceeded { codec: "gzip", limit: 1 },
         ] {
             let text = message(&error).unwrap();
             assert!(!text.contains(['`', '_']), "{text}");

@@ -6,7 +6,7 @@ use super::codes;
 use super::context::RequestContext;
 use super::context::audit::Change;
 use super::security::Operation;
-use crate::error::{ClusterError, Error, Result};
+use crate::error::{Error, OtherError, Result};
 #[cfg(feature = "tiering")]
 use crate::log::fetch::read_service::remote_search::RemoteSearch;
 use crate::log::fetch::read_service::{LookupSource, PartitionQuery};
@@ -74,7 +74,7 @@ pub(super) async fn list_offsets(context: RequestContext, request: ListOffsetsRe
             }
             Ok(None) => {}
             // Clients know `OFFSET_NOT_AVAILABLE` since version 5.
-            Err(Error::Cluster(ClusterError::OffsetNotAvailable { .. })) if context.version < 5 => {
+            Err(Error::Other(OtherError::OffsetNotAvailable { .. })) if context.version < 5 => {
                 partition.error = Some(codes::LEADER_NOT_AVAILABLE);
             }
             Err(error) => partition.error = Some(codes::for_partition(&error)),

@@ -26,7 +26,7 @@ use super::outcome::Outcome;
 use super::security::{Operation, Resource};
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::appender::{AppendLimits, AppendOptions, Attempt};
-use crate::error::{DataError, Error, GroupError, ProtocolError, RequestError, Result, TransactionError};
+use crate::error::{Error, OtherError, Result};
 use crate::log::manager::local_topics::Topic;
 use crate::log::metadata::state_machine::is_internal;
 use crate::log::replica::Replica;
@@ -241,9 +241,7 @@ fn record_append(context: &RequestContext, key: PartitionKey<'_>, batch: &[u8]) 
 fn record_rejection(context: &RequestContext, key: PartitionKey<'_>, batch: &[u8], error: Error) -> Error {
     let Ok(header) = BatchHeader::parse(batch) else { return error };
     let mut rejected = context.session.rejected_batches.lock();
-    if matches!(error, Error::Request(RequestError::OutOfOrderSequence { .. }))
-        && rejected.may_await_retry(key, &header, context.started_at)
-    {
+    if matches!(error, Error::OutOfOrderSequence { .. }) && rejected.may_await_retry(key, &header, context.started_at) {
         return codes::NOT_ENOUGH_REPLICAS;
     }
     let is_retriable = codes::is_retriable_for_produce(&to_code(&error));
@@ -277,7 +275,7 @@ fn list_invalid_records(
 ) {
     let mut budget = MAX_RECORD_ERRORS;
     let entries = partitions_without_error(response).zip(submitted).zip(attempts);
-    let invalid = entries.filter(|(_, attempt)| matches!(attempt, Err(Error::Request(RequestError::NullKey { .. }))));
+    let invalid = entries.filter(|(_, attempt)| matches!(attempt, Err(Error::Other(OtherError::NullKey { .. }))));
     for ((partition, batch), _) in invalid.take(MAX_LISTED_BATCHES) {
         partition.record_errors = records_without_key(batch.records, budget);
         budget -= partition.record_errors.len();
@@ -347,9 +345,12 @@ fn to_code(error: &Error) -> Error {
     match error {
         Error::ProducerFenced { .. } => codes::INVALID_PRODUCER_EPOCH,
         // The transaction could not be verified. Kafka uses this code because every client retries after it.
-        Error::Transaction(TransactionError::ConcurrentTransactions)
-        | Error::Protocol(ProtocolError::NotCoordinator { .. } | ProtocolError::NodeUnavailable { .. })
-        | Error::Group(GroupError::CoordinatorLoading { .. }) => codes::NOT_ENOUGH_REPLICAS,
+        Error::Other(
+            OtherError::ConcurrentTransactions
+            | OtherError::NotCoordinator { .. }
+            | OtherError::NodeUnavailable { .. }
+            | OtherError::CoordinatorLoading { .. },
+        ) => codes::NOT_ENOUGH_REPLICAS,
         _ => codes::for_partition(error),
     }
 }
@@ -360,8 +361,10 @@ fn describe(error: &Error) -> Option<String> {
         error,
         Error::InvalidBatch { .. }
             | Error::InvalidRecord { .. }
-            | Error::Request(RequestError::NullKey { .. } | RequestError::InvalidTimestamp { .. })
-            | Error::Data(DataError::DecompressedSizeExceeded { .. } | DataError::CodecDisabled { .. })
+            | Error::DecompressedSizeExceeded { .. }
+            | Error::Other(
+                OtherError::NullKey { .. } | OtherError::InvalidTimestamp { .. } | OtherError::CodecDisabled { .. }
+            )
     );
     if is_invalid { codes::message(error) } else { None }
 }

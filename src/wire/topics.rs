@@ -11,7 +11,7 @@ use super::security::{Operation, Resource};
 use super::{admin, codes, configs};
 use crate::cluster::membership::ClusterMember;
 use crate::config::TopicConfig;
-use crate::error::{ClusterError, Error, ProtocolError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::metadata::state_machine::{self, Command, Reply};
 use crate::protocol::{
     CreatableTopic, CreatableTopicConfigs, CreatableTopicResult, CreatePartitionsRequest, CreatePartitionsResponse,
@@ -199,7 +199,7 @@ fn check_replication_factor(context: &RequestContext, factor: i16) -> Result<u32
         return Err(codes::with_message(&codes::INVALID_REPLICATION_FACTOR, "a topic needs at least one replica"));
     }
     if requested > 1 && context.node().env().cluster().is_none() {
-        return Err(Error::Cluster(ClusterError::InvalidReplicationFactor { requested, nodes: 1 }));
+        return Err(Error::Other(OtherError::InvalidReplicationFactor { requested, nodes: 1 }));
     }
     Ok(requested)
 }
@@ -221,7 +221,7 @@ fn check_assignments(context: &RequestContext, assignments: &[Vec<NodeId>], coun
 }
 
 fn invalid_assignment(reason: &str) -> Error {
-    Error::Cluster(ClusterError::InvalidReassignment { reason: reason.to_owned() })
+    Error::Other(OtherError::InvalidReassignment { reason: reason.to_owned() })
 }
 
 pub(super) async fn delete_topics(context: RequestContext, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
@@ -259,7 +259,7 @@ async fn delete_topic(context: &RequestContext, topic: &mut DeleteTopicState) ->
             let deleted = admin::call(context, &name, Command::DeleteTopicById { id }).await;
             topic.name = Some(name);
             match deleted? {
-                Reply::Conflict => Err(Error::Protocol(ProtocolError::UnknownTopicId { id })),
+                Reply::Conflict => Err(Error::Other(OtherError::UnknownTopicId { id })),
                 _ => Ok(()),
             }
         }

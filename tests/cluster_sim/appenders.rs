@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use taffrail::consumer::Position;
 use taffrail::producer::{Appender, Delivery};
+use taffrail::testkit::OtherError;
 use taffrail::{Error, ErrorKind, IsolationLevel, Offset, Record};
 
 use crate::model::Process;
@@ -238,7 +239,17 @@ fn delete_records(world: &World, rng: &mut Rng) -> Option<()> {
             let allowed = before..=world.model.lock().partitions[&WAL].deleted_below;
             assert!(allowed.contains(&start), "the log starts at {start}, not in {allowed:?}");
         }
-        Err(error) => assert!(!matches!(error, Error::Request(_)), "unexpected error: {error}"),
+        Err(
+            error @ Error::Other(
+                OtherError::AboveHighWatermark { .. }
+                | OtherError::BelowHighWatermark { .. }
+                | OtherError::OffsetPinned { .. }
+                | OtherError::CleanupPolicyMismatch { .. }
+                | OtherError::ManagedPartition { .. }
+                | OtherError::InvalidLeaderEpoch { .. },
+            ),
+        ) => panic!("unexpected error: {error}"),
+        Err(_) => {}
     }
     Some(())
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use taffrail::clock::MonotonicTime;
-use taffrail::error::ClusterError;
+use taffrail::testkit::OtherError;
 use taffrail::testkit::quorum::{
     EntryId, InvalidMessage, MetadataQuorum, NotLeader, Output, Persist, PersistSeq, QuorumContext, QuorumStatus,
     ReplicaKey, VoterChange, VoterChangeError,
@@ -149,7 +149,7 @@ impl MetadataQuorum for Observer {
         // Fail here, because the node would recover from a stopped quorum by reloading its log, which would hide the
         // bug.
         assert!(
-            !matches!(status.error, Some(Error::Cluster(ClusterError::QuorumStopped { .. }))),
+            !matches!(status.error, Some(Error::Other(OtherError::QuorumStopped { .. }))),
             "the quorum has failed: {status:?}"
         );
         status

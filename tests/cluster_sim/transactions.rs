@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use taffrail::error::TransactionError;
 use taffrail::producer::TransactionalProducer;
 use taffrail::types::IsolationLevel::ReadCommitted;
 use taffrail::{Consumer, Error, Offset, Record};
@@ -100,10 +99,7 @@ impl Session {
         let decide = |id, is_commit| world.model.lock().history.decide(id, is_commit);
         let result = world.outcome(process, format_args!("producer {:x} begins", self.id), self.producer.begin())?;
         match &result {
-            Ok(_)
-            | Err(Error::Transaction(
-                TransactionError::TransactionAborted | TransactionError::TransactionTimedOut { .. },
-            )) => {
+            Ok(_) | Err(Error::TransactionAborted | Error::TransactionTimedOut { .. }) => {
                 // `begin` reveals the result of an in-doubt commit: it succeeds only if that transaction committed.
                 if let Some(id) = self.in_doubt.take() {
                     decide(id, result.is_ok());

@@ -4,8 +4,8 @@ use std::fmt;
 use std::time::Duration;
 
 use taffrail::clock::MonotonicTime;
-use taffrail::error::{ClusterError, DataError, RequestError};
 use taffrail::producer::Delivery;
+use taffrail::testkit::OtherError;
 use taffrail::{Error, Record, Result};
 
 use crate::model::{Process, SharedModel};
@@ -129,23 +129,21 @@ fn is_unexpected(error: &Error) -> bool {
         // An object looks truncated while the store keeps returning short reads.
         Error::Corrupt { path, .. } if path.starts_with("memory://") => false,
         Error::Corrupt { .. }
-        | Error::Data(DataError::CorruptCoordinatorState { .. })
         | Error::CorruptFile { .. }
         | Error::Internal { .. }
         | Error::InvalidBatch { .. }
         | Error::InvalidConfig { .. }
-        | Error::Cluster(
-            ClusterError::InvalidRequest { .. }
-            | ClusterError::ReplicationViolation { .. }
-            | ClusterError::UnsupportedProtocol { .. },
-        )
         | Error::LogTruncation { .. }
         | Error::OffsetOutOfRange { .. }
-        | Error::Request(
-            RequestError::OutOfOrderSequence { .. }
-            | RequestError::CleanupPolicyMismatch { .. }
-            | RequestError::ManagedPartition { .. }
-            | RequestError::InvalidLeaderEpoch { .. },
+        | Error::OutOfOrderSequence { .. }
+        | Error::Other(
+            OtherError::CorruptCoordinatorState { .. }
+            | OtherError::InvalidRequest { .. }
+            | OtherError::ReplicationViolation { .. }
+            | OtherError::UnsupportedProtocol { .. }
+            | OtherError::CleanupPolicyMismatch { .. }
+            | OtherError::ManagedPartition { .. }
+            | OtherError::InvalidLeaderEpoch { .. },
         ) => true,
         _ => false,
     }

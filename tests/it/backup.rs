@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use taffrail::clock::ManualClock;
 use taffrail::config::{CleanupPolicy, Retention};
-use taffrail::error::{DataError, LogDirProblem};
+use taffrail::error::LogDirProblem;
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage};
-use taffrail::testkit::LogTestExt as _;
+use taffrail::testkit::{LogTestExt as _, OtherError};
 use taffrail::tools::BackupOptions;
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{BatchBuilder, Error, Log, LogBuilder, Offset, Record, Timestamp, TopicConfig};
@@ -304,7 +304,7 @@ fn backup_never_overwrites_other_data() {
     let log = source(builder(&storage, "data"));
     let other = source(builder(&storage, "other"));
     log.backup("backup").unwrap();
-    assert!(matches!(other.backup("backup"), Err(Error::Data(DataError::InconsistentClusterId { .. }))));
+    assert!(matches!(other.backup("backup"), Err(Error::Other(OtherError::InconsistentClusterId { .. }))));
     builder(&storage, "backup").open().unwrap().close().unwrap();
     // `backup` has just been opened for writing, so it is now a log like `other`.
     for target in ["other", "backup"] {

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use taffrail::config::{CleanupPolicy, Durability, HighWatermarkMode, Retention, TimestampType};
 use taffrail::consumer::{Assignor, OffsetResetPolicy, StartOffset};
-use taffrail::error::RequestError;
 use taffrail::producer::BufferFullPolicy;
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::OtherError;
 use taffrail::types::{Compression, IsolationLevel, ParseError};
 use taffrail::{Acks, Error, Log, Result, Timestamp, TopicConfig};
 
@@ -223,7 +223,7 @@ fn unknown_key_names_the_closest_valid_key() {
         for (key, expected) in pairs(cases) {
             let error = set(key).unwrap();
             assert!(
-                matches!(error, Error::Request(RequestError::UnknownSetting { closest, .. }) if closest == expected),
+                matches!(error, Error::Other(OtherError::UnknownSetting { closest, .. }) if closest == expected),
                 "{error}"
             );
         }

@@ -1,6 +1,5 @@
 //! Simulated admin operations: creating, altering and deleting topics.
 
-use taffrail::error::RequestError;
 use taffrail::{Error, TopicConfig};
 
 use super::plan::random_topic_config;
@@ -67,7 +66,7 @@ impl World {
                 self.resolve_topic(name);
             }
             Ok(_) => self.resolve_topic(name),
-            Err(Error::Request(RequestError::InvalidPartitions { .. })) => {
+            Err(Error::InvalidPartitions { .. }) => {
                 assert!(!topic.is_certainly_absent(), "{name} is reported to exist, but should not");
             }
             Err(error) => self.on_create_error(name, config, &error),
@@ -119,9 +118,7 @@ impl World {
                 assert!(is_valid && added.new_count == total, "unexpected result {added:?} for {current:?}");
                 self.trace.count("partitions added");
             }
-            Err(Error::Request(RequestError::InvalidPartitions { .. }))
-                if total == current.get_partitions() || self.errors_allowed =>
-            {
+            Err(Error::InvalidPartitions { .. }) if total == current.get_partitions() || self.errors_allowed => {
                 return;
             }
             // This error is also possible for an existing topic, if a fault has kept its partitions from opening.
@@ -145,7 +142,7 @@ impl World {
         self.trace.log(format_args!("reconfigures {name}: {result:?}, {:?}", config.settings()));
         match result {
             Ok(()) => self.on_config_change(name, config, /* is certain */ true),
-            Err(Error::Request(RequestError::InvalidPartitions { .. })) => {
+            Err(Error::InvalidPartitions { .. }) => {
                 assert!(self.errors_allowed, "partition count mismatch (no fault was injected)");
             }
             Err(Error::UnknownTopic { .. }) => {

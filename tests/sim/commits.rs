@@ -1,7 +1,6 @@
 //! Simulated offset commits by group members, and checks on their results.
 
 use taffrail::clock::Clock;
-use taffrail::error::GroupError;
 use taffrail::{Error, Offset, TopicPartition};
 
 use super::group_model::{CommitOutcome, CommitRequest, OffsetValue};
@@ -363,7 +362,7 @@ impl World {
                 !revoked.definitely,
                 "{member} lost a partition with uncommitted records, but the transaction accepted its offsets"
             ),
-            Err(Error::Group(GroupError::RevokedBeforeCommit { partition, .. })) => {
+            Err(Error::RevokedBeforeCommit { partition, .. }) => {
                 assert!(
                     revoked.possibly,
                     "{member} got RevokedBeforeCommit for {partition} without having consumed from it"
@@ -379,12 +378,11 @@ impl World {
 fn is_rejection(error: &Error) -> bool {
     matches!(
         error,
-        Error::Group(
-            GroupError::UnknownMemberId { .. }
-                | GroupError::FencedMemberEpoch { .. }
-                | GroupError::StaleMemberEpoch { .. }
-                | GroupError::FencedInstanceId { .. }
-        ) | Error::UnknownTopic { .. }
+        Error::UnknownMemberId { .. }
+            | Error::FencedMemberEpoch { .. }
+            | Error::StaleMemberEpoch { .. }
+            | Error::FencedInstanceId { .. }
+            | Error::UnknownTopic { .. }
     )
 }
 

@@ -6,7 +6,7 @@ use taffrail::admin::OffsetResetTarget;
 use taffrail::clock::Clock;
 use taffrail::config::GroupConfig;
 use taffrail::consumer::{OffsetResetPolicy, PartitionSelector, StartOffset};
-use taffrail::error::GroupError;
+use taffrail::testkit::OtherError;
 use taffrail::types::IsolationLevel;
 use taffrail::{Error, Offset, Timestamp, TopicPartition};
 
@@ -328,7 +328,7 @@ impl World {
         self.trace.log(format_args!("resets {group} to {target:?} in {topic}: {result:?}"));
         let new_offsets = match &result {
             Ok(new_offsets) => new_offsets.clone(),
-            Err(Error::Group(GroupError::GroupNotEmpty { .. } | GroupError::NoCommittedOffset { .. })) => return,
+            Err(Error::GroupNotEmpty { .. } | Error::Other(OtherError::NoCommittedOffset { .. })) => return,
             Err(error) => {
                 self.assert_error_allowed(error, "failed to reset group offsets");
                 expected
@@ -352,7 +352,8 @@ impl World {
         match &result {
             Ok(()) => {}
             Err(
-                Error::Group(GroupError::GroupNotEmpty { .. } | GroupError::UnstableOffsetCommit { .. })
+                Error::GroupNotEmpty { .. }
+                | Error::Other(OtherError::UnstableOffsetCommit { .. })
                 | Error::UnknownGroup { .. },
             ) => {
                 return;

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use taffrail::clock::{Clock, MonotonicTime};
 use taffrail::consumer::{ConsumerRecords, OffsetResetPolicy, PartitionSelector};
-use taffrail::error::GroupError;
+use taffrail::testkit::OtherError;
 use taffrail::{Error, Offset, TopicPartition};
 
 use super::group_model::CommitOutcome;
@@ -308,14 +308,14 @@ impl World {
             Error::Corrupt { path, offsets, .. } => {
                 self.on_member_corruption(group_index, member_index, path, offsets.start.0..offsets.end.0);
             }
-            Error::Group(GroupError::FencedInstanceId { .. }) => {
+            Error::FencedInstanceId { .. } => {
                 let member = &self.groups[group_index].members[member_index];
                 assert!(member.may_be_fenced() || self.model.groups[group_index].is_corrupt, "{member}: {error}");
                 self.trace.count("fenced instance id errors");
                 self.groups[group_index].members[member_index].is_stalled = true;
                 return false;
             }
-            Error::Group(GroupError::GroupMaxSizeReached { limit, .. }) => {
+            Error::Other(OtherError::GroupMaxSizeReached { limit, .. }) => {
                 assert_eq!(*limit, self.plan.max_members, "{error}");
                 self.trace.count("group size limit errors");
                 self.groups[group_index].members[member_index].is_stalled = true;

@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use taffrail::clock::Clock;
-use taffrail::error::{RequestError, TransactionError};
 use taffrail::producer::{BufferFullPolicy, Delivery, RecordMetadata};
+use taffrail::testkit::OtherError;
 use taffrail::types::{Compression, TopicId};
 use taffrail::{Acks, Error, Producer, Timestamp};
 
@@ -216,7 +216,7 @@ impl World {
             Error::UnknownPartition { .. } => {
                 assert!(partition.is_some(), "the partitioner chose an unknown partition: {error}");
             }
-            Error::Request(RequestError::NullKey { .. }) => {
+            Error::Other(OtherError::NullKey { .. }) => {
                 assert!(topic.is_compacted, "{name} requires keys, but is not compacted: {error}");
             }
             Error::BufferExhausted { .. } | Error::BatchTooLarge { .. } | Error::RecordTooLarge { .. } => {}
@@ -309,15 +309,13 @@ impl World {
 
     fn check_delivery_error(&self, id: TopicId, error: &Error, is_in_transaction: bool) {
         match error {
-            Error::Transaction(
-                TransactionError::TransactionAborted
-                | TransactionError::TransactionTimedOut { .. }
-                | TransactionError::InvalidProducerIdMapping { .. },
-            )
+            Error::TransactionAborted
+            | Error::TransactionTimedOut { .. }
+            | Error::InvalidProducerIdMapping { .. }
             | Error::TransactionAbortable { .. }
             | Error::ProducerFenced { .. }
                 if is_in_transaction => {}
-            Error::Request(RequestError::NullKey { .. })
+            Error::Other(OtherError::NullKey { .. })
                 if self.model.is_compacted(id) || self.model.topic_by_id(id).is_none() => {}
             Error::UnknownTopic { .. } => {
                 let exists =

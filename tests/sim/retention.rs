@@ -2,8 +2,8 @@
 //!
 //! A [`RetentionPin`] keeps the records at or after its offset from being deleted or compacted.
 
-use taffrail::error::RequestError;
 use taffrail::partition::RetentionPin;
+use taffrail::testkit::OtherError;
 use taffrail::{Error, Offset, Partition};
 
 use super::model::PartitionId;
@@ -78,12 +78,12 @@ impl World {
                 assert_eq!(new_start.0, target, "wrong log start offset after deleting records");
                 self.trace.count("explicit record deletions");
             }
-            Err(Error::Request(RequestError::OffsetPinned { pinned: reported, .. })) => {
+            Err(Error::Other(OtherError::OffsetPinned { pinned: reported, .. })) => {
                 assert_eq!(Some(reported.0), pinned, "the error reports the wrong pinned offset");
                 self.trace.count("deletions blocked by a pin");
                 return;
             }
-            Err(Error::Request(RequestError::CleanupPolicyMismatch { .. })) => {
+            Err(Error::Other(OtherError::CleanupPolicyMismatch { .. })) => {
                 assert!(self.model.is_compacted(partition_id.0), "policy violation on a non-compacted topic");
                 return;
             }
@@ -105,7 +105,7 @@ impl World {
             .log(format_args!("advances the log start offset of {name}-{} to {requested}: {result:?}", partition_id.1));
         match result {
             Ok(new_start) => assert_eq!(new_start.0, target.max(start), "wrong log start offset"),
-            Err(Error::Request(RequestError::CleanupPolicyMismatch { .. })) => {
+            Err(Error::Other(OtherError::CleanupPolicyMismatch { .. })) => {
                 assert!(self.model.is_compacted(partition_id.0), "policy violation on a non-compacted topic");
                 return;
             }

@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use taffrail::clock::Clock;
-use taffrail::error::{GroupError, RequestError, TransactionError};
 use taffrail::producer::{BufferFullPolicy, Delivery};
+use taffrail::testkit::OtherError;
 use taffrail::types::Compression;
 use taffrail::{Acks, Error};
 
@@ -207,20 +207,11 @@ impl World {
                 instance.begin_failures += 1;
                 let failures = instance.begin_failures;
                 match (&error, in_doubt) {
-                    (
-                        Error::Transaction(
-                            TransactionError::TransactionTimedOut { .. } | TransactionError::TransactionAborted,
-                        ),
-                        Some(in_doubt),
-                    ) => {
+                    (Error::TransactionTimedOut { .. } | Error::TransactionAborted, Some(in_doubt)) => {
                         self.txn_producers[actor_index].instances[instance_index].in_doubt_txn = None;
                         self.resolve_txn(in_doubt, TxnState::Aborted);
                     }
-                    (
-                        Error::ProducerFenced { .. }
-                        | Error::Transaction(TransactionError::InvalidProducerIdMapping { .. }),
-                        _,
-                    ) => {
+                    (Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. }, _) => {
                         assert!(
                             fenced != Fenced::No || self.errors_allowed,
                             "{id}/{instance_index} should not be fenced: {error}"
@@ -231,11 +222,8 @@ impl World {
                 }
                 let is_fault_free = !self.faults_active && self.scheduled_crash.is_none();
                 let is_stuck = fenced == Fenced::No && failures > 20 && is_fault_free;
-                let is_fencing_error = matches!(
-                    error,
-                    Error::ProducerFenced { .. }
-                        | Error::Transaction(TransactionError::InvalidProducerIdMapping { .. })
-                );
+                let is_fencing_error =
+                    matches!(error, Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. });
                 assert!(
                     !is_stuck || is_fencing_error,
                     "{id}/{instance_index} keeps failing to begin a transaction: {error}"
@@ -311,7 +299,7 @@ impl World {
     pub(super) fn check_txn_send_error(&mut self, actor_index: usize, instance_index: usize, error: &Error) {
         let fenced = self.txn_producers[actor_index].instances[instance_index].fenced;
         match error {
-            Error::ProducerFenced { .. } | Error::Transaction(TransactionError::InvalidProducerIdMapping { .. }) => {
+            Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. } => {
                 let txn_index = self.txn_producers[actor_index].instances[instance_index].open_txn.unwrap();
                 let may_have_timed_out = self.model.transactions[txn_index].may_have_timed_out(self.clock.monotonic());
                 assert!(
@@ -320,22 +308,21 @@ impl World {
                 );
             }
             // Except for a timeout or a sequence error, these may come from an earlier record or offset commit.
-            Error::Transaction(TransactionError::TransactionTimedOut { .. })
-            | Error::Group(
-                GroupError::UnknownMemberId { .. }
-                | GroupError::FencedMemberEpoch { .. }
-                | GroupError::FencedInstanceId { .. }
-                | GroupError::StaleMemberEpoch { .. }
-                | GroupError::RevokedBeforeCommit { .. },
-            )
+            Error::TransactionTimedOut { .. }
+            | Error::UnknownMemberId { .. }
+            | Error::FencedMemberEpoch { .. }
+            | Error::FencedInstanceId { .. }
+            | Error::StaleMemberEpoch { .. }
+            | Error::RevokedBeforeCommit { .. }
             | Error::UnknownTopic { .. }
             | Error::UnknownPartition { .. }
-            | Error::Request(RequestError::OutOfOrderSequence { .. } | RequestError::NullKey { .. })
+            | Error::OutOfOrderSequence { .. }
+            | Error::Other(OtherError::NullKey { .. })
             | Error::BufferExhausted { .. }
             | Error::BatchTooLarge { .. }
             | Error::RecordTooLarge { .. } => {}
             Error::DeliveryUnknown { cause, .. } => self.check_txn_send_error(actor_index, instance_index, cause),
-            Error::Transaction(TransactionError::InvalidTransactionState { .. }) | Error::LogChanged { .. }
+            Error::InvalidTransactionState { .. } | Error::LogChanged { .. }
                 if self.errors_allowed || self.partition_reopened => {}
             error => self.assert_error_allowed(error, "transactional send failed"),
         }
@@ -369,28 +356,25 @@ impl World {
             }
             Err(
                 Error::TransactionAbortable { .. }
-                | Error::Transaction(
-                    TransactionError::TransactionTimedOut { .. }
-                    | TransactionError::TransactionAborted
-                    | TransactionError::InvalidProducerIdMapping { .. },
-                )
+                | Error::TransactionTimedOut { .. }
+                | Error::TransactionAborted
+                | Error::InvalidProducerIdMapping { .. }
                 | Error::ProducerFenced { .. },
             ) => {
                 let is_allowed = transaction.state != TxnState::Committed;
                 assert!(is_allowed, "commit was rejected for a committed transaction: {transaction:?}");
                 let may_have_timed_out = transaction.may_have_timed_out(now);
                 match result.as_ref().unwrap_err() {
-                    error @ Error::Transaction(TransactionError::TransactionTimedOut { .. }) => {
+                    error @ Error::TransactionTimedOut { .. } => {
                         assert!(may_have_timed_out, "{error}: {transaction:?}");
                         self.trace.count("transactions timed out");
                     }
                     // A coordinator that has reloaded no longer knows the reason for an abort, so this error can stand
                     // for a timeout or for fencing.
-                    error @ Error::Transaction(TransactionError::TransactionAborted) => {
+                    error @ Error::TransactionAborted => {
                         assert!(may_have_timed_out || fenced != Fenced::No, "{error}: {transaction:?}");
                     }
-                    error @ (Error::ProducerFenced { .. }
-                    | Error::Transaction(TransactionError::InvalidProducerIdMapping { .. })) => {
+                    error @ (Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. }) => {
                         let is_allowed = fenced != Fenced::No || may_have_timed_out && errors_allowed;
                         assert!(is_allowed, "{id}/{instance_index} should not be fenced: {error}");
                         self.trace.count("producer fenced errors");

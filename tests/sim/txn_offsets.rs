@@ -2,7 +2,6 @@
 
 use taffrail::Error;
 use taffrail::consumer::TransactionOffsets;
-use taffrail::error::{GroupError, TransactionError};
 
 use super::transactions::Fenced;
 use super::txn_driver::{Request, Response};
@@ -48,14 +47,12 @@ impl World {
             other => other.clone(),
         };
         match &cause {
-            Error::Group(
-                GroupError::UnknownMemberId { .. }
-                | GroupError::FencedMemberEpoch { .. }
-                | GroupError::StaleMemberEpoch { .. }
-                | GroupError::FencedInstanceId { .. }
-                | GroupError::RevokedBeforeCommit { .. },
-            ) => self.trace.count("rejected commits"),
-            Error::Transaction(TransactionError::TransactionAborted) if fenced != Fenced::No => {}
+            Error::UnknownMemberId { .. }
+            | Error::FencedMemberEpoch { .. }
+            | Error::StaleMemberEpoch { .. }
+            | Error::FencedInstanceId { .. }
+            | Error::RevokedBeforeCommit { .. } => self.trace.count("rejected commits"),
+            Error::TransactionAborted if fenced != Fenced::No => {}
             cause => self.check_txn_send_error(actor_index, instance_index, cause),
         }
     }

@@ -10,8 +10,6 @@ use super::reassignment::{self, ReassignmentPlan, ReassignmentProgress};
 use crate::cluster::membership::{ClusterMember, Readiness};
 #[cfg(doc)]
 use crate::config::ClusterConfig;
-#[cfg(doc)]
-use crate::error::{ClusterError, DataError};
 use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::Command;
 use crate::log::node::Node;
@@ -90,10 +88,10 @@ impl Cluster {
     /// # Errors
     ///
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist.
-    /// - [`ClusterError::LeaderNotAvailable`] if none of its replicas is available.
+    /// - A retriable error if none of its replicas is available.
     /// - [`Error::Closed`] if the log is closed.
-    /// - [`ClusterError::RequestTimedOut`], [`Error::TimedOut`] or [`ClusterError::QuorumUnavailable`] if the
-    ///   controller does not respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
+    /// - A retriable error if the controller does not respond within [`ClusterConfig::api_timeout()`]. The outcome is
+    ///   unknown.
     pub fn elect_unclean_leader(&self, partition: impl Into<TopicPartition>) -> Result<Option<DataLoss>> {
         let TopicPartition { topic, partition } = partition.into();
         let id = self.node.find_topic(&topic, Some(partition))?.id;
@@ -114,8 +112,8 @@ impl Cluster {
     /// # Errors
     ///
     /// - [`Error::Closed`] if the log is closed.
-    /// - [`ClusterError::RequestTimedOut`], [`Error::TimedOut`] or [`ClusterError::QuorumUnavailable`] if the
-    ///   controller does not respond within [`ClusterConfig::api_timeout()`]. The call can be repeated.
+    /// - A retriable error if the controller does not respond within [`ClusterConfig::api_timeout()`]. The call can be
+    ///   repeated.
     pub fn acknowledge_data_loss(&self, loss: &DataLoss) -> Result<()> {
         self.block_on(self.operations().acknowledge_data_loss(loss))
     }
@@ -128,8 +126,7 @@ impl Cluster {
     /// # Errors
     ///
     /// - [`Error::Closed`] if the log is closed.
-    /// - [`ClusterError::RequestTimedOut`], [`Error::TimedOut`] or [`ClusterError::QuorumUnavailable`] if the
-    ///   controller does not respond within [`ClusterConfig::api_timeout()`].
+    /// - A retriable error if the controller does not respond within [`ClusterConfig::api_timeout()`].
     #[doc(alias = "electLeaders")]
     pub fn elect_preferred_leaders(&self) -> Result<usize> {
         self.block_on(self.operations().elect_preferred_leaders())
@@ -142,9 +139,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// - [`ClusterError::InvalidVoterChange`] if the node is not active, or the quorum cannot change its voters.
-    /// - [`Error::TimedOut`], [`ClusterError::RequestTimedOut`] or [`ClusterError::QuorumUnavailable`] if the
-    ///   controller does not respond, or [`ClusterError::WaitTimedOut`] if the change is not complete
+    /// - A non-retriable error if the node is not active, or the quorum cannot change its voters.
+    /// - A retriable error if the controller does not respond, or [`Error::WaitTimedOut`] if the change is not complete
     ///   within [`ClusterConfig::api_timeout()`]. It may complete later. [`remove_voter`](Self::remove_voter) cancels
     ///   it.
     /// - [`Error::Closed`] if the log is closed.
@@ -160,10 +156,9 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// - [`ClusterError::InvalidVoterChange`] if the node is the last voter, no majority of the remaining voters is
-    ///   reachable, or no node has ever had this id.
-    /// - [`Error::TimedOut`], [`ClusterError::RequestTimedOut`] or [`ClusterError::QuorumUnavailable`] if the
-    ///   controller does not respond, or [`ClusterError::WaitTimedOut`] if the change is not complete
+    /// - A non-retriable error if the node is the last voter, no majority of the remaining voters is reachable, or no
+    ///   node has ever had this id.
+    /// - A retriable error if the controller does not respond, or [`Error::WaitTimedOut`] if the change is not complete
     ///   within [`ClusterConfig::api_timeout()`]. It may complete later.
     /// - [`Error::Closed`] if the log is closed.
     #[doc(alias = "removeRaftVoter")]
@@ -178,10 +173,9 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// - [`ClusterError::WaitTimedOut`] if `timeout` passes first.
-    /// - [`ClusterError::DuplicateNodeId`] if another node stays registered with this node's id for two session
-    ///   timeouts.
-    /// - [`DataError::InconsistentClusterId`] if the voters belong to another cluster.
+    /// - [`Error::WaitTimedOut`] if `timeout` passes first.
+    /// - A non-retriable error if another node stays registered with this node's id for two session timeouts, or if the
+    ///   voters belong to another cluster.
     /// - [`Error::InvalidLogDir`] if the voters were formatted again after this node first joined.
     /// - [`Error::Closed`] if the log is closed.
     pub fn wait_for_nodes(&self, count: usize, timeout: Duration) -> Result<()> {
@@ -193,9 +187,8 @@ impl Cluster {
 /// Moving replicas between the nodes of a cluster. See [Growing and shrinking](crate::guide::scaling).
 ///
 /// These methods work on any node, and are safe to repeat. Besides the errors that they list, they return
-/// [`Error::Closed`] if the log is closed, and [`ClusterError::RequestTimedOut`], [`Error::TimedOut`] or
-/// [`ClusterError::QuorumUnavailable`] if they need the controller and it does not respond within
-/// [`ClusterConfig::api_timeout()`].
+/// [`Error::Closed`] if the log is closed, and a retriable error if they need the controller and it does not respond
+/// within [`ClusterConfig::api_timeout()`].
 impl Cluster {
     /// Starts to move the partitions in `plan` to their new replicas (KIP-455), without waiting for the moves.
     ///
@@ -207,8 +200,8 @@ impl Cluster {
     ///
     /// If one target is rejected, no partition is changed.
     ///
-    /// - [`ClusterError::InvalidReassignment`] if a target has fewer replicas than `min_insync_replicas`, lists a node
-    ///   twice, or adds a node that is unknown, client-only or cordoned.
+    /// - A non-retriable error if a target has fewer replicas than `min_insync_replicas`, lists a node twice, or adds a
+    ///   node that is unknown, client-only or cordoned.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a partition does not exist.
     /// - [`Error::InvalidConfig`] if the throttle is zero.
     #[doc(alias = "alterPartitionReassignments")]
@@ -244,8 +237,8 @@ impl Cluster {
     ///
     /// If one partition is rejected, none is changed.
     ///
-    /// - [`ClusterError::InvalidReassignment`] if cancelling would put committed records at risk: a new replica has all
-    ///   of them, and fewer than `min_insync_replicas` of the original replicas are in sync.
+    /// - A non-retriable error if cancelling would put committed records at risk: a new replica has all of them, and
+    ///   fewer than `min_insync_replicas` of the original replicas are in sync.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a partition does not exist.
     pub fn cancel_reassignments(&self, partitions: impl IntoIterator<Item = impl Into<TopicPartition>>) -> Result<()> {
         let targets = partitions.into_iter().map(|partition| (partition.into(), None)).collect();
@@ -282,7 +275,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// - [`ClusterError::InvalidReplicationFactor`] if too few nodes can receive replicas.
+    /// - A non-retriable error if too few nodes can receive replicas.
     /// - [`Error::UnknownTopic`] if the topic does not exist.
     pub fn plan_replication_factor(&self, topic: &str, replicas: u32) -> Result<ReassignmentPlan> {
         self.block_on(self.operations().plan_replication_factor(topic, replicas))
@@ -308,8 +301,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Returns [`ClusterError::InvalidReassignment`] if the node is not registered, or if too few nodes would be left
-    /// for the replication factor of a topic.
+    /// Returns a non-retriable error if the node is not registered, or if too few nodes would be left for the
+    /// replication factor of a topic.
     pub fn plan_drain(&self, node: NodeId) -> Result<ReassignmentPlan> {
         self.block_on(self.operations().plan_drain(node))
     }
@@ -331,7 +324,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Returns [`ClusterError::InvalidReassignment`] if the node is not registered.
+    /// Returns a non-retriable error if the node is not registered.
     pub fn cordon_node(&self, node: NodeId) -> Result<()> {
         self.execute(Command::CordonNode { node, is_cordoned: true })
     }
@@ -340,7 +333,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Returns [`ClusterError::InvalidReassignment`] if the node is not registered.
+    /// Returns a non-retriable error if the node is not registered.
     pub fn uncordon_node(&self, node: NodeId) -> Result<()> {
         self.execute(Command::CordonNode { node, is_cordoned: false })
     }
@@ -349,8 +342,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Returns [`ClusterError::InvalidReassignment`] if the node is active, holds replicas, is a voter, or never
-    /// registered.
+    /// Returns a non-retriable error if the node is active, holds replicas, is a voter, or never registered.
     #[doc(alias = "unregisterBroker")]
     pub fn unregister_node(&self, node: NodeId) -> Result<()> {
         self.execute(Command::UnregisterNode { node })

@@ -29,7 +29,7 @@ use std::time::Duration;
 use super::reads::{ReadClient, SessionResponse, fetch_request, fetch_result};
 use crate::cluster::rpc::consumer_sessions::{INITIAL_EPOCH, NO_SESSION};
 use crate::cluster::rpc::fetch_service::{MAX_FETCH_BYTES, needs_consumer_action};
-use crate::error::{Error, ProtocolError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::fetch::prefetcher::Demand;
 use crate::log::fetch::read_service::{FetchSpec, PartitionQuery};
 use crate::log::runtime::executor::Task;
@@ -224,7 +224,7 @@ impl SessionHandler {
         self.in_flight = None;
         match result {
             Ok(response) => self.apply_response(response, received),
-            Err(Error::Protocol(ProtocolError::InvalidFetchSession)) => self.needs_full_request = true,
+            Err(Error::Other(OtherError::InvalidFetchSession)) => self.needs_full_request = true,
             Err(error) => {
                 self.needs_full_request = true;
                 // The error becomes the result of every partition that was waiting for this request.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::cluster::rpc::appender::{AppendOptions, Attempt, LeaderAppender};
 use crate::cluster::rpc::conditions::encode_condition;
 use crate::cluster::rpc::router::Router;
-use crate::error::{ClusterError, Error, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::leader::Leader;
 use crate::log::produce::Acknowledgement;
 use crate::log::runtime::executor::{Executor, Task, yield_now};
@@ -184,11 +184,11 @@ impl Exchange {
         let Some(response) = &*response else { return Ok(None) };
         let response = response.as_ref().map_err(Clone::clone)?;
         let missing =
-            || Error::Cluster(ClusterError::InvalidRequest { reason: "a produce response omits a batch".to_owned() });
+            || Error::Other(OtherError::InvalidRequest { reason: "a produce response omits a batch".to_owned() });
         let topic = response.responses.get(position.topic).ok_or_else(missing)?;
         let result = topic.partition_responses.get(position.batch).ok_or_else(missing)?;
         match &result.error {
-            Some(Error::Cluster(ClusterError::RequestTimedOut { .. })) if response.continuation.is_some() => Ok(None),
+            Some(Error::Other(OtherError::RequestTimedOut { .. })) if response.continuation.is_some() => Ok(None),
             Some(error) => Err(error.clone()),
             None => {
                 let base_offset = result.base_offset.ok_or_else(missing)?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::cluster::rpc::consumer_sessions::{FINAL_EPOCH, INITIAL_EPOCH, NO_SESSION, next_epoch};
 use crate::cluster::rpc::fetch_service::MAX_FETCH_BYTES;
 use crate::cluster::rpc::router::Router;
-use crate::error::{ClusterError, Error, ProtocolError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::fetch::read_service::{FetchSpec, LeaderStats, LocateSpec, OffsetSpec, PartitionQuery, ReadService};
 use crate::log::leader::is_routing_error;
 use crate::log::manager::local_topics::LocalTopics;
@@ -48,7 +48,7 @@ impl ReadClient {
     /// id changes.
     ///
     /// After a [routing error](is_routing_error), a *full* request, which lists all partitions, is retried. An
-    /// *incremental* request, which continues a session, fails with [`ProtocolError::InvalidFetchSession`] instead.
+    /// *incremental* request, which continues a session, fails with [`OtherError::InvalidFetchSession`] instead.
     ///
     /// `has_follower` means that `node` serves at least one of the partitions as a follower. Every error is then
     /// returned unchanged, so that the caller can use the leader.
@@ -74,7 +74,7 @@ impl ReadClient {
                         return Err(error);
                     }
                     if !is_full {
-                        return Err(Error::Protocol(ProtocolError::InvalidFetchSession));
+                        return Err(Error::Other(OtherError::InvalidFetchSession));
                     }
                     self.executor.sleep(backoff.next_delay()).await;
                 }
@@ -268,7 +268,5 @@ fn by_topic<T, M>(
 }
 
 fn mismatch() -> Error {
-    Error::Cluster(ClusterError::InvalidRequest {
-        reason: "the leader's response does not match the request".to_owned(),
-    })
+    Error::Other(OtherError::InvalidRequest { reason: "the leader's response does not match the request".to_owned() })
 }

@@ -10,7 +10,7 @@ use super::locator::ControllerLocator;
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::{Call, RawCall, RawRequest, Router};
 use crate::config::ClusterConfig;
-use crate::error::{ClusterError, Error, ErrorKind, ProtocolError, Result};
+use crate::error::{Error, ErrorKind, OtherError, Result};
 use crate::log::runtime::executor::{Executor, race};
 use crate::protocol::Request;
 use crate::types::NodeId;
@@ -86,7 +86,7 @@ impl ControllerConnection {
         Box::pin(async move { self.call_controller_raw(self.locator.controller(), request, deadline).await })
     }
 
-    /// Sends the request to `node`, and fails with `ProtocolError::NotController` as soon as another node is known to
+    /// Sends the request to `node`, and fails with `OtherError::NotController` as soon as another node is known to
     /// be the controller.
     pub(super) fn call_controller<R: Request>(
         &self,
@@ -101,11 +101,11 @@ impl ControllerConnection {
         Box::pin(async move {
             let replaced = async {
                 self.locator.until_replaced(node).await;
-                Err(Error::Protocol(ProtocolError::NotController { node }))
+                Err(Error::Other(OtherError::NotController { node }))
             };
             let deadline = deadline.min(self.request_deadline());
             let result = race(self.router.call_raw(node, request, deadline), replaced).await;
-            if matches!(result, Err(Error::Protocol(ProtocolError::NotController { .. }))) {
+            if matches!(result, Err(Error::Other(OtherError::NotController { .. }))) {
                 self.locator.mark_unavailable(node);
             }
             result
@@ -136,22 +136,18 @@ impl ControllerConnection {
         })
     }
 
-    /// Replaces `error` with `ClusterError::QuorumUnavailable` if the cluster has several voters but no active
+    /// Replaces `error` with `OtherError::QuorumUnavailable` if the cluster has several voters but no active
     /// controller.
     pub(super) fn explain_timeout(&self, error: Error) -> Error {
         let quorum = self.locator.quorum();
-        if quorum.voters.len() > 1 && !quorum.is_active {
-            Error::Cluster(ClusterError::QuorumUnavailable)
-        } else {
-            error
-        }
+        if quorum.voters.len() > 1 && !quorum.is_active { Error::Other(OtherError::QuorumUnavailable) } else { error }
     }
 }
 
 /// Returns `true` if `error` is a failure of the controller or the network, rather than the rejection of a command.
 pub(crate) fn is_unavailable(error: &Error) -> bool {
     match error {
-        Error::Protocol(ProtocolError::StaleNodeEpoch { .. }) => false,
+        Error::Other(OtherError::StaleNodeEpoch { .. }) => false,
         Error::Io { .. } | Error::Closed { .. } => true,
         _ => error.is_transient() || error.kind() == ErrorKind::Poisoned,
     }
@@ -172,5 +168,5 @@ pub(super) fn check_error_field(error: Option<Error>) -> Result<()> {
 }
 
 pub(super) fn invalid_response(reason: impl std::fmt::Display) -> Error {
-    Error::Cluster(ClusterError::InvalidRequest { reason: format!("invalid response from the controller: {reason}") })
+    Error::Other(OtherError::InvalidRequest { reason: format!("invalid response from the controller: {reason}") })
 }

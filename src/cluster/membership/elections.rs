@@ -16,7 +16,7 @@ use super::publisher::MetadataPublisher;
 use crate::clock::MonotonicTime;
 use crate::cluster::replica::PartitionId;
 use crate::cluster::rpc::router::Router;
-use crate::error::{ClusterError, Error, ProtocolError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, TopicImage};
 use crate::log::runtime::executor::{BoxFuture, join_all, race};
@@ -70,8 +70,8 @@ impl Elections {
         loop {
             self.publisher.sync(deadline, deadline).await?;
             let image = self.publisher.image();
-            let topic = image.topic_by_id(id).ok_or(Error::Protocol(ProtocolError::UnknownTopicId { id }))?;
-            let partition = image.partition(id, index).ok_or(Error::Protocol(ProtocolError::UnknownTopicId { id }))?;
+            let topic = image.topic_by_id(id).ok_or(Error::Other(OtherError::UnknownTopicId { id }))?;
+            let partition = image.partition(id, index).ok_or(Error::Other(OtherError::UnknownTopicId { id }))?;
             initial_epoch.get_or_insert(partition.state.leader_epoch);
             if partition.state.leader.is_some() {
                 let had_unclean_election = partition.unclean_leader_epoch > initial_epoch;
@@ -81,7 +81,7 @@ impl Elections {
             let collection = self.collect_logs(&image, &partitions);
             let logs = self.connection.executor().timeout_at(deadline, collection).await.ok_or(Error::TimedOut)?;
             if logs.is_empty() {
-                return Err(Error::Cluster(ClusterError::LeaderNotAvailable {
+                return Err(Error::Other(OtherError::LeaderNotAvailable {
                     partition: (topic.name.as_str(), index).into(),
                 }));
             }
@@ -217,7 +217,7 @@ impl Elections {
         let deadline = self.connection.request_deadline();
         self.publisher.wait_for(deadline, &is_current).await?;
         let Some(node_epoch) = self.publisher.node_epoch(&self.publisher.image()) else {
-            return Err(Error::Protocol(ProtocolError::NodeUnavailable { node: self.node_id }));
+            return Err(Error::Other(OtherError::NodeUnavailable { node: self.node_id }));
         };
         let mut logs = Vec::new();
         for partition in &request.partitions {

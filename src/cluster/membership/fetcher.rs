@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use super::connection::{ControllerConnection, check_error_field, invalid_response, is_unavailable, single_result};
 use super::directory::check_log_id;
-use crate::error::{Error, LogDirProblem, ProtocolError, Result};
+use crate::error::{Error, LogDirProblem, OtherError, Result};
 use crate::log::metadata::feed::{MetadataFeed, Snapshot};
 use crate::log::metadata::metadata_log::MAX_SNAPSHOT_BYTES;
 use crate::log::metadata::quorum::{Entry, EntryId};
@@ -115,14 +115,14 @@ impl MetadataFetcher {
         // Ignore a voter that was formatted as a new cluster by mistake. The other voters may still have the right log.
         if locator.is_unrelated(&quorum) {
             locator.mark_unavailable(controller);
-            return Err(Error::Protocol(ProtocolError::NotController { node: controller }));
+            return Err(Error::Other(OtherError::NotController { node: controller }));
         }
         if is_rolled_back {
             let has_restarted_search = locator.search_other_voters(&quorum);
             if has_restarted_search {
                 // The responding node runs on an old copy of its directory, from when it was the only voter. The
                 // locator now looks for the real controller among the other voters.
-                return Err(Error::Protocol(ProtocolError::NotController { node: controller }));
+                return Err(Error::Other(OtherError::NotController { node: controller }));
             }
         } else {
             locator.confirm(&quorum);

@@ -11,7 +11,7 @@ use super::connection::{ControllerConnection, check_error_field, invalid_respons
 use super::publisher::MetadataPublisher;
 use crate::clock::MonotonicTime;
 use crate::cluster::disk_monitor::DiskMonitor;
-use crate::error::{ClusterError, Error, ProtocolError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::state_machine::{DiskVerdict, PreviousRun, Registration};
 use crate::log::runtime::environment::Environment;
@@ -97,7 +97,7 @@ impl Lifecycle {
                 Ok(None) => return Err(invalid_response("the node epoch is missing")),
                 // If the directory is new or an old copy, the controller may still have a session for the previous
                 // process with this node id. Retry for two session timeouts, so that the old session can expire.
-                Err(error @ Error::Cluster(ClusterError::DuplicateNodeId { .. })) => {
+                Err(error @ Error::Other(OtherError::DuplicateNodeId { .. })) => {
                     if duplicate_since.is_none() {
                         trace::warn(self.env.directory(), || {
                             format!(
@@ -180,7 +180,7 @@ impl Lifecycle {
             let wanted_fence = self.wants_fence();
             let result = self.heartbeat(node_epoch, sent_at.after(config.session_timeout / 2)).await;
             match &result {
-                Err(Error::Protocol(ProtocolError::StaleNodeEpoch { .. })) => return,
+                Err(Error::Other(OtherError::StaleNodeEpoch { .. })) => return,
                 Err(error) if was_reachable => {
                     trace::warn(self.env.directory(), || format!("heartbeat failed: {error}"));
                 }

@@ -18,7 +18,7 @@ use super::node_state::NodeState;
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::Router;
 use crate::config::ClusterConfig;
-use crate::error::{ClusterError, Error, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::quorum::MAX_VOTERS;
 use crate::log::runtime::environment::Environment;
@@ -311,7 +311,7 @@ impl ControllerLocator {
     /// Stops the node if the other nodes are connected to another process with its id.
     fn fail_if_duplicate(&self, router: &Router) {
         if router.transport().is_duplicate() {
-            self.fail(Error::Cluster(ClusterError::DuplicateNodeId { node: self.env.node_id() }));
+            self.fail(Error::Other(OtherError::DuplicateNodeId { node: self.env.node_id() }));
         }
     }
 

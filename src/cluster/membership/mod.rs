@@ -64,7 +64,7 @@ use super::replica_manager::{ControllerChannel, ReplicaManager, ReplicationFacto
 use super::rpc::router::Router;
 use crate::clock::MonotonicTime;
 use crate::config::ClusterConfig;
-use crate::error::{CloseReason, ClusterError, Error, Result};
+use crate::error::{CloseReason, Error, OtherError, Result};
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::controller_client::{ControllerClient, Membership};
@@ -348,7 +348,7 @@ impl ClusterMember {
         if is_known() {
             return Ok(());
         }
-        Err(Error::Cluster(ClusterError::InvalidVoterChange {
+        Err(Error::Other(OtherError::InvalidVoterChange {
             node,
             reason: "no node with this id has joined the cluster".to_owned(),
         }))
@@ -370,13 +370,13 @@ impl ClusterMember {
         if result.is_err() {
             self.connection.check_voters()?;
         }
-        result.map_err(|_| Error::Cluster(ClusterError::WaitTimedOut { condition: self.describe_missing_nodes(count) }))
+        result.map_err(|_| Error::WaitTimedOut { condition: self.describe_missing_nodes(count) })
     }
 
     /// Returns the text that follows "timed out waiting for" in the error of [`Self::wait_for_nodes`].
     fn describe_missing_nodes(&self, count: usize) -> String {
         for error in self.env.background_errors().list() {
-            if matches!(error, Error::Cluster(ClusterError::UnsupportedProtocol { .. })) {
+            if matches!(error, Error::Other(OtherError::UnsupportedProtocol { .. })) {
                 return format!("the other nodes: {error}");
             }
         }

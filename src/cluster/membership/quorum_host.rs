@@ -21,7 +21,7 @@ use super::connection::ControllerConnection;
 use super::voter_storage::{LocalVoter, MAX_QUORUM_MESSAGE_BYTES, VoterStorage};
 use crate::clock::MonotonicTime;
 use crate::cluster::disk_monitor::DiskMonitor;
-use crate::error::{Error, LogDirProblem, ProtocolError, Result};
+use crate::error::{Error, LogDirProblem, OtherError, Result};
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::quorum::{QuorumStatus, ReplicaStatus, VoterChange};
 use crate::log::metadata::quorum_controller::{Input, Outbound, QuorumController, Responder};
@@ -209,7 +209,7 @@ impl QuorumHost {
     /// Passes another member's message to the quorum, which validates the sender and the content.
     pub(crate) fn receive(&self, from: NodeId, message: &[u8]) -> Result<()> {
         if message.len() > MAX_QUORUM_MESSAGE_BYTES {
-            return Err(Error::Protocol(ProtocolError::RequestTooLarge {
+            return Err(Error::Other(OtherError::RequestTooLarge {
                 size: message.len(),
                 limit: MAX_QUORUM_MESSAGE_BYTES,
             }));
@@ -224,7 +224,7 @@ impl QuorumHost {
     }
 
     fn not_controller(&self) -> Error {
-        Error::Protocol(ProtocolError::NotController { node: self.env.node_id() })
+        Error::Other(OtherError::NotController { node: self.env.node_id() })
     }
 
     fn enqueue(&self, input: Input) -> Result<()> {
@@ -233,7 +233,7 @@ impl QuorumHost {
         }
         let mut inputs = self.inputs.lock();
         if inputs.len() >= MAX_QUEUED_INPUTS {
-            return Err(Error::Protocol(ProtocolError::NodeUnavailable { node: self.env.node_id() }));
+            return Err(Error::Other(OtherError::NodeUnavailable { node: self.env.node_id() }));
         }
         inputs.push(input);
         drop(inputs);

@@ -1,4 +1,4 @@
-//! Serves the requests for the active controller. On any other node, they fail with `ProtocolError::NotController`.
+//! Serves the requests for the active controller. On any other node, they fail with `OtherError::NotController`.
 //!
 //! The RPC handlers call [`ControllerService`], which passes commands to the [`QuorumHost`] and reads committed entries
 //! from the [`MetadataFeed`]. An *observer* here is any other node that fetches those entries.
@@ -11,7 +11,7 @@ use super::connection::{ControllerConnection, is_unavailable};
 use super::quorum_host::QuorumHost;
 use super::voter_changes;
 use crate::clock::MonotonicTime;
-use crate::error::{ClusterError, Error, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::metadata::feed::{MetadataFeed, Snapshot};
 use crate::log::metadata::state_machine::{Command, MetadataImage, MetadataPosition, Reply};
 use crate::log::runtime::executor::race;
@@ -74,7 +74,7 @@ impl ControllerService {
             && voter_changes::is_member(&self.host.leadership()?, node)
         {
             let reason = format!("cannot unregister node {node}: it is a voter; remove it from the voters first");
-            return self.confirmed(Err(Error::Cluster(ClusterError::InvalidReassignment { reason }))).await;
+            return self.confirmed(Err(Error::Other(OtherError::InvalidReassignment { reason }))).await;
         }
         #[cfg(feature = "tiering")]
         let command = match self.check_store(command).await {
@@ -196,7 +196,7 @@ impl ControllerService {
         let bytes = match snapshot {
             Some((last, bytes)) if last.index.plus(1) == id.end_offset && position < bytes.len() => bytes,
             _ => {
-                return Err(Error::Cluster(ClusterError::InvalidRequest {
+                return Err(Error::Other(OtherError::InvalidRequest {
                     reason: "the snapshot or position does not exist".to_owned(),
                 }));
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::connection::ControllerConnection;
 use super::lifecycle::Lifecycle;
 use super::service::ControllerService;
-use crate::error::{ClusterError, Error, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::metadata::state_machine::{MetadataImage, NodeStatus};
 use crate::log::runtime::executor::race;
 use crate::protocol::FetchMetadataRequest;
@@ -33,7 +33,7 @@ pub(super) async fn hand_over(
     let majority_lost = async {
         let lacks_majority = || !has_majority(&service.image(), &voters, Some(node_id));
         service.metadata_changed().until_true(lacks_majority).await;
-        Err(Error::Cluster(ClusterError::QuorumUnavailable))
+        Err(Error::Other(OtherError::QuorumUnavailable))
     };
     race(lifecycle.shut_down(deadline), majority_lost).await?;
 

@@ -8,7 +8,7 @@ use super::publisher::MetadataPublisher;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::cluster::rpc::admin_messages::AdminRequest;
 use crate::config::TopicConfig;
-use crate::error::{Error, RequestError, Result};
+use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::{Command, MetadataImage, Reply};
 use crate::log::state_machine::StateMachine;
 use crate::types::{NodeId, TopicId};
@@ -87,7 +87,7 @@ impl TopicAdmin<'_> {
         let command = Command::AddPartitions { name: name.to_owned(), total, assignments: assignments.to_vec() };
         match self.call_noting_retry(command).await? {
             // An earlier attempt may have added the partitions before its response was lost.
-            (Err(error @ Error::Request(RequestError::InvalidPartitions { partitions, .. })), Attempt::Retry)
+            (Err(error @ Error::InvalidPartitions { partitions, .. }), Attempt::Retry)
                 if previous_count < total && partitions == total =>
             {
                 self.sync().await?;

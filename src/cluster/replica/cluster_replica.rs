@@ -44,7 +44,7 @@ use super::work_queue::{PartitionId, WorkQueue};
 use super::write_health::WriteHealth;
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::{IsrChange, IsrOutcome, PartitionMetadata, Replication};
-use crate::error::{ClusterError, Error, ProtocolError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::metadata::state_machine::PendingRemoval;
 use crate::log::replica::{Replica, ReplicaRole};
 use crate::log::runtime::executor::{Executor, LazyTimer, current_waker};
@@ -608,7 +608,7 @@ impl ClusterReplica {
             return Ok(result.is_readable);
         }
 
-        let busy = || Error::Cluster(ClusterError::ReplicaUnderRepair { partition: partition.name().clone() });
+        let busy = || Error::Other(OtherError::ReplicaUnderRepair { partition: partition.name().clone() });
         let _scrubbing = scrub_lock.try_lock().ok_or_else(busy)?;
         let mut cursor = ScrubCursor::START;
         let is_readable = loop {
@@ -652,7 +652,7 @@ impl ClusterReplica {
         state.should_discard = true;
         self.fail(
             &mut state,
-            &Error::Cluster(ClusterError::ReplicaUnderRepair { partition: self.partition.name().clone() }),
+            &Error::Other(OtherError::ReplicaUnderRepair { partition: self.partition.name().clone() }),
         );
     }
 
@@ -694,7 +694,7 @@ impl ClusterReplica {
         state.check_epoch(expected)?;
         match &mut state.role {
             Role::Leader(leader) if self.partition.is_writable() => operation(leader, &mut state.log),
-            _ => Err(Error::Cluster(ClusterError::NotLeader { partition: self.partition.name().clone() })),
+            _ => Err(Error::NotLeader { partition: self.partition.name().clone() }),
         }
     }
 
@@ -1061,9 +1061,9 @@ impl State {
         }
         let partition = self.log.partition.name().clone();
         Err(if epoch < current {
-            Error::Protocol(ProtocolError::FencedLeaderEpoch { partition, epoch, current })
+            Error::Other(OtherError::FencedLeaderEpoch { partition, epoch, current })
         } else {
-            Error::Protocol(ProtocolError::UnknownLeaderEpoch { partition, epoch, current })
+            Error::Other(OtherError::UnknownLeaderEpoch { partition, epoch, current })
         })
     }
 }
@@ -1087,7 +1087,7 @@ impl ReplicaRole for ClusterReplica {
         {
             return Ok(());
         }
-        Err(Error::Cluster(ClusterError::NotLeader { partition: self.partition.name().clone() }))
+        Err(Error::NotLeader { partition: self.partition.name().clone() })
     }
 
     fn check_min_isr(&self) -> Result<()> {

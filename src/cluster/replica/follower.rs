@@ -25,7 +25,7 @@ use super::tier_announcements::announced_fault;
 use super::work_queue::{PartitionId, WorkQueue};
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::FetchPosition;
-use crate::error::{Error, RequestError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::leader::is_leader_starting;
 use crate::log::runtime::job_queue::Job;
 use crate::partition::LogState;
@@ -396,7 +396,7 @@ impl Follower {
         if is_leader_starting(error) {
             self.backoff.set_next_delay(self.election_backoff.next_delay());
         }
-        let needs_attention = matches!(error, Error::Io { .. } | Error::Request(RequestError::OffsetPinned { .. }));
+        let needs_attention = matches!(error, Error::Io { .. } | Error::Other(OtherError::OffsetPinned { .. }));
         let is_routine = error.is_transient() && !needs_attention;
         if !is_routine && !self.has_logged_error {
             self.has_logged_error = true;

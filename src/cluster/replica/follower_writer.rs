@@ -15,14 +15,14 @@ use super::tier_follower::TierFollower;
 use super::tier_follower::{Restart, endangers_last_copy};
 use super::work_queue::WorkQueue;
 use crate::cluster::replication::{FetchDecision, FollowerAction};
-use crate::error::{ClusterError, Error, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::partition::{CatchUpPoint, LogState, Partition, TruncateMode};
 #[cfg(feature = "tiering")]
 use crate::tiering::bucket::RestartPoint;
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::{mutants, trace};
 
-pub(super) const POSITION_VIOLATION: Error = Error::Cluster(ClusterError::ReplicationViolation {
+pub(super) const POSITION_VIOLATION: Error = Error::Other(OtherError::ReplicationViolation {
     reason: "the `Replication` implementation returned a fetch position that does not match the log",
 });
 
@@ -163,7 +163,7 @@ impl FollowerWriter {
             }
             FollowerAction::Retry => return Ok(NextFetch::AfterBackoff),
             FollowerAction::Append { .. } | FollowerAction::Restart { .. } => {
-                return Err(Error::Cluster(ClusterError::ReplicationViolation {
+                return Err(Error::Other(OtherError::ReplicationViolation {
                     reason: "the `Replication` implementation returned an action that contradicts the leader's \
                              response",
                 }));

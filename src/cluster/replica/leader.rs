@@ -24,7 +24,7 @@ use super::tier_announcements::receive_fault;
 use super::work_queue::{PartitionId, WorkQueue};
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::{Fetch, FetchDecision, FetchResponse, IsrChange, IsrOutcome, LeaderOutput};
-use crate::error::{ClusterError, Error, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::metadata::state_machine::PendingRemoval;
 use crate::log::runtime::job_queue::{Job, JobQueue};
 use crate::log::runtime::next_deadline::earlier;
@@ -118,7 +118,7 @@ impl LeaderReplica {
             None => self.catch_up_attempt = Some(attempt),
             Some(Ok(())) => self.retry_catch_up_at = None,
             // This state is about to be replaced.
-            Some(Err(Error::Cluster(ClusterError::NotLeader { .. }))) => {}
+            Some(Err(Error::NotLeader { .. })) => {}
             Some(Err(error)) => {
                 log.writes.on_failure(log.partition.path(), /* bytes */ 0, &error, now);
                 self.retry_catch_up_at = Some(now.after(CATCH_UP_RETRY_INTERVAL));
@@ -246,7 +246,7 @@ impl LeaderReplica {
         let in_sync = self.isr_size();
         let required = self.min_isr;
         if in_sync < required {
-            return Err(Error::Cluster(ClusterError::NotEnoughReplicas {
+            return Err(Error::Other(OtherError::NotEnoughReplicas {
                 partition: partition.name().clone(),
                 in_sync,
                 required,
@@ -259,19 +259,19 @@ impl LeaderReplica {
     /// the previous leader reported to clients (KIP-207).
     pub(super) fn check_offsets_available(&self, partition: &Partition) -> Result<()> {
         if partition.high_watermark() < self.epoch_start_offset {
-            return Err(Error::Cluster(ClusterError::OffsetNotAvailable { partition: partition.name().clone() }));
+            return Err(Error::Other(OtherError::OffsetNotAvailable { partition: partition.name().clone() }));
         }
         Ok(())
     }
 
     /// If the high watermark cannot advance, returns the error for the appends that are waiting to be committed.
     pub(super) fn commit_error(&self, partition: &Partition) -> Option<Error> {
-        if let Err(Error::Cluster(ClusterError::NotEnoughReplicas { partition, in_sync, required })) =
+        if let Err(Error::Other(OtherError::NotEnoughReplicas { partition, in_sync, required })) =
             self.check_min_isr(partition)
         {
-            return Some(Error::Cluster(ClusterError::NotEnoughReplicasAfterAppend { partition, in_sync, required }));
+            return Some(Error::Other(OtherError::NotEnoughReplicasAfterAppend { partition, in_sync, required }));
         }
-        self.violation.map(|reason| Error::Cluster(ClusterError::ReplicationViolation { reason }))
+        self.violation.map(|reason| Error::Other(OtherError::ReplicationViolation { reason }))
     }
 
     pub(super) const fn has_violation(&self) -> bool {
@@ -396,7 +396,7 @@ impl LeaderReplica {
             position.durable_offset = Offset::ZERO;
         }
         let follower = self.followers.get_mut(&node).ok_or_else(|| {
-            Error::Cluster(ClusterError::InvalidRequest {
+            Error::Other(OtherError::InvalidRequest {
                 reason: format!("node {node} is not a follower of {}", log.partition.name()),
             })
         })?;

@@ -22,7 +22,7 @@ use crate::clock::MonotonicTime;
 use crate::cluster::replica::{ClusterReplica, PartitionFetch, PartitionId, PartitionResponse, SessionLink, WorkQueue};
 use crate::cluster::replication::FetchDecision;
 use crate::cluster::rpc::session_reads::{FinishedRead, KeptReads, SessionReads};
-use crate::error::{Error, ProtocolError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::runtime::executor::{Executor, race, yield_now};
 use crate::log::runtime::throttle::Throttle;
 use crate::partition::RawFetch;
@@ -144,12 +144,12 @@ impl FetchSessions {
         let current = state.sessions.get(&from);
         let has_current_epoch = state.node_epochs.get(&from).is_some_and(|registered| node_epoch >= *registered);
         if !has_current_epoch {
-            return Err(Error::Protocol(ProtocolError::StaleNodeEpoch { node: from }));
+            return Err(Error::Other(OtherError::StaleNodeEpoch { node: from }));
         }
         if request.session_epoch != 0 {
-            let Some(session) = current else { return Err(Error::Protocol(ProtocolError::InvalidFetchSession)) };
+            let Some(session) = current else { return Err(Error::Other(OtherError::InvalidFetchSession)) };
             if session.id != request.session_id || session.link.node_epoch != node_epoch {
-                return Err(Error::Protocol(ProtocolError::InvalidFetchSession));
+                return Err(Error::Other(OtherError::InvalidFetchSession));
             }
             return Ok(Arc::clone(session));
         }
@@ -312,7 +312,7 @@ impl FetchSessions {
     }
 
     fn replica(&self, id: PartitionId) -> Result<Arc<ClusterReplica>> {
-        self.registry.get(id).ok_or(Error::Protocol(ProtocolError::UnknownTopicId { id: id.0 }))
+        self.registry.get(id).ok_or(Error::Other(OtherError::UnknownTopicId { id: id.0 }))
     }
 }
 
@@ -380,7 +380,7 @@ impl Session {
     fn begin_fetch(&self, epoch: i32) -> Result<Option<MonotonicTime>> {
         let mut progress = self.progress.lock();
         if progress.next_epoch != Some(epoch) {
-            return Err(Error::Protocol(ProtocolError::InvalidFetchSession));
+            return Err(Error::Other(OtherError::InvalidFetchSession));
         }
         progress.next_epoch = None;
         Ok(progress.responded_at)
@@ -430,6 +430,6 @@ impl Session {
     }
 
     fn check_open(&self) -> Result<()> {
-        if self.progress.lock().is_closed { Err(Error::Protocol(ProtocolError::InvalidFetchSession)) } else { Ok(()) }
+        if self.progress.lock().is_closed { Err(Error::Other(OtherError::InvalidFetchSession)) } else { Ok(()) }
     }
 }

@@ -6,7 +6,7 @@
 
 use crate::cluster::replica::{LeaderTier, PartitionFetch, PartitionResponse};
 use crate::cluster::replication::{FetchDecision, FetchPosition, FetchResponse};
-use crate::error::{ClusterError, Error, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::partition::CatchUpPoint;
 use crate::protocol::{EpochEndOffset, FetchPartition, FetchPartitionData};
 use crate::types::{Offset, TierId};
@@ -139,6 +139,6 @@ pub(super) fn decode_response(data: FetchPartitionData) -> Result<PartitionRespo
 
 pub(super) fn require<T>(field: Option<T>, name: &str) -> Result<T> {
     field.ok_or_else(|| {
-        Error::Cluster(ClusterError::InvalidRequest { reason: format!("a follower fetch has no valid {name}") })
+        Error::Other(OtherError::InvalidRequest { reason: format!("a follower fetch has no valid {name}") })
     })
 }

@@ -20,7 +20,7 @@ use std::time::Duration;
 use super::registry::Registry;
 use crate::cluster::replica::{ClusterReplica, ControllerQueues, PartitionId};
 use crate::cluster::rpc::router::Router;
-use crate::error::{ClusterError, Error, ProtocolError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::runtime::executor::{Executor, Task};
 use crate::partition::{Partition, Patch, RepairStep, SegmentRepair, WantedRange};
 use crate::protocol::{RepairFetchRequest, RepairFetchResponse};
@@ -319,10 +319,7 @@ fn report_loss(partition: &Partition, base: Offset, lost: Range<Offset>) -> Sear
 
 /// Returns `true` if `error` means that the other node did not handle the request in time, or is not running.
 const fn is_unreachable(error: &Error) -> bool {
-    matches!(
-        error,
-        Error::Cluster(ClusterError::RequestTimedOut { .. }) | Error::Protocol(ProtocolError::NodeUnavailable { .. })
-    )
+    matches!(error, Error::Other(OtherError::RequestTimedOut { .. } | OtherError::NodeUnavailable { .. }))
 }
 
 /// Registers the handler that serves ranges to other nodes that are repairing their replicas.
@@ -335,7 +332,7 @@ pub(super) fn register_handler(router: &Router, executor: &Arc<Executor>, regist
         let executor = Arc::clone(&executor);
         let replica = registry.get((request.topic_id, request.partition));
         async move {
-            let replica = replica.ok_or(Error::Protocol(ProtocolError::UnknownTopicId { id: request.topic_id }))?;
+            let replica = replica.ok_or(Error::Other(OtherError::UnknownTopicId { id: request.topic_id }))?;
             let wanted =
                 WantedRange { offsets: request.start_offset..request.end_offset, leader_epoch: request.leader_epoch };
             let read = move || {

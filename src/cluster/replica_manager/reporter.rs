@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::registry::Registry;
 use crate::cluster::replica::{ControllerQueues, Divergence, PartitionId, WorkQueue};
 use crate::cluster::replication::{IsrChange, IsrOutcome};
-use crate::error::{Error, ProtocolError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::metadata::state_machine::{self, ReplicaCondition, ReplicaReport};
 use crate::log::runtime::executor::{BoxFuture, Executor};
 use crate::types::{LeaderEpoch, Offset};
@@ -238,10 +238,10 @@ fn to_command((topic_id, partition): PartitionId, change: &IsrChange) -> state_m
 const fn to_outcome(result: &Result<()>) -> IsrOutcome {
     match result {
         Ok(()) => IsrOutcome::Accepted,
-        Err(Error::Protocol(ProtocolError::FencedLeaderEpoch { .. } | ProtocolError::StalePartitionEpoch { .. })) => {
+        Err(Error::Other(OtherError::FencedLeaderEpoch { .. } | OtherError::StalePartitionEpoch { .. })) => {
             IsrOutcome::Stale
         }
-        Err(Error::Protocol(ProtocolError::IneligibleReplica { .. })) => IsrOutcome::Rejected,
+        Err(Error::Other(OtherError::IneligibleReplica { .. })) => IsrOutcome::Rejected,
         Err(_) => IsrOutcome::Unknown,
     }
 }

@@ -10,7 +10,7 @@ use super::registry::Registry;
 use crate::clock::{ManualClock, MonotonicTime};
 use crate::cluster::replica::{Assignment, ClusterReplica, FetchStep, PartitionFetch, RoleChange, WorkQueue};
 use crate::cluster::replication::{FetchPosition, IsrReplication, ReplicationContext};
-use crate::error::{ClusterError, Error, ProtocolError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::replica::Replica;
 use crate::log::runtime::executor::{Executor, Task};
 use crate::log::runtime::partition_workers::PartitionWorkers;
@@ -215,9 +215,9 @@ fn stale_and_future_leader_epochs_fail_only_their_partitions() {
     request.topics[0].partitions[0].current_leader_epoch = Some(LeaderEpoch(4));
     request.topics[0].partitions[1].current_leader_epoch = Some(LeaderEpoch(6));
     let errors: Vec<_> = node.fetch(request).into_iter().map(|data| data.error).collect();
-    assert!(matches!(errors[0], Some(Error::Protocol(ProtocolError::FencedLeaderEpoch { current: EPOCH, .. }))));
-    assert!(matches!(errors[1], Some(Error::Protocol(ProtocolError::UnknownLeaderEpoch { current: EPOCH, .. }))));
-    assert!(matches!(errors[2..], [Some(Error::Protocol(ProtocolError::UnknownTopicId { .. }))]));
+    assert!(matches!(errors[0], Some(Error::Other(OtherError::FencedLeaderEpoch { current: EPOCH, .. }))));
+    assert!(matches!(errors[1], Some(Error::Other(OtherError::UnknownLeaderEpoch { current: EPOCH, .. }))));
+    assert!(matches!(errors[2..], [Some(Error::Other(OtherError::UnknownTopicId { .. }))]));
     let results = [0, 1, 2].map(|index| node.replicas[index].poll_committed(tickets[index]));
     assert!(matches!(results, [None, None, Some(Ok(()))]));
 }
@@ -231,25 +231,16 @@ fn invalid_fetches_change_nothing() {
         let replica_state = Some(ReplicaState { replica_id, replica_epoch: Some(node_epoch) });
         node.fetch_as(from, FetchRequest { replica_state, ..request(session_epoch, &[(0, 1)]) })
     };
-    assert!(matches!(
-        fetch(BYSTANDER, FOLLOWER, NODE_EPOCH, 0),
-        Err(Error::Cluster(ClusterError::InvalidRequest { .. }))
-    ));
-    assert!(matches!(
-        fetch(NodeId(9), NodeId(9), NODE_EPOCH, 0),
-        Err(Error::Protocol(ProtocolError::StaleNodeEpoch { .. }))
-    ));
+    assert!(matches!(fetch(BYSTANDER, FOLLOWER, NODE_EPOCH, 0), Err(Error::Other(OtherError::InvalidRequest { .. }))));
+    assert!(matches!(fetch(NodeId(9), NodeId(9), NODE_EPOCH, 0), Err(Error::Other(OtherError::StaleNodeEpoch { .. }))));
     assert!(matches!(
         fetch(FOLLOWER, FOLLOWER, NODE_EPOCH - 1, 0),
-        Err(Error::Protocol(ProtocolError::StaleNodeEpoch { .. }))
+        Err(Error::Other(OtherError::StaleNodeEpoch { .. }))
     ));
-    assert!(matches!(
-        fetch(FOLLOWER, FOLLOWER, NODE_EPOCH, 2),
-        Err(Error::Protocol(ProtocolError::InvalidFetchSession))
-    ));
+    assert!(matches!(fetch(FOLLOWER, FOLLOWER, NODE_EPOCH, 2), Err(Error::Other(OtherError::InvalidFetchSession))));
     assert!(matches!(
         fetch(BYSTANDER, BYSTANDER, NODE_EPOCH, 0).unwrap()[0].error,
-        Some(Error::Cluster(ClusterError::InvalidRequest { .. }))
+        Some(Error::Other(OtherError::InvalidRequest { .. }))
     ));
     assert!(node.replicas[0].poll_committed(ticket).is_none());
     fetch(FOLLOWER, FOLLOWER, NODE_EPOCH, 1).unwrap();
@@ -288,13 +279,13 @@ fn waiting_appends_fail_when_the_isr_is_too_small_or_the_leader_resigns() {
     assign(node.replicas[0].cluster().unwrap(), alone, None);
     node.replicas[1].cluster().unwrap().resign();
     node.advance(SECOND);
-    assert!(matches!(shrunk.try_take(), Some(Err(Error::Cluster(ClusterError::NotEnoughReplicasAfterAppend { .. })))));
+    assert!(matches!(shrunk.try_take(), Some(Err(Error::Other(OtherError::NotEnoughReplicasAfterAppend { .. })))));
     assert!(matches!(
         node.replicas[0].check_min_isr(),
-        Err(Error::Cluster(ClusterError::NotEnoughReplicas { in_sync: 1, required: 2, .. }))
+        Err(Error::Other(OtherError::NotEnoughReplicas { in_sync: 1, required: 2, .. }))
     ));
-    assert!(matches!(resigned.try_take(), Some(Err(Error::Cluster(ClusterError::LeadershipLost { .. })))));
-    assert!(matches!(node.replicas[1].check_leader(None), Err(Error::Cluster(ClusterError::NotLeader { .. }))));
+    assert!(matches!(resigned.try_take(), Some(Err(Error::Other(OtherError::LeadershipLost { .. })))));
+    assert!(matches!(node.replicas[1].check_leader(None), Err(Error::NotLeader { .. })));
 }
 
 #[test]

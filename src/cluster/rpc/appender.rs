@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::conditions::Mismatch;
 use crate::clock::MonotonicTime;
-use crate::error::{ClusterError, Error, RequestError, Result, TransactionError};
+use crate::error::{Error, OtherError, Result};
 use crate::log::fetch::read_service::{PartitionQuery, ReadService};
 use crate::log::produce::Acknowledgement;
 use crate::log::replica::Replica;
@@ -136,7 +136,7 @@ impl LeaderAppender {
             && let (Some(producer_id), Some(found)) = (header.producer_id(), header.base_sequence())
             && !partition.has_producer(producer_id)
         {
-            return Err(Error::Request(RequestError::OutOfOrderSequence { producer_id, expected: Sequence(0), found }));
+            return Err(Error::OutOfOrderSequence { producer_id, expected: Sequence(0), found });
         }
         if let Some(start) = TransactionStart::of(partition, &header) {
             return Ok(self.start_transaction(replica, batch, start, options));
@@ -290,19 +290,17 @@ impl UnverifiedBatch {
         if version != TransactionVersion::V1 && *sequence != Sequence(0) {
             // With KIP-890, each transaction has a new producer epoch and starts at sequence 0. This is the first batch
             // that the partition sees of the transaction, so any other sequence means that earlier ones were lost.
-            return Err(Error::Request(RequestError::OutOfOrderSequence {
+            return Err(Error::OutOfOrderSequence {
                 producer_id: producer.id,
                 expected: Sequence(0),
                 found: *sequence,
-            }));
+            });
         }
         match appender.append_untrusted(replica, batch, options) {
             // The verification guard was cleared, either by a transaction marker or when an abandoned attempt dropped
             // its own guard for the same producer. Return a retriable error, so that the next attempt asks the
             // coordinator whether the transaction has ended.
-            Err(Error::Transaction(TransactionError::TransactionAborted)) => {
-                Err(Error::Transaction(TransactionError::ConcurrentTransactions))
-            }
+            Err(Error::TransactionAborted) => Err(Error::Other(OtherError::ConcurrentTransactions)),
             result => result,
         }
     }
@@ -315,8 +313,7 @@ fn queue_append(
     append: impl FnOnce() -> Result<Attempt> + Send + 'static,
 ) -> Result<Job<Result<Attempt>>> {
     // The producer retries after this error, and knows that nothing was written.
-    let overloaded =
-        || Error::Cluster(ClusterError::LeaderNotAvailable { partition: replica.partition().name().clone() });
+    let overloaded = || Error::Other(OtherError::LeaderNotAvailable { partition: replica.partition().name().clone() });
     replica.io()?.submit_append(bytes, append).ok_or_else(overloaded)
 }
 

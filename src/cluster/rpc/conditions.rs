@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use crate::config::TimestampType;
-use crate::error::{ClusterError, Error, Result};
+use crate::error::{Error, Result};
 use crate::log::fetch::read_service::{PartitionQuery, ReadService};
 use crate::log::produce::Acknowledgement;
 use crate::log::replica::Replica;
@@ -56,7 +56,7 @@ impl Mismatch {
         let name = partition.name().clone();
         if self.confirm(reads).await.is_err() {
             // The appender retries after this error, and knows that nothing was written.
-            return Err(Error::Cluster(ClusterError::NotLeader { partition: name }));
+            return Err(Error::NotLeader { partition: name });
         }
         match reads.executor().run_scan(move || committed_header(&partition, expected)).await {
             Some(stored) if stored.producer_id() != self.header.producer_id() => {

@@ -15,7 +15,7 @@ use std::task::Waker;
 use super::consumer_sessions::{ConsumerRead, FetchSession, SessionCache};
 use super::session_reads::{FinishedRead, SessionReads};
 use crate::clock::MonotonicTime;
-use crate::error::{ClusterError, Error, ProtocolError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::fetch::read_service::{FetchSpec, PartitionQuery, ReadService};
 use crate::log::leader::is_routing_error;
 use crate::log::manager::local_topics::LocalTopics;
@@ -60,7 +60,7 @@ impl FetchService {
         let deadline = self.executor.now().after(request.max_wait);
         let owner = client.0.to_be_bytes();
         let Ok(mut session) = self.sessions.begin(&owner, /* uses_topic_ids */ true, &mut request) else {
-            return Err(Error::Protocol(ProtocolError::InvalidFetchSession));
+            return Err(Error::Other(OtherError::InvalidFetchSession));
         };
         let mut reads = session.reads.resume((request.max_bytes as usize).clamp(1, MAX_FETCH_BYTES));
         reads.cancel_if(|slot, read| requested_read(&mut session, slot, &request) != Some(*read));
@@ -249,7 +249,7 @@ fn follower(query: &PartitionQuery<FetchSpec>, topics: &LocalTopics) -> Result<A
     let topic = topics.get_by_id(query.topic_id)?;
     let replica = topic.replica(query.partition)?;
     if !topic.route(query.partition)?.is_in_sync() {
-        return Err(Error::Cluster(ClusterError::NotLeader { partition: replica.partition().name().clone() }));
+        return Err(Error::NotLeader { partition: replica.partition().name().clone() });
     }
     replica.check_readable_follower(query.leader_epoch)?;
     Ok(Arc::clone(replica))

@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::marker_channel::MarkerChannel;
 use crate::cluster::replica::PartitionId;
 use crate::cluster::rpc::router::Router;
-use crate::error::{Error, Result, TransactionError};
+use crate::error::{Error, OtherError, Result};
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::cache::MetadataCache;
@@ -152,7 +152,7 @@ impl HangingTransactions {
             // This node is not the coordinator, so it first tried the lowest coordinator epoch. Retry with exactly the
             // coordinator epoch of the producer's previous marker, because a higher epoch could fence the real
             // coordinator.
-            Err(Error::Transaction(TransactionError::CoordinatorFenced { current, .. })) => {
+            Err(Error::Other(OtherError::CoordinatorFenced { current, .. })) => {
                 marker.coordinator_epoch = LeaderEpoch(current);
                 self.write(marker, topic_id, &partition).await?;
             }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::Router;
-use crate::error::{Error, ProtocolError, Result, TransactionError};
+use crate::error::{Error, OtherError, Result};
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::group::coordinator::GroupCoordinator;
 use crate::log::leader::is_routing_error;
@@ -65,7 +65,7 @@ impl MarkerChannel {
     }
 
     /// Retries until the marker is committed in every partition that still exists. Fails only with
-    /// [`TransactionError::CoordinatorFenced`].
+    /// [`OtherError::CoordinatorFenced`].
     pub(super) async fn send(self: &Arc<Self>, marker: TxnMarkerEntry, partitions: Vec<TopicPartition>) -> Result<()> {
         let mut remaining: SortedSet<_> = partitions.into_iter().collect();
         let mut backoff = self.router.backoff();
@@ -76,7 +76,7 @@ impl MarkerChannel {
                     Ok(()) => {
                         remaining.remove(&name);
                     }
-                    Err(error @ Error::Transaction(TransactionError::CoordinatorFenced { .. })) => return Err(error),
+                    Err(error @ Error::Other(OtherError::CoordinatorFenced { .. })) => return Err(error),
                     Err(error) if has_warned || is_routing_error(&error) => {}
                     Err(error) => {
                         has_warned = true;
@@ -197,7 +197,7 @@ impl MarkerChannel {
         let topic = self.topics.get(&name.topic)?;
         let now = self.env.now();
         if topic.id != topic_id {
-            return Err(Error::Protocol(ProtocolError::UnknownTopicId { id: topic_id }));
+            return Err(Error::Other(OtherError::UnknownTopicId { id: topic_id }));
         }
         let replica = topic.replica(name.partition)?;
         let epoch = topic.route(name.partition)?.state.leader_epoch;

@@ -13,7 +13,7 @@ use super::marker_channel::MarkerChannel;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::cluster::rpc::handlers::transactions as handlers;
 use crate::cluster::rpc::router::Router;
-use crate::error::{ClusterError, Error, Result, TransactionError};
+use crate::error::{Error, OtherError, Result};
 use crate::log::coordinator::runtime::shard_index;
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::group::coordinator::GroupCoordinator;
@@ -112,7 +112,7 @@ impl ClusterTransactions {
             let result = runtime.call_coordinator(&topic, index, deadline, &mut attempt).await;
             let retry_at = executor.now().after(backoff.next_delay());
             match result {
-                Err(Error::Transaction(TransactionError::ConcurrentTransactions)) if retry_at < deadline => {
+                Err(Error::Other(OtherError::ConcurrentTransactions)) if retry_at < deadline => {
                     executor.sleep_until(retry_at).await;
                 }
                 result => return result?,
@@ -290,7 +290,7 @@ fn to_identity(error: Option<Error>, id: Option<ProducerId>, epoch: Option<Produ
         return Err(error);
     }
     let (Some(id), Some(epoch)) = (id, epoch) else {
-        return Err(Error::Cluster(ClusterError::InvalidRequest {
+        return Err(Error::Other(OtherError::InvalidRequest {
             reason: "the response has no producer id or epoch".to_owned(),
         }));
     };

@@ -134,8 +134,7 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
     fn learn_cluster(&self, _cluster_id: &str, _log_id: Option<[u8; 16]>) {}
 
     /// Returns `true` if the transport has given up because another process is connected to the cluster with this
-    /// node's id. The node then stops with [`DuplicateNodeId`](crate::error::ClusterError::DuplicateNodeId). The
-    /// default is `false`.
+    /// node's id. The node then stops with an error. The default is `false`.
     fn is_duplicate(&self) -> bool {
         false
     }

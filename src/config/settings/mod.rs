@@ -19,7 +19,7 @@ use std::num::{IntErrorKind, ParseIntError};
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::error::{Error, RequestError, Result};
+use crate::error::{Error, OtherError, Result};
 
 #[cfg(feature = "serde")]
 pub use serialization::Settings;
@@ -196,7 +196,7 @@ fn unknown_setting(kind: &'static str, key: &str, valid_keys: &[&'static str]) -
             best_score = score;
         }
     }
-    Error::Request(RequestError::UnknownSetting { kind, name: key.to_owned(), closest })
+    Error::Other(OtherError::UnknownSetting { kind, name: key.to_owned(), closest })
 }
 
 /// Scores how similar `key` is to `valid_key`. Shared pairs of letters detect missing and reordered words, and the edit

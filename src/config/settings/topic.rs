@@ -7,7 +7,7 @@ use super::{Lookup, Setter, parse_number, set};
 use crate::config::Durability;
 use crate::config::{TopicConfig, invalid_setting};
 #[cfg(doc)]
-use crate::error::RequestError;
+use crate::error::Error;
 use crate::error::Result;
 
 /// Setters for the partition count and the replication factor, which are stored separately from the settings.
@@ -70,8 +70,8 @@ impl TopicConfig {
     ///
     /// # Errors
     ///
-    /// - [`RequestError::UnknownSetting`] if the key is unknown. It names the closest valid key.
-    /// - [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the value is malformed or not supported. Conflicts
+    /// - A non-retriable error if the key is unknown. Its message names the closest valid key.
+    /// - [`Error::InvalidConfig`] if the value is malformed or not supported. Conflicts
     ///   between settings are detected when the configuration is used.
     #[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::configuration]: crate#cargo-features")]
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::group::GroupFixture;
 use crate::consumer::{Consumer, RebalanceContext, RebalanceListener};
-use crate::error::{Error, GroupError, Result};
+use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::Command as ControllerCommand;
 use crate::types::{Offset, TopicPartition};
 use crate::util::sync::Mutex;
@@ -61,7 +61,7 @@ fn record_result(offset: u64, events: &Events) -> impl FnOnce(Result<()>) + Send
     let events = events.clone();
     move |result| {
         let describe_error = |error: Error| match error {
-            Error::Group(GroupError::UnknownMemberId { .. }) => format!("{offset} rejected: unknown member"),
+            Error::UnknownMemberId { .. } => format!("{offset} rejected: unknown member"),
             other => format!("{offset}: {other}"),
         };
         events.push(result.map_or_else(describe_error, |()| format!("{offset} committed")));

@@ -7,7 +7,7 @@ use super::append;
 use crate::clock::ManualClock;
 use crate::config::{Durability, TopicConfig};
 use crate::consumer::{Consumer, ConsumerBuilder, RebalanceContext, RebalanceListener, StartOffset};
-use crate::error::{Error, GroupError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::group::state_machine::{
     Command as GroupCommand, HeartbeatIntent, HeartbeatRequest, MemberDetails, MemberReport, OffsetAndMetadata, Reply,
 };
@@ -124,7 +124,7 @@ fn waits_for_unstable_offset() {
         assert!(
             matches!(
                 &error,
-                Error::Group(GroupError::UnstableOffsetCommit { partition, .. }) if partition.partition == 0
+                Error::Other(OtherError::UnstableOffsetCommit { partition, .. }) if partition.partition == 0
             ),
             "{error}"
         );
@@ -166,7 +166,7 @@ fn transaction_offsets_carry_member_and_positions() {
     };
     // A consumer that has not joined is rejected, even if the group is empty.
     let before_join = commit_error(consumer.transaction_offsets());
-    assert!(matches!(before_join, Some(Error::Group(GroupError::UnknownMemberId { .. }))), "{before_join:?}");
+    assert!(matches!(before_join, Some(Error::UnknownMemberId { .. })), "{before_join:?}");
     assert_eq!(first_offsets(&mut consumer).len(), 2);
     let offsets = consumer.transaction_offsets();
     assert_eq!(offsets.member.as_ref().map(|identity| identity.member_id.clone()), consumer.member_id());
@@ -179,7 +179,7 @@ fn transaction_offsets_carry_member_and_positions() {
     assert!(commit_error(offsets).is_none());
     let before_close = consumer.transaction_offsets();
     consumer.close().unwrap();
-    assert!(matches!(commit_error(before_close), Some(Error::Group(GroupError::UnknownMemberId { .. }))));
+    assert!(matches!(commit_error(before_close), Some(Error::UnknownMemberId { .. })));
 }
 
 /// The number of lost partitions and the resulting error, for each commit attempt.
@@ -213,17 +213,14 @@ fn rejoined_member_cannot_commit_lost_partitions() {
     let Reply::Description(description) = fixture.describe_group() else { panic!("expected a group description") };
     assert_eq!(description.members.len(), 1, "the member should have rejoined in the background");
     let error = consumer.commit().unwrap_err();
-    assert!(matches!(error, Error::Group(GroupError::UnknownMemberId { .. })), "{error}");
+    assert!(matches!(error, Error::UnknownMemberId { .. }), "{error}");
     let offsets = consumer.transaction_offsets();
     let result = fixture.node.groups().commit_offsets("g", offsets.member, (offsets.offsets, &offsets.topic_ids), None);
-    assert!(matches!(result, Err(Error::Group(GroupError::UnknownMemberId { .. }))), "{result:?}");
+    assert!(matches!(result, Err(Error::UnknownMemberId { .. })), "{result:?}");
     let first = consumer.try_poll().unwrap();
     let attempts = std::mem::take(&mut *listener.0.lock());
     assert_eq!(attempts.iter().map(|(count, _)| *count).collect::<Vec<_>>(), [2, 2]);
-    assert!(
-        attempts.iter().all(|(_, error)| matches!(error, Some(Error::Group(GroupError::UnknownMemberId { .. })))),
-        "{attempts:?}"
-    );
+    assert!(attempts.iter().all(|(_, error)| matches!(error, Some(Error::UnknownMemberId { .. }))), "{attempts:?}");
     assert_eq!(first.iter().next().map(|record| record.offset()), Some(Offset(0)), "nothing was committed");
     consumer.commit().unwrap();
     // `close` returns only after the member has left.

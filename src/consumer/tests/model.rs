@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::{Fixture, append_at, append_transactional, end_transaction, is_out_of_range};
 use crate::consumer::{PartitionSelector, Reader, ReaderBuilder};
-use crate::error::{Error, RequestError};
+use crate::error::{Error, OtherError};
 use crate::partition::Partition;
 use crate::record::control::TransactionResult;
 use crate::types::{IsolationLevel, Offset, Timestamp};
@@ -287,7 +287,7 @@ impl Model {
             Ok(_) => {}
             Err(error) => {
                 assert!(
-                    matches!(error, Error::Request(RequestError::NotAssigned { .. }))
+                    matches!(error, Error::Other(OtherError::NotAssigned { .. }))
                         && model.position == ExpectedPosition::Earliest
                 );
             }

@@ -1,7 +1,7 @@
 //! Consumer group administration: describing groups and resetting their offsets.
 
 use crate::consumer::{CommittedOffset, PartitionSelector};
-use crate::error::{Error, GroupError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
 use crate::log::group::state_machine::{
     Assignor, GroupProtocol, GroupSnapshot, GroupState, MemberDescription, OffsetCommit, PartitionSet,
@@ -175,7 +175,7 @@ pub(crate) fn reset_offsets(
     for (partition, (start, end)) in selected.into_iter().zip(ranges) {
         let current_offset = || match current_offsets.get(&partition) {
             Some(offset) => Ok(*offset),
-            None => Err(Error::Group(GroupError::NoCommittedOffset {
+            None => Err(Error::Other(OtherError::NoCommittedOffset {
                 group: name.to_owned(),
                 partition: partition.clone(),
             })),

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::config::PartitionConfig;
-use crate::error::{Error, RequestError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::metadata::state_machine::is_internal;
 use crate::partition::{
     CleanupStall, CorruptRange, FetchData, MaintenanceReport, OffsetAndTimestamp, Partition, PartitionStats,
@@ -266,7 +266,7 @@ impl PartitionHandle {
     ///
     /// # Errors
     ///
-    /// Returns [`RequestError::ManagedPartition`] for an internal topic, such as `__consumer_offsets`. See
+    /// Returns a non-retriable error for an internal topic, such as `__consumer_offsets`. See
     /// [`Partition::delete_records`] for the details and other errors.
     #[doc(alias = "DeleteRecords")]
     pub fn delete_records(&self, offset: Option<Offset>) -> Result<Offset> {
@@ -278,7 +278,7 @@ impl PartitionHandle {
 pub(super) fn check_records_deletable(topic: &str) -> Result<()> {
     if is_internal(topic) {
         let reason = "the records of an internal topic cannot be deleted";
-        return Err(Error::Request(RequestError::ManagedPartition { reason }));
+        return Err(Error::Other(OtherError::ManagedPartition { reason }));
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::partition_handle::check_records_deletable;
-use crate::error::{Error, ProtocolError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
 use crate::log::node::Node;
 use crate::types::{IsolationLevel, Offset, TopicPartition};
@@ -27,7 +27,7 @@ pub(crate) async fn delete(node: Arc<Node>, partition: TopicPartition, before: O
 
 fn name_deleted_topic(error: Error, name: String) -> Error {
     match error {
-        Error::Protocol(ProtocolError::UnknownTopicId { .. }) => Error::UnknownTopic { name },
+        Error::Other(OtherError::UnknownTopicId { .. }) => Error::UnknownTopic { name },
         other => other,
     }
 }

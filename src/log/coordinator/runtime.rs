@@ -27,7 +27,7 @@ use super::shard_driver::{Input, PendingWrite, Responder, ShardDriver, check_can
 use super::shard_loader::load_shard;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::ClusterConfig;
-use crate::error::{ClusterError, Error, ProtocolError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::leader::{Leader, LeaderCall};
 use crate::log::manager::local_topics::{LocalTopics, Target, Topic};
 use crate::log::manager::log_cleaner::LogCleaner;
@@ -169,7 +169,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
                 result => return result,
             };
             // If an earlier attempt appended its records, keep that error, because they may still be committed.
-            if let Some(earlier @ Error::Cluster(ClusterError::NotEnoughReplicasAfterAppend { .. })) = previous_error {
+            if let Some(earlier @ Error::Other(OtherError::NotEnoughReplicasAfterAppend { .. })) = previous_error {
                 error = earlier;
             }
             let retry_at = executor.now().after(backoff.next_delay());
@@ -557,12 +557,12 @@ pub(crate) fn shard_index(key: &str, partition_count: usize) -> u32 {
 const fn is_isr_too_small(error: &Error) -> bool {
     matches!(
         error,
-        Error::Cluster(ClusterError::NotEnoughReplicas { .. } | ClusterError::NotEnoughReplicasAfterAppend { .. })
+        Error::Other(OtherError::NotEnoughReplicas { .. } | OtherError::NotEnoughReplicasAfterAppend { .. })
     )
 }
 
 fn not_coordinator<K: CoordinatorKind>(index: u32) -> Error {
-    Error::Protocol(ProtocolError::NotCoordinator { partition: (K::TOPIC, index).into() })
+    Error::Other(OtherError::NotCoordinator { partition: (K::TOPIC, index).into() })
 }
 
 /// Wakes another waiting thread to take over the remaining writes.

@@ -32,7 +32,7 @@ use super::shard_loader::{LoadedShard, load_shard};
 use super::state_machine_runner::{EventBatch, StateMachineRunner};
 use super::txn_marker::{MarkerResponder, TxnMarkerEntry};
 use crate::clock::{Clock, ClockReading, MonotonicTime};
-use crate::error::{ClusterError, DataError, Error, ProtocolError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::manager::log_cleaner::LogCleaner;
 use crate::log::replica::Replica;
 use crate::log::runtime::background_errors::BackgroundErrors;
@@ -154,7 +154,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         let source = match standalone {
             Some(replica) => ShardSource::Standalone(replica),
             None => ShardSource::Cluster {
-                unavailable: Error::Protocol(ProtocolError::NotCoordinator { partition: name.clone() }),
+                unavailable: Error::Other(OtherError::NotCoordinator { partition: name.clone() }),
                 name,
             },
         };
@@ -193,7 +193,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         match &self.source {
             ShardSource::Standalone(replica) => Error::LogChanged { offset: replica.partition().log_end_offset() },
             ShardSource::Cluster { name, .. } if self.active.is_some() => {
-                Error::Protocol(ProtocolError::NotCoordinator { partition: name.clone() })
+                Error::Other(OtherError::NotCoordinator { partition: name.clone() })
             }
             ShardSource::Cluster { unavailable, .. } => unavailable.clone(),
         }
@@ -457,8 +457,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         self.unloaded.notify();
         // The records of the pending requests may already be in the log, so the error must not claim that nothing was
         // written.
-        if let Error::Cluster(ClusterError::NotEnoughReplicas { partition, in_sync, required }) = error {
-            error = Error::Cluster(ClusterError::NotEnoughReplicasAfterAppend { partition, in_sync, required });
+        if let Error::Other(OtherError::NotEnoughReplicas { partition, in_sync, required }) = error {
+            error = Error::Other(OtherError::NotEnoughReplicasAfterAppend { partition, in_sync, required });
         }
         for responder in active.runner.drain_responders() {
             responder.complete(Err(error.clone()));
@@ -602,14 +602,17 @@ pub(crate) fn check_can_commit(replica: &Replica, epoch: LeaderEpoch) -> Result<
     replica.check_min_isr()
 }
 
-/// Converts the errors that an election or a reload can resolve to [`ProtocolError::NotCoordinator`], so that clients
+/// Converts the errors that an election or a reload can resolve to [`OtherError::NotCoordinator`], so that clients
 /// retry.
 fn to_client_error(name: &TopicPartition, error: Error) -> Error {
     match error {
-        Error::Cluster(ClusterError::NotEnoughReplicas { .. } | ClusterError::NotEnoughReplicasAfterAppend { .. })
-        | Error::RecordTooLarge { .. }
+        Error::RecordTooLarge { .. }
         | Error::Corrupt { .. }
-        | Error::Data(DataError::CorruptCoordinatorState { .. }) => error,
-        _ => Error::Protocol(ProtocolError::NotCoordinator { partition: name.clone() }),
+        | Error::Other(
+            OtherError::NotEnoughReplicas { .. }
+            | OtherError::NotEnoughReplicasAfterAppend { .. }
+            | OtherError::CorruptCoordinatorState { .. },
+        ) => error,
+        _ => Error::Other(OtherError::NotCoordinator { partition: name.clone() }),
     }
 }

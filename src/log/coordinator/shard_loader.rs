@@ -10,7 +10,7 @@
 
 use std::path::Path;
 
-use crate::error::{DataError, Error, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::state_machine::{CoordinatorShard, EventContext, ProducerIdentity};
 use crate::partition::{Partition, ReadLimit, ReadOptions};
 use crate::record::batches::Batch;
@@ -115,7 +115,7 @@ impl<M: CoordinatorShard + Default> LoadedShard<M> {
                 Ok(Some(event)) => self.shard.apply(context, &event),
                 Ok(None) => {}
                 Err(reason) => {
-                    let error = Error::Data(DataError::CorruptCoordinatorState {
+                    let error = Error::Other(OtherError::CorruptCoordinatorState {
                         path: directory.to_owned(),
                         offset: record.offset(),
                         reason,

@@ -13,7 +13,7 @@
 use std::sync::Arc;
 
 use crate::clock::ClockReading;
-use crate::error::{Error, Result, TransactionError};
+use crate::error::{Error, OtherError, Result};
 use crate::log::runtime::completion::Completion;
 use crate::log::state_machine::ProducerIdentity;
 use crate::partition::{AppendInfo, AppendTicket, Partition};
@@ -64,9 +64,7 @@ impl TxnMarkerEntry {
             Err(Error::ProducerFenced { .. }) => Ok(None),
             // In a standalone log, `append` returns this error only if the producer has no open transaction, so there
             // is nothing to end.
-            Err(Error::Transaction(TransactionError::CoordinatorFenced { .. })) if !partition.is_replicated() => {
-                Ok(None)
-            }
+            Err(Error::Other(OtherError::CoordinatorFenced { .. })) if !partition.is_replicated() => Ok(None),
             // A read replica has rejected the transaction's records too.
             Err(Error::Tier { problem: crate::error::TierProblem::NotOwner, .. }) => Ok(None),
             Err(error) => Err(error),
@@ -92,7 +90,7 @@ impl TxnMarkerEntry {
             timestamp: now.wall,
         };
         match partition.append_marker_in_epoch(&marker, self.version, leader_epoch) {
-            Err(Error::Transaction(TransactionError::CoordinatorFenced { current, .. }))
+            Err(Error::Other(OtherError::CoordinatorFenced { current, .. }))
                 if !partition.is_replicated() && partition.open_transaction_epoch(producer_id).is_some() =>
             {
                 marker.coordinator_epoch = current;

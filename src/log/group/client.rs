@@ -16,7 +16,7 @@ use std::sync::{Arc, Weak};
 
 use super::coordinator::{GroupCoordinator, GroupRequest, LocalMembers};
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::error::{Error, GroupError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::coordinator::shard_driver::Responder;
 use crate::log::group::state_machine::{
     Command, CommittedOffsets, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse,
@@ -301,7 +301,7 @@ impl GroupClient {
             member.details.as_ref().is_some_and(|details| details.instance_id.as_deref() == Some(instance_id))
         });
         if members.is_empty() {
-            return Err(Error::Group(GroupError::UnknownInstanceId {
+            return Err(Error::Other(OtherError::UnknownInstanceId {
                 group: group.to_owned(),
                 instance: instance_id.to_owned(),
             }));

@@ -15,7 +15,7 @@ use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::error::{Corruption, DataError, Error, LogDirProblem, Result};
+use crate::error::{Corruption, Error, LogDirProblem, OtherError, Result};
 use crate::partition::is_own_file;
 use crate::storage::checkpoint::{check_readable_size, read_framed, write_framed};
 use crate::storage::directory::{
@@ -185,7 +185,7 @@ impl BackupDir {
         {
             let found = format!("cluster {}", previous.cluster_id);
             let expected = format!("cluster {cluster_id}");
-            return Err(Error::Data(DataError::InconsistentClusterId { path: root.to_owned(), found, expected }));
+            return Err(Error::Other(OtherError::InconsistentClusterId { path: root.to_owned(), found, expected }));
         }
         sync_ancestors(&**storage, root)?;
         dir.modify(&root.join(UNFINISHED_FILE), &|file| file.sync())?;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::config::TopicConfig;
-use crate::error::{ClusterError, Error, ProtocolError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::metadata::state_machine::{MetadataImage, TopicImage};
 use crate::log::replica::Replica;
 use crate::log::runtime::environment::Environment;
@@ -76,7 +76,7 @@ impl LocalTopics {
     }
 
     pub(crate) fn get_by_id(&self, id: TopicId) -> Result<Arc<Topic>> {
-        self.by_id.load().get(&id).cloned().ok_or(Error::Protocol(ProtocolError::UnknownTopicId { id }))
+        self.by_id.load().get(&id).cloned().ok_or(Error::Other(OtherError::UnknownTopicId { id }))
     }
 
     /// Fires whenever [`Self::version`] increases.
@@ -153,13 +153,10 @@ impl Topic {
         })
     }
 
-    /// Returns this node's replica of a partition, or [`ClusterError::NotLeader`] if it has none.
+    /// Returns this node's replica of a partition, or [`Error::NotLeader`] if it has none.
     pub(crate) fn replica(&self, index: u32) -> Result<&Arc<Replica>> {
         let route = self.route(index)?;
-        route
-            .replica
-            .as_ref()
-            .ok_or_else(|| Error::Cluster(ClusterError::NotLeader { partition: (&*self.name, index).into() }))
+        route.replica.as_ref().ok_or_else(|| Error::NotLeader { partition: (&*self.name, index).into() })
     }
 
     /// Returns the `Partition` that stores the records of [`Self::replica`].

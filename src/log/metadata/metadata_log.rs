@@ -27,7 +27,7 @@ use bytes::Bytes;
 use super::feed::Snapshot;
 use crate::clock::Clock;
 use crate::config::{Durability, PartitionConfig};
-use crate::error::{DataError, Error, Result};
+use crate::error::{Error, Result};
 use crate::log::manager::log_dir::{LogDir, METADATA_DIR};
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{EntryId, Persist, RaftLog, RaftLogLoader};
@@ -304,7 +304,7 @@ pub(crate) fn has_credentials(bytes: &[u8]) -> bool {
 pub(crate) fn unreadable_log_error(path: &Path, offset: Offset, reason: String) -> Error {
     match missing_feature_error(path, &reason) {
         Some(error) => error,
-        None => Error::Data(DataError::CorruptMetadataLog { path: path.to_owned(), offset, reason }),
+        None => Error::CorruptMetadataLog { path: path.to_owned(), offset, reason },
     }
 }
 

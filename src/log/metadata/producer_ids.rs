@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::controller_client::{ControllerClient, ControllerMode};
 use crate::clock::MonotonicTime;
-use crate::error::{Error, Result, TransactionError};
+use crate::error::{Error, OtherError, Result};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::state_machine::{Command, PRODUCER_ID_BLOCK_SIZE, Reply};
 use crate::log::runtime::environment::Environment;
@@ -84,7 +84,7 @@ impl ProducerIdManager {
                 available.block = first.0.saturating_add(1)..first.0.saturating_add(PRODUCER_ID_BLOCK_SIZE);
                 Ok(first)
             }
-            _ => Err(Error::Transaction(TransactionError::ProducerIdsExhausted)),
+            _ => Err(Error::Other(OtherError::ProducerIdsExhausted)),
         }
     }
 
@@ -99,7 +99,7 @@ impl ProducerIdManager {
         let block = member.allocate_producer_ids(deadline).await?;
         let mut available = self.available.lock();
         available.block = block;
-        available.take().ok_or(Error::Transaction(TransactionError::ProducerIdsExhausted))
+        available.take().ok_or(Error::Other(OtherError::ProducerIdsExhausted))
     }
 
     /// Returns an id from the current block, without contacting the controller.

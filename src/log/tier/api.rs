@@ -94,7 +94,7 @@ impl Log {
     ///
     /// Returns [`Error::Tier`] if the log has no store or cannot use it, or if `timeout` passes.
     /// The uploads then continue in the background, so a timeout of zero starts them without waiting.
-    /// Returns [`ClusterError::NotLeader`](crate::error::ClusterError::NotLeader) if a leader changes meanwhile.
+    /// Returns [`Error::NotLeader`] if a leader changes meanwhile.
     pub fn upload(&self, timeout: Duration) -> Result<()> {
         let node = self.node();
         node.scheduler().block_on(require_store(node, "upload")?.upload(timeout))?
@@ -115,7 +115,7 @@ impl Log {
     /// Returns [`Error::Tier`] if the log has no store, a request fails, or the objects belong to another log or to
     /// another copy of this one. The call can be repeated after an error or a crash.
     ///
-    /// Returns [`Error::Cluster`] if an in-sync follower has records that would be lost. Make it the leader first.
+    /// Returns a non-retriable error if an in-sync follower has records that would be lost. Make it the leader first.
     pub fn attach_store(&self, mode: AttachMode) -> Result<AttachReport> {
         let node = self.node();
         node.scheduler().block_on(require_store(node, "attach the store")?.attach(mode))?

@@ -15,7 +15,7 @@ use super::upload::uploader::Uploader;
 use super::{attach, startup};
 use crate::clock::MonotonicTime;
 use crate::config::BucketAccess;
-use crate::error::{ClusterError, Error, ErrorKind, Result, TierProblem};
+use crate::error::{Error, ErrorKind, Result, TierProblem};
 use crate::log::fetch::partition_client::PartitionClient;
 use crate::log::manager::local_topics::{LocalTopics, Route, Target, Topic};
 use crate::log::metadata::controller_client::ControllerClient;
@@ -400,7 +400,7 @@ async fn wait_for_high_watermark(led: &LedPartition, deadline: MonotonicTime) ->
     if is_current() {
         Ok(())
     } else if led.has_ended() {
-        Err(Error::Cluster(ClusterError::NotLeader { partition }))
+        Err(Error::NotLeader { partition })
     } else {
         let detail = format!("timed out waiting for the new leader of {partition} to commit its records");
         Err(led.remote.bucket.raise(&led.prefix.manifest_key(), TierProblem::Unavailable, detail))
@@ -428,7 +428,7 @@ async fn wait_for_commit(
         // The topic was deleted, or is no longer tiered.
         Ok(())
     } else if led.has_ended() {
-        Err(Error::Cluster(ClusterError::NotLeader { partition }))
+        Err(Error::NotLeader { partition })
     } else if let Some(failure) = led.blocking_failure() {
         Err(failure.error)
     } else {

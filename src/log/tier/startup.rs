@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::catalog::{ControllerLink, check_last_writer};
 use super::catalog_gate::{Leaders, MAX_AGE, lists};
 use super::trust::startup_barrier::STARTUP_TIME;
-use crate::error::{ClusterError, Error, Result};
+use crate::error::{Error, Result};
 use crate::log::fetch::partition_client::{PartitionClient, RetryPolicy};
 use crate::log::fetch::read_service::PartitionQuery;
 use crate::log::metadata::state_machine::{MetadataImage, TopicImage};
@@ -107,7 +107,7 @@ impl Leaders for Weak<dyn PartitionClient> {
             partitions.iter().zip(responses).all(|((topic, index), response)| match response {
                 Ok(leader) => !leader.awaits_manifest,
                 // An unclean leader adopts its manifest instead of comparing it, and must claim it before it leads.
-                Err(Error::Cluster(ClusterError::NotLeader { .. })) => topic.accepted_loss_epoch(*index).is_some(),
+                Err(Error::NotLeader { .. }) => topic.accepted_loss_epoch(*index).is_some(),
                 Err(_) => false,
             })
         })

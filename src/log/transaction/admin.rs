@@ -8,7 +8,7 @@ use super::marker_write::MarkerWrite;
 use super::request::TxnRequest;
 use super::state_machine::{TransactionCoordinatorShard, TransactionMetadata};
 use crate::clock::MonotonicTime;
-use crate::error::{Error, Result, TransactionError};
+use crate::error::{Error, Result};
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::group::coordinator::GroupCoordinator;
 use crate::log::manager::local_topics::Target;
@@ -90,7 +90,7 @@ impl TransactionAdmin<'_> {
             }
             Resolution::Hanging(TransactionResult::Committed) => {
                 let reason = "the transaction is committed";
-                return Err(Error::Transaction(TransactionError::InvalidTransactionState { reason }));
+                return Err(Error::InvalidTransactionState { reason });
             }
             Resolution::Hanging(result @ TransactionResult::Aborted) => {
                 let marker = TxnMarkerEntry {

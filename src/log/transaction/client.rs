@@ -14,8 +14,8 @@ use super::request::TxnRequest;
 use super::verification::VerificationGuard;
 use crate::clock::{ClockReading, MonotonicTime};
 #[cfg(doc)]
-use crate::error::ProtocolError;
-use crate::error::{Error, Result, TransactionError};
+use crate::error::OtherError;
+use crate::error::{Error, Result};
 use crate::log::coordinator::runtime::shard_index;
 use crate::log::group::coordinator::TransactionVerifier;
 use crate::log::manager::local_topics::Topic;
@@ -33,8 +33,8 @@ use crate::util::trace;
 
 /// The entry point for transaction requests, and the owner of this node's coordinator.
 ///
-/// In a cluster, calls are retried until their deadline after [`TransactionError::ConcurrentTransactions`] and after
-/// routing errors, such as [`ProtocolError::NotCoordinator`]. In a standalone log, they do all their work on the
+/// In a cluster, calls are retried until their deadline after [`OtherError::ConcurrentTransactions`] and after
+/// routing errors, such as [`OtherError::NotCoordinator`]. In a standalone log, they do all their work on the
 /// calling thread, and futures are ready on the first poll.
 pub(crate) struct TransactionClient {
     env: Arc<Environment>,
@@ -283,12 +283,10 @@ const fn is_rejection(error: &Error) -> bool {
     matches!(
         error,
         Error::ProducerFenced { .. }
-            | Error::Transaction(
-                TransactionError::InvalidProducerIdMapping { .. }
-                    | TransactionError::TransactionTimedOut { .. }
-                    | TransactionError::TransactionAborted
-                    | TransactionError::InvalidTransactionState { .. }
-            )
+            | Error::InvalidProducerIdMapping { .. }
+            | Error::TransactionTimedOut { .. }
+            | Error::TransactionAborted
+            | Error::InvalidTransactionState { .. }
     )
 }
 
@@ -296,10 +294,7 @@ const fn is_rejection(error: &Error) -> bool {
 const fn proves_commit_failed(error: &Error, attempts: u64) -> bool {
     // An earlier attempt may have committed before another producer acquired the transactional id. The coordinator
     // then no longer knows that result, so its rejection proves nothing.
-    let has_lost_id = matches!(
-        error,
-        Error::ProducerFenced { .. } | Error::Transaction(TransactionError::InvalidProducerIdMapping { .. })
-    );
+    let has_lost_id = matches!(error, Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. });
     if has_lost_id && attempts > 1 {
         return false;
     }

@@ -14,7 +14,7 @@ use super::context::{PendingMarkers, TransactionContext};
 use super::request::TxnRequest;
 use super::state_machine::{Command, Reply};
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::error::{Error, Result, TransactionError};
+use crate::error::{Error, OtherError, Result};
 use crate::log::coordinator::runtime::CoordinatorRuntime;
 use crate::log::coordinator::shard_driver::Responder;
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
@@ -97,15 +97,15 @@ impl TransactionCoordinator {
                     self.runtime.complete(context, &responder).await?;
                 }
                 // The previous transaction is not complete, so wait for its markers and submit the request again.
-                Ok(Reply::Aborting) | Err(Error::Transaction(TransactionError::ConcurrentTransactions)) => {
+                Ok(Reply::Aborting) | Err(Error::Other(OtherError::ConcurrentTransactions)) => {
                     if marker_waits == MAX_MARKER_WAITS {
-                        return Err(Error::Transaction(TransactionError::ConcurrentTransactions));
+                        return Err(Error::Other(OtherError::ConcurrentTransactions));
                     }
                     marker_waits += 1;
                     let markers = self.mode.wait_for_markers(self, context, id);
                     let finished = self.executor.timeout_at(wait_until, markers).await;
                     if finished.is_none() {
-                        return Err(Error::Transaction(TransactionError::ConcurrentTransactions));
+                        return Err(Error::Other(OtherError::ConcurrentTransactions));
                     }
                 }
                 // Start sending the markers now, so that consumers need not wait for a background thread to do it.
@@ -282,9 +282,7 @@ pub(crate) fn wait_limit(now: MonotonicTime, deadline: MonotonicTime) -> Monoton
 fn may_be_outdated(error: &Error) -> bool {
     match error {
         Error::ProducerFenced { epoch, current, .. } => epoch > current,
-        Error::Transaction(
-            TransactionError::InvalidProducerIdMapping { .. } | TransactionError::InvalidTransactionState { .. },
-        ) => true,
+        Error::InvalidProducerIdMapping { .. } | Error::InvalidTransactionState { .. } => true,
         _ => false,
     }
 }

@@ -5,9 +5,9 @@
 
 use super::{CompactionBacklog, CompactionReport, CompactionStatus, DirtyRatio, EarlyRemoval};
 use crate::clock::ClockReading;
-use crate::error::{Error, Result};
 #[cfg(doc)]
-use crate::error::{ErrorKind, RequestError};
+use crate::error::ErrorKind;
+use crate::error::{Error, Result};
 use crate::partition::Partition;
 
 impl Partition {
@@ -64,8 +64,8 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Returns [`RequestError::CleanupPolicyMismatch`] if the cleanup policy does not include compaction. Otherwise
-    /// fails like [`Partition::compact`]. A full disk is reported as
+    /// Returns a non-retriable error if the cleanup policy does not include compaction. Otherwise fails like
+    /// [`Partition::compact`]. A full disk is reported as
     /// [`DiskFull`](crate::partition::CompactionStopReason::DiskFull) rather than as an error.
     pub fn compact_all(&self) -> Result<CompactionReport> {
         self.compact_all_at(self.inner.clock.now())

@@ -52,7 +52,7 @@ use super::write::flusher::Flusher;
 use super::write::writer::Writer;
 use crate::clock::{ClockReading, MonotonicTime, WallBounds};
 use crate::config::CleanerConfig;
-use crate::error::{Error, RequestError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::types::Offset;
 use crate::util::random::Random;
 use crate::util::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -285,7 +285,7 @@ impl Cleaner {
     pub(super) fn compact_all(&self, now: ClockReading) -> Result<CompactionReport> {
         self.health.check_writable()?;
         if !self.settings.is_compacted() {
-            return Err(Error::Request(RequestError::CleanupPolicyMismatch {
+            return Err(Error::Other(OtherError::CleanupPolicyMismatch {
                 reason: "cannot compact: cleanup.policy does not include compact",
             }));
         }

@@ -14,9 +14,7 @@ use bytes::Bytes;
 use super::findings::Findings;
 use super::segment_repair::{CHUNK_BYTES, RepairStep, SegmentRepair, WantedRange};
 use super::tracker::Loss;
-#[cfg(doc)]
-use crate::error::DataError;
-use crate::error::{ClusterError, Error, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::partition::published::{LogOffsets, LogSegments};
 use crate::partition::recovery::report::CorruptRange;
 use crate::partition::{Partition, TruncateMode};
@@ -43,12 +41,11 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Io`] if a file operation fails, [`DataError::LegacyFormat`] for Kafka's old message formats, or
+    /// Returns [`Error::Io`] if a file operation fails, a non-retriable error for Kafka's old message formats, or
     /// [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     ///
     /// A segment file that was deleted after the partition was opened causes [`Error::Io`]. In a cluster, the replica
-    /// instead starts to restore the file, and the call returns either the segment's range or
-    /// [`ClusterError::ReplicaUnderRepair`].
+    /// instead starts to restore the file, and the call returns either the segment's range or a retriable error.
     pub fn verify(&self) -> Result<Vec<CorruptRange>> {
         let mut found = self.find_unreadable_ranges()?;
         let _writer = self.inner.lock_writer()?;
@@ -351,7 +348,7 @@ impl Partition {
         if tracker.with_state(|state| state.is_unrepairable(&range)) {
             return error;
         }
-        Error::Cluster(ClusterError::ReplicaUnderRepair { partition: self.name().clone() })
+        Error::Other(OtherError::ReplicaUnderRepair { partition: self.name().clone() })
     }
 }
 

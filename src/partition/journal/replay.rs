@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 
 use super::format::{Entry, FILE_NAMES, JournalToken, VERSION};
-use crate::error::{Corruption, DataError, Error, LogDirProblem, Result};
+use crate::error::{Corruption, Error, LogDirProblem, OtherError, Result};
 use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::{framed, read_all};
 use crate::storage::directory::{list, list_partition, sync_directory};
@@ -67,7 +67,7 @@ impl JournalContents {
             let header_bytes = file.slice(..framed::HEADER_BYTES.min(file.len()));
             let header = framed::unframe(&header_bytes, VERSION).map_err(|error| error.with_path(&path));
             // The entries have their own checksums, so a torn or corrupt header does not matter.
-            if let Err(error @ Error::Data(DataError::UnsupportedVersion { .. })) = header {
+            if let Err(error @ Error::Other(OtherError::UnsupportedVersion { .. })) = header {
                 return Err(error);
             }
             for entry in Entry::decode_all(&file, |id| entries.contains_key(&id)) {

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::error::{DataError, Error, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::storage::Storage;
 use crate::storage::checkpoint::{OffsetCheckpoint, lacked_space, line_checksum, write_atomically};
 use crate::types::{Offset, TopicPartition};
@@ -54,7 +54,7 @@ impl CheckpointKind {
                 trace::warn(&path, || format!("ignoring corrupt checkpoint: {reason}"));
                 Ok(None)
             }
-            Err(error @ Error::Data(DataError::UnsupportedVersion { .. })) if self == Self::Cleaner => {
+            Err(error @ Error::Other(OtherError::UnsupportedVersion { .. })) if self == Self::Cleaner => {
                 trace::warn(path, || format!("ignoring checkpoint: {error}"));
                 Ok(None)
             }

@@ -75,7 +75,7 @@ use std::sync::Arc;
 use super::inventory::InventoryWriter;
 use super::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
 use crate::config::CorruptionPolicy;
-use crate::error::{ClusterError, Corruption, DataError, Error, LogDirProblem, Result, TierProblem};
+use crate::error::{Corruption, Error, LogDirProblem, OtherError, Result, TierProblem};
 use crate::partition::corruption::findings::{FINDINGS_FILE, Findings};
 use crate::partition::corruption::tracker::{CorruptionHandling, CorruptionTracker, FindingsFile};
 use crate::partition::replica::history::ReplicaHistory;
@@ -445,7 +445,7 @@ impl PartitionDir {
         {
             return Error::PartitionOffline { partition, cause: Arc::new(range.to_error()) };
         }
-        Error::Cluster(ClusterError::ReplicaUnderRepair { partition })
+        Error::Other(OtherError::ReplicaUnderRepair { partition })
     }
 
     /// Loads the *findings* (the unresolved corruption and data loss) from `findings.taffrail`. If that file is
@@ -860,7 +860,7 @@ impl PartitionDir {
     /// Reads the topic id for an export, where it is optional. A corrupt or unsupported file counts as missing.
     pub(crate) fn read_topic_id_if_valid(&self) -> Result<Option<[u8; 16]>> {
         match self.read_topic_id() {
-            Err(error @ (Error::CorruptFile { .. } | Error::Data(DataError::UnsupportedVersion { .. }))) => {
+            Err(error @ (Error::CorruptFile { .. } | Error::Other(OtherError::UnsupportedVersion { .. }))) => {
                 trace::warn(&self.path, || format!("exporting without a topic id: {error}"));
                 Ok(None)
             }
@@ -886,7 +886,7 @@ impl PartitionDir {
                 trace::warn(&self.path, || "restoring the corrupt topic id from the metadata");
                 self.write_topic_id(id.0)
             }
-            Some(found) => Err(Error::Data(DataError::InconsistentTopicId {
+            Some(found) => Err(Error::Other(OtherError::InconsistentTopicId {
                 path: self.path.clone(),
                 found: Some(TopicId(found)),
                 expected: id,

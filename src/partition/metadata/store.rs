@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use super::offset_checkpoints::CheckpointKind;
 use super::partition_dir::{PartitionDir, PartitionFlags};
-use crate::error::{Corruption, Error, RequestError, Result};
+use crate::error::{Corruption, Error, OtherError, Result};
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
@@ -128,7 +128,7 @@ impl MetadataStore {
     /// Durably starts a leader epoch at the log end offset.
     pub(crate) fn begin_epoch(&mut self, epoch: LeaderEpoch) -> Result<()> {
         if epoch <= self.current.epoch {
-            return Err(Error::Request(RequestError::InvalidLeaderEpoch {
+            return Err(Error::Other(OtherError::InvalidLeaderEpoch {
                 reason: "a new leader epoch must be greater than the current one",
             }));
         }
@@ -144,7 +144,7 @@ impl MetadataStore {
 
     fn begin_or_resume_epoch(&mut self, epoch: LeaderEpoch) -> Result<Offset> {
         if epoch < self.current.epoch {
-            return Err(Error::Request(RequestError::InvalidLeaderEpoch {
+            return Err(Error::Other(OtherError::InvalidLeaderEpoch {
                 reason: "cannot lead in an epoch that is older than the current one",
             }));
         }

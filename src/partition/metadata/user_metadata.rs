@@ -9,9 +9,7 @@ use std::path::Path;
 use bytes::Bytes;
 
 use super::partition_dir::{PartitionDir, PartitionFlags, USER_METADATA_FILE};
-#[cfg(doc)]
-use crate::error::DataError;
-use crate::error::{Corruption, Error, RequestError, Result};
+use crate::error::{Corruption, Error, OtherError, Result};
 use crate::partition::Partition;
 use crate::storage::Storage;
 use crate::storage::checkpoint::{framed, skip_if_disk_full};
@@ -59,7 +57,7 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::CorruptFile`] if the stored value is corrupt or its file is missing. Setting a new value replaces it.
-    /// - [`DataError::UnsupportedVersion`] if a newer version of this crate wrote it in another format.
+    /// - A non-retriable error if a newer version of this crate wrote it in another format.
     /// - [`Error::Io`] if a file operation fails.
     /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
     pub fn user_metadata(&self) -> Result<Option<Bytes>> {
@@ -105,13 +103,13 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::RecordTooLarge`] if `value` exceeds [`Partition::MAX_USER_METADATA_BYTES`]. The old value is kept.
-    /// - [`RequestError::ManagedPartition`] if the partition belongs to a `Log`, which would neither
-    ///   replicate the value nor back it up.
+    /// - A non-retriable error if the partition belongs to a `Log`, which would neither replicate the value nor back it
+    ///   up.
     /// - [`Error::Io`] if a file operation fails. The call can be retried.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     pub fn set_user_metadata(&self, value: &[u8]) -> Result<()> {
         if !self.inner.dir.is_unmanaged() {
-            return Err(Error::Request(RequestError::ManagedPartition {
+            return Err(Error::Other(OtherError::ManagedPartition {
                 reason: "cannot set user metadata on a partition that belongs to a log; store the value in a \
                          compacted topic",
             }));

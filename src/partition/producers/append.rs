@@ -2,8 +2,6 @@
 
 use super::state::AppendOrigin;
 use super::state_manager::ProducerCheck;
-#[cfg(doc)]
-use crate::error::{ClusterError, TransactionError};
 use crate::error::{Error, Result};
 use crate::partition::Partition;
 use crate::partition::write::append::{AppendInfo, AppendPreconditions};
@@ -28,10 +26,10 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::ProducerFenced`] if the producer epoch is stale or, under V2, equals that of the open transaction.
-    /// - [`TransactionError::CoordinatorFenced`] if a newer coordinator has written a marker.
-    /// - [`TransactionError::InvalidTransactionState`] if a commit belongs to a later transaction than the open one.
+    /// - A non-retriable error if a newer coordinator has written a marker.
+    /// - [`Error::InvalidTransactionState`] if a commit belongs to a later transaction than the open one.
     /// - [`Error::InvalidRecord`] if the producer id or epoch is negative.
-    /// - [`ClusterError::NotLeader`] if the partition is a follower in a cluster.
+    /// - [`Error::NotLeader`] if the partition is a follower in a cluster.
     /// - [`Error::Io`], [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`], as for [`Partition::append`].
     #[doc(alias = "WriteTxnMarkers")]
     pub fn append_marker(&self, marker: &EndTxnMarker, version: TransactionVersion) -> Result<AppendInfo<'_>> {
@@ -62,7 +60,7 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Returns [`TransactionError::TransactionAborted`], without writing, if the batch would open a transaction that
+    /// Returns [`Error::TransactionAborted`], without writing, if the batch would open a transaction that
     /// has no verification guard. Otherwise fails like [`Partition::append`].
     #[inline]
     pub(crate) fn append_verified(&self, batch: &mut BatchBuilder) -> Result<AppendInfo<'_>> {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::raw_fetch::{AbortedRange, RawFetch};
 use crate::clock::{Clock as _, SystemClock};
 #[cfg(doc)]
-use crate::error::{ClusterError, DataError};
+use crate::error::OtherError;
 use crate::error::{Error, Result};
 use crate::partition::Partition;
 use crate::partition::health::Status;
@@ -145,7 +145,7 @@ impl FetchData {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InvalidBatch`], [`DataError::CodecDisabled`] or [`DataError::DecompressedSizeExceeded`] if the
+    /// Returns [`Error::InvalidBatch`], [`OtherError::CodecDisabled`] or [`Error::DecompressedSizeExceeded`] if the
     /// first batch is unreadable. An unreadable batch after it ends the result.
     pub(crate) fn from_raw(
         raw: RawFetch,
@@ -447,10 +447,9 @@ impl Partition {
     ///
     /// - [`Error::OffsetOutOfRange`] if `offset` is below the log start offset or above the log end offset.
     /// - [`Error::Corrupt`] if the batch at `offset` is corrupt. Reading can resume at the end of the reported range.
-    /// - [`DataError::CodecDisabled`], [`DataError::DecompressedSizeExceeded`] or [`DataError::LegacyFormat`] if the
-    ///   batch cannot be decoded.
-    /// - [`Error::PartitionOffline`] if the partition is [offline](Partition::is_offline), or
-    ///   [`ClusterError::ReplicaUnderRepair`] while a replica in a cluster restores corrupt data.
+    /// - [`Error::DecompressedSizeExceeded`] or another non-retriable error if the batch cannot be decoded.
+    /// - [`Error::PartitionOffline`] if the partition is [offline](Partition::is_offline), or a retriable error while a
+    ///   replica in a cluster restores corrupt data.
     /// - [`Error::Io`] if a file cannot be read.
     /// - [`Error::Tier`] if the object store denies access, lacks the manifest, or is unavailable for 30 seconds.
     /// - [`Error::Poisoned`] if a flush performed while waiting fails, or the call would wait in a log that has failed.

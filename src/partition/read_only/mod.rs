@@ -25,8 +25,6 @@ use super::read::fetch::{FetchData, ReadOptions};
 use super::read::offset_location::OffsetLocation;
 use super::read::raw_fetch::{AbortedRange, RawFetch};
 use super::retention::rules::SegmentSummary;
-#[cfg(doc)]
-use crate::error::DataError;
 use crate::error::{Error, Result};
 use crate::partition::metadata::leader_epochs::divergent_offset;
 use crate::record::batches::Batches;
@@ -224,8 +222,8 @@ impl ReadOnlyPartition {
     /// - [`Error::OffsetOutOfRange`] if the position is below the log start offset or beyond the log end offset.
     /// - [`Error::LogTruncation`] if records that were already returned have been truncated.
     /// - [`Error::Corrupt`] if the next batch is corrupt or missing, or corruption hides the result of its transaction.
-    /// - [`Error::InvalidBatch`], [`DataError::CodecDisabled`] or [`DataError::DecompressedSizeExceeded`] if the next
-    ///   batch cannot be decoded.
+    /// - [`Error::InvalidBatch`], [`Error::DecompressedSizeExceeded`] or another non-retriable error if the next batch
+    ///   cannot be decoded.
     /// - [`Error::Tier`] if the next batch is only in the object store, and the log has none or cannot read it.
     /// - Any error from [`status`](Self::status).
     pub fn read(&mut self, options: ReadOptions) -> Result<FetchData> {

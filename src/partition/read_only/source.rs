@@ -21,7 +21,7 @@ use bytes::Bytes;
 
 use super::files::{PartitionFiles, SegmentFile};
 use super::remote::{RemoteRecords, RemoteSource};
-use crate::error::{DataError, Error, Result};
+use crate::error::{Error, Result};
 use crate::partition::corruption::findings::Findings;
 use crate::partition::journal::{self, JournalToken, PendingReplays};
 use crate::partition::metadata::inventory::Inventory;
@@ -374,7 +374,7 @@ impl PartitionSource {
 
     fn loss_error(&self, findings: &Findings) -> Option<Error> {
         let reason = findings.describe_loss()?;
-        Some(Error::Data(DataError::UnacknowledgedLoss { partition: self.name.clone(), reason }))
+        Some(Error::UnacknowledgedLoss { partition: self.name.clone(), reason })
     }
 
     /// Returns the merged segments among `files`, which holds the base offset and size of each segment.

@@ -42,7 +42,7 @@ use super::segment_split;
 use super::unsynced_tail::find_torn_segment;
 use crate::clock::Clock;
 use crate::config::{CorruptionPolicy, Durability, HighWatermarkMode, PartitionConfig};
-use crate::error::{Corruption, DataError, Error, Result};
+use crate::error::{Corruption, Error, OtherError, Result};
 use crate::partition::corruption::tracker::CorruptionHandling;
 use crate::partition::journal::{JournalContents, JournalToken};
 use crate::partition::metadata::inventory::Inventory;
@@ -678,7 +678,7 @@ impl LogLoader<'_> {
         let position = tail.position;
         let reason = tail.reason.clone();
         if let Some(magic) = tail.legacy_magic {
-            return Err(Error::Data(DataError::LegacyFormat { path, position, magic }));
+            return Err(Error::Other(OtherError::LegacyFormat { path, position, magic }));
         }
         let is_unreadable = reason == Corruption::Unreadable;
         if is_unreadable {

@@ -7,7 +7,7 @@ use std::io;
 
 use super::history::CatchUpPoint;
 use super::role::CommitStatus;
-use crate::error::{ClusterError, Error, RequestError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::partition::Partition;
 use crate::partition::health::FailedWrite;
 use crate::partition::internal_api::AppendTicket;
@@ -59,7 +59,7 @@ impl Partition {
     /// Rejects a public call that would interfere with replication.
     pub(crate) fn check_not_replicated(&self) -> Result<()> {
         if self.is_replicated() {
-            return Err(Error::Request(RequestError::ManagedPartition {
+            return Err(Error::Other(OtherError::ManagedPartition {
                 reason: "the cluster manages the replication, truncation and recovery of this partition",
             }));
         }
@@ -72,7 +72,7 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Returns [`RequestError::InvalidLeaderEpoch`] if the partition has seen a later epoch, or an error from writing
+    /// Returns [`OtherError::InvalidLeaderEpoch`] if the partition has seen a later epoch, or an error from writing
     /// the epoch checkpoint. The role is then unchanged.
     pub(crate) fn become_leader(&self, epoch: LeaderEpoch) -> Result<Offset> {
         let start = self.inner.lock_writer()?.become_leader(epoch)?;
@@ -111,7 +111,7 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Returns [`ClusterError::LeadershipLost`] if the leader resigned or was poisoned first, or [`Error::Closed`] if
+    /// Returns [`OtherError::LeadershipLost`] if the leader resigned or was poisoned first, or [`Error::Closed`] if
     /// it was closed. Another leader may still commit the records.
     pub(crate) fn poll_committed(&self, ticket: AppendTicket) -> Option<Result<()>> {
         let Some(role) = &self.inner.role else { return self.poll_durable(ticket) };
@@ -125,7 +125,7 @@ impl Partition {
             (CommitStatus::Committed, _) => Some(Ok(())),
             (CommitStatus::Pending, Ok(())) => None,
             (CommitStatus::LeadershipLost, _) | (CommitStatus::Pending, Err(Error::Poisoned { .. })) => {
-                Some(Err(Error::Cluster(ClusterError::LeadershipLost { partition: self.name().clone() })))
+                Some(Err(Error::Other(OtherError::LeadershipLost { partition: self.name().clone() })))
             }
             (CommitStatus::Pending, Err(error)) => Some(Err(error)),
         }
@@ -272,7 +272,7 @@ impl Partition {
     pub(crate) fn record_catch_up_as_leader(&self, point: CatchUpPoint) -> Result<()> {
         let mut writer = self.inner.lock_writer()?;
         if self.leading_epoch() != Some(point.epoch) {
-            return Err(Error::Cluster(ClusterError::NotLeader { partition: self.name().clone() }));
+            return Err(Error::NotLeader { partition: self.name().clone() });
         }
         writer.update_replica_history(|history| history.caught_up = Some(point))
     }

@@ -4,8 +4,6 @@
 //! `PartitionFlags` and leader epochs are persisted before the roll and the write. A chunk is a single write, so
 //! readers see all of it or none. If a write fails, earlier chunks remain in the log.
 
-#[cfg(doc)]
-use crate::error::RequestError;
 use crate::error::{Corruption, Error, Result};
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::write::append::AppendInfo;
@@ -32,7 +30,7 @@ impl Partition {
     /// - [`Error::LogEndOffsetMismatch`] if the first batch starts below the log end offset.
     /// - [`Error::LogChanged`] if the batches span several segments, and another thread changes the log between two of
     ///   them. The leading batches have then been appended.
-    /// - [`RequestError::ManagedPartition`] if the partition is part of a cluster.
+    /// - A non-retriable error if the partition is part of a cluster.
     /// - [`Error::Io`], [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`], as for [`Partition::append`].
     ///
     /// Invalid input appends nothing. After an I/O error, some leading batches may have been appended.

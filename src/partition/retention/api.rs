@@ -2,9 +2,9 @@
 
 use super::pins::RetentionPin;
 use super::rules::{DeletedSegment, SegmentSummary};
-use crate::error::Result;
 #[cfg(doc)]
-use crate::error::{ClusterError, Error, RequestError};
+use crate::error::Error;
+use crate::error::Result;
 use crate::partition::Partition;
 use crate::types::{Offset, Timestamp};
 
@@ -39,8 +39,8 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::OffsetOutOfRange`] if `offset` is above the log end offset.
-    /// - [`RequestError::AboveHighWatermark`] if `offset` is in the log, but above the high watermark.
-    /// - [`ClusterError::NotLeader`] if the partition is a follower in a cluster.
+    /// - A non-retriable error if `offset` is in the log, but above the high watermark.
+    /// - [`Error::NotLeader`] if the partition is a follower in a cluster.
     /// - [`Error::Io`] if a file operation fails. On a full disk, some of the segments may have been deleted.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     pub fn advance_log_start_offset(&self, offset: Offset) -> Result<Offset> {
@@ -58,9 +58,8 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Returns [`RequestError::CleanupPolicyMismatch`] if the cleanup policy does not include deletion, or
-    /// [`RequestError::OffsetPinned`] if any of the records are pinned. Otherwise fails like
-    /// [`Partition::advance_log_start_offset`].
+    /// Returns a non-retriable error if the cleanup policy does not include deletion, or a retriable error if any of
+    /// the records are pinned. Otherwise fails like [`Partition::advance_log_start_offset`].
     #[doc(alias = "DeleteRecords")]
     pub fn delete_records(&self, offset: Option<Offset>) -> Result<Offset> {
         self.inner.retention.delete_records(offset)
@@ -75,7 +74,7 @@ impl Partition {
     /// # Errors
     ///
     /// Returns [`Error::Io`] if a file operation fails, or [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`]
-    /// if the partition is not writable. Returns [`ClusterError::NotLeader`] if it is a follower in a cluster.
+    /// if the partition is not writable. Returns [`Error::NotLeader`] if it is a follower in a cluster.
     pub fn delete_segments_while(&self, predicate: impl FnMut(&SegmentSummary) -> bool) -> Result<Vec<DeletedSegment>> {
         self.inner.retention.delete_segments_while(predicate)
     }

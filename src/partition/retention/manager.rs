@@ -14,7 +14,7 @@ use super::rules::{
     self, AgeLimit, DeletedSegment, DeletionLimits, DeletionReason, GroupHold, GroupProgress, RetentionPolicy,
     SegmentSummary,
 };
-use crate::error::{Error, RequestError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
@@ -104,7 +104,7 @@ impl PartitionRetention {
         let writer = self.lock_writer()?;
         writer.check_leader(/* expected epoch */ None)?;
         if !writer.config().cleanup_policy.deletes() {
-            return Err(Error::Request(RequestError::CleanupPolicyMismatch {
+            return Err(Error::Other(OtherError::CleanupPolicyMismatch {
                 reason: "`delete_records` requires a cleanup policy that includes delete",
             }));
         }
@@ -119,7 +119,7 @@ impl PartitionRetention {
     pub(crate) fn check_unpinned(&self, requested: Offset) -> Result<()> {
         match self.pins.min_offset() {
             Some(pinned) if pinned < requested.min(self.published.high_watermark()) => {
-                Err(Error::Request(RequestError::OffsetPinned { pinned, requested }))
+                Err(Error::Other(OtherError::OffsetPinned { pinned, requested }))
             }
             _ => Ok(()),
         }
@@ -249,7 +249,7 @@ impl PartitionRetention {
         self.check_offset_in_range(requested)?;
         let high_watermark = self.published.high_watermark();
         if requested > high_watermark {
-            return Err(Error::Request(RequestError::AboveHighWatermark {
+            return Err(Error::Other(OtherError::AboveHighWatermark {
                 partition: self.dir.name.clone(),
                 requested,
                 high_watermark,

@@ -4,7 +4,7 @@
 //! batch, its base offset and its leader epoch.
 
 use super::*;
-use crate::error::{ClusterError, RequestError, TransactionError};
+use crate::error::OtherError;
 use crate::storage::Fault;
 
 fn is_committed(partition: &Partition, ticket: AppendTicket) -> bool {
@@ -12,7 +12,7 @@ fn is_committed(partition: &Partition, ticket: AppendTicket) -> bool {
 }
 
 fn is_leadership_lost(partition: &Partition, ticket: AppendTicket) -> bool {
-    matches!(partition.poll_committed(ticket), Some(Err(Error::Cluster(ClusterError::LeadershipLost { .. }))))
+    matches!(partition.poll_committed(ticket), Some(Err(Error::Other(OtherError::LeadershipLost { .. }))))
 }
 
 #[test]
@@ -38,7 +38,7 @@ fn follower_rejects_appends_and_deletions() {
         partition.delete_records(None).map(drop),
         partition.delete_segments_while(|_| true).map(drop),
     ] {
-        assert!(matches!(result, Err(Error::Cluster(ClusterError::NotLeader { .. }))), "{result:?}");
+        assert!(matches!(result, Err(Error::NotLeader { .. })), "{result:?}");
     }
     assert_eq!(log_start_and_end(&partition), (0, 1));
 }
@@ -61,7 +61,7 @@ fn replication_methods_are_rejected_on_leader_and_in_public_api() {
         leader.truncate_fully_and_start_at(Offset(5)),
         leader.follow_log_start_offset(Offset(0)),
     ] {
-        assert!(matches!(result, Err(Error::Request(RequestError::ManagedPartition { .. }))), "{result:?}");
+        assert!(matches!(result, Err(Error::Other(OtherError::ManagedPartition { .. }))), "{result:?}");
     }
 }
 
@@ -92,7 +92,7 @@ fn append_in_another_epoch_is_rejected() {
     for epoch in [2, 3, 4] {
         let expected = AppendPreconditions::in_epoch(Some(LeaderEpoch(epoch)));
         let result = partition.append_sealed(&mut batch, AppendOrigin::Coordinator, expected);
-        assert_eq!(matches!(result, Err(Error::Cluster(ClusterError::NotLeader { .. }))), epoch != 3);
+        assert_eq!(matches!(result, Err(Error::NotLeader { .. })), epoch != 3);
     }
     assert_eq!(log_start_and_end(&partition), (0, 1));
 }
@@ -155,7 +155,7 @@ fn verification_guard_does_not_outlive_leadership() {
     partition.become_leader(LeaderEpoch(2)).unwrap();
     let result =
         partition.append_sealed(&mut transactional(0), AppendOrigin::VerifiedClient, AppendPreconditions::default());
-    assert!(matches!(result, Err(Error::Transaction(TransactionError::TransactionAborted))));
+    assert!(matches!(result, Err(Error::TransactionAborted)));
 }
 
 #[test]

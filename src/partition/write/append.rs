@@ -11,8 +11,6 @@ use super::decompression_slots::DecompressionSlots;
 use super::log_validator::{LogValidator, ValidatedBatch};
 use super::roll::{Roll, RollOutcome};
 use super::writer::{OFFSET_OVERFLOW, Writer};
-#[cfg(doc)]
-use crate::error::{ClusterError, DataError, RequestError, TransactionError};
 use crate::error::{Error, Result};
 use crate::partition::Partition;
 use crate::partition::producers::state::{AppendOrigin, DuplicateBatch};
@@ -122,15 +120,15 @@ impl Partition {
     /// If the batch is rejected, nothing is appended and the builder keeps its records.
     ///
     /// - [`Error::InvalidRecord`] if the batch is empty or its offsets would overflow.
-    /// - [`Error::BatchTooLarge`] or [`DataError::DecompressedSizeExceeded`] if it exceeds a size limit.
-    /// - [`RequestError::NullKey`] if the partition is compacted and a record has no key.
-    /// - [`RequestError::InvalidTimestamp`] if a timestamp is outside the configured bounds.
-    /// - [`DataError::CodecDisabled`] if the compression codec is not enabled in this build.
+    /// - [`Error::BatchTooLarge`] or [`Error::DecompressedSizeExceeded`] if it exceeds a size limit.
+    /// - A non-retriable error if the partition is compacted and a record has no key, or if a timestamp is outside the
+    ///   configured bounds.
+    /// - A non-retriable error if the compression codec is not enabled in this build.
     /// - [`Error::ProducerFenced`] if the partition has seen a newer producer epoch.
-    /// - [`RequestError::OutOfOrderSequence`] if the sequence does not follow the previous batch.
-    /// - [`TransactionError::InvalidTransactionState`] if the producer has an open transaction that the batch does not
+    /// - [`Error::OutOfOrderSequence`] if the sequence does not follow the previous batch.
+    /// - [`Error::InvalidTransactionState`] if the producer has an open transaction that the batch does not
     ///   belong to.
-    /// - [`ClusterError::NotLeader`] if the partition is a follower in a cluster.
+    /// - [`Error::NotLeader`] if the partition is a follower in a cluster.
     /// - [`Error::Io`] if the write fails, for example on a full disk.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     #[inline]

@@ -1,6 +1,6 @@
 //! Bounds the memory for decompressing the batches of untrusted clients.
 
-use crate::error::{DataError, Error, Result};
+use crate::error::{Error, Result};
 use crate::util::sync::{Mutex, MutexGuard};
 
 /// The largest decompressed size of a small batch. Kafka's clients stay below it with their default settings.
@@ -44,8 +44,8 @@ impl DecompressionSlots {
     pub(crate) fn run<T>(&self, hash: usize, max_bytes: usize, decode: impl Fn(usize) -> Result<T>) -> Result<T> {
         let small_slot = acquire(&self.small, hash);
         let result = decode(max_bytes.min(SMALL_BATCH_BYTES));
-        let needs_large_slot = max_bytes > SMALL_BATCH_BYTES
-            && matches!(result, Err(Error::Data(DataError::DecompressedSizeExceeded { .. })));
+        let needs_large_slot =
+            max_bytes > SMALL_BATCH_BYTES && matches!(result, Err(Error::DecompressedSizeExceeded { .. }));
         if !needs_large_slot {
             return result;
         }
@@ -67,11 +67,7 @@ mod tests {
     use super::*;
 
     fn decode(size: usize, limit: usize) -> Result<()> {
-        if size > limit {
-            Err(Error::Data(DataError::DecompressedSizeExceeded { codec: "gzip", limit }))
-        } else {
-            Ok(())
-        }
+        if size > limit { Err(Error::DecompressedSizeExceeded { codec: "gzip", limit }) } else { Ok(()) }
     }
 
     #[test]
@@ -91,7 +87,7 @@ mod tests {
             let result = DecompressionSlots::default().run(0, max_bytes, |limit| decode(max_bytes + 1, limit));
             assert!(matches!(
                 result,
-                Err(Error::Data(DataError::DecompressedSizeExceeded { limit, .. })) if limit == max_bytes
+                Err(Error::DecompressedSizeExceeded { limit, .. }) if limit == max_bytes
             ));
         }
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::error::{CloseReason, Error, RequestError, Result};
+use crate::error::{CloseReason, Error, OtherError, Result};
 use crate::partition::Partition;
 use crate::types::{LeaderEpoch, Offset};
 
@@ -96,7 +96,7 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::InvalidConfig`] if the high watermark mode is automatic.
-    /// - [`RequestError::ManagedPartition`] if the partition is part of a cluster.
+    /// - A non-retriable error if the partition is part of a cluster.
     /// - [`Error::OffsetOutOfRange`] if `offset` is beyond the log end offset.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     pub fn advance_high_watermark(&self, offset: Offset) -> Result<()> {
@@ -126,8 +126,8 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// - [`RequestError::InvalidLeaderEpoch`] if `epoch` is not greater than the current epoch.
-    /// - [`RequestError::ManagedPartition`] if the partition is part of a cluster.
+    /// - A non-retriable error if `epoch` is not greater than the current epoch, or if the partition is part of a
+    ///   cluster.
     /// - [`Error::Io`] if the epoch checkpoint cannot be written.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     pub fn begin_leader_epoch(&self, epoch: LeaderEpoch) -> Result<()> {
@@ -156,11 +156,11 @@ impl Partition {
     ///
     /// - [`Error::Io`] or [`Error::Poisoned`] if the shutdown was not clean. The partition is still closed, and the
     ///   next open recovers it.
-    /// - [`RequestError::ManagedPartition`] if the partition belongs to a `Log`.
+    /// - A non-retriable error if the partition belongs to a `Log`.
     /// - [`Error::Forked`] if called in a forked child process.
     pub fn close(self) -> Result<()> {
         if !self.inner.dir.is_unmanaged() {
-            return Err(Error::Request(RequestError::ManagedPartition {
+            return Err(Error::Other(OtherError::ManagedPartition {
                 reason: "cannot close a partition that belongs to a log; close the log instead",
             }));
         }

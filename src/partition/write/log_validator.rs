@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::decompression_slots::DecompressionSlots;
 use crate::clock::Clock;
-use crate::error::{Error, RequestError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::partition::settings::AtomicSettings;
 use crate::record::batches::{Batch, Batches};
 use crate::record::header::{self, BatchHeader};
@@ -101,7 +101,7 @@ impl LogValidator<'_> {
         let mut range: Option<TimestampRange> = None;
         for (index, record) in (0..).zip(batch.records()) {
             if requires_keys && record.key().is_none() {
-                return Err(Error::Request(RequestError::NullKey { index }));
+                return Err(Error::Other(OtherError::NullKey { index }));
             }
             if let Some(time) = record.timestamp() {
                 range = match range {

@@ -6,9 +6,7 @@ use super::batch_split::BatchSplit;
 use super::writer::{OFFSET_OVERFLOW, Writer};
 #[cfg(doc)]
 use crate::config::HighWatermarkMode;
-#[cfg(doc)]
-use crate::error::DataError;
-use crate::error::{Error, RequestError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::partition::Partition;
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
@@ -69,11 +67,9 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::OffsetOutOfRange`] if `offset` is below the log start offset. Use [`Partition::reset_to`] instead.
-    /// - [`RequestError::BelowHighWatermark`] if the log would end below the high watermark and `mode` is not
-    ///   [`TruncateMode::Force`].
-    /// - [`DataError::CodecDisabled`] or [`DataError::DecompressedSizeExceeded`] if the batch to rewrite cannot be
-    ///   decoded.
-    /// - [`RequestError::ManagedPartition`] if the partition is part of a cluster.
+    /// - A non-retriable error if the log would end below the high watermark and `mode` is not [`TruncateMode::Force`].
+    /// - [`Error::DecompressedSizeExceeded`] or another non-retriable error if the batch to rewrite cannot be decoded.
+    /// - A non-retriable error if the partition is part of a cluster.
     /// - [`Error::Io`] if a file operation fails before truncation starts.
     /// - [`Error::Poisoned`] if truncation fails partway or the partition was already poisoned. Reopening recovers a
     ///   prefix of the log.
@@ -152,7 +148,7 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::InvalidRecord`] if `offset` is above [`Offset::MAX`].
-    /// - [`RequestError::ManagedPartition`] if the partition is part of a cluster.
+    /// - A non-retriable error if the partition is part of a cluster.
     /// - [`Error::Poisoned`] if a file operation fails or the partition was already poisoned.
     /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
     #[doc(alias = "truncateFullyAndStartAt")]
@@ -244,7 +240,7 @@ impl<'w> Truncation<'w> {
         writer.flush.group_commit().invalidate_in_flight(writer.published.log_end().0);
         let high_watermark = writer.published.high_watermark();
         if new_end < high_watermark && mode == TruncateMode::UncommittedOnly {
-            return Err(Error::Request(RequestError::BelowHighWatermark { requested: new_end, high_watermark }));
+            return Err(Error::Other(OtherError::BelowHighWatermark { requested: new_end, high_watermark }));
         }
         if new_end < high_watermark {
             check_may_remove_uploaded(&writer.dir)?;
@@ -405,7 +401,7 @@ impl<'w> Truncation<'w> {
 /// Fails in a tiered partition of a standalone log, which would then contradict its manifest.
 fn check_may_remove_uploaded(dir: &PartitionDir) -> Result<()> {
     if !dir.is_replica() && dir.tier.id().is_some() {
-        return Err(Error::Request(RequestError::ManagedPartition {
+        return Err(Error::Other(OtherError::ManagedPartition {
             reason: "cannot truncate the committed records of a tiered partition, because they may be uploaded",
         }));
     }

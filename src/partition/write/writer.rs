@@ -19,7 +19,7 @@ use super::quota::QuotaShare;
 use super::roll_state::RollState;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::config::{PartitionConfig, PartitionTiering};
-use crate::error::{ClusterError, Error, RequestError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
 use crate::partition::journal::UnsyncedTail;
@@ -233,7 +233,7 @@ impl Writer {
     pub(crate) fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<Option<LeadershipId>> {
         self.dir.check_tier_writable(self.published.log_end())?;
         let Some(role) = &self.role else { return Ok(None) };
-        let not_leader = || Error::Cluster(ClusterError::NotLeader { partition: self.dir.name.clone() });
+        let not_leader = || Error::NotLeader { partition: self.dir.name.clone() };
         let Some((id, epoch)) = role.leadership() else { return Err(not_leader()) };
         if self.dir.corruption.rejects_clients() {
             return Err(not_leader());
@@ -247,7 +247,7 @@ impl Writer {
     /// Fails if a replicated partition is the leader.
     pub(crate) fn check_follower(&self) -> Result<()> {
         if self.role.is_some() && !self.is_follower() {
-            return Err(Error::Request(RequestError::ManagedPartition {
+            return Err(Error::Other(OtherError::ManagedPartition {
                 reason: "the leader of a partition cannot follow another replica",
             }));
         }

@@ -14,7 +14,7 @@ use super::Producer;
 use super::buffer_pool::Reservation;
 use super::builder::{BufferFullPolicy, ProducerBuilder};
 use super::delivery::Delivery;
-use crate::error::{Error, RequestError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::fetch::position::Position;
 use crate::log::node::Node;
 use crate::partition::{AppendCondition, BatchLimits};
@@ -156,14 +156,14 @@ impl Appender {
     /// Nothing is written if this call fails. These errors mean that the appender has ended:
     ///
     /// - [`Error::AppendConflict`] if an earlier batch had a conflict.
-    /// - [`RequestError::AppenderFailed`] if an earlier batch failed for another reason.
+    /// - A non-retriable error if an earlier batch failed for another reason.
     /// - [`Error::UnknownTopic`] if the topic was deleted, or [`Error::Closed`] if the log is closed.
     ///
     /// After these errors, it remains usable:
     ///
     /// - [`Error::InvalidRecord`] if `records` is empty.
     /// - [`Error::BatchTooLarge`] if the uncompressed batch exceeds the topic's limit.
-    /// - [`RequestError::NullKey`] or [`RequestError::InvalidTimestamp`] if the topic does not accept a record.
+    /// - A non-retriable error if the topic does not accept a record.
     /// - [`Error::BufferExhausted`] if earlier batches do not make room in time.
     pub fn append(&mut self, records: &[Record<'_>]) -> Result<Delivery> {
         self.append_with_policy(records, self.producer.context.config.buffer_full_policy, None)
@@ -204,7 +204,7 @@ impl Appender {
         match self.producer.context.last_failure() {
             None => Ok(()),
             Some(conflict @ Error::AppendConflict { .. }) => Err(conflict),
-            Some(cause) => Err(Error::Request(RequestError::AppenderFailed { cause: Arc::new(cause) })),
+            Some(cause) => Err(Error::Other(OtherError::AppenderFailed { cause: Arc::new(cause) })),
         }
     }
 
@@ -213,7 +213,7 @@ impl Appender {
         let clock = &**self.producer.context.node.clock();
         for (index, record) in (0..).zip(records) {
             if record.key.is_none() && limits.requires_keys() {
-                return Err(Error::Request(RequestError::NullKey { index }));
+                return Err(Error::Other(OtherError::NullKey { index }));
             }
             limits.check_record(record.key.is_some(), record.timestamp, clock)?;
         }

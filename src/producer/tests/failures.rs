@@ -2,7 +2,7 @@
 
 use super::{Fixture, HOUR, unsynced_config};
 use crate::config::{CleanupPolicy, PartitionConfig};
-use crate::error::{Error, ErrorKind, RequestError};
+use crate::error::{Error, ErrorKind, OtherError};
 use crate::producer::standalone_sender::StandaloneSender;
 use crate::producer::{Delivery, Partitioner, PartitionerContext, Producer};
 use crate::record::builder::Record;
@@ -47,15 +47,12 @@ fn send_rejects_invalid_records() {
         &fixture.builder().partitioner(OutOfRangePartitioner).open().unwrap(),
         &record()
     )));
-    assert!(matches!(
-        expect_rejected(&producer, &Record::new("a")),
-        Error::Request(RequestError::NullKey { index: 0 })
-    ));
+    assert!(matches!(expect_rejected(&producer, &Record::new("a")), Error::Other(OtherError::NullKey { index: 0 })));
     for time in [-1, super::START.0 + 60_001] {
         let error = expect_rejected(&producer, &record().timestamp(Timestamp(time)));
         assert!(matches!(
             error,
-            Error::Request(RequestError::InvalidTimestamp { timestamp: Timestamp(found), .. }) if found == time
+            Error::Other(OtherError::InvalidTimestamp { timestamp: Timestamp(found), .. }) if found == time
         ));
     }
     producer.send("orders", record().timestamp(Timestamp(super::START.0 + 60_000))).unwrap();
@@ -190,10 +187,7 @@ fn batches_respect_decompression_limit() {
     assert_eq!(fixture.values(0), values);
     let oversized = "v".repeat(3000);
     let error = expect_rejected(&producer, &Record::new(&oversized));
-    assert!(
-        matches!(error, Error::Data(crate::error::DataError::DecompressedSizeExceeded { codec: "lz4", limit: 1000 })),
-        "{error:?}"
-    );
+    assert!(matches!(error, Error::DecompressedSizeExceeded { codec: "lz4", limit: 1000 }), "{error:?}");
     assert_eq!(error.kind(), crate::error::ErrorKind::NonRetriable);
     let pending = send(&producer, "v");
     assert!(

@@ -12,9 +12,9 @@
 
 pub(crate) mod recompression;
 
-#[cfg(doc)]
-use crate::error::DataError;
 use crate::error::Result;
+#[cfg(doc)]
+use crate::error::{Error, OtherError};
 use crate::record::decode::RecordView;
 use crate::record::encode::{BatchEncoder, RecordParts};
 use crate::record::header::{BatchHeader, HEADER_BYTES};
@@ -47,7 +47,7 @@ impl BatchRewriter {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::RecordTooLarge`](crate::error::Error::RecordTooLarge) if the new timestamp deltas make the
+    /// Returns [`Error::RecordTooLarge`] if the new timestamp deltas make the
     /// batch exceed 2^31 − 1 bytes.
     pub(crate) fn push(&mut self, record: &RecordView<'_>) -> Result<()> {
         let Some(header) = &mut self.header else { return Ok(()) };
@@ -82,7 +82,7 @@ impl BatchRewriter {
     ///
     /// # Errors
     ///
-    /// Returns [`DataError::CodecDisabled`] if the codec's Cargo feature is disabled.
+    /// Returns [`OtherError::CodecDisabled`] if the codec's Cargo feature is disabled.
     pub(crate) fn finish(&mut self) -> Result<&[u8]> {
         let Some(mut header) = self.header.take() else { return Ok(&[]) };
         if header.record_count == 0 {

@@ -1,7 +1,7 @@
 //! Tests changing `max_decompressed_bytes` while a segment is open.
 
 use super::support::{append, memory_dir};
-use crate::error::{DataError, Error};
+use crate::error::Error;
 use crate::record::{BatchBuilder, Record};
 use crate::segment::{ReadBounds, Segment, SegmentConfig};
 use crate::types::{Compression, Offset};
@@ -17,7 +17,7 @@ fn segment_with_raised_limit() -> Segment {
         append(&mut segment, batch.encode().unwrap());
     }
     let result = segment.reader().read(Offset(0), 1, &ReadBounds::default());
-    assert!(matches!(result, Err(Error::Data(DataError::DecompressedSizeExceeded { .. }))), "{result:?}");
+    assert!(matches!(result, Err(Error::DecompressedSizeExceeded { .. })), "{result:?}");
     segment.reader().set_max_decompressed_bytes(10_000);
     segment
 }

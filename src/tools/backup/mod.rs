@@ -35,8 +35,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::read_only::stored_log::StoredLog;
-#[cfg(doc)]
-use crate::error::DataError;
 use crate::error::{Error, LogDirProblem, Result};
 use crate::log::handle::Log;
 use crate::log::manager::backup_dir::{BackupDir, BackupFile, FileList};
@@ -82,11 +80,11 @@ impl Log {
     ///
     /// After an error, `directory` holds either the earlier backup or the new one.
     ///
-    /// - [`Error::InvalidLogDir`] if `directory` is neither empty nor a backup, or [`DataError::InconsistentClusterId`]
-    ///   if it is a backup of another log.
+    /// - [`Error::InvalidLogDir`] if `directory` is neither empty nor a backup, or a non-retriable error if it is a
+    ///   backup of another log.
     /// - [`Error::InvalidLogDir`] if it is inside a log, or [`Error::Locked`] if another backup is writing it.
     /// - [`Error::Corrupt`] if a batch of the log is corrupt or missing.
-    /// - [`DataError::UnacknowledgedLoss`] if a partition has lost data, until that is restored or
+    /// - [`Error::UnacknowledgedLoss`] if a partition has lost data, until that is restored or
     ///   [acknowledged](crate::Partition::acknowledge_corruption).
     /// - [`Error::LogChanged`] if compaction, truncation or changes of topics interfered with each of many attempts.
     /// - [`Error::Tier`] if records are only in the object store, and the log has none or cannot read them.

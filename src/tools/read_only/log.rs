@@ -5,8 +5,6 @@ use std::sync::Arc;
 
 use crate::clock::Clock;
 use crate::consumer::CommittedOffset;
-#[cfg(doc)]
-use crate::error::DataError;
 use crate::error::{Error, Result};
 use crate::lag::GroupLag;
 use crate::log::admin::groups::{GroupDescription, GroupListing, GroupOffset, group_description, group_offset};
@@ -163,7 +161,7 @@ impl ReadOnlyLog {
     ///
     /// # Errors
     ///
-    /// - [`DataError::UnacknowledgedLoss`] if `__consumer_offsets` has lost records.
+    /// - [`Error::UnacknowledgedLoss`] if `__consumer_offsets` has lost records.
     /// - Any error from [`list_topics`](Self::list_topics) or from [`ReadOnlyPartition::read`] on `__consumer_offsets`.
     pub fn list_groups(&self) -> Result<Vec<GroupListing>> {
         let mut groups = Vec::new();

@@ -3,7 +3,7 @@
 //! The request is checked and converted to a command for this node's group coordinator.
 
 use super::{client_host, execute, new_member_id, reserve_growth, to_code};
-use crate::error::{Error, GroupError, Result};
+use crate::error::{Error, Result};
 use crate::log::group::state_machine::{
     ClientHeartbeat, Command, Epoch, HeartbeatIntent, PartitionSet, PatternScope, Reply,
 };
@@ -38,7 +38,7 @@ pub(in crate::wire) async fn consumer_group_heartbeat(
         },
         // The member has left the group.
         Ok(_) => ConsumerGroupHeartbeatResponse { member_id, member_epoch, ..response },
-        Err(Error::Group(GroupError::FencedInstanceId { .. })) if is_joining => {
+        Err(Error::FencedInstanceId { .. }) if is_joining => {
             ConsumerGroupHeartbeatResponse { error: Some(codes::UNRELEASED_INSTANCE_ID), ..response }
         }
         Err(error) => ConsumerGroupHeartbeatResponse {

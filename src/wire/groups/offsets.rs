@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::{MAX_ENTRIES, check_group, execute, reserve_growth, to_code};
-use crate::error::{Error, GroupError, Result, TransactionError};
+use crate::error::{Error, OtherError, Result};
 use crate::log::group::state_machine::{
     Command, Epoch, MAX_OFFSET_METADATA_BYTES, MemberIdentity, OffsetAndMetadata, Reply, check_offsets,
 };
@@ -105,7 +105,7 @@ fn find_partition(topic: &Result<Arc<Topic>>, index: u32) -> Result<TopicId> {
 fn fail_remaining(results: &mut [TopicErrors], error: &Error) {
     let error = match error {
         Error::RecordTooLarge { .. } => codes::INVALID_COMMIT_OFFSET_SIZE,
-        Error::Group(GroupError::FencedMemberEpoch { .. }) => codes::STALE_MEMBER_EPOCH,
+        Error::FencedMemberEpoch { .. } => codes::STALE_MEMBER_EPOCH,
         other => to_code(other),
     };
     for partition in results.iter_mut().flat_map(|topic| &mut topic.partitions) {
@@ -191,11 +191,9 @@ pub(in crate::wire) async fn txn_offset_commit(
         if let Err(error) = context.call_coordinator(commit).await {
             // Producers know only the errors of the classic protocol.
             let error = match error {
-                Error::Group(GroupError::StaleMemberEpoch { .. } | GroupError::FencedMemberEpoch { .. }) => {
-                    codes::ILLEGAL_GENERATION
-                }
+                Error::StaleMemberEpoch { .. } | Error::FencedMemberEpoch { .. } => codes::ILLEGAL_GENERATION,
                 Error::ProducerFenced { .. } => codes::INVALID_PRODUCER_EPOCH,
-                Error::Transaction(TransactionError::ConcurrentTransactions) => codes::COORDINATOR_LOAD_IN_PROGRESS,
+                Error::Other(OtherError::ConcurrentTransactions) => codes::COORDINATOR_LOAD_IN_PROGRESS,
                 other => other,
             };
             fail_remaining(&mut results, &error);
@@ -272,7 +270,7 @@ async fn fetch_group(
     };
     let error = match fetch(context, &group_id, member, topics.as_deref(), require_stable).await {
         Ok(topics) => return OffsetFetchResponseGroup { group_id, topics, error: None },
-        Err(Error::Group(GroupError::FencedMemberEpoch { .. })) => codes::STALE_MEMBER_EPOCH,
+        Err(Error::FencedMemberEpoch { .. }) => codes::STALE_MEMBER_EPOCH,
         Err(error) => to_code(&error),
     };
     // Before version 2, the response has no error field for the group, so each partition reports the error.
@@ -463,8 +461,8 @@ async fn delete(context: &RequestContext, request: OffsetDeleteRequest) -> Resul
         match audited(context, action, deletion).await {
             Ok(_) | Err(Error::UnknownGroup { .. }) => {}
             Err(
-                error @ Error::Group(
-                    GroupError::GroupSubscribedToTopic { .. } | GroupError::UnstableOffsetCommit { .. },
+                error @ Error::Other(
+                    OtherError::GroupSubscribedToTopic { .. } | OtherError::UnstableOffsetCommit { .. },
                 ),
             ) => {
                 fail_remaining(std::slice::from_mut(&mut result), &error);

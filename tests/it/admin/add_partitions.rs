@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use taffrail::consumer::ConsumerRecords;
-use taffrail::error::RequestError;
 use taffrail::{Error, Log, Reader, Record, TopicConfig};
 
 use crate::support::{WATCHDOG, wait_until};
@@ -114,14 +113,7 @@ fn partitions_can_be_added_under_load() {
     check(&sent, &received[0]);
     let error = log.add_partitions("orders", FINAL_PARTITIONS).unwrap_err();
     assert!(
-        matches!(
-            error,
-            Error::Request(RequestError::InvalidPartitions {
-                partitions: FINAL_PARTITIONS,
-                requested: FINAL_PARTITIONS,
-                ..
-            })
-        ),
+        matches!(error, Error::InvalidPartitions { partitions: FINAL_PARTITIONS, requested: FINAL_PARTITIONS, .. }),
         "{error}"
     );
     log.close().unwrap();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use taffrail::admin::{GroupState, MemberState, OffsetResetTarget};
 use taffrail::consumer::{Assignor, CommittedOffset, PartitionSelector};
-use taffrail::error::GroupError;
+use taffrail::testkit::OtherError;
 use taffrail::{Error, Offset, Record, Timestamp, TopicPartition};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
@@ -96,7 +96,7 @@ fn groups_are_listed_by_name_until_deleted(mode: Mode) {
     assert_eq!([state("g"), state("group-7")], [Some(GroupState::Stable), Some(GroupState::Empty)]);
     fixture.log.delete_group("group-7").unwrap();
     assert!(matches!(fixture.log.delete_group("group-7"), Err(Error::UnknownGroup { .. })));
-    assert!(matches!(fixture.log.delete_group("g"), Err(Error::Group(GroupError::GroupNotEmpty { .. }))));
+    assert!(matches!(fixture.log.delete_group("g"), Err(Error::GroupNotEmpty { .. })));
     assert_eq!(fixture.log.list_groups().unwrap().len(), 60);
     drop(member);
     fixture.tick();
@@ -140,7 +140,7 @@ fn resets_offsets_to_each_target(mode: Mode) {
     assert_eq!([first_offset("orders-0"), first_offset("orders-1")], [Some(5), Some(2)]);
     // A group with members cannot be reset.
     let result = fixture.log.reset_group_offsets("g", PartitionSelector::All, OffsetResetTarget::Earliest);
-    assert!(matches!(result, Err(Error::Group(GroupError::GroupNotEmpty { .. }))), "{result:?}");
+    assert!(matches!(result, Err(Error::GroupNotEmpty { .. })), "{result:?}");
     let results = [PartitionSelector::Topic("nothing"), PartitionSelector::Partition("orders", 2)].map(|selector| {
         // The group may not exist.
         let _ = fixture.log.delete_group("h");
@@ -149,7 +149,7 @@ fn resets_offsets_to_each_target(mode: Mode) {
     assert!(matches!(&results[0], Err(Error::UnknownTopic { .. })), "{results:?}");
     assert!(matches!(&results[1], Err(Error::UnknownPartition { .. })), "{results:?}");
     let result = fixture.log.reset_group_offsets("h", "orders", OffsetResetTarget::Shift(1));
-    assert!(matches!(result, Err(Error::Group(GroupError::NoCommittedOffset { .. }))), "{result:?}");
+    assert!(matches!(result, Err(Error::Other(OtherError::NoCommittedOffset { .. }))), "{result:?}");
     let result = fixture.log.reset_group_offsets("", "orders", OffsetResetTarget::Latest);
     assert!(matches!(result, Err(Error::InvalidName { .. })), "{result:?}");
 }
@@ -163,7 +163,7 @@ fn deletes_individual_offsets(mode: Mode) {
     let mut consumer = fixture.member("orders").open().unwrap();
     fixture.join_and_drain(&mut consumer);
     let result = fixture.log.delete_group_offsets("g", [("orders", 0)]);
-    assert!(matches!(result, Err(Error::Group(GroupError::GroupSubscribedToTopic { .. }))), "{result:?}");
+    assert!(matches!(result, Err(Error::Other(OtherError::GroupSubscribedToTopic { .. }))), "{result:?}");
     fixture.log.delete_group_offsets("g", [("visits", 0), ("visits", 9)]).unwrap();
     consumer.close().unwrap();
     let offset_count = || fixture.log.describe_group("g").map(|group| group.offsets.len()).ok();

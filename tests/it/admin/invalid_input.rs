@@ -7,11 +7,11 @@ use std::time::Duration;
 use taffrail::clock::{Clock, ManualClock, MonotonicTime};
 use taffrail::config::{Retention, TimestampType};
 use taffrail::consumer::{PartitionSelector, StartOffset};
-use taffrail::error::{DataError, LogDirProblem, RequestError};
+use taffrail::error::LogDirProblem;
 use taffrail::producer::BufferFullPolicy;
 use taffrail::storage::MemoryStorage;
-use taffrail::testkit::LogTestExt as _;
 use taffrail::testkit::PartitionTestExt as _;
+use taffrail::testkit::{LogTestExt as _, OtherError};
 use taffrail::{
     Acks, BatchBuilder, Error, ErrorKind, Log, Offset, Partition, PartitionConfig, ReadOptions, Reader, Record, Result,
     Timestamp, TopicConfig,
@@ -115,7 +115,7 @@ fn rejects_duplicate_and_colliding_topic_names(mode: Mode) {
     assert!(
         matches!(
             &error,
-            Error::Request(RequestError::TopicNameCollision { name, existing, .. })
+            Error::Other(OtherError::TopicNameCollision { name, existing, .. })
                 if name == "a_b" && existing == "a.b"
         ),
         "{error}"
@@ -139,7 +139,7 @@ fn rejects_invalid_partition_counts(mode: Mode) {
         assert!(
             matches!(
                 error,
-                Error::Request(RequestError::InvalidPartitions { partitions: 3, requested, .. }) if requested == total
+                Error::InvalidPartitions { partitions: 3, requested, .. } if requested == total
             ),
             "{error}"
         );
@@ -149,9 +149,9 @@ fn rejects_invalid_partition_counts(mode: Mode) {
     for partitions in [1, 2, 4] {
         let config = TopicConfig::new().partitions(partitions);
         let error = assert_rejected(&fixture, |log| log.set_topic_config("orders", config.clone()));
-        assert!(matches!(error, Error::Request(RequestError::InvalidPartitions { partitions: 3, .. })), "{error}");
+        assert!(matches!(error, Error::InvalidPartitions { partitions: 3, .. }), "{error}");
         let error = assert_rejected(&fixture, |log| log.ensure_topic("orders", config));
-        assert!(matches!(error, Error::Request(RequestError::InvalidPartitions { partitions: 3, .. })), "{error}");
+        assert!(matches!(error, Error::InvalidPartitions { partitions: 3, .. }), "{error}");
     }
 }
 
@@ -213,7 +213,7 @@ fn rejects_unknown_topics_and_partitions(mode: Mode) {
     assert!(
         matches!(
             &error,
-            Error::Request(RequestError::NotAssigned { topic, partition: Some(0), .. }) if topic == "other"
+            Error::Other(OtherError::NotAssigned { topic, partition: Some(0), .. }) if topic == "other"
         ),
         "{error}"
     );
@@ -420,9 +420,9 @@ fn partition_of_a_log_rejects_close_and_set_config() {
     let (fixture, log) = setup(Mode::Local);
     let partition = log.raw_partition("orders", 0).unwrap();
     let error = assert_rejected(&fixture, |_| partition.clone().close());
-    assert!(matches!(error, Error::Request(RequestError::ManagedPartition { .. })), "{error}");
+    assert!(matches!(error, Error::Other(OtherError::ManagedPartition { .. })), "{error}");
     let error = assert_rejected(&fixture, |_| partition.set_config(PartitionConfig::new()));
-    assert!(matches!(error, Error::Request(RequestError::ManagedPartition { .. })), "{error}");
+    assert!(matches!(error, Error::Other(OtherError::ManagedPartition { .. })), "{error}");
     append(&partition, "still open");
 }
 
@@ -503,7 +503,7 @@ fn restores_corrupt_meta_properties_and_rejects_newer_versions() {
         assert!(std::fs::read_to_string(path.join("meta.properties")).unwrap().contains(&cluster_id));
     }
     check(b"version=9\nnode.id=1\n", &|error| {
-        matches!(error, Error::Data(DataError::UnsupportedVersion { found: 9, .. }))
+        matches!(error, Error::Other(OtherError::UnsupportedVersion { found: 9, .. }))
     });
 }
 
@@ -515,7 +515,7 @@ fn rejects_cluster_id_that_contradicts_metadata_log() {
     log.close().unwrap();
     storage.set_contents("data/meta.properties", b"version=1\nnode.id=0\ncluster.id=AAECAwQFBgcICQoLDA0ODw\n").unwrap();
     let error = open(&storage).unwrap_err();
-    assert!(matches!(&error, Error::Data(DataError::InconsistentClusterId { .. })), "{error}");
+    assert!(matches!(&error, Error::Other(OtherError::InconsistentClusterId { .. })), "{error}");
     assert!(storage.contents("data/.kafka_cleanshutdown").is_some(), "the clean-shutdown file must remain");
 }
 

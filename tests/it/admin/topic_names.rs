@@ -4,8 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use taffrail::error::RequestError;
 use taffrail::storage::{BootId, DirEntry, FileStorage, LockMode, MemoryStorage, Storage, StorageFile, StorageLock};
+use taffrail::testkit::OtherError;
 use taffrail::{Error, Log, Partition, Record, Timestamp, TopicConfig};
 
 fn open(storage: &Arc<dyn Storage>, path: impl AsRef<Path>) -> Log {
@@ -39,7 +39,7 @@ fn names_that_differ_in_case_collide_on_every_file_system() {
         let log = open(&storage, "data");
         create_with_record(&log, "Orders");
         let error = log.create_topic("orders", TopicConfig::new()).unwrap_err();
-        assert!(matches!(error, Error::Request(RequestError::TopicNameCollision { .. })), "{error}");
+        assert!(matches!(error, Error::Other(OtherError::TopicNameCollision { .. })), "{error}");
         assert_has_own_record(&log, "Orders");
 
         log.delete_topic("Orders").unwrap();

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
 use taffrail::config::Retention;
-use taffrail::error::RequestError;
 use taffrail::storage::MemoryStorage;
-use taffrail::testkit::LogTestExt as _;
+use taffrail::testkit::{LogTestExt as _, OtherError};
 use taffrail::{BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
@@ -187,10 +186,7 @@ fn producer_uses_current_topic_config(mode: Mode) {
     producer.send("orders", Record::new(&large)).unwrap().wait().unwrap();
     log.set_topic_config("orders", TopicConfig::new().cleanup_policy(taffrail::config::CleanupPolicy::Compact))
         .unwrap();
-    assert!(matches!(
-        producer.send("orders", Record::new("no key")),
-        Err(Error::Request(RequestError::NullKey { .. }))
-    ));
+    assert!(matches!(producer.send("orders", Record::new("no key")), Err(Error::Other(OtherError::NullKey { .. }))));
     producer.send("orders", Record::new("a key").key("k")).unwrap().wait().unwrap();
 }
 
@@ -211,5 +207,5 @@ fn partition_handle_cannot_delete_records_of_internal_topic() {
     log.create_topic("orders", TopicConfig::new()).unwrap();
     log.reset_group_offsets("g", "orders", OffsetResetTarget::Earliest).unwrap();
     let result = log.partition(("__consumer_offsets", 0)).unwrap().delete_records(None);
-    assert!(matches!(result, Err(Error::Request(RequestError::ManagedPartition { .. }))), "{result:?}");
+    assert!(matches!(result, Err(Error::Other(OtherError::ManagedPartition { .. }))), "{result:?}");
 }

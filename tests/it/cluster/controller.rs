@@ -11,10 +11,10 @@ use std::time::Duration;
 use taffrail::clock::{Clock, SystemClock};
 use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::{ClusterConfig, Durability};
-use taffrail::error::{ClusterError, DataError, LogDirProblem, RequestError};
+use taffrail::error::LogDirProblem;
 use taffrail::record::BatchBuilder;
 use taffrail::storage::{Fault, MemoryStorage, Storage};
-use taffrail::testkit::LogTestExt as _;
+use taffrail::testkit::{LogTestExt as _, OtherError};
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, LogBuilder, Offset, Record, Result, TopicConfig};
 
@@ -131,7 +131,7 @@ fn cluster_id_can_be_corrected_until_the_node_has_joined() {
     for id in [2, 0] {
         assert!(matches!(
             cluster.try_restart(id, mistyped()),
-            Err(Error::Data(DataError::InconsistentClusterId { .. }))
+            Err(Error::Other(OtherError::InconsistentClusterId { .. }))
         ));
     }
 }
@@ -256,7 +256,7 @@ fn topics_are_administered_from_any_node() {
         assert_eq!((existing.created, existing.differences.len()), (false, 1));
 
         assert_eq!(two.add_partitions("t", 3).unwrap().previous_count, 1);
-        assert!(matches!(one.add_partitions("t", 3), Err(Error::Request(RequestError::InvalidPartitions { .. }))));
+        assert!(matches!(one.add_partitions("t", 3), Err(Error::InvalidPartitions { .. })));
         let changed = one.describe_topic("t").unwrap().config.segment_bytes(1 << 24);
         three.set_topic_config("t", changed.clone()).unwrap();
         assert_eq!(three.describe_topic("t").unwrap().config, changed);
@@ -264,7 +264,7 @@ fn topics_are_administered_from_any_node() {
         let too_many = one.create_topic("u", config().replication_factor(4));
         assert!(matches!(
             too_many,
-            Err(Error::Cluster(ClusterError::InvalidReplicationFactor { requested: 4, nodes: 3, .. }))
+            Err(Error::Other(OtherError::InvalidReplicationFactor { requested: 4, nodes: 3, .. }))
         ));
         assert!(matches!(one.create_topic("__consumer_offsets", config()), Err(Error::InvalidName { .. })));
         two.delete_topic("t").unwrap();
@@ -279,11 +279,11 @@ fn replication_continues_while_the_controller_is_down() {
     let state = cluster.state("t", 0);
     let start = cluster.now();
     cluster.power_loss(0);
-    assert!(matches!(cluster.log(1).describe_topic("u"), Err(Error::Cluster(ClusterError::RequestTimedOut { .. }))));
+    assert!(matches!(cluster.log(1).describe_topic("u"), Err(Error::Other(OtherError::RequestTimedOut { .. }))));
     assert!(cluster.now().since(start) < 5 * SECOND);
     assert!(matches!(
         cluster.log(1).create_topic("u", TopicConfig::new()),
-        Err(Error::Cluster(ClusterError::RequestTimedOut { .. }))
+        Err(Error::Other(OtherError::RequestTimedOut { .. }))
     ));
     append_and_commit(&cluster, "b");
 
@@ -464,7 +464,7 @@ fn node_of_another_cluster_is_refused() {
     cluster.try_restart(2, ClusterConfig::new("other", [NodeId(0)])).unwrap();
     assert!(matches!(
         cluster.log(2).cluster().unwrap().wait_for_nodes(1, MINUTE),
-        Err(Error::Data(DataError::InconsistentClusterId { .. }))
+        Err(Error::Other(OtherError::InconsistentClusterId { .. }))
     ));
     assert_eq!(cluster.log(0).cluster().unwrap().describe().unwrap().nodes.len(), 2);
 }
@@ -477,11 +477,11 @@ fn duplicate_node_id_is_refused() {
     cluster.try_restart(1, config()).unwrap();
     assert!(matches!(
         cluster.log(1).cluster().unwrap().wait_for_nodes(1, MINUTE),
-        Err(Error::Cluster(ClusterError::DuplicateNodeId { node: NodeId(1), .. }))
+        Err(Error::Other(OtherError::DuplicateNodeId { node: NodeId(1), .. }))
     ));
     assert!(matches!(
         cluster.log(1).create_topic("t", TopicConfig::new()),
-        Err(Error::Cluster(ClusterError::DuplicateNodeId { .. }))
+        Err(Error::Other(OtherError::DuplicateNodeId { .. }))
     ));
     assert_eq!(active_nodes(&cluster.log(0)), [0, 1]);
 }

@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
 use taffrail::consumer::{OffsetResetPolicy, Position, ReaderBuilder, StartOffset};
-use taffrail::error::ClusterError;
 use taffrail::record::BatchBuilder;
-use taffrail::testkit::LogTestExt as _;
+use taffrail::testkit::{LogTestExt as _, OtherError};
 use taffrail::types::{IsolationLevel, LeaderEpoch};
 use taffrail::{Error, ErrorKind, Offset, Reader, Record, Timestamp, TopicConfig};
 
@@ -115,7 +114,7 @@ fn polls_respect_their_timeouts_while_the_leader_is_down() {
     assert_eq!(cluster.now(), start);
     assert!(poll(&mut reader, LONG).is_empty());
     assert_eq!(cluster.now().since(start), LONG);
-    assert!(matches!(reader.seek_to_end("t"), Err(Error::Cluster(ClusterError::LeaderNotAvailable { .. }))));
+    assert!(matches!(reader.seek_to_end("t"), Err(Error::Other(OtherError::LeaderNotAvailable { .. }))));
     cluster.restart(1);
     assert_eq!(poll(&mut reader, LONG), [0]);
 }
@@ -274,7 +273,7 @@ fn new_leader_with_a_lagging_high_watermark_does_not_move_readers_back() {
     assert_eq!(cluster.wait_for_new_leader("t", 0, old_leader), followers[0]);
     assert!(poll(&mut reader, LONG / 4).is_empty());
     assert_eq!(partition(followers[0]).high_watermark(), Offset(0));
-    assert!(matches!(reader.seek_to_end("t"), Err(Error::Cluster(ClusterError::OffsetNotAvailable { .. }))));
+    assert!(matches!(reader.seek_to_end("t"), Err(Error::Other(OtherError::OffsetNotAvailable { .. }))));
     cluster.heal();
     reader.seek_to_end("t").unwrap();
     assert_eq!(reader.position(("t", 0)).unwrap().offset, Offset(1));
@@ -341,14 +340,8 @@ fn decompression_limit_applies_to_fetches_and_lookups_on_every_node() {
         let mut reader = reader(&cluster, node).open().unwrap();
         log.set_topic_config("t", config.clone().max_decompressed_bytes(50_000)).unwrap();
         cluster.run_for(SHORT);
-        assert!(matches!(
-            reader.poll(LONG),
-            Err(Error::Data(taffrail::error::DataError::DecompressedSizeExceeded { .. }))
-        ));
-        assert!(matches!(
-            reader.seek_to_time("t", Timestamp(0)),
-            Err(Error::Data(taffrail::error::DataError::DecompressedSizeExceeded { .. }))
-        ));
+        assert!(matches!(reader.poll(LONG), Err(Error::DecompressedSizeExceeded { .. })));
+        assert!(matches!(reader.seek_to_time("t", Timestamp(0)), Err(Error::DecompressedSizeExceeded { .. })));
         log.set_topic_config("t", config.clone()).unwrap();
         cluster.run_for(SHORT);
         assert_eq!(poll(&mut reader, LONG), [0]);

@@ -71,8 +71,8 @@ mod tcp {
     use std::net::{SocketAddr, TcpListener};
     use std::sync::Arc;
 
-    use taffrail::error::{ClusterError, DataError};
     use taffrail::storage::MemoryStorage;
+    use taffrail::testkit::OtherError;
     use taffrail::{Error, TcpTransport, Transport};
 
     use super::*;
@@ -155,9 +155,9 @@ mod tcp {
             node.log.cluster().and_then(|cluster| cluster.wait_for_nodes(1, MINUTE)).unwrap_err()
         };
         let error = join("other", 3, MemoryStorage::new(0));
-        assert!(matches!(error, Error::Data(DataError::InconsistentClusterId { .. })), "{error}");
+        assert!(matches!(error, Error::Other(OtherError::InconsistentClusterId { .. })), "{error}");
         let error = join("test", 1, MemoryStorage::new(0));
-        assert!(matches!(error, Error::Cluster(ClusterError::DuplicateNodeId { .. })), "{error}");
+        assert!(matches!(error, Error::Other(OtherError::DuplicateNodeId { .. })), "{error}");
         nodes[1].log.check_open().unwrap();
     }
 }

@@ -13,9 +13,8 @@ use taffrail::clock::{Clock, SystemClock};
 use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::{ClusterConfig, Retention};
 use taffrail::consumer::{CommittedOffset, ConsumerBuilder, PartitionSelector};
-use taffrail::error::{ClusterError, GroupError};
 use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
-use taffrail::testkit::LogTestExt as _;
+use taffrail::testkit::{LogTestExt as _, OtherError};
 use taffrail::types::NodeId;
 use taffrail::{Consumer, Error, ErrorKind, Log, Offset, Result, TopicConfig};
 
@@ -158,10 +157,7 @@ fn commit_needs_enough_in_sync_replicas() {
     let mut consumer = manual_consumer(&cluster, 0);
     let end = partition.log_end_offset();
     let error = commit(&mut consumer, 7).unwrap_err();
-    assert!(
-        matches!(error, Error::Cluster(ClusterError::NotEnoughReplicas { in_sync: 1, required: 2, .. })),
-        "{error}"
-    );
+    assert!(matches!(error, Error::Other(OtherError::NotEnoughReplicas { in_sync: 1, required: 2, .. })), "{error}");
     assert_eq!(partition.log_end_offset(), end);
     cluster.restart(first);
     commit(&mut consumer, 8).unwrap();
@@ -224,7 +220,7 @@ fn isolated_coordinator_does_not_extend_a_members_session() {
     cluster.run_for(SECOND);
     cluster.heal();
     zombie.poll(5 * SECOND).unwrap();
-    assert!(matches!(result.try_recv().unwrap(), Err(Error::Group(GroupError::UnknownMemberId { .. }))));
+    assert!(matches!(result.try_recv().unwrap(), Err(Error::UnknownMemberId { .. })));
     assert_eq!(committed(&cluster, coordinator), Some(9));
 }
 
@@ -236,7 +232,7 @@ fn isolated_coordinator_does_not_return_outdated_offsets() {
     commit(&mut isolated, 1).unwrap();
     cluster.isolate(coordinator);
     commit(&mut manual_consumer(&cluster, 0), 2).unwrap();
-    assert!(matches!(isolated.position((TOPIC, 0)), Err(Error::Cluster(ClusterError::RequestTimedOut { .. }))));
+    assert!(matches!(isolated.position((TOPIC, 0)), Err(Error::Other(OtherError::RequestTimedOut { .. }))));
     cluster.heal();
     assert_eq!(isolated.position((TOPIC, 0)).unwrap().offset, Offset(2));
 }
@@ -430,14 +426,14 @@ fn client_only_node_administers_groups() {
     for node in 1..=3 {
         assert_eq!(cluster.log(node).describe_group(GROUP).unwrap(), description);
     }
-    assert!(matches!(log.delete_group(GROUP), Err(Error::Group(GroupError::GroupNotEmpty { .. }))));
+    assert!(matches!(log.delete_group(GROUP), Err(Error::GroupNotEmpty { .. })));
     assert!(matches!(
         log.reset_group_offsets(GROUP, TOPIC, OffsetResetTarget::Latest),
-        Err(Error::Group(GroupError::GroupNotEmpty { .. }))
+        Err(Error::GroupNotEmpty { .. })
     ));
     assert!(matches!(
         log.delete_group_offsets(GROUP, [(TOPIC, 1)]),
-        Err(Error::Group(GroupError::GroupSubscribedToTopic { .. }))
+        Err(Error::Other(OtherError::GroupSubscribedToTopic { .. }))
     ));
 
     log.delete_group_offsets("a", [(TOPIC, 1)]).unwrap();

@@ -10,9 +10,9 @@ use std::time::Duration;
 use taffrail::clock::{Clock, SystemClock};
 use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::ClusterConfig;
-use taffrail::error::{ClusterError, TransactionError};
 use taffrail::producer::{BufferFullPolicy, Delivery, ProducerBuilder};
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::OtherError;
 use taffrail::types::NodeId;
 use taffrail::{Acks, Error, Log, Producer, Record, TopicConfig};
 
@@ -164,7 +164,7 @@ fn acks_all_is_rejected_with_two_nodes_down() {
         let producer = unbatched(&cluster, node).delivery_timeout(SECOND).open().unwrap();
         let failure = expect_timeout(send(&producer, "x"));
         assert!(
-            matches!(failure, (false, Error::Cluster(ClusterError::NotEnoughReplicas { in_sync: 1, required: 2, .. }))),
+            matches!(failure, (false, Error::Other(OtherError::NotEnoughReplicas { in_sync: 1, required: 2, .. }))),
             "{failure:?}"
         );
     }
@@ -317,7 +317,7 @@ fn expired_batch_is_never_appended_after_a_later_batch() {
         let sent_at = cluster.now();
         assert!(matches!(
             expect_timeout(send(&producer, "b")),
-            (true, Error::Cluster(ClusterError::RequestTimedOut { .. }))
+            (true, Error::Other(OtherError::RequestTimedOut { .. }))
         ));
         assert_eq!(cluster.now().since(sent_at), SECOND);
         assert!(producer.flush().unwrap_err().to_string().contains("its outcome is unknown"));
@@ -337,7 +337,7 @@ fn delivery_times_out_without_a_leader() {
     let producer = unbatched(&cluster, 0).open().unwrap();
     let sent_at = cluster.now();
     for delivery in send_each(&producer, "abcdefg") {
-        assert!(matches!(expect_timeout(delivery), (false, Error::Cluster(ClusterError::LeaderNotAvailable { .. }))));
+        assert!(matches!(expect_timeout(delivery), (false, Error::Other(OtherError::LeaderNotAvailable { .. }))));
     }
     assert_eq!(cluster.now().since(sent_at), 120 * SECOND);
     let invalid = unbatched(&cluster, 0).delivery_timeout(Duration::ZERO).open();
@@ -532,10 +532,7 @@ fn abort_fails_queued_batches_and_commit_waits_for_them() {
         let aborted = ["x"; 8].map(|value| transaction.send(TOPIC, Record::new(value)).unwrap());
         cluster.run_for(MOMENT);
         drop(transaction);
-        assert!(aborted.iter().all(|delivery| matches!(
-            delivery.try_wait(),
-            Some(Err(Error::Transaction(TransactionError::TransactionAborted)))
-        )));
+        assert!(aborted.iter().all(|delivery| matches!(delivery.try_wait(), Some(Err(Error::TransactionAborted)))));
         cluster.heal();
 
         let transaction = producer.begin().unwrap();

@@ -10,8 +10,8 @@ use std::time::Duration;
 use taffrail::cluster::ReassignmentPlan;
 use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::{ClusterConfig, Durability};
-use taffrail::error::ClusterError;
 use taffrail::storage::{Fault, OperationKind, Storage};
+use taffrail::testkit::OtherError;
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, Offset, Record, Result, TopicConfig};
 
@@ -79,7 +79,7 @@ fn has_directory(cluster: &TestCluster, node: u32) -> bool {
 fn assert_rejected<T: std::fmt::Debug>(result: Result<T>, expected: &str) {
     let error = result.unwrap_err();
     assert!(
-        matches!(&error, Error::Cluster(ClusterError::InvalidReassignment { reason, .. }) if reason.contains(expected)),
+        matches!(&error, Error::Other(OtherError::InvalidReassignment { reason, .. }) if reason.contains(expected)),
         "{error:?}"
     );
 }
@@ -386,7 +386,7 @@ fn invalid_requests_change_nothing() {
     assert_rejected(log.cluster().unwrap().unregister_node(NodeId(2)), "drain it and wait");
     assert!(matches!(
         log.cluster().unwrap().set_replication_factor("t", 4),
-        Err(Error::Cluster(ClusterError::InvalidReplicationFactor { .. }))
+        Err(Error::Other(OtherError::InvalidReplicationFactor { .. }))
     ));
     assert!(matches!(log.cluster().unwrap().reassign(&plan(&[2, 1]).throttle(0)), Err(Error::InvalidConfig { .. })));
     assert!(matches!(

@@ -12,7 +12,6 @@ use taffrail::cluster::replication::{
     Fetch, FetchDecision, IsrChange, IsrOutcome, LeaderOutput, LogView, PartitionMetadata, Replication,
 };
 use taffrail::config::{CleanupPolicy, Durability, Retention};
-use taffrail::error::ClusterError;
 use taffrail::storage::{Fault, Operation, OperationKind};
 use taffrail::testkit::LogTestExt as _;
 use taffrail::types::NodeId;
@@ -144,7 +143,7 @@ fn append_to_a_follower_is_rejected() {
     let (cluster, [leader, follower, _]) = start(topic());
     commit(&cluster, leader, &["a"]);
     let error = replica(&cluster, follower).append(&mut wal::batch(1, "b")).unwrap_err();
-    assert!(matches!(error, Error::Cluster(ClusterError::NotLeader { .. })), "{error}");
+    assert!(matches!(error, Error::NotLeader { .. }), "{error}");
     assert_converges(&cluster, &["a"]);
 }
 

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use taffrail::clock::Clock;
 use taffrail::config::ClusterConfig;
-use taffrail::error::{GroupError, TransactionError};
 use taffrail::partition::{Partition, ReadOptions};
 use taffrail::producer::{Transaction, TransactionalProducer};
 use taffrail::record::{EndTxnMarker, TransactionResult, TransactionVersion};
@@ -375,7 +374,7 @@ fn transaction_times_out_at_the_same_or_the_next_coordinator() {
         assert!(!fixture.is_stable(TOPIC, 0));
         fixture.assert_committed(&[]);
         let result = transaction.commit();
-        assert!(matches!(result, Err(Error::Transaction(TransactionError::TransactionTimedOut { .. }))), "{result:?}");
+        assert!(matches!(result, Err(Error::TransactionTimedOut { .. })), "{result:?}");
         begin(&mut producer, "b").commit().unwrap();
         fixture.assert_committed(&["b"]);
     }
@@ -473,7 +472,7 @@ fn rebalance_fails_an_offset_commit_only_if_the_consumer_released_a_partition() 
         let transaction = producer.begin().unwrap();
         let result = transaction.send_offsets(offsets);
         if releases_partition {
-            assert!(matches!(result, Err(Error::Group(GroupError::StaleMemberEpoch { .. }))), "{result:?}");
+            assert!(matches!(result, Err(Error::StaleMemberEpoch { .. })), "{result:?}");
         } else {
             result.unwrap();
             transaction.commit().unwrap();

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use taffrail::cluster::DataLoss;
-use taffrail::error::ClusterError;
+use taffrail::testkit::OtherError;
 use taffrail::{Error, Offset, Record, TopicConfig};
 
 use crate::support::cluster::TestCluster;
@@ -61,7 +61,7 @@ fn election_chooses_the_longest_log_and_reports_the_lost_offsets() {
     let cluster = with_unequal_replicas();
     assert!(matches!(
         cluster.log(0).cluster().unwrap().elect_unclean_leader(("t", 0)),
-        Err(Error::Cluster(ClusterError::LeaderNotAvailable { .. }))
+        Err(Error::Other(OtherError::LeaderNotAvailable { .. }))
     ));
     assert!(matches!(
         cluster.log(0).cluster().unwrap().elect_unclean_leader(("t", 1)),
@@ -135,10 +135,7 @@ fn election_times_out_without_a_controller() {
     restart_and_join(&cluster, 1);
     cluster.kill(0);
     let result = cluster.log(1).cluster().unwrap().elect_unclean_leader(("t", 0));
-    assert!(
-        matches!(result, Err(Error::Cluster(ClusterError::RequestTimedOut { .. }) | Error::TimedOut)),
-        "{result:?}"
-    );
+    assert!(matches!(result, Err(Error::Other(OtherError::RequestTimedOut { .. }) | Error::TimedOut)), "{result:?}");
 }
 
 /// Returns the values that a read-committed consumer gets.

@@ -16,11 +16,10 @@ use std::time::Duration;
 use proptest::prelude::*;
 use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::{CleanerConfig, CleanupPolicy, Ratio};
-use taffrail::error::RequestError;
 use taffrail::partition::{CompactionStatus, CompactionStopReason, TruncateMode};
 use taffrail::record::TransactionResult;
 use taffrail::storage::MemoryStorage;
-use taffrail::testkit::PartitionTestExt as _;
+use taffrail::testkit::{OtherError, PartitionTestExt as _};
 use taffrail::types::IsolationLevel;
 use taffrail::{Error, Offset, Partition, PartitionConfig, Timestamp};
 
@@ -257,7 +256,7 @@ impl Model {
             Step::CompactAll => {
                 self.record_round_start();
                 match self.partition.compact_all() {
-                    Err(Error::Request(RequestError::CleanupPolicyMismatch { .. })) => {
+                    Err(Error::Other(OtherError::CleanupPolicyMismatch { .. })) => {
                         assert!(!self.config.get_cleanup_policy().compacts());
                     }
                     result => assert_eq!(result.unwrap().stop_reason, CompactionStopReason::Complete),

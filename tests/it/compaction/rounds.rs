@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use taffrail::clock::Clock;
 use taffrail::config::{CleanerConfig, CleanupPolicy};
-use taffrail::error::RequestError;
 use taffrail::partition::{CompactionStatus, CompactionStopReason};
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
-use taffrail::testkit::PartitionTestExt as _;
+use taffrail::testkit::{OtherError, PartitionTestExt as _};
 use taffrail::{Error, ErrorKind, Partition, Timestamp};
 
 use crate::support::compacted::*;
@@ -69,7 +68,7 @@ fn policy_change_interrupts_round() {
         assert_eq!((finish_round(&partition), record_lines(&partition)), (None, before), "after {steps} steps");
         assert!(matches!(
             partition.compact_all_at(at_millis(1000)),
-            Err(Error::Request(RequestError::CleanupPolicyMismatch { .. }))
+            Err(Error::Other(OtherError::CleanupPolicyMismatch { .. }))
         ));
     }
 }

@@ -14,11 +14,10 @@ use std::time::Duration;
 
 use taffrail::clock::{Clock, ClockReading, ManualClock};
 use taffrail::config::{CleanerConfig, CleanupPolicy, Durability, Ratio, Retention};
-use taffrail::error::RequestError;
 use taffrail::partition::{CompactionStatus, CompactionStopReason, TruncateMode};
 use taffrail::record::TransactionResult;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind, Storage};
-use taffrail::testkit::PartitionTestExt as _;
+use taffrail::testkit::{OtherError, PartitionTestExt as _};
 use taffrail::types::{Compression, IsolationLevel};
 use taffrail::{BatchBuilder, Error, Offset, Partition, ReadOptions, Timestamp};
 
@@ -125,7 +124,7 @@ fn records_without_key_are_removed() {
     partition.roll().unwrap();
     assert!(matches!(
         partition.compact_all_at(at_millis(1)),
-        Err(Error::Request(RequestError::CleanupPolicyMismatch { .. }))
+        Err(Error::Other(OtherError::CleanupPolicyMismatch { .. }))
     ));
     partition.set_config(config()).unwrap();
     compact(&partition, 1000);

@@ -11,9 +11,8 @@ use std::time::Duration;
 
 use taffrail::clock::{Clock, MonotonicTime, SystemClock};
 use taffrail::consumer::{CommittedOffset, OffsetResetPolicy, Position, StartOffset};
-use taffrail::error::GroupError;
 use taffrail::storage::{Fault, MemoryStorage};
-use taffrail::testkit::LogTestExt as _;
+use taffrail::testkit::{LogTestExt as _, OtherError};
 use taffrail::types::LeaderEpoch;
 use taffrail::{Consumer, Error, Log, Offset, Record, Timestamp, TopicConfig};
 
@@ -127,7 +126,7 @@ fn commits_explicit_offsets_with_metadata(mode: Mode) {
     let oversized = CommittedOffset::from(Offset(1)).metadata("m".repeat(4097));
     let error = consumer.commit_offsets([(("orders", 0), oversized)]).unwrap_err();
     assert!(
-        matches!(error, Error::Group(GroupError::OffsetMetadataTooLarge { size: 4097, limit: 4096, .. })),
+        matches!(error, Error::Other(OtherError::OffsetMetadataTooLarge { size: 4097, limit: 4096, .. })),
         "{error}"
     );
     consumer.commit_offsets([(("orders", 0), CommittedOffset::from(Offset(1)).metadata("m".repeat(4096)))]).unwrap();

@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use taffrail::error::GroupError;
 use taffrail::{Consumer, Error};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
@@ -72,7 +71,7 @@ fn transaction_cannot_commit_records_read_before_unsubscribing(mode: Mode) {
     assert_eq!(fixture.join_and_drain(&mut consumer).len(), 2);
     consumer.unsubscribe().unwrap();
     let result = producer.begin().unwrap().send_offsets(consumer.transaction_offsets());
-    assert!(matches!(result, Err(Error::Group(GroupError::RevokedBeforeCommit { .. }))), "{result:?}");
+    assert!(matches!(result, Err(Error::RevokedBeforeCommit { .. })), "{result:?}");
 }
 
 fn removing_a_static_member_releases_its_partitions(mode: Mode) {
@@ -100,7 +99,7 @@ fn running_static_member_cannot_commit_after_removal_and_rejoins(mode: Mode) {
     assert_eq!(fixture.join_and_drain(&mut consumer).len(), 2);
     let old_id = consumer.member_id();
     fixture.log.remove_static_member("g", "a").unwrap();
-    assert!(matches!(consumer.commit(), Err(Error::Group(GroupError::UnknownMemberId { .. }))));
+    assert!(matches!(consumer.commit(), Err(Error::UnknownMemberId { .. })));
     assert_eq!(fixture.poll_for(&mut [&mut consumer], 8)[0].len(), 2);
     assert_ne!(consumer.member_id(), old_id);
 }

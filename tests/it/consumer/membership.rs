@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use taffrail::Error;
-use taffrail::error::{GroupError, RequestError};
 use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::testkit::OtherError;
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 use crate::support::consumers::{RecordingListener, assigned_names, committed_offset};
@@ -114,13 +114,10 @@ fn stalled_member_is_removed_and_rejoins_with_new_id(mode: Mode) {
 
     listener.take_events();
     let error = stalled.commit().unwrap_err();
-    assert!(matches!(error, Error::Group(GroupError::UnknownMemberId { .. })), "{error}");
+    assert!(matches!(error, Error::UnknownMemberId { .. }), "{error}");
     // The poll reports the lost partition and returns the error from the listener's commit.
     let error = fixture.try_poll(&mut stalled).unwrap_err();
-    assert!(
-        matches!(&error, Error::Group(GroupError::UnknownMemberId { member, .. }) if Some(member) == id.as_ref()),
-        "{error}"
-    );
+    assert!(matches!(&error, Error::UnknownMemberId { member, .. } if Some(member) == id.as_ref()), "{error}");
     assert_eq!(listener.take_events(), [format!("lost {}", owned[0])]);
     assert!(stalled.last_error_partition().is_none() && assigned_names(&stalled).is_empty());
     let consumed = fixture.poll_for(&mut [&mut stalled, &mut other], 15);
@@ -192,27 +189,21 @@ fn duplicate_instance_id_fences_previous_member(mode: Mode) {
     let mut second = fixture.member("orders").instance_id("a").open().unwrap();
     fixture.join_and_drain(&mut second);
     let error = first.commit().unwrap_err();
-    assert!(matches!(error, Error::Group(GroupError::FencedInstanceId { .. })), "{error}");
+    assert!(matches!(error, Error::FencedInstanceId { .. }), "{error}");
     listener.take_events();
     let mut poll_error = None;
     for _ in 0..20 {
         fixture.advance(Duration::from_millis(500));
         let error = first.commit().unwrap_err();
-        assert!(
-            matches!(error, Error::Group(GroupError::FencedInstanceId { .. })),
-            "commits should stay fenced: {error}"
-        );
+        assert!(matches!(error, Error::FencedInstanceId { .. }), "commits should stay fenced: {error}");
         if let Err(error) = fixture.try_poll(&mut first) {
             poll_error = Some(error);
             break;
         }
     }
-    assert!(matches!(poll_error, Some(Error::Group(GroupError::FencedInstanceId { .. }))), "{poll_error:?}");
+    assert!(matches!(poll_error, Some(Error::FencedInstanceId { .. })), "{poll_error:?}");
     assert_eq!((listener.take_events(), assigned_names(&first).len()), (vec!["lost orders-0 orders-1".to_owned()], 0));
-    assert!(
-        matches!(fixture.try_poll(&mut first), Err(Error::Group(GroupError::FencedInstanceId { .. }))),
-        "fencing should be permanent"
-    );
+    assert!(matches!(fixture.try_poll(&mut first), Err(Error::FencedInstanceId { .. })), "fencing should be permanent");
     assert_eq!(listener.take_events(), Vec::<String>::new());
     let consumed = fixture.poll_for(&mut [&mut second], 10);
     assert_eq!((assigned_names(&second).len(), consumed[0].len()), (2, 2));
@@ -234,9 +225,7 @@ fn manually_assigned_consumer_can_commit_only_while_group_is_empty(mode: Mode) {
     // While the group has members, only they can commit.
     let mut member = fixture.member("orders").open().unwrap();
     fixture.join_and_drain(&mut member);
-    assert!(
-        matches!(second.commit(), Err(Error::Group(GroupError::UnknownMemberId { member, .. })) if member.is_empty())
-    );
+    assert!(matches!(second.commit(), Err(Error::UnknownMemberId { member, .. }) if member.is_empty()));
     member.close().unwrap();
     second.commit().unwrap();
     assert_eq!(committed_offset(&second, "orders", 2), Some(3));
@@ -267,7 +256,7 @@ fn invalid_config_is_rejected_without_side_effects(mode: Mode) {
         assert!(
             matches!(
                 consumer().subscribe_pattern(pattern).open(),
-                Err(Error::Request(RequestError::InvalidPattern { .. }))
+                Err(Error::Other(OtherError::InvalidPattern { .. }))
             ),
             "{pattern}"
         );
@@ -280,11 +269,11 @@ fn invalid_config_is_rejected_without_side_effects(mode: Mode) {
 
     let mut unjoined = consumer().subscribe(["orders"]).open().unwrap();
     assert!(matches!(unjoined.subscribe(["a/b"]), Err(Error::InvalidName { .. })));
-    assert!(matches!(unjoined.subscribe_pattern("a("), Err(Error::Request(RequestError::InvalidPattern { .. }))));
+    assert!(matches!(unjoined.subscribe_pattern("a("), Err(Error::Other(OtherError::InvalidPattern { .. }))));
     assert!(matches!(unjoined.subscribe(Vec::<String>::new()), Err(Error::InvalidConfig { .. })));
     assert!(matches!(
         unjoined.commit_offsets([(("orders", 0), taffrail::Offset(1))]),
-        Err(Error::Group(GroupError::UnknownMemberId { .. }))
+        Err(Error::UnknownMemberId { .. })
     ));
 }
 

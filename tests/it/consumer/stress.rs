@@ -16,7 +16,6 @@ use std::time::{Duration, Instant};
 
 use taffrail::config::{Durability, GroupConfig};
 use taffrail::consumer::{ConsumerRecords, RebalanceContext, RebalanceListener};
-use taffrail::error::GroupError;
 use taffrail::{Consumer, Error, Log, Record, Result, TopicConfig, TopicPartition};
 
 use crate::support::{env_count, wait_until};
@@ -234,11 +233,7 @@ fn commit(consumer: &mut Consumer, worker_id: usize) -> Result<()> {
     }
     match consumer.commit() {
         // A rebalance rejected the commit. The next poll handles the rebalance.
-        Err(Error::Group(
-            GroupError::UnknownMemberId { .. }
-            | GroupError::FencedMemberEpoch { .. }
-            | GroupError::StaleMemberEpoch { .. },
-        )) => Ok(()),
+        Err(Error::UnknownMemberId { .. } | Error::FencedMemberEpoch { .. } | Error::StaleMemberEpoch { .. }) => Ok(()),
         other => other,
     }
 }

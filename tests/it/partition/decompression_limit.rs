@@ -2,7 +2,6 @@
 //! every read of it would fail.
 #![cfg(feature = "lz4")]
 
-use taffrail::error::DataError;
 use taffrail::storage::MemoryStorage;
 use taffrail::types::Compression;
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record};
@@ -40,10 +39,7 @@ fn append_enforces_exact_decompression_limit() {
     let _ = partition.append(&mut batch_of_size(1000)).unwrap();
     let mut oversized = batch_of_size(1001);
     let result = partition.append(&mut oversized).map(drop);
-    assert!(
-        matches!(result, Err(Error::Data(DataError::DecompressedSizeExceeded { codec: "lz4", limit: 1000, .. }))),
-        "{result:?}"
-    );
+    assert!(matches!(result, Err(Error::DecompressedSizeExceeded { codec: "lz4", limit: 1000, .. })), "{result:?}");
     assert_eq!((partition.log_end_offset(), oversized.len()), (Offset(1), 1), "the builder keeps its records");
     let _ = partition.append(&mut batch(5000, Compression::None)).unwrap();
     partition.sync().unwrap();
@@ -58,10 +54,7 @@ fn changed_limit_applies_immediately() {
     partition.append(&mut batch_of_size(1500)).unwrap().wait().unwrap();
     assert_eq!(count_fetched_records(&partition, 0).unwrap(), 1);
     partition.set_config(config(1000)).unwrap();
-    assert!(matches!(
-        count_fetched_records(&partition, 0),
-        Err(Error::Data(DataError::DecompressedSizeExceeded { limit: 1000, .. }))
-    ));
+    assert!(matches!(count_fetched_records(&partition, 0), Err(Error::DecompressedSizeExceeded { limit: 1000, .. })));
     partition.set_config(config(1500)).unwrap();
     assert_eq!(count_fetched_records(&partition, 0).unwrap(), 1);
 }

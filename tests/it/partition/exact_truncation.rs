@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use taffrail::config::{CleanupPolicy, Durability, HighWatermarkMode};
-use taffrail::error::RequestError;
 use taffrail::partition::{CompactionStatus, ReadLimit, TruncateMode};
 use taffrail::record::TransactionResult;
 use taffrail::storage::{Fault, FileStorage, MemoryStorage};
@@ -439,7 +438,7 @@ fn producer_continues_after_the_last_remaining_record() {
     truncate(&partition, 7).unwrap();
     for partition in [open(&storage.snapshot(), config()), partition] {
         let error = partition.append(&mut producer_batch(7..9, 10, /* is_transactional */ false)).unwrap_err();
-        assert!(matches!(error, Error::Request(RequestError::OutOfOrderSequence { .. })), "{error}");
+        assert!(matches!(error, Error::OutOfOrderSequence { .. }), "{error}");
         assert!(partition.append(&mut producer_batch(0..7, 0, /* is_transactional */ false)).unwrap().duplicate);
         assert_eq!(
             partition.append(&mut producer_batch(7..9, 7, /* is_transactional */ false)).unwrap().offsets,

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use taffrail::clock::ManualClock;
 use taffrail::config::{CleanupPolicy, HighWatermarkMode, Retention, TimestampType};
-use taffrail::error::{DataError, RequestError};
 use taffrail::storage::{Fault, MemoryStorage, Storage};
+use taffrail::testkit::OtherError;
 use taffrail::types::{Compression, IsolationLevel, LeaderEpoch};
 use taffrail::{BatchBuilder, Error, ErrorKind, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 
@@ -71,17 +71,14 @@ fn rejects_empty_batch() {
 fn rejects_null_key_on_compacted_partition() {
     let partition = open(PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact));
     let error = assert_rejected(&partition, &mut batch(&[Record::new("a").key("k"), Record::new("b")]));
-    assert!(matches!(error, Error::Request(RequestError::NullKey { index: 1, .. })), "{error}");
+    assert!(matches!(error, Error::Other(OtherError::NullKey { index: 1, .. })), "{error}");
 }
 
 #[test]
 fn rejects_out_of_range_timestamps() {
     let mut builder = BatchBuilder::new();
     let error = builder.push(&Record::new("v").timestamp(Timestamp(-2))).unwrap_err();
-    assert!(
-        matches!(error, Error::Request(RequestError::InvalidTimestamp { timestamp: Timestamp(-2), .. })),
-        "{error}"
-    );
+    assert!(matches!(error, Error::Other(OtherError::InvalidTimestamp { timestamp: Timestamp(-2), .. })), "{error}");
     assert!(builder.is_empty());
 
     let second = Some(Duration::from_secs(1));
@@ -89,7 +86,7 @@ fn rejects_out_of_range_timestamps() {
     for invalid in [NOW.0 - 1_001, NOW.0 + 1_001] {
         let error = assert_rejected(&partition, &mut batch(&[Record::new("v").timestamp(Timestamp(invalid))]));
         assert!(
-            matches!(error, Error::Request(RequestError::InvalidTimestamp { timestamp, .. }) if timestamp.0 == invalid),
+            matches!(error, Error::Other(OtherError::InvalidTimestamp { timestamp, .. }) if timestamp.0 == invalid),
             "{error}"
         );
     }
@@ -158,7 +155,7 @@ fn rejects_unknown_format_version() {
     framed.extend_from_slice(&future_version);
     storage.set_contents(path, &framed).unwrap();
     let error = open_on(&storage, PartitionConfig::new()).unwrap_err();
-    assert!(matches!(error, Error::Data(DataError::UnsupportedVersion { found: 99, supported: 1, .. })), "{error}");
+    assert!(matches!(error, Error::Other(OtherError::UnsupportedVersion { found: 99, supported: 1, .. })), "{error}");
     storage.set_contents(path, &valid).unwrap();
     open_on(&storage, PartitionConfig::new()).unwrap();
 }
@@ -185,7 +182,8 @@ fn rejects_legacy_message_formats() {
         assert!(
             matches!(
                 error,
-                Error::Data(DataError::LegacyFormat { position: 0, magic: found, .. }) if found.cast_unsigned() == magic
+                Error::Other(OtherError::LegacyFormat { position: 0, magic: found, .. })
+                    if found.cast_unsigned() == magic
             ),
             "{error}"
         );
@@ -212,7 +210,7 @@ fn rejects_disabled_codec() {
     let mut builder = BatchBuilder::new().compression(Compression::Zstd);
     builder.push(&Record::new("v")).unwrap();
     let error = open(PartitionConfig::new()).append(&mut builder).unwrap_err();
-    assert!(matches!(error, Error::Data(DataError::CodecDisabled { codec: "zstd", .. })), "{error}");
+    assert!(matches!(error, Error::Other(OtherError::CodecDisabled { codec: "zstd", .. })), "{error}");
 }
 
 #[cfg(feature = "zstd")]
@@ -225,7 +223,7 @@ fn rejects_batch_above_decompression_limit() {
     partition.append(&mut builder).unwrap().wait().unwrap();
     partition.set_config(PartitionConfig::new().max_decompressed_bytes(10_000)).unwrap();
     let error = partition.read(Offset(0), ReadOptions::new()).unwrap_err();
-    assert!(matches!(error, Error::Data(DataError::DecompressedSizeExceeded { limit: 10_000, .. })), "{error}");
+    assert!(matches!(error, Error::DecompressedSizeExceeded { limit: 10_000, .. }), "{error}");
 }
 
 #[test]
@@ -298,7 +296,7 @@ fn rejects_use_after_close() {
 #[test]
 fn rejects_policy_violations() {
     let partition = open(PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact));
-    assert!(matches!(partition.delete_records(None), Err(Error::Request(RequestError::CleanupPolicyMismatch { .. }))));
+    assert!(matches!(partition.delete_records(None), Err(Error::Other(OtherError::CleanupPolicyMismatch { .. }))));
     assert!(matches!(
         partition.advance_high_watermark(Offset(0)),
         Err(Error::InvalidConfig { setting: "high_watermark_mode", .. })
@@ -307,7 +305,7 @@ fn rejects_policy_violations() {
     assert!(matches!(partition.advance_high_watermark(Offset(1)), Err(Error::OffsetOutOfRange { .. })));
     assert!(matches!(
         partition.begin_leader_epoch(LeaderEpoch(0)),
-        Err(Error::Request(RequestError::InvalidLeaderEpoch { .. }))
+        Err(Error::Other(OtherError::InvalidLeaderEpoch { .. }))
     ));
 }
 

@@ -8,10 +8,10 @@ use std::time::Duration;
 use proptest::prelude::*;
 use taffrail::clock::ManualClock;
 use taffrail::config::{Durability, Retention};
-use taffrail::error::RequestError;
 use taffrail::partition::{ReadLimit, TruncateMode};
 use taffrail::record::OwnedRecord;
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::OtherError;
 use taffrail::types::{Compression, IsolationLevel};
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 
@@ -310,7 +310,7 @@ impl Model {
                 self.high_watermark = self.high_watermark.min(offset);
             }
             Err(Error::OffsetOutOfRange { .. }) => assert!(offset < self.start),
-            Err(Error::Request(RequestError::BelowHighWatermark { .. })) => {
+            Err(Error::Other(OtherError::BelowHighWatermark { .. })) => {
                 assert!(!force && offset < self.high_watermark);
             }
             Err(error) => panic!("{error}"),
@@ -329,7 +329,7 @@ impl Model {
                 self.high_watermark = self.high_watermark.min(new_end);
                 assert_eq!(end.0, new_end);
             }
-            Err(Error::Request(RequestError::BelowHighWatermark { .. })) => {
+            Err(Error::Other(OtherError::BelowHighWatermark { .. })) => {
                 assert!(!force && new_end < self.high_watermark);
             }
             Err(error) => panic!("{error}"),
@@ -351,7 +351,7 @@ impl Model {
                 assert_eq!(start.0, expected);
                 self.drop_below(expected);
             }
-            Err(Error::OffsetOutOfRange { .. } | Error::Request(RequestError::AboveHighWatermark { .. })) => {
+            Err(Error::OffsetOutOfRange { .. } | Error::Other(OtherError::AboveHighWatermark { .. })) => {
                 assert!(offset > self.high_watermark);
             }
             Err(error) => panic!("{error}"),
@@ -365,10 +365,10 @@ impl Model {
                 assert_eq!(start.0, offset);
                 self.drop_below(offset);
             }
-            Err(Error::OffsetOutOfRange { .. } | Error::Request(RequestError::AboveHighWatermark { .. })) => {
+            Err(Error::OffsetOutOfRange { .. } | Error::Other(OtherError::AboveHighWatermark { .. })) => {
                 assert!(offset > self.high_watermark);
             }
-            Err(Error::Request(RequestError::OffsetPinned { pinned, .. })) => {
+            Err(Error::Other(OtherError::OffsetPinned { pinned, .. })) => {
                 assert!(pinned.0 == self.pinned_offset() && self.pinned_offset() < offset);
             }
             Err(error) => panic!("{error}"),

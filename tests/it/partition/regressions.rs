@@ -12,11 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use taffrail::config::{Durability, HighWatermarkMode};
-use taffrail::error::RequestError;
 use taffrail::partition::TruncateMode;
 use taffrail::record::{EndTxnMarker, TransactionResult, marker_batch, set_base_offset, set_leader_epoch};
 use taffrail::storage::{Fault, FileStorage, MemoryStorage, OperationKind};
-use taffrail::testkit::PartitionTestExt as _;
+use taffrail::testkit::{OtherError, PartitionTestExt as _};
 use taffrail::types::{IsolationLevel, LeaderEpoch, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{Error, Offset, Partition, ReadOptions, Result, Timestamp};
 
@@ -260,7 +259,7 @@ fn reopen_preserves_manual_high_watermark() {
     assert_eq!(partition.high_watermark(), Offset(10));
     assert!(matches!(
         partition.truncate_to(Offset(0), TruncateMode::UncommittedOnly),
-        Err(Error::Request(RequestError::BelowHighWatermark { .. }))
+        Err(Error::Other(OtherError::BelowHighWatermark { .. }))
     ));
 }
 

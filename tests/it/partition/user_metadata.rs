@@ -1,8 +1,8 @@
 //! Tests user metadata: a small value that an application can store with an unmanaged partition.
 
-use taffrail::error::RequestError;
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::testkit::OtherError;
 use taffrail::tools::verify::{ProblemKind, RepairMode, Verifier};
 use taffrail::{Error, Offset, Partition, PartitionConfig};
 
@@ -135,7 +135,7 @@ fn partition_of_a_log_has_no_value() {
     fixture.create_topic("t", 1);
     assert!(matches!(
         fixture.partition("t", 0).set_user_metadata(b"v"),
-        Err(Error::Request(RequestError::ManagedPartition { .. }))
+        Err(Error::Other(OtherError::ManagedPartition { .. }))
     ));
     assert_eq!(value(&fixture.partition("t", 0)), None);
 }

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::{Durability, HighWatermarkMode, Retention};
-use taffrail::error::{LogDirProblem, RequestError};
+use taffrail::error::LogDirProblem;
 use taffrail::partition::{ReadLimit, TruncateMode};
 use taffrail::storage::MemoryStorage;
-use taffrail::testkit::PartitionTestExt as _;
+use taffrail::testkit::{OtherError, PartitionTestExt as _};
 use taffrail::types::{IsolationLevel, LeaderEpoch};
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 
@@ -123,7 +123,7 @@ fn truncation_below_high_watermark_requires_force() {
     }
     let error = partition.truncate_to(Offset(4), TruncateMode::UncommittedOnly).unwrap_err();
     assert!(
-        matches!(error, Error::Request(RequestError::BelowHighWatermark { high_watermark: Offset(18), .. })),
+        matches!(error, Error::Other(OtherError::BelowHighWatermark { high_watermark: Offset(18), .. })),
         "{error}"
     );
     assert_eq!(partition.log_end_offset(), Offset(18));
@@ -198,7 +198,7 @@ fn pin_limits_log_start_offset() {
     assert_eq!(partition.advance_log_start_offset(Offset(11)).unwrap(), Offset(5));
     assert!(matches!(
         partition.delete_records(Some(Offset(11))),
-        Err(Error::Request(RequestError::OffsetPinned { pinned: Offset(5), .. }))
+        Err(Error::Other(OtherError::OffsetPinned { pinned: Offset(5), .. }))
     ));
     assert_eq!(partition.log_start_offset(), Offset(5));
     drop(pin);

@@ -7,7 +7,6 @@ use std::time::Duration;
 use taffrail::admin::OffsetResetTarget;
 use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::ClusterConfig;
-use taffrail::error::TransactionError;
 use taffrail::producer::RecordMetadata;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::types::NodeId;
@@ -104,7 +103,7 @@ fn transaction_reports_its_records_when_it_ends() {
         let transaction = producer.begin().unwrap();
         transaction.send_with_callback("t", Record::new("a"), report_to(&sender)).unwrap();
         transaction.abort().unwrap();
-        assert!(matches!(next(&results), Err(Error::Transaction(TransactionError::TransactionAborted))));
+        assert!(matches!(next(&results), Err(Error::TransactionAborted)));
         let transaction = producer.begin().unwrap();
         transaction.send_with_callback("t", Record::new("b"), report_to(&sender)).unwrap();
         transaction.commit().unwrap();

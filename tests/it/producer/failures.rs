@@ -5,9 +5,9 @@
 use std::time::Duration;
 
 use taffrail::config::CleanupPolicy;
-use taffrail::error::RequestError;
 use taffrail::producer::Delivery;
 use taffrail::storage::Fault;
+use taffrail::testkit::OtherError;
 use taffrail::{Acks, Error, Producer, Record, Timestamp};
 
 use super::fixture::{DELIVERY_TIMEOUT, Fixture, HOUR, batch_size, unsynced_config};
@@ -37,10 +37,10 @@ fn send_enforces_exact_topic_limits(mode: Mode) {
     let error = |record| producer.send("orders", record).unwrap_err();
     assert!(matches!(
         error(record().timestamp(Timestamp(latest + 1))),
-        Error::Request(RequestError::InvalidTimestamp { .. })
+        Error::Other(OtherError::InvalidTimestamp { .. })
     ));
     assert!(matches!(error(record().key("kk")), Error::BatchTooLarge { .. }));
-    assert!(matches!(error(Record::new("a")), Error::Request(RequestError::NullKey { .. })));
+    assert!(matches!(error(Record::new("a")), Error::Other(OtherError::NullKey { .. })));
     producer.send("orders", record().timestamp(Timestamp(latest))).unwrap();
     producer.flush().unwrap();
     assert_eq!(fixture.record_counts(), [1]);

@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use taffrail::clock::ManualClock;
 use taffrail::config::{Durability, Retention};
-use taffrail::error::{RequestError, TransactionError};
 use taffrail::partition::{ReadLimit, TruncateMode};
 use taffrail::record::{EndTxnMarker, TransactionResult, TransactionVersion};
 use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::testkit::OtherError;
 use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, Timestamp};
 
@@ -362,7 +362,7 @@ impl Model {
             }
             (
                 Expected::Duplicate { must_detect: false, .. } | Expected::OutOfOrder { .. },
-                Err(Error::Request(RequestError::OutOfOrderSequence { expected, .. })),
+                Err(Error::OutOfOrderSequence { expected, .. }),
             ) => {
                 if let Expected::OutOfOrder { expected: predicted_sequence } = prediction {
                     assert_eq!(expected.0, predicted_sequence, "{request:?}");
@@ -374,11 +374,10 @@ impl Model {
                 self.result_counts[3] += 1;
             }
             (Expected::ProducerFenced, Err(Error::ProducerFenced { .. })) => self.result_counts[4] += 1,
-            (
-                Expected::InvalidTransactionState,
-                Err(Error::Transaction(TransactionError::InvalidTransactionState { .. })),
-            ) => self.result_counts[5] += 1,
-            (Expected::CoordinatorFenced, Err(Error::Transaction(TransactionError::CoordinatorFenced { .. }))) => {
+            (Expected::InvalidTransactionState, Err(Error::InvalidTransactionState { .. })) => {
+                self.result_counts[5] += 1
+            }
+            (Expected::CoordinatorFenced, Err(Error::Other(OtherError::CoordinatorFenced { .. }))) => {
                 self.result_counts[6] += 1;
             }
             _ => panic!("{request:?}: expected {prediction:?}, got {result:?}"),

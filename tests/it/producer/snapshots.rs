@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use taffrail::clock::ManualClock;
 use taffrail::config::Durability;
-use taffrail::error::RequestError;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::types::{ProducerEpoch, ProducerId, Sequence};
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, Record, Result, Timestamp};
@@ -41,7 +40,7 @@ fn send(partition: &Partition, producer_id: i64, sequence: i32) -> Result<(u64, 
 
 /// Returns whether the append was rejected because the partition expected `sequence` instead.
 fn expects_sequence(result: &Result<(u64, bool)>, sequence: i32) -> bool {
-    matches!(result, Err(Error::Request(RequestError::OutOfOrderSequence { expected, .. })) if expected.0 == sequence)
+    matches!(result, Err(Error::OutOfOrderSequence { expected, .. }) if expected.0 == sequence)
 }
 
 fn snapshots(storage: &MemoryStorage) -> Vec<PathBuf> {

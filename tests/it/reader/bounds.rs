@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use taffrail::error::RequestError;
+use taffrail::testkit::OtherError;
 use taffrail::{Error, Offset, Reader};
 
 use super::{append, begin_with_records, create_topic};
@@ -78,7 +78,7 @@ fn unreached_offset_is_a_timeout(mode: Mode) {
     reader.waker().wake();
     assert!(reader.poll_to(("t", 0), Offset(1), Duration::MAX).unwrap().unwrap().is_empty());
     let unassigned = reader.poll_to(("t", 1), Offset(0), Duration::ZERO);
-    assert!(matches!(unassigned, Err(Error::Request(RequestError::NotAssigned { .. }))));
+    assert!(matches!(unassigned, Err(Error::Other(OtherError::NotAssigned { .. }))));
 }
 
 fn position_beyond_the_log_is_reported(mode: Mode) {

@@ -6,7 +6,7 @@ use std::io::Write;
 
 use bytes::Bytes;
 use lz4_flex::frame::{BlockMode, BlockSize, FrameEncoder, FrameInfo};
-use taffrail::error::{Corruption, DataError};
+use taffrail::error::Corruption;
 use taffrail::record::{Batches, HEADER_BYTES};
 use taffrail::types::Compression;
 use taffrail::{BatchBuilder, Error, Record, Result, Timestamp};
@@ -213,7 +213,7 @@ fn zstd_rejects_huge_declared_size() {
     payload.extend_from_slice(&[1, 0, 0]);
     assert!(matches!(
         parse(ZSTD, &payload),
-        Err(Error::InvalidBatch { .. } | Error::Data(DataError::DecompressedSizeExceeded { codec: "zstd", .. }))
+        Err(Error::InvalidBatch { .. } | Error::DecompressedSizeExceeded { codec: "zstd", .. })
     ));
 }
 

@@ -1,8 +1,9 @@
 //! Checks that corrupt and malicious batches are rejected without panics or unbounded allocations.
 
 use bytes::Bytes;
-use taffrail::error::{Corruption, DataError};
+use taffrail::error::Corruption;
 use taffrail::record::{BatchHeader, Batches, HEADER_BYTES};
+use taffrail::testkit::OtherError;
 use taffrail::types::{Compression, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{BatchBuilder, Error, Offset, Record, Timestamp};
 
@@ -223,7 +224,7 @@ fn rejects_decompression_bomb() {
             let bytes = builder.encode().unwrap();
             assert!(bytes.len() < size / 10, "expected a high compression ratio, got {} bytes", bytes.len());
             match parse(bytes) {
-                Err(Error::Data(DataError::DecompressedSizeExceeded { codec: reported, limit, .. })) => {
+                Err(Error::DecompressedSizeExceeded { codec: reported, limit, .. }) => {
                     assert_eq!((reported, limit), (codec.name(), MAX_DECOMPRESSED_BYTES));
                 }
                 other => panic!("{}: {other:?}", codec.name()),
@@ -242,7 +243,7 @@ fn rejects_invalid_compressed_data() {
                     assert_eq!(reported, codec);
                 }
                 Err(Error::InvalidBatch { reason: Corruption::Record { .. }, .. }) => {} // The output was empty.
-                Err(Error::Data(DataError::CodecDisabled { codec: reported, .. })) => assert_eq!(reported, codec),
+                Err(Error::Other(OtherError::CodecDisabled { codec: reported, .. })) => assert_eq!(reported, codec),
                 other => panic!("{codec}: {other:?}"),
             }
         }

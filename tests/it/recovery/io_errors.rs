@@ -11,10 +11,9 @@ use std::time::Duration;
 
 use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::{Durability, Retention};
-use taffrail::error::RequestError;
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
-use taffrail::testkit::PartitionTestExt as _;
+use taffrail::testkit::{OtherError, PartitionTestExt as _};
 use taffrail::{
     BatchBuilder, Error, ErrorKind, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, Timestamp,
 };
@@ -120,7 +119,7 @@ impl Workload {
                     .or_else(|error| match error {
                         // This error is acceptable: a reopen has made the last batch durable in the meantime, which
                         // moved the high watermark past that batch.
-                        Error::Request(RequestError::BelowHighWatermark { .. }) => Ok(()),
+                        Error::Other(OtherError::BelowHighWatermark { .. }) => Ok(()),
                         other => Err(other),
                     })
             });

@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 
 use taffrail::config::Retention;
-use taffrail::error::DataError;
 use taffrail::storage::MemoryStorage;
 use taffrail::types::TopicId;
 use taffrail::{Error, ErrorKind, Log, Result, TopicConfig};
@@ -80,7 +79,7 @@ fn assert_locates_corruption(error: &Error, path: &str, position: u64) {
     let directory = METADATA_DIR.to_owned();
     assert!(crate::support::with_slashes(error).contains(&directory), "byte {position} of {path}: {error}");
     let has_location = match error {
-        Error::Corrupt { .. } | Error::Data(DataError::CorruptMetadataLog { .. }) => true,
+        Error::Corrupt { .. } | Error::CorruptMetadataLog { .. } => true,
         Error::CorruptFile { path: file, .. } => file.ends_with("snapshot.taffrail"),
         _ => false,
     };
@@ -183,7 +182,7 @@ fn snapshot_with_missing_or_truncated_log_is_rejected() {
         corrupted.set_contents(&path, &bytes[..length]).unwrap();
         let result = open(&corrupted).map(|log| describe_topics(&log));
         assert!(
-            matches!(result, Err(Error::Data(DataError::CorruptMetadataLog { .. }) | Error::Corrupt { .. })),
+            matches!(result, Err(Error::CorruptMetadataLog { .. } | Error::Corrupt { .. })),
             "{length}: {result:?}"
         );
     }
@@ -194,7 +193,7 @@ fn snapshot_with_missing_or_truncated_log_is_rejected() {
         corrupted.shared().remove(path.as_ref()).unwrap();
     }
     let result = open(&corrupted).map(|log| describe_topics(&log));
-    assert!(matches!(result, Err(Error::Data(DataError::CorruptMetadataLog { .. }))), "{result:?}");
+    assert!(matches!(result, Err(Error::CorruptMetadataLog { .. })), "{result:?}");
 }
 
 /// A checkpoint may lack a checksum. A wrong log start offset could make the metadata log appear empty, so that every

@@ -11,11 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use taffrail::config::{CorruptionPolicy, Durability};
-use taffrail::error::TransactionError;
 use taffrail::producer::{Transaction, TransactionalProducer};
 use taffrail::record::{BatchHeader, EndTxnMarker, TransactionResult, TransactionVersion};
 use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
-use taffrail::testkit::LogTestExt as _;
+use taffrail::testkit::{LogTestExt as _, OtherError};
 use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId};
 use taffrail::{Error, ErrorKind, Log, Offset, Record, TopicConfig};
 
@@ -90,7 +89,7 @@ fn only_committed_records_are_visible(mode: Mode) {
             } else {
                 drop(transaction);
             }
-            assert!(matches!(buffered.wait(), Err(Error::Transaction(TransactionError::TransactionAborted))));
+            assert!(matches!(buffered.wait(), Err(Error::TransactionAborted)));
         }
         let last = producer.begin().unwrap();
         last.send("orders", Record::new("z").partition(0)).unwrap();
@@ -157,7 +156,7 @@ fn timed_out_transaction_is_aborted_and_producer_continues(mode: Mode) {
         assert!(
             matches!(
                 result,
-                Err(Error::Transaction(TransactionError::TransactionTimedOut { ref id, .. })) if id == "billing"
+                Err(Error::TransactionTimedOut { ref id, .. }) if id == "billing"
             ),
             "{result:?}"
         );
@@ -242,10 +241,10 @@ fn poisoned_partition_receives_marker_after_reopen() {
     let next = producer.begin().unwrap();
     let result = next.send("orders", Record::new("b").partition(0)).unwrap().wait();
     assert!(
-        matches!(result, Err(Error::Transaction(TransactionError::ConcurrentTransactions))),
+        matches!(result, Err(Error::Other(OtherError::ConcurrentTransactions))),
         "the previous transaction has not completed: {result:?}"
     );
-    assert_eq!(Error::Transaction(TransactionError::ConcurrentTransactions).kind(), ErrorKind::Retriable);
+    assert_eq!(Error::Other(OtherError::ConcurrentTransactions).kind(), ErrorKind::Retriable);
     next.abort().unwrap();
     fixture.log.reopen_partition(("invoices", 0)).unwrap();
     tick_for(&fixture, Duration::from_secs(1));
@@ -364,7 +363,7 @@ fn with_zombie_transaction(
     let result = transaction.commit();
     let is_expected = match &result {
         Err(Error::ProducerFenced { .. }) => is_fenced,
-        Err(Error::Transaction(TransactionError::TransactionTimedOut { .. })) => !is_fenced,
+        Err(Error::TransactionTimedOut { .. }) => !is_fenced,
         _ => false,
     };
     assert!(is_expected, "{result:?}");
@@ -630,7 +629,7 @@ fn timed_out_producer_continues_after_coordinator_reload() {
     fixture.log.transactional_producer("billing").open().unwrap_err();
     fixture.storage.clear_faults();
     let result = transaction.commit();
-    assert!(matches!(result, Err(Error::Transaction(TransactionError::TransactionAborted))), "{result:?}");
+    assert!(matches!(result, Err(Error::TransactionAborted)), "{result:?}");
     commit_one(&mut producer, "next");
     tick_for(&fixture, Duration::from_millis(100));
     assert_eq!(committed_values(&fixture, "orders"), set(&["next"]));
@@ -809,7 +808,7 @@ fn begin_reports_whether_the_only_batch_survived_its_failed_sync() {
         }
         fixture.log.reopen_partition(("orders", 0)).unwrap();
         if is_lost {
-            assert!(matches!(producer.begin(), Err(Error::Transaction(TransactionError::TransactionAborted))));
+            assert!(matches!(producer.begin(), Err(Error::TransactionAborted)));
         }
         commit_one(&mut producer, "last");
         let expected = if is_lost { set(&["first", "last"]) } else { set(&["first", "in doubt", "last"]) };

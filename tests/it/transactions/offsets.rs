@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
 use taffrail::clock::Clock;
-use taffrail::error::{GroupError, TransactionError};
 use taffrail::producer::TransactionalProducer;
 use taffrail::{Consumer, Error, Offset, Record};
 
@@ -113,10 +112,7 @@ fn replaced_consumer_cannot_commit(mode: Mode) {
     fixture.join_and_drain(&mut new);
     assert_eq!(fixture.poll_for(&mut [&mut new], 30)[0].len(), 5, "the old member should have been removed");
     let result = run_transaction(&fixture, &mut producer, &mut old, /* should_commit */ true);
-    assert!(
-        matches!(result, Err(Error::Group(GroupError::UnknownMemberId { .. } | GroupError::FencedMemberEpoch { .. }))),
-        "{result:?}"
-    );
+    assert!(matches!(result, Err(Error::UnknownMemberId { .. } | Error::FencedMemberEpoch { .. })), "{result:?}");
     assert_eq!((output_count(&fixture), committed_offset(&new, "orders", 0)), (0, None));
     run_transaction(&fixture, &mut producer, &mut new, /* should_commit */ true).unwrap();
     assert_eq!((output_count(&fixture), committed_offset(&new, "orders", 0)), (1, Some(5)));
@@ -162,7 +158,7 @@ fn fenced_or_timed_out_producer_commits_no_offsets(mode: Mode) {
     transaction.send_offsets(consumer.transaction_offsets()).unwrap();
     fixture.poll_for(&mut [&mut consumer], 70);
     let result = transaction.commit();
-    assert!(matches!(result, Err(Error::Transaction(TransactionError::TransactionTimedOut { .. }))), "{result:?}");
+    assert!(matches!(result, Err(Error::TransactionTimedOut { .. })), "{result:?}");
     fixture.tick();
     assert_eq!(committed_offset(&consumer, "orders", 0), Some(5));
 }

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use taffrail::consumer::{PartitionSelector, RebalanceContext, RebalanceListener};
-use taffrail::error::GroupError;
 use taffrail::producer::{Transaction, TransactionalProducer};
 use taffrail::types::IsolationLevel;
 use taffrail::{Consumer, Error, Offset, Record, Result, TopicPartition};
@@ -81,7 +80,7 @@ fn assert_rejected_after_rejoin(fixture: &ClientFixture, consumer: &mut Consumer
     }
     assert!(reprocessed > 0);
     let result = transaction.send_offsets(consumer.transaction_offsets());
-    assert!(matches!(result, Err(Error::Group(GroupError::RevokedBeforeCommit { .. }))), "{result:?}");
+    assert!(matches!(result, Err(Error::RevokedBeforeCommit { .. })), "{result:?}");
 }
 
 /// Returns the number of committed output records for each input record.
@@ -135,7 +134,7 @@ fn revocation_fails_only_current_transaction(mode: Mode) {
             let result = transaction.send_offsets(first.transaction_offsets());
             let is_expected_error = matches!(
                 &result,
-                Err(Error::Group(GroupError::RevokedBeforeCommit { group, partition, .. }))
+                Err(Error::RevokedBeforeCommit { group, partition, .. })
                     if group == "g" && partition.to_string() == format!("orders-{revoked}")
             );
             assert!(is_expected_error, "{result:?}");
@@ -182,7 +181,7 @@ fn fenced_membership_fails_transaction(mode: Mode) {
     let mut second = member();
     assert!(fixture.poll(&mut second).is_ok());
     fixture.advance(Duration::from_secs(6));
-    assert!(matches!(fixture.poll(&mut first), Err(Error::Group(GroupError::FencedInstanceId { .. }))));
+    assert!(matches!(fixture.poll(&mut first), Err(Error::FencedInstanceId { .. })));
     first.subscribe(["orders"]).unwrap();
     assert_rejected_after_rejoin(&fixture, &mut first, &transaction);
 }
@@ -227,5 +226,5 @@ fn offsets_of_an_aborted_transaction_do_not_cover_records_that_are_read_again() 
     assert_eq!(process(&fixture, &mut consumer, &transaction, 10), 10);
     let _second = add_second_member(&fixture, &mut consumer, |first| drop(first.try_poll().unwrap()));
     let result = transaction.send_offsets(consumer.transaction_offsets());
-    assert!(matches!(result, Err(Error::Group(GroupError::RevokedBeforeCommit { .. }))), "{result:?}");
+    assert!(matches!(result, Err(Error::RevokedBeforeCommit { .. })), "{result:?}");
 }

@@ -9,11 +9,10 @@
 
 use taffrail::clock::{ClockReading, MonotonicTime};
 use taffrail::config::{Durability, HighWatermarkMode};
-use taffrail::error::{RequestError, TransactionError};
 use taffrail::partition::AppendInfo;
 use taffrail::record::{EndTxnMarker, TransactionResult, TransactionVersion};
 use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
-use taffrail::testkit::PartitionTestExt as _;
+use taffrail::testkit::{OtherError, PartitionTestExt as _};
 use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, Timestamp};
 
@@ -112,7 +111,7 @@ fn transaction_v1_state_transitions() {
     partition.advance_high_watermark(Offset(102)).unwrap();
     assert_eq!(lso_and_high_watermark(&partition), (100, 102));
     let plain = append_data(&partition, 0, 2, 2, /* transactional */ false);
-    assert!(matches!(plain, Err(Error::Transaction(TransactionError::InvalidTransactionState { .. }))), "{plain:?}");
+    assert!(matches!(plain, Err(Error::InvalidTransactionState { .. })), "{plain:?}");
     assert_eq!(append_marker(&partition, Aborted, 0, 3, V1).unwrap(), (102, 103));
     assert_eq!(txn_index_entries(&storage), [[7, 100, 102, 103]]);
     assert_eq!(lso_and_high_watermark(&partition), (100, 102), "the marker itself is not below the high watermark");
@@ -124,12 +123,7 @@ fn transaction_v1_state_transitions() {
     assert!(
         matches!(
             stale_coordinator,
-            Err(Error::Transaction(TransactionError::CoordinatorFenced {
-                producer_id: PRODUCER_ID,
-                epoch: 2,
-                current: 3,
-                ..
-            }))
+            Err(Error::Other(OtherError::CoordinatorFenced { producer_id: PRODUCER_ID, epoch: 2, current: 3, .. }))
         ),
         "{stale_coordinator:?}"
     );
@@ -147,12 +141,7 @@ fn transaction_v1_state_transitions() {
     assert!(
         matches!(
             out_of_order,
-            Err(Error::Request(RequestError::OutOfOrderSequence {
-                producer_id: PRODUCER_ID,
-                expected: Sequence(0),
-                found: Sequence(2),
-                ..
-            }))
+            Err(Error::OutOfOrderSequence { producer_id: PRODUCER_ID, expected: Sequence(0), found: Sequence(2), .. })
         ),
         "{out_of_order:?}"
     );
@@ -193,10 +182,7 @@ fn transaction_v2_state_transitions() {
     assert_eq!(append_marker(&partition, Aborted, 1, 4, V2).unwrap(), (103, 103));
     let stale_coordinator = append_marker(&partition, Aborted, 1, 2, V2);
     assert!(
-        matches!(
-            stale_coordinator,
-            Err(Error::Transaction(TransactionError::CoordinatorFenced { epoch: 2, current: 3, .. }))
-        ),
+        matches!(stale_coordinator, Err(Error::Other(OtherError::CoordinatorFenced { epoch: 2, current: 3, .. }))),
         "{stale_coordinator:?}"
     );
     let stale_producer = append_marker(&partition, Aborted, 0, 3, V2);
@@ -207,10 +193,7 @@ fn transaction_v2_state_transitions() {
     let fenced = append_data(&partition, 0, 2, 2, /* transactional */ true);
     assert!(matches!(fenced, Err(Error::ProducerFenced { current: ProducerEpoch(1), .. })), "{fenced:?}");
     let out_of_order = append_data(&partition, 1, 2, 2, /* transactional */ true);
-    assert!(
-        matches!(out_of_order, Err(Error::Request(RequestError::OutOfOrderSequence { expected: Sequence(0), .. }))),
-        "{out_of_order:?}"
-    );
+    assert!(matches!(out_of_order, Err(Error::OutOfOrderSequence { expected: Sequence(0), .. })), "{out_of_order:?}");
     assert_eq!(partition.log_end_offset(), Offset(103), "no batch should have been appended");
     assert_eq!(append_data(&partition, 1, 0, 0, /* transactional */ true).unwrap(), (103, 104));
     let late = append_marker(&partition, Aborted, 1, 3, V2);
@@ -245,10 +228,7 @@ fn transaction_state_survives_restart() {
         assert_eq!(append_data(&partition, 1, 0, 2, /* transactional */ true).unwrap(), (103, 106), "{context}");
         let stale_coordinator = append_marker(&partition, TransactionResult::Committed, 1, 2, V1);
         assert!(
-            matches!(
-                stale_coordinator,
-                Err(Error::Transaction(TransactionError::CoordinatorFenced { current: 3, .. }))
-            ),
+            matches!(stale_coordinator, Err(Error::Other(OtherError::CoordinatorFenced { current: 3, .. }))),
             "{context}: {stale_coordinator:?}"
         );
         assert_eq!(append_data(&partition, 1, 3, 3, /* transactional */ true).unwrap(), (106, 107), "{context}");

@@ -4,7 +4,7 @@ use std::io;
 use std::process::ExitCode;
 
 use taffrail::Error;
-use taffrail::error::{DataError, LogDirProblem, TierProblem};
+use taffrail::error::{LogDirProblem, TierProblem};
 
 use super::note;
 use crate::interrupt::{self, Interrupted};
@@ -48,13 +48,13 @@ pub(crate) fn describe_error(error: &(dyn std::error::Error + 'static)) -> Strin
             let directory = path.parent().unwrap_or(path).display();
             format!("{directory} is in use by {owner}; stop that process first, because this command locks the log")
         }
-        Error::Data(DataError::CorruptMetadataLog { path, offset, reason, .. }) => {
+        Error::CorruptMetadataLog { path, offset, reason, .. } => {
             format!("metadata log in {} is corrupt at offset {offset}: {reason}; run `taffrail repair`", path.display())
         }
         Error::PartitionOffline { partition, cause, .. } => {
             format!("{partition} is offline because {cause}; restore the file from a backup, or run `taffrail repair`")
         }
-        Error::Data(DataError::UnacknowledgedLoss { partition, reason, .. }) => format!(
+        Error::UnacknowledgedLoss { partition, reason, .. } => format!(
             "{partition} has an unacknowledged loss: {reason}; restore the log from a backup, or accept the loss with \
              `taffrail repair --write`"
         ),

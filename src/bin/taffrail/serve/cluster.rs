@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use taffrail::cluster::transport::{TcpTransport, TcpTransportBuilder};
 use taffrail::config::{ClusterConfig, Durability};
-use taffrail::error::ClusterError;
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, LogBuilder};
 
@@ -195,7 +194,7 @@ fn wait_for_nodes(log: &Log, node_count: usize, transport: &TcpTransport, interr
     while !interrupt.is_requested() {
         match log.cluster()?.wait_for_nodes(node_count, CHECK_INTERVAL) {
             Ok(()) => break,
-            Err(Error::Cluster(ClusterError::WaitTimedOut { condition, .. })) => {
+            Err(Error::WaitTimedOut { condition, .. }) => {
                 if noted_at.elapsed() >= NOTE_INTERVAL {
                     tracing::warn!("waiting for {condition}");
                     for line in transport.status().to_string().lines() {

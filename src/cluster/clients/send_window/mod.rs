@@ -29,7 +29,7 @@ use self::sequencer::{NextSequence, Sequencer};
 use super::produce::{Destination, ProduceClient};
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::appender::Attempt;
-use crate::error::{ClusterError, Error, RequestError, Result, TransactionError};
+use crate::error::{Error, OtherError, Result};
 use crate::log::leader::Leader;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::producer_ids::ProducerIdManager;
@@ -209,7 +209,7 @@ impl SendWindow {
         self.context.env.check_open()?;
         match Leader::find(&self.context.topics, self.topic_id, self.partition.partition) {
             Ok(leader) => Ok(Some(leader)),
-            Err(Error::Cluster(ClusterError::LeaderNotAvailable { .. })) => Ok(None),
+            Err(Error::Other(OtherError::LeaderNotAvailable { .. })) => Ok(None),
             Err(_) => Err(Error::UnknownTopic { name: self.partition.topic.clone() }),
         }
     }
@@ -232,9 +232,7 @@ impl SendWindow {
             batch.progress = match batch.progress {
                 // Without a sequence, sending the batch again could duplicate it.
                 Progress::InFlight { .. } if batch.producer.is_none() => {
-                    Progress::Rejected(Error::Cluster(ClusterError::LeadershipLost {
-                        partition: self.partition.clone(),
-                    }))
+                    Progress::Rejected(Error::Other(OtherError::LeadershipLost { partition: self.partition.clone() }))
                 }
                 Progress::InFlight { .. } => Progress::Queued,
                 // Only the previous leader acknowledged this batch, so the new leader may lack it.
@@ -298,8 +296,8 @@ impl SendWindow {
         }
         match self.leader {
             Some(leader) if leader.node == self.context.env.node_id() => Error::TimedOut,
-            Some(leader) => Error::Cluster(ClusterError::RequestTimedOut { node: leader.node }),
-            None => Error::Cluster(ClusterError::LeaderNotAvailable { partition: self.partition.clone() }),
+            Some(leader) => Error::Other(OtherError::RequestTimedOut { node: leader.node }),
+            None => Error::Other(OtherError::LeaderNotAvailable { partition: self.partition.clone() }),
         }
     }
 
@@ -321,13 +319,11 @@ impl SendWindow {
                 let error = if is_in_doubt { error.after_append(self.partition.clone()) } else { conflict };
                 self.fail_head(error);
             }
-            Error::Request(RequestError::OutOfOrderSequence { .. }) if can_renumber => {
+            Error::OutOfOrderSequence { .. } if can_renumber => {
                 self.sequencer.bump_epoch_if_current(producer);
                 self.retries.schedule(error, now);
             }
-            Error::ProducerFenced { .. } | Error::Transaction(TransactionError::InvalidTransactionState { .. })
-                if can_renumber =>
-            {
+            Error::ProducerFenced { .. } | Error::InvalidTransactionState { .. } if can_renumber => {
                 // Another writer is using the producer id, so allocate a new id before the retry.
                 self.sequencer.discard_id();
                 self.retries.schedule(error, now);

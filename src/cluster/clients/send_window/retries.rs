@@ -1,7 +1,7 @@
 //! Classifies the errors of an attempt to send a batch, and schedules the next attempt.
 
 use crate::clock::MonotonicTime;
-use crate::error::{ClusterError, DataError, Error, ErrorKind, ProtocolError, RequestError, TransactionError};
+use crate::error::{Error, ErrorKind, OtherError};
 use crate::log::leader::{is_leader_starting, is_routing_error};
 use crate::util::backoff::Backoff;
 
@@ -39,11 +39,9 @@ pub(super) const fn ends_transaction(error: &Error) -> bool {
     matches!(
         error,
         Error::ProducerFenced { .. }
-            | Error::Transaction(
-                TransactionError::InvalidProducerIdMapping { .. }
-                    | TransactionError::TransactionAborted
-                    | TransactionError::TransactionTimedOut { .. }
-            )
+            | Error::InvalidProducerIdMapping { .. }
+            | Error::TransactionAborted
+            | Error::TransactionTimedOut { .. }
             | Error::TransactionAbortable { .. }
     )
 }
@@ -59,12 +57,13 @@ pub(super) const fn may_have_been_written(error: &Error) -> bool {
             | Error::BatchTooLarge { .. }
             | Error::RecordTooLarge { .. }
             | Error::ProducerFenced { .. }
-            | Error::Data(DataError::CodecDisabled { .. } | DataError::DecompressedSizeExceeded { .. })
-            | Error::Protocol(ProtocolError::RequestTooLarge { .. })
-            | Error::Request(
-                RequestError::NullKey { .. }
-                    | RequestError::InvalidTimestamp { .. }
-                    | RequestError::OutOfOrderSequence { .. }
+            | Error::DecompressedSizeExceeded { .. }
+            | Error::OutOfOrderSequence { .. }
+            | Error::Other(
+                OtherError::CodecDisabled { .. }
+                    | OtherError::RequestTooLarge { .. }
+                    | OtherError::NullKey { .. }
+                    | OtherError::InvalidTimestamp { .. }
             )
     );
     let is_wrong_leader = matches!(
@@ -72,11 +71,12 @@ pub(super) const fn may_have_been_written(error: &Error) -> bool {
         Error::UnknownTopic { .. }
             | Error::UnknownPartition { .. }
             | Error::Tier { .. }
-            | Error::Cluster(ClusterError::NotLeader { .. } | ClusterError::LeaderNotAvailable { .. })
-            | Error::Protocol(
-                ProtocolError::FencedLeaderEpoch { .. }
-                    | ProtocolError::UnknownLeaderEpoch { .. }
-                    | ProtocolError::UnknownTopicId { .. }
+            | Error::NotLeader { .. }
+            | Error::Other(
+                OtherError::LeaderNotAvailable { .. }
+                    | OtherError::FencedLeaderEpoch { .. }
+                    | OtherError::UnknownLeaderEpoch { .. }
+                    | OtherError::UnknownTopicId { .. }
             )
     );
     // A partition undoes a failed write before it returns `Io`. If it cannot, it returns `Poisoned`.
@@ -84,20 +84,17 @@ pub(super) const fn may_have_been_written(error: &Error) -> bool {
         error,
         Error::Io { .. }
             | Error::PartitionOffline { .. }
-            | Error::Cluster(ClusterError::NotEnoughReplicas { .. } | ClusterError::ReplicaUnderRepair { .. })
+            | Error::Other(OtherError::NotEnoughReplicas { .. } | OtherError::ReplicaUnderRepair { .. })
     );
     // The leader verifies a transaction with its coordinator before it appends the batch.
     let is_transaction_unverified = matches!(
         error,
         Error::TransactionAbortable { .. }
-            | Error::Protocol(ProtocolError::NotCoordinator { .. })
-            | Error::Transaction(
-                TransactionError::ConcurrentTransactions
-                    | TransactionError::InvalidProducerIdMapping { .. }
-                    | TransactionError::InvalidTransactionState { .. }
-                    | TransactionError::TransactionAborted
-                    | TransactionError::TransactionTimedOut { .. }
-            )
+            | Error::InvalidProducerIdMapping { .. }
+            | Error::InvalidTransactionState { .. }
+            | Error::TransactionAborted
+            | Error::TransactionTimedOut { .. }
+            | Error::Other(OtherError::NotCoordinator { .. } | OtherError::ConcurrentTransactions)
     );
     let is_condition_unmet = matches!(error, Error::AppendConflict { .. } | Error::LogEndOffsetMismatch { .. });
     let was_rejected =
@@ -113,9 +110,9 @@ mod tests {
     #[test]
     fn only_known_rejections_count_as_not_written() {
         let partition = || TopicPartition::from(("t", 0));
-        assert!(!may_have_been_written(&Error::Cluster(ClusterError::NotLeader { partition: partition() })));
+        assert!(!may_have_been_written(&Error::NotLeader { partition: partition() }));
         assert!(!may_have_been_written(&Error::invalid_record("the batch is empty")));
-        assert!(may_have_been_written(&Error::Cluster(ClusterError::LeadershipLost { partition: partition() })));
+        assert!(may_have_been_written(&Error::Other(OtherError::LeadershipLost { partition: partition() })));
         // A leader is not expected to return these errors.
         assert!(may_have_been_written(&Error::LogChanged { offset: Offset(1) }));
         assert!(may_have_been_written(&Error::TimedOut.after_append(partition())));

@@ -29,7 +29,7 @@ use bytes::Bytes;
 
 use self::member::Member;
 use crate::clock::MonotonicTime;
-use crate::error::{ClusterError, Error, LogDirProblem};
+use crate::error::{Error, LogDirProblem, OtherError};
 use crate::log::metadata::quorum::{
     EntryId, InvalidMessage, MetadataQuorum, NotLeader, Output, PersistSeq, QuorumContext, QuorumStatus, Role,
     VoterChange, VoterChangeError,
@@ -65,8 +65,8 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 /// - Its build script runs `protoc`. A copy is bundled for Linux. On Apple silicon, version 3.x must be installed.
 /// - Audits flag `protobuf` 2.28 (RUSTSEC-2024-0437, a stack overflow when parsing) and `fxhash` (RUSTSEC-2025-0057,
 ///   unmaintained). This quorum never parses protobuf.
-/// - It panics if one of its invariants is violated. The quorum catches the panic, stops, and reports
-///   [`ClusterError::QuorumStopped`] in its status.
+/// - It panics if one of its invariants is violated. The quorum catches the panic, stops, and reports the error in its
+///   status.
 pub struct RaftQuorum {
     member: Member,
     error: Option<Error>,
@@ -100,7 +100,7 @@ impl RaftQuorum {
         match result {
             Ok(value) => Some(value),
             Err(reason) => {
-                self.error = Some(Error::Cluster(ClusterError::QuorumStopped { reason }));
+                self.error = Some(Error::Other(OtherError::QuorumStopped { reason }));
                 None
             }
         }
@@ -148,7 +148,7 @@ impl MetadataQuorum for RaftQuorum {
     fn on_snapshot_created(&mut self, last_included: EntryId, snapshot: Bytes) {
         let result = self.run(|member| member.compact(last_included, snapshot));
         if let Some(Err(reason)) = result {
-            self.error = Some(Error::Cluster(ClusterError::QuorumStopped { reason }));
+            self.error = Some(Error::Other(OtherError::QuorumStopped { reason }));
         }
     }
 

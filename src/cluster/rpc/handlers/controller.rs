@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::cluster::membership::{ControllerService, is_unavailable};
 use crate::cluster::rpc::admin_messages::{AdminRequest, AdminResponse};
 use crate::cluster::rpc::router::{RequestContext, Router};
-use crate::error::{Error, ProtocolError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::metadata::state_machine::{
     Command, DiskSpeed, Heartbeat, IsrChange, LogComparison, PRODUCER_ID_BLOCK_SIZE, PreviousRun, Registration,
     ReplicaCondition, ReplicaLog, ReplicaReport, Reply, is_internal,
@@ -80,7 +80,7 @@ impl Handler {
         // receive replicas, or take over the id of a node that is down. The node detects the mismatch itself in its
         // next metadata fetch.
         if request.log_id.is_some() && request.log_id != self.service.image().log_id() {
-            return Err(Error::Protocol(ProtocolError::NodeUnavailable { node: id }));
+            return Err(Error::Other(OtherError::NodeUnavailable { node: id }));
         }
         let client_address = request.listeners.into_iter().next().map(|listener| (listener.host, listener.port));
         let registration = Registration {
@@ -312,7 +312,6 @@ mod tests {
     use crate::cluster::startup::{format_voter, open_member};
     use crate::cluster::transport::InProcessNetwork;
     use crate::config::{CleanerConfig, ClusterConfig, GroupConfig};
-    use crate::error::ClusterError;
     use crate::log::node::Node;
     use crate::log::startup::NodeOptions;
     use crate::storage::MemoryStorage;
@@ -369,7 +368,7 @@ mod tests {
             call(&node, &FetchSnapshotRequest::default()).err(),
         ];
         assert!(
-            errors.iter().all(|error| matches!(error, Some(Error::Cluster(ClusterError::InvalidRequest { .. })))),
+            errors.iter().all(|error| matches!(error, Some(Error::Other(OtherError::InvalidRequest { .. })))),
             "{errors:?}"
         );
         for broker_epoch in [0, version + 1] {
@@ -379,7 +378,7 @@ mod tests {
                 call(&node, &ReportReplicasRequest { broker_epoch, ..Default::default() }).err(),
             ];
             assert!(
-                errors.iter().all(|error| matches!(error, Some(Error::Protocol(ProtocolError::StaleNodeEpoch { .. })))),
+                errors.iter().all(|error| matches!(error, Some(Error::Other(OtherError::StaleNodeEpoch { .. })))),
                 "{errors:?}"
             );
         }

@@ -111,7 +111,7 @@ mod tests {
     use crate::cluster::peers::testing::{new_router, router_of};
     use crate::cluster::transport::InProcessNetwork;
     use crate::config::{ClusterConfig, TopicConfig};
-    use crate::error::{ClusterError, ProtocolError};
+    use crate::error::OtherError;
     use crate::log::handle::Log;
     use crate::log::node::Node;
     use crate::protocol::{FetchPartition, FetchTopic, ListOffsetsTopic, ReplicaState, Request};
@@ -153,14 +153,14 @@ mod tests {
             call(&list_offsets_request(None, LATEST_TIMESTAMP)).err(),
             call(&list_offsets_request(Some(UNKNOWN), -7)).err(),
         ] {
-            assert!(matches!(error, Some(Error::Cluster(ClusterError::InvalidRequest { .. }))), "{error:?}");
+            assert!(matches!(error, Some(Error::Other(OtherError::InvalidRequest { .. }))), "{error:?}");
         }
     }
 
     #[test]
     fn unknown_session_is_rejected() {
         let error = call(&FetchRequest { session_id: 1, session_epoch: 1, ..fetch_request(1) }).err();
-        assert!(matches!(error, Some(Error::Protocol(ProtocolError::InvalidFetchSession))), "{error:?}");
+        assert!(matches!(error, Some(Error::Other(OtherError::InvalidFetchSession))), "{error:?}");
     }
 
     #[test]
@@ -168,12 +168,12 @@ mod tests {
         let fetched = call(&fetch_request(1)).unwrap();
         assert!(matches!(
             fetched.responses[0].partitions[0].error,
-            Some(Error::Protocol(ProtocolError::UnknownTopicId { id: UNKNOWN }))
+            Some(Error::Other(OtherError::UnknownTopicId { id: UNKNOWN }))
         ));
         let listed = call(&list_offsets_request(Some(UNKNOWN), LATEST_TIMESTAMP)).unwrap();
         assert!(matches!(
             listed.topics[0].partitions[0].error,
-            Some(Error::Protocol(ProtocolError::UnknownTopicId { id: UNKNOWN }))
+            Some(Error::Other(OtherError::UnknownTopicId { id: UNKNOWN }))
         ));
     }
 
@@ -205,9 +205,9 @@ mod tests {
             matches!(
                 errors[..],
                 [
-                    Some(Error::Protocol(ProtocolError::FencedLeaderEpoch { .. })),
+                    Some(Error::Other(OtherError::FencedLeaderEpoch { .. })),
                     None,
-                    Some(Error::Protocol(ProtocolError::UnknownLeaderEpoch { .. }))
+                    Some(Error::Other(OtherError::UnknownLeaderEpoch { .. }))
                 ]
             ),
             "{errors:?}"

@@ -143,7 +143,7 @@ mod tests {
     use crate::clock::{ManualClock, MonotonicTime};
     use crate::cluster::peers::testing::new_router;
     use crate::config::TopicConfig;
-    use crate::error::{ClusterError, Error, ProtocolError};
+    use crate::error::{Error, OtherError};
     use crate::log::group::state_machine::OFFSETS_TOPIC;
     use crate::log::metadata::state_machine::Command as AdminCommand;
     use crate::log::node::Node;
@@ -180,7 +180,7 @@ mod tests {
             let coordinator_epoch = Some(epoch);
             call(&node, &OffsetCommitRequest { group_id, topics, coordinator_epoch, ..OffsetCommitRequest::default() })
         };
-        assert!(matches!(commit(None, epoch, 1), Err(Error::Cluster(ClusterError::InvalidRequest { .. }))));
+        assert!(matches!(commit(None, epoch, 1), Err(Error::Other(OtherError::InvalidRequest { .. }))));
         assert!(matches!(commit(Some(TopicId([2; 16])), epoch, 1), Err(Error::UnknownTopic { .. })));
         assert!(matches!(commit(Some(id), epoch, 10_000), Err(Error::RecordTooLarge { .. })));
         assert!(commit(Some(id), LeaderEpoch(epoch.0 + 1), 1).is_err());
@@ -193,10 +193,10 @@ mod tests {
             call(&node, &OffsetFetchRequest::default()),
             call(&node, &DeleteGroupsRequest::default()),
         ] {
-            assert!(matches!(result, Err(Error::Cluster(ClusterError::InvalidRequest { .. }))), "{result:?}");
+            assert!(matches!(result, Err(Error::Other(OtherError::InvalidRequest { .. }))), "{result:?}");
         }
         let list = ListGroupsRequest { partition: 50, ..ListGroupsRequest::default() };
-        assert!(matches!(call(&node, &list), Err(Error::Protocol(ProtocolError::NotCoordinator { .. }))));
+        assert!(matches!(call(&node, &list), Err(Error::Other(OtherError::NotCoordinator { .. }))));
         assert_eq!(node.groups().list().unwrap(), []);
         commit(Some(id), epoch, 1).unwrap();
     }

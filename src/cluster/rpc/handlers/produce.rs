@@ -17,7 +17,7 @@ use crate::cluster::clients::produce::MAX_REQUEST_BATCHES;
 use crate::cluster::rpc::appender::{AppendOptions, Attempt, LeaderAppender};
 use crate::cluster::rpc::conditions::decode_condition;
 use crate::cluster::rpc::router::Router;
-use crate::error::{ClusterError, Error, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::state_machine::is_internal;
 use crate::log::produce::Acknowledgement;
@@ -65,7 +65,7 @@ impl ProduceHandler {
         let count: usize = topic_data.iter().map(|topic| topic.partition_data.len()).sum();
         if !(1..=MAX_REQUEST_BATCHES).contains(&count) {
             let reason = format!("a produce request must have 1 to {MAX_REQUEST_BATCHES} batches, got {count}");
-            return Err(Error::Cluster(ClusterError::InvalidRequest { reason }));
+            return Err(Error::Other(OtherError::InvalidRequest { reason }));
         }
         let deadline = deadline.min(self.executor.now().after(timeout));
         let transactional_id = transactional_id.map(Arc::from);
@@ -96,7 +96,7 @@ impl ProduceHandler {
     }
 
     async fn resume(self: Arc<Self>, continuation: u64) -> Result<ProduceResultsResponse> {
-        let expired = Error::Cluster(ClusterError::RequestTimedOut { node: self.node });
+        let expired = Error::Other(OtherError::RequestTimedOut { node: self.node });
         let request = self.continuations.take(continuation).ok_or(expired)?;
         Ok(ProduceResultsResponse { produce: self.respond(request).await })
     }
@@ -220,7 +220,7 @@ impl PendingBatch {
                 response.log_append_time = append_time;
             }
             Poll::Ready(Err(error)) => response.error = Some(error),
-            Poll::Pending => response.error = Some(Error::Cluster(ClusterError::RequestTimedOut { node })),
+            Poll::Pending => response.error = Some(Error::Other(OtherError::RequestTimedOut { node })),
         }
         response
     }
@@ -234,7 +234,6 @@ mod tests {
     use crate::cluster::peers::testing::router_of;
     use crate::cluster::transport::InProcessNetwork;
     use crate::config::{ClusterConfig, TopicConfig};
-    use crate::error::{ProtocolError, RequestError, TransactionError};
     use crate::log::handle::Log;
     use crate::protocol::ProduceCondition;
     use crate::record::builder::{BatchBuilder, Record};
@@ -307,8 +306,8 @@ mod tests {
                 Err(Error::InvalidBatch { .. }),
                 Err(Error::InvalidRecord { .. }),
                 Err(Error::UnknownPartition { .. }),
-                Err(Error::Protocol(ProtocolError::UnknownLeaderEpoch { .. })),
-                Err(Error::Request(RequestError::OutOfOrderSequence { .. })),
+                Err(Error::Other(OtherError::UnknownLeaderEpoch { .. })),
+                Err(Error::OutOfOrderSequence { .. }),
                 Err(Error::BatchTooLarge { .. }),
                 Err(Error::InvalidRecord { .. }),
                 Ok(Offset(0)),
@@ -322,12 +321,9 @@ mod tests {
         let (log, topic) = start();
         let send = |topic, count| produce(&log, None, topic, vec![batch(|_| {}); count]);
         for count in [0, MAX_REQUEST_BATCHES + 1] {
-            assert!(matches!(send(topic, count), Err(Error::Cluster(ClusterError::InvalidRequest { .. }))));
+            assert!(matches!(send(topic, count), Err(Error::Other(OtherError::InvalidRequest { .. }))));
         }
-        assert!(matches!(
-            send(TopicId([9; 16]), 1).unwrap()[0],
-            Err(Error::Protocol(ProtocolError::UnknownTopicId { .. }))
-        ));
+        assert!(matches!(send(TopicId([9; 16]), 1).unwrap()[0], Err(Error::Other(OtherError::UnknownTopicId { .. }))));
         log.transactional_producer("id").open().unwrap();
         let internal = log.node().local_topics().get("__transaction_state").unwrap().id;
         assert!(matches!(send(internal, 1).unwrap()[0], Err(Error::InvalidName { .. })));
@@ -354,16 +350,10 @@ mod tests {
         transaction.abort().unwrap();
         let current = (producer.producer_id(), producer.epoch());
 
-        assert!(matches!(
-            send(Some("id"), aborted, 0),
-            Err(Error::ProducerFenced { .. } | Error::Transaction(TransactionError::TransactionAborted))
-        ));
+        assert!(matches!(send(Some("id"), aborted, 0), Err(Error::ProducerFenced { .. } | Error::TransactionAborted)));
         assert!(matches!(send(None, current, 0), Err(Error::InvalidRecord { .. })));
-        assert!(matches!(
-            send(Some("another"), current, 0),
-            Err(Error::Transaction(TransactionError::InvalidProducerIdMapping { .. }))
-        ));
-        assert!(matches!(send(Some("id"), current, 1), Err(Error::Request(RequestError::OutOfOrderSequence { .. }))));
+        assert!(matches!(send(Some("another"), current, 0), Err(Error::InvalidProducerIdMapping { .. })));
+        assert!(matches!(send(Some("id"), current, 1), Err(Error::OutOfOrderSequence { .. })));
         assert_eq!(log.partition(("orders", 0)).unwrap().log_end_offset(), Offset(0));
         assert!(matches!(send(Some("id"), current, 0), Ok(Offset(0))));
     }

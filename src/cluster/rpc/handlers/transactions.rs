@@ -165,7 +165,7 @@ const fn to_result(is_commit: bool) -> TransactionResult {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::ClusterError;
+    use crate::error::OtherError;
 
     #[test]
     fn invalid_partitions_are_rejected() {
@@ -175,7 +175,7 @@ mod tests {
             [("t", None, 1), (&long_name, id, 1), (STATE_TOPIC, id, 1), ("t", id, MAX_PARTITIONS + 1)]
         {
             let result = push_partitions(&mut Vec::new(), name, id, &vec![0; count]);
-            assert!(matches!(result, Err(Error::Cluster(ClusterError::InvalidRequest { .. }))), "{result:?}");
+            assert!(matches!(result, Err(Error::Other(OtherError::InvalidRequest { .. }))), "{result:?}");
         }
     }
 }

@@ -6,7 +6,7 @@
 //! - If call A finished or was abandoned before call B was sent to the same node, A's handler never starts after B's.
 //!   The exception is that [control handlers](Router::register_control) have their own task queue, so they are not
 //!   ordered relative to other handlers. Concurrent calls may be reordered.
-//! - [`ClusterError::RequestTimedOut`] means that the outcome is unknown. It is returned before the deadline if the
+//! - [`OtherError::RequestTimedOut`] means that the outcome is unknown. It is returned before the deadline if the
 //!   response can no longer arrive, for example because the peer has restarted.
 //! - A node of another cluster runs no call and ends none. To the caller, the peer seems to be down.
 //!
@@ -46,7 +46,7 @@ use self::outbound::{Outbound, Outcome};
 use self::typed::EncodeResponse;
 use crate::clock::MonotonicTime;
 use crate::cluster::transport::{ClusterIdentity, Frame, Transport};
-use crate::error::{ClusterError, DataError, Error, LogDirProblem, ProtocolError, Result};
+use crate::error::{Error, LogDirProblem, OtherError, Result};
 use crate::log::leader::{Leader, LeaderCall};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::runtime::environment::{Environment, mix_seed};
@@ -221,7 +221,7 @@ impl Router {
         }
         let found = format!("cluster {own_id}");
         let expected = format!("cluster {} (from node {node})", foreign.cluster_id);
-        Err(Error::Data(DataError::InconsistentClusterId { path, found, expected }))
+        Err(Error::Other(OtherError::InconsistentClusterId { path, found, expected }))
     }
 
     /// Makes rejections tell the nodes that still follow one of these logs that their cluster was superseded.
@@ -304,7 +304,7 @@ impl Router {
             },
             Outcome::Unknown => {
                 self.env.check_open()?;
-                Err(Error::Cluster(ClusterError::RequestTimedOut { node: to }))
+                Err(Error::Other(OtherError::RequestTimedOut { node: to }))
             }
             Outcome::Rejected { version } => {
                 // Most callers are background tasks that retry without reporting anything.
@@ -437,7 +437,7 @@ impl Router {
             Err(_) => {
                 // During shutdown, replace the error with a retriable one. An error such as a missing handler would
                 // stop the caller from retrying.
-                let unavailable = Error::Protocol(ProtocolError::NodeUnavailable { node: self.env.node_id() });
+                let unavailable = Error::Other(OtherError::NodeUnavailable { node: self.env.node_id() });
                 Err(encode_error(&unavailable).into())
             }
         };
@@ -454,7 +454,7 @@ impl Router {
             return Ok(Arc::clone(handler));
         }
         self.rejected_frames.fetch_add(1, Ordering::Relaxed);
-        Err(Error::Cluster(ClusterError::UnsupportedProtocol {
+        Err(Error::Other(OtherError::UnsupportedProtocol {
             node: self.env.node_id(),
             feature: format!("version {version} of API key {key}"),
         }))
@@ -464,7 +464,7 @@ impl Router {
         let handling = handler(context, &payload).map_err(|error| self.malformed(error.into()))?;
         drop(payload);
         let Some(result) = self.executor.timeout_at(context.deadline, handling).await else {
-            return Err(Error::Cluster(ClusterError::RequestTimedOut { node: self.env.node_id() }));
+            return Err(Error::Other(OtherError::RequestTimedOut { node: self.env.node_id() }));
         };
         let response = result?;
         check_size(&response)?;
@@ -575,13 +575,13 @@ fn unsupported_version(node: NodeId, closest: u16) -> Error {
     } else {
         format!("protocol version {} (it is newer, and needs at least version {closest})", VERSIONS.end())
     };
-    Error::Cluster(ClusterError::UnsupportedProtocol { node, feature })
+    Error::Other(OtherError::UnsupportedProtocol { node, feature })
 }
 
 fn check_size(payload: &Encoded) -> Result<()> {
     let size = payload_len(payload);
     if size > MAX_PAYLOAD_BYTES {
-        return Err(Error::Protocol(ProtocolError::RequestTooLarge { size, limit: MAX_PAYLOAD_BYTES }));
+        return Err(Error::Other(OtherError::RequestTooLarge { size, limit: MAX_PAYLOAD_BYTES }));
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use crate::clock::MonotonicTime;
 use crate::config::ClusterConfig;
-use crate::error::{ClusterError, Error, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::manager::retention_loss::LossHistory;
 use crate::log::metadata::controller_client::ControllerClient;
@@ -273,7 +273,7 @@ impl ReadService {
             match query.leader(&self.topics) {
                 Ok(leader) if is_metadata_current || is_confirmed(&leader) => {}
                 Ok(leader) => {
-                    *result = Err(Error::Cluster(ClusterError::OffsetNotAvailable {
+                    *result = Err(Error::Other(OtherError::OffsetNotAvailable {
                         partition: leader.partition().name().clone(),
                     }));
                 }

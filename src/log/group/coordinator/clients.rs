@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{GroupCoordinator, GroupRequest, VerifiedAt};
-use crate::error::{Error, GroupError, ProtocolError, Result, TransactionError};
+use crate::error::{Error, OtherError, Result};
 use crate::log::coordinator::client_timeout::with_client_timeout;
 use crate::log::group::state_machine::{
     ClassicReply, ClassicRequest, Command, GroupCoordinatorShard, GroupSummary, OFFSETS_TOPIC, Reply,
@@ -29,16 +29,16 @@ impl ClientRequests<'_> {
     /// Runs a command that writes no offsets.
     ///
     /// A client can learn of this node's election before the node starts to load the shard. It then gets
-    /// [`GroupError::CoordinatorLoading`], because librdkafka does not retry an offset fetch after `NOT_COORDINATOR`.
+    /// [`OtherError::CoordinatorLoading`], because librdkafka does not retry an offset fetch after `NOT_COORDINATOR`.
     pub(crate) async fn execute(self, command: Command) -> Result<Reply> {
         self.coordinator.env.check_open()?;
         let request = GroupRequest::from(command);
         let group = request.group().to_owned();
         let result = with_client_timeout(self.coordinator.runtime.executor(), self.coordinator.handle(request)).await;
-        if let Err(Error::Protocol(ProtocolError::NotCoordinator { partition })) = &result
+        if let Err(Error::Other(OtherError::NotCoordinator { partition })) = &result
             && self.coordinator.runtime.is_elected(partition.partition, METADATA_TIMEOUT).await
         {
-            return Err(Error::Group(GroupError::CoordinatorLoading { group }));
+            return Err(Error::Other(OtherError::CoordinatorLoading { group }));
         }
         result
     }
@@ -113,7 +113,7 @@ impl ClientRequests<'_> {
             match self.coordinator.submit_to_shard(context, attempt) {
                 Ok((responder, _)) => return self.coordinator.runtime.complete(context, &responder).await,
                 // A marker may have ended the transaction, so verify it again.
-                Err(Error::Transaction(TransactionError::ConcurrentTransactions)) => {}
+                Err(Error::Other(OtherError::ConcurrentTransactions)) => {}
                 Err(error) => return Err(error),
             }
         }

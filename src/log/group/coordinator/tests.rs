@@ -7,7 +7,7 @@ use super::*;
 use crate::clock::{Clock, ManualClock};
 use crate::config::{Durability, TopicConfig};
 use crate::consumer::MembershipManager;
-use crate::error::{DataError, GroupError};
+use crate::error::OtherError;
 use crate::log::group::state_machine::{MemberConfig, MemberDetails, PartitionSet, Subscription};
 use crate::log::metadata::internal_topics::STANDALONE_PARTITIONS;
 use crate::log::metadata::state_machine::Command as AdminCommand;
@@ -320,11 +320,11 @@ fn transactional_offsets_apply_on_commit() {
     commit_in_transaction(&fixture, "t", producer, "g", 10);
     assert_eq!(committed_offset(&fixture, "g"), Some(1));
     let unstable = fixture.node.groups().fetch_offsets("g", None, /* require stable */ true).unwrap_err();
-    assert!(matches!(unstable, Error::Group(GroupError::UnstableOffsetCommit { .. })), "{unstable:?}");
+    assert!(matches!(unstable, Error::Other(OtherError::UnstableOffsetCommit { .. })), "{unstable:?}");
     // The commit is still pending after the coordinator reloads.
     let fixture = Fixture::open(fixture.storage.kill());
     let unstable = fixture.node.groups().fetch_offsets("g", None, /* require stable */ true).unwrap_err();
-    assert!(matches!(unstable, Error::Group(GroupError::UnstableOffsetCommit { .. })), "{unstable:?}");
+    assert!(matches!(unstable, Error::Other(OtherError::UnstableOffsetCommit { .. })), "{unstable:?}");
     let producer = end_transaction(&fixture, "t", producer, TransactionResult::Committed);
     assert_eq!(committed_offset(&fixture, "g"), Some(10));
     commit_in_transaction(&fixture, "t", producer, "g", 20);
@@ -469,7 +469,7 @@ fn load_skips_and_reports_corrupt_records() {
     let errors = fixture.node.groups().local_coordinator().load_errors();
     let error_offset = |error: &Error| match error {
         Error::Corrupt { offsets, .. } => Some(offsets.start),
-        Error::Data(DataError::CorruptCoordinatorState { offset, .. }) => Some(*offset),
+        Error::Other(OtherError::CorruptCoordinatorState { offset, .. }) => Some(*offset),
         _ => None,
     };
     assert_eq!(errors.iter().map(error_offset).collect::<Vec<_>>(), [Some(Offset(1)), Some(corrupt_offset)]);

@@ -9,7 +9,7 @@ use super::state::{GroupCoordinatorShard, GroupEntry};
 use super::validation::check_group_id;
 use super::{CommandResult, Event, MAX_OFFSET_METADATA_BYTES, Reply};
 use crate::clock::ClockReading;
-use crate::error::{Error, GroupError, MembershipProblem, Result};
+use crate::error::{Error, MembershipProblem, OtherError, Result};
 use crate::types::{Offset, TopicPartition, check_topic_name};
 use crate::util::collections::SortedSet;
 use crate::util::mutants;
@@ -101,13 +101,11 @@ pub(super) fn delete_offsets(
     };
     // If the subscriptions of a classic group's members are unknown, any offset may be in use, so reject the command.
     let subscribed = match classic {
-        Some(classic) => classic
-            .subscribed_topics()
-            .ok_or_else(|| Error::Group(GroupError::GroupNotEmpty { group: group.to_owned() }))?,
+        Some(classic) => classic.subscribed_topics().ok_or_else(|| Error::GroupNotEmpty { group: group.to_owned() })?,
         None => entry.consumer_group.subscribed_topics(state.transient.resolver.as_mut()),
     };
     if let Some(partition) = partitions.iter().find(|partition| subscribed.contains(&partition.topic)) {
-        return Err(Error::Group(GroupError::GroupSubscribedToTopic {
+        return Err(Error::Other(OtherError::GroupSubscribedToTopic {
             group: group.to_owned(),
             topic: partition.topic.clone(),
         }));
@@ -163,11 +161,11 @@ fn commit_events(
 fn check_committer(group: &str, entry: Option<&GroupEntry>, identity: Option<&MemberIdentity>) -> Result<()> {
     let Some(identity) = identity else {
         if entry.is_some_and(|entry| entry.consumer_group.has_members()) {
-            return Err(Error::Group(GroupError::UnknownMemberId {
+            return Err(Error::UnknownMemberId {
                 group: group.to_owned(),
                 member: String::new(),
                 reason: MembershipProblem::NotSubscribed,
-            }));
+            });
         }
         return Ok(());
     };
@@ -178,11 +176,9 @@ fn check_committer(group: &str, entry: Option<&GroupEntry>, identity: Option<&Me
     match member.current.as_ref().and_then(super::CurrentAssignment::epoch) {
         None => Err(unknown_member_error(group, member_id)),
         Some(current) if current == *epoch => Ok(()),
-        Some(current) if *epoch < current => Err(Error::Group(GroupError::StaleMemberEpoch {
-            group: group.to_owned(),
-            member: member_id.clone(),
-            epoch: epoch.0,
-        })),
+        Some(current) if *epoch < current => {
+            Err(Error::StaleMemberEpoch { group: group.to_owned(), member: member_id.clone(), epoch: epoch.0 })
+        }
         Some(_) => Err(fenced_epoch_error(group, member_id, *epoch)),
     }
 }
@@ -196,7 +192,7 @@ pub(crate) fn check_offsets(group: &str, offsets: &[(TopicPartition, OffsetAndMe
         let size = offset.metadata.len();
         if size > MAX_OFFSET_METADATA_BYTES {
             let partition = partition.clone();
-            return Err(Error::Group(GroupError::OffsetMetadataTooLarge {
+            return Err(Error::Other(OtherError::OffsetMetadataTooLarge {
                 partition,
                 size,
                 limit: MAX_OFFSET_METADATA_BYTES,
@@ -218,18 +214,14 @@ pub(crate) fn check_offsets(group: &str, offsets: &[(TopicPartition, OffsetAndMe
 }
 
 fn check_empty(state: &GroupCoordinatorShard, group: &str) -> Result<()> {
-    if state.has_members(group) {
-        Err(Error::Group(GroupError::GroupNotEmpty { group: group.to_owned() }))
-    } else {
-        Ok(())
-    }
+    if state.has_members(group) { Err(Error::GroupNotEmpty { group: group.to_owned() }) } else { Ok(()) }
 }
 
 /// Fails if any of `partitions` has a pending transactional offset.
 fn check_stable(group: &str, entry: &GroupEntry, partitions: &[TopicPartition]) -> Result<()> {
     for partition in partitions {
         if entry.offsets.is_pending(partition) {
-            return Err(Error::Group(GroupError::UnstableOffsetCommit {
+            return Err(Error::Other(OtherError::UnstableOffsetCommit {
                 group: group.to_owned(),
                 partition: partition.clone(),
             }));

@@ -24,7 +24,7 @@ use super::state::{GroupCoordinatorShard, TransientState};
 use super::validation::{check_details, check_group_id, check_name, check_timeout};
 use super::{CommandResult, Event, Reply};
 use crate::clock::ClockReading;
-use crate::error::{Error, GroupError, MembershipProblem, Result};
+use crate::error::{Error, MembershipProblem, OtherError, Result};
 
 const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -69,7 +69,7 @@ pub(super) fn add_member(
     let HeartbeatRequest { group, member_id, details, report, .. } = request;
     if state.transient.classic.get(&group).is_some() {
         let reason = "its members use the classic protocol; stop them first, or use another group".to_owned();
-        return Err(Error::Group(GroupError::InconsistentGroupProtocol { group, reason }));
+        return Err(Error::Other(OtherError::InconsistentGroupProtocol { group, reason }));
     }
     let consumer_group = state.group(&group).map(|group| &group.consumer_group);
     check_details(&details)?;
@@ -80,7 +80,7 @@ pub(super) fn add_member(
         && grows_group(consumer_group, &member_id, &details)
         && consumer_group.assignable_members().count() >= limit
     {
-        return Err(Error::Group(GroupError::GroupMaxSizeReached { group, limit }));
+        return Err(Error::Other(OtherError::GroupMaxSizeReached { group, limit }));
     }
 
     let mut staged = StagedGroup::new(&group, consumer_group, now.wall);
@@ -88,7 +88,7 @@ pub(super) fn add_member(
         staged.push(tombstone);
     }
     let Some(resolver) = &mut state.transient.resolver else {
-        return Err(Error::Group(GroupError::CoordinatorLoading { group }));
+        return Err(Error::Other(OtherError::CoordinatorLoading { group }));
     };
     let outcome = stage_join(&mut staged, &member_id, &details);
     if outcome.needs_rebalance {
@@ -240,7 +240,7 @@ fn keep_alive(
     };
     // The resolver maps subscriptions to topics. It is missing until the coordinator has received the topic metadata.
     if state.transient.resolver.is_none() {
-        return Err(Error::Group(GroupError::CoordinatorLoading { group }));
+        return Err(Error::Other(OtherError::CoordinatorLoading { group }));
     }
     // A delayed or duplicated heartbeat gets the current state, and changes nothing.
     if state.transient.is_stale_report(&group, &member_id, &report) {
@@ -462,35 +462,21 @@ pub(super) fn unfenced_member<'a>(
     if let Some(instance_id) = instance_id
         && consumer_group.instance_owner(instance_id).is_some()
     {
-        return Err(Error::Group(GroupError::FencedInstanceId {
-            group: group.to_owned(),
-            instance: instance_id.to_owned(),
-        }));
+        return Err(Error::FencedInstanceId { group: group.to_owned(), instance: instance_id.to_owned() });
     }
     Err(unknown_member_error(group, member_id))
 }
 
 pub(super) fn fenced_instance_error(group: &str, member: &ConsumerGroupMember) -> Error {
-    Error::Group(GroupError::FencedInstanceId {
-        group: group.to_owned(),
-        instance: member.instance_id().cloned().unwrap_or_default(),
-    })
+    Error::FencedInstanceId { group: group.to_owned(), instance: member.instance_id().cloned().unwrap_or_default() }
 }
 
 pub(super) fn unknown_member_error(group: &str, member_id: &str) -> Error {
-    Error::Group(GroupError::UnknownMemberId {
-        group: group.to_owned(),
-        member: member_id.to_owned(),
-        reason: MembershipProblem::Removed,
-    })
+    Error::UnknownMemberId { group: group.to_owned(), member: member_id.to_owned(), reason: MembershipProblem::Removed }
 }
 
 pub(super) fn fenced_epoch_error(group: &str, member_id: &str, epoch: Epoch) -> Error {
-    Error::Group(GroupError::FencedMemberEpoch {
-        group: group.to_owned(),
-        member: member_id.to_owned(),
-        epoch: epoch.0,
-    })
+    Error::FencedMemberEpoch { group: group.to_owned(), member: member_id.to_owned(), epoch: epoch.0 }
 }
 
 /// Returns whether changing a member's details from `old` to `new` can affect the target assignment.

@@ -39,7 +39,7 @@ use super::protocol::{
 };
 use super::stepped_clock::SteppedClock;
 use crate::clock::MonotonicTime;
-use crate::error::{ClusterError, Error, GroupError, MembershipProblem, RequestError, Result};
+use crate::error::{Error, MembershipProblem, OtherError, Result};
 use crate::types::TopicId;
 use crate::util::random::Random;
 
@@ -219,11 +219,11 @@ impl MemberStateMachine {
         let Some(in_flight) = in_flight else { return };
         match response {
             Ok(response) => self.apply_response(now, in_flight, response),
-            Err(Error::Group(GroupError::UnknownMemberId { .. })) => {
+            Err(Error::UnknownMemberId { .. }) => {
                 self.last_problem = self.diagnose(now, &self.id);
                 self.rejoin(now);
             }
-            Err(Error::Group(GroupError::FencedMemberEpoch { .. })) => {
+            Err(Error::FencedMemberEpoch { .. }) => {
                 self.last_problem = MembershipProblem::Removed;
                 self.queue_leave(HeartbeatIntent::Leave);
                 self.rejoin(now);
@@ -263,7 +263,7 @@ impl MemberStateMachine {
             self.config.group
         );
         let error = self.heartbeat_error.take();
-        Some(error.unwrap_or(Error::Cluster(ClusterError::WaitTimedOut { condition })))
+        Some(error.unwrap_or(Error::WaitTimedOut { condition }))
     }
 
     fn clear_failure(&mut self) {
@@ -532,12 +532,13 @@ fn needs_attention(error: &Error) -> bool {
 const fn is_fatal(error: &Error) -> bool {
     matches!(
         error,
-        Error::Group(
-            GroupError::FencedInstanceId { .. }
-                | GroupError::GroupMaxSizeReached { .. }
-                | GroupError::InconsistentGroupProtocol { .. }
-        ) | Error::InvalidName { .. }
-            | Error::Request(RequestError::InvalidPattern { .. })
+        Error::FencedInstanceId { .. }
+            | Error::InvalidName { .. }
             | Error::InvalidConfig { .. }
+            | Error::Other(
+                OtherError::GroupMaxSizeReached { .. }
+                    | OtherError::InconsistentGroupProtocol { .. }
+                    | OtherError::InvalidPattern { .. }
+            )
     )
 }

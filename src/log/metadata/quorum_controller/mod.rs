@@ -27,7 +27,7 @@ use bytes::Bytes;
 use super::feed::{MetadataFeed, encode_entry};
 use super::metadata_log::MetadataLog;
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::error::{ClusterError, DataError, Error, ProtocolError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{
     Entry, EntryId, MetadataQuorum, Output, Persist, PersistSeq, QuorumStatus, RaftLog, SingleNodeQuorum, VoterChange,
@@ -131,9 +131,7 @@ impl QuorumController {
         let path = metadata_log.path().to_owned();
         let factory = move |log: &RaftLog, _| match SingleNodeQuorum::restore(node_id, log) {
             Ok(quorum) => Ok(Box::new(quorum) as _),
-            Err(reason) => {
-                Err(Error::Data(DataError::CorruptMetadataLog { path: path.clone(), offset: log.end_index(), reason }))
-            }
+            Err(reason) => Err(Error::CorruptMetadataLog { path: path.clone(), offset: log.end_index(), reason }),
         };
         let controller = Self::with_quorum(metadata_log, node_id, Arc::default(), Box::new(factory))?;
         controller.publish_stored_entries()?;
@@ -227,7 +225,7 @@ impl QuorumController {
         let responder = Arc::new(Completion::new());
         self.recover();
         self.process(now, [Input::Command(Box::new(command), Arc::clone(&responder))]);
-        responder.try_take().unwrap_or(Err(Error::Protocol(ProtocolError::NotController { node: self.node_id })))
+        responder.try_take().unwrap_or(Err(Error::Other(OtherError::NotController { node: self.node_id })))
     }
 
     /// Processes the inputs and the expired timers, and syncs their writes together. Returns the messages to send to
@@ -282,7 +280,7 @@ impl QuorumController {
     }
 
     fn not_leader_error(&self) -> Error {
-        self.failure.clone().unwrap_or(Error::Protocol(ProtocolError::NotController { node: self.node_id }))
+        self.failure.clone().unwrap_or(Error::Other(OtherError::NotController { node: self.node_id }))
     }
 
     /// Passes a message from another voter to the quorum. An invalid message is only logged.
@@ -314,7 +312,7 @@ impl QuorumController {
             Ok(()) | Err(VoterChangeError::InProgress) => Ok(Reply::Done),
             Err(VoterChangeError::NotLeader(_)) => Err(self.not_leader_error()),
             Err(VoterChangeError::Rejected(reason)) => {
-                Err(Error::Cluster(ClusterError::InvalidVoterChange { node, reason }))
+                Err(Error::Other(OtherError::InvalidVoterChange { node, reason }))
             }
         }
     }
@@ -339,7 +337,7 @@ impl QuorumController {
     /// Proposes a command, and defers its reply until everything that the leader has proposed so far is committed.
     fn submit(&mut self, now: ClockReading, command: Command, responder: Responder) {
         if self.leadership.as_ref().is_some_and(|leader| leader.deferred.len() >= MAX_DEFERRED_REPLIES) {
-            responder.complete(Err(Error::Protocol(ProtocolError::NodeUnavailable { node: self.node_id })));
+            responder.complete(Err(Error::Other(OtherError::NodeUnavailable { node: self.node_id })));
             return;
         }
         let reply = self.propose(now, command);

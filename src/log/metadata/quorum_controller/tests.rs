@@ -5,7 +5,7 @@ use std::path::Path;
 use super::*;
 use crate::clock::{Clock, ManualClock};
 use crate::config::TopicConfig;
-use crate::error::ProtocolError;
+use crate::error::OtherError;
 use crate::log::manager::log_dir::LogDir;
 use crate::log::metadata::feed::Snapshot;
 use crate::log::metadata::quorum::{HardState, InvalidMessage, NotLeader};
@@ -160,7 +160,7 @@ fn follower_rejects_commands() {
     fixture.emit([leader(1, PEER)]);
     assert!(matches!(
         fixture.submit(create("a")).try_take(),
-        Some(Err(Error::Protocol(ProtocolError::NotController { node: LOCAL })))
+        Some(Err(Error::Other(OtherError::NotController { node: LOCAL })))
     ));
     assert_eq!(fixture.script.lock().next_index, Offset::ZERO);
 }
@@ -210,7 +210,7 @@ fn deposed_leader_fails_and_forgets_its_proposals() {
         fixture.emit([leader(1, LOCAL)]);
         let lost = fixture.submit(create("a"));
         fixture.emit(announcement.into_iter().chain([persist(2, vec![entry(0, 2, "b")]), committed(0)]));
-        assert!(matches!(lost.try_take(), Some(Err(Error::Protocol(ProtocolError::NotController { .. })))));
+        assert!(matches!(lost.try_take(), Some(Err(Error::Other(OtherError::NotController { .. })))));
 
         fixture.emit([leader(3, LOCAL)]);
         let retry = fixture.submit(create("a"));

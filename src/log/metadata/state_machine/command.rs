@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::config::{ConfigDifference, TopicConfig};
-use crate::error::{ClusterError, Error, ProtocolError};
+use crate::error::{Error, OtherError};
 use crate::protocol::stored_struct;
 use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState, ProducerId, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
@@ -246,22 +246,22 @@ pub(crate) enum IsrRejection {
 impl IsrRejection {
     /// Converts the rejection of `change` to an error. `topic` is the topic's name, if it exists.
     pub(crate) fn into_error(self, topic: Option<&str>, change: &IsrChange) -> Error {
-        let Some(topic) = topic else { return Error::Protocol(ProtocolError::UnknownTopicId { id: change.topic_id }) };
+        let Some(topic) = topic else { return Error::Other(OtherError::UnknownTopicId { id: change.topic_id }) };
         let partition = TopicPartition::from((topic, change.partition));
         let epoch = change.leader_epoch;
         match self {
-            Self::UnknownPartition => Error::Protocol(ProtocolError::UnknownTopicId { id: change.topic_id }),
+            Self::UnknownPartition => Error::Other(OtherError::UnknownTopicId { id: change.topic_id }),
             Self::FencedLeaderEpoch { current } => {
-                Error::Protocol(ProtocolError::FencedLeaderEpoch { partition, epoch, current })
+                Error::Other(OtherError::FencedLeaderEpoch { partition, epoch, current })
             }
             Self::UnknownLeaderEpoch { current } => {
-                Error::Protocol(ProtocolError::UnknownLeaderEpoch { partition, epoch, current })
+                Error::Other(OtherError::UnknownLeaderEpoch { partition, epoch, current })
             }
-            Self::InvalidUpdateVersion => Error::Protocol(ProtocolError::StalePartitionEpoch { partition }),
-            Self::InvalidRequest => Error::Cluster(ClusterError::InvalidRequest {
+            Self::InvalidUpdateVersion => Error::Other(OtherError::StalePartitionEpoch { partition }),
+            Self::InvalidRequest => Error::Other(OtherError::InvalidRequest {
                 reason: format!("the ISR of {partition} must come from its leader, contain it, and list only replicas"),
             }),
-            Self::IneligibleReplica(node) => Error::Protocol(ProtocolError::IneligibleReplica { partition, node }),
+            Self::IneligibleReplica(node) => Error::Other(OtherError::IneligibleReplica { partition, node }),
         }
     }
 }

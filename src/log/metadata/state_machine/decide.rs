@@ -9,7 +9,7 @@ use super::{
 };
 use crate::clock::MonotonicTime;
 use crate::config::{CleanupPolicy, TopicConfig};
-use crate::error::{DataError, Error, RequestError, Result, TransactionError};
+use crate::error::{Error, OtherError, Result};
 use crate::types::{NodeId, ProducerId, TopicId};
 
 pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Command) -> ControllerResult {
@@ -108,10 +108,8 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
 
 fn allocate_producer_ids(image: &MetadataImage, min_id: ProducerId) -> ControllerResult {
     let first = image.next_producer_id().max(min_id);
-    let block_end = first
-        .0
-        .checked_add(PRODUCER_ID_BLOCK_SIZE)
-        .ok_or(Error::Transaction(TransactionError::ProducerIdsExhausted))?;
+    let block_end =
+        first.0.checked_add(PRODUCER_ID_BLOCK_SIZE).ok_or(Error::Other(OtherError::ProducerIdsExhausted))?;
     let next = ProducerId(block_end);
     Ok((vec![Event::ProducerIdsAllocated { next }], Reply::ProducerIds { first }))
 }
@@ -150,7 +148,7 @@ fn create_topic(
     check_name_and_id(image, &name, id)?;
     check_portable_topic_name(&name).map_err(|reason| Error::InvalidName { name: name.clone(), reason })?;
     if let Some(existing) = image.topics().find(|topic| names_collide(&topic.name, &name)) {
-        return Err(Error::Request(RequestError::TopicNameCollision { name, existing: existing.name.clone() }));
+        return Err(Error::Other(OtherError::TopicNameCollision { name, existing: existing.name.clone() }));
     }
     config.validate()?;
     let config = if image.is_cluster() {
@@ -293,11 +291,7 @@ fn check_partition_count(topic: &TopicImage, requested: u32) -> Result<()> {
 }
 
 fn invalid_partitions(topic: &TopicImage, requested: u32) -> Error {
-    Error::Request(RequestError::InvalidPartitions {
-        topic: topic.name.clone(),
-        partitions: topic.config.partitions,
-        requested,
-    })
+    Error::InvalidPartitions { topic: topic.name.clone(), partitions: topic.config.partitions, requested }
 }
 
 /// Checks that the name and id are valid and unused.
@@ -313,7 +307,7 @@ fn check_name_and_id(image: &MetadataImage, name: &str, id: TopicId) -> Result<(
     }
     match image.topic_name(id) {
         Some(existing) => {
-            Err(Error::Data(DataError::DuplicateTopicId { name: name.to_owned(), id, existing: existing.to_owned() }))
+            Err(Error::Other(OtherError::DuplicateTopicId { name: name.to_owned(), id, existing: existing.to_owned() }))
         }
         None => Ok(()),
     }

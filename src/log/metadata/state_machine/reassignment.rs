@@ -13,7 +13,7 @@ use super::{
     ControllerResult, Event, MetadataImage, NodeImage, PartitionImage, Reply, TopicImage, codec, is_internal,
     leadership, planner,
 };
-use crate::error::{ClusterError, Error, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::types::{NodeId, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 
@@ -225,5 +225,5 @@ fn find_node(image: &MetadataImage, id: NodeId) -> Result<&NodeImage> {
 }
 
 const fn invalid(reason: String) -> Error {
-    Error::Cluster(ClusterError::InvalidReassignment { reason })
+    Error::Other(OtherError::InvalidReassignment { reason })
 }

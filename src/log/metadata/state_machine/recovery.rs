@@ -4,7 +4,7 @@
 //! that the usual unclean election picks the best log and reports the possible loss. Counters skip ahead.
 
 use super::{Event, MetadataImage, NodeStatus, PartitionImage, TopicImage};
-use crate::error::{Error, Result, TransactionError};
+use crate::error::{Error, OtherError, Result};
 use crate::types::{LeaderEpoch, NodeId, PartitionState, ProducerId};
 
 /// Allows for a billion blocks of ids that the survivor has not seen.
@@ -21,7 +21,7 @@ impl MetadataImage {
             }
         }
         let Some(next_producer_id) = self.next_producer_id().0.checked_add(SKIPPED_PRODUCER_IDS) else {
-            return Err(Error::Transaction(TransactionError::ProducerIdsExhausted));
+            return Err(Error::Other(OtherError::ProducerIdsExhausted));
         };
 
         let mut image = self.clone();

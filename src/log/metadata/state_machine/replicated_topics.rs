@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::partition::PartitionChange;
 use super::{ControllerResult, Event, MetadataImage, PartitionImage, Reply, TopicImage, codec, placement};
 use crate::config::{ClusterConfig, TopicConfig};
-use crate::error::{ClusterError, Error, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::types::{LeaderEpoch, NodeId, TopicId};
 
 const DEFAULT_REPLICATION_FACTOR: u32 = 3;
@@ -106,7 +106,7 @@ pub(super) fn create_partitions(
     let requested = config.replication_factor.unwrap_or(1);
     let nodes = assignable_node_count(image);
     if requested > nodes {
-        return Err(Error::Cluster(ClusterError::InvalidReplicationFactor { requested, nodes }));
+        return Err(Error::Other(OtherError::InvalidReplicationFactor { requested, nodes }));
     }
     let count = indexes.end - indexes.start;
     check_capacity(image, codec::partitions_changed_bytes(count, requested))?;
@@ -138,7 +138,7 @@ pub(crate) fn check_assignments(
     replication_factor: u32,
     nodes: &[NodeId],
 ) -> Result<()> {
-    let invalid = |reason: &str| Err(Error::Cluster(ClusterError::InvalidReassignment { reason: reason.to_owned() }));
+    let invalid = |reason: &str| Err(Error::Other(OtherError::InvalidReassignment { reason: reason.to_owned() }));
     if assignments.len() != count as usize {
         return invalid("there must be one assignment for each new partition");
     }

@@ -18,7 +18,7 @@ use super::remote::Remote;
 use super::trust::conflicts::Scope;
 use super::trust::write_marks;
 use super::upload::led_partition::LedPartition;
-use crate::error::{ClusterError, Error, Result, TierProblem};
+use crate::error::{Error, OtherError, Result, TierProblem};
 use crate::log::replica::ReplicaRole;
 use crate::tiering::bucket::Bucket;
 use crate::tiering::format::{CATALOG_KEY, Catalog, Writer};
@@ -56,7 +56,7 @@ pub(super) async fn attach(
     for led in partitions {
         let name = led.partition().name().clone();
         if !led.is_leader_in(&image) {
-            return Err(Error::Cluster(ClusterError::NotLeader { partition: name }));
+            return Err(Error::NotLeader { partition: name });
         }
         let writer = Writer { generation: identity.generation, leader_epoch: led.epoch, id: remote.env().next_seed() };
         let min_claim = write_marks::get(&image, &led.prefix.manifest_key()).unwrap_or(0);
@@ -99,7 +99,7 @@ fn check_followers_lack(led: &LedPartition, lost: &[Range<Offset>]) -> Result<()
     }
     let name = partition.name();
     let reason = format!("node {node} still has records of {name} that the store lacks; make it the leader first");
-    Err(Error::Cluster(ClusterError::InvalidRequest { reason }))
+    Err(Error::Other(OtherError::InvalidRequest { reason }))
 }
 
 /// Returns the keys of the conflicts whose objects are gone. Fails if another one concerns the log or `partitions`.

@@ -16,7 +16,7 @@ use super::state::{
 };
 use super::{Action, Command, EXPIRY_INTERVAL, Event, ID_EXPIRATION, MAX_TRANSACTION_TIMEOUT, Reply};
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::error::{Error, Result, TransactionError};
+use crate::error::{Error, OtherError, Result};
 use crate::log::state_machine::ProducerIdentity;
 use crate::record::control::TransactionResult;
 use crate::types::{ProducerEpoch, ProducerId, Timestamp, TopicPartition};
@@ -65,7 +65,7 @@ fn init_producer_id(
     };
     let metadata = &transaction.metadata;
     match metadata.state {
-        TransactionState::Prepared(_) => Err(Error::Transaction(TransactionError::ConcurrentTransactions)),
+        TransactionState::Prepared(_) => Err(Error::Other(OtherError::ConcurrentTransactions)),
         TransactionState::Ongoing => {
             let bump_reason = match expected {
                 None => BumpReason::Takeover,
@@ -144,7 +144,7 @@ fn add_partitions(
     check_owner(&id, transaction, producer)?;
     let metadata = &transaction.metadata;
     if matches!(metadata.state, TransactionState::Prepared(_)) {
-        return Err(Error::Transaction(TransactionError::ConcurrentTransactions));
+        return Err(Error::Other(OtherError::ConcurrentTransactions));
     }
     let is_ongoing = metadata.state == TransactionState::Ongoing;
     if partitions.iter().all(|partition| is_ongoing && metadata.contains(partition)) {
@@ -185,14 +185,12 @@ fn end_txn(
     check_owner(&id, transaction, producer)?;
     match metadata.state {
         TransactionState::Ongoing => {}
-        TransactionState::Prepared(_) => return Err(Error::Transaction(TransactionError::ConcurrentTransactions)),
+        TransactionState::Prepared(_) => return Err(Error::Other(OtherError::ConcurrentTransactions)),
         TransactionState::Empty | TransactionState::Complete(_) => {
             // An abort is accepted even without an ongoing transaction. It still bumps the epoch, which fences any
             // delayed request.
             if outcome == TransactionResult::Committed {
-                return Err(Error::Transaction(TransactionError::InvalidTransactionState {
-                    reason: "there is no ongoing transaction to commit",
-                }));
+                return Err(Error::InvalidTransactionState { reason: "there is no ongoing transaction to commit" });
             }
         }
     }
@@ -228,12 +226,10 @@ fn end_txn_in_epoch(
             Ok((vec![update_event(id, next, None)], Reply::Done))
         }
         TransactionState::Prepared(decided) if decided == outcome => {
-            Err(Error::Transaction(TransactionError::ConcurrentTransactions))
+            Err(Error::Other(OtherError::ConcurrentTransactions))
         }
         TransactionState::Complete(decided) if decided == outcome => Ok((Vec::new(), Reply::Done)),
-        _ => Err(Error::Transaction(TransactionError::InvalidTransactionState {
-            reason: "there is no ongoing transaction to end",
-        })),
+        _ => Err(Error::InvalidTransactionState { reason: "there is no ongoing transaction to end" }),
     }
 }
 
@@ -249,9 +245,7 @@ fn verify_partitions(
     if metadata.state == TransactionState::Ongoing && partitions.iter().all(|name| metadata.contains(name)) {
         Ok((Vec::new(), Reply::Done))
     } else {
-        Err(Error::Transaction(TransactionError::InvalidTransactionState {
-            reason: "the partition was not added to an ongoing transaction",
-        }))
+        Err(Error::InvalidTransactionState { reason: "the partition was not added to an ongoing transaction" })
     }
 }
 
@@ -280,19 +274,19 @@ fn handle_end_retry(
         return Err(timed_out_error(id, metadata));
     }
     if wants_commit && was_aborted {
-        return Err(Error::Transaction(TransactionError::TransactionAborted));
+        return Err(Error::TransactionAborted);
     }
     match metadata.state {
         // The markers are still being written, so the producer must retry.
         TransactionState::Prepared(decided) if decided == outcome => {
-            Err(Error::Transaction(TransactionError::ConcurrentTransactions))
+            Err(Error::Other(OtherError::ConcurrentTransactions))
         }
         // The maximum epoch is never given to a producer, so the caller must reinitialize.
         TransactionState::Complete(_) if metadata.is_epoch_reserved() => {
             if has_timed_out {
                 Err(timed_out_error(id, metadata))
             } else if transaction.bump_reason == BumpReason::Unknown {
-                Err(Error::Transaction(TransactionError::TransactionAborted))
+                Err(Error::TransactionAborted)
             } else {
                 Err(fenced_error(metadata, producer))
             }
@@ -300,9 +294,9 @@ fn handle_end_retry(
         TransactionState::Complete(decided) if decided == outcome => {
             Ok((Vec::new(), Reply::Identity(identity(metadata))))
         }
-        _ => Err(Error::Transaction(TransactionError::InvalidTransactionState {
-            reason: "the transaction has already ended with the opposite result",
-        })),
+        _ => {
+            Err(Error::InvalidTransactionState { reason: "the transaction has already ended with the opposite result" })
+        }
     }
 }
 
@@ -499,9 +493,7 @@ const fn identity(metadata: &TransactionMetadata) -> ProducerIdentity {
 }
 
 fn find_transaction<'a>(shard: &'a TransactionCoordinatorShard, id: &str) -> Result<&'a TransactionEntry> {
-    shard
-        .transaction(id)
-        .ok_or_else(|| Error::Transaction(TransactionError::InvalidProducerIdMapping { id: id.to_owned() }))
+    shard.transaction(id).ok_or_else(|| Error::InvalidProducerIdMapping { id: id.to_owned() })
 }
 
 /// Checks that `producer` currently holds the transactional id. The error tells the producer why it does not.
@@ -516,16 +508,16 @@ fn check_owner(id: &str, transaction: &TransactionEntry, producer: ProducerIdent
     // The reason for the bump is not persisted, so it was lost when the coordinator reloaded its state. No other
     // producer has acquired the id since. Assume that the coordinator aborted the transaction.
     if transaction.bump_reason == BumpReason::Unknown && owns_last_ended_txn(metadata, producer) {
-        return Err(Error::Transaction(TransactionError::TransactionAborted));
+        return Err(Error::TransactionAborted);
     }
     // The producer already uses its new producer id, which takes effect only when the transaction completes.
     if metadata.next_producer_id == Some(producer.id) && producer.epoch == ProducerEpoch(0) {
-        return Err(Error::Transaction(TransactionError::ConcurrentTransactions));
+        return Err(Error::Other(OtherError::ConcurrentTransactions));
     }
     if metadata.producer_id == producer.id {
         return Err(fenced_error(metadata, producer));
     }
-    Err(Error::Transaction(TransactionError::InvalidProducerIdMapping { id: id.to_owned() }))
+    Err(Error::InvalidProducerIdMapping { id: id.to_owned() })
 }
 
 fn is_timed_out(transaction: &TransactionEntry, producer: ProducerIdentity) -> bool {
@@ -533,7 +525,7 @@ fn is_timed_out(transaction: &TransactionEntry, producer: ProducerIdentity) -> b
 }
 
 fn timed_out_error(id: &str, metadata: &TransactionMetadata) -> Error {
-    Error::Transaction(TransactionError::TransactionTimedOut { id: id.to_owned(), timeout: metadata.timeout() })
+    Error::TransactionTimedOut { id: id.to_owned(), timeout: metadata.timeout() }
 }
 
 const fn fenced_error(metadata: &TransactionMetadata, producer: ProducerIdentity) -> Error {

@@ -25,7 +25,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::transactions::UnstableTransactions;
-use crate::error::{Error, RequestError, Result, TransactionError};
+use crate::error::{Error, OtherError, Result};
 use crate::record::batches::Batches;
 use crate::record::control::{ControlRecord, EndTxnMarker, TransactionResult, TransactionVersion};
 use crate::record::header::BatchHeader;
@@ -140,7 +140,7 @@ impl ProducerState {
         if is_client && let Some(found) = batch.base_sequence() {
             let expected = producer.next_sequence(epoch);
             if found != expected {
-                return Err(Error::Request(RequestError::OutOfOrderSequence { producer_id: id, expected, found }));
+                return Err(Error::OutOfOrderSequence { producer_id: id, expected, found });
             }
         }
         match producer.txn_first_offset {
@@ -148,14 +148,12 @@ impl ProducerState {
                 self.check_verification_guard(batch, id, epoch, origin)?;
                 Ok(None)
             }
-            Some(_) if !batch.is_transactional() => {
-                Err(Error::Transaction(TransactionError::InvalidTransactionState {
-                    reason: "cannot append a non-transactional batch while the producer has an open transaction",
-                }))
-            }
-            Some(_) if epoch > producer.epoch => Err(Error::Transaction(TransactionError::InvalidTransactionState {
+            Some(_) if !batch.is_transactional() => Err(Error::InvalidTransactionState {
+                reason: "cannot append a non-transactional batch while the producer has an open transaction",
+            }),
+            Some(_) if epoch > producer.epoch => Err(Error::InvalidTransactionState {
                 reason: "a transaction from an earlier producer epoch is still open in the partition",
-            })),
+            }),
             Some(_) => Ok(None),
         }
     }
@@ -170,7 +168,7 @@ impl ProducerState {
     ) -> Result<()> {
         let needs_guard = origin == AppendOrigin::VerifiedClient && batch.is_transactional();
         if needs_guard && self.verification_guards.get(&id) != Some(&epoch) {
-            return Err(Error::Transaction(TransactionError::TransactionAborted));
+            return Err(Error::TransactionAborted);
         }
         Ok(())
     }
@@ -205,7 +203,7 @@ impl ProducerState {
         if let Some(current) = producer.coordinator_epoch
             && marker.coordinator_epoch < current
         {
-            return Err(Error::Transaction(TransactionError::CoordinatorFenced {
+            return Err(Error::Other(OtherError::CoordinatorFenced {
                 producer_id,
                 epoch: marker.coordinator_epoch,
                 current,
@@ -215,9 +213,9 @@ impl ProducerState {
             && producer.txn_first_offset.is_some()
             && producer.is_later_transaction(epoch)
         {
-            return Err(Error::Transaction(TransactionError::InvalidTransactionState {
+            return Err(Error::InvalidTransactionState {
                 reason: "the commit marker belongs to a later transaction than the open one",
-            }));
+            });
         }
         // Under V2, each marker bumps the producer epoch. A marker with the current epoch therefore repeats the
         // previous one, and must not end a transaction that has started since.

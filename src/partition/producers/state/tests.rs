@@ -1,7 +1,6 @@
 //! Unit tests for sequence validation, transaction tracking and producer expiration.
 
 use super::*;
-use crate::error::{RequestError, TransactionError};
 use crate::record::builder::{BatchBuilder, Record};
 use crate::record::control::{TransactionResult, marker_batch};
 
@@ -78,7 +77,7 @@ impl TestLog {
 fn is_out_of_order(result: &Result<Option<DuplicateBatch>>, expected_sequence: i32, found_sequence: i32) -> bool {
     let expected_sequence = Sequence(expected_sequence);
     let found_sequence = Sequence(found_sequence);
-    matches!(result, Err(Error::Request(RequestError::OutOfOrderSequence { producer_id: ID, expected, found }))
+    matches!(result, Err(Error::OutOfOrderSequence { producer_id: ID, expected, found })
         if *expected == expected_sequence && *found == found_sequence)
 }
 
@@ -156,7 +155,7 @@ fn marker_with_newer_epoch_resets_sequence() {
     let mut log = TestLog::default();
     assert!(is_new(&log.push(Some(AppendOrigin::Client), &batch(0, 0, 3, /* transactional */ true, 0))));
     let result = log.append_client(0, 3, 3);
-    assert!(matches!(result, Err(Error::Transaction(TransactionError::InvalidTransactionState { .. }))), "{result:?}");
+    assert!(matches!(result, Err(Error::InvalidTransactionState { .. })), "{result:?}");
     let aborted = log.append_marker(1, TransactionResult::Aborted).unwrap();
     let expected = AbortedTransaction {
         producer_id: ID,
@@ -222,10 +221,7 @@ fn newer_epoch_cannot_join_open_transaction() {
     for origin in [AppendOrigin::Client, AppendOrigin::VerifiedClient, AppendOrigin::Coordinator] {
         log.producers.set_verification_guard(ID, ProducerEpoch(1));
         let result = log.push(Some(origin), &batch(1, 0, 1, /* transactional */ true, 0));
-        assert!(
-            matches!(result, Err(Error::Transaction(TransactionError::InvalidTransactionState { .. }))),
-            "{origin:?}: {result:?}"
-        );
+        assert!(matches!(result, Err(Error::InvalidTransactionState { .. })), "{origin:?}: {result:?}");
     }
     log.append_marker(1, TransactionResult::Aborted).unwrap();
     assert!(is_new(&log.push(Some(AppendOrigin::Client), &batch(1, 0, 1, /* transactional */ true, 0))));
@@ -236,7 +232,7 @@ fn opening_transaction_requires_verification_guard() {
     let mut log = TestLog::default();
     let is_rejected = |log: &mut TestLog, epoch: i16, first: i32| {
         let result = log.push(Some(AppendOrigin::VerifiedClient), &batch(epoch, first, 1, /* transactional */ true, 0));
-        matches!(result, Err(Error::Transaction(TransactionError::TransactionAborted)))
+        matches!(result, Err(Error::TransactionAborted))
     };
     assert!(is_rejected(&mut log, 0, 0), "no guard is set");
     log.producers.set_verification_guard(ID, ProducerEpoch(0));
@@ -308,10 +304,7 @@ fn commit_must_match_open_transaction() {
     let versions = [TransactionVersion::V1, TransactionVersion::V2];
     for version in versions {
         let result = check(&log, 5, TransactionResult::Committed, version);
-        assert!(
-            matches!(result, Err(Error::Transaction(TransactionError::InvalidTransactionState { .. }))),
-            "{version:?}: {result:?}"
-        );
+        assert!(matches!(result, Err(Error::InvalidTransactionState { .. })), "{version:?}: {result:?}");
         assert!(matches!(check(&log, 4, TransactionResult::Committed, version), Ok(true)), "{version:?}");
         assert!(matches!(check(&log, 5, TransactionResult::Aborted, version), Ok(true)), "{version:?}");
     }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::cluster::transport::MAX_FRAME_BYTES;
-use crate::error::{ClusterError, ProtocolError};
+use crate::error::OtherError;
 
 /// Changes a frame and corrects its checksum.
 fn edit(frame: &Frame, change: impl FnOnce(&mut Vec<u8>)) -> Frame {
@@ -34,10 +34,7 @@ fn unknown_protocol_version_is_rejected() {
     for _ in 0..2 {
         pair.deliver(pair.take_frames().iter().map(|(to, frame)| (*to, edit(frame, |bytes| bytes[5] = 99))));
     }
-    assert!(matches!(
-        call.try_take(),
-        Some(Err(Error::Cluster(ClusterError::UnsupportedProtocol { node: CALLEE, .. })))
-    ));
+    assert!(matches!(call.try_take(), Some(Err(Error::Other(OtherError::UnsupportedProtocol { node: CALLEE, .. })))));
     assert!(pair.started.lock().is_empty() && pair.take_frames().is_empty());
 }
 
@@ -66,7 +63,7 @@ fn call_continues_with_the_version_in_a_rejection() {
 fn unknown_api_key_is_rejected() {
     let pair = Pair::new();
     let result = pair.finish(&pair.call(CALLEE, OtherRequest::default()));
-    assert!(matches!(result, Err(Error::Cluster(ClusterError::UnsupportedProtocol { node: CALLEE, .. }))));
+    assert!(matches!(result, Err(Error::Other(OtherError::UnsupportedProtocol { node: CALLEE, .. }))));
     assert_eq!(pair.routers[&CALLEE].rejected_frames(), 1);
 }
 
@@ -75,7 +72,7 @@ fn oversized_request_is_neither_sent_nor_accepted() {
     let pair = Pair::connected();
     let data = vec![Bytes::from(vec![0; 1 << 20]); (MAX_FRAME_BYTES >> 20) + 1];
     let result = pair.call(CALLEE, EchoRequest { data: data.clone(), ..echo(1, 0) }).try_take();
-    assert!(matches!(result, Some(Err(Error::Protocol(ProtocolError::RequestTooLarge { .. })))));
+    assert!(matches!(result, Some(Err(Error::Other(OtherError::RequestTooLarge { .. })))));
     pair.deliver([(CALLEE, Frame::new(data))]);
     assert_eq!(pair.routers[&CALLEE].malformed_frames(), 1);
     assert!(pair.take_frames().is_empty());
@@ -101,7 +98,7 @@ fn malformed_message_in_a_valid_envelope_is_an_error() {
     let pair = Pair::connected();
     let call = pair.call(CALLEE, echo(1, 20));
     pair.deliver([(CALLEE, edit(&pair.take_frames()[0].1, |bytes| bytes.truncate(bytes.len() - 5)))]);
-    assert!(matches!(pair.finish(&call), Err(Error::Cluster(ClusterError::InvalidRequest { .. }))));
+    assert!(matches!(pair.finish(&call), Err(Error::Other(OtherError::InvalidRequest { .. }))));
     assert_eq!(pair.routers[&CALLEE].malformed_frames(), 1);
     assert!(pair.started.lock().is_empty());
 }

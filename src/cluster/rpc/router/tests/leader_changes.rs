@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::config::TopicConfig;
-use crate::error::{ClusterError, ProtocolError};
+use crate::error::OtherError;
 use crate::log::manager::local_topics::{Route, Topic, Topics};
 use crate::log::runtime::scheduler::Scheduler;
 use crate::types::{LeaderEpoch, PartitionState};
@@ -33,7 +33,7 @@ fn start(pair: &Pair, leader: Option<NodeId>) -> (Arc<LocalTopics>, Task<Result<
         async move {
             match leader.node {
                 SILENT => std::future::pending().await,
-                DEPOSED => Err(Error::Cluster(ClusterError::NotLeader { partition: ("orders", 0).into() })),
+                DEPOSED => Err(Error::NotLeader { partition: ("orders", 0).into() }),
                 _ => Ok(()),
             }
         }
@@ -61,14 +61,14 @@ fn new_leader_is_tried_without_delay() {
 #[test]
 fn retries_back_off_and_end_with_the_last_error() {
     let pair = Pair::new();
-    assert!(matches!(pair.finish(&start(&pair, Some(DEPOSED)).1), Err(Error::Cluster(ClusterError::NotLeader { .. }))));
+    assert!(matches!(pair.finish(&start(&pair, Some(DEPOSED)).1), Err(Error::NotLeader { .. })));
     // The attempts start at 0, 100, 300, 550 and 800 ms.
     assert_eq!(pair.started.lock().len(), 5);
     assert!(matches!(
         pair.finish(&start(&pair, Some(SILENT)).1),
-        Err(Error::Cluster(ClusterError::RequestTimedOut { node: SILENT }))
+        Err(Error::Other(OtherError::RequestTimedOut { node: SILENT }))
     ));
-    assert!(matches!(pair.finish(&start(&pair, None).1), Err(Error::Cluster(ClusterError::LeaderNotAvailable { .. }))));
+    assert!(matches!(pair.finish(&start(&pair, None).1), Err(Error::Other(OtherError::LeaderNotAvailable { .. }))));
 }
 
 #[test]
@@ -77,5 +77,5 @@ fn deleting_the_topic_ends_the_retries() {
     let (topics, call) = start(&pair, Some(SILENT));
     topics.publish(Topics::new());
     pair.advance(Duration::ZERO);
-    assert!(matches!(call.try_take(), Some(Err(Error::Protocol(ProtocolError::UnknownTopicId { id: TOPIC })))));
+    assert!(matches!(call.try_take(), Some(Err(Error::Other(OtherError::UnknownTopicId { id: TOPIC })))));
 }

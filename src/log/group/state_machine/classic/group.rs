@@ -19,7 +19,7 @@ use super::protocol::{
 };
 use super::record::{CONSUMER_PROTOCOL_TYPE, ClassicGroupRecord, ClassicMemberRecord};
 use crate::config::GroupConfig;
-use crate::error::{Error, GroupError, MembershipProblem, ProtocolError, Result};
+use crate::error::{Error, MembershipProblem, OtherError, Result};
 use crate::log::group::state_machine::{Epoch, GroupState, MemberIdentity};
 use crate::util::collections::{SortedMap, SortedSet};
 
@@ -336,7 +336,7 @@ impl ClassicGroup {
     fn check_join(&self, request: &JoinRequest, config: &GroupConfig) -> Result<Option<String>> {
         let JoinRequest { name, protocols, session_timeout, .. } = request;
         if !(MIN_SESSION_TIMEOUT..=MAX_SESSION_TIMEOUT).contains(session_timeout) {
-            return Err(Error::Protocol(ProtocolError::InvalidSessionTimeout { timeout: *session_timeout }));
+            return Err(Error::Other(OtherError::InvalidSessionTimeout { timeout: *session_timeout }));
         }
         let is_pending = name.instance_id.is_none() && self.pending.contains_key(&name.member_id);
         let previous_id = match self.find(name) {
@@ -346,7 +346,7 @@ impl ClassicGroup {
         };
         let grows_group = previous_id.is_none() && !is_pending;
         if grows_group && self.members.len() + self.pending.len() >= config.max_members {
-            return Err(Error::Group(GroupError::GroupMaxSizeReached {
+            return Err(Error::Other(OtherError::GroupMaxSizeReached {
                 group: self.id.clone(),
                 limit: config.max_members,
             }));
@@ -489,11 +489,11 @@ impl ClassicGroup {
         if let Some(member) = member {
             self.check_generation(member, now)?;
         } else if !is_transactional {
-            return Err(Error::Group(GroupError::UnknownMemberId {
+            return Err(Error::UnknownMemberId {
                 group: self.id.clone(),
                 member: String::new(),
                 reason: MembershipProblem::NotSubscribed,
-            }));
+            });
         }
         if self.phase == Phase::Completing && !is_transactional { Err(self.rebalance_error()) } else { Ok(()) }
     }
@@ -682,7 +682,7 @@ impl ClassicGroup {
             return Err(self.name_error(&name, NameProblem::Unknown));
         };
         if identity.epoch != self.generation {
-            return Err(Error::Protocol(ProtocolError::IllegalGeneration {
+            return Err(Error::Other(OtherError::IllegalGeneration {
                 group: self.id.clone(),
                 generation: identity.epoch.0,
             }));
@@ -726,24 +726,21 @@ impl ClassicGroup {
     fn name_error(&self, name: &MemberName, problem: NameProblem) -> Error {
         let group = self.id.clone();
         match problem {
-            NameProblem::Unknown => Error::Group(GroupError::UnknownMemberId {
-                group,
-                member: name.member_id.clone(),
-                reason: MembershipProblem::Removed,
-            }),
-            NameProblem::Fenced => Error::Group(GroupError::FencedInstanceId {
-                group,
-                instance: name.instance_id.clone().unwrap_or_default(),
-            }),
+            NameProblem::Unknown => {
+                Error::UnknownMemberId { group, member: name.member_id.clone(), reason: MembershipProblem::Removed }
+            }
+            NameProblem::Fenced => {
+                Error::FencedInstanceId { group, instance: name.instance_id.clone().unwrap_or_default() }
+            }
         }
     }
 
     fn protocol_error(&self, reason: &str) -> Error {
-        Error::Group(GroupError::InconsistentGroupProtocol { group: self.id.clone(), reason: reason.to_owned() })
+        Error::Other(OtherError::InconsistentGroupProtocol { group: self.id.clone(), reason: reason.to_owned() })
     }
 
     fn rebalance_error(&self) -> Error {
-        Error::Protocol(ProtocolError::RebalanceInProgress { group: self.id.clone() })
+        Error::Other(OtherError::RebalanceInProgress { group: self.id.clone() })
     }
 }
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::error::{GroupError, ProtocolError};
+use crate::error::OtherError;
 use crate::log::group::state_machine::classic::{CONSUMER_PROTOCOL_TYPE, JoinResponse, Ticket};
 use crate::util::random::Random;
 
@@ -203,10 +203,10 @@ fn issued_member_ids_count_towards_the_limit_and_expire() {
     a.request.requires_member_id = true;
     a.join(&mut harness).unwrap();
     assert_eq!((&*a.id(), harness.run(Command::List).unwrap()), ("a1", Reply::Groups(Vec::new())));
-    assert!(matches!(b.join(&mut harness), Err(Error::Group(GroupError::GroupMaxSizeReached { limit: 1, .. }))));
+    assert!(matches!(b.join(&mut harness), Err(Error::Other(OtherError::GroupMaxSizeReached { limit: 1, .. }))));
     harness.run_for(CLASSIC_SESSION + SECOND);
     assert!(harness.coordinator.transient.classic.is_empty());
-    assert!(matches!(a.join(&mut harness), Err(Error::Group(GroupError::UnknownMemberId { .. }))));
+    assert!(matches!(a.join(&mut harness), Err(Error::UnknownMemberId { .. })));
     b.request.requires_member_id = true;
     b.join(&mut harness).unwrap();
     rebalance(&mut harness, &mut [&mut b]);
@@ -222,22 +222,22 @@ fn invalid_joins_do_not_disturb_the_group() {
     };
     assert!(matches!(
         join(|join| join.session_timeout = 5 * SECOND),
-        Error::Protocol(ProtocolError::InvalidSessionTimeout { .. })
+        Error::Other(OtherError::InvalidSessionTimeout { .. })
     ));
     assert!(matches!(
         join(|join| join.session_timeout = 1801 * SECOND),
-        Error::Protocol(ProtocolError::InvalidSessionTimeout { .. })
+        Error::Other(OtherError::InvalidSessionTimeout { .. })
     ));
     assert!(matches!(
         join(|join| join.protocol_type = "connect".into()),
-        Error::Group(GroupError::InconsistentGroupProtocol { .. })
+        Error::Other(OtherError::InconsistentGroupProtocol { .. })
     ));
     assert!(matches!(
         join(|join| join.protocols = protocols(&["sticky"])),
-        Error::Group(GroupError::InconsistentGroupProtocol { .. })
+        Error::Other(OtherError::InconsistentGroupProtocol { .. })
     ));
-    assert!(matches!(join(|join| join.protocols.clear()), Error::Group(GroupError::InconsistentGroupProtocol { .. })));
-    assert!(matches!(join(|join| join.name.member_id = "x".into()), Error::Group(GroupError::UnknownMemberId { .. })));
+    assert!(matches!(join(|join| join.protocols.clear()), Error::Other(OtherError::InconsistentGroupProtocol { .. })));
+    assert!(matches!(join(|join| join.name.member_id = "x".into()), Error::UnknownMemberId { .. }));
     assert!(matches!(join(|join| join.client_host = "x".repeat(40_000)), Error::InvalidName { .. }));
     assert!(matches!(join(|join| join.protocols[0].metadata = vec![0; 16 << 20].into()), Error::RecordTooLarge { .. }));
     a.heartbeat(&mut harness).unwrap();
@@ -279,7 +279,7 @@ fn only_the_leader_or_a_change_restarts_a_stable_group() {
     // A cooperative member rejoins with the partitions that it still owns.
     b.request.protocols[0].metadata = consumer_bytes("orders", b"owned");
     b.join(&mut harness).unwrap();
-    assert!(matches!(a.heartbeat(&mut harness), Err(Error::Protocol(ProtocolError::RebalanceInProgress { .. }))));
+    assert!(matches!(a.heartbeat(&mut harness), Err(Error::Other(OtherError::RebalanceInProgress { .. }))));
     rebalance(&mut harness, &mut [&mut a]);
     assert_eq!((a.generation, &a.joined().members[1].1), (Epoch(2), &b.request.protocols[0].metadata));
     a.join(&mut harness).unwrap();
@@ -294,7 +294,7 @@ fn a_repeated_join_releases_the_earlier_one() {
     harness.coordinator.take_wake_up();
     a.join(&mut harness).unwrap();
     assert!(harness.coordinator.take_wake_up() && a.is_waiting(&harness) && !earlier.is_waiting(&harness));
-    assert!(matches!(earlier.resume(&mut harness), Err(Error::Protocol(ProtocolError::RebalanceInProgress { .. }))));
+    assert!(matches!(earlier.resume(&mut harness), Err(Error::Other(OtherError::RebalanceInProgress { .. }))));
 }
 
 #[test]
@@ -318,10 +318,10 @@ fn a_leader_that_does_not_sync_is_removed() {
     a.resume(&mut harness).unwrap();
     b.sync(&mut harness).unwrap();
     run_with_heartbeats(&mut harness, &a, 31);
-    assert!(matches!(b.resume(&mut harness), Err(Error::Protocol(ProtocolError::RebalanceInProgress { .. }))));
+    assert!(matches!(b.resume(&mut harness), Err(Error::Other(OtherError::RebalanceInProgress { .. }))));
     rebalance(&mut harness, &mut [&mut b]);
     assert_eq!((b.generation, &*b.joined().leader), (Epoch(3), "b1"));
-    assert!(matches!(a.heartbeat(&mut harness), Err(Error::Group(GroupError::UnknownMemberId { .. }))));
+    assert!(matches!(a.heartbeat(&mut harness), Err(Error::UnknownMemberId { .. })));
 }
 
 #[test]
@@ -330,22 +330,19 @@ fn commits_are_fenced_by_generation() {
     let in_transaction =
         |harness: &mut Harness, member| harness.run(commit_command(member, "orders", 9, Some(producer(1))));
     let old = a.identity();
-    assert!(matches!(harness.commit(None, "orders", 1), Err(Error::Group(GroupError::UnknownMemberId { .. }))));
+    assert!(matches!(harness.commit(None, "orders", 1), Err(Error::UnknownMemberId { .. })));
     a.join(&mut harness).unwrap();
     harness.commit(Some(b.identity()), "orders", 2).unwrap();
     b.join(&mut harness).unwrap();
     assert!(matches!(
         harness.commit(Some(b.identity()), "orders", 3),
-        Err(Error::Protocol(ProtocolError::RebalanceInProgress { .. }))
+        Err(Error::Other(OtherError::RebalanceInProgress { .. }))
     ));
     assert!(matches!(
         harness.commit(Some(old.clone()), "orders", 4),
-        Err(Error::Protocol(ProtocolError::IllegalGeneration { .. }))
+        Err(Error::Other(OtherError::IllegalGeneration { .. }))
     ));
-    assert!(matches!(
-        in_transaction(&mut harness, Some(old)),
-        Err(Error::Protocol(ProtocolError::IllegalGeneration { .. }))
-    ));
+    assert!(matches!(in_transaction(&mut harness, Some(old)), Err(Error::Other(OtherError::IllegalGeneration { .. }))));
     in_transaction(&mut harness, Some(b.identity())).unwrap();
     in_transaction(&mut harness, None).unwrap();
     assert_eq!(harness.committed_offset("orders"), Some(2));
@@ -366,11 +363,8 @@ fn a_restarted_static_member_keeps_its_assignment_and_fences_its_predecessor() {
         new.sync(&mut harness).unwrap();
         assert_eq!((new.generation, &new.assignment), (Epoch(1), &old.assignment));
         b.heartbeat(&mut harness).unwrap();
-        assert!(matches!(old.heartbeat(&mut harness), Err(Error::Group(GroupError::FencedInstanceId { .. }))));
-        assert!(matches!(
-            harness.commit(Some(old.identity()), "orders", 1),
-            Err(Error::Group(GroupError::FencedInstanceId { .. }))
-        ));
+        assert!(matches!(old.heartbeat(&mut harness), Err(Error::FencedInstanceId { .. })));
+        assert!(matches!(harness.commit(Some(old.identity()), "orders", 1), Err(Error::FencedInstanceId { .. })));
     }
 }
 
@@ -381,7 +375,7 @@ fn a_static_member_replaced_during_a_rebalance_survives_a_failover() {
     let mut new = Client::new_static("c", "i");
     new.join(&mut harness).unwrap();
     harness.restart();
-    assert!(matches!(new.heartbeat(&mut harness), Err(Error::Protocol(ProtocolError::IllegalGeneration { .. }))));
+    assert!(matches!(new.heartbeat(&mut harness), Err(Error::Other(OtherError::IllegalGeneration { .. }))));
     new.join(&mut harness).unwrap();
 }
 
@@ -394,7 +388,7 @@ fn a_new_coordinator_restores_the_generation_and_restarts_the_sessions() {
     run_with_heartbeats(&mut harness, &a, 9);
     assert_eq!(harness.describe(), before);
     run_with_heartbeats(&mut harness, &a, 2);
-    assert!(matches!(b.heartbeat(&mut harness), Err(Error::Group(GroupError::UnknownMemberId { .. }))));
+    assert!(matches!(b.heartbeat(&mut harness), Err(Error::UnknownMemberId { .. })));
     rebalance(&mut harness, &mut [&mut a]);
     a.leave(&mut harness);
     assert!(replay(&compact(&harness.log)).has_same_groups(&harness.coordinator));
@@ -409,18 +403,15 @@ fn only_an_empty_group_changes_its_protocol() {
     let mut member = TestMember::new("m", details(&["orders"]));
     assert!(matches!(
         member.send(&mut harness, HeartbeatIntent::Join),
-        Err(Error::Group(GroupError::InconsistentGroupProtocol { .. }))
+        Err(Error::Other(OtherError::InconsistentGroupProtocol { .. }))
     ));
-    assert!(matches!(
-        harness.run(Command::DeleteGroup { group: GROUP.to_owned() }),
-        Err(Error::Group(GroupError::GroupNotEmpty { .. }))
-    ));
+    assert!(matches!(harness.run(Command::DeleteGroup { group: GROUP.to_owned() }), Err(Error::GroupNotEmpty { .. })));
     a.leave(&mut harness);
     b.leave(&mut harness);
     member.send(&mut harness, HeartbeatIntent::Join).unwrap();
     assert!(harness.coordinator.group(GROUP).unwrap().classic.is_none());
     let mut c = Client::new("c");
-    assert!(matches!(c.join(&mut harness), Err(Error::Group(GroupError::InconsistentGroupProtocol { .. }))));
+    assert!(matches!(c.join(&mut harness), Err(Error::Other(OtherError::InconsistentGroupProtocol { .. }))));
     member.leave(&mut harness, HeartbeatIntent::Leave);
     rebalance(&mut harness, &mut [&mut c]);
     assert!(harness.coordinator.group(GROUP).unwrap().consumer_group.has_no_records());
@@ -462,7 +453,7 @@ fn offsets_expire_unless_a_member_may_use_them() {
         let delete = Command::DeleteOffsets { group: GROUP.to_owned(), partitions: vec![partition("orders")] };
         assert!(matches!(
             harness.run(delete),
-            Err(Error::Group(GroupError::GroupSubscribedToTopic { .. } | GroupError::GroupNotEmpty { .. }))
+            Err(Error::GroupNotEmpty { .. } | Error::Other(OtherError::GroupSubscribedToTopic { .. }))
         ));
         let expire_after = |harness: &mut Harness, seconds: u32| {
             harness.advance_clock(seconds * SECOND);
@@ -488,10 +479,10 @@ fn step(client: &mut Client, harness: &mut Harness) {
     };
     match result {
         Ok(()) => return,
-        Err(Error::Group(GroupError::UnknownMemberId { .. } | GroupError::FencedInstanceId { .. })) => {
+        Err(Error::UnknownMemberId { .. } | Error::FencedInstanceId { .. }) => {
             client.request.name.member_id.clear();
         }
-        Err(Error::Protocol(ProtocolError::RebalanceInProgress { .. } | ProtocolError::IllegalGeneration { .. })) => {}
+        Err(Error::Other(OtherError::RebalanceInProgress { .. } | OtherError::IllegalGeneration { .. })) => {}
         Err(error) => panic!("{error}"),
     }
     client.joined = None;

@@ -2,7 +2,7 @@
 //! the period during which the member may read its partitions.
 
 use super::*;
-use crate::error::{GroupError, MembershipProblem};
+use crate::error::{MembershipProblem, OtherError};
 use crate::util::random::Random;
 
 struct TestClient {
@@ -96,15 +96,11 @@ impl TestClient {
 }
 
 fn unknown_member_error() -> Error {
-    Error::Group(GroupError::UnknownMemberId {
-        group: GROUP.to_owned(),
-        member: "m".to_owned(),
-        reason: MembershipProblem::Removed,
-    })
+    Error::UnknownMemberId { group: GROUP.to_owned(), member: "m".to_owned(), reason: MembershipProblem::Removed }
 }
 
 fn fenced_epoch_error() -> Error {
-    Error::Group(GroupError::FencedMemberEpoch { group: GROUP.to_owned(), member: "m".to_owned(), epoch: 1 })
+    Error::FencedMemberEpoch { group: GROUP.to_owned(), member: "m".to_owned(), epoch: 1 }
 }
 
 #[test]
@@ -382,7 +378,7 @@ fn lease_starts_when_heartbeat_is_sent() {
 fn retries_retriable_errors_and_stops_on_fatal_ones() {
     let mut client = TestClient::new(details(&["orders"]));
     client.heartbeat();
-    client.reject(Error::Group(GroupError::CoordinatorLoading { group: GROUP.to_owned() }));
+    client.reject(Error::Other(OtherError::CoordinatorLoading { group: GROUP.to_owned() }));
     assert_eq!(client.heartbeat(), None);
     client.advance_clock(SECOND / 2);
     assert_eq!(client.heartbeat().unwrap().intent, HeartbeatIntent::Join);
@@ -390,7 +386,7 @@ fn retries_retriable_errors_and_stops_on_fatal_ones() {
     client.poll();
     client.advance_clock(5 * SECOND);
     client.heartbeat();
-    client.reject(Error::Group(GroupError::FencedInstanceId { group: GROUP.to_owned(), instance: "i".to_owned() }));
+    client.reject(Error::FencedInstanceId { group: GROUP.to_owned(), instance: "i".to_owned() });
     assert_eq!(
         client.heartbeat().unwrap().intent,
         HeartbeatIntent::Leave,
@@ -398,10 +394,7 @@ fn retries_retriable_errors_and_stops_on_fatal_ones() {
     );
     assert_eq!((client.heartbeat(), client.member.deadline(), client.readable()), (None, None, None));
     for _ in 0..2 {
-        assert!(matches!(
-            client.member.on_poll_all_prepared(client.now),
-            Err(Error::Group(GroupError::FencedInstanceId { .. }))
-        ));
+        assert!(matches!(client.member.on_poll_all_prepared(client.now), Err(Error::FencedInstanceId { .. })));
     }
     client.member.subscribe(client.now, subscription_to(&["bills"]));
     let request = client.heartbeat().unwrap();

@@ -1,12 +1,12 @@
 //! Tests heartbeat validation: epochs, delayed and duplicate requests, names and limits.
 
 use super::*;
-use crate::error::{GroupError, RequestError};
+use crate::error::OtherError;
 
 const ORDERS: &[(&str, u32)] = &[("orders", 4)];
 
 fn is_fenced(result: &Result<HeartbeatResponse>) -> bool {
-    matches!(result, Err(Error::Group(GroupError::FencedMemberEpoch { .. })))
+    matches!(result, Err(Error::FencedMemberEpoch { .. }))
 }
 
 #[test]
@@ -31,7 +31,7 @@ fn member_joins_heartbeats_and_leaves() {
     );
     member.leave(&mut harness, HeartbeatIntent::Leave);
     assert_eq!((harness.describe().state, harness.describe().members.len()), (GroupState::Empty, 0));
-    assert!(matches!(member.heartbeat(&mut harness), Err(Error::Group(GroupError::UnknownMemberId { .. }))));
+    assert!(matches!(member.heartbeat(&mut harness), Err(Error::UnknownMemberId { .. })));
     member.leave(&mut harness, HeartbeatIntent::Leave);
 }
 
@@ -95,7 +95,7 @@ fn duplicate_join_is_idempotent() {
     assert!(is_fenced(&a.clone().send(&mut harness, HeartbeatIntent::Join)), "a join must not report owned partitions");
     a.leave(&mut harness, HeartbeatIntent::Leave);
     let delayed = harness.run(Command::Heartbeat(Box::new(request)));
-    assert!(matches!(delayed, Err(Error::Group(GroupError::UnknownMemberId { .. }))), "{delayed:?}");
+    assert!(matches!(delayed, Err(Error::UnknownMemberId { .. })), "{delayed:?}");
 }
 
 /// A heartbeat sent before the member owned anything must not release partitions acquired since.
@@ -137,7 +137,7 @@ fn rejects_heartbeats_without_topic_metadata() {
     for intent in [HeartbeatIntent::KeepAlive(a.epoch), HeartbeatIntent::Join] {
         let mut other = TestMember { id: if intent == HeartbeatIntent::Join { "b" } else { "a" }, ..a.clone() };
         let result = other.send(&mut harness, intent);
-        assert!(matches!(result, Err(Error::Group(GroupError::CoordinatorLoading { .. }))), "{result:?}");
+        assert!(matches!(result, Err(Error::Other(OtherError::CoordinatorLoading { .. }))), "{result:?}");
     }
     a.leave(&mut harness, HeartbeatIntent::Leave);
 }
@@ -151,7 +151,7 @@ fn enforces_max_group_size() {
     let mut c = TestMember::new("c", details(&["orders"]));
     assert!(matches!(
         c.send(&mut harness, HeartbeatIntent::Join),
-        Err(Error::Group(GroupError::GroupMaxSizeReached { limit: 2, .. }))
+        Err(Error::Other(OtherError::GroupMaxSizeReached { limit: 2, .. }))
     ));
     a.leave(&mut harness, HeartbeatIntent::Leave);
     c.send(&mut harness, HeartbeatIntent::Join).unwrap();
@@ -170,7 +170,7 @@ fn validates_heartbeat_fields() {
     for text in ["a(", "a)|(b", "[z-a]"] {
         assert!(matches!(
             join_error(pattern(text)),
-            Error::Request(RequestError::InvalidPattern { pattern, .. }) if pattern == text
+            Error::Other(OtherError::InvalidPattern { pattern, .. }) if pattern == text
         ));
     }
     assert!(matches!(join_error(details(&["a/b"])), Error::InvalidName { .. }));

@@ -1,7 +1,6 @@
 //! The heartbeats of Kafka's KIP-848 clients.
 
 use super::*;
-use crate::error::GroupError;
 use crate::log::group::state_machine::protocol::PatternScope;
 
 fn heartbeat(intent: HeartbeatIntent) -> ClientHeartbeat {
@@ -78,10 +77,7 @@ fn an_instance_id_is_taken_over_only_after_its_member_left() {
         ..heartbeat(intent)
     };
     send(&mut harness, request("a", HeartbeatIntent::Join)).unwrap();
-    assert!(matches!(
-        send(&mut harness, request("b", HeartbeatIntent::Join)),
-        Err(Error::Group(GroupError::FencedInstanceId { .. }))
-    ));
+    assert!(matches!(send(&mut harness, request("b", HeartbeatIntent::Join)), Err(Error::FencedInstanceId { .. })));
     send(&mut harness, request("a", HeartbeatIntent::LeaveTemporarily)).unwrap();
     assert_eq!(send(&mut harness, request("b", HeartbeatIntent::Join)).unwrap(), (1, Some(4)));
 }

@@ -1,7 +1,7 @@
 //! Tests committing, fetching, resetting and deleting offsets, with and without transactions.
 
 use super::*;
-use crate::error::GroupError;
+use crate::error::OtherError;
 
 fn fetch(harness: &mut Harness, topics: &[&str], require_stable: bool) -> Result<Vec<u64>> {
     let partitions = Some(topics.iter().map(|topic| partition(topic)).collect());
@@ -61,7 +61,7 @@ fn commit_to_non_empty_group_requires_current_epoch() {
     let stale = a.identity();
     assert!(matches!(
         harness.commit(None, "orders", 1),
-        Err(Error::Group(GroupError::UnknownMemberId { member, .. })) if member.is_empty()
+        Err(Error::UnknownMemberId { member, .. }) if member.is_empty()
     ));
     let offsets = vec![(partition("orders"), offset_and_metadata(1))];
     let group = GROUP.to_owned();
@@ -71,24 +71,18 @@ fn commit_to_non_empty_group_requires_current_epoch() {
     harness.commit(Some(a.identity()), "orders", 2).unwrap();
     a.reconcile(&mut harness);
     let error = harness.commit(Some(stale.clone()), "orders", 3).unwrap_err();
-    assert!(matches!(error, Error::Group(GroupError::StaleMemberEpoch { epoch: 1, .. })), "{error:?}");
+    assert!(matches!(error, Error::StaleMemberEpoch { epoch: 1, .. }), "{error:?}");
     assert_eq!(error.kind(), crate::error::ErrorKind::Retriable);
     let ahead = MemberIdentity { epoch: a.epoch.next(), ..a.identity() };
-    assert!(matches!(
-        harness.commit(Some(ahead), "orders", 3),
-        Err(Error::Group(GroupError::FencedMemberEpoch { .. }))
-    ));
+    assert!(matches!(harness.commit(Some(ahead), "orders", 3), Err(Error::FencedMemberEpoch { .. })));
     let other = MemberIdentity { member_id: "b".to_owned(), ..a.identity() };
-    assert!(matches!(harness.commit(Some(other), "orders", 3), Err(Error::Group(GroupError::UnknownMemberId { .. }))));
+    assert!(matches!(harness.commit(Some(other), "orders", 3), Err(Error::UnknownMemberId { .. })));
     assert_eq!(harness.committed_offset("orders"), Some(2));
     // Transactional commits are validated in the same way.
     let result = harness.run(commit_command(Some(stale), "orders", 3, Some(producer(1))));
-    assert!(matches!(result, Err(Error::Group(GroupError::StaleMemberEpoch { .. }))));
+    assert!(matches!(result, Err(Error::StaleMemberEpoch { .. })));
     a.leave(&mut harness, HeartbeatIntent::Leave);
-    assert!(matches!(
-        harness.commit(Some(a.identity()), "orders", 3),
-        Err(Error::Group(GroupError::UnknownMemberId { .. }))
-    ));
+    assert!(matches!(harness.commit(Some(a.identity()), "orders", 3), Err(Error::UnknownMemberId { .. })));
     harness.commit(None, "orders", 4).unwrap();
     // While the only member has left temporarily, neither it nor a non-member can commit.
     let mut b = TestMember::join(
@@ -97,11 +91,8 @@ fn commit_to_non_empty_group_requires_current_epoch() {
         MemberDetails { instance_id: Some("i".to_owned()), ..details(&["orders"]) },
     );
     b.leave(&mut harness, HeartbeatIntent::LeaveTemporarily);
-    assert!(matches!(
-        harness.commit(Some(b.identity()), "orders", 5),
-        Err(Error::Group(GroupError::UnknownMemberId { .. }))
-    ));
-    assert!(matches!(harness.commit(None, "orders", 5), Err(Error::Group(GroupError::UnknownMemberId { .. }))));
+    assert!(matches!(harness.commit(Some(b.identity()), "orders", 5), Err(Error::UnknownMemberId { .. })));
+    assert!(matches!(harness.commit(None, "orders", 5), Err(Error::UnknownMemberId { .. })));
 }
 
 #[test]
@@ -114,7 +105,7 @@ fn transactional_offset_is_pending_until_marker() {
         let unstable = fetch(&mut harness, &["orders"], /* require_stable */ true).unwrap_err();
         assert!(matches!(
             &unstable,
-            Error::Group(GroupError::UnstableOffsetCommit { partition, .. }) if partition.topic == "orders"
+            Error::Other(OtherError::UnstableOffsetCommit { partition, .. }) if partition.topic == "orders"
         ));
         assert_eq!(unstable.kind(), crate::error::ErrorKind::Retriable);
         assert_eq!(fetch(&mut harness, &["bills"], /* require_stable */ true).unwrap(), [0; 0]);
@@ -168,7 +159,7 @@ fn invalid_offset_rejects_entire_commit() {
         harness.run(command).unwrap_err()
     };
     let too_long = commit_error(&|_, value| value.metadata = "m".repeat(4097));
-    assert!(matches!(too_long, Error::Group(GroupError::OffsetMetadataTooLarge { size: 4097, limit: 4096, .. })));
+    assert!(matches!(too_long, Error::Other(OtherError::OffsetMetadataTooLarge { size: 4097, limit: 4096, .. })));
     assert!(matches!(commit_error(&|partition, _| partition.topic = "a/b".to_owned()), Error::InvalidName { .. }));
     assert!(matches!(commit_error(&|_, value| value.offset = Offset(1 << 63)), Error::InvalidRecord { .. }));
     assert!(matches!(commit_error(&|partition, _| partition.partition = 1 << 31), Error::InvalidRecord { .. }));
@@ -201,11 +192,11 @@ fn reset_and_delete_require_empty_group() {
     assert!(matches!(harness.run(delete()), Err(Error::UnknownGroup { .. })));
     harness.run(reset()).unwrap();
     let mut a = TestMember::join(&mut harness, "a", details(&["orders"]));
-    assert!(matches!(harness.run(reset()), Err(Error::Group(GroupError::GroupNotEmpty { .. }))));
-    assert!(matches!(harness.run(delete()), Err(Error::Group(GroupError::GroupNotEmpty { .. }))));
+    assert!(matches!(harness.run(reset()), Err(Error::GroupNotEmpty { .. })));
+    assert!(matches!(harness.run(delete()), Err(Error::GroupNotEmpty { .. })));
     a.leave(&mut harness, HeartbeatIntent::Leave);
     harness.run(commit_command(None, "orders", 7, Some(producer(1)))).unwrap();
-    assert!(matches!(harness.run(delete()), Err(Error::Group(GroupError::UnstableOffsetCommit { .. }))));
+    assert!(matches!(harness.run(delete()), Err(Error::Other(OtherError::UnstableOffsetCommit { .. }))));
     harness.end_transaction(producer(1), TransactionResult::Aborted);
     harness.run(delete()).unwrap();
     assert_eq!(harness.run(Command::List).unwrap(), Reply::Groups(Vec::new()));
@@ -232,7 +223,7 @@ fn cannot_delete_offsets_of_subscribed_topics() {
     for topic in ["orders", "bills"] {
         assert!(matches!(
             harness.run(delete(topic)),
-            Err(Error::Group(GroupError::GroupSubscribedToTopic { topic: actual, .. })) if actual == topic
+            Err(Error::Other(OtherError::GroupSubscribedToTopic { topic: actual, .. })) if actual == topic
         ));
     }
     assert_eq!(harness.run_counting_records(delete("parcels")), 1);

@@ -1,14 +1,13 @@
 //! Tests static membership, in which an assignment belongs to an instance id.
 
 use super::*;
-use crate::error::GroupError;
 
 fn static_details(instance: &str) -> MemberDetails {
     MemberDetails { instance_id: Some(instance.to_owned()), ..details(&["orders"]) }
 }
 
 fn is_fenced<T: std::fmt::Debug>(result: &Result<T>) -> bool {
-    matches!(result, Err(Error::Group(GroupError::FencedInstanceId { instance, .. })) if instance == "i")
+    matches!(result, Err(Error::FencedInstanceId { instance, .. }) if instance == "i")
 }
 
 /// Creates a stable group with one static and one dynamic member.
@@ -25,7 +24,7 @@ fn stable_group() -> (Harness, TestMember, TestMember) {
 fn rejoining_instance_recovers_its_partitions() {
     let (mut harness, mut a, mut b) = stable_group();
     a.leave(&mut harness, HeartbeatIntent::LeaveTemporarily);
-    assert!(matches!(a.heartbeat(&mut harness), Err(Error::Group(GroupError::FencedMemberEpoch { .. }))));
+    assert!(matches!(a.heartbeat(&mut harness), Err(Error::FencedMemberEpoch { .. })));
     harness.run_for(40 * SECOND);
     harness.restart();
     b.reconcile(&mut harness);

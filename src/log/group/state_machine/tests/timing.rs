@@ -1,7 +1,6 @@
 //! Tests session timeouts, rebalance timeouts and process suspension.
 
 use super::*;
-use crate::error::GroupError;
 use crate::util::random::Random;
 
 const ORDERS: &[(&str, u32)] = &[("orders", 4)];
@@ -64,7 +63,7 @@ fn removes_member_after_rebalance_timeout() {
             }
         }
         harness.run_for(SECOND);
-        assert!(matches!(a.heartbeat(&mut harness), Err(Error::Group(GroupError::UnknownMemberId { .. }))));
+        assert!(matches!(a.heartbeat(&mut harness), Err(Error::UnknownMemberId { .. })));
         b.reconcile(&mut harness);
         assert_eq!(b.owned.count(), 4);
     }

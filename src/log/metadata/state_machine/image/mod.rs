@@ -16,7 +16,7 @@ use super::node::Sessions;
 use super::{Event, LossReport, NodeImage, NodeStatus, PartitionImage, Registration, codec};
 use crate::clock::MonotonicTime;
 use crate::config::{Durability, TopicConfig};
-use crate::error::{Error, ProtocolError};
+use crate::error::{Error, OtherError};
 use crate::protocol::{Initial, stored_enum, stored_struct};
 use crate::types::{LeaderEpoch, NodeId, ProducerId, TierId, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
@@ -315,7 +315,7 @@ impl MetadataImage {
     pub(super) fn node_in_epoch(&self, id: NodeId, epoch: u64) -> Result<&NodeImage, Error> {
         match self.node(id) {
             Some(node) if node.epoch == epoch => Ok(node),
-            _ => Err(Error::Protocol(ProtocolError::StaleNodeEpoch { node: id })),
+            _ => Err(Error::Other(OtherError::StaleNodeEpoch { node: id })),
         }
     }
 

@@ -25,7 +25,7 @@ use super::{
     Registration, Reply,
 };
 use crate::clock::MonotonicTime;
-use crate::error::{ClusterError, Error, ProtocolError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::types::NodeId;
 use crate::util::mutants;
 use crate::util::sort::sort_by;
@@ -102,9 +102,9 @@ fn check_previous_process_stopped(image: &MetadataImage, node: NodeId, now: Mono
     // previous process is alive. Return an error that the new process retries. A persistent `DuplicateNodeId` would
     // stop that process.
     if image.sessions.is_presumed(node) {
-        return Err(Error::Protocol(ProtocolError::NodeUnavailable { node }));
+        return Err(Error::Other(OtherError::NodeUnavailable { node }));
     }
-    Err(Error::Cluster(ClusterError::DuplicateNodeId { node }))
+    Err(Error::Other(OtherError::DuplicateNodeId { node }))
 }
 
 fn check_registration(image: &MetadataImage, registration: &Registration) -> Result<()> {

@@ -2,7 +2,7 @@
 
 use super::cluster::{Cluster, SESSION_TIMEOUT, registration};
 use super::*;
-use crate::error::{ClusterError, ProtocolError};
+use crate::error::OtherError;
 use crate::types::LeaderEpoch;
 
 #[test]
@@ -32,13 +32,13 @@ fn duplicate_node_id_is_rejected_while_the_session_is_live() {
     let other = Registration { incarnation_id: [9; 16], directory_id: [9; 16], ..registration(1) };
     assert!(matches!(
         cluster.register(other.clone()),
-        Err(Error::Cluster(ClusterError::DuplicateNodeId { node: NodeId(1) }))
+        Err(Error::Other(OtherError::DuplicateNodeId { node: NodeId(1) }))
     ));
     cluster.reload();
     // A new controller does not know whether the registered node is still running, so the error is retriable.
     assert_eq!(cluster.register(other.clone()).unwrap_err().kind(), crate::error::ErrorKind::Retriable);
     cluster.send_heartbeat(1, 2, /* shutting_down */ false);
-    assert!(matches!(cluster.register(other.clone()), Err(Error::Cluster(ClusterError::DuplicateNodeId { .. }))));
+    assert!(matches!(cluster.register(other.clone()), Err(Error::Other(OtherError::DuplicateNodeId { .. }))));
     cluster.advance(SESSION_TIMEOUT);
     cluster.register(other).unwrap();
 }
@@ -67,7 +67,7 @@ fn stale_and_future_node_epochs_are_rejected() {
             Command::AlterPartition { node, node_epoch, changes: vec![cluster.proposal(&[1])] },
             Command::ReportReplicas { node, node_epoch, reports: Vec::new() },
         ] {
-            assert!(matches!(cluster.run(command), Err(Error::Protocol(ProtocolError::StaleNodeEpoch { .. }))));
+            assert!(matches!(cluster.run(command), Err(Error::Other(OtherError::StaleNodeEpoch { .. }))));
         }
     }
 }

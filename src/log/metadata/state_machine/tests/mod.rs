@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::config::settings::tests::any_config;
 use crate::config::{CleanupPolicy, Retention};
-use crate::error::{DataError, Error, RequestError, TransactionError};
+use crate::error::{Error, OtherError};
 use crate::log::state_machine::ProducerIdentity;
 use crate::record::control::TransactionResult;
 use crate::types::{Offset, ProducerEpoch, ProducerId};
@@ -153,13 +153,13 @@ fn rejects_duplicate_name_or_id() {
     let collision = expect_rejected(&image, create("a_b", 3, new()));
     assert!(matches!(
         collision,
-        Error::Request(RequestError::TopicNameCollision { name, existing }) if name == "a_b" && existing == "a.b"
+        Error::Other(OtherError::TopicNameCollision { name, existing }) if name == "a_b" && existing == "a.b"
     ));
     for (id_byte, owner) in [(1, "a.b"), (2, "gone")] {
         let commands = [create("c", id_byte, new()), ensure("c", id_byte, new()), import("c", id_byte, 1)];
         for command in commands {
             let error = expect_rejected(&image, command);
-            assert!(matches!(error, Error::Data(DataError::DuplicateTopicId { existing, .. }) if existing == owner));
+            assert!(matches!(error, Error::Other(OtherError::DuplicateTopicId { existing, .. }) if existing == owner));
         }
     }
     assert!(matches!(expect_rejected(&image, create("c", 0, new())), Error::InvalidName { .. }));
@@ -204,7 +204,7 @@ fn ensure_creates_topic_or_reports_differences() {
     assert_eq!((existing_id, differences.len(), differences[0].setting), (id(1), 1, "segment.bytes"));
     assert_eq!(image.topic("a").unwrap().config, config);
     let error = expect_rejected(&image, ensure("a", 2, TopicConfig::new()));
-    assert!(matches!(error, Error::Request(RequestError::InvalidPartitions { partitions: 4, requested: 1, .. })));
+    assert!(matches!(error, Error::InvalidPartitions { partitions: 4, requested: 1, .. }));
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn partition_count_only_increases() {
         let error = expect_rejected(&image, add("a", total));
         assert!(matches!(
             error,
-            Error::Request(RequestError::InvalidPartitions { partitions: 3, requested, .. }) if requested == total
+            Error::InvalidPartitions { partitions: 3, requested, .. } if requested == total
         ));
     }
     assert!(matches!(expect_rejected(&image, add("b", 9)), Error::UnknownTopic { .. }));
@@ -232,7 +232,7 @@ fn imported_topic_retains_everything_until_configured() {
     assert_eq!((partition.retention, partition.cleanup_policy), (Retention::forever(), CleanupPolicy::Delete));
     let configure = |config| Command::SetTopicConfig { name: "a_b".to_owned(), config };
     let error = expect_rejected(&image, configure(TopicConfig::new()));
-    assert!(matches!(error, Error::Request(RequestError::InvalidPartitions { partitions: 3, requested: 1, .. })));
+    assert!(matches!(error, Error::InvalidPartitions { partitions: 3, requested: 1, .. }));
     // Setting an identical configuration still clears the imported flag.
     let same_config = topic.config.clone();
     assert_eq!(run(&mut image, configure(same_config.clone())).unwrap(), Reply::Done);
@@ -272,7 +272,7 @@ fn producer_id_blocks_never_overlap() {
     let last = i64::MAX - PRODUCER_ID_BLOCK_SIZE;
     assert_eq!(allocate(last), last);
     let error = expect_rejected(&image, Command::AllocateProducerIds { min_id: ProducerId(0) });
-    assert!(matches!(error, Error::Transaction(TransactionError::ProducerIdsExhausted)));
+    assert!(matches!(error, Error::Other(OtherError::ProducerIdsExhausted)));
     // A stale event must not lower the next producer id.
     apply(&mut image, &Event::ProducerIdsAllocated { next: ProducerId(5) });
     assert_eq!(image.next_producer_id(), ProducerId(i64::MAX));

@@ -1,7 +1,7 @@
 //! Tests of the transaction coordinator's command handling.
 
 use super::*;
-use crate::error::{Error, TransactionError};
+use crate::error::{Error, OtherError};
 use crate::types::{Offset, ProducerEpoch, Timestamp};
 use crate::util::collections::SortedMap;
 
@@ -146,11 +146,8 @@ fn each_transaction_bumps_epoch() {
     let second = identity(fixture.end(first, TransactionResult::Committed));
     assert_eq!((second, fixture.state()), (producer(1, 1), TransactionState::Prepared(TransactionResult::Committed)));
     // New transactions and new producers are rejected until the markers are written.
-    assert!(matches!(
-        fixture.add(second, "orders", 0),
-        Err(Error::Transaction(TransactionError::ConcurrentTransactions))
-    ));
-    assert!(matches!(fixture.try_init(None), Err(Error::Transaction(TransactionError::ConcurrentTransactions))));
+    assert!(matches!(fixture.add(second, "orders", 0), Err(Error::Other(OtherError::ConcurrentTransactions))));
+    assert!(matches!(fixture.try_init(None), Err(Error::Other(OtherError::ConcurrentTransactions))));
     assert_eq!(fixture.run_actions(), [(producer(1, 1), TransactionResult::Committed, 2)]);
     assert_eq!(fixture.state(), TransactionState::Complete(TransactionResult::Committed));
     fixture.add(second, "orders", 0).unwrap();
@@ -191,7 +188,7 @@ fn init_aborts_ongoing_transaction() {
     let old = fixture.init();
     fixture.add(old, "orders", 0).unwrap();
     assert_eq!(fixture.try_init(None).unwrap(), Reply::Aborting);
-    assert!(matches!(fixture.try_init(None), Err(Error::Transaction(TransactionError::ConcurrentTransactions))));
+    assert!(matches!(fixture.try_init(None), Err(Error::Other(OtherError::ConcurrentTransactions))));
     // The old producer's request must be fenced, not mistaken for a retry.
     for outcome in [TransactionResult::Aborted, TransactionResult::Committed] {
         assert!(matches!(fixture.end(old, outcome), Err(Error::ProducerFenced { .. })));
@@ -235,19 +232,13 @@ fn end_txn_retry_is_idempotent() {
     let second = identity(fixture.end(first, TransactionResult::Committed));
     assert!(matches!(
         fixture.end(first, TransactionResult::Committed),
-        Err(Error::Transaction(TransactionError::ConcurrentTransactions))
+        Err(Error::Other(OtherError::ConcurrentTransactions))
     ));
-    assert!(matches!(
-        fixture.end(first, TransactionResult::Aborted),
-        Err(Error::Transaction(TransactionError::InvalidTransactionState { .. }))
-    ));
+    assert!(matches!(fixture.end(first, TransactionResult::Aborted), Err(Error::InvalidTransactionState { .. })));
     fixture.run_actions();
     let before = fixture.coordinator.clone();
     assert_eq!(identity(fixture.end(first, TransactionResult::Committed)), second);
-    assert!(matches!(
-        fixture.end(first, TransactionResult::Aborted),
-        Err(Error::Transaction(TransactionError::InvalidTransactionState { .. }))
-    ));
+    assert!(matches!(fixture.end(first, TransactionResult::Aborted), Err(Error::InvalidTransactionState { .. })));
     assert_eq!(fixture.coordinator, before);
     fixture.add(second, "orders", 0).unwrap();
     assert!(matches!(fixture.end(first, TransactionResult::Committed), Err(Error::ProducerFenced { .. })));
@@ -257,19 +248,13 @@ fn end_txn_retry_is_idempotent() {
 fn empty_transaction_can_abort_but_not_commit() {
     let mut fixture = Fixture::new();
     let first = fixture.init();
-    assert!(matches!(
-        fixture.end(first, TransactionResult::Committed),
-        Err(Error::Transaction(TransactionError::InvalidTransactionState { .. }))
-    ));
+    assert!(matches!(fixture.end(first, TransactionResult::Committed), Err(Error::InvalidTransactionState { .. })));
     let second = identity(fixture.end(first, TransactionResult::Aborted));
     assert_eq!(
         (second, fixture.run_actions()),
         (producer(1, 1), vec![(producer(1, 1), TransactionResult::Aborted, 0)])
     );
-    assert!(matches!(
-        fixture.end(second, TransactionResult::Committed),
-        Err(Error::Transaction(TransactionError::InvalidTransactionState { .. }))
-    ));
+    assert!(matches!(fixture.end(second, TransactionResult::Committed), Err(Error::InvalidTransactionState { .. })));
 }
 
 #[test]
@@ -286,10 +271,7 @@ fn producer_id_is_replaced_when_its_epochs_are_exhausted() {
     assert_eq!(fixture.run(command(None)).unwrap(), Reply::NeedsProducerId);
     let next = identity(fixture.run(command(Some(ProducerId(77)))));
     assert_eq!(next, producer(77, 0));
-    assert!(matches!(
-        fixture.add(next, "orders", 0),
-        Err(Error::Transaction(TransactionError::ConcurrentTransactions))
-    ));
+    assert!(matches!(fixture.add(next, "orders", 0), Err(Error::Other(OtherError::ConcurrentTransactions))));
     assert_eq!(fixture.run_actions(), [(producer(1, i16::MAX), TransactionResult::Committed, 1)]);
     assert_eq!(
         identity(fixture.end(last, TransactionResult::Committed)),
@@ -297,10 +279,7 @@ fn producer_id_is_replaced_when_its_epochs_are_exhausted() {
         "a retry should return the same identity"
     );
     fixture.add(next, "orders", 0).unwrap();
-    assert!(matches!(
-        fixture.end(last, TransactionResult::Committed),
-        Err(Error::Transaction(TransactionError::InvalidProducerIdMapping { .. }))
-    ));
+    assert!(matches!(fixture.end(last, TransactionResult::Committed), Err(Error::InvalidProducerIdMapping { .. })));
 
     let mut fixture = Fixture::new();
     let last = fixture.init_at_epoch(i16::MAX - 1);
@@ -325,8 +304,7 @@ fn timeout_aborts_transaction_and_is_reported() {
     );
     fixture.advance(Duration::from_millis(1));
     assert_eq!(fixture.run_actions(), [(producer(1, 1), TransactionResult::Aborted, 2)]);
-    let timed_out =
-        |result: Result<Reply>| matches!(result, Err(Error::Transaction(TransactionError::TransactionTimedOut { .. })));
+    let timed_out = |result: Result<Reply>| matches!(result, Err(Error::TransactionTimedOut { .. }));
     assert!(timed_out(fixture.add(first, "orders", 0)));
     assert!(timed_out(fixture.end(first, TransactionResult::Committed)));
     assert_eq!(identity(fixture.end(first, TransactionResult::Aborted)), producer(1, 1), "the abort should succeed");
@@ -348,8 +326,7 @@ fn timeout_is_reported_as_abort_after_reload() {
         fixture.run_actions();
         let metadata = fixture.coordinator.transaction("tx").unwrap().metadata.clone();
         fixture.apply(&Event::Updated { id: "tx".to_owned(), metadata, bump_reason: Some(BumpReason::Unknown) });
-        let is_aborted =
-            |result: Result<Reply>| matches!(result, Err(Error::Transaction(TransactionError::TransactionAborted)));
+        let is_aborted = |result: Result<Reply>| matches!(result, Err(Error::TransactionAborted));
         assert!(is_aborted(fixture.add(first, "orders", 0)));
         assert!(is_aborted(fixture.end(first, TransactionResult::Committed)));
         if is_last_epoch {
@@ -428,10 +405,7 @@ fn unused_ids_expire() {
     fixture.advance(EXPIRY_INTERVAL);
     fixture.run_actions();
     assert_eq!((fixture.coordinator.transaction("tx"), fixture.coordinator.deadline()), (None, None));
-    assert!(matches!(
-        fixture.add(second, "orders", 0),
-        Err(Error::Transaction(TransactionError::InvalidProducerIdMapping { .. }))
-    ));
+    assert!(matches!(fixture.add(second, "orders", 0), Err(Error::InvalidProducerIdMapping { .. })));
     assert_eq!(fixture.init(), producer(2, 0), "the expired producer id must not be reused");
 }
 
@@ -454,8 +428,5 @@ fn rejects_invalid_id_and_timeout() {
         assert!(matches!(init("tx", timeout), Err(Error::InvalidConfig { setting: "transaction_timeout", .. })));
     }
     init(&"n".repeat(32_767), MAX_TRANSACTION_TIMEOUT).unwrap();
-    assert!(matches!(
-        fixture.add(producer(1, 0), "orders", 0),
-        Err(Error::Transaction(TransactionError::InvalidProducerIdMapping { .. }))
-    ));
+    assert!(matches!(fixture.add(producer(1, 0), "orders", 0), Err(Error::InvalidProducerIdMapping { .. })));
 }

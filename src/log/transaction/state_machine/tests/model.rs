@@ -2,7 +2,7 @@
 //! one result, and that replay restores the state.
 
 use super::*;
-use crate::error::TransactionError;
+use crate::error::OtherError;
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::random::Random;
 
@@ -129,7 +129,7 @@ impl Model {
                 );
             }
             Ok(Reply::Identity(identity)) => self.record_issued(id, identity),
-            Ok(Reply::Aborting) | Err(Error::Transaction(TransactionError::ConcurrentTransactions)) => {}
+            Ok(Reply::Aborting) | Err(Error::Other(OtherError::ConcurrentTransactions)) => {}
             Err(Error::ProducerFenced { .. }) => assert!(expected.is_some()),
             other => panic!("{other:?}"),
         }
@@ -148,12 +148,10 @@ impl Model {
                 assert!(!history.acknowledged.contains_key(&producer), "an epoch was used for two transactions");
             }
             Err(
-                Error::Transaction(
-                    TransactionError::ConcurrentTransactions
-                    | TransactionError::InvalidProducerIdMapping { .. }
-                    | TransactionError::TransactionAborted
-                    | TransactionError::TransactionTimedOut { .. },
-                )
+                Error::InvalidProducerIdMapping { .. }
+                | Error::TransactionAborted
+                | Error::TransactionTimedOut { .. }
+                | Error::Other(OtherError::ConcurrentTransactions)
                 | Error::ProducerFenced { .. },
             ) => {}
             other => panic!("{other:?}"),
@@ -173,13 +171,12 @@ impl Model {
             assert!(
                 matches!(
                     reply,
-                    Err(Error::Transaction(
-                        TransactionError::ConcurrentTransactions
-                            | TransactionError::InvalidTransactionState { .. }
-                            | TransactionError::InvalidProducerIdMapping { .. }
-                            | TransactionError::TransactionAborted
-                            | TransactionError::TransactionTimedOut { .. }
-                    ) | Error::ProducerFenced { .. })
+                    Err(Error::InvalidTransactionState { .. }
+                        | Error::InvalidProducerIdMapping { .. }
+                        | Error::TransactionAborted
+                        | Error::TransactionTimedOut { .. }
+                        | Error::Other(OtherError::ConcurrentTransactions)
+                        | Error::ProducerFenced { .. })
                 ),
                 "{reply:?}"
             );

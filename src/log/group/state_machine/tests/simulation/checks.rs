@@ -1,7 +1,7 @@
 //! The checks of the group simulation. Safety is checked at every step, and liveness after the faults stop.
 
 use super::*;
-use crate::error::GroupError;
+use crate::error::OtherError;
 
 /// Scenarios that at least one seed must reach for the simulation to be meaningful. A group is *homogeneous* if all
 /// members have the same subscription.
@@ -233,11 +233,11 @@ impl Simulation {
 
     pub(super) fn record_error_coverage(&mut self, result: &Result<Reply>) {
         match result {
-            Err(Error::Group(GroupError::FencedMemberEpoch { .. })) => self.mark_covered("fenced member epoch"),
-            Err(Error::Group(GroupError::UnknownMemberId { .. })) => self.mark_covered("unknown member id"),
-            Err(Error::Group(GroupError::FencedInstanceId { .. })) => self.mark_covered("fenced instance id"),
-            Err(Error::Group(GroupError::StaleMemberEpoch { .. })) => self.mark_covered("stale member epoch"),
-            Err(Error::Group(GroupError::CoordinatorLoading { .. })) => self.mark_covered("coordinator loading"),
+            Err(Error::FencedMemberEpoch { .. }) => self.mark_covered("fenced member epoch"),
+            Err(Error::UnknownMemberId { .. }) => self.mark_covered("unknown member id"),
+            Err(Error::FencedInstanceId { .. }) => self.mark_covered("fenced instance id"),
+            Err(Error::StaleMemberEpoch { .. }) => self.mark_covered("stale member epoch"),
+            Err(Error::Other(OtherError::CoordinatorLoading { .. })) => self.mark_covered("coordinator loading"),
             _ => {}
         }
     }

@@ -1,7 +1,6 @@
 //! Simulated clients, which send heartbeats, poll, commit and fail.
 
 use super::*;
-use crate::error::GroupError;
 
 impl Simulation {
     /// Runs the due heartbeats and polls of every client that is not paused.
@@ -42,7 +41,7 @@ impl Simulation {
                 client.member_id = member.identity().map(|identity| identity.member_id);
             }
             Err(error) => {
-                assert!(matches!(error, Error::Group(GroupError::FencedInstanceId { .. })), "{error:?}");
+                assert!(matches!(error, Error::FencedInstanceId { .. }), "{error:?}");
                 // The process exits, because another has taken over its instance id.
                 client.owned = PartitionSet::default();
                 client.member_id = None;
