@@ -10,11 +10,8 @@ pub(crate) mod sort;
 pub(crate) mod sync;
 pub(crate) mod trace;
 
-/// Returns the distance between the cases that a slow test tries: `TAFFRAIL_FAULT_STRIDE`, or 1 to try all of them.
 #[cfg(test)]
-pub(crate) fn fault_stride() -> usize {
-    match std::env::var("TAFFRAIL_FAULT_STRIDE") {
-        Ok(text) => text.parse().unwrap(),
-        Err(_) => 1,
-    }
-}
+#[path = "../../tests/support/counts.rs"]
+pub(crate) mod counts;
+#[cfg(test)]
+pub(crate) use counts::fault_stride;

@@ -11,7 +11,7 @@ use taffrail::Acks;
 use crate::cluster::Cluster;
 use crate::node::{self, CLIENT, NODES, SERVERS, SESSION_TIMEOUT};
 use crate::pauses::longest_pause;
-use crate::support::env_count;
+use crate::support::counts;
 use crate::volume::{self, Volume, copy_directory};
 
 /// Makes the records large enough that every partition soon needs more disk space.
@@ -65,9 +65,9 @@ fn disk_faults_lose_nothing_and_do_not_stop_the_clients() {
         faults.retain(|fault| format!("{fault:?}") == name);
         assert!(!faults.is_empty(), "CHAOS_FAULT must be one of {:?}", DiskFault::ALL);
     }
-    let cycles = env_count("CHAOS_DISK_CYCLES", 1);
-    let seed = env_count("CHAOS_SEED", 0);
-    println!("CHAOS_DISK_CYCLES={cycles} CHAOS_SEED={seed}");
+    let cycles = counts::DISK_FAULT_CYCLES.get();
+    let seed = counts::first_seed();
+    println!("{cycles} cycles with TEST_SEED={seed}");
 
     volume::enter_mount_namespace();
     let mut volumes = BTreeMap::new();

@@ -9,13 +9,9 @@
 //! cargo test --features raft,tcp,tracing --test chaos -- --nocapture
 //! ```
 //!
-//! | Variable | Meaning |
-//! |---|---|
-//! | `CHAOS_ROUNDS` | The number of rounds. The default, 10, injects each fault once. |
-//! | `CHAOS_SEED` | Selects the faults and their targets. The timing still differs between runs. |
-//! | `CHAOS_FAULT` | Injects only this fault, such as `Wipe`. |
-//! | `CHAOS_CHECK_PAUSES` | If set, the test fails if a failover pauses writes for too long. Needs an idle machine. |
-//! | `CHAOS_DISK_CYCLES` | How often the test in `disk_faults` injects each of its faults. Default: 1. |
+//! `TEST_SEED` selects the faults and their targets, but the timing still differs between runs. `CHAOS_FAULT=Wipe`
+//! injects only that fault. With `TEST_SCALE=soak`, the test also fails if a failover pauses writes for too long, so it
+//! needs an idle machine.
 //!
 //! The test in `disk_faults` puts each node on a loop-mounted ext4 volume, and breaks those. It needs Linux and root,
 //! so it runs only with `--ignored`. So do the tests of `registers`, which need Go, and run half as many rounds.
@@ -53,14 +49,14 @@ use cluster::Cluster;
 use faults::{Fault, Round};
 use pauses::Pauses;
 use registers::Writer;
-use support::env_count;
+use support::counts;
 
 #[test]
 fn faults_lose_duplicate_and_reorder_nothing() {
     node::run_if_child(Acks::All);
-    let rounds = env_count("CHAOS_ROUNDS", 10);
-    let seed = env_count("CHAOS_SEED", 0);
-    println!("CHAOS_ROUNDS={rounds} CHAOS_SEED={seed}");
+    let rounds = counts::CHAOS_ROUNDS.get();
+    let seed = counts::first_seed();
+    println!("{rounds} rounds with TEST_SEED={seed}");
     let mut cluster = Cluster::start(Acks::All);
     let mut pauses = Pauses::default();
     for (number, round) in (1..=rounds).zip(faults::schedule(&Fault::ALL, seed)) {
@@ -73,7 +69,9 @@ fn faults_lose_duplicate_and_reorder_nothing() {
     let report = cluster.finish();
     println!("{pauses}\n{report}");
     assert!(report.is_valid(), "the checker found anomalies");
-    assert!(std::env::var_os("CHAOS_CHECK_PAUSES").is_none() || pauses.are_within_bound(), "a failover took too long");
+    if counts::Scale::current() == counts::Scale::Soak {
+        assert!(pauses.are_within_bound(), "a failover took too long");
+    }
 }
 
 /// Tests the checker with a real loss. With `Acks::Leader`, an isolated leader acknowledges the records of its local
@@ -100,11 +98,11 @@ fn registers_with_appenders_are_linearizable() {
     node::run_if_child_with(Acks::All, |log, recorder, options| {
         registers::start(log, recorder, options, Writer::Appender);
     });
-    let rounds = env_count("CHAOS_ROUNDS", 10).div_ceil(2);
+    let rounds = counts::CHAOS_ROUNDS.get().div_ceil(2);
     registers::build_checker();
     let mut cluster = Cluster::start(Acks::All);
     cluster.create_registers();
-    for (number, round) in (1..=rounds).zip(faults::schedule(&Fault::OUTAGES, env_count("CHAOS_SEED", 0))) {
+    for (number, round) in (1..=rounds).zip(faults::schedule(&Fault::OUTAGES, counts::first_seed())) {
         cluster.history.recorder().note(format_args!("round {number}: {round:?}"));
         round.run(&mut cluster);
         cluster.wait_for_registers();

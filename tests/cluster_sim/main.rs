@@ -6,8 +6,7 @@
 //!
 //! With the feature `raft`, the cluster has several voters. Without it, node 0 is the only one.
 //!
-//! - `SIM_SEEDS=2000` runs that many seeds, starting at `SIM_FIRST` (default 0).
-//! - `SIM_SEED=17` runs only that seed.
+//! - `TEST_SEED=17 TEST_SEED_COUNT=2000` runs that many seeds, starting at 17. A count of 1 repeats one seed.
 //! - `SIM_TIERED=1` makes every seed use tiered storage, instead of a third. Both need the feature `tiering`.
 //! - `TAFFRAIL_WINDOWS_RULES=1` gives the disks of every seed the rules of Windows, instead of a fifth.
 //! - `SIM_TRACE=1` prints the trace during the run. With the feature `tracing`, that includes the nodes' events.
@@ -77,12 +76,12 @@ use std::time::Instant;
 
 use model::SharedModel;
 use plan::Plan;
-use support::env_count;
+use support::counts;
 use trace::{Counters, Trace};
 
-const DEFAULT_SEED_COUNT: u64 = 20;
+const MIN_SEEDS_FOR_COMMON_EVENTS: u64 = 20;
 
-/// Events that must occur within the default number of seeds, to show that the simulation reaches them.
+/// Events that must occur within that many seeds, to show that the simulation reaches them.
 const COMMON_EVENTS: &[&str] = &[
     "kills",
     "kills at a storage operation",
@@ -180,32 +179,29 @@ fn run(plan: Plan) -> (Trace, Option<String>) {
 
 #[test]
 fn invariants_hold_under_faults() {
-    let untiered_events: &[&str] = if env_count("SIM_TIERED", 0) == 0 { &["restarts of only a majority"] } else { &[] };
+    let untiered_events: &[&str] = if counts::env_flag("SIM_TIERED") { &[] } else { &["restarts of only a majority"] };
     let required = [
-        (DEFAULT_SEED_COUNT, COMMON_EVENTS),
+        (MIN_SEEDS_FOR_COMMON_EVENTS, COMMON_EVENTS),
         (500, RARE_EVENTS),
         (500, untiered_events),
         #[cfg(feature = "tiering")]
-        (DEFAULT_SEED_COUNT, tier::COMMON_EVENTS),
+        (MIN_SEEDS_FOR_COMMON_EVENTS, tier::COMMON_EVENTS),
         #[cfg(feature = "tiering")]
         (500, tier::RARE_EVENTS),
     ];
-    run_seeds(env_count("SIM_SEEDS", DEFAULT_SEED_COUNT), Plan::new, &required);
+    run_seeds(counts::SIMULATOR_SEEDS.seed_count(), Plan::new, &required);
 }
 
 #[test]
 #[cfg_attr(not(feature = "raft"), ignore = "needs three voters")]
 fn cluster_stays_live_while_a_disk_is_broken() {
-    let count = env_count("SIM_SEEDS", DEFAULT_SEED_COUNT).div_ceil(4);
+    let count = counts::SIMULATOR_SEEDS.seed_count().div_ceil(4);
     run_seeds(count, lasting_faults::plan, &[(5, lasting_faults::REQUIRED_EVENTS)]);
 }
 
-/// Runs `count` seeds, or only `SIM_SEED`. Each of the `required` events must occur if at least that many seeds run.
+/// Runs `count` seeds. Each of the `required` events must occur if at least that many seeds run.
 fn run_seeds(count: u64, plan: fn(u64) -> Plan, required: &[(u64, &[&str])]) {
-    let (first, count) = match env_count("SIM_SEED", u64::MAX) {
-        u64::MAX => (env_count("SIM_FIRST", 0), count),
-        seed => (seed, 1),
-    };
+    let first = counts::first_seed();
     let start = Instant::now();
     let mut counters = Counters::default();
     let mut failures = Vec::new();
@@ -213,7 +209,7 @@ fn run_seeds(count: u64, plan: fn(u64) -> Plan, required: &[(u64, &[&str])]) {
         let (trace, violation) = run(plan(seed));
         counters.merge(&trace.counters);
         if let Some(violation) = violation {
-            assert!(env_count("SIM_KEEP_GOING", 0) != 0, "{}", trace.failure_report(seed));
+            assert!(counts::env_flag("SIM_KEEP_GOING"), "{}", trace.failure_report(seed));
             let summary = trace.failure_summary(seed, &violation);
             println!("{summary}");
             failures.push(summary);
@@ -226,10 +222,10 @@ fn run_seeds(count: u64, plan: fn(u64) -> Plan, required: &[(u64, &[&str])]) {
 
 #[test]
 fn same_seed_produces_same_trace() {
-    if std::env::var_os("SIM_SEED").is_some() {
+    if counts::repeats_one_seed() {
         return;
     }
-    let count = support::scaled::<u64>(2) + env_count("SIM_SEEDS", 0) / 100;
+    let count = support::scaled::<u64>(2) + counts::SIMULATOR_SEEDS.seed_count() / 100;
     for seed in 1_000_000..1_000_000 + count {
         let first = run(Plan::new(seed)).0.lines;
         let second = run(Plan::new(seed)).0.lines;
@@ -242,7 +238,7 @@ fn same_seed_produces_same_trace() {
 /// Checks the simulator itself: if faults may destroy every copy of a record, it must report lost records.
 #[test]
 fn simulator_detects_loss_if_faults_are_unlimited() {
-    if std::env::var_os("SIM_SEED").is_some() {
+    if counts::repeats_one_seed() {
         return;
     }
     let plans = (0..200).map(Plan::new).filter(|plan| plan.durability == taffrail::config::Durability::Os);

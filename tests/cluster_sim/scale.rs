@@ -1,6 +1,6 @@
 //! Measures the idle traffic and the failover of a cluster of 20 nodes with the default timeouts.
 //!
-//! `SIM_PARTITIONS=10000` sets the number of partitions. Pass `--nocapture` to see the results.
+//! With `TEST_SCALE=soak`, it has 10,000 partitions. Pass `--nocapture` to see the results.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use taffrail::{Record, TopicConfig};
 
 use crate::plan::{EVENTS, millis};
 use crate::support::cluster::TestCluster;
-use crate::support::env_count;
+use crate::support::counts;
 
 const NODES: u32 = 20;
 /// The duration over which idle traffic is measured.
@@ -24,7 +24,7 @@ struct Traffic {
 
 #[test]
 fn large_cluster_survives_node_failure() {
-    if std::env::var_os("SIM_SEED").is_some() {
+    if counts::repeats_one_seed() {
         return;
     }
     let partitions = partition_count();
@@ -67,7 +67,7 @@ fn large_cluster_survives_node_failure() {
 /// node. The second topic must then add no traffic.
 #[test]
 fn idle_traffic_does_not_grow_with_partition_count() {
-    if std::env::var_os("SIM_SEED").is_some() {
+    if counts::repeats_one_seed() {
         return;
     }
     let cluster = start();
@@ -81,7 +81,7 @@ fn idle_traffic_does_not_grow_with_partition_count() {
 }
 
 fn partition_count() -> u32 {
-    env_count("SIM_PARTITIONS", 200) as u32
+    counts::SIMULATED_PARTITIONS.get() as u32
 }
 
 /// Starts the nodes `1..=NODES`, and node 0 for the clients.

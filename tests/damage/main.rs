@@ -10,8 +10,8 @@
 //!
 //! The next round continues on the recovered log. A seed reproduces a run on simulated storage exactly.
 //!
-//! - `SIM_SEEDS=2000` runs that many seeds, starting at `SIM_FIRST` (default 0).
-//! - `SIM_SEED=17` runs only that seed, and prints its trace.
+//! - `TEST_SEED=17 TEST_SEED_COUNT=2000` runs that many seeds, starting at 17. A count of 1 repeats one seed,
+//!   and prints its trace.
 //! - `SIM_KEEP_GOING=1` continues after a failure, and lists all failures at the end.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
@@ -44,20 +44,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use disk::{Disk, SimulatedDisk};
 use plan::Plan;
-use support::env_count;
+use support::counts;
 use world::World;
-
-fn seeds() -> Range<u64> {
-    let first = env_count("SIM_FIRST", 0);
-    match env_count("SIM_SEED", u64::MAX) {
-        u64::MAX => first..first + env_count("SIM_SEEDS", 20),
-        seed => seed..seed + 1,
-    }
-}
 
 /// Prints a line if only one seed was requested.
 fn trace(line: std::fmt::Arguments<'_>) {
-    if std::env::var_os("SIM_SEED").is_some() {
+    if counts::repeats_one_seed() {
         println!("{line}");
     }
 }
@@ -70,22 +62,26 @@ fn run(plan: Plan, disk: Box<dyn Disk>) -> Result<(), String> {
     Err(format!("{} [{}]", message.unwrap_or_default().replace('\n', " "), world.summary()))
 }
 
-fn check_seeds(check: impl Fn(u64) -> Result<(), String>) {
+fn check_seeds(seeds: Range<u64>, check: impl Fn(u64) -> Result<(), String>) {
     let mut failures = Vec::new();
-    for seed in seeds() {
+    for seed in seeds {
         let Err(violation) = check(seed) else { continue };
         println!("seed {seed} fails: {violation}");
         failures.push(seed);
-        if env_count("SIM_KEEP_GOING", 0) == 0 {
+        if !counts::env_flag("SIM_KEEP_GOING") {
             break;
         }
     }
-    assert!(failures.is_empty(), "{} seeds failed; SIM_SEED repeats one: {failures:?}", failures.len());
+    assert!(
+        failures.is_empty(),
+        "{} seeds failed; TEST_SEED=<seed> TEST_SEED_COUNT=1 repeats one: {failures:?}",
+        failures.len()
+    );
 }
 
 #[test]
 fn observers_tell_the_truth_on_simulated_storage() {
-    check_seeds(|seed| run(Plan::new(seed), Box::new(SimulatedDisk::new(seed))));
+    check_seeds(counts::DAMAGE_SEEDS.seeds(), |seed| run(Plan::new(seed), Box::new(SimulatedDisk::new(seed))));
 }
 
 #[test]
@@ -95,7 +91,7 @@ fn same_seed_produces_same_files() {
         world.run();
         world.files()
     };
-    if std::env::var_os("SIM_SEED").is_none() {
+    if !counts::repeats_one_seed() {
         for seed in 0..4 {
             assert!(files_after(seed) == files_after(seed), "seed {seed} is not deterministic");
         }

@@ -117,7 +117,9 @@ fn plan(seed: u64) -> Plan {
 }
 
 fn check(file_system: FileSystem) {
-    let Some(input) = child::enter() else { return check_seeds(run_in_child) };
+    let Some(input) = child::enter() else {
+        return check_seeds(crate::support::counts::MOUNT_DAMAGE_SEEDS.seeds(), run_in_child);
+    };
     let (seed, scratch) = input.split_once(' ').unwrap();
     if let Err(violation) = run(plan(seed.parse().unwrap()), Box::new(Mount::new(file_system, scratch.as_ref()))) {
         println!("{VIOLATION_PREFIX}{violation}");

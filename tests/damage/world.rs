@@ -192,8 +192,10 @@ impl World {
             Incident::Copy => self.use_copy(Incident::None),
             Incident::CopyAndFullDisk => self.use_copy(Incident::FullDisk),
         }
-        for (path, bytes) in std::env::var_os("SIM_SEED").map(|_| self.files()).unwrap_or_default() {
-            trace(format_args!("  file {}: {} bytes", path.display(), bytes.len()));
+        if crate::support::counts::repeats_one_seed() {
+            for (path, bytes) in self.files() {
+                trace(format_args!("  file {}: {} bytes", path.display(), bytes.len()));
+            }
         }
         if one_in(&mut self.rng, 5) {
             self.interrupt_recovery();

@@ -1,5 +1,4 @@
-//! Tests the `exactly_once` example with aborted transactions, killing its processor `TAFFRAIL_LOG_KILLS` times
-//! (default 1).
+//! Tests the `exactly_once` example with aborted transactions, killing its processor repeatedly.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -10,7 +9,7 @@ use taffrail::types::IsolationLevel;
 use taffrail::{Consumer, Log, Record};
 
 use crate::programs::exactly_once::{process, process_batch, publish, read_results, run_and_kill};
-use crate::support::{child, env_count};
+use crate::support::{child, counts};
 
 /// One in this many transactions is preceded by an aborted one.
 const ABORT_EVERY: usize = 7;
@@ -30,7 +29,7 @@ fn flights_are_counted_exactly_once_across_kills() {
     let mut processor = child::command(&child::current_test(), directory);
     processor.stdout(Stdio::null());
     let mut random = fastrand::Rng::with_seed(1);
-    for _ in 0..env_count("TAFFRAIL_LOG_KILLS", 1) {
+    for _ in 0..counts::EXAMPLE_KILLS.get() {
         run_and_kill(&mut processor, Duration::from_micros(random.u64(0..250_000))).unwrap();
     }
     process(directory).unwrap();

@@ -7,11 +7,11 @@ use taffrail::testkit::quorum::{MetadataQuorum, QuorumContext, RaftQuorum, Repli
 use taffrail::testkit::{multi_voter_quorum_suite, quorum_suite};
 use taffrail::types::NodeId;
 
-use crate::support::seeds;
+use crate::support::counts;
 
 /// Returns a quarter of the usual seeds, for the slower tests that simulate five nodes per seed.
 fn fewer_seeds() -> Range<u64> {
-    let Range { start, end } = seeds();
+    let Range { start, end } = counts::FEATURE_SEEDS.seeds();
     start..start + (end - start).div_ceil(4)
 }
 
@@ -21,7 +21,7 @@ fn create(context: &QuorumContext<'_>) -> Result<Box<dyn MetadataQuorum>, String
 
 #[test]
 fn single_voter_conforms() {
-    quorum_suite(seeds(), &|log, seed| {
+    quorum_suite(counts::FEATURE_SEEDS.seeds(), &|log, seed| {
         let local = ReplicaKey { node_id: NodeId(7), directory_id: [7; 16] };
         let mut context = QuorumContext::new(local, &[NodeId(7)], log, seed);
         context.max_message_bytes = 1024;

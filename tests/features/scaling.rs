@@ -12,7 +12,7 @@ use taffrail::types::NodeId;
 use taffrail::{Consumer, Log, Producer, Record, TopicConfig};
 
 use crate::support::cluster::{DIRECTORY, Faults, TestCluster};
-use crate::support::env_count;
+use crate::support::counts;
 
 const PARTITIONS: u32 = 4;
 const MINUTE: Duration = Duration::from_secs(60);
@@ -192,7 +192,7 @@ fn grow_and_drain(seed: u64, faults: Faults) {
 #[test]
 fn standalone_log_grows_to_four_nodes_and_removes_the_first_under_load() {
     grow_and_drain(0, Faults::NONE);
-    for seed in 0..env_count("TAFFRAIL_NETWORK_SEEDS", 1) {
+    for seed in counts::network_seeds() {
         eprintln!("lossy network, seed {seed}");
         grow_and_drain(seed, Faults::LOSSY);
     }

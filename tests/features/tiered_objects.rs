@@ -3,7 +3,7 @@
 use fastrand::Rng;
 use taffrail::testkit::fuzzing::tiered_objects;
 
-use crate::support::seeds;
+use crate::support::counts;
 
 /// The catalog and the partition `events-0` of `tests/data/bucket-0.1.tar.gz`.
 const GOLDEN: &[u8] = include_bytes!("../data/paged-manifest.bin");
@@ -19,7 +19,7 @@ fn encoders_reproduce_version_1() {
 #[test]
 fn mutated_objects_are_read_or_reported_as_corrupt() {
     let all_batches = tiered_objects(GOLDEN).batches;
-    for seed in seeds() {
+    for seed in counts::FEATURE_SEEDS.seeds() {
         println!("seed {seed}");
         let mut rng = Rng::with_seed(seed);
         let mut complete_reads = 0;

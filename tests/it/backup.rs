@@ -1,5 +1,4 @@
-//! Tests creating, repeating, verifying and restoring backups. The environment variable `TAFFRAIL_BACKUPS` sets how
-//! many backups the tests under load make, here and in `tests/process`.
+//! Tests creating, repeating, verifying and restoring backups.
 
 #[cfg(unix)]
 use std::os::unix::fs::MetadataExt;
@@ -22,7 +21,7 @@ use crate::support::pipeline::{Pipeline, append_numbers, check_restored, numbers
 #[cfg(unix)]
 use crate::support::trees::snapshot_directory;
 use crate::support::trees::snapshot_storage;
-use crate::support::{env_count, fault_stride, scaled};
+use crate::support::{counts, fault_stride};
 
 fn builder(storage: &MemoryStorage, directory: &str) -> LogBuilder {
     let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
@@ -72,7 +71,7 @@ fn backups_under_transactional_load_restore_to_a_consistent_state() {
         }
     });
     let reader = Log::builder("data").storage(hooked.shared()).open_read_only().unwrap();
-    for _ in 0..env_count("TAFFRAIL_BACKUPS", scaled(5)) {
+    for _ in 0..counts::BACKUPS.get() {
         let acknowledged = pipeline.lock().unwrap().count;
         reader.backup("backup").unwrap();
         assert!(check_restored(&restore(&storage).unwrap()) >= acknowledged);

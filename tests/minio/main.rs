@@ -4,8 +4,7 @@
 //! |---|---|
 //! | `MINIO_BIN` | The absolute path of the server's program. |
 //! | `TAFFRAIL_MOUNTS` | A directory with small, empty file systems at `1`, `2` and `3`. |
-//! | `TIERING_ROUNDS` | The number of rounds, each of which writes the size of a disk. Default: 20. |
-//! | `CHAOS_SEED` | Selects the targets and the moments of the faults. |
+//! | `TEST_SEED` | Selects the targets and the moments of the faults. |
 #![cfg(unix)]
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
@@ -29,7 +28,7 @@ use taffrail::testkit::object_store_suite;
 
 use cluster::{Cluster, SERVERS, disk};
 use server::{BUCKET, KEY_ID, Minio, SECRET};
-use support::{WATCHDOG, env_count};
+use support::{WATCHDOG, counts};
 use workload::Workload;
 
 const PREFIX: &str = "logs/events";
@@ -68,9 +67,9 @@ fn errors_name_the_key_and_the_remedy() {
 #[test]
 #[ignore = "needs MinIO and small file systems; run `.ci/run tiering`"]
 fn small_disks_lose_nothing_while_nodes_and_the_store_are_killed() {
-    let rounds = env_count("TIERING_ROUNDS", 20);
-    let seed = env_count("CHAOS_SEED", 0);
-    println!("TIERING_ROUNDS={rounds} CHAOS_SEED={seed}");
+    let rounds = counts::TIERING_ROUNDS.get();
+    let seed = counts::first_seed();
+    println!("{rounds} rounds with TEST_SEED={seed}");
     let mut test = Test::start(seed);
     let faults = Fault::ALL.into_iter().flat_map(|fault| [None, Some(fault), None]);
     for (round, fault) in (1..=rounds).zip(faults.cycle()) {

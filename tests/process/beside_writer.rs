@@ -9,7 +9,7 @@ use taffrail::{Log, Offset};
 
 use crate::support::pipeline::{Pipeline, check_restored, numbers, read_values};
 use crate::support::trees::{copy_tree, snapshot_directory};
-use crate::support::{child, env_count, scaled, wait_until};
+use crate::support::{child, counts, wait_until};
 
 /// Writes to the log with a [`Pipeline`] until the parent kills this process or exits.
 fn write(directory: &str) {
@@ -41,7 +41,7 @@ fn tailing_and_backups_work_beside_a_writer_process() {
     // The pipeline writes consecutive numbers to `input`, and to a single key of the compacted topic `last`.
     let [mut input, mut last] = ["input", "last"].map(|topic| log.partition((topic, 0)).unwrap());
     let mut seen = Vec::new();
-    for _ in 0..env_count("TAFFRAIL_BACKUPS", scaled(4)) {
+    for _ in 0..counts::BACKUPS.get() {
         let previous_count = seen.len();
         wait_until("there are new records", || {
             seen.extend(read_values(&mut input, 4096).unwrap());

@@ -1,11 +1,10 @@
 //! Checks the memory use of compaction. The offset map, which holds the latest offset of each key, takes 24 bytes per
 //! slot at a load factor of 0.9, and must fit in `CleanerConfig::dedupe_buffer_size`.
 //!
-//! `TAFFRAIL_COMPACTION_KEYS` sets the number of 16-byte keys (default 200,000). The full-size run fits 10,000,000 keys
-//! in 300 MB:
+//! The full-size run fits 10,000,000 keys of 16 bytes in 300 MB:
 //!
 //! ```text
-//! TAFFRAIL_COMPACTION_KEYS=10000000 cargo test --release --test process compaction_memory -- --nocapture
+//! TEST_SCALE=soak cargo test --release --test process compaction_memory -- --nocapture
 //! ```
 
 use taffrail::config::{CleanerConfig, CleanupPolicy, Durability};
@@ -14,12 +13,12 @@ use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record, Timesta
 
 use crate::heap;
 use crate::support::child::isolated;
-use crate::support::{env_count, scaled};
+use crate::support::counts;
 
 #[test]
 fn offset_map_fits_in_dedupe_buffer() {
     isolated(|| {
-        let count = env_count("TAFFRAIL_COMPACTION_KEYS", scaled(200_000));
+        let count = counts::COMPACTION_KEYS.get();
         let directory = tempfile::tempdir().unwrap();
         // 28 bytes per key is 280 MB for ten million keys, which leaves 20 MB for other allocations.
         let buffer_size = usize::try_from(count * 28).unwrap();

@@ -1,8 +1,6 @@
 //! Measures the memory that an idle unmanaged partition uses, and the time to open many partitions.
 //!
-//! `TAFFRAIL_IDLE_PARTITIONS` sets the partition count (default 200), and `TAFFRAIL_IDLE_BYTES` the size of the large
-//! partition (default 32 MiB). For a full-size run, use 10000 and 209715200 with a release build. Pass `--nocapture` to
-//! see the measurements. Times are only printed, because they mostly depend on the disk.
+//! Pass `--nocapture` to see the measurements. Times are only printed, because they mostly depend on the disk.
 //!
 //! An unmanaged partition has no background threads, so the test thread makes all of its allocations.
 
@@ -19,7 +17,6 @@ use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Re
 
 use crate::heap;
 use crate::support::child::isolated;
-use crate::support::env_count;
 
 /// The limit on heap usage per idle partition.
 const MAX_IDLE_BYTES: usize = 16 << 10;
@@ -135,7 +132,7 @@ fn small_idle_partition_uses_little_memory() {
 
 #[test]
 fn large_idle_partition_uses_little_memory() {
-    isolated(|| assert_idle_memory_is_bounded(env_count("TAFFRAIL_IDLE_BYTES", 32 << 20)));
+    isolated(|| assert_idle_memory_is_bounded(32 << 20));
 }
 
 #[derive(Debug, Default)]
@@ -194,7 +191,7 @@ fn time_marker_removal(paths: &[PathBuf]) -> Duration {
 #[test]
 fn many_open_partitions_use_little_memory() {
     isolated(|| {
-        let count = usize::try_from(env_count("TAFFRAIL_IDLE_PARTITIONS", 200)).unwrap();
+        let count: usize = 200;
         let temp_dir = tempfile::tempdir().unwrap();
         let paths: Vec<_> = (0..count).map(|number| temp_dir.path().join(format!("wal-{number}"))).collect();
         create_partition(&paths[0], 1);

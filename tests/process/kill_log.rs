@@ -1,7 +1,7 @@
 //! Repeatedly kills a process in which several threads produce to a log. The log must reopen with every acknowledged
 //! record present exactly once and in order per key.
 //!
-//! The child prints each record after its `wait` returns. `TAFFRAIL_LOG_KILLS` sets the number of rounds (default 3).
+//! The child prints each record after its `wait` returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Write};
@@ -14,7 +14,7 @@ use taffrail::types::Compression;
 use taffrail::{Log, Record, Result, TopicConfig};
 
 use crate::support::platform::was_killed;
-use crate::support::{child, env_count};
+use crate::support::{child, counts};
 
 const TOPICS: [(&str, u32); 3] = [("orders", 4), ("payments", 1), ("visits", 3)];
 const THREADS: u64 = 4;
@@ -173,7 +173,7 @@ fn log_keeps_acknowledged_records_after_sigkill() {
         run_child(directory, round.parse().unwrap()).unwrap();
         return;
     }
-    let rounds = env_count("TAFFRAIL_LOG_KILLS", 3);
+    let rounds = counts::LOG_KILLS.get();
     let temp_dir = tempfile::tempdir().unwrap();
     let path = temp_dir.path().join("data");
     let mut acknowledged = BTreeSet::new();

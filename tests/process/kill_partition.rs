@@ -1,7 +1,7 @@
 //! Repeatedly kills a process that is appending to a partition, and checks that every acknowledged record survives
 //! exactly once and in order.
 //!
-//! The child prints its offsets after each `wait` returns. `TAFFRAIL_KILLS` sets the number of rounds (default 10).
+//! The child prints its offsets after each `wait` returns.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -12,7 +12,7 @@ use taffrail::types::{IsolationLevel, LeaderEpoch};
 use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, Timestamp};
 
 use crate::support::platform::was_killed;
-use crate::support::{child, env_count, oracle};
+use crate::support::{child, counts, oracle};
 
 fn config(durability: Durability) -> PartitionConfig {
     PartitionConfig::new().durability(durability).segment_bytes(64 << 10).retention(Retention::forever().bytes(1 << 20))
@@ -115,7 +115,7 @@ fn partition_keeps_acknowledged_records_after_sigkill() {
         run_child(directory, round.parse().unwrap()).unwrap();
         return;
     }
-    let rounds = env_count("TAFFRAIL_KILLS", 10);
+    let rounds = counts::PARTITION_KILLS.get();
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("wal-0");
     let mut random = 0x9e37_79b9_u64;
@@ -154,7 +154,7 @@ fn batches_inside_a_value_are_not_recovered_after_sigkill() {
         std::mem::forget(partition);
         return;
     }
-    for round in 0..env_count("TAFFRAIL_KILLS", 10) {
+    for round in 0..counts::PARTITION_KILLS.get() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("wal-0");
         let segment = path.join("00000000000000000000.log");

@@ -1,8 +1,7 @@
 //! Measures a log with many mostly idle partitions: the time to create, close and open it, peak open files, and memory
 //! and storage operations per partition.
 //!
-//! `TAFFRAIL_MANY_PARTITIONS` sets the partition count (default 300). For a full-size run, use 10000 with a release
-//! build. Pass `--nocapture` to see the measurements. Times are only printed, because they mostly depend on the disk.
+//! Pass `--nocapture` to see the measurements. Times are only printed, because they mostly depend on the disk.
 //! The cost of opening is bounded by counting storage operations instead.
 
 use std::collections::BTreeMap;
@@ -15,7 +14,7 @@ use taffrail::{BatchBuilder, Log, Offset, ReadOptions, Record, TopicConfig};
 
 use crate::heap;
 use crate::support::child::isolated;
-use crate::support::env_count;
+use crate::support::counts;
 
 const MAX_OPEN_FILES: usize = 1024;
 /// The limit on heap usage per idle partition.
@@ -100,7 +99,7 @@ fn run_workload(path: &Path, count: usize) {
 #[test]
 fn many_partitions_stay_within_resource_limits() {
     isolated(|| {
-        let count = usize::try_from(env_count("TAFFRAIL_MANY_PARTITIONS", 300)).unwrap();
+        let count = usize::try_from(counts::MANY_PARTITIONS.get()).unwrap();
         #[cfg(unix)]
         limit_open_files();
         let temp_dir = tempfile::tempdir().unwrap();

@@ -12,7 +12,7 @@ use taffrail::storage::FileStorage;
 use taffrail::{Log, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, TopicConfig};
 
 use crate::support::pipeline::read_values;
-use crate::support::{child, env_count, on_disk, wal};
+use crate::support::{child, counts, on_disk, wal};
 
 fn storage() -> Arc<FileStorage> {
     Arc::new(FileStorage::new().mapped_writes(true))
@@ -109,7 +109,7 @@ fn mapped_appends_reach_a_read_only_reader_and_survive_sigkill() {
     if let Some(directory) = child::enter() {
         return write_until_killed(&directory);
     }
-    for round in 0..usize::try_from(env_count("TAFFRAIL_KILLS", 3)).unwrap() {
+    for round in 0..usize::try_from(counts::MAPPED_WRITER_KILLS.get()).unwrap() {
         let directory = tempfile::tempdir_in("/dev/shm").unwrap();
         let mut writer = child::spawn(&mut child::command(&child::current_test(), directory.path()));
         let mut lines = BufReader::new(writer.stdout.take().unwrap()).lines();

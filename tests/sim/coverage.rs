@@ -2,7 +2,7 @@
 //! the name of a counter that the simulator increments with `Trace::count`.
 
 /// If at least this many seeds run, each of the [`COMMON_EVENTS`] must occur.
-pub(crate) const MIN_SEEDS_FOR_COMMON_EVENTS: u64 = 100;
+const MIN_SEEDS_FOR_COMMON_EVENTS: u64 = 100;
 const MIN_SEEDS_FOR_RARE_EVENTS: u64 = 1_000;
 
 /// Each list of events, with a number of seeds. The events are required if at least that many seeds run.

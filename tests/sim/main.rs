@@ -4,8 +4,7 @@
 //! process kills and I/O errors. Invariants are checked after every step. A failure prints the seed, the step and the
 //! end of the trace. The same seed reproduces the run exactly.
 //!
-//! - `SIM_SEEDS=2000` runs that many seeds, starting at `SIM_FIRST` (default 0).
-//! - `SIM_SEED=17` runs only that seed.
+//! - `TEST_SEED=17 TEST_SEED_COUNT=2000` runs that many seeds, starting at 17. A count of 1 repeats one seed.
 //! - `TAFFRAIL_WINDOWS_RULES=1` gives the disks of every seed the rules of Windows, instead of a fifth.
 //! - `SIM_TRACE=1` prints the trace during the run.
 //! - `SIM_KEEP_GOING=1` continues after a failure, and lists all failures at the end.
@@ -33,6 +32,8 @@ mod appenders;
 mod assignment;
 mod commits;
 mod compaction;
+#[path = "../support/counts.rs"]
+mod counts;
 mod coverage;
 mod disk_full;
 mod faults;
@@ -66,7 +67,7 @@ mod world;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
-use coverage::{MIN_SEEDS_FOR_COMMON_EVENTS, REQUIRED_EVENTS, REQUIRED_TIER_EVENTS};
+use coverage::{REQUIRED_EVENTS, REQUIRED_TIER_EVENTS};
 use trace::Counters;
 use world::World;
 
@@ -99,24 +100,14 @@ fn run(seed: u64) -> Result<RunReport, Failure> {
     Err(failure)
 }
 
-fn env_u64(name: &str) -> Option<u64> {
-    let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name} must be a number, got {text:?}")))
-}
-
-const DEFAULT_SEED_COUNT: u64 = MIN_SEEDS_FOR_COMMON_EVENTS;
-
 #[test]
 fn invariants_hold_under_faults() {
-    let (first, count) = match env_u64("SIM_SEED") {
-        Some(seed) => (seed, 1),
-        None => (env_u64("SIM_FIRST").unwrap_or(0), env_u64("SIM_SEEDS").unwrap_or(DEFAULT_SEED_COUNT)),
-    };
-    let keeps_going = env_u64("SIM_KEEP_GOING").unwrap_or(0) != 0;
+    let count = counts::SIMULATOR_SEEDS.seed_count();
+    let keeps_going = counts::env_flag("SIM_KEEP_GOING");
     let start = Instant::now();
     let mut counters = Counters::default();
     let mut failures = Vec::new();
-    for seed in first..first + count {
+    for seed in counts::SIMULATOR_SEEDS.seeds() {
         match run(seed) {
             Ok(report) => counters.merge(&report.counters),
             Err(failure) if keeps_going => {
@@ -130,17 +121,17 @@ fn invariants_hold_under_faults() {
     println!("{count} seeds in {seconds:.1} s\n{counters}");
     assert!(failures.is_empty(), "{} seeds failed:\n{}", failures.len(), failures.join("\n"));
     counters.assert_coverage(count, REQUIRED_EVENTS);
-    if cfg!(feature = "tiering") && env_u64("SIM_TIERED") != Some(0) {
+    if cfg!(feature = "tiering") && counts::env_number("SIM_TIERED") != Some(0) {
         counters.assert_coverage(count, REQUIRED_TIER_EVENTS);
     }
 }
 
 #[test]
 fn same_seed_produces_same_trace() {
-    if env_u64("SIM_SEED").is_some() {
+    if counts::repeats_one_seed() {
         return;
     }
-    let count = env_u64("SIM_SEEDS").unwrap_or(DEFAULT_SEED_COUNT).min(4);
+    let count = counts::SIMULATOR_SEEDS.seed_count().min(4);
     for seed in 1_000_000..1_000_000 + count {
         let first = run(seed).unwrap();
         let second = run(seed).unwrap();

@@ -46,8 +46,8 @@ impl Trace {
         let recent = &self.lines[self.lines.len().saturating_sub(FAILURE_CONTEXT_LINES)..];
         let tiered = std::env::var("SIM_TIERED").map(|value| format!("SIM_TIERED={value} ")).unwrap_or_default();
         format!(
-            "\n{}\n\nseed {seed} fails at step {}; reproduce with: {tiered}SIM_SEED={seed} cargo test --release \
-                 --test {}{}{}",
+            "\n{}\n\nseed {seed} fails at step {}; reproduce with: {tiered}TEST_SEED={seed} TEST_SEED_COUNT=1 \
+                 cargo test --release --test {}{}{}",
             recent.join("\n"),
             self.step,
             env!("CARGO_CRATE_NAME"),

@@ -7,7 +7,7 @@
 //! With the feature `tiering`, each test runs a third time, on a standalone log whose records leave the disk before
 //! they are read.
 //!
-//! `TAFFRAIL_NETWORK_SEEDS=20` runs each remote test with that many seeds. `TAFFRAIL_SEED` runs a single one.
+//! `TEST_SEED_COUNT=20` runs each remote test with that many seeds.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use taffrail::testkit::LogTestExt as _;
 use taffrail::{Consumer, Log, LogBuilder, Partition, Reader, Record, Result, Timestamp, TopicConfig};
 
 use super::cluster::{self, Faults, TestCluster};
-use super::env_count;
+use super::counts;
 #[cfg(feature = "tiering")]
 use super::tiered_clients::ClientTier;
 
@@ -94,9 +94,8 @@ impl Mode {
 
 /// Runs `test` in a cluster, once for each network seed.
 pub(crate) fn run_remote(test: fn(Mode)) {
-    let first = env_count("TAFFRAIL_SEED", 0);
-    for seed in first..first + env_count("TAFFRAIL_NETWORK_SEEDS", 1) {
-        eprintln!("TAFFRAIL_SEED={seed}");
+    for seed in counts::network_seeds() {
+        eprintln!("TEST_SEED={seed} TEST_SEED_COUNT=1");
         test(Mode::Remote { seed });
     }
 }

@@ -1,8 +1,4 @@
 //! Helpers shared by the test binaries.
-//!
-//! `TAFFRAIL_SEEDS=5000` runs every seeded test with that many seeds. `TAFFRAIL_SEED=17` runs a single seed.
-//! `PROPTEST_RNG_SEED` seeds the property tests. Its default is in `.cargo/config.toml`.
-//! `TAFFRAIL_WINDOWS_RULES=1` gives every `MemoryStorage` the rules of Windows.
 #![allow(dead_code, unreachable_pub, reason = "each test binary uses only some of these helpers")]
 
 pub(crate) mod bad_blocks;
@@ -13,6 +9,7 @@ pub(crate) mod clients;
 pub(crate) mod cluster;
 pub(crate) mod compacted;
 pub(crate) mod consumers;
+pub(crate) mod counts;
 pub(crate) mod damage;
 pub(crate) mod hooked_storage;
 pub(crate) mod kafka;
@@ -23,7 +20,6 @@ pub(crate) mod pipeline;
 #[cfg_attr(windows, path = "windows.rs")]
 pub(crate) mod platform;
 pub(crate) mod settings;
-pub(crate) mod sha256;
 #[cfg(feature = "tiering")]
 pub(crate) mod tier_model;
 #[cfg(feature = "tiering")]
@@ -36,6 +32,8 @@ use std::iter::StepBy;
 use std::ops::Range;
 use std::path::Path;
 use std::time::{Duration, Instant};
+
+pub(crate) use counts::fault_stride;
 
 /// The timeout that turns a hang into a failure. No passing test comes close to it, even on a busy machine.
 pub(crate) const WATCHDOG: Duration = Duration::from_secs(60);
@@ -56,27 +54,9 @@ pub(crate) fn wait_until(description: &str, mut condition: impl FnMut() -> bool)
     }
 }
 
-/// Returns the number in the environment variable `name`, or `default` if it is not set.
-///
-/// # Panics
-///
-/// Panics if the value is not a number, so that a typo cannot silently shorten a long run.
-pub(crate) fn env_count(name: &str, default: u64) -> u64 {
-    match std::env::var(name) {
-        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name} must be a number, got {text:?}")),
-        Err(std::env::VarError::NotPresent) => default,
-        Err(error) => panic!("{name}: {error}"),
-    }
-}
-
-/// Returns the seeds for a seeded test: `TAFFRAIL_SEED` if it is set, otherwise `TAFFRAIL_SEEDS` seeds (default 200)
-/// starting at `TAFFRAIL_FIRST_SEED` (default 0).
+/// Returns the seeds of a test that has no count of its own.
 pub(crate) fn seeds() -> Range<u64> {
-    let first = env_count("TAFFRAIL_FIRST_SEED", 0);
-    match env_count("TAFFRAIL_SEED", u64::MAX) {
-        u64::MAX => first..first + env_count("TAFFRAIL_SEEDS", 200),
-        seed => seed..seed + 1,
-    }
+    counts::SEEDS.seeds()
 }
 
 /// Returns a message or path with the separators of Unix.
@@ -89,12 +69,6 @@ pub(crate) fn overwrite(path: impl AsRef<Path>, position: u64, bytes: &[u8]) {
     let mut file = std::fs::File::options().write(true).open(path).unwrap();
     file.seek(SeekFrom::Start(position)).unwrap();
     file.write_all(bytes).unwrap();
-}
-
-/// Returns the distance between the storage operations at which a slow test injects its fault: `TAFFRAIL_FAULT_STRIDE`,
-/// or 1 to try all of them.
-pub(crate) fn fault_stride() -> usize {
-    usize::try_from(env_count("TAFFRAIL_FAULT_STRIDE", 1)).unwrap()
 }
 
 /// Returns the cases that a slow test tries: the first, and then one in every [`fault_stride`]. `.ci/run` tries all.

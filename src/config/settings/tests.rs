@@ -100,6 +100,8 @@ pub(crate) fn any_config() -> impl Strategy<Value = TopicConfig> {
 }
 
 proptest! {
+    #![proptest_config(crate::util::counts::proptest_config())]
+
     #[test]
     fn settings_round_trip(config in any_config()) {
         let mut parsed = TopicConfig::new().partitions(config.partitions);

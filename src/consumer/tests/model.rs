@@ -440,10 +440,8 @@ impl Model {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 1_000,
-        failure_persistence: None,
         max_shrink_iters: 2_000,
-        ..ProptestConfig::default()
+        ..crate::util::counts::proptest_config()
     })]
 
     #[test]

@@ -311,6 +311,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::util::counts::proptest_config())]
+
         #[test]
         fn epoch_cache_matches_model(steps in prop::collection::vec((0_u8..6, 0_i32..8, 0_u64..40), 0..40)) {
             let mut epochs = LeaderEpochCache::new();

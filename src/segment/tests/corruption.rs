@@ -4,9 +4,7 @@
 
 use std::ops::Range;
 
-use super::support::{
-    EPOCH, SegmentDir, all_backends, append, batch, config, header, memory_dir, read_all, root_dir, seeds,
-};
+use super::support::{EPOCH, SegmentDir, all_backends, append, batch, config, header, memory_dir, read_all, root_dir};
 use crate::error::{Corruption, Error};
 use crate::record::{BatchBuilder, Record, verify_checksum};
 use crate::segment::{ReadBounds, RecoveryOptions, SegmentBatches, SegmentReader};
@@ -357,7 +355,7 @@ fn recovers_tail_torn_at_any_byte() {
 fn randomly_corrupted_batches_are_never_returned() {
     let dir = memory_dir();
     let batches = write_segment(&dir, 20);
-    for seed in seeds() {
+    for seed in crate::util::counts::SEEDS.seeds() {
         let mut random = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
         let mut random_below = |bound: usize| {
             random ^= random << 13;

@@ -237,7 +237,7 @@ fn corruption_before_the_warm_end_is_repaired_by_an_older_lookup_or_an_append() 
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(crate::util::counts::proptest_config())]
 
     /// This test also checks that both indexes round-trip through their file formats.
     #[test]

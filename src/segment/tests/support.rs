@@ -1,7 +1,6 @@
 //! Helpers for segment tests: storage backends, batches of a given size, and direct file access.
 
 use std::io::IoSlice;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -77,13 +76,6 @@ impl SegmentDir {
         let len = entries.filter(|e| Path::new(&e.name) == path.file_name().unwrap()).map(|e| e.len).sum();
         Segment::load(&self.storage, &self.directory, Offset(base), len, config).unwrap()
     }
-}
-
-/// Returns `TAFFRAIL_SEED` if it is set, otherwise `TAFFRAIL_SEEDS` seeds starting at `TAFFRAIL_FIRST_SEED`.
-pub(super) fn seeds() -> Range<u64> {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect(name));
-    let first = number("TAFFRAIL_FIRST_SEED").unwrap_or(0);
-    number("TAFFRAIL_SEED").map_or(first..first + number("TAFFRAIL_SEEDS").unwrap_or(200), |seed| seed..seed + 1)
 }
 
 /// Returns the default settings with an index interval of `interval` bytes.

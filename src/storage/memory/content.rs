@@ -149,6 +149,8 @@ mod tests {
     use super::Content;
 
     proptest! {
+        #![proptest_config(crate::util::counts::proptest_config())]
+
         /// Compares `Content` with a `Vec<u8>` under random changes, and checks that clones are unaffected by later
         /// changes.
         #[test]

@@ -6,7 +6,7 @@ pub(crate) mod model;
 pub(crate) mod plan;
 pub(crate) mod scenarios;
 
-/// Events that must occur within the default number of seeds.
+/// Events that must occur within `MIN_SEEDS_FOR_COMMON_EVENTS` seeds.
 pub(crate) const COMMON_EVENTS: &[&str] = &["uploads", "downloads", "failed store requests", "restores"];
 
 /// Events that must occur if at least 500 seeds run.

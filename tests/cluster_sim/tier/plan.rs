@@ -5,7 +5,7 @@ use taffrail::config::{Retention, TieringConfig};
 
 use crate::plan::millis;
 use crate::rng::Rng;
-use crate::support::env_count;
+use crate::support::counts;
 
 /// The retention of the topic that has one. It spans several segments, so that some of its records are only remote.
 pub(crate) const RETENTION_BYTES: u64 = 2_000;
@@ -23,7 +23,7 @@ pub(crate) struct TierPlan {
 impl TierPlan {
     /// Returns `None` if the run with this seed is not tiered.
     pub(crate) fn new(seed: u64) -> Option<Self> {
-        let is_tiered = matches!(seed % 9, 2..=4) || env_count("SIM_TIERED", 0) != 0;
+        let is_tiered = matches!(seed % 9, 2..=4) || counts::env_flag("SIM_TIERED");
         if !is_tiered {
             return None;
         }

@@ -23,7 +23,7 @@ use world::World;
 
 #[test]
 fn good_copies_are_neither_destroyed_nor_ignored() {
-    crate::check_seeds(|seed| {
+    crate::check_seeds(crate::support::counts::BUCKET_DAMAGE_SEEDS.seeds(), |seed| {
         let plan = Plan::new(seed);
         let Err(panic) = catch_unwind(|| World::new(&plan).run()) else { return Ok(()) };
         let message = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());

@@ -4,12 +4,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 use taffrail::config::Durability;
 use taffrail::{BatchBuilder, Log, Partition, PartitionConfig, Record, TopicConfig};
 use tempfile::TempDir;
 
 use super::{Run, Workspace, command};
-use crate::support::sha256;
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/kafka-partition-a");
 
@@ -67,19 +67,11 @@ fn abridge(value: &mut Value) {
         Value::Object(fields) => fields.values_mut().for_each(abridge),
         Value::Array(items) => items.iter_mut().for_each(abridge),
         Value::String(hex) if hex.len() > 128 => {
-            let digits: Vec<u8> =
-                hex.bytes().map(|digit| if digit < b'a' { digit - b'0' } else { digit - b'a' + 10 }).collect();
-            let bytes: Vec<u8> = digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect();
-            *value = json!({"first16": hex[..32], "len": bytes.len(), "sha256": sha256::hex(&bytes)});
+            let bytes = hex::decode(hex.as_str()).unwrap();
+            *value = json!({"first16": hex[..32], "len": bytes.len(), "sha256": hex::encode(Sha256::digest(&bytes))});
         }
         _ => {}
     }
-}
-
-#[test]
-fn sha256_matches_test_vectors() {
-    assert_eq!(sha256::hex(b"abc"), "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
-    assert_eq!(sha256::hex(&[0; 56]), "d4817aa5497628e7c77e6b606107042bbba3130888c5f47a375e6179be789fbb");
 }
 
 #[test]

@@ -12,7 +12,7 @@ def pytest_addoption(parser):
 
 def pytest_runtest_setup(item):
     if item.get_closest_marker("soak") and not SOAK:
-        pytest.skip("set SOAK to run it")
+        pytest.skip("set TEST_SCALE=soak to run it")
     if item.get_closest_marker("disk_faults") and not item.config.getoption("disk_faults"):
         pytest.skip("run `.ci/soak disk_faults`")
 

@@ -28,7 +28,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[3]
 INSTALLED = ROOT / "target/interop"
 TAFFRAIL = Path(os.environ.get("TAFFRAIL_BIN", ROOT / "target/debug/taffrail")).resolve()
-SOAK = bool(os.environ.get("SOAK"))
+SOAK = os.environ.get("TEST_SCALE") == "soak"
+SEED = int(os.environ.get("TEST_SEED", 0))
 # These options make a short run much cheaper, and a long one slower.
 QUICK_JVM = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
 CLUSTER_ID = "ASNFZ4mrze_-3LqYdlQyEA"

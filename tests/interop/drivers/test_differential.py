@@ -1,19 +1,17 @@
 """Sends the same generated requests to Kafka and to `taffrail serve`, and compares the responses.
 
-`SOAK_SEED` selects the requests. `differential/allowances.py` has the differences that are accepted.
+`TEST_SEED` selects the requests. `differential/allowances.py` has the differences that are accepted.
 """
 
 import contextlib
-import os
 
 import pytest
 
 from differential.allowances import ALLOWANCES, allowance
 from differential.comparison import Server, send_to_both
 from differential.sequences import SEQUENCES
-from servers import ROOT, SOAK, Kafka, Taffrail
+from servers import ROOT, SEED, SOAK, Kafka, Taffrail
 
-SEED = int(os.environ.get("SOAK_SEED", 0))
 SEQUENCE_COUNT = 60 if SOAK else 5
 STEP_COUNT = 15
 KAFKA_PROPERTIES = {
@@ -51,7 +49,7 @@ def test_responses_equal_those_of_kafka(servers, kind):
         history.append(f"{api} v{version} {request}"[:500])
         response, differences = send_to_both(*servers, api, version, request)
         for difference in differences:
-            assert allowance(difference), "\n".join([*history, f"SOAK_SEED={SEED}: {difference}"])
+            assert allowance(difference), "\n".join([*history, f"TEST_SEED={SEED}: {difference}"])
         if any(difference.splits_state() for difference in differences):
             raise Diverged
         return response

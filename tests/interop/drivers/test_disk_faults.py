@@ -3,11 +3,7 @@
 These tests need Linux and root, so they run only with `--disk-faults`. `tests/chaos/disk_faults.rs` injects the same
 faults under the embedded clients.
 
-Environment variables:
-
-    CHAOS_DISK_CYCLES   how often each fault is injected (default: 1)
-    CHAOS_SEED          selects the order of the faults and their targets (default: 0)
-    DISK_FAULTS         injects only these faults, such as `full,frozen`
+`TEST_SEED` selects the order of the faults and their targets. `CHAOS_FAULT=full,frozen` injects only those faults.
 """
 
 import os
@@ -22,14 +18,13 @@ import pytest
 from confluent_kafka import Consumer, KafkaException
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from servers import Taffrail, run, wait_until
+from servers import SEED, SOAK, Taffrail, run, wait_until
 from support import TIMEOUT, admin, partitions, producer, read, send, values, wait_for_isr
 from volumes import Volume, enter_mount_namespace
 
 pytestmark = pytest.mark.disk_faults
 
-CYCLES = int(os.environ.get("CHAOS_DISK_CYCLES", 1))
-SEED = int(os.environ.get("CHAOS_SEED", 0))
+CYCLES = 10 if SOAK else 1
 TOPIC = "t"
 # The replicas of each partition of the workload. Every node leads one of them.
 ASSIGNMENT = [[1, 2, 3], [2, 3, 1], [3, 1, 2]]
@@ -328,7 +323,7 @@ FAULTS = [name for name in vars(Faults) if not name.startswith("_")]
 
 def test_disk_faults_lose_nothing_and_do_not_stop_the_clients(tmp_path):
     rng = random.Random(SEED)
-    names = os.environ.get("DISK_FAULTS", ",".join(FAULTS)).split(",")
+    names = os.environ.get("CHAOS_FAULT", ",".join(FAULTS)).split(",")
     with cluster_on_volumes(tmp_path, arguments=["--initial-rebalance-delay", "0s"]) as (cluster, volumes):
         create_topic(cluster, ASSIGNMENT)
         with Workload(cluster) as workload:

@@ -1,4 +1,4 @@
-"""librdkafka's own tests: a subset by default, and all of them if SOAK is set."""
+"""librdkafka's own tests: a subset by default, and all of them with TEST_SCALE=soak."""
 
 import pytest
 

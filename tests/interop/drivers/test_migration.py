@@ -1,22 +1,21 @@
 """Moves logs between taffrail and a real Kafka broker, with `taffrail export` and `taffrail import`.
 
-The application on the taffrail side is `examples/embedded.rs`. `EMBEDDED_BIN` overrides the path of its binary.
+The application on the taffrail side is `examples/embedded.rs`. It must be built beside the command-line tool.
 """
 
-import os
 import shutil
 
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 
-from servers import ROOT, Kafka, Taffrail, java, run, wait_until
+from servers import TAFFRAIL, Kafka, Taffrail, java, run, wait_until
 from support import (
     CLIENTS, TIMEOUT, Program, admin, committed, create_topics, partitions, producer, read, send, taffrail, values,
     wait_for_isr,
 )
 
-EMBEDDED = os.environ.get("EMBEDDED_BIN", ROOT / "target/debug/examples/embedded")
+EMBEDDED = TAFFRAIL.parent / "examples/embedded"
 INPUT = [str(number) for number in range(900)]
 # Retention and compaction run at once, so that the tests see their effects.
 EAGER = {"log.initial.task.delay.ms": 0, "log.retention.check.interval.ms": 200, "log.cleaner.backoff.ms": 200}

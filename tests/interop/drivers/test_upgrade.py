@@ -1,10 +1,10 @@
 """Replaces the nodes of a running cluster with other builds, one at a time and under load.
 
-`.ci/run upgrade` makes the builds, unless these variables name them:
+`.ci/run upgrade` makes the builds, unless `UPGRADE_BUILDS` names a directory that has them:
 
-    UPGRADE_BASELINE_BIN     an earlier commit
-    UPGRADE_OVERLAPPING_BIN  this commit, with the next protocol version added
-    UPGRADE_NEWER_BIN        this commit, with only the next protocol version
+    baseline     an earlier commit
+    overlapping  this commit, with the next protocol version added
+    newer        this commit, with only the next protocol version
 """
 
 import os
@@ -20,12 +20,13 @@ from confluent_kafka import Consumer, KafkaException
 from servers import TAFFRAIL, Taffrail, spawn, wait_until
 from support import TIMEOUT, committed, create_topics, producer, read, send, values, wait_for_isr
 
-BASELINE = os.environ.get("UPGRADE_BASELINE_BIN")
-OVERLAPPING = os.environ.get("UPGRADE_OVERLAPPING_BIN")
-NEWER = os.environ.get("UPGRADE_NEWER_BIN")
+BUILDS = os.environ.get("UPGRADE_BUILDS")
+BASELINE = f"{BUILDS}/baseline"
+OVERLAPPING = f"{BUILDS}/overlapping"
+NEWER = f"{BUILDS}/newer"
 PARTITIONS = 3
 
-pytestmark = pytest.mark.skipif(not (BASELINE and OVERLAPPING and NEWER), reason="run `.ci/run upgrade`")
+pytestmark = pytest.mark.skipif(not BUILDS, reason="run `.ci/run upgrade`")
 
 
 class MixedCluster(Taffrail):

@@ -1,7 +1,7 @@
 //! Runs random topic admin commands under power loss and I/O errors. Acknowledged commands must be durable, and failed
 //! commands must be atomic.
 //!
-//! Set `TAFFRAIL_CRASH_STRIDE=1` and `TAFFRAIL_FAULT_STRIDE=1` to inject a crash at every operation.
+//! Set `TEST_SCALE=soak` to inject a crash at every operation.
 //!
 //! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
 //! next process finds it. `storage.snapshot()` copies the in-memory storage, and is unrelated to metadata snapshots.
@@ -22,7 +22,7 @@ use taffrail::{
     BatchBuilder, Error, ErrorKind, Log, Offset, Partition, ReadOptions, Record, Result, Timestamp, TopicConfig,
 };
 
-use crate::support::{env_count, fault_stride, scaled, seeds};
+use crate::support::{counts, fault_stride, scaled, seeds};
 
 const TOPIC_NAMES: [&str; 4] = ["audit", "billing", "claims", "drafts"];
 
@@ -231,7 +231,7 @@ fn run_until_error(log: &Log, model: &Model, commands: &[Command]) -> Vec<Model>
 }
 
 /// Opens the log and runs `command_count` commands. Then repeats that run with a power loss at each storage operation
-/// selected by `TAFFRAIL_CRASH_STRIDE`, and checks that the recovered log is consistent and usable. Returns the storage
+/// selected by `counts::CRASH_STRIDE`, and checks that the recovered log is consistent and usable. Returns the storage
 /// and model from the run without a crash.
 fn crash_at_each_operation(
     base: &MemoryStorage,
@@ -251,7 +251,7 @@ fn crash_at_each_operation(
         planned.push(command);
     }
     let operations = baseline.operation_count();
-    let stride = env_count("TAFFRAIL_CRASH_STRIDE", 3);
+    let stride = counts::CRASH_STRIDE.get();
     for operation in (seed % stride..operations).step_by(usize::try_from(stride).unwrap() * fault_stride()) {
         let crashed = base.snapshot();
         crashed.crash_at(operation);

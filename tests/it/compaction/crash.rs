@@ -23,7 +23,7 @@ use taffrail::{Offset, Partition, PartitionConfig, Timestamp};
 
 use crate::support::compacted::*;
 use crate::support::damage::assert_verifies;
-use crate::support::{env_count, fault_stride};
+use crate::support::{counts, fault_stride};
 
 /// Writes data that produces two kinds of segment group. Some groups have several segments, the last of which is fully
 /// superseded. Other groups have so much remaining data that compaction splits them into several segments.
@@ -111,7 +111,7 @@ fn segment_swap_is_atomic() {
         let count = reference.storage.operation_count() - first_operation;
         let mut stage_hits = vec![0; stages.len()];
         for crash_point in (0..=count).step_by(fault_stride()) {
-            for seed in 0..env_count("TAFFRAIL_CRASH_SEEDS", 3) {
+            for seed in 0..counts::CRASH_OUTCOMES.get() {
                 let fixture = setup(durability);
                 let first_operation = fixture.storage.operation_count();
                 // Seed 0 simulates a process crash. The other seeds simulate power losses.
@@ -160,7 +160,7 @@ fn crash_during_recovery(
     durability: Durability,
     seed: u64,
 ) -> MemoryStorage {
-    let stride = env_count("TAFFRAIL_CRASH_STRIDE", 3).max(1);
+    let stride = counts::CRASH_STRIDE.get();
     let mut storage = storage;
     for round in 0..2 {
         if !(seed + round).is_multiple_of(stride) {
@@ -229,7 +229,7 @@ fn segment_split_is_atomic() {
         storage.crash_at(crash_point);
         // The crash may interrupt the round.
         let _ = run_round(&partition);
-        for seed in 0..env_count("TAFFRAIL_CRASH_SEEDS", 40).max(10) {
+        for seed in 0..counts::CRASH_OUTCOMES.get().max(10) {
             let survivor = storage.crash(seed);
             // Recovery must accept the offset gaps that compaction left, even if the cleanup policy no longer includes
             // compaction.
@@ -249,7 +249,7 @@ fn segment_split_is_atomic() {
 /// synced. Otherwise a power loss could lose both versions.
 #[test]
 fn record_is_removed_only_after_replacement_is_synced() {
-    for seed in 0..env_count("TAFFRAIL_SEEDS", 200).min(50) {
+    for seed in 0..counts::SEEDS.get().min(50) {
         for is_transactional in [false, true] {
             let storage = MemoryStorage::new(seed);
             let clock = Arc::new(ManualClock::at(Timestamp(1000)));

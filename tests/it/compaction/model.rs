@@ -473,9 +473,8 @@ fn read_all(partition: &Partition) -> Vec<FetchedRecord> {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        failure_persistence: None,
         max_shrink_iters: 3_000,
-        ..ProptestConfig::default()
+        ..crate::support::counts::proptest_config()
     })]
 
     #[test]

@@ -11,12 +11,11 @@ use taffrail::consumer::PartitionSelector;
 use taffrail::storage::MemoryStorage;
 use taffrail::{Log, Offset, Record, TopicConfig};
 
-use crate::support::env_count;
+use crate::support::counts;
 
 /// The number of asynchronous commits in each commit sequence.
 const COMMITS: u64 = 30;
 
-/// `TAFFRAIL_SEEDS` scales the number of commit sequences that are checked.
 #[test]
 fn last_async_commit_wins_across_epoch_changes() {
     let groups = GroupConfig::new().heartbeat_interval(Duration::from_millis(20));
@@ -47,7 +46,7 @@ fn last_async_commit_wins_across_epoch_changes() {
     let mut consumer = log.consumer("g").subscribe(["t"]).max_bytes(100).open().unwrap();
     let mut offset = 0;
     let mut checked = 0;
-    while checked < env_count("TAFFRAIL_SEEDS", 20) * 10 {
+    while checked < counts::SEEDS.get() * 10 {
         consumer.pause(PartitionSelector::All).unwrap();
         // These polls only take part in rebalances, so their results do not matter.
         let _ = consumer.try_poll();

@@ -5,8 +5,6 @@
 //!
 //! Only a member that is about to hang has short timeouts. The others keep the defaults, so a busy machine cannot make
 //! them expire.
-//!
-//! `TAFFRAIL_GROUP_RECORDS` sets the number of records, and `TAFFRAIL_GROUP_CHANGES` the number of membership changes.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -18,7 +16,7 @@ use taffrail::config::{Durability, GroupConfig};
 use taffrail::consumer::{ConsumerRecords, RebalanceContext, RebalanceListener};
 use taffrail::{Consumer, Error, Log, Record, Result, TopicConfig, TopicPartition};
 
-use crate::support::{env_count, wait_until};
+use crate::support::{counts, wait_until};
 
 const TOPIC: &str = "orders";
 const GROUP: &str = "workers";
@@ -266,8 +264,8 @@ impl WorkerPool {
 
 #[test]
 fn all_records_are_processed_under_member_churn() {
-    let records = env_count("TAFFRAIL_GROUP_RECORDS", 30_000);
-    let changes = env_count("TAFFRAIL_GROUP_CHANGES", 6);
+    let records = counts::GROUP_RECORDS.get();
+    let changes = counts::GROUP_CHANGES.get();
     let directory = tempfile::tempdir().unwrap();
     let groups = GroupConfig::new().heartbeat_interval(Duration::from_millis(50));
     let log = Log::builder(directory.path().join("data")).groups(groups).open().unwrap();

@@ -279,7 +279,7 @@ fn check_import_at_every_crash_point(created_by_log: bool, closed_cleanly: bool)
         counted.operation_count()
     };
     assert_imported(&before.snapshot(), "no crash");
-    // Use 8 seeds per crash point by default, and up to 16 if `TAFFRAIL_SEEDS` is raised.
+    // Use 4, 8 or 16 seeds per crash point, depending on the scale.
     let seeds = 1.max(seeds().end.min(4 * seeds().end / 200 + 4)).min(16);
     for crash_point in (0..operations).step_by(fault_stride()) {
         let crashed = before.snapshot();

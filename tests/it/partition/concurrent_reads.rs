@@ -13,7 +13,7 @@ use taffrail::storage::{FileStorage, ReadMode};
 use taffrail::types::IsolationLevel;
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 
-use crate::support::{env_count, wait_until};
+use crate::support::{counts, wait_until};
 
 const RECORDS_PER_BATCH: u64 = 4;
 
@@ -140,7 +140,7 @@ fn run(read_mode: ReadMode, max_open_files: usize) {
     std::thread::scope(|scope| {
         scope.spawn(|| workload.follow(ReadLimit::HighWatermark, /* retain_fetches */ false));
         scope.spawn(|| workload.follow(ReadLimit::LogEnd, /* retain_fetches */ true));
-        workload.write(env_count("TAFFRAIL_STRESS_ROUNDS", 6_000));
+        workload.write(counts::STRESS_ROUNDS.get());
     });
     assert!(workload.records.load(Ordering::Relaxed) > 1_000, "the readers read too few records");
 }

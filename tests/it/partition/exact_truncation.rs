@@ -28,7 +28,7 @@ use crate::support::pipeline::{read_values, values_below};
 use crate::support::wal::{
     DIRECTORY, append_as_follower, config, far_future, leader_batch, open, read_all, read_from, try_open,
 };
-use crate::support::{env_count, fault_stride, sample};
+use crate::support::{counts, fault_stride, sample};
 
 fn batch(offsets: Range<u64>) -> BatchBuilder {
     push_records(BatchBuilder::new(), offsets)
@@ -139,8 +139,8 @@ fn interrupt_everywhere(
     operation(&partition).unwrap();
     let history = storage.history();
     let final_end = partition.log_end_offset();
-    let seeds = 0..env_count("TAFFRAIL_CRASH_SEEDS", 2);
-    let stride = env_count("TAFFRAIL_CRASH_STRIDE", 3);
+    let seeds = 0..counts::CRASH_OUTCOMES.get();
+    let stride = counts::CRASH_STRIDE.get();
     for seed in seeds.clone() {
         assert_eq!(recover(&storage.crash(seed), "after completion"), final_end);
     }

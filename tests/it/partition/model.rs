@@ -425,9 +425,8 @@ fn records_of(batch: &ModelBatch) -> impl Iterator<Item = (u64, i64, Vec<u8>)> +
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        failure_persistence: None,
         max_shrink_iters: 2_000,
-        ..ProptestConfig::default()
+        ..crate::support::counts::proptest_config()
     })]
 
     #[test]

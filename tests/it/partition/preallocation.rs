@@ -9,7 +9,7 @@ use taffrail::{Offset, Partition, PartitionConfig, Result};
 
 use crate::support::hooked_storage::HookedStorage;
 use crate::support::oracle::Oracle;
-use crate::support::{env_count, fault_stride, wal};
+use crate::support::{counts, fault_stride, wal};
 
 const SEGMENT: &str = "t-0/00000000000000000000.log";
 
@@ -174,7 +174,7 @@ fn acknowledged_records_survive_a_process_crash_at_every_operation() {
 #[test]
 fn synced_records_survive_a_power_loss_at_every_operation() {
     for operation in workload_operations() {
-        for round in 0..env_count("TAFFRAIL_CRASH_SEEDS", 1) {
+        for round in 0..counts::CRASH_OUTCOMES.get() {
             let seed = operation + 1_000 * round;
             let storage = MemoryStorage::new(seed);
             let partition = open(&storage);

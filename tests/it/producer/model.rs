@@ -6,8 +6,6 @@
 //! - Read-committed readers see each committed record exactly once and in order.
 //! - Read-uncommitted readers see the whole log.
 //! - The last stable offset is not past any open transaction, and has moved back only if the log was truncated.
-//!
-//! `TAFFRAIL_SEEDS` sets the number of seeds. `TAFFRAIL_SEED` replays a single one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -615,7 +613,7 @@ fn run(durability: Durability) {
         for step in 0..STEPS {
             let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| model.step()));
             if let Err(panic) = result {
-                eprintln!("TAFFRAIL_SEED={seed}, step {step}: {:?} with {:?}", model.partition, model.log);
+                eprintln!("TEST_SEED={seed}, step {step}: {:?} with {:?}", model.partition, model.log);
                 std::panic::resume_unwind(panic);
             }
         }

@@ -78,7 +78,7 @@ fn read_records<'a>(records: impl Iterator<Item = RecordView<'a>>) -> Vec<TestRe
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(crate::support::counts::proptest_config())]
 
     #[test]
     fn batches_round_trip(

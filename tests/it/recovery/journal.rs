@@ -6,8 +6,6 @@
 //!
 //! In these tests, a *round* appends one record to each partition and then syncs all partitions.
 //!
-//! `TAFFRAIL_CRASH_SEEDS` sets the number of seeds per crash point.
-//!
 //! `storage.crash(seed)` simulates a power loss and returns the storage as the next process finds it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +26,7 @@ use taffrail::{
 use crate::support::damage::{Damage, assert_verifies, files_in, reboot};
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 use crate::support::platform::symlink;
-use crate::support::{env_count, fault_stride, sample};
+use crate::support::{counts, fault_stride, sample};
 
 const PARTITIONS: u32 = 4;
 /// The first of the journal's two files.
@@ -273,7 +271,7 @@ fn at_every_operation(inject: impl Fn(&MemoryStorage, u64), check: impl Fn(&Memo
 #[test]
 fn power_loss_at_every_operation_keeps_exactly_the_acknowledged_records() {
     at_every_operation(MemoryStorage::crash_at, |storage, model, number| {
-        for seed in 0..env_count("TAFFRAIL_CRASH_SEEDS", 2) {
+        for seed in 0..counts::CRASH_OUTCOMES.get() {
             model.check(&storage.crash(number * 100 + seed), &format!("operation {number}, seed {seed}"));
         }
     });
@@ -415,7 +413,7 @@ fn busy_journaled_segment_grows_in_aligned_steps_and_recovers() {
     let batch_bytes = lengths[0];
     assert_eq!(lengths[8..], [9 * batch_bytes, 192 << 10, 192 << 10, 192 << 10, 192 << 10, 256 << 10]);
 
-    for seed in 0..env_count("TAFFRAIL_CRASH_SEEDS", 2) {
+    for seed in 0..counts::CRASH_OUTCOMES.get() {
         let recovered = builder(&storage.snapshot().crash(seed)).open().unwrap();
         for index in 0..PARTITIONS {
             assert!(recovered.partition(("t", index)).unwrap().recovery().is_intact(), "seed {seed}");
@@ -817,7 +815,7 @@ fn journal_is_kept_while_a_partition_is_on_an_unmounted_disk() {
 
 #[test]
 fn concurrent_commits_and_checkpoints_keep_acknowledged_records() {
-    for seed in 0..env_count("TAFFRAIL_CRASH_SEEDS", 2) * 4 {
+    for seed in 0..counts::CRASH_OUTCOMES.get() * 4 {
         let storage = MemoryStorage::new(seed);
         let journal = JournalConfig::new().max_bytes(JOURNAL_BYTES).min_partitions(1);
         let threaded = Log::builder("data").storage(storage.shared()).disk_reserve_bytes(0).journal(journal);

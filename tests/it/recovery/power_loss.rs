@@ -4,8 +4,7 @@
 //! data is lost, kept or torn. After recovery, every acknowledged record must be present exactly once, every batch must
 //! be complete, and every record read below the high watermark must be unchanged.
 //!
-//! `TAFFRAIL_CRASH_SEEDS` sets the number of seeds per crash point. With `TAFFRAIL_CRASH_STRIDE=n`, one in `n`
-//! recoveries is also interrupted at each of its operations.
+//! One in `counts::CRASH_STRIDE` recoveries is also interrupted at each of its operations.
 //!
 //! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
 //! next process finds it.
@@ -25,7 +24,7 @@ use taffrail::{Partition, PartitionConfig, Result, Timestamp};
 
 use crate::support::damage::assert_verifies;
 use crate::support::oracle::{Content, Oracle, read_content};
-use crate::support::{env_count, fault_stride, sample};
+use crate::support::{counts, fault_stride, sample};
 
 const DIRECTORY: &str = "data/wal-0";
 
@@ -157,8 +156,8 @@ fn crash_during_recovery(
 
 #[test]
 fn survives_power_loss_at_every_operation() {
-    let seed_count = env_count("TAFFRAIL_CRASH_SEEDS", 2);
-    let stride = env_count("TAFFRAIL_CRASH_STRIDE", 3);
+    let seed_count = counts::CRASH_OUTCOMES.get();
+    let stride = counts::CRASH_STRIDE.get();
     let operation_count = {
         let storage = MemoryStorage::new(0);
         run_workload(&storage, Durability::Sync, &mut Oracle::default()).unwrap();

@@ -433,6 +433,8 @@ fn crashes_are_deterministic() {
 }
 
 proptest! {
+    #![proptest_config(crate::support::counts::proptest_config())]
+
     /// After a crash, each byte must be its synced value, a value written there since the last sync, or zero if the
     /// file grew. The length must be between the shortest and the longest length that the file has had since that sync.
     #[test]

@@ -58,7 +58,7 @@ enum Action {
 impl Tier {
     /// Returns `None` unless the seed is tiered.
     pub(crate) fn for_seed(seed: u64) -> Option<Self> {
-        let is_tiered = match crate::env_u64("SIM_TIERED") {
+        let is_tiered = match crate::counts::env_number("SIM_TIERED") {
             Some(value) => value != 0,
             None => seed % 3 == 2,
         };

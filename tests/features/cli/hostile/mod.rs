@@ -16,7 +16,7 @@ use self::attacker::{Attacker, Length};
 use super::cluster::nodes::free_address;
 use super::serve::{call, connect};
 use super::{Running, Workspace};
-use crate::support::{platform, seeds, wait_until};
+use crate::support::{counts, platform, wait_until};
 use crate::wire::client::Request;
 use crate::wire::{produce_request, produce_result};
 
@@ -25,14 +25,14 @@ const MAX_THREADS: u64 = 200;
 
 #[test]
 fn short_attack_does_not_disturb_a_server() {
-    run(1, seeds().start, Length::Short);
+    run(1, counts::first_seed(), Length::Short);
 }
 
 #[test]
 #[ignore = "takes minutes; `.ci/soak all_features` runs it"]
 fn long_attack_does_not_disturb_a_server() {
     // One run takes as long as thousands of seeds of other tests.
-    for seed in seeds().step_by(2000) {
+    for seed in counts::FEATURE_SEEDS.seeds().step_by(2000) {
         run(1, seed, Length::Long);
     }
 }
@@ -40,17 +40,17 @@ fn long_attack_does_not_disturb_a_server() {
 #[test]
 #[ignore = "takes minutes; `.ci/soak all_features` runs it"]
 fn long_attack_does_not_disturb_a_cluster() {
-    run(3, seeds().start, Length::Long);
+    run(3, counts::first_seed(), Length::Long);
 }
 
 #[test]
 #[ignore = "needs an otherwise idle machine; `.ci/soak all_features` runs it"]
 fn short_attack_does_not_disturb_a_cluster() {
-    run(3, seeds().start, Length::Short);
+    run(3, counts::first_seed(), Length::Short);
 }
 
 fn run(node_count: usize, seed: u64, length: Length) {
-    println!("TAFFRAIL_SEED={seed}");
+    println!("TEST_SEED={seed}");
     let mut servers = Servers::new(node_count);
     servers.start(if node_count > 1 { "--format" } else { "" });
     let mut bystander = Bystander::connect(&servers.addresses);

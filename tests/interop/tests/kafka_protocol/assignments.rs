@@ -28,6 +28,8 @@ fn reference_assignment(partitions: &BTreeSet<(TopicId, u32)>) -> Assignment {
 }
 
 proptest! {
+    #![proptest_config(crate::counts::proptest_config())]
+
     #[test]
     fn reference_decodes_our_assignments(partitions in any_partitions()) {
         let mut value = Bytes::from(encode_target_assignment(&partitions).1);

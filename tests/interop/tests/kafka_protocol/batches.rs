@@ -36,7 +36,7 @@ fn to_owned_record(record: &reference::Record) -> OwnedRecord {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(crate::counts::proptest_config())]
 
     #[test]
     fn reference_decoder_reads_data_batches(

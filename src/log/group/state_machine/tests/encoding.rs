@@ -318,6 +318,8 @@ fn check_decode(key: &[u8], value: Option<&[u8]>) {
 }
 
 proptest! {
+    #![proptest_config(crate::util::counts::proptest_config())]
+
     #[test]
     fn events_round_trip(event in any_event()) {
         let CoordinatorRecord { key, value } = GroupCoordinatorShard::encode(&event);

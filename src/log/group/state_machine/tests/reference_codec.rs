@@ -252,6 +252,8 @@ fn encode_member(details: &MemberDetails, tag: Option<(usize, &[u8])>) -> Vec<u8
 }
 
 proptest! {
+    #![proptest_config(crate::util::counts::proptest_config())]
+
     #[test]
     fn reference_decodes_our_records(event in any_event()) {
         let CoordinatorRecord { key, value } = GroupCoordinatorShard::encode(&event);

@@ -480,6 +480,8 @@ fn check_invariants(image: &MetadataImage) {
 }
 
 proptest! {
+    #![proptest_config(crate::util::counts::proptest_config())]
+
     #[test]
     fn replay_and_snapshot_reproduce_image(commands in vec(any_command(), 0..40)) {
         let mut image = MetadataImage::default();

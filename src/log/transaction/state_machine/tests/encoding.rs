@@ -193,6 +193,8 @@ fn assert_round_trips_if_valid(key: &[u8], value: Option<&[u8]>) {
 }
 
 proptest! {
+    #![proptest_config(crate::util::counts::proptest_config())]
+
     #[test]
     fn metadata_round_trips(id in "[a-zé\u{1f600}]{0,50}", metadata in any_metadata()) {
         let event = Event::Updated { id, metadata, bump_reason: Some(BumpReason::Unknown) };

@@ -272,8 +272,7 @@ fn replay(log: &[CoordinatorRecord]) -> TransactionCoordinatorShard {
 
 #[test]
 fn random_commands_end_each_transaction_once() {
-    let seeds = std::env::var("TAFFRAIL_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(60);
-    for seed in 0..seeds {
+    for seed in crate::util::counts::SEEDS.seeds() {
         let mut model = Model::new(seed);
         for _ in 0..300 {
             model.step();

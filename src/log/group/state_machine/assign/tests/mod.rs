@@ -85,10 +85,6 @@ impl TestGroup {
     }
 }
 
-fn seed_count() -> u64 {
-    std::env::var("TAFFRAIL_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(300)
-}
-
 /// Returns each member's load, which is its partition count.
 fn loads(targets: &[PartitionSet]) -> Vec<usize> {
     targets.iter().map(PartitionSet::count).collect()

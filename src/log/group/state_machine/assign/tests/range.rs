@@ -69,7 +69,7 @@ fn reference_range(group: &TestGroup) -> Vec<PartitionSet> {
 
 #[test]
 fn matches_reference_implementation() {
-    for seed in 0..seed_count() {
+    for seed in crate::util::counts::SEEDS.seeds() {
         let mut random = Random::seeded(seed);
         let mut group = TestGroup::random(&mut random);
         for _ in 0..4 {
@@ -99,7 +99,7 @@ fn matches_reference_implementation() {
 /// extra partition, as long as the division's remainder is not used up.
 #[test]
 fn minimizes_moves() {
-    for seed in 0..seed_count() {
+    for seed in crate::util::counts::SEEDS.seeds() {
         let mut random = Random::seeded(seed);
         let mut below = |bound: usize| usize::try_from(random.below(bound as u64)).unwrap();
         let counts: Vec<_> = (0..3).map(|_| u32::try_from(below(12)).unwrap()).collect();

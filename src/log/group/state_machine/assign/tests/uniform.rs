@@ -5,7 +5,7 @@ use super::*;
 
 #[test]
 fn balances_identical_subscriptions() {
-    for seed in 0..seed_count() {
+    for seed in crate::util::counts::SEEDS.seeds() {
         let mut random = Random::seeded(seed);
         let counts: Vec<_> = (0..=random.below(5)).map(|_| u32::try_from(random.below(20)).unwrap()).collect();
         let members = usize::try_from(1 + random.below(9)).unwrap();
@@ -18,7 +18,7 @@ fn balances_identical_subscriptions() {
 /// Only the partitions that a new member receives, or that a departed member owned, may move.
 #[test]
 fn minimizes_moves() {
-    for seed in 0..seed_count() {
+    for seed in crate::util::counts::SEEDS.seeds() {
         let mut random = Random::seeded(seed);
         let partitions = u32::try_from(1 + random.below(40)).unwrap();
         let members = usize::try_from(1 + random.below(9)).unwrap();
@@ -94,7 +94,7 @@ fn imbalance(loads: &[usize]) -> usize {
 /// Compares the assignor with an exhaustive search, for arbitrary subscriptions and changes.
 #[test]
 fn minimizes_moves_among_balanced_assignments() {
-    for seed in 0..seed_count() {
+    for seed in crate::util::counts::SEEDS.seeds() {
         let mut random = Random::seeded(seed);
         let mut below = |bound: usize| usize::try_from(random.below(bound as u64)).unwrap();
         let counts: Vec<_> = (0..2 + below(2)).map(|_| u32::try_from(1 + below(3)).unwrap()).collect();
@@ -137,7 +137,7 @@ fn minimizes_moves_among_balanced_assignments() {
 /// No chain of possible partition transfers may lead from a member to one with at least two partitions fewer.
 #[test]
 fn is_as_balanced_as_subscriptions_allow() {
-    for seed in 0..seed_count() {
+    for seed in crate::util::counts::SEEDS.seeds() {
         let mut random = Random::seeded(seed);
         let mut group = TestGroup::random(&mut random);
         let targets = group.assign(Assignor::Uniform);

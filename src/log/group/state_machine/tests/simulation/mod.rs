@@ -10,6 +10,7 @@ mod clients;
 mod network;
 
 use super::*;
+use crate::util::counts::GROUP_SEEDS;
 use crate::util::random::Random;
 
 const TOPIC_NAMES: [&str; 4] = ["orders", "bills", "parcels", "returns"];
@@ -260,16 +261,11 @@ fn run(seed: u64) -> Coverage {
     simulation.coverage
 }
 
-/// `TAFFRAIL_GROUP_SEEDS` sets the number of seeds, and `TAFFRAIL_FIRST_SEED` the first seed.
 #[test]
 fn ownership_stays_exclusive_and_group_converges() {
-    let number = |name: &str| std::env::var(name).ok().and_then(|number| number.parse::<u64>().ok());
-    let first = number("TAFFRAIL_FIRST_SEED").unwrap_or(0);
-    let seeds = number("TAFFRAIL_GROUP_SEEDS").unwrap_or(300);
     let mut coverage = Coverage::new();
-    for seed in first..first + seeds {
-        let command =
-            format!("TAFFRAIL_FIRST_SEED={seed} TAFFRAIL_GROUP_SEEDS=1 cargo test --lib group::tests::simulation");
+    for seed in GROUP_SEEDS.seeds() {
+        let command = format!("TEST_SEED={seed} TEST_SEED_COUNT=1 cargo test --lib ownership_stays_exclusive");
         let Ok(seed_coverage) = std::panic::catch_unwind(|| run(seed)) else {
             panic!("seed {seed} failed; reproduce with: {command}");
         };
@@ -277,7 +273,7 @@ fn ownership_stays_exclusive_and_group_converges() {
             *coverage.entry(scenario).or_default() += count;
         }
     }
-    if seeds >= 100 {
+    if GROUP_SEEDS.seed_count() >= 100 {
         for scenario in checks::REQUIRED_SCENARIOS {
             assert!(coverage.contains_key(scenario), "scenario never occurred: {scenario}; coverage: {coverage:?}");
         }
