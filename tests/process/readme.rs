@@ -88,3 +88,15 @@ fn readme_lists_every_example() {
         assert!(is_listed, "the README does not list the example {name}");
     }
 }
+
+#[test]
+fn tests_of_the_guarantees_exist() {
+    let rows: Vec<_> = include_str!("../GUARANTEES.md").lines().filter(|line| line.contains(".rs`")).collect();
+    assert!(rows.len() > 10, "found only {} rows", rows.len());
+    for row in rows {
+        let cells: Vec<_> = row.split('|').map(|cell| cell.trim_matches([' ', '`'])).collect();
+        let ["", _guarantee, path, test, ""] = cells[..] else { panic!("malformed row: {row}") };
+        let source = std::fs::read_to_string(repository().join(path)).expect(path);
+        assert!(source.contains(&format!("fn {test}(")), "{path} has no test {test}");
+    }
+}

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use taffrail::cluster::ReassignmentPlan;
-use taffrail::config::TieringConfig;
+use taffrail::config::{CleanupPolicy, TieringConfig};
 use taffrail::error::TierProblem;
 use taffrail::testkit::LogTestExt as _;
 use taffrail::testkit::bucket::{BucketListing, list_bucket};
@@ -263,4 +263,21 @@ fn corrupt_segment_is_repaired_from_the_store_if_no_replica_has_it() {
     assert_eq!(tiered.replica(1).verify().unwrap().len(), 0);
     assert_eq!(tiered.local_offsets(1), 0..40);
     tiered.assert_records(1, 0..40);
+}
+
+#[test]
+fn unclean_election_keeps_the_uploaded_records_of_a_compacted_topic() {
+    // The lag keeps compaction from removing records.
+    let config = tiered_topic().cleanup_policy(CleanupPolicy::Compact).min_compaction_lag(Duration::from_secs(3600));
+    let tiered = Tiered::new(config.unclean_leader_election(true));
+    let cluster = &tiered.cluster;
+    tiered.append(0..5);
+    cluster.stop(2);
+    tiered.append(5..40);
+    tiered.upload();
+    cluster.kill(1);
+    cluster.restart(2);
+    cluster.wait_for_new_leader(TOPIC, 0, 1);
+    tiered.append(40..41);
+    tiered.assert_records(2, 0..41);
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use taffrail::admin::{GroupState, OffsetResetTarget};
 use taffrail::clock::{Clock, SystemClock};
 use taffrail::cluster::transport::InProcessNetwork;
-use taffrail::config::{ClusterConfig, Retention};
+use taffrail::config::{ClusterConfig, Durability, Retention};
 use taffrail::consumer::{CommittedOffset, ConsumerBuilder, PartitionSelector};
 use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
 use taffrail::testkit::{LogTestExt as _, OtherError};
@@ -503,4 +503,17 @@ fn static_member_can_be_removed_from_any_node() {
         cluster.log(node).remove_static_member(GROUP, &instance).unwrap();
         assert_eq!(cluster.log(0).describe_group(GROUP).unwrap().state, GroupState::Empty);
     }
+}
+
+#[test]
+fn synced_offset_commit_survives_a_power_loss_on_all_nodes() {
+    let cluster = TestCluster::builder(3)
+        .config(|config| config.offsets_topic_partitions(1).internal_topic_durability(Durability::Sync))
+        .start();
+    cluster.create_topic(TOPIC, topic());
+    commit(&mut manual_consumer(&cluster, 0), 7).unwrap();
+    (0..=3).for_each(|node| cluster.power_loss(node));
+    (0..=3).for_each(|node| cluster.restart(node));
+    cluster.run_for(10 * SECOND);
+    assert_eq!(committed(&cluster, 0), Some(7));
 }

@@ -26,6 +26,7 @@ local_and_remote!(
     unchanged_offsets_are_not_rewritten,
     commits_explicit_offsets_with_metadata,
     out_of_range_commit_is_detected_by_poll,
+    group_does_not_skip_records_that_retention_has_deleted,
     start_offset_applies_only_until_first_commit,
     async_commit_callbacks_run_in_later_calls,
     auto_commit_covers_only_earlier_polls,
@@ -390,4 +391,23 @@ fn rejects_offsets_above_i64_max(mode: Mode) {
     }
     consumer.seek(("orders", 0), Offset(i64::MAX as u64)).unwrap();
     consumer.commit().unwrap();
+}
+
+fn group_does_not_skip_records_that_retention_has_deleted(mode: Mode) {
+    let fixture = ClientFixture::new(mode.without_tier());
+    let config = TopicConfig::new().segment_bytes(100).retention(taffrail::Retention::forever().bytes(200));
+    fixture.log.create_topic("orders", config).unwrap();
+    fixture.send("orders", 0, 1);
+    let mut consumer = fixture.member("orders").open().unwrap();
+    assert_eq!(fixture.join_and_drain(&mut consumer).len(), 1);
+    consumer.commit().unwrap();
+    consumer.close().unwrap();
+
+    fixture.send("orders", 0, 10);
+    fixture.advance(Duration::from_secs(2));
+    let mut consumer = fixture.log.consumer("g").assign([("orders", 0)]).open().unwrap();
+    for _ in 0..2 {
+        let error = consumer.poll(Duration::from_secs(30)).unwrap_err();
+        assert!(matches!(error, Error::OffsetOutOfRange { requested: Offset(1), .. }), "{error}");
+    }
 }

@@ -1,12 +1,12 @@
-//! Tests pending records when the producer is dropped or closed.
+//! Tests pending records when the producer is dropped, closed or killed.
 //!
 //! `Fixture::unsynced(mode, n)` creates the topic `orders` with `n` partitions and `Durability::Os`.
 
-use taffrail::Record;
 use taffrail::storage::{Fault, OperationKind};
+use taffrail::{Acks, Record};
 
 use super::fixture::{Fixture, synced_config};
-use crate::support::clients::{Mode, local_and_remote};
+use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 
 // Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(dropping_delivery_does_not_cancel_send, close_waits_until_durable, close_reports_failure);
@@ -45,4 +45,14 @@ fn close_reports_failure(mode: Mode) {
         // The batch itself is in doubt.
         _ => fixture.assert_disk_full(&error),
     }
+}
+
+#[test]
+fn record_acknowledged_by_the_leader_survives_a_kill() {
+    let fixture = ClientFixture::with_topic(Mode::Local, "orders", 1);
+    let producer = fixture.log.producer().acks(Acks::Leader).open().unwrap();
+    producer.send("orders", Record::new("a")).unwrap().wait().unwrap();
+    let fixture = fixture.kill_and_reopen();
+    let mut reader = fixture.log.reader().topics(["orders"]).open().unwrap();
+    assert_eq!(fixture.drain_values(&mut reader), ["a"]);
 }

@@ -72,7 +72,8 @@ impl Workload {
     fn append(&mut self, partition: &Partition, records: u64, bytes: usize) {
         for _ in 0..4 {
             let (mut batch, values) = self.oracle.next_batch(records, bytes);
-            self.oracle.record_attempt(partition.log_end_offset(), &values);
+            let end = partition.log_end_offset();
+            self.oracle.record_attempt(end, &values);
             let result = partition.append(&mut batch).and_then(|appended| {
                 let base_offset = appended.offsets.start;
                 appended.wait().map(|()| base_offset)
@@ -83,7 +84,12 @@ impl Workload {
                     self.oracle.observe(partition);
                     return;
                 }
-                Err(error) => self.recover(partition, &error),
+                Err(error) => {
+                    if error.kind() != ErrorKind::Poisoned {
+                        assert_eq!(partition.log_end_offset(), end, "records were added despite: {error}");
+                    }
+                    self.recover(partition, &error);
+                }
             }
         }
         panic!("a one-shot fault caused four failures");
@@ -107,7 +113,8 @@ impl Workload {
             self.append(&partition, 3, 100);
             self.append(&partition, 1, 300);
             let (mut batch, values) = self.oracle.next_batch(1, 200);
-            self.oracle.record_attempt(partition.log_end_offset(), &values);
+            let end = partition.log_end_offset();
+            self.oracle.record_attempt(end, &values);
             if partition.append(&mut batch).is_err() && partition.sync().is_err() {
                 while partition.reopen().is_err() {}
             }

@@ -8,11 +8,14 @@ use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
 use taffrail::clock::Clock;
+use taffrail::config::Durability;
 use taffrail::producer::TransactionalProducer;
-use taffrail::{Consumer, Error, Offset, Record};
+use taffrail::storage::Fault;
+use taffrail::{Consumer, Error, Offset, Record, TopicConfig};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 use crate::support::consumers::committed_offset;
+use crate::support::sample;
 
 // Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
@@ -223,4 +226,44 @@ fn timers_do_not_spin_while_a_marker_waits() {
         assert!(fixture.log.next_tick().unwrap() > fixture.clock.monotonic(), "the log is busy in step {step}");
     }
     transaction.commit().unwrap_err();
+}
+
+#[test]
+fn output_and_offsets_stay_atomic_after_a_power_loss_at_every_operation() {
+    assert_atomic_at_every_operation(Durability::Sync, ClientFixture::crash_and_reopen);
+}
+
+#[test]
+fn unsynced_output_and_offsets_stay_atomic_after_a_kill_at_every_operation() {
+    assert_atomic_at_every_operation(Durability::Os, |fixture, _seed| fixture.kill_and_reopen());
+}
+
+/// Stops the storage at each operation of a transaction, and checks the log that `restart` returns.
+fn assert_atomic_at_every_operation(durability: Durability, restart: fn(ClientFixture, u64) -> ClientFixture) {
+    for step in sample(0..) {
+        let fixture = ClientFixture::with_topic(Mode::Local, "orders", 1);
+        fixture.log.create_topic("invoices", TopicConfig::new().durability(durability)).unwrap();
+        fixture.send("orders", 0, 5);
+        let mut consumer = fixture.member("orders").open().unwrap();
+        let mut producer = fixture.log.transactional_producer("t").open().unwrap();
+        fixture.join_and_drain(&mut consumer);
+
+        let stop = fixture.storage.operation_count() + step;
+        fixture.storage.fail_from(stop, Fault::Io);
+        let result = run_transaction(&fixture, &mut producer, &mut consumer, /* should_commit */ true);
+        let was_interrupted = fixture.storage.operation_count() > stop;
+        let fixture = restart(fixture, step);
+
+        // Opening the producer again ends its transaction.
+        let _producer = fixture.log.transactional_producer("t").open().unwrap();
+        let next = fixture.member("orders").open().unwrap();
+        let outcome = (output_count(&fixture), committed_offset(&next, "orders", 0));
+        let is_committed = outcome == (1, Some(5));
+        let is_aborted = outcome == (0, None);
+        assert!(is_committed || (is_aborted && result.is_err()), "step {step}: {outcome:?} after {result:?}");
+        if !was_interrupted {
+            assert!(is_committed && step > 0);
+            return;
+        }
+    }
 }
