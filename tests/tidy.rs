@@ -459,7 +459,9 @@ fn links_work_in_a_repository_browser_and_in_rustdoc() {
     let in_rustdoc = link_definitions(include_str!("../src/guide/rustdoc_links.md"));
     let mut paths: Vec<_> = fs::read_dir(&guide).unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.retain(|path| !path.ends_with("mod.rs") && !path.ends_with("rustdoc_links.md"));
-    paths.extend([root.join("README.md"), root.join("CHANGELOG.md")]);
+    paths.extend(
+        ["README.md", "CHANGELOG.md", ".github/CONTRIBUTING.md", ".github/SECURITY.md"].map(|name| root.join(name)),
+    );
 
     let mut violations = Vec::new();
     for path in paths {

@@ -82,3 +82,6 @@ pub mod architecture {}
 
 #[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("testing.md"))]
 pub mod testing {}
+
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("glossary.md"))]
+pub mod glossary {}
