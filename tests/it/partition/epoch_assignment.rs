@@ -7,13 +7,15 @@
 //! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
 //! next process finds it.
 
-use taffrail::config::HighWatermarkMode;
+use taffrail::config::{Durability, HighWatermarkMode};
 use taffrail::partition::TruncateMode;
 use taffrail::storage::MemoryStorage;
 use taffrail::types::LeaderEpoch;
 use taffrail::{Offset, Partition, PartitionConfig};
 
-use crate::support::wal::{append, append_as_follower, append_unsynced, config, leader_batch, open};
+use crate::support::wal::{
+    DIRECTORY, append, append_as_follower, append_unsynced, config, leader_batch, open, try_open,
+};
 
 fn manual_watermark_config() -> PartitionConfig {
     config().high_watermark_mode(HighWatermarkMode::Manual)
@@ -150,4 +152,37 @@ fn truncation_at_log_end_removes_empty_epoch() {
         assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(5)), Some((LeaderEpoch(5), Offset(4))), "{kind}");
         assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(0)), Some((LeaderEpoch(0), Offset(2))), "{kind}");
     }
+}
+
+/// Recovery must start a new epoch even if all records of the previous one were lost.
+#[test]
+fn lost_epoch_is_not_reused() {
+    let os_config = || config().durability(Durability::Os);
+    let lost = (0..64).find_map(|seed| {
+        let storage = MemoryStorage::new(seed);
+        let partition = try_open(&storage, DIRECTORY, os_config()).unwrap();
+        append(&partition, 3, "v");
+        partition.sync().unwrap();
+        let storage = storage.kill();
+        let partition = try_open(&storage, DIRECTORY, os_config()).unwrap();
+        assert_eq!(partition.leader_epoch(), LeaderEpoch(1));
+        append(&partition, 5, "w");
+        let partition = try_open(&storage.crash(seed), DIRECTORY, os_config()).unwrap();
+        Some(partition).filter(|partition| partition.log_end_offset() == Offset(3))
+    });
+    let partition = lost.unwrap();
+    assert_eq!(partition.leader_epoch(), LeaderEpoch(2));
+    append(&partition, 5, "x");
+    assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(1)), Some((LeaderEpoch(0), Offset(3))));
+}
+
+#[test]
+fn empty_epoch_survives_clean_shutdown() {
+    let storage = MemoryStorage::new(1);
+    let manual_watermark_config = || config().high_watermark_mode(HighWatermarkMode::Manual);
+    let partition = try_open(&storage, DIRECTORY, manual_watermark_config()).unwrap();
+    append(&partition, 2, "v");
+    partition.begin_leader_epoch(LeaderEpoch(5)).unwrap();
+    partition.close().unwrap();
+    assert_eq!(try_open(&storage, DIRECTORY, manual_watermark_config()).unwrap().leader_epoch(), LeaderEpoch(5));
 }

@@ -5,17 +5,20 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use taffrail::config::HighWatermarkMode;
+use taffrail::config::{Durability, HighWatermarkMode};
 use taffrail::error::LogDirProblem;
 use taffrail::partition::TruncateMode;
 use taffrail::record::{EndTxnMarker, TransactionResult, marker_batch, set_base_offset};
 use taffrail::storage::{Fault, FileStorage, MemoryStorage, OperationKind, Storage};
-use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId, Sequence};
+use taffrail::types::{IsolationLevel, LeaderEpoch, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{Error, ErrorKind, Offset, Partition, ReadOptions, Timestamp};
 
 use crate::support::fault_stride;
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
-use crate::support::wal::{append, append_as_follower, batch, config, open, read_all, try_open};
+use crate::support::oracle::read_content;
+use crate::support::wal::{
+    DIRECTORY, append, append_as_follower, batch, config, leader_batch, open, read_all, try_open,
+};
 
 const EXPORT_PATH: &str = "data/copy-0";
 /// The number of segments that the export in a [`Race`] hard-links. The active segment is copied.
@@ -264,4 +267,47 @@ fn export_excludes_abort_after_its_end_offset() {
     append_marker(&copy, TransactionResult::Committed);
     let fetched = copy.read(Offset(0), ReadOptions::new().isolation_level(IsolationLevel::ReadCommitted)).unwrap();
     assert_eq!(fetched.records().count(), 3);
+}
+
+/// An export hard-links the sealed segments. Truncation can make such a segment active again without shortening it, and
+/// later appends must not reach the export.
+#[test]
+fn appends_do_not_modify_exported_segment() {
+    let check = |partition: Partition, storage: Arc<dyn taffrail::storage::Storage>, copy: &std::path::Path| {
+        for base in [0, 1, 1 << 33] {
+            let _ = partition.append_as_follower(&leader_batch(base, "old", 0), LeaderEpoch(0)).unwrap();
+        }
+        partition.export(copy).unwrap();
+        partition.truncate_to(Offset(15), TruncateMode::Force).unwrap();
+        for _ in 0..3 {
+            append(&partition, 1, "new");
+        }
+        let exported = Partition::builder(copy).config(config()).storage(storage).open().unwrap();
+        let options = ReadOptions::new().isolation_level(IsolationLevel::ReadUncommitted);
+        let first = exported.read(Offset(0), options).unwrap();
+        let values: Vec<_> = first.records().map(|record| record.value_str().map(str::to_owned)).collect();
+        assert!(values.iter().all(|value| value.as_deref() == Some("old")), "{values:?}");
+        assert!(exported.recovery().corrupt_ranges.is_empty());
+    };
+    let memory = MemoryStorage::new(1);
+    check(open(&memory, config()), memory.shared(), "data/copy-0".as_ref());
+    let directory = tempfile::tempdir().unwrap();
+    let partition = Partition::open(directory.path().join("wal-0"), config()).unwrap();
+    check(partition, Arc::new(FileStorage::new()), &directory.path().join("copy-0"));
+}
+
+/// With `Durability::Os`, the export must be synced before it is marked as cleanly shut down.
+#[test]
+fn export_survives_power_loss() {
+    for seed in 0..20 {
+        let storage = MemoryStorage::new(seed);
+        let partition = try_open(&storage, DIRECTORY, config().durability(Durability::Os)).unwrap();
+        for _ in 0..12 {
+            append(&partition, 5, &"v".repeat(50));
+        }
+        partition.export("data/copy-0").unwrap();
+        let copy = Partition::builder("data/copy-0").config(config()).storage(storage.crash(seed).shared()).open();
+        let copy = copy.unwrap();
+        assert_eq!((copy.log_end_offset(), read_content(&copy).len()), (Offset(60), 12), "seed {seed}");
+    }
 }

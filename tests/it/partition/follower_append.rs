@@ -15,7 +15,7 @@ use taffrail::types::LeaderEpoch;
 use taffrail::{Error, ErrorKind, Offset, ReadOptions};
 
 use crate::support::wal;
-use crate::support::wal::{append, append_as_follower, config, leader_batch, offsets, open, read_all};
+use crate::support::wal::{append, append_as_follower, batch, config, leader_batch, offsets, open, read_all};
 
 /// A segment's index covers only 2^31 offsets, so a single append that spans more offsets must roll the segment.
 #[test]
@@ -183,4 +183,15 @@ fn failure_to_restart_empty_log_at_another_offset_poisons_partition() {
     partition.reopen().unwrap();
     append_as_follower(&partition, &bytes).unwrap();
     assert_eq!(offsets(&partition).unwrap(), [10, 11]);
+}
+
+/// A record beyond the maximum offset must be rejected, because recovery would truncate it.
+#[test]
+fn append_rejects_offset_overflow() {
+    let partition = open(&MemoryStorage::new(1), config());
+    let error = partition.append_as_follower(&leader_batch(Offset::MAX.0, "v", 0), LeaderEpoch(0)).unwrap_err();
+    assert!(matches!(error, Error::InvalidRecord { .. }), "{error}");
+    let _ = partition.append_as_follower(&leader_batch(Offset::MAX.0 - 1, "v", 0), LeaderEpoch(0)).unwrap();
+    let error = partition.append(&mut batch(1, "v")).unwrap_err();
+    assert!(matches!(error, Error::InvalidRecord { .. }), "{error}");
 }

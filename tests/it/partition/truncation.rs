@@ -16,7 +16,8 @@ use taffrail::testkit::{OtherError, PartitionTestExt as _};
 use taffrail::{Error, Offset, Partition, PartitionConfig, ReadOptions};
 
 use crate::support::wal::{
-    append, append_as_follower, append_unsynced, config, far_future, leader_batch, offsets, open,
+    DIRECTORY, append, append_as_follower, append_unsynced, batch, config, far_future, leader_batch, offsets, open,
+    try_open,
 };
 
 fn manual_watermark_config() -> PartitionConfig {
@@ -123,4 +124,63 @@ fn retained_records_become_durable_across_segments() {
         let partition = open(&storage.crash(seed), config());
         assert_eq!(offsets(&partition).unwrap(), [0, 1, 2, 3, 4], "seed {seed}");
     }
+}
+
+#[test]
+fn truncation_wakes_waiting_reader() {
+    let partition = open(&MemoryStorage::new(1), config());
+    append(&partition, 10, "v");
+    std::thread::scope(|scope| {
+        let reader = scope.spawn(|| partition.read(Offset(10), ReadOptions::new().max_wait(Duration::MAX)));
+        // The result is the same whether the read starts before or after the truncation.
+        partition.truncate_to(Offset(5), TruncateMode::Force).unwrap();
+        let error = reader.join().unwrap().unwrap_err();
+        assert!(matches!(error, Error::OffsetOutOfRange { requested: Offset(10), .. }), "{error}");
+    });
+}
+
+/// An in-flight sync must not advance the high watermark after an unforced truncation has compared its target with the
+/// high watermark. Otherwise the truncation would remove acknowledged records.
+#[test]
+fn truncation_during_sync_keeps_acknowledged_records() {
+    let directory = tempfile::tempdir().unwrap();
+    let partition = Partition::open(directory.path().join("wal-0"), config()).unwrap();
+    for _ in 0..100 {
+        let before = partition.high_watermark();
+        std::thread::scope(|scope| {
+            let writer = scope.spawn(|| {
+                let mut batch = batch(1, "v");
+                let appended = partition.append(&mut batch).unwrap();
+                let end = appended.offsets.end;
+                appended.wait().map(|()| end)
+            });
+            let truncated = partition.truncate_to(before, TruncateMode::UncommittedOnly);
+            let acknowledged = writer.join().unwrap();
+            if let (Ok(end), Ok(truncated)) = (acknowledged, truncated) {
+                assert!(
+                    truncated >= end || truncated == before && partition.log_end_offset() >= end,
+                    "acknowledged up to {end}, but truncated to {truncated}"
+                );
+                assert!(partition.high_watermark() >= end);
+            }
+        });
+        partition.sync().unwrap();
+    }
+}
+
+/// A stale checkpoint would expose uncommitted records after a crash.
+#[test]
+fn truncation_lowers_high_watermark_checkpoint() {
+    let storage = MemoryStorage::new(1);
+    let manual_watermark_config = || config().high_watermark_mode(HighWatermarkMode::Manual);
+    let partition = try_open(&storage, DIRECTORY, manual_watermark_config()).unwrap();
+    append(&partition, 1, "v");
+    append(&partition, 3, "v");
+    partition.advance_high_watermark(Offset(4)).unwrap();
+    let far_future = far_future();
+    assert!(partition.maintain_at(far_future).unwrap().checkpointed);
+    partition.truncate_to(Offset(1), TruncateMode::Force).unwrap();
+    append(&partition, 4, "new");
+    let partition = try_open(&storage.kill(), DIRECTORY, manual_watermark_config()).unwrap();
+    assert_eq!((partition.high_watermark(), partition.log_end_offset()), (Offset(1), Offset(5)));
 }

@@ -23,7 +23,7 @@ use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, Record, 
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 use crate::support::wal;
-use crate::support::wal::{DIRECTORY, append, config, offsets, open};
+use crate::support::wal::{DIRECTORY, append, config, offsets, open, try_open};
 
 const SYNC_FAILED_FILE: &str = "data/wal-0/sync-failed.taffrail";
 
@@ -296,4 +296,27 @@ fn retried_switch_to_sync_durability_syncs_visible_records() {
     partition.set_config(config().durability(Durability::Sync)).unwrap();
     let stats = partition.stats();
     assert_eq!((stats.high_watermark, stats.synced_offset), (Offset(1), Offset(1)));
+}
+
+#[test]
+fn sync_after_failed_sync_is_durable_with_os_durability() {
+    for seed in 0..16 {
+        let storage = MemoryStorage::new(seed);
+        let os_config = || config().durability(Durability::Os);
+        let partition = try_open(&storage, DIRECTORY, os_config()).unwrap();
+        append(&partition, 1, "a");
+        partition.sync().unwrap();
+        append(&partition, 1, "b");
+        storage.fail_when(|operation| (operation.kind == OperationKind::Sync).then_some(Fault::SyncFailure));
+        partition.sync().unwrap_err();
+        storage.clear_faults();
+        partition.reopen().unwrap();
+        append(&partition, 1, "c");
+        partition.sync().unwrap();
+        assert_eq!(
+            try_open(&storage.crash(seed), DIRECTORY, os_config()).unwrap().log_end_offset(),
+            Offset(3),
+            "seed {seed}"
+        );
+    }
 }

@@ -5,5 +5,6 @@ mod concurrency;
 mod empty;
 mod offset_tracking;
 mod offsets;
+mod rebuilt_state;
 mod revoked_offsets;
 mod single_partition;
