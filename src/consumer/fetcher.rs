@@ -585,9 +585,9 @@ impl Fetcher {
         }
         let state = self.assignment.state_mut(index);
         match state.fetch_target() {
-            Target::Local(_) if state.has_listener_with_token(index) => {}
+            Target::Local(_) if state.has_listener_with_id(index) => {}
             Target::Local(_) => {
-                // A listener's token is the partition's index in the assignment. Replace any listener whose token is
+                // A listener's id is the partition's index in the assignment. Replace any listener whose id is
                 // outdated.
                 state.listen(self.waker.signal(), index);
                 // Fetch again, because the listener does not report changes from before it was registered.
@@ -626,7 +626,7 @@ impl Fetcher {
     fn handle_empty_fetch(&mut self, index: usize, fetched: FetchData) -> FetchOutcome {
         let state = &self.assignment.states()[index];
         // An empty partition leaves the ready set if it has a listener to bring it back.
-        if state.has_listener_with_token(index) {
+        if state.has_listener_with_id(index) {
             self.ready.remove(index);
         }
         // The partition may have records that stay invisible until they are synced, so request that sync now.

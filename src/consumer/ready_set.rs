@@ -3,7 +3,7 @@
 //! A partition leaves the set when a fetch finds nothing, provided that one of these events will bring it back:
 //!
 //! - Its local replica changes. The partition's listener then raises the poll's signal, passing the partition's index
-//!   in the assignment as a token.
+//!   in the assignment as a listener id.
 //! - It receives a result from another node.
 //! - The assignment's revision (change counter) advances, which brings back all partitions. This covers seeks, pauses,
 //!   rebalances, metadata changes and offset lookups.
@@ -25,7 +25,7 @@ pub(super) struct ReadySet {
 impl ReadySet {
     /// Adds the partitions that may have changed since the last call.
     pub(super) fn refresh(&mut self, assignment: &mut SubscriptionState, signal: &Signal) {
-        let mut changed = signal.take_tokens();
+        let mut changed = signal.take_listener_ids();
         while let Some(index) = assignment.pop_received() {
             changed.insert(index);
         }

@@ -30,7 +30,7 @@ use crate::partition::{FetchSplitter, ListenerGuard, RawFetch};
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedSet;
 use crate::util::mutants;
-use crate::util::sync::{self, NotifyGuard, Signal, token_waker};
+use crate::util::sync::{self, NotifyGuard, Signal, listener_waker};
 
 /// The period for which a partition is fetched from its leader after a follower has returned an error.
 const FOLLOWER_BACKOFF: Duration = Duration::from_secs(1);
@@ -112,8 +112,8 @@ pub(super) struct TopicPartitionState {
     pub(super) listener: Option<Listener>,
 }
 
-/// Wakes a waiting poll when a local replica changes. It passes a *token*, a number that tells the poll which partition
-/// has changed.
+/// Wakes a waiting poll when a local replica changes. It passes a *listener id*, a number that tells the poll which
+/// partition has changed.
 #[derive(Debug)]
 pub(super) enum Listener {
     /// Reports records as soon as they are appended, and again once they are committed. The first report lets the
@@ -121,7 +121,7 @@ pub(super) enum Listener {
     Appends(ListenerGuard),
     /// Reports records only once they are committed. This saves a wake-up if the commit needs no sync, and depends only
     /// on other replicas.
-    Commits { token: usize, _guard: NotifyGuard },
+    Commits { listener_id: usize, _guard: NotifyGuard },
 }
 
 /// The state of a partition's background requests since its last seek. A standalone log uses only `buffered`.
@@ -278,24 +278,24 @@ impl TopicPartitionState {
         }
     }
 
-    /// Returns `true` if the partition has a listener that reports changes under `token`.
-    pub(super) fn has_listener_with_token(&self, token: usize) -> bool {
+    /// Returns `true` if the partition has a listener that reports changes under `listener_id`.
+    pub(super) fn has_listener_with_id(&self, listener_id: usize) -> bool {
         match &self.listener {
-            Some(Listener::Appends(guard)) => guard.token() == token,
-            Some(Listener::Commits { token: current, .. }) => *current == token,
+            Some(Listener::Appends(guard)) => guard.listener_id() == listener_id,
+            Some(Listener::Commits { listener_id: current, .. }) => *current == listener_id,
             None => false,
         }
     }
 
     /// Replaces the listener, if the partition is read from a local replica.
-    pub(super) fn listen(&mut self, signal: &sync::Arc<Signal>, token: usize) {
+    pub(super) fn listen(&mut self, signal: &sync::Arc<Signal>, listener_id: usize) {
         let PartitionSource::Open { route, durability, .. } = &self.source else { return };
         let Target::Local(replica) = self.fetch_target() else { return };
         let commits_without_sync = route.state.isr.len() > 1 && *durability != Durability::Sync;
         let listener = if commits_without_sync {
-            Listener::Commits { token, _guard: replica.changed().subscribe(token_waker(signal, token)) }
+            Listener::Commits { listener_id, _guard: replica.changed().subscribe(listener_waker(signal, listener_id)) }
         } else {
-            Listener::Appends(replica.partition().listen(signal, token))
+            Listener::Appends(replica.partition().listen(signal, listener_id))
         };
         self.listener = Some(listener);
     }

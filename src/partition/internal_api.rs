@@ -23,7 +23,7 @@ pub(crate) struct AppendTicket {
     end: Offset,
     /// The value, at the time of the append, of a counter that changes on each truncation or reopen. After such a
     /// change, `end` may refer to different records.
-    generation: u64,
+    reset_count: u64,
     /// `None` unless the partition was the leader in a cluster.
     pub(super) leadership: Option<LeadershipId>,
 }
@@ -36,8 +36,8 @@ impl AppendTicket {
 
     /// Returns whether the log was truncated or reopened, or its leader resigned, between the appends of the two
     /// tickets. If so, the outcome of either append implies nothing about the other.
-    pub(crate) fn has_different_generation(self, other: Self) -> bool {
-        self.generation != other.generation || self.leadership != other.leadership
+    pub(crate) fn has_different_reset_count(self, other: Self) -> bool {
+        self.reset_count != other.reset_count || self.leadership != other.leadership
     }
 }
 
@@ -55,7 +55,7 @@ impl WeakPartition {
 impl AppendInfo<'_> {
     /// Returns a ticket for checking the durability of this append later.
     pub(crate) fn ticket(&self) -> AppendTicket {
-        AppendTicket { end: self.offsets.end, generation: self.generation, leadership: self.leadership }
+        AppendTicket { end: self.offsets.end, reset_count: self.reset_count, leadership: self.leadership }
     }
 }
 
@@ -67,12 +67,12 @@ impl Partition {
 
     /// Returns a ticket that covers everything appended so far.
     pub(crate) fn log_end_ticket(&self) -> AppendTicket {
-        let generation = self.inner.flusher.state().generation();
+        let reset_count = self.inner.flusher.state().reset_count();
         let (leadership, end) = match &self.inner.role {
             Some(role) => role.leadership_and_log_end(),
             None => (None, self.log_end_offset()),
         };
-        AppendTicket { end, generation, leadership }
+        AppendTicket { end, reset_count, leadership }
     }
 
     /// Blocks until the append is durable, like [`AppendInfo::wait`].
@@ -86,13 +86,13 @@ impl Partition {
 
     /// Blocks until the append is synced, even if the partition's durability requires no syncs.
     pub(crate) fn wait_synced(&self, ticket: AppendTicket) -> Result<()> {
-        self.inner.flusher.sync_to(ticket.end, ticket.generation)
+        self.inner.flusher.sync_to(ticket.end, ticket.reset_count)
     }
 
     /// Returns the result of [`Self::wait_synced`]. If that would block, asks the log's flush threads for a sync and
     /// returns `None`.
     pub(crate) fn poll_synced(&self, ticket: AppendTicket) -> Option<Result<()>> {
-        let result = self.inner.flusher.poll_synced(ticket.end, ticket.generation);
+        let result = self.inner.flusher.poll_synced(ticket.end, ticket.reset_count);
         if result.is_none() {
             self.inner.flusher.state().scheduler.request_flush();
         }
@@ -101,12 +101,12 @@ impl Partition {
 
     /// Returns the result of [`Self::wait_durable`], or `None` if it would block.
     pub(crate) fn poll_durable(&self, ticket: AppendTicket) -> Option<Result<()>> {
-        self.inner.flusher.poll_durable(ticket.end, ticket.generation)
+        self.inner.flusher.poll_durable(ticket.end, ticket.reset_count)
     }
 
     /// Returns whether the partition was reopened after the append, and recovery has kept the append.
     pub(crate) fn was_recovered(&self, ticket: AppendTicket) -> bool {
-        self.inner.flusher.state().reopens.recovered_end(ticket.generation).is_some_and(|end| ticket.end <= end)
+        self.inner.flusher.state().reopens.recovered_end(ticket.reset_count).is_some_and(|end| ticket.end <= end)
     }
 
     /// Durably records the synced offset, so that recovery takes no damage below it for a torn write. The partition
@@ -181,16 +181,16 @@ impl Partition {
         self.inner.health.status() == Status::Open
     }
 
-    /// Raises `signal` with `token` whenever records become readable or the health changes, until the guard is dropped.
-    /// Earlier changes are not signalled, so check the partition after this call.
-    pub(crate) fn listen(&self, signal: &Arc<Signal>, token: usize) -> ListenerGuard {
+    /// Raises `signal` with `listener_id` whenever records become readable or the health changes, until the guard is
+    /// dropped. Earlier changes are not signalled, so check the partition after this call.
+    pub(crate) fn listen(&self, signal: &Arc<Signal>, listener_id: usize) -> ListenerGuard {
         let inner = std::sync::Arc::downgrade(&self.inner);
         let is_writer_idle = move || match inner.upgrade() {
             Some(inner) => inner.writer.try_lock().is_some(),
             None => true,
         };
-        self.inner.published.changed().listen_with_handshake(signal, token, is_writer_idle);
-        ListenerGuard { partition: self.clone(), signal: Arc::clone(signal), token }
+        self.inner.published.changed().listen_with_handshake(signal, listener_id, is_writer_idle);
+        ListenerGuard { partition: self.clone(), signal: Arc::clone(signal), listener_id }
     }
 }
 
@@ -199,13 +199,13 @@ impl Partition {
 pub(crate) struct ListenerGuard {
     partition: Partition,
     signal: Arc<Signal>,
-    token: usize,
+    listener_id: usize,
 }
 
 impl ListenerGuard {
-    /// Returns the token that the listener reports to its signal.
-    pub(crate) const fn token(&self) -> usize {
-        self.token
+    /// Returns the listener id that the listener reports to its signal.
+    pub(crate) const fn listener_id(&self) -> usize {
+        self.listener_id
     }
 }
 

@@ -317,13 +317,13 @@ impl Partition {
 /// # Terms
 ///
 /// - The *view* is the immutable list of segments that readers see (`published.rs`).
-/// - The *group commit* lets concurrent waiters share one fsync. Its *generation* changes on each truncation or reopen
+/// - The *group commit* lets concurrent waiters share one fsync. Its *reset count* changes on each truncation or reopen
 ///   (`flusher.rs`).
 /// - The *flags* record whether the log has ever had offset gaps, transactions or producers (`partition_dir.rs`).
 /// - The *inventory* is a file that lists the expected segments and the synced offset (`inventory.rs`).
 /// - The *findings* are the corruption and data loss that have been neither repaired nor acknowledged (`findings.rs`).
 /// - The *journal* is a write-ahead log that the partitions of a `Log` share. Its entries are replayed into a partition
-///   only if the partition's directory has the matching *journal token* file.
+///   only if the partition's directory has the matching *journal stamp* file.
 /// - A *swap* replaces segments with rewritten ones in a way that survives a crash (`segment_swap.rs`).
 ///
 /// # Lock order
@@ -336,7 +336,7 @@ impl Partition {
 /// partition. Appends do not take it, so its holder can release the writer lock for an fsync.
 ///
 /// Flushes, rolls, retention and periodic checkpoints sync outside the writer lock. Truncation, compaction swaps,
-/// repairs, changes to the leader epochs, flags or journal token, closing and reopening sync while holding it.
+/// repairs, changes to the leader epochs, flags or journal stamp, closing and reopening sync while holding it.
 struct Components {
     dir: Arc<PartitionDir>,
     clock: Arc<dyn Clock>,

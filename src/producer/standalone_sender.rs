@@ -2,8 +2,8 @@
 //!
 //! The outcome of an append is known when it returns, so a batch is never kept for a retry. Each append yields a
 //! *ticket* (`AppendTicket`), which is used later to check whether that append is durable. An unsynced append can be
-//! lost if the partition is truncated, or is *reopened*, which runs recovery on its files again. Both events start a
-//! new *generation* of the partition, and a ticket records the generation of its append.
+//! lost if the partition is truncated, or is *reopened*, which runs recovery on its files again. Both events advance
+//! the reset count of the partition, and a ticket records the reset count of its append.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -124,14 +124,14 @@ impl StandaloneSender {
         outcome.unwrap_or(Ok(()))
     }
 
-    /// Records `ticket` as the latest append. Once that append is durable, so are all earlier ones, except those from
-    /// an earlier generation. Such appends are kept in `stale_tickets` until their outcome is known.
+    /// Records `ticket` as the latest append. Once that append is durable, so are all earlier ones, except those with
+    /// an earlier reset count. Such appends are kept in `stale_tickets` until their outcome is known.
     fn track_ticket(&self, state: &mut SendState, ticket: AppendTicket) {
         let previous = state.last_ticket.replace(ticket);
         let Some(previous) = previous else { return };
-        // Forget `previous` if it has the same generation, because `ticket` then covers it. Also forget it if `acks`
+        // Forget `previous` if it has the same reset count, because `ticket` then covers it. Also forget it if `acks`
         // does not require durability.
-        if !previous.has_different_generation(ticket) || self.context.config.acks != Acks::All {
+        if !previous.has_different_reset_count(ticket) || self.context.config.acks != Acks::All {
             return;
         }
         match self.try_wait_durable(previous) {

@@ -3,25 +3,25 @@
 //! # Soundness
 //!
 //! A mapped `&[u8]` is backed by the page cache. Rust requires it to stay readable and unchanged while it is borrowed,
-//! so readers access it only through a *lease*, which reserves a byte range of the file. These rules make that sound:
+//! so readers access it only through a *loan*, which reserves a byte range of the file. These rules make that sound:
 //!
-//! 1. *The bytes stay mapped.* An [`MmapLease`] holds a counted reference to its map, which is unmapped when the last
+//! 1. *The bytes stay mapped.* An [`MmapLoan`] holds a counted reference to its map, which is unmapped when the last
 //!    reference is dropped.
 //! 2. *The bytes are within the file.* Accessing a page entirely past the end of the file raises `SIGBUS`. A map may
-//!    extend past the end, but slices are created only from an [`MmapLease`], and `Mapping::lease` grants only ranges
+//!    extend past the end, but slices are created only from an [`MmapLoan`], and `Mapping::lend` grants only ranges
 //!    within the file.
-//! 3. *The bytes are not truncated.* The writer truncates a file in place only if no affected byte is leased. Otherwise
-//!    it replaces the file with a truncated copy, and existing leases keep the original (see [`lease`](super::lease),
-//!    checked with loom). A file handle tracks only its own leases, so after a file is closed and reopened, the new
-//!    handle cannot see older leases. The maps of each file are therefore also counted process-wide, and the writer
-//!    uses a copy while a map from an earlier handle is alive.
-//! 4. *The bytes do not change.* The handle overwrites in place only if no affected byte is leased, or if the new bytes
-//!    equal the old ones (recovery rewrites bytes to make them durable). Appends land after all leased bytes. Maps are
+//! 3. *The bytes are not truncated.* The writer truncates a file in place only if no affected byte is loaned. Otherwise
+//!    it replaces the file with a truncated copy, and existing loans keep the original (see [`loan`](super::loan),
+//!    checked with loom). A file handle tracks only its own loans, so after a file is closed and reopened, the new
+//!    handle cannot see older loans. The maps of each file are therefore also counted process-wide, and the writer uses
+//!    a copy while a map from an earlier handle is alive.
+//! 4. *The bytes do not change.* The handle overwrites in place only if no affected byte is loaned, or if the new bytes
+//!    equal the old ones (recovery rewrites bytes to make them durable). Appends land after all loaned bytes. Maps are
 //!    read-only, except for an [`AppendMap`], which the handle drops before it overwrites or truncates anything.
 //! 5. *No reference covers other bytes.* The map is held as a raw pointer and is never sliced as a whole.
 //!
 //! These rules cannot prevent another process or a second handle from truncating or modifying the file. On Linux, a
-//! lease is only handed out if its pages are in memory, but reloading one that is evicted later can still fail
+//! loan is only handed out if its pages are in memory, but reloading one that is evicted later can still fail
 //! (`SIGBUS`). [`ReadMode`](super::ReadMode) documents this, and `ReadMode::Buffered` avoids maps entirely.
 #![allow(unsafe_code)] // required for slicing memory maps and for `madvise`
 
@@ -33,7 +33,7 @@ use std::sync::atomic::{Ordering, compiler_fence, fence};
 use bytes::Bytes;
 use memmap2::{MmapOptions, MmapRaw};
 
-use super::lease::MmapLease;
+use super::loan::MmapLoan;
 use super::platform::{FileId, address_space_limit, file_info};
 #[cfg(target_os = "linux")]
 use super::residency::Residency;
@@ -72,9 +72,8 @@ impl FileMap {
         let start = self.clamp_to_map(range.start);
         let end = self.clamp_to_map(range.end);
         if start < end {
-            // A failure is harmless: the pages only stay resident.
-            // SAFETY: the range is within the map. The map is shared and backed by a file, so the next access maps the
-            // same bytes again, and leases see no change.
+            // A failure is harmless: the pages only stay resident. SAFETY: the range is within the map. The map is
+            // shared and backed by a file, so the next access maps the same bytes again, and loans see no change.
             let _ = unsafe { self.raw.unchecked_advise_range(memmap2::UncheckedAdvice::DontNeed, start, end - start) };
         }
     }
@@ -105,7 +104,7 @@ impl AppendMap {
         Ok(Self { raw, start: range.start, _reservation: ProcessLocal::new(reservation) })
     }
 
-    /// Copies `bytes` to `position` in the file, which must be after all leased bytes. Returns `false` if they are not
+    /// Copies `bytes` to `position` in the file, which must be after all loaned bytes. Returns `false` if they are not
     /// all within the map.
     ///
     /// Recovery expects a killed process to leave a prefix of its last write. `memcpy` may store the start last, so
@@ -119,7 +118,7 @@ impl AppendMap {
         let map = self.raw.as_mut_ptr();
         let mut copy = |piece: &[u8]| {
             // SAFETY: the pieces add up to `bytes`, which fits in the map (checked above). The destination is not
-            // leased, so no reference covers it (rule 5), not even `piece`.
+            // loaned, so no reference covers it (rule 5), not even `piece`.
             unsafe { map.add(index).copy_from_nonoverlapping(piece.as_ptr(), piece.len()) };
             compiler_fence(Ordering::Release);
             index += piece.len();
@@ -140,7 +139,7 @@ impl AppendMap {
 /// The limit on live maps in the process. Linux allows about twice as many by default (`vm.max_map_count`).
 const MAX_MAPS: usize = 32_768;
 
-/// The number and total length of the live maps in the process, including those that only a lease keeps alive.
+/// The number and total length of the live maps in the process, including those that only a loan keeps alive.
 static MAP_USAGE: StaticMutex<MapUsage> = StaticMutex::new(MapUsage { maps: 0, bytes: 0 });
 
 struct MapUsage {
@@ -210,16 +209,16 @@ impl Drop for MapCountGuard {
     }
 }
 
-impl AsRef<[u8]> for MmapLease<FileMap> {
+impl AsRef<[u8]> for MmapLoan<FileMap> {
     fn as_ref(&self) -> &[u8] {
         let Range { start, end } = self.range();
         let map = &self.map().raw;
-        assert!(start <= end && end <= map.len() as u64, "leased range exceeds its map");
+        assert!(start <= end && end <= map.len() as u64, "loaned range exceeds its map");
         #[expect(clippy::cast_possible_truncation, reason = "the value is at most the map's length, a usize")]
         let len = (end - start) as usize;
         #[expect(clippy::cast_possible_truncation, reason = "the value is at most the map's length, a usize")]
         let start = start as usize;
-        // SAFETY: the range is within the map (asserted above). Because it is leased, it is also within the file, and
+        // SAFETY: the range is within the map (asserted above). Because it is loaned, it is also within the file, and
         // is neither truncated nor modified while `self` holds the map (rules 2, 3 and 4).
         unsafe { std::slice::from_raw_parts(map.as_ptr().add(start), len) }
     }
@@ -334,22 +333,22 @@ impl Drop for AioContext {
     }
 }
 
-/// Wraps a lease in `Bytes` without copying. On Linux, returns `None` if any of its pages is not in memory, because
-/// only a read call can report a failure to load it.
-pub(super) fn lease_into_bytes(lease: MmapLease<FileMap>) -> Option<Bytes> {
-    if lease.range().is_empty() {
+/// Wraps a loan in `Bytes` without copying. On Linux, returns `None` if any of its pages is not in memory, because only
+/// a read call can report a failure to load it.
+pub(super) fn loan_into_bytes(loan: MmapLoan<FileMap>) -> Option<Bytes> {
+    if loan.range().is_empty() {
         return Some(Bytes::new());
     }
-    is_resident(&lease).then(|| Bytes::from_owner(lease))
+    is_resident(&loan).then(|| Bytes::from_owner(loan))
 }
 
 #[cfg(target_os = "linux")]
-fn is_resident(lease: &MmapLease<FileMap>) -> bool {
-    let map = lease.map();
+fn is_resident(loan: &MmapLoan<FileMap>) -> bool {
+    let map = loan.map();
     let page_bytes = page_bytes();
-    let Range { start, end } = lease.range();
+    let Range { start, end } = loan.range();
     let pages = map.clamp_to_map(start) / page_bytes..map.clamp_to_map(end).div_ceil(page_bytes);
-    let file_pages = map.clamp_to_map(lease.mapped_stable_len()).div_ceil(page_bytes);
+    let file_pages = map.clamp_to_map(loan.mapped_stable_len()).div_ceil(page_bytes);
     map.residency.contains(pages, file_pages, |first_page, states| {
         let address = map.raw.as_mut_ptr().wrapping_add(first_page * page_bytes);
         // SAFETY: the call does not access the pages, and `states` has one byte for each of them.
@@ -359,7 +358,7 @@ fn is_resident(lease: &MmapLease<FileMap>) -> bool {
 }
 
 #[cfg(not(target_os = "linux"))]
-const fn is_resident(_lease: &MmapLease<FileMap>) -> bool {
+const fn is_resident(_loan: &MmapLoan<FileMap>) -> bool {
     true
 }
 
@@ -419,13 +418,13 @@ fn map_wipe_on_fork_page() -> Option<memmap2::MmapMut> {
 
 #[cfg(all(test, not(loom)))]
 mod tests {
-    use super::super::lease::{Extent, LeaseResult, Mapping, MmapSlot};
+    use super::super::loan::{Extent, LoanResult, Mapping, MmapSlot};
     use super::*;
     use crate::util::sync::Arc;
 
     #[test]
     #[cfg_attr(windows, ignore = "needs memory maps")]
-    fn lease_is_clamped_to_file_and_outlives_it() {
+    fn loan_is_clamped_to_file_and_outlives_it() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
         std::fs::write(&path, b"abcdef").unwrap();
@@ -433,12 +432,12 @@ mod tests {
         let extent = Arc::new(Extent::new(6, 6));
         let slot = MmapSlot::new(Arc::clone(&extent));
         let map = slot.install(FileMap::new(&file, 1 << 20).unwrap(), 1 << 20);
-        let LeaseResult::Granted(lease) = Mapping::lease(map, 2..1000) else {
+        let LoanResult::Granted(loan) = Mapping::lend(map, 2..1000) else {
             panic!("a stable range should be leasable")
         };
-        let bytes = lease_into_bytes(lease).unwrap();
+        let bytes = loan_into_bytes(loan).unwrap();
         drop((file, directory, slot, extent));
-        assert_eq!(&bytes[..], b"cdef", "leased bytes should outlive the path, the descriptor and the slot");
+        assert_eq!(&bytes[..], b"cdef", "loaned bytes should outlive the path, the descriptor and the slot");
     }
 
     #[test]

@@ -25,7 +25,7 @@ pub(crate) mod directory;
 #[cfg(feature = "log")]
 pub(crate) mod directory_names;
 mod file;
-mod lease;
+mod loan;
 #[cfg(any(test, feature = "testkit"))]
 mod memory;
 mod mmap;

@@ -34,7 +34,7 @@ pub enum RestoreMode {
 #[non_exhaustive]
 pub struct RestoreReport {
     /// The number of takeovers of the bucket, including this one and any that were interrupted.
-    pub generation: u64,
+    pub owner_epoch: u64,
     /// The partitions of the tiered topics, except for internal topics and those whose manifest is unreadable.
     pub partitions: Vec<RestoredPartition>,
     /// The topics whose records are not in the bucket. They are restored empty, except that a read replica omits them.

@@ -57,20 +57,20 @@ impl Destination<'_> {
 
     /// Returns an entry that would replace the first batch of the active segment.
     fn journal_entry(&self) -> Vec<u8> {
-        let mut token = 0;
+        let mut stamp = 0;
         let mut base_offset = 0;
         for entry in self.storage.list(self.directory).unwrap_or_default() {
             if let Some(digits) = entry.name.strip_suffix(".log") {
                 base_offset = base_offset.max(digits.parse::<u64>().unwrap());
             } else if entry.name.starts_with("journaled-") {
                 let (_, id) = entry.name.trim_end_matches(".taffrail").rsplit_once('-').unwrap();
-                token = u64::from_str_radix(id, 16).unwrap();
+                stamp = u64::from_str_radix(id, 16).unwrap();
             }
         }
         let data = self.batch(base_offset);
         let position = [0; 4];
         let len = (data.len() as u32).to_be_bytes();
-        let fields = [&token.to_be_bytes()[..], &base_offset.to_be_bytes(), &position, &len, &data].concat();
+        let fields = [&stamp.to_be_bytes()[..], &base_offset.to_be_bytes(), &position, &len, &data].concat();
         [&b"TAFJ"[..], &crc32fast::hash(&fields).to_be_bytes(), &fields].concat()
     }
 }

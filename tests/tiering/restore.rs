@@ -184,7 +184,7 @@ fn takeover_keeps_topics_and_continues_uploads() {
     let (log, report) = take_over(&fixture, "/new");
     let offsets: Vec<_> = report.partitions.iter().map(|partition| partition.offsets.clone()).collect();
     assert_eq!(offsets, [Offset(7)..Offset(60), Offset(0)..Offset(0)]);
-    assert_eq!(report.generation, 1);
+    assert_eq!(report.owner_epoch, 1);
     assert_eq!(report.untiered_topics, ["local"]);
     for name in [TOPIC, "local"] {
         let original = old.describe_topic(name).unwrap();
@@ -201,7 +201,7 @@ fn takeover_keeps_topics_and_continues_uploads() {
     fixture.run(&log, 5);
     assert_eq!(background_problems(&log), []);
     let (log, report) = take_over(&fixture, "/newer");
-    assert_eq!(report.generation, 2);
+    assert_eq!(report.owner_epoch, 2);
     assert_eq!(log.list_topics(), [TOPIC]);
     assert_eq!(read_all(&log), numbers(7..80));
 }
@@ -437,7 +437,7 @@ fn cluster_is_restored_and_becomes_a_cluster_again() {
 fn rehearsal_never_writes_and_keeps_its_own_records() {
     let (fixture, owner) = uploaded(tiered_topic(), 30);
     let (log, report) = read_only_builder(&fixture, "/new").restore(Rehearsal).unwrap();
-    assert_eq!(report.generation, 0);
+    assert_eq!(report.owner_epoch, 0);
     append(&log, 30..70);
     append(&owner, 1000..1060);
     fixture.run(&owner, 5);
@@ -766,7 +766,7 @@ fn takeover_tolerates_lost_replies_and_late_writes() {
             let fixture = copy_bucket(&original);
             fail_request(&fixture, step, fault, |method| method == StoreMethod::Put);
             let (log, report) = fixture.builder("/new").restore(TakeOver).unwrap();
-            assert_eq!(report.generation, 1);
+            assert_eq!(report.owner_epoch, 1);
             if fault == StoreFault::Delay {
                 fixture.store.complete_delayed(0);
             }

@@ -197,7 +197,7 @@ impl ClusterRecovery {
         self.survivor.recover(self.image.as_ref(), &self.clock)
     }
 
-    /// Returns `image` with the bucket's next generation, and with any changes to topics that only the bucket knows.
+    /// Returns `image` with the bucket's next owner epoch, and with any changes to topics that only the bucket knows.
     #[cfg(feature = "tiering")]
     fn plan_takeover(&mut self, mut image: MetadataImage, options: &NodeOptions) -> Result<MetadataImage> {
         self.takeover = Takeover::plan(&image, &options.tier, self.survivor.recovery_id())?;

@@ -1,7 +1,7 @@
 //! Gives the bucket of a tiered cluster to the cluster that is recovered from it.
 //!
-//! Raising the catalog's generation keeps the former cluster from claiming any manifest. The new leaders claim the
-//! manifests with that generation, which ends the uploads of former leaders that are still running.
+//! Raising the catalog's owner epoch keeps the former cluster from claiming any manifest. The new leaders claim the
+//! manifests with that owner epoch, which ends the uploads of former leaders that are still running.
 
 use crate::error::{Error, Result, TierProblem};
 use crate::log::metadata::state_machine::MetadataImage;
@@ -9,7 +9,7 @@ use crate::log::tier::remote::TierOptions;
 use crate::tiering::bucket::{Bucket, Replacement, Stored};
 use crate::tiering::format::{CATALOG_KEY, Catalog};
 
-/// The catalog of the next generation, and the version that it replaces.
+/// The catalog of the next owner epoch, and the version that it replaces.
 pub(super) struct Takeover {
     bucket: Bucket,
     pub(super) catalog: Stored<Catalog>,
@@ -36,13 +36,13 @@ impl Takeover {
             return fail(TierProblem::OtherLog, "the object belongs to another log");
         }
         let is_from_earlier_attempt = value.write_id == recovery_id;
-        if value.generation > identity.generation && !is_from_earlier_attempt {
+        if value.owner_epoch > identity.owner_epoch && !is_from_earlier_attempt {
             return fail(TierProblem::Fenced, "a restore or another recovery has taken over the bucket");
         }
-        if value.generation < identity.generation {
+        if value.owner_epoch < identity.owner_epoch {
             return fail(TierProblem::Diverged, "the object is older than the restore that created this log");
         }
-        value.generation = value.generation.saturating_add(1);
+        value.owner_epoch = value.owner_epoch.saturating_add(1);
         value.write_id = recovery_id;
         Ok(Some(Self { bucket, catalog }))
     }

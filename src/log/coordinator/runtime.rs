@@ -319,11 +319,11 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     /// Only for a standalone log.
     pub(crate) fn drive_one_write(&self, context: &Mutex<K>) -> bool {
         let mut guard = context.lock();
-        let Some(PendingWrite { token, ticket }) = guard.inner_mut().pending_writes.pop() else { return false };
+        let Some(PendingWrite { id, ticket }) = guard.inner_mut().pending_writes.pop() else { return false };
         let Some(partition) = guard.inner_mut().driver.partition().cloned() else { return false };
         drop(guard);
         match catch_unwind(AssertUnwindSafe(|| partition.wait_durable(ticket))) {
-            Ok(result) => context.lock().inner_mut().step(self.env.now(), Input::WriteDone(token, result)),
+            Ok(result) => context.lock().inner_mut().step(self.env.now(), Input::WriteDone(id, result)),
             Err(panic) => {
                 // No other thread can complete this write, so the other callers would wait for it forever.
                 context.lock().inner_mut().driver.fail(&Error::Internal { reason: "a thread panicked while syncing" });
@@ -526,7 +526,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> CoordinatorContext<M, 
         for write in std::mem::take(&mut self.pending_writes) {
             let Some(replica) = self.driver.replica() else { return };
             match replica.poll_committed(write.ticket) {
-                Some(result) => self.step(now, Input::WriteDone(write.token, result)),
+                Some(result) => self.step(now, Input::WriteDone(write.id, result)),
                 None => self.pending_writes.push(write),
             }
         }

@@ -60,14 +60,14 @@ pub(crate) enum Input<C, R> {
     /// Continue after a worker's append, if it has finished.
     PollAppend,
     /// A [`PendingWrite`] was committed or failed.
-    WriteDone(WriteToken, Result<()>),
+    WriteDone(WriteId, Result<()>),
     /// Append a transaction marker.
     Marker(TxnMarkerEntry, MarkerResponder),
 }
 
 /// Identifies an append. `load_count` lets the driver ignore the results of appends from before a reload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct WriteToken {
+pub(crate) struct WriteId {
     load_count: u64,
     end_offset: Offset,
 }
@@ -75,7 +75,7 @@ pub(crate) struct WriteToken {
 /// An append that is not committed yet. Its result must be reported with [`Input::WriteDone`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PendingWrite {
-    pub(crate) token: WriteToken,
+    pub(crate) id: WriteId,
     /// Identifies the append to `Partition::wait_durable` and `Replica::poll_committed`.
     pub(crate) ticket: AppendTicket,
 }
@@ -328,8 +328,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
                     self.errors.report("load coordinator state", &error);
                 }
             }
-            Input::WriteDone(token, result) if token.load_count == self.load_count => match result {
-                Ok(()) => self.on_committed(token.end_offset),
+            Input::WriteDone(id, result) if id.load_count == self.load_count => match result {
+                Ok(()) => self.on_committed(id.end_offset),
                 Err(error) => self.fail(&error),
             },
             // Any other write was made before the shard was reloaded, so its requests have already failed.
@@ -417,7 +417,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
 
     /// Handles the result of an append if it is already known, and otherwise returns it as a pending write.
     fn track_write(&mut self, end_offset: Offset, ticket: AppendTicket) -> Option<PendingWrite> {
-        let token = WriteToken { load_count: self.load_count, end_offset };
+        let id = WriteId { load_count: self.load_count, end_offset };
         let replica = self.replica()?;
         let result = replica.poll_committed(ticket);
         // An injected bug for tests. Its argument tells the group coordinator from the transaction coordinator.
@@ -434,7 +434,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
                 if !replica.is_standalone() {
                     replica.partition().request_flush();
                 }
-                return Some(PendingWrite { token, ticket });
+                return Some(PendingWrite { id, ticket });
             }
         }
         None

@@ -1,7 +1,7 @@
 //! Replays the journal that an unclean shutdown left in a log directory.
 //!
 //! The *journal* is a write-ahead log that makes the appends to many partitions durable with one fsync. After a power
-//! loss, it can hold records that the segments lack. A *token* is a file in a partition's directory, which shows that
+//! loss, it can hold records that the segments lack. A *stamp* is a file in a partition's directory, which shows that
 //! the journal may hold data of that partition.
 
 use std::path::Path;
@@ -11,15 +11,15 @@ use super::log_dir::LogDir;
 use crate::error::Result;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::partition::SYNC_FAILED_FILE;
-use crate::partition::journal::{JournalContents, LogTokens, remove_files};
+use crate::partition::journal::{JournalContents, LogStamps, remove_files};
 use crate::storage::Storage;
 use crate::storage::directory::sync_directory;
 use crate::util::trace;
 
-/// Restores the segments of all partitions from the journal, and removes it. No partition with a token may be open.
+/// Restores the segments of all partitions from the journal, and removes it. No partition with a stamp may be open.
 /// With a `scheduler`, the partitions are restored in parallel.
 ///
-/// After an error the journal is kept, and each partition that still has a token repeats the replay when it is opened.
+/// After an error the journal is kept, and each partition that still has a stamp repeats the replay when it is opened.
 pub(crate) fn replay_journal(
     log_dir: &LogDir,
     reserve: Option<&DiskReserve>,
@@ -27,33 +27,33 @@ pub(crate) fn replay_journal(
 ) -> Result<()> {
     let storage = &*log_dir.storage;
     let directory = &log_dir.directory;
-    let Some(LogTokens { tokens, without_token, error }) = LogTokens::find(storage, directory)? else { return Ok(()) };
-    let contents = JournalContents::read(storage, directory, &tokens)?;
-    for_each(scheduler, &tokens, |token| {
-        let replay = |storage: &dyn Storage| contents.replay(storage, token, &|_| None);
+    let Some(LogStamps { stamps, without_stamp, error }) = LogStamps::find(storage, directory)? else { return Ok(()) };
+    let contents = JournalContents::read(storage, directory, &stamps)?;
+    for_each(scheduler, &stamps, |stamp| {
+        let replay = |storage: &dyn Storage| contents.replay(storage, stamp, &|_| None);
         let result = match reserve {
             Some(reserve) => reserve.run_recovery(replay),
             None => replay(storage),
         };
         if result.is_err() {
-            mark_failed_sync(storage, &token.directory);
+            mark_failed_sync(storage, &stamp.directory);
         }
         result
     })?;
-    // The search for tokens was incomplete, so another partition may still need the journal.
+    // The search for stamps was incomplete, so another partition may still need the journal.
     if let Some(error) = error {
         return Err(error);
     }
-    // The previous process may have removed a token without syncing its directory. If a power loss brought that token
+    // The previous process may have removed a stamp without syncing its directory. If a power loss brought that stamp
     // back, the journal would look lost.
-    for_each(scheduler, &without_token, |partition| {
+    for_each(scheduler, &without_stamp, |partition| {
         let result = sync_directory(storage, partition);
         if result.is_err() {
             mark_failed_sync(storage, partition);
         }
         result
     })?;
-    trace::info(directory, || format!("replayed the journal into {} partitions", tokens.len()));
+    trace::info(directory, || format!("replayed the journal into {} partitions", stamps.len()));
     remove_files(storage, directory)
 }
 

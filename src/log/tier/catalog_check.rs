@@ -18,7 +18,7 @@ pub(crate) async fn load(remote: &Remote, image: &MetadataImage) -> Result<Optio
     };
     let catalog = &stored.value;
     check_owner(&remote.bucket, catalog, identity)?;
-    if catalog.generation < identity.generation {
+    if catalog.owner_epoch < identity.owner_epoch {
         return fail(TierProblem::Diverged, "the object is older than the restore that created this log");
     }
     Ok(Some(stored))
@@ -30,7 +30,7 @@ pub(super) fn check_owner(bucket: &Bucket, catalog: &Catalog, identity: BucketId
     if catalog.log_id != identity.log_id {
         return fail(TierProblem::OtherLog, "the object belongs to another log");
     }
-    if catalog.generation > identity.generation {
+    if catalog.owner_epoch > identity.owner_epoch {
         return fail(TierProblem::Fenced, "a restore has taken over the bucket");
     }
     Ok(())

@@ -71,10 +71,10 @@ impl CatalogGate {
         }
     }
 
-    /// Returns the log's generation if this node may write under `prefix`, or `None` if the controller has yet to list
+    /// Returns the log's owner epoch if this node may write under `prefix`, or `None` if the controller has yet to list
     /// that partition in the catalog, or this node has yet to learn the catalog's settings. Makes one attempt.
     ///
-    /// Fails if the log does not own the bucket, the catalog is gone or has another log id or a later generation, or
+    /// Fails if the log does not own the bucket, the catalog is gone or has another log id or a later owner epoch, or
     /// the store ignores the conditions of writes.
     pub(crate) async fn authorize(&self, prefix: PartitionPrefix, max_age: Duration) -> Result<Option<u64>> {
         let Some(catalog) = self.published_catalog(max_age).await? else { return Ok(None) };
@@ -84,7 +84,7 @@ impl CatalogGate {
             self.remote.check_no_conflict()?;
             return Ok(None);
         }
-        if lists(&catalog, prefix) { Ok(Some(catalog.generation)) } else { Ok(None) }
+        if lists(&catalog, prefix) { Ok(Some(catalog.owner_epoch)) } else { Ok(None) }
     }
 
     /// Like [`Self::authorize`], with a read that begins after this call.
@@ -201,8 +201,8 @@ impl CatalogGate {
     }
 
     /// Returns the number of restores that preceded this log.
-    pub(crate) fn generation(&self) -> u64 {
-        self.metadata.image().bucket().map_or(0, |identity| identity.generation)
+    pub(crate) fn owner_epoch(&self) -> u64 {
+        self.metadata.image().bucket().map_or(0, |identity| identity.owner_epoch)
     }
 
     /// Discards the earlier reads, including one in progress, after this node has updated the catalog.

@@ -11,10 +11,10 @@ use crate::types::LeaderEpoch;
 
 /// Returns the current end of a partition's manifest. Reports errors and retries until it succeeds.
 pub(crate) async fn load(gate: &CatalogGate, prefix: PartitionPrefix) -> RestartPoint {
-    let reader = Writer { generation: gate.generation(), ..Writer::default() };
+    let reader = Writer { owner_epoch: gate.owner_epoch(), ..Writer::default() };
     let read = move |bucket: &Bucket| {
         let stored = bucket.manifest(prefix)?.ok_or_else(|| manifest_gone(bucket, prefix))?;
-        if stored.value.writer.generation > reader.generation {
+        if stored.value.writer.owner_epoch > reader.owner_epoch {
             return Err(fenced(bucket, prefix, reader, stored.value.writer));
         }
         bucket.restart_point(prefix, Arc::new(stored.value))

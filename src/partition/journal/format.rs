@@ -7,14 +7,14 @@
 //!  position  size  field
 //!         0     4  magic, "TAFJ"
 //!         4     4  CRC-32 (IEEE) of the rest of the entry
-//!         8     8  id of the partition's token
+//!         8     8  id of the partition's stamp
 //!        16     8  base offset of the segment
 //!        24     4  byte position in the segment
 //!        28     4  length of the data
 //!        32    ..  data
 //! ```
 //!
-//! The *token* is a file whose name ties a random id to a partition (see `JournalToken`). Each entry can be decoded by
+//! The *stamp* is a file whose name ties a random id to a partition (see `JournalStamp`). Each entry can be decoded by
 //! itself, so a reader skips invalid bytes by searching for the next magic. That search cannot end inside a record's
 //! value, whether its entry is torn or partly overwritten, because data that contains the magic is never journaled. Its
 //! partition syncs its own segment instead.
@@ -33,7 +33,7 @@ use crate::types::Offset;
 pub(crate) const FILE_NAMES: [&str; 2] = ["journal-0.taffrail", "journal-1.taffrail"];
 pub(super) const VERSION: u16 = 1;
 pub(super) const ENTRY_HEADER_BYTES: usize = 32;
-const TOKEN_PREFIX: &str = "journaled-";
+const STAMP_PREFIX: &str = "journaled-";
 const MAGIC: [u8; 4] = *b"TAFJ";
 /// The checksum covers an entry from this byte position onwards.
 const CHECKSUMMED_START: usize = 8;
@@ -45,7 +45,7 @@ pub(super) fn file_header() -> Vec<u8> {
 /// A copy of some bytes of a segment's `.log` file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
-    pub(crate) token_id: u64,
+    pub(crate) stamp_id: u64,
     pub(crate) base_offset: Offset,
     pub(crate) position: u32,
     pub(crate) data: Bytes,
@@ -67,7 +67,7 @@ impl Entry {
         let start = buffer.len();
         buffer.put_slice(&MAGIC);
         buffer.put_u32(0);
-        buffer.put_u64(self.token_id);
+        buffer.put_u64(self.stamp_id);
         buffer.put_u64(self.base_offset.0);
         buffer.put_u32(self.position);
         buffer.put_u32(u32::try_from(self.data.len()).unwrap_or(u32::MAX));
@@ -76,7 +76,7 @@ impl Entry {
         buffer[start + MAGIC.len()..start + CHECKSUMMED_START].copy_from_slice(&checksum.to_be_bytes());
     }
 
-    /// Returns the valid entries in `file` whose token id satisfies `is_wanted`.
+    /// Returns the valid entries in `file` whose stamp id satisfies `is_wanted`.
     pub(crate) fn decode_all(file: &Bytes, is_wanted: impl Fn(u64) -> bool) -> Vec<Self> {
         let mut entries = Vec::new();
         let mut start = 0;
@@ -95,7 +95,7 @@ impl Entry {
     fn decode(file: &Bytes, start: usize, is_wanted: impl Fn(u64) -> bool) -> Option<Self> {
         let mut header = file.get(start + MAGIC.len()..start + ENTRY_HEADER_BYTES)?;
         let checksum = header.get_u32();
-        let token_id = header.get_u64();
+        let stamp_id = header.get_u64();
         let base_offset = Offset(header.get_u64());
         let position = header.get_u32();
         let len = header.get_u32();
@@ -109,31 +109,31 @@ impl Entry {
         let data_len = usize::try_from(len).ok()?;
         let end = data_start.checked_add(data_len)?;
         // Check the id first, so that records which resemble entries cannot make the search take quadratic time.
-        if !is_wanted(token_id) {
+        if !is_wanted(stamp_id) {
             return None;
         }
         let checksummed = file.get(start + CHECKSUMMED_START..end)?;
         if crc32fast::hash(checksummed) != checksum {
             return None;
         }
-        Some(Self { token_id, base_offset, position, data: file.slice(data_start..end) })
+        Some(Self { stamp_id, base_offset, position, data: file.slice(data_start..end) })
     }
 }
 
 /// An empty file in a partition directory, with a random id in its name. The journal entries that carry this id apply
 /// to the partition only while the file exists.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct JournalToken {
+pub(crate) struct JournalStamp {
     pub(crate) directory: PathBuf,
     pub(crate) id: u64,
 }
 
-impl JournalToken {
+impl JournalStamp {
     pub(crate) fn new(directory: &Path, id: u64) -> Self {
         Self { directory: directory.to_owned(), id }
     }
 
-    /// Returns the tokens in the listing of a partition directory.
+    /// Returns the stamps in the listing of a partition directory.
     pub(crate) fn find(directory: &Path, entries: &[DirEntry]) -> Vec<Self> {
         let mut files = Vec::new();
         for entry in entries {
@@ -149,12 +149,12 @@ impl JournalToken {
     fn parse(directory: &Path, name: &str) -> Option<Self> {
         let (_, digits) = name.strip_suffix(".taffrail")?.rsplit_once('-')?;
         let id = u64::from_str_radix(digits, 16).ok()?;
-        let token = Self::new(directory, id);
-        if token.name() == name { Some(token) } else { None }
+        let stamp = Self::new(directory, id);
+        if stamp.name() == name { Some(stamp) } else { None }
     }
 
     fn name(&self) -> String {
-        format!("{TOKEN_PREFIX}{:016x}.taffrail", self.id)
+        format!("{STAMP_PREFIX}{:016x}.taffrail", self.id)
     }
 
     pub(crate) fn path(&self) -> PathBuf {
@@ -166,7 +166,7 @@ impl JournalToken {
         storage.modified(&self.path()).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     }
 
-    /// Durably removes the file, which needs no free space. The data of the token's entries must already be synced in
+    /// Durably removes the file, which needs no free space. The data of the stamp's entries must already be synced in
     /// the segments.
     pub(crate) fn remove(&self, storage: &dyn Storage) -> Result<()> {
         match storage.remove(&self.path()) {
@@ -180,8 +180,8 @@ impl JournalToken {
 mod tests {
     use super::*;
 
-    fn entry(token_id: u64, data: &[u8]) -> Entry {
-        Entry { token_id, base_offset: Offset(7), position: 300, data: Bytes::copy_from_slice(data) }
+    fn entry(stamp_id: u64, data: &[u8]) -> Entry {
+        Entry { stamp_id, base_offset: Offset(7), position: 300, data: Bytes::copy_from_slice(data) }
     }
 
     fn encode(entries: &[Entry]) -> Vec<u8> {

@@ -14,14 +14,14 @@
 //!
 //! # Invariants
 //!
-//! 1. Each entry carries the id of a [`JournalToken`], an empty file in the partition's directory. The entry applies
+//! 1. Each entry carries the id of a [`JournalStamp`], an empty file in the partition's directory. The entry applies
 //!    only while that file exists.
-//! 2. While a token exists, the bytes that its entries describe never change. A partition syncs its segment and
-//!    removes the token before it truncates or replaces a segment, and a new token gets a new id. Any valid entry can
-//!    therefore be replayed at any time, even a stale one in a reused file or one from a failed commit.
-//! 3. An entry is overwritten only after its bytes are synced in the segment, or its token is removed.
-//! 4. Both files are durable before a token is created, and are removed only after the removal of every token is
-//!    durable. A token without both files therefore shows that entries may have been lost.
+//! 2. While a stamp exists, the bytes that its entries describe never change. A partition syncs its segment and removes
+//!    the stamp before it truncates or replaces a segment, and a new stamp gets a new id. Any valid entry can therefore
+//!    be replayed at any time, even a stale one in a reused file or one from a failed commit.
+//! 3. An entry is overwritten only after its bytes are synced in the segment, or its stamp is removed.
+//! 4. Both files are durable before a stamp is created, and are removed only after the removal of every stamp is
+//!    durable. A stamp without both files therefore shows that entries may have been lost.
 //!
 //! # Locks
 //!
@@ -49,8 +49,8 @@ use crate::util::random::Random;
 use crate::util::sync::{Condvar, Mutex, wait_for};
 
 use format::ENTRY_HEADER_BYTES;
-pub(crate) use format::{Entry, FILE_NAMES, JournalToken};
-pub(crate) use replay::{JournalContents, LogTokens, PendingReplays, check_exists, remove_files};
+pub(crate) use format::{Entry, FILE_NAMES, JournalStamp};
+pub(crate) use replay::{JournalContents, LogStamps, PendingReplays, check_exists, remove_files};
 
 /// The maximum size of a tail that goes into the journal. A larger tail is synced in its segment instead, because
 /// writing it twice would cost more than an fsync.
@@ -84,7 +84,7 @@ pub(crate) trait JournalClient: Send + Sync {
     fn begin_commit(&self) -> Option<UnsyncedTail>;
 
     /// Reports that the entry from [`Self::begin_commit`] has become durable.
-    fn finish_commit(&self, end: Offset, generation: u64);
+    fn finish_commit(&self, end: Offset, reset_count: u64);
 
     /// Reports that the entry from [`Self::begin_commit`] may not be durable.
     fn abort_commit(&self);
@@ -101,17 +101,17 @@ pub(crate) struct UnsyncedTail {
     pub(crate) entry: Entry,
     /// The offset after the entry's last record.
     pub(crate) end: Offset,
-    /// The partition's generation when `end` was read. Truncating or reopening the partition starts a new generation,
+    /// The partition's reset count when `end` was read. Truncating or reopening the partition advances the reset count,
     /// in which `end` may refer to different records.
-    pub(crate) generation: u64,
+    pub(crate) reset_count: u64,
 }
 
-/// The *dependents* of a journal file: the partitions that have entries in it, by token id.
+/// The *dependents* of a journal file: the partitions that have entries in it, by stamp id.
 type Dependents = SortedMap<u64, Dependent>;
 
 #[derive(Clone)]
 struct Dependent {
-    token: JournalToken,
+    stamp: JournalStamp,
     client: Weak<dyn JournalClient>,
 }
 
@@ -130,21 +130,21 @@ struct Commit {
 struct Participant {
     client: Arc<dyn JournalClient>,
     end: Offset,
-    generation: u64,
+    reset_count: u64,
 }
 
 impl Commit {
     /// Adds the tail of a partition, if it has one to commit, and adds the partition to `dependents`.
     fn add_tail(&mut self, weak_client: Weak<dyn JournalClient>, dependents: &mut Dependents) {
         let Some(client) = weak_client.upgrade() else { return };
-        let Some(UnsyncedTail { entry, end, generation }) = client.begin_commit() else { return };
+        let Some(UnsyncedTail { entry, end, reset_count }) = client.begin_commit() else { return };
         entry.encode(&mut self.bytes);
-        if let crate::util::collections::Entry::Vacant(slot) = dependents.entry(entry.token_id) {
-            let token = JournalToken::new(client.directory(), entry.token_id);
-            slot.insert(Dependent { token, client: weak_client });
+        if let crate::util::collections::Entry::Vacant(slot) = dependents.entry(entry.stamp_id) {
+            let stamp = JournalStamp::new(client.directory(), entry.stamp_id);
+            slot.insert(Dependent { stamp, client: weak_client });
             self.new_sources.push(client.directory().join(SegmentFileName::log(entry.base_offset).to_string()));
         }
-        self.participants.push(Participant { client, end, generation });
+        self.participants.push(Participant { client, end, reset_count });
     }
 }
 
@@ -272,12 +272,12 @@ impl Journal {
         self.random.lock().below(u64::MAX)
     }
 
-    /// Returns a token with a new id, without creating its file.
-    pub(crate) fn new_token(&self, directory: &Path) -> JournalToken {
-        // A run with the same seed repeats the random numbers. Mix in the directory name, so that a token left over
+    /// Returns a stamp with a new id, without creating its file.
+    pub(crate) fn new_stamp(&self, directory: &Path) -> JournalStamp {
+        // A run with the same seed repeats the random numbers. Mix in the directory name, so that a stamp left over
         // from such a run cannot match the entries of another partition.
         let name = crc32fast::hash(directory.file_name().unwrap_or_default().as_encoded_bytes());
-        JournalToken::new(directory, self.new_key() ^ u64::from(name))
+        JournalStamp::new(directory, self.new_key() ^ u64::from(name))
     }
 
     /// Includes a partition in the next commit.
@@ -331,9 +331,9 @@ impl Journal {
         // Advance the checkpoint before notifying the partitions, because the disk is idle from now until the next
         // commit.
         self.advance_checkpoint(&writer);
-        for Participant { client, end, generation } in commit.participants {
+        for Participant { client, end, reset_count } in commit.participants {
             match result {
-                Ok(()) => client.finish_commit(end, generation),
+                Ok(()) => client.finish_commit(end, reset_count),
                 Err(_) => client.abort_commit(),
             }
         }
@@ -378,7 +378,7 @@ impl Journal {
     /// Adds the waiting partitions to `commit`, starting with the one at `key`, and makes their tails durable. Those
     /// that do not fit keep waiting.
     fn commit_waiting(&self, writer: &mut FileWriter, key: u64, commit: &mut Commit) -> Result<()> {
-        // Create the files before any token (invariant 4).
+        // Create the files before any stamp (invariant 4).
         let file = self.current_file(writer)?;
         if writer.position == 0 {
             commit.bytes = format::file_header();
@@ -513,9 +513,9 @@ impl Journal {
         for dependent in &step {
             let is_released = self.try_release(dependent);
             let mut state = self.state.lock();
-            state.unsynced.remove(&dependent.token.id);
+            state.unsynced.remove(&dependent.stamp.id);
             if !is_released {
-                state.failed.insert(dependent.token.id, dependent.clone());
+                state.failed.insert(dependent.stamp.id, dependent.clone());
             }
             if !state.is_checkpoint_behind() {
                 self.checkpoint_caught_up.notify_all();
@@ -525,7 +525,7 @@ impl Journal {
     }
 
     /// Asks a partition to sync its segment. Returns whether its entries are no longer needed, because the sync has
-    /// succeeded or the token is gone.
+    /// succeeded or the stamp is gone.
     fn try_release(&self, dependent: &Dependent) -> bool {
         mutants::inject!(JOURNAL_RELEASED_EARLY, return true);
         if let Some(client) = dependent.client.upgrade() {
@@ -534,11 +534,11 @@ impl Journal {
                 return true;
             }
         }
-        dependent.token.is_removed(&*self.storage)
+        dependent.stamp.is_removed(&*self.storage)
     }
 
-    /// Stops commits, and removes the files unless a partition may still have a token. The partitions must be closed.
-    /// The files are also kept if a partition failed to close, because a power loss could bring back a token that the
+    /// Stops commits, and removes the files unless a partition may still have a stamp. The partitions must be closed.
+    /// The files are also kept if a partition failed to close, because a power loss could bring back a stamp that the
     /// partition has removed.
     pub(crate) fn close(&self, all_closed_cleanly: bool) -> Result<()> {
         let mut state = self.state.lock();
@@ -554,10 +554,10 @@ impl Journal {
         if !is_used || !all_closed_cleanly {
             return Ok(());
         }
-        // Look at the directories, because a token outlives the checkpoint of its entries. Recovery would report data
-        // loss if it found a token without a journal.
-        let Some(found) = LogTokens::find(&*self.storage, &self.directory)? else { return Ok(()) };
-        if found.tokens.is_empty() && found.error.is_none() {
+        // Look at the directories, because a stamp outlives the checkpoint of its entries. Recovery would report data
+        // loss if it found a stamp without a journal.
+        let Some(found) = LogStamps::find(&*self.storage, &self.directory)? else { return Ok(()) };
+        if found.stamps.is_empty() && found.error.is_none() {
             remove_files(&*self.storage, &self.directory)?;
         }
         Ok(())
@@ -607,7 +607,7 @@ mod tests {
             None
         }
 
-        fn finish_commit(&self, _end: Offset, _generation: u64) {}
+        fn finish_commit(&self, _end: Offset, _reset_count: u64) {}
 
         fn abort_commit(&self) {}
 
@@ -632,8 +632,8 @@ mod tests {
         let client = Arc::new(StalledClient { journal: Arc::clone(&journal), timeouts: Mutex::default() });
         let segments = MAX_DUE_SEGMENTS + 2 * CHECKPOINT_STEP_SEGMENTS as u64;
         for id in 0..segments {
-            let token = JournalToken::new(client.directory(), id);
-            journal.state.lock().unsynced.insert(id, Dependent { token, client: Arc::downgrade(&client) as _ });
+            let stamp = JournalStamp::new(client.directory(), id);
+            journal.state.lock().unsynced.insert(id, Dependent { stamp, client: Arc::downgrade(&client) as _ });
         }
         while journal.checkpoint_step() {}
 

@@ -1,10 +1,10 @@
 //! Reads the journal, and writes its entries back into the segments or compares them with the segments.
 //!
 //! The *journal* is a write-ahead log in two files, which makes the appends to many partitions durable with one fsync.
-//! Each *entry* is a copy of bytes that were appended to a segment. It carries the id of a *token*, an empty file in
+//! Each *entry* is a copy of bytes that were appended to a segment. It carries the id of a *stamp*, an empty file in
 //! the partition's directory, and applies only while that file exists.
 //!
-//! Both journal files are created before any token, so a token without them shows that entries may have been lost.
+//! Both journal files are created before any stamp, so a stamp without them shows that entries may have been lost.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
-use super::format::{Entry, FILE_NAMES, JournalToken, VERSION};
+use super::format::{Entry, FILE_NAMES, JournalStamp, VERSION};
 use crate::error::{Corruption, Error, LogDirProblem, OtherError, Result};
 use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::{framed, read_all};
@@ -27,15 +27,15 @@ use crate::util::sort::sort_by_key;
 /// The maximum size of one of the two files: half of the largest configurable journal.
 const MAX_FILE_BYTES: u64 = 1 << 30;
 
-/// The journal entries that belong to a given set of tokens.
+/// The journal entries that belong to a given set of stamps.
 pub(crate) struct JournalContents {
-    /// The entries by token id, sorted by segment and position.
+    /// The entries by stamp id, sorted by segment and position.
     entries: SortedMap<u64, Vec<Entry>>,
     /// Whether a file is missing or partly unreadable.
     is_incomplete: bool,
 }
 
-/// The entries of one token for one segment.
+/// The entries of one stamp for one segment.
 struct SegmentEntries<'a> {
     base_offset: Offset,
     /// The path of the segment's `.log` file.
@@ -44,11 +44,11 @@ struct SegmentEntries<'a> {
 }
 
 impl JournalContents {
-    /// Reads the entries of `tokens` from the journal in a log directory. A missing file counts as empty.
-    pub(crate) fn read(storage: &dyn Storage, directory: &Path, tokens: &[JournalToken]) -> Result<Self> {
-        let mut entries: SortedMap<_, _> = tokens.iter().map(|token| (token.id, Vec::new())).collect();
+    /// Reads the entries of `stamps` from the journal in a log directory. A missing file counts as empty.
+    pub(crate) fn read(storage: &dyn Storage, directory: &Path, stamps: &[JournalStamp]) -> Result<Self> {
+        let mut entries: SortedMap<_, _> = stamps.iter().map(|stamp| (stamp.id, Vec::new())).collect();
         let mut is_incomplete = false;
-        if tokens.is_empty() {
+        if stamps.is_empty() {
             return Ok(Self { entries, is_incomplete });
         }
         for name in FILE_NAMES {
@@ -71,7 +71,7 @@ impl JournalContents {
                 return Err(error);
             }
             for entry in Entry::decode_all(&file, |id| entries.contains_key(&id)) {
-                entries.entry(entry.token_id).or_default().push(entry);
+                entries.entry(entry.stamp_id).or_default().push(entry);
             }
         }
         for entries in entries.values_mut() {
@@ -80,20 +80,20 @@ impl JournalContents {
         Ok(Self { entries, is_incomplete })
     }
 
-    /// Writes a token's entries into the segments, syncs them, and removes the token. An interrupted call can be
+    /// Writes a stamp's entries into the segments, syncs them, and removes the stamp. An interrupted call can be
     /// repeated.
     ///
-    /// If a file of the journal was lost, the token is the only evidence of that. The token is then kept, and the
+    /// If a file of the journal was lost, the stamp is the only evidence of that. The stamp is then kept, and the
     /// partition's recovery removes it after recording the loss.
     ///
     /// `open_file` returns a segment's `.log` file if this process already has it open.
     pub(crate) fn replay(
         &self,
         storage: &dyn Storage,
-        token: &JournalToken,
+        stamp: &JournalStamp,
         open_file: &dyn Fn(Offset) -> Option<Arc<dyn StorageFile>>,
     ) -> Result<()> {
-        for SegmentEntries { base_offset, path, entries } in self.segments(token) {
+        for SegmentEntries { base_offset, path, entries } in self.segments(stamp) {
             let opened = match open_file(base_offset) {
                 Some(file) => Ok(file),
                 None => storage.open(&path, 0),
@@ -110,12 +110,12 @@ impl JournalContents {
         if self.is_incomplete {
             return Ok(());
         }
-        token.remove(storage)
+        stamp.remove(storage)
     }
 
-    /// Returns whether the segments have the data of all of a token's entries.
-    fn matches_segments(&self, storage: &dyn Storage, token: &JournalToken) -> io::Result<bool> {
-        for SegmentEntries { path, entries, .. } in self.segments(token) {
+    /// Returns whether the segments have the data of all of a stamp's entries.
+    fn matches_segments(&self, storage: &dyn Storage, stamp: &JournalStamp) -> io::Result<bool> {
+        for SegmentEntries { path, entries, .. } in self.segments(stamp) {
             let file = match storage.open_read_only(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 result => result?,
@@ -130,15 +130,15 @@ impl JournalContents {
         Ok(true)
     }
 
-    /// Returns the entries of `token`, grouped by segment.
-    fn segments<'a>(&'a self, token: &'a JournalToken) -> impl Iterator<Item = SegmentEntries<'a>> {
-        let entries: &[Entry] = match self.entries.get(&token.id) {
+    /// Returns the entries of `stamp`, grouped by segment.
+    fn segments<'a>(&'a self, stamp: &'a JournalStamp) -> impl Iterator<Item = SegmentEntries<'a>> {
+        let entries: &[Entry] = match self.entries.get(&stamp.id) {
             Some(entries) => entries,
             None => &[],
         };
         entries.chunk_by(|a, b| a.base_offset == b.base_offset).map(|entries| {
             let base_offset = entries[0].base_offset;
-            let path = SegmentFileName::log(base_offset).path_in(&token.directory);
+            let path = SegmentFileName::log(base_offset).path_in(&stamp.directory);
             SegmentEntries { base_offset, path, entries }
         })
     }
@@ -162,23 +162,23 @@ fn write_and_sync(storage: &dyn Storage, path: &Path, file: &dyn StorageFile, en
     file.sync()
 }
 
-/// The tokens of all partitions in a log directory.
-pub(crate) struct LogTokens {
-    pub(crate) tokens: Vec<JournalToken>,
-    /// The directories of the partitions that have no token.
-    pub(crate) without_token: Vec<PathBuf>,
-    /// The error from a partition directory that could not be listed, and so may have another token.
+/// The stamps of all partitions in a log directory.
+pub(crate) struct LogStamps {
+    pub(crate) stamps: Vec<JournalStamp>,
+    /// The directories of the partitions that have no stamp.
+    pub(crate) without_stamp: Vec<PathBuf>,
+    /// The error from a partition directory that could not be listed, and so may have another stamp.
     pub(crate) error: Option<Error>,
 }
 
-impl LogTokens {
+impl LogStamps {
     /// Returns `None` if the directory has no journal.
     pub(crate) fn find(storage: &dyn Storage, directory: &Path) -> Result<Option<Self>> {
         let entries = list(storage, directory)?;
         if !entries.iter().any(|entry| FILE_NAMES.contains(&entry.name.as_str())) {
             return Ok(None);
         }
-        let mut found = Self { tokens: Vec::new(), without_token: Vec::new(), error: None };
+        let mut found = Self { stamps: Vec::new(), without_stamp: Vec::new(), error: None };
         for entry in entries {
             if TopicPartition::from_directory_name(&entry.name).is_err() {
                 continue;
@@ -203,26 +203,26 @@ impl LogTokens {
     }
 
     fn add_directory(&mut self, path: PathBuf, files: &[DirEntry]) {
-        let tokens = JournalToken::find(&path, files);
+        let stamps = JournalStamp::find(&path, files);
         // The directory of another program can be named like a partition.
         let is_partition = files.iter().any(|file| file.name.ends_with(".taffrail"));
-        if tokens.is_empty() && is_partition {
-            self.without_token.push(path);
+        if stamps.is_empty() && is_partition {
+            self.without_stamp.push(path);
         }
-        self.tokens.extend(tokens);
+        self.stamps.extend(stamps);
     }
 }
 
-/// Fails if `tokens` refer to a journal that has lost a file. This check is for code that reads a log without
+/// Fails if `stamps` refer to a journal that has lost a file. This check is for code that reads a log without
 /// recovering it. The loss matters only after a reboot, because until then the segments have all data of the journal.
-pub(crate) fn check_exists(storage: &dyn Storage, log_directory: &Path, tokens: &[JournalToken]) -> Result<()> {
-    let Some(token) = tokens.first() else { return Ok(()) };
+pub(crate) fn check_exists(storage: &dyn Storage, log_directory: &Path, stamps: &[JournalStamp]) -> Result<()> {
+    let Some(stamp) = stamps.first() else { return Ok(()) };
     let entries = list(storage, log_directory)?;
     let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
     let Some(missing) = FILE_NAMES.into_iter().find(|name| !exists(name)) else { return Ok(()) };
-    // Another process may have opened the log since the tokens were listed. That process removes the tokens before the
-    // journal's files, so nothing was lost if the token is gone too.
-    if token.is_removed(storage) {
+    // Another process may have opened the log since the stamps were listed. That process removes the stamps before the
+    // journal's files, so nothing was lost if the stamp is gone too.
+    if stamp.is_removed(storage) {
         return Ok(());
     }
     let reason = "the journal is missing, and may have held acknowledged records; restore it, or open the log for \
@@ -233,7 +233,7 @@ pub(crate) fn check_exists(storage: &dyn Storage, log_directory: &Path, tokens: 
     })
 }
 
-/// Durably removes the journal's files. The entries of all tokens must have been replayed.
+/// Durably removes the journal's files. The entries of all stamps must have been replayed.
 pub(crate) fn remove_files(storage: &dyn Storage, directory: &Path) -> Result<()> {
     for name in FILE_NAMES {
         let path = directory.join(name);
@@ -249,32 +249,32 @@ pub(crate) fn remove_files(storage: &dyn Storage, directory: &Path) -> Result<()
 /// The partitions whose segments lack data that is in the journal, as after a power loss. Code that reads a log without
 /// recovering it must reject these partitions, to avoid missing acknowledged records.
 #[derive(Debug, Default)]
-pub(crate) struct PendingReplays(OnceLock<Vec<JournalToken>>);
+pub(crate) struct PendingReplays(OnceLock<Vec<JournalStamp>>);
 
 impl PendingReplays {
     /// Fails if the partition in `directory` needs a replay of the journal in `log_directory`. Another process may have
     /// the log open.
     ///
-    /// The journal is read only once, when the first partition with a token is checked.
+    /// The journal is read only once, when the first partition with a stamp is checked.
     pub(crate) fn check(&self, storage: &dyn Storage, log_directory: &Path, directory: &Path) -> Result<()> {
         // If the partition cannot be listed, the caller cannot read it either.
-        let tokens = JournalToken::find(directory, &storage.list(directory).unwrap_or_default());
-        if tokens.is_empty() {
+        let stamps = JournalStamp::find(directory, &storage.list(directory).unwrap_or_default());
+        if stamps.is_empty() {
             return Ok(());
         }
         let pending = self.get_or_find(storage, log_directory)?;
-        // A token that has since been removed needs no replay. The process that has the log open removes it after a
+        // A stamp that has since been removed needs no replay. The process that has the log open removes it after a
         // replay, and also before any change that makes the segments differ from the journal.
         let is_pending =
-            |token: &JournalToken| pending.iter().any(|other| other.id == token.id) && !token.is_removed(storage);
-        if tokens.iter().any(is_pending) {
+            |stamp: &JournalStamp| pending.iter().any(|other| other.id == stamp.id) && !stamp.is_removed(storage);
+        if stamps.iter().any(is_pending) {
             return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::UnreplayedJournal });
         }
         Ok(())
     }
 
     /// Returns the result of [`Self::find`], which is cached once it has succeeded.
-    fn get_or_find(&self, storage: &dyn Storage, log_directory: &Path) -> Result<&[JournalToken]> {
+    fn get_or_find(&self, storage: &dyn Storage, log_directory: &Path) -> Result<&[JournalStamp]> {
         if let Some(pending) = self.0.get() {
             return Ok(pending);
         }
@@ -282,21 +282,21 @@ impl PendingReplays {
         Ok(self.0.get_or_init(|| found))
     }
 
-    /// Returns the tokens whose entries differ from the segments, or may do so.
-    fn find(storage: &dyn Storage, log_directory: &Path) -> Result<Vec<JournalToken>> {
-        let Some(LogTokens { mut tokens, .. }) = LogTokens::find(storage, log_directory)? else {
+    /// Returns the stamps whose entries differ from the segments, or may do so.
+    fn find(storage: &dyn Storage, log_directory: &Path) -> Result<Vec<JournalStamp>> {
+        let Some(LogStamps { mut stamps, .. }) = LogStamps::find(storage, log_directory)? else {
             return Ok(Vec::new());
         };
-        let contents = JournalContents::read(storage, log_directory, &tokens)?;
-        let is_unreadable = contents.is_incomplete && check_exists(storage, log_directory, &tokens).is_ok();
+        let contents = JournalContents::read(storage, log_directory, &stamps)?;
+        let is_unreadable = contents.is_incomplete && check_exists(storage, log_directory, &stamps).is_ok();
         if is_unreadable {
-            return Ok(tokens);
+            return Ok(stamps);
         }
-        tokens.retain(|token| match contents.matches_segments(storage, token) {
+        stamps.retain(|stamp| match contents.matches_segments(storage, stamp) {
             Ok(matches) => !matches,
             // A segment that cannot be read may lack data too.
             Err(_) => true,
         });
-        Ok(tokens)
+        Ok(stamps)
     }
 }

@@ -126,7 +126,7 @@ impl Partition {
             Bound::Excluded(end) => *end,
             Bound::Unbounded => Offset::MAX,
         };
-        let generation = self.inner.flusher.state().generation();
+        let reset_count = self.inner.flusher.state().reset_count();
         let end = end.min(self.log_end_offset());
         RecordRange {
             partition: self,
@@ -136,7 +136,7 @@ impl Partition {
             back: VecDeque::new(),
             fetch_bytes: 0,
             expects_plain_batches: false,
-            generation,
+            reset_count,
             original_end: end,
         }
     }
@@ -223,9 +223,9 @@ pub struct RecordRange<'a> {
     /// Whether the batches of the previous fetch were all [plain](is_plain): small, uncompressed and not transactional.
     /// The next ones then probably are too, so the faster `read_plain` is tried first.
     expects_plain_batches: bool,
-    /// The partition's *generation* counts its truncations and reopens. This is its value at the last check that found
+    /// The partition's *reset count* counts its truncations and reopens. This is its value at the last check that found
     /// the log unchanged below `original_end`.
-    generation: u64,
+    reset_count: u64,
     /// The value of `end` when the range was created.
     original_end: Offset,
 }
@@ -398,8 +398,8 @@ impl RecordRange<'_> {
     /// Fails if part of the range may have been removed since it was created.
     fn check_unchanged(&mut self) -> Result<()> {
         let group_commit = self.partition.inner.flusher.state().group_commit();
-        let generation = group_commit.check_retained(self.original_end.0, self.generation);
-        self.generation = generation.ok_or(Error::LogChanged { offset: self.original_end })?;
+        let reset_count = group_commit.check_retained(self.original_end.0, self.reset_count);
+        self.reset_count = reset_count.ok_or(Error::LogChanged { offset: self.original_end })?;
         Ok(())
     }
 }

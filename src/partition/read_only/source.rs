@@ -23,7 +23,7 @@ use super::files::{PartitionFiles, SegmentFile};
 use super::remote::{RemoteRecords, RemoteSource};
 use crate::error::{Error, Result};
 use crate::partition::corruption::findings::Findings;
-use crate::partition::journal::{self, JournalToken, PendingReplays};
+use crate::partition::journal::{self, JournalStamp, PendingReplays};
 use crate::partition::metadata::inventory::Inventory;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::{
@@ -324,8 +324,8 @@ impl PartitionSource {
         if inventory.is_from_current_boot(&*self.log.storage) || self.is_replica() {
             return Ok(());
         }
-        let tokens = JournalToken::find(directory, entries);
-        journal::check_exists(&*self.log.storage, &self.log.directory, &tokens)
+        let stamps = JournalStamp::find(directory, entries);
+        journal::check_exists(&*self.log.storage, &self.log.directory, &stamps)
     }
 
     /// Returns what the listed files must contain.

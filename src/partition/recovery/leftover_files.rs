@@ -22,7 +22,7 @@ use std::ops::Range;
 use super::merged_segments::swap_end_offset;
 use super::saved_tails::SavedTails;
 use crate::error::{Error, Result};
-use crate::partition::journal::JournalToken;
+use crate::partition::journal::JournalStamp;
 use crate::partition::metadata::partition_dir::{
     FLAGS_FILE, PartitionDir, SYNC_FAILED_FILE, file_base_offset, is_leftover,
 };
@@ -54,7 +54,7 @@ pub(crate) struct DirectoryContents {
     /// Whether `sync-failed.taffrail` exists.
     pub(crate) has_failed_sync: bool,
     /// The empty files whose names say which entries of the log's shared journal apply to this partition.
-    pub(crate) journal_tokens: Vec<JournalToken>,
+    pub(crate) journal_stamps: Vec<JournalStamp>,
     /// Whether the last segment has a transaction index.
     pub(crate) has_active_txn_index: bool,
 }
@@ -90,7 +90,7 @@ pub(crate) fn clean_up_directory(
         has_active_txn_index: active_txn_index.is_some_and(|name| exists(&name)),
         has_flags: exists(FLAGS_FILE),
         has_failed_sync: exists(SYNC_FAILED_FILE),
-        journal_tokens: JournalToken::find(&dir.path, &entries),
+        journal_stamps: JournalStamp::find(&dir.path, &entries),
         snapshots: SnapshotFiles::from_entries(&entries),
         saved_tails: SavedTails::from_entries(&entries),
         synced_marker: synced_marker::find(&entries),

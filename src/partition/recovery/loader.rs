@@ -10,7 +10,7 @@
 //!
 //! # Terms
 //!
-//! - The *journal* is a write-ahead log that all partitions of a log share. A *token* is a file in the partition's
+//! - The *journal* is a write-ahead log that all partitions of a log share. A *stamp* is a file in the partition's
 //!   directory, which shows that the journal may have records of this partition.
 //! - The *flags* record whether the log has ever had offset gaps, transactions or producers. A directory that comes
 //!   from a Kafka broker has no flags file.
@@ -44,7 +44,7 @@ use crate::clock::Clock;
 use crate::config::{CorruptionPolicy, Durability, HighWatermarkMode, PartitionConfig};
 use crate::error::{Corruption, Error, OtherError, Result};
 use crate::partition::corruption::tracker::CorruptionHandling;
-use crate::partition::journal::{JournalContents, JournalToken};
+use crate::partition::journal::{JournalContents, JournalStamp};
 use crate::partition::metadata::inventory::Inventory;
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
@@ -113,10 +113,10 @@ impl LogLoader<'_> {
     fn recover(mut self) -> Result<LoadedLog> {
         // Read the directory, and work out which data it should have.
         let mut contents = self.prepare_directory()?;
-        let journal_tokens = std::mem::take(&mut contents.journal_tokens);
+        let journal_stamps = std::mem::take(&mut contents.journal_stamps);
         let pending_files = std::mem::take(&mut contents.pending_files);
         let DirectoryContents { has_failed_sync, has_active_txn_index, .. } = contents;
-        let has_lost_journal = self.has_lost_journal(&journal_tokens)?;
+        let has_lost_journal = self.has_lost_journal(&journal_stamps)?;
         let checkpoints = self.dir.read_checkpoints()?;
         let flags_file = self.read_flags_file()?;
         let stored_flags = flags_file.map(|file| file.flags);
@@ -166,13 +166,13 @@ impl LogLoader<'_> {
         state.snapshots.remove_above(self.dir, end)?;
         // Records below `synced_end` normally need no rewrite. However, that offset includes records that were durable
         // only in the journal, so it is trusted only if the journal was replayed and no sync has failed.
-        let is_journal_replayed = journal_tokens.is_empty();
+        let is_journal_replayed = journal_stamps.is_empty();
         let rewrite_from =
             if is_journal_replayed && !has_failed_sync { state.expected.synced_end } else { Offset::ZERO };
         let synced = self.sync_recovered(&mut state, verified_from, rewrite_from)?;
-        // These tokens were the only evidence of a lost journal until the findings were saved.
-        for token in &journal_tokens {
-            token.remove(&*self.dir.storage)?;
+        // These stamps were the only evidence of a lost journal until the findings were saved.
+        for stamp in &journal_stamps {
+            stamp.remove(&*self.dir.storage)?;
         }
         if has_failed_sync && state.report.clean_shutdown {
             // An earlier open or close failed, but left no unsynced records to rewrite.
@@ -313,7 +313,7 @@ impl LogLoader<'_> {
     /// Kafka broker and is opened for the first time, also splits the segments whose offsets do not fit in an index
     /// entry.
     ///
-    /// Journal tokens remain only if a file of the journal is missing.
+    /// Journal stamps remain only if a file of the journal is missing.
     fn prepare_directory(&mut self) -> Result<DirectoryContents> {
         let mut is_replayed = false;
         // Each step that changes the segments starts over, with a new listing of the directory.
@@ -322,8 +322,8 @@ impl LogLoader<'_> {
             let result = clean_up_directory(self.dir, &mut replaced, &|base, len| self.open_segment(base, len));
             self.replaced.extend(replaced);
             let mut contents = result?;
-            if !is_replayed && !contents.journal_tokens.is_empty() {
-                self.replay_journal(&contents.journal_tokens)?;
+            if !is_replayed && !contents.journal_stamps.is_empty() {
+                self.replay_journal(&contents.journal_stamps)?;
                 is_replayed = true;
                 continue;
             }
@@ -361,8 +361,8 @@ impl LogLoader<'_> {
         Ok(!merges.is_empty())
     }
 
-    /// Returns whether records may have been lost with the journal, given the tokens that remain after the replay.
-    fn has_lost_journal(&self, remaining: &[JournalToken]) -> Result<bool> {
+    /// Returns whether records may have been lost with the journal, given the stamps that remain after the replay.
+    fn has_lost_journal(&self, remaining: &[JournalStamp]) -> Result<bool> {
         if remaining.is_empty() {
             return Ok(false);
         }
@@ -378,15 +378,15 @@ impl LogLoader<'_> {
 
     /// Replays this partition's journal entries. A log replays the entries of all its partitions when it starts. This
     /// is therefore needed only if that replay failed, on a reopen, or if the partition is opened without its log.
-    fn replay_journal(&self, tokens: &[JournalToken]) -> Result<()> {
+    fn replay_journal(&self, stamps: &[JournalStamp]) -> Result<()> {
         let storage = &*self.dir.storage;
-        let contents = JournalContents::read(storage, self.log_directory(), tokens)?;
+        let contents = JournalContents::read(storage, self.log_directory(), stamps)?;
         let open_file = |base| {
             let is_current = |reader: &&Arc<SegmentReader>| reader.base_offset() == base && !reader.is_deleted();
             self.open_segments.iter().find(is_current).map(|reader| Arc::clone(reader.log_file()))
         };
-        for token in tokens {
-            contents.replay(storage, token, &open_file)?;
+        for stamp in stamps {
+            contents.replay(storage, stamp, &open_file)?;
         }
         Ok(())
     }

@@ -61,7 +61,7 @@ impl Partition {
             if append.headers.len() < headers.len() {
                 progress = Some((end, writer.rewind_count()));
             }
-            let generation = self.inner.flusher.state().generation();
+            let reset_count = self.inner.flusher.state().reset_count();
             drop(writer);
             self.inner.published.notify();
             if let Err(error) = &result {
@@ -75,7 +75,7 @@ impl Partition {
                     offsets: first_offset..end,
                     duplicate: false,
                     partition: self,
-                    generation,
+                    reset_count,
                     leadership: None,
                     append_time: None,
                 });

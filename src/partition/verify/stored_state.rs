@@ -12,7 +12,7 @@ use super::problem::{Problem, ProblemKind};
 use super::stored_tier::StoredTier;
 use crate::error::{Error, Result};
 use crate::partition::corruption::findings::Findings;
-use crate::partition::journal::{self, JournalToken};
+use crate::partition::journal::{self, JournalStamp};
 use crate::partition::metadata::inventory::Inventory;
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
@@ -150,7 +150,7 @@ impl StoredState {
         if may_have_rebooted {
             // After a power loss, some records may be only in the log's write-ahead journal.
             let log_directory = parent_of(path).unwrap_or(Path::new("."));
-            match journal::check_exists(storage, log_directory, &JournalToken::find(path, &entries)) {
+            match journal::check_exists(storage, log_directory, &JournalStamp::find(path, &entries)) {
                 Err(error @ Error::CorruptFile { .. }) => {
                     problems.push(Problem::new(ProblemKind::Records, path, error.to_string()));
                 }

@@ -40,7 +40,7 @@ pub struct AppendInfo<'p> {
     pub(crate) partition: &'p Partition,
     /// The value, at the time of the append, of a counter that changes whenever the partition is truncated or reopened.
     /// After such a change, `offsets` may refer to different records.
-    pub(crate) generation: u64,
+    pub(crate) reset_count: u64,
     /// The period as leader in which the append happened. `None` for follower appends and outside a cluster.
     pub(crate) leadership: Option<LeadershipId>,
     /// The timestamp of all records, if the partition uses `LogAppendTime`.
@@ -235,7 +235,7 @@ impl Partition {
             inner.health.check_open()?;
             let leadership = writer.check_leader(expected.leader_epoch)?;
             let outcome = self.append_locked(&mut writer, check, expected, header, bytes);
-            let generation = inner.flusher.state().generation();
+            let reset_count = inner.flusher.state().reset_count();
             let has_waiters = inner.published.changed().has_waiters();
             drop(writer);
 
@@ -249,11 +249,25 @@ impl Partition {
 
             match outcome {
                 Ok(AppendOutcome::Written(offsets)) => {
-                    return Ok(AppendInfo { offsets, duplicate, partition: self, generation, leadership, append_time });
+                    return Ok(AppendInfo {
+                        offsets,
+                        duplicate,
+                        partition: self,
+                        reset_count,
+                        leadership,
+                        append_time,
+                    });
                 }
                 Ok(AppendOutcome::Duplicate(DuplicateBatch { offsets, timestamp })) => {
                     let append_time = if append_time.is_some() { timestamp } else { None };
-                    return Ok(AppendInfo { offsets, duplicate, partition: self, generation, leadership, append_time });
+                    return Ok(AppendInfo {
+                        offsets,
+                        duplicate,
+                        partition: self,
+                        reset_count,
+                        leadership,
+                        append_time,
+                    });
                 }
                 Ok(AppendOutcome::RollNeedsSync) => inner.flusher.sync_for_roll()?,
                 Err(error) => {

@@ -42,7 +42,7 @@ impl Partition {
     /// Like [`Self::sync_to`], but does not wrap a retriable error in `Error::FlushIncomplete`.
     pub(crate) fn sync_log_to(&self, offset: Offset) -> Result<()> {
         self.inner.health.check_writable()?;
-        self.inner.flusher.sync_to(offset, self.inner.flusher.state().generation())
+        self.inner.flusher.sync_to(offset, self.inner.flusher.state().reset_count())
     }
 
     /// Writes and syncs zeros after the records, so that the next `bytes` bytes of appends are faster to sync.

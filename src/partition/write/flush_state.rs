@@ -1,6 +1,6 @@
 //! Tracks how much of the log is synced. Performs no I/O.
 //!
-//! The *group commit* lets all threads that wait for a partition share one fsync. Its *generation* advances when the
+//! The *group commit* lets all threads that wait for a partition share one fsync. Its *reset count* advances when the
 //! partition is truncated or reopened, because an offset may refer to a different record afterwards.
 
 use std::sync::Arc;
@@ -46,9 +46,9 @@ impl FlushState {
         &self.group_commit
     }
 
-    /// Returns the group commit generation, which changes on truncation and reopen.
-    pub(crate) fn generation(&self) -> u64 {
-        self.group_commit.generation()
+    /// Returns the reset count, which changes on truncation and reopen.
+    pub(crate) fn reset_count(&self) -> u64 {
+        self.group_commit.reset_count()
     }
 
     pub(crate) fn synced_offset(&self) -> Offset {
@@ -79,18 +79,18 @@ impl FlushState {
         self.dirty_flags.store(dirty, Ordering::Release);
     }
 
-    /// Starts a new generation for a log truncated to `new_end`.
+    /// Advances the reset count for a log truncated to `new_end`.
     pub(crate) fn truncate(&self, new_end: Offset) {
         let synced_offset = self.synced_offset().min(new_end);
         self.group_commit.reset(synced_offset.0, new_end.0);
         self.scheduler.cancel();
     }
 
-    /// Starts a new generation for a recovered log. A wait for an append from an earlier generation succeeds only if
+    /// Advances the reset count for a recovered log. A wait for an append with an earlier reset count succeeds only if
     /// that append was already synced.
     pub(crate) fn reset(&self, synced_offset: Offset, log_end: Offset) {
         self.scheduler.cancel();
-        self.reopens.add(Reopen { previous_generation: self.generation(), log_end });
+        self.reopens.add(Reopen { previous_reset_count: self.reset_count(), log_end });
         let retained_end = self.synced_offset().min(log_end);
         self.group_commit.reset(synced_offset.0, retained_end.0);
     }
@@ -126,7 +126,7 @@ pub(crate) struct ReopenHistory {
 }
 
 struct Reopen {
-    previous_generation: u64,
+    previous_reset_count: u64,
     /// The end of the recovered log.
     log_end: Offset,
 }
@@ -145,9 +145,9 @@ impl ReopenHistory {
         self.published_count.load(Ordering::Acquire)
     }
 
-    /// Returns the offset below which the records have survived every reopen since `generation`, if there was one.
-    pub(crate) fn recovered_end(&self, generation: u64) -> Option<Offset> {
+    /// Returns the offset below which the records have survived every reopen since `reset_count`, if there was one.
+    pub(crate) fn recovered_end(&self, reset_count: u64) -> Option<Offset> {
         let reopens = self.reopens.lock();
-        reopens.iter().filter(|reopen| reopen.previous_generation >= generation).map(|reopen| reopen.log_end).min()
+        reopens.iter().filter(|reopen| reopen.previous_reset_count >= reset_count).map(|reopen| reopen.log_end).min()
     }
 }

@@ -8,8 +8,8 @@
 //! *journal*, which makes the data of many partitions durable with one fsync. The synced offset then covers the data,
 //! although the segment itself is synced only later.
 //!
-//! The *group commit* lets concurrent waiters share one fsync. Each truncation or reopen starts a new *generation* of
-//! the group commit. Offsets can be reused afterwards, so a request to sync names both an offset and the generation in
+//! The *group commit* lets concurrent waiters share one fsync. Each truncation or reopen advances the reset count of
+//! the group commit. Offsets can be reused afterwards, so a request to sync names both an offset and the reset count at
 //! which that offset was observed.
 
 use std::path::Path;
@@ -47,8 +47,8 @@ pub(crate) struct Flusher {
 /// The offset that a flush must reach, and the state of the log in which that offset was observed.
 struct FlushTarget {
     end: Offset,
-    /// The group commit generation of `end`, or an earlier one.
-    generation: u64,
+    /// The reset count of `end`, or an earlier one.
+    reset_count: u64,
     reopen_count: u64,
 }
 
@@ -79,17 +79,17 @@ impl Flusher {
         self.settings.requires_sync() && self.state.synced_offset() < self.published.log_end()
     }
 
-    /// Returns the outcome of an append that ended at `end` in `generation`, or `None` if it still needs a sync.
-    pub(crate) fn poll_durable(&self, end: Offset, generation: u64) -> Option<Result<()>> {
-        if self.settings.requires_sync() { self.poll_synced(end, generation) } else { Some(Ok(())) }
+    /// Returns the outcome of an append that ended at `end` at `reset_count`, or `None` if it still needs a sync.
+    pub(crate) fn poll_durable(&self, end: Offset, reset_count: u64) -> Option<Result<()>> {
+        if self.settings.requires_sync() { self.poll_synced(end, reset_count) } else { Some(Ok(())) }
     }
 
     /// Like [`Self::poll_durable`], but requires a sync even if the partition's durability does not.
-    pub(crate) fn poll_synced(&self, end: Offset, generation: u64) -> Option<Result<()>> {
+    pub(crate) fn poll_synced(&self, end: Offset, reset_count: u64) -> Option<Result<()>> {
         // Check the health before the synced offset, so that records synced by a concurrent close are reported as
         // durable.
         let readable = self.health.check_readable();
-        let outcome = self.state.group_commit().try_result(end.0, generation);
+        let outcome = self.state.group_commit().try_result(end.0, reset_count);
         let is_synced = matches!(outcome, Some(Ok(())));
         if !is_synced && let Err(error) = readable {
             return Some(Err(error));
@@ -97,30 +97,30 @@ impl Flusher {
         outcome
     }
 
-    /// Syncs up to `offset`, which was observed in the given group commit generation.
-    pub(crate) fn sync_to(&self, offset: Offset, generation: u64) -> Result<()> {
+    /// Syncs up to `offset`, which was observed at the given reset count.
+    pub(crate) fn sync_to(&self, offset: Offset, reset_count: u64) -> Result<()> {
         self.flush_flags_before_sync()?;
-        self.try_journal_commit(offset, generation);
+        self.try_journal_commit(offset, reset_count);
         let publish = |end| {
             self.on_synced(Offset(end));
             self.published.notify();
         };
         let sync = || self.run_sync().map(|synced| synced.end.0);
-        self.state.group_commit().sync_to(offset.0, generation, sync, publish, || self.writer.lock())
+        self.state.group_commit().sync_to(offset.0, reset_count, sync, publish, || self.writer.lock())
     }
 
     /// Makes the records below `offset` durable through the journal, if that is possible and worthwhile.
-    fn try_journal_commit(&self, offset: Offset, generation: u64) {
+    fn try_journal_commit(&self, offset: Offset, reset_count: u64) {
         let Some(JournalHandle { journal, key, .. }) = self.state.scheduler.journal() else { return };
-        let is_done = || self.state.synced_offset() >= offset || self.state.generation() != generation;
+        let is_done = || self.state.synced_offset() >= offset || self.state.reset_count() != reset_count;
         if !is_done() && journal.is_in_demand() && self.writer.lock().can_journal() {
             journal.commit(*key, is_done);
         }
     }
 
     /// Publishes a sync that ran outside the group commit.
-    fn publish_synced(&self, end: Offset, generation: u64) {
-        let is_published = self.state.group_commit().publish_synced(end.0, generation, || self.on_synced(end));
+    fn publish_synced(&self, end: Offset, reset_count: u64) {
+        let is_published = self.state.group_commit().publish_synced(end.0, reset_count, || self.on_synced(end));
         if is_published {
             self.published.notify();
         } else {
@@ -165,7 +165,7 @@ impl Flusher {
     pub(crate) fn flush(&self) -> Result<()> {
         let mut target = self.flush_target();
         loop {
-            match self.sync_to(target.end, target.generation) {
+            match self.sync_to(target.end, target.reset_count) {
                 Err(Error::LogChanged { .. } | Error::LogEndOffsetMismatch { .. }) => {}
                 result => return result,
             }
@@ -177,7 +177,7 @@ impl Flusher {
     fn flush_target_after_log_change(&self, previous: &FlushTarget) -> FlushTarget {
         let _truncation_guard = self.writer.lock();
         let mut target = self.flush_target();
-        let retained_end = self.state.group_commit().retained_since(previous.generation);
+        let retained_end = self.state.group_commit().retained_since(previous.reset_count);
         // After a reopen it is unknown which records predate the flush, so sync all of them.
         let was_reopened = target.reopen_count != previous.reopen_count;
         if !was_reopened && let Some(retained_end) = retained_end {
@@ -222,7 +222,7 @@ impl Flusher {
     pub(crate) fn sync_own_files(&self) -> Result<()> {
         self.flush_flags_before_sync()?;
         let synced = self.run_sync()?;
-        self.publish_synced(synced.end, synced.generation);
+        self.publish_synced(synced.end, synced.reset_count);
         Ok(())
     }
 
@@ -230,15 +230,15 @@ impl Flusher {
     fn flush_target(&self) -> FlushTarget {
         loop {
             let reopen_count = self.state.reopens.published_count();
-            let generation = self.state.generation();
+            let reset_count = self.state.reset_count();
             let end = self.published.log_end();
-            if self.state.generation() == generation {
-                return FlushTarget { end, generation, reopen_count };
+            if self.state.reset_count() == reset_count {
+                return FlushTarget { end, reset_count, reopen_count };
             }
         }
     }
 
-    /// Publishes a completed sync. No new generation of the group commit can start while this runs.
+    /// Publishes a completed sync. The reset count cannot change while this runs.
     fn on_synced(&self, end: Offset) {
         if let Some(inventory) = &self.dir.inventory {
             inventory.record_sync(end);
@@ -285,7 +285,7 @@ impl Flusher {
         }
         let mut writer = self.writer.lock();
         pending.complete(&mut writer);
-        if pending.generation == self.state.generation() && !pending.sealed.is_empty() {
+        if pending.reset_count == self.state.reset_count() && !pending.sealed.is_empty() {
             self.state.mark_synced(pending.end);
             if pending.end >= self.published.log_end() {
                 self.state.scheduler.cancel();
@@ -336,9 +336,9 @@ impl JournalClient for Flusher {
         writer.take_journal_tail()
     }
 
-    fn finish_commit(&self, end: Offset, generation: u64) {
+    fn finish_commit(&self, end: Offset, reset_count: u64) {
         self.sync_count.fetch_add(1, Ordering::Relaxed);
-        self.publish_synced(end, generation);
+        self.publish_synced(end, reset_count);
     }
 
     fn abort_commit(&self) {

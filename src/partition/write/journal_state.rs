@@ -1,13 +1,13 @@
 //! Tracks a partition's entries in the log's journal, which makes the appends of many partitions durable with one
 //! fsync. Each entry is a copy of the *tail*, the unsynced end of the active segment. Entries are replayed after a
-//! crash only if the partition's *token* file exists. See [`crate::partition::journal`] for the invariants.
+//! crash only if the partition's *stamp* file exists. See [`crate::partition::journal`] for the invariants.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 
 use crate::error::Result;
-use crate::partition::journal::{Entry, Journal, JournalToken};
+use crate::partition::journal::{Entry, Journal, JournalStamp};
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::record::header::{BatchHeader, verify_checksum};
 use crate::segment::SegmentReader;
@@ -16,8 +16,8 @@ use crate::types::Offset;
 /// The part of a partition that depends on the journal. Guarded by the writer lock.
 #[derive(Default)]
 pub(crate) struct JournalState {
-    /// The token, which exists from the first entry until the log is rewritten, reopened or closed.
-    token: Option<JournalToken>,
+    /// The stamp, which exists from the first entry until the log is rewritten, reopened or closed.
+    stamp: Option<JournalStamp>,
     /// The byte position in the active segment at which the next entry starts. Earlier bytes are durable, or are part
     /// of a segment sync or journal commit in progress. Zero is always safe, because it only copies more bytes.
     tail_start: u64,
@@ -27,8 +27,8 @@ pub(crate) struct JournalState {
 }
 
 impl JournalState {
-    pub(crate) const fn has_token(&self) -> bool {
-        self.token.is_some()
+    pub(crate) const fn has_stamp(&self) -> bool {
+        self.stamp.is_some()
     }
 
     /// Returns the first offset that may be durable only in the journal.
@@ -45,10 +45,10 @@ impl JournalState {
         self.tail_start = position;
     }
 
-    /// Returns an entry for the tail of `active`, and creates the token if there is none. `unsynced` is the range from
+    /// Returns an entry for the tail of `active`, and creates the stamp if there is none. `unsynced` is the range from
     /// the synced offset to the log end offset.
     ///
-    /// Returns `None` if the tail is empty, unreadable or corrupt, if no entry can hold it, or if the token cannot be
+    /// Returns `None` if the tail is empty, unreadable or corrupt, if no entry can hold it, or if the stamp cannot be
     /// created. Fails only if the directory cannot be synced.
     pub(crate) fn take_tail(
         &mut self,
@@ -63,22 +63,22 @@ impl JournalState {
             return Ok(None);
         }
         let Ok(position) = u32::try_from(self.tail_start) else { return Ok(None) };
-        let token_id = if let Some(token) = &self.token {
-            token.id
+        let stamp_id = if let Some(stamp) = &self.stamp {
+            stamp.id
         } else {
-            let token = journal.new_token(&dir.path);
-            if dir.storage.create(&token.path(), 0).is_err() {
+            let stamp = journal.new_stamp(&dir.path);
+            if dir.storage.create(&stamp.path(), 0).is_err() {
                 return Ok(None);
             }
             dir.sync_directory()?;
-            let id = token.id;
-            self.token = Some(token);
+            let id = stamp.id;
+            self.stamp = Some(stamp);
             id
         };
         self.tail_start += len;
         let journal_only_start = self.journal_only_start().unwrap_or(unsynced.start);
         self.journal_only = Some(journal_only_start..unsynced.end);
-        Ok(Some(Entry { token_id, base_offset: active.base_offset(), position, data }))
+        Ok(Some(Entry { stamp_id, base_offset: active.base_offset(), position, data }))
     }
 
     /// Reads the tail of `active`, which should have `len` bytes. Returns `None` if it is empty, unreadable or corrupt.
@@ -97,10 +97,10 @@ impl JournalState {
         self.journal_only = if remaining.is_empty() { None } else { Some(remaining) };
     }
 
-    /// Removes the token, so that the existing entries are never replayed. The segments must already be synced.
-    pub(crate) fn remove_token(&mut self, dir: &PartitionDir) -> Result<()> {
-        match self.token.take() {
-            Some(token) => token.remove(&*dir.storage),
+    /// Removes the stamp, so that the existing entries are never replayed. The segments must already be synced.
+    pub(crate) fn remove_stamp(&mut self, dir: &PartitionDir) -> Result<()> {
+        match self.stamp.take() {
+            Some(stamp) => stamp.remove(&*dir.storage),
             None => Ok(()),
         }
     }

@@ -13,8 +13,8 @@ use crate::types::Offset;
 /// The files that one sync must cover.
 pub(super) struct PendingSync {
     pub(super) end: Offset,
-    /// The group commit generation. A truncation or reopen starts a new one, which invalidates this sync.
-    pub(super) generation: u64,
+    /// The reset count. A truncation or reopen advances it, which invalidates this sync.
+    pub(super) reset_count: u64,
     pub(super) sealed: Vec<Arc<SegmentReader>>,
     /// Offsets of the unsynced producer snapshots.
     pub(super) snapshots: Vec<Offset>,
@@ -22,7 +22,7 @@ pub(super) struct PendingSync {
     pub(super) active: Option<Arc<SegmentReader>>,
     /// Set if the directory needs a sync.
     pub(super) directory_version: Option<DirectoryVersion>,
-    /// Whether the partition has a token file, which shows that it may have entries in the journal. If so, the
+    /// Whether the partition has a stamp file, which shows that it may have entries in the journal. If so, the
     /// journal's checkpoint may sync the same segment concurrently.
     uses_journal: bool,
     /// Identifies the roll that is waiting for this sync, if any.
@@ -57,12 +57,12 @@ impl PendingSync {
         Self {
             // A failed append may have left an empty segment that starts after the log end offset.
             end: writer.log.active().base_offset().min(writer.published.log_end()),
-            generation: writer.flush.generation(),
+            reset_count: writer.flush.reset_count(),
             sealed: writer.log.unsynced_sealed().to_vec(),
             snapshots: writer.producers.unsynced_snapshots(),
             active: None,
             directory_version: writer.log.unsynced_directory_version(),
-            uses_journal: writer.journal.has_token(),
+            uses_journal: writer.journal.has_stamp(),
             roll_request: None,
         }
     }
@@ -79,7 +79,7 @@ impl PendingSync {
     /// active segment was sealed in the meantime it stays listed, because it may have grown after its fsync.
     pub(super) fn complete(&self, writer: &mut Writer) {
         writer.producers.mark_snapshots_synced(&self.snapshots);
-        if writer.flush.generation() != self.generation {
+        if writer.flush.reset_count() != self.reset_count {
             return;
         }
         writer.log.mark_synced(&self.sealed, self.directory_version);

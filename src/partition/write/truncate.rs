@@ -376,7 +376,7 @@ impl<'w> Truncation<'w> {
     /// sync.
     fn sync_after_truncation(&mut self, new_end: Offset) -> Result<()> {
         let writer = &mut *self.writer;
-        // Advance the generation, the counter by which readers detect a truncation. A `RecordRange` that was created
+        // Advance the reset count, the counter by which readers detect a truncation. A `RecordRange` that was created
         // during this truncation must fail, because it may already have returned removed records.
         writer.flush.group_commit().invalidate_in_flight(new_end.0);
         writer.fit_tier_to_log()?;

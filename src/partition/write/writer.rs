@@ -447,7 +447,7 @@ impl Writer {
     /// Syncs all segments under the writer lock. A failure poisons the partition.
     fn sync_segments(&mut self) -> Result<()> {
         self.log.sync_segments().map_err(|error| self.health.poison(error))?;
-        if self.journal.has_token() {
+        if self.journal.has_stamp() {
             self.health.check_open()?;
             self.journal.mark_synced(self.published.log_end());
         }
@@ -478,7 +478,7 @@ impl Writer {
     }
 
     // The journal. Each entry is a copy of the *tail*, the unsynced end of the active segment. Recovery replays the
-    // entries only if the partition's *token* file exists.
+    // entries only if the partition's *stamp* file exists.
 
     /// Returns whether some records have been copied to the journal, but are not yet synced in their segment.
     pub(crate) fn has_journal_only_records(&self) -> bool {
@@ -520,7 +520,7 @@ impl Writer {
         };
         self.flush.scheduler.stop_timer();
         self.log.restart_preallocation();
-        Some(UnsyncedTail { entry, end, generation: self.flush.generation() })
+        Some(UnsyncedTail { entry, end, reset_count: self.flush.reset_count() })
     }
 
     /// Syncs the records that are only in the journal, and invalidates the partition's journal entries. This must
@@ -530,7 +530,7 @@ impl Writer {
         if self.has_journal_only_records() {
             self.sync_segments()?;
         }
-        self.journal.remove_token(&self.dir).map_err(|error| self.health.poison(error))
+        self.journal.remove_stamp(&self.dir).map_err(|error| self.health.poison(error))
     }
 
     /// Prepares for the removal of records from the end of the log.
@@ -755,7 +755,7 @@ impl Writer {
     pub(crate) fn discard(&mut self) -> Result<()> {
         self.dir.record_unclean_close();
         // The journal must not wait for this partition, nor be replayed into what is left of it.
-        self.journal.remove_token(&self.dir)
+        self.journal.remove_stamp(&self.dir)
     }
 
     fn record_clean_shutdown(&mut self) -> Result<()> {
@@ -790,8 +790,8 @@ impl Writer {
     /// Recovers the log from disk and replaces the in-memory state with the result.
     pub(crate) fn reload(&mut self) -> Result<RecoveryReport> {
         let _suspended = self.high_watermark.suspend_requests();
-        if self.journal.has_token() {
-            // Recovery removes the journal token, so a journal commit in progress must not acknowledge its entry.
+        if self.journal.has_stamp() {
+            // Recovery removes the journal stamp, so a journal commit in progress must not acknowledge its entry.
             self.flush.group_commit().invalidate_in_flight(self.published.log_end().0);
             // Recovery replays the journal and syncs the result. The operating system could report a failure of that
             // sync to a concurrent sync instead, so wait until none is running.

@@ -2,8 +2,8 @@
 //!
 //! The descriptor and memory map are opened on demand, and the [pool](super::pool) may close them between operations.
 //!
-//! A mapped read returns a *lease*: a reference to bytes in the memory map, which must not change while it is held.
-//! Only bytes before the *stable end* can be leased. An `Extent` tracks that position and the file's length.
+//! A mapped read returns a *loan*: a reference to bytes in the memory map, which must not change while it is held. Only
+//! bytes before the *stable end* can be loaned. An `Extent` tracks that position and the file's length.
 //!
 //! Locks are acquired in this order:
 //!
@@ -39,8 +39,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::super::StorageFile;
-use super::super::lease::{Extent, LeaseResult, Mapping, MmapSlot};
-use super::super::mmap::{AppendMap, FileMap, lease_into_bytes, process_map_count};
+use super::super::loan::{Extent, LoanResult, Mapping, MmapSlot};
+use super::super::mmap::{AppendMap, FileMap, loan_into_bytes, process_map_count};
 use super::super::platform::{
     self, Directory, FileExt as _, FileId, FileInfo, Location, file_info, id_and_len_at, removed_error,
 };
@@ -388,19 +388,19 @@ impl FileHandle {
             map = self.get_or_map(/* remap */ false)?;
         }
         let Some(map) = map else { return Ok(None) };
-        match Mapping::lease(map, range.clone()) {
-            LeaseResult::Granted(lease) => Ok(lease_into_bytes(lease)),
-            LeaseResult::Unstable => Ok(None),
-            LeaseResult::NeedsRemap => self.remap_and_read(range),
+        match Mapping::lend(map, range.clone()) {
+            LoanResult::Granted(loan) => Ok(loan_into_bytes(loan)),
+            LoanResult::Unstable => Ok(None),
+            LoanResult::NeedsRemap => self.remap_and_read(range),
         }
     }
 
     /// Like [`Self::read_mapped`], for a file that has outgrown its map.
     fn remap_and_read(&self, range: &Range<u64>) -> io::Result<Option<Bytes>> {
         let Some(map) = self.get_or_map(/* remap */ true)? else { return Ok(None) };
-        match Mapping::lease(map, range.clone()) {
-            LeaseResult::Granted(lease) => Ok(lease_into_bytes(lease)),
-            LeaseResult::Unstable | LeaseResult::NeedsRemap => Ok(None),
+        match Mapping::lend(map, range.clone()) {
+            LoanResult::Granted(loan) => Ok(loan_into_bytes(loan)),
+            LoanResult::Unstable | LoanResult::NeedsRemap => Ok(None),
         }
     }
 
@@ -505,9 +505,9 @@ impl FileHandle {
         }
     }
 
-    /// Prevents new leases beyond `position`, and returns whether those bytes can be modified in place.
+    /// Prevents new loans beyond `position`, and returns whether those bytes can be modified in place.
     ///
-    /// Returns `false` if a reader has leased those bytes from this handle. Also returns `false` if an earlier handle
+    /// Returns `false` if a reader has loaned those bytes from this handle. Also returns `false` if an earlier handle
     /// to the same file has left a memory map behind, since that map may cover any range.
     fn try_reclaim_from(&self, writer: &Writer, metadata: &FileInfo, position: u64) -> bool {
         let is_reclaimed = self.mmap_slot.try_reclaim_from(&writer.extent, position);
@@ -518,7 +518,7 @@ impl FileHandle {
         !has_earlier_maps
     }
 
-    /// Prevents new leases on the bytes that are about to be overwritten. If a reader may already hold those bytes and
+    /// Prevents new loans on the bytes that are about to be overwritten. If a reader may already hold those bytes and
     /// the write would change them, switches to a copy of the file. Returns the stable end to restore after the write.
     #[cold]
     fn prepare_overwrite(&self, writer: &mut Writer, position: u64, slices: &[IoSlice<'_>]) -> io::Result<u64> {
@@ -537,7 +537,7 @@ impl FileHandle {
         Ok(stable_end)
     }
 
-    /// Durably replaces the file with a copy of its first `len` bytes. Existing leases keep the old inode alive.
+    /// Durably replaces the file with a copy of its first `len` bytes. Existing loans keep the old inode alive.
     fn switch_to_copy(
         &self,
         writer: &mut Writer,

@@ -2,20 +2,20 @@
 //!
 //! The journal is a pair of files with copies of recent writes to many partitions, so that one fsync makes them all
 //! durable. After a crash, its entries are replayed into the segments. An entry applies only to the partition whose
-//! directory has the entry's *token*: an empty file with an id in its name.
+//! directory has the entry's *stamp*: an empty file with an id in its name.
 
 use std::path::Path;
 
 use bytes::Bytes;
 
-use crate::partition::journal::{Entry, FILE_NAMES, JournalContents, JournalToken, PendingReplays};
+use crate::partition::journal::{Entry, FILE_NAMES, JournalContents, JournalStamp, PendingReplays};
 use crate::storage::{MemoryStorage, Storage};
 use crate::types::Offset;
 
 const SEGMENT_NAME: &str = "00000000000000000000.log";
 
 /// Replays `bytes` as a journal file, together with a second file of valid entries that are derived from `bytes`.
-/// Checks that the replay removes the token, creates no file, and leaves other partitions unchanged.
+/// Checks that the replay removes the stamp, creates no file, and leaves other partitions unchanged.
 ///
 /// # Panics
 ///
@@ -32,24 +32,24 @@ pub fn journal(bytes: &[u8]) {
     let root = Path::new("/");
     let journaled_directory = root.join("journaled-0");
     let other_directory = root.join("other-0");
-    let token = JournalToken::new(&journaled_directory, 1);
+    let stamp = JournalStamp::new(&journaled_directory, 1);
     storage.create_directory(&journaled_directory).expect("failed to create the directory");
     storage.create_directory(&other_directory).expect("failed to create the directory");
     let other_segment = other_directory.join(SEGMENT_NAME);
     create_file(&storage, &journaled_directory.join(SEGMENT_NAME), b"data");
     create_file(&storage, &other_segment, b"data");
-    create_file(&storage, &token.path(), b"");
+    create_file(&storage, &stamp.path(), b"");
     create_file(&storage, &root.join(FILE_NAMES[0]), bytes);
     create_file(&storage, &root.join(FILE_NAMES[1]), &valid);
 
     let file_count = storage.paths().len();
     let pending = PendingReplays::default();
     // Before the replay, the check may fail. It only must not panic.
-    let _ = pending.check(&storage, root, &token.directory);
+    let _ = pending.check(&storage, root, &stamp.directory);
     // The only error is an unsupported version.
-    let Ok(contents) = JournalContents::read(&storage, root, std::slice::from_ref(&token)) else { return };
-    contents.replay(&storage, &token, &|_| None).expect("failed to replay");
-    pending.check(&storage, root, &token.directory).expect("the replay is still pending");
+    let Ok(contents) = JournalContents::read(&storage, root, std::slice::from_ref(&stamp)) else { return };
+    contents.replay(&storage, &stamp, &|_| None).expect("failed to replay");
+    pending.check(&storage, root, &stamp.directory).expect("the replay is still pending");
     assert_eq!(storage.paths().len(), file_count - 1);
     assert_eq!(storage.contents(other_segment).as_deref(), Some(&b"data"[..]));
 }
@@ -58,11 +58,11 @@ fn create_file(storage: &MemoryStorage, path: &Path, contents: &[u8]) {
     storage.set_contents(path, contents).expect("failed to create the file");
 }
 
-/// Builds a valid entry from fuzzer input. Half of the entries have an unknown token, and half an unknown segment.
+/// Builds a valid entry from fuzzer input. Half of the entries have an unknown stamp, and half an unknown segment.
 fn derive_entry(bytes: &[u8]) -> Option<Entry> {
-    let (&[token, segment, position], data) = bytes.split_first_chunk()?;
+    let (&[stamp, segment, position], data) = bytes.split_first_chunk()?;
     Some(Entry {
-        token_id: (token % 2).into(),
+        stamp_id: (stamp % 2).into(),
         base_offset: Offset((segment % 2).into()),
         position: position.into(),
         data: Bytes::copy_from_slice(data),

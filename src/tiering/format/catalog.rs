@@ -14,8 +14,8 @@ pub(crate) struct Catalog {
     /// A random id. Unlike the cluster id, it survives a restore and a conversion to a cluster.
     pub(crate) log_id: [u8; 16],
     /// The number of restores that have taken over the bucket.
-    pub(crate) generation: u64,
-    /// Counts the changes to the topics that this reflects. It never decreases within a generation.
+    pub(crate) owner_epoch: u64,
+    /// Counts the changes to the topics that this reflects. It never decreases within an owner epoch.
     pub(crate) metadata_version: u64,
     /// A random value for each write, so that no two versions have the same bytes.
     pub(crate) write_id: u64,
@@ -47,7 +47,7 @@ pub(crate) struct DeletedTier {
 impl Encoded for Catalog {
     fn write(&self, out: &mut Vec<u8>) {
         out.put_slice(&self.log_id);
-        out.put_u64(self.generation);
+        out.put_u64(self.owner_epoch);
         out.put_u64(self.metadata_version);
         out.put_u64(self.write_id);
         out.put_i64(self.next_producer_id.0);
@@ -69,7 +69,7 @@ impl Encoded for Catalog {
     fn read(reader: &mut FieldReader<'_>) -> Result<Self, String> {
         let mut catalog = Self {
             log_id: reader.array("the log id")?,
-            generation: read_bounded(reader, "the generation")?,
+            owner_epoch: read_bounded(reader, "the owner epoch")?,
             metadata_version: reader.u64("the metadata version")?,
             write_id: reader.u64("the write id")?,
             next_producer_id: ProducerId(reader.i64("the next producer id")?),

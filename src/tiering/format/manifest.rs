@@ -41,7 +41,7 @@ pub(crate) struct Manifest {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Writer {
     /// The number of restores that have taken over the bucket.
-    pub(crate) generation: u64,
+    pub(crate) owner_epoch: u64,
     /// The leader epoch in the cluster's metadata. It is always 0 in a standalone log.
     pub(crate) leader_epoch: LeaderEpoch,
     /// A random id, by which a writer recognizes its own claim after a lost reply.
@@ -50,7 +50,7 @@ pub(crate) struct Writer {
 
 impl Writer {
     pub(crate) fn is_fenced_by(self, other: Self) -> bool {
-        (other.generation, other.leader_epoch) > (self.generation, self.leader_epoch)
+        (other.owner_epoch, other.leader_epoch) > (self.owner_epoch, self.leader_epoch)
     }
 }
 
@@ -133,7 +133,7 @@ impl Manifest {
 
 impl Encoded for Manifest {
     fn write(&self, out: &mut Vec<u8>) {
-        out.put_u64(self.writer.generation);
+        out.put_u64(self.writer.owner_epoch);
         out.put_i32(self.writer.leader_epoch.0);
         out.put_u64(self.writer.id);
         out.put_u64(self.claim);
@@ -164,7 +164,7 @@ impl Encoded for Manifest {
     fn read(reader: &mut FieldReader<'_>) -> Result<Self, String> {
         let mut manifest = Self {
             writer: Writer {
-                generation: read_bounded(reader, "the generation")?,
+                owner_epoch: read_bounded(reader, "the owner epoch")?,
                 leader_epoch: read_epoch(reader)?,
                 id: reader.u64("the writer id")?,
             },

@@ -102,10 +102,10 @@ impl RemoteVerifier<'_> {
             if catalog.log_id != identity.log_id {
                 return fail(TierProblem::OtherLog, "the object belongs to another log");
             }
-            if catalog.generation < identity.generation {
+            if catalog.owner_epoch < identity.owner_epoch {
                 return fail(TierProblem::Diverged, "the object is older than the restore of this log");
             }
-            if catalog.generation > identity.generation && identity.access == BucketAccess::Owner {
+            if catalog.owner_epoch > identity.owner_epoch && identity.access == BucketAccess::Owner {
                 return fail(TierProblem::Fenced, "a restore has taken over the bucket");
             }
         }

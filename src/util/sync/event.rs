@@ -66,24 +66,25 @@ impl Event {
     /// changes are not signalled.
     pub(crate) fn listen(&self, signal: &Arc<Signal>) {
         self.add_waiter();
-        self.listeners.lock().push(Listener { signal: Arc::clone(signal), token: None });
+        self.listeners.lock().push(Listener { signal: Arc::clone(signal), listener_id: None });
     }
 
-    /// Like [`Self::listen`], for a publisher that uses [`Self::has_waiters`]. Also reports `token` to the signal.
+    /// Like [`Self::listen`], for a publisher that uses [`Self::has_waiters`]. Also reports `listener_id` to the
+    /// signal.
     ///
     /// `try_handshake` returns `true` if it acquired the publisher's lock. Until it does, [`Signal::wait`] retries it
     /// and blocks only briefly.
     pub(crate) fn listen_with_handshake(
         &self,
         signal: &Arc<Signal>,
-        token: usize,
+        listener_id: usize,
         try_handshake: impl Fn() -> bool + Send + Sync + 'static,
     ) {
         self.add_waiter();
-        self.listeners.lock().push(Listener { signal: Arc::clone(signal), token: Some(token) });
+        self.listeners.lock().push(Listener { signal: Arc::clone(signal), listener_id: Some(listener_id) });
         let handshake_done = try_handshake();
         if !handshake_done {
-            signal.add_handshake(PendingHandshake { try_handshake: Box::new(try_handshake), token });
+            signal.add_handshake(PendingHandshake { try_handshake: Box::new(try_handshake), listener_id });
         }
     }
 

@@ -17,9 +17,8 @@
 //!   A waiter whose target is already synced still succeeds, even if it led the failed sync.
 //! - The synced offset does not advance after a failure, because a successful sync of one file proves nothing about the
 //!   file that failed.
-//! - A truncation or reopen can happen during a sync. Each is a *reset*, and the period between two resets is a
-//!   *generation*. Targets and sync results from earlier generations stay valid only for the offsets that have not
-//!   been truncated since.
+//! - A truncation or reopen can happen during a sync. Each is a *reset*, and advances the reset count. Targets and sync
+//!   results with earlier reset counts stay valid only for the offsets that have not been truncated since.
 //! - If a reset happens during a sync, the leader still publishes the offsets that remain valid, so repeated
 //!   truncations cannot stall syncing. The owner of the `GroupCommit` holds a lock of its own during every reset. The
 //!   leader takes that lock to publish these offsets.
@@ -33,7 +32,7 @@ use super::{Condvar, Mutex};
 use crate::error::{Error, Result};
 use crate::types::Offset;
 
-/// The number of resets that are tracked. Targets from older generations are treated as truncated.
+/// The number of resets that are tracked. Targets with older reset counts are treated as truncated.
 const MAX_RESET_HISTORY: usize = 64;
 
 /// Tracks the synced offset of a log, and lets one waiter at a time advance it.
@@ -43,7 +42,7 @@ pub(crate) struct GroupCommit {
     changed: Condvar,
     synced_offset: AtomicU64,
     /// Incremented on every reset.
-    generation: AtomicU64,
+    reset_count: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -61,7 +60,7 @@ impl GroupCommit {
             state: Mutex::new(State::default()),
             changed: Condvar::new(),
             synced_offset: AtomicU64::new(synced_offset),
-            generation: AtomicU64::new(0),
+            reset_count: AtomicU64::new(0),
         }
     }
 
@@ -70,12 +69,12 @@ impl GroupCommit {
         self.synced_offset.load(Ordering::Acquire)
     }
 
-    /// Returns the current generation. Read it together with the target offset, under the lock that serializes resets.
-    pub(crate) fn generation(&self) -> u64 {
-        self.generation.load(Ordering::Acquire)
+    /// Returns the current reset count. Read it together with the target offset, under the lock that serializes resets.
+    pub(crate) fn reset_count(&self) -> u64 {
+        self.reset_count.load(Ordering::Acquire)
     }
 
-    /// Blocks until all offsets below `target`, which was read in `generation`, are synced.
+    /// Blocks until all offsets below `target`, which was read at `reset_count`, are synced.
     ///
     /// - `sync` must sync everything written before it was called, and return the end offset. It must not call back
     ///   into this method.
@@ -90,17 +89,17 @@ impl GroupCommit {
     pub(crate) fn sync_to<G>(
         &self,
         target: u64,
-        generation: u64,
+        reset_count: u64,
         mut sync: impl FnMut() -> Result<u64>,
         mut publish: impl FnMut(u64),
         mut lock_resets: impl FnMut() -> G,
     ) -> Result<()> {
-        if self.is_synced_in_current_generation(target, generation) {
+        if self.is_synced_without_reset(target, reset_count) {
             return Ok(());
         }
         let mut state = self.state.lock();
         loop {
-            if let Some(result) = self.result_for(&state, target, generation) {
+            if let Some(result) = self.result_for(&state, target, reset_count) {
                 return result;
             }
             if state.syncing {
@@ -110,15 +109,15 @@ impl GroupCommit {
 
             // This waiter leads the next sync.
             state.syncing = true;
-            let sync_generation = self.generation();
+            let sync_reset_count = self.reset_count();
             drop(state);
-            let guard = PanicGuard { group_commit: self, generation: sync_generation };
+            let guard = PanicGuard { group_commit: self, reset_count: sync_reset_count };
             let result = sync();
             // The sync did not panic, so the guard must not fail it.
             std::mem::forget(guard);
             state = self.state.lock();
             // A reset happened during the sync. Publish only the offsets that it left unchanged.
-            if self.generation() != sync_generation {
+            if self.reset_count() != sync_reset_count {
                 // A reset takes the caller's lock before `state`, so take them in the same order.
                 drop(state);
                 let reset_guard = lock_resets();
@@ -126,7 +125,7 @@ impl GroupCommit {
                 if let Ok(end) = result
                     && state.error.is_none()
                 {
-                    self.publish_retained(&state, end, sync_generation, &mut publish);
+                    self.publish_retained(&state, end, sync_reset_count, &mut publish);
                 }
                 drop(reset_guard);
                 continue;
@@ -144,10 +143,10 @@ impl GroupCommit {
         }
     }
 
-    /// Publishes the part of a sync up to `end` that the resets since `sync_generation` left unchanged. The caller must
-    /// hold the lock that serializes resets.
-    fn publish_retained(&self, state: &State, end: u64, sync_generation: u64, publish: impl FnOnce(u64)) {
-        let resets = self.generation().saturating_sub(sync_generation);
+    /// Publishes the part of a sync up to `end` that the resets since `sync_reset_count` left unchanged. The caller
+    /// must hold the lock that serializes resets.
+    fn publish_retained(&self, state: &State, end: u64, sync_reset_count: u64, publish: impl FnOnce(u64)) {
+        let resets = self.reset_count().saturating_sub(sync_reset_count);
         let retained_end = end.min(state.min_retained_end(resets));
         if retained_end > self.synced_offset() {
             self.synced_offset.store(retained_end, Ordering::Release);
@@ -156,24 +155,24 @@ impl GroupCommit {
         }
     }
 
-    /// Returns the offset below which the log is unchanged since `generation`, or `None` if that generation is too old.
-    /// The caller must hold the lock that serializes resets.
-    pub(crate) fn retained_since(&self, generation: u64) -> Option<u64> {
-        let resets = self.generation().saturating_sub(generation);
+    /// Returns the offset below which the log is unchanged since `reset_count`, or `None` if that reset count is too
+    /// old. The caller must hold the lock that serializes resets.
+    pub(crate) fn retained_since(&self, reset_count: u64) -> Option<u64> {
+        let resets = self.reset_count().saturating_sub(reset_count);
         if resets > MAX_RESET_HISTORY as u64 {
             return None;
         }
         Some(self.state.lock().min_retained_end(resets))
     }
 
-    /// Returns the current generation if the log is known to be unchanged below `end` since `generation`.
-    pub(crate) fn check_retained(&self, end: u64, generation: u64) -> Option<u64> {
-        if self.generation() == generation {
-            return Some(generation);
+    /// Returns the current reset count if the log is known to be unchanged below `end` since `reset_count`.
+    pub(crate) fn check_retained(&self, end: u64, reset_count: u64) -> Option<u64> {
+        if self.reset_count() == reset_count {
+            return Some(reset_count);
         }
         let state = self.state.lock();
-        let current = self.generation();
-        let resets = current.saturating_sub(generation);
+        let current = self.reset_count();
+        let resets = current.saturating_sub(reset_count);
         if state.min_retained_end(resets) < end {
             return None;
         }
@@ -181,23 +180,23 @@ impl GroupCommit {
     }
 
     /// Returns the result of [`Self::sync_to`] if it is known without syncing or waiting.
-    pub(crate) fn try_result(&self, target: u64, generation: u64) -> Option<Result<()>> {
-        if self.is_synced_in_current_generation(target, generation) {
+    pub(crate) fn try_result(&self, target: u64, reset_count: u64) -> Option<Result<()>> {
+        if self.is_synced_without_reset(target, reset_count) {
             return Some(Ok(()));
         }
-        self.result_for(&self.state.lock(), target, generation)
+        self.result_for(&self.state.lock(), target, reset_count)
     }
 
-    /// Returns whether `target` is synced and no reset has happened since `generation`. Takes no lock.
-    fn is_synced_in_current_generation(&self, target: u64, generation: u64) -> bool {
-        // Load the synced offset before the generation. If the generation is then still unchanged, no reset happened
+    /// Returns whether `target` is synced and no reset has happened since `reset_count`. Takes no lock.
+    fn is_synced_without_reset(&self, target: u64, reset_count: u64) -> bool {
+        // Load the synced offset before the reset count. If the reset count is then still unchanged, no reset happened
         // before the offset was loaded.
-        self.synced_offset() >= target && self.generation() == generation
+        self.synced_offset() >= target && self.reset_count() == reset_count
     }
 
     /// Returns the result for `target`, or `None` if it still needs a sync.
-    fn result_for(&self, state: &State, target: u64, generation: u64) -> Option<Result<()>> {
-        let resets = self.generation().saturating_sub(generation);
+    fn result_for(&self, state: &State, target: u64, reset_count: u64) -> Option<Result<()>> {
+        let resets = self.reset_count().saturating_sub(reset_count);
         if resets > 0 && state.min_retained_end(resets) < target {
             return Some(Err(Error::LogChanged { offset: Offset(target) }));
         }
@@ -228,8 +227,8 @@ impl GroupCommit {
         Ok(end)
     }
 
-    /// Records that another operation, such as a segment roll, synced all offsets below `end` in the current
-    /// generation.
+    /// Records that another operation, such as a segment roll, synced all offsets below `end` in the current reset
+    /// count.
     pub(crate) fn mark_synced(&self, end: u64) {
         let state = self.state.lock();
         if state.error.is_none() {
@@ -238,12 +237,12 @@ impl GroupCommit {
         }
     }
 
-    /// Records that a sync outside [`Self::sync_to`] has covered the offsets below `end`, which was read in
-    /// `generation`. Then calls `publish`, during which no reset can happen. Does nothing and returns `false` if there
-    /// has been a reset since `generation`, or if a failure is recorded.
-    pub(crate) fn publish_synced(&self, end: u64, generation: u64, publish: impl FnOnce()) -> bool {
+    /// Records that a sync outside [`Self::sync_to`] has covered the offsets below `end`, which was read at
+    /// `reset_count`. Then calls `publish`, during which no reset can happen. Does nothing and returns `false` if there
+    /// has been a reset since `reset_count`, or if a failure is recorded.
+    pub(crate) fn publish_synced(&self, end: u64, reset_count: u64, publish: impl FnOnce()) -> bool {
         let state = self.state.lock();
-        let is_valid = state.error.is_none() && self.generation() == generation;
+        let is_valid = state.error.is_none() && self.reset_count() == reset_count;
         if is_valid {
             self.synced_offset.fetch_max(end, Ordering::AcqRel);
             self.changed.notify_all();
@@ -259,24 +258,24 @@ impl GroupCommit {
         self.changed.notify_all();
     }
 
-    /// Starts a new generation without changing the synced offset or clearing a failure. Earlier targets, and the
+    /// Advances the reset count without changing the synced offset or clearing a failure. Earlier targets, and the
     /// result of a sync in flight, stay valid only up to `retained_end`.
     pub(crate) fn invalidate_in_flight(&self, retained_end: u64) {
         let mut state = self.state.lock();
         state.record_reset(retained_end);
         state.syncing = false;
-        self.generation.fetch_add(1, Ordering::AcqRel);
+        self.reset_count.fetch_add(1, Ordering::AcqRel);
         self.changed.notify_all();
     }
 
-    /// Starts a new generation, sets the synced offset and clears any failure. Earlier targets, and the result of a
+    /// Advances the reset count, sets the synced offset and clears any failure. Earlier targets, and the result of a
     /// sync in flight, stay valid only up to `retained_end`.
     pub(crate) fn reset(&self, synced_offset: u64, retained_end: u64) {
         let mut state = self.state.lock();
         state.record_reset(retained_end);
         state.syncing = false;
         state.error = None;
-        self.generation.fetch_add(1, Ordering::AcqRel);
+        self.reset_count.fetch_add(1, Ordering::AcqRel);
         self.synced_offset.store(synced_offset, Ordering::Release);
         self.changed.notify_all();
     }
@@ -311,13 +310,13 @@ impl State {
 /// Fails the sync if its leader panics, so that the other waiters do not block forever.
 struct PanicGuard<'a> {
     group_commit: &'a GroupCommit,
-    generation: u64,
+    reset_count: u64,
 }
 
 impl Drop for PanicGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.group_commit.state.lock();
-        if self.group_commit.generation() == self.generation {
+        if self.group_commit.reset_count() == self.reset_count {
             let panicked = Error::io("sync", PathBuf::new(), io::Error::other("the sync panicked"));
             // The waiters receive the error. The leader is unwinding and does not need it.
             let _ = self.group_commit.finish_sync(&mut state, Err(panicked));
@@ -524,7 +523,7 @@ mod tests {
         let group_commit = GroupCommit::new(9);
         group_commit.reset(5, 5);
         group_commit.reset(5, 7);
-        let sync_to = |target, generation| group_commit.sync_to(target, generation, || Ok(20), |_| (), || ());
+        let sync_to = |target, reset_count| group_commit.sync_to(target, reset_count, || Ok(20), |_| (), || ());
         assert!(sync_to(5, 0).is_ok());
         assert!(matches!(sync_to(6, 0), Err(Error::LogChanged { offset: Offset(6) })));
         assert!(sync_to(7, 1).is_ok(), "the second reset retained this offset");
@@ -535,7 +534,7 @@ mod tests {
         }
         assert!(
             matches!(sync_to(1, 1), Err(Error::LogChanged { .. })),
-            "the generation is older than the reset history"
+            "the reset count is older than the reset history"
         );
     }
 

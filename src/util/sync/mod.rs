@@ -21,7 +21,7 @@ mod signal;
 pub(crate) use arc_cell::ArcCell;
 pub(crate) use event::Event;
 pub(crate) use group_commit::GroupCommit;
-pub(crate) use notify::{Notify, NotifyGuard, signal_waker, token_waker};
+pub(crate) use notify::{Notify, NotifyGuard, listener_waker, signal_waker};
 pub(crate) use process_local::ProcessLocal;
 pub(crate) use signal::Signal;
 

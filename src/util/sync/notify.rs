@@ -147,12 +147,12 @@ impl Drop for NotifyGuard {
 
 /// Returns a waker that raises `signal`.
 pub(crate) fn signal_waker(signal: &super::Arc<Signal>) -> Waker {
-    Waker::from(Arc::new(Listener { signal: super::Arc::clone(signal), token: None }))
+    Waker::from(Arc::new(Listener { signal: super::Arc::clone(signal), listener_id: None }))
 }
 
-/// Like [`signal_waker`], but the waker also reports `token` to [`Signal::take_tokens`].
-pub(crate) fn token_waker(signal: &super::Arc<Signal>, token: usize) -> Waker {
-    Waker::from(Arc::new(Listener { signal: super::Arc::clone(signal), token: Some(token) }))
+/// Like [`signal_waker`], but the waker also reports `listener_id` to [`Signal::take_listener_ids`].
+pub(crate) fn listener_waker(signal: &super::Arc<Signal>, listener_id: usize) -> Waker {
+    Waker::from(Arc::new(Listener { signal: super::Arc::clone(signal), listener_id: Some(listener_id) }))
 }
 
 impl Wake for Listener {

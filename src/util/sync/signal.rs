@@ -1,7 +1,7 @@
 //! Lets one thread wait for any of several events.
 //!
 //! The thread registers its [`Signal`] with each event, checks the state, and waits on the signal. A registration can
-//! have a token, which is a number that tells the thread which of the events fired.
+//! have an id, which is a number that tells the thread which of the events fired.
 
 use std::fmt;
 use std::time::Duration;
@@ -16,8 +16,8 @@ const HANDSHAKE_BACKOFF: Duration = Duration::from_millis(1);
 pub(crate) struct Signal {
     raised: Mutex<bool>,
     pending_handshakes: Mutex<Vec<PendingHandshake>>,
-    /// The tokens of the listeners whose events may have fired since the last [`Self::take_tokens`].
-    tokens: Mutex<SortedSet<usize>>,
+    /// The ids of the listeners whose events may have fired since the last [`Self::take_listener_ids`].
+    listener_ids: Mutex<SortedSet<usize>>,
     changed: Condvar,
 }
 
@@ -32,7 +32,7 @@ impl Signal {
         Self {
             raised: Mutex::new(false),
             pending_handshakes: Mutex::new(Vec::new()),
-            tokens: Mutex::new(SortedSet::new()),
+            listener_ids: Mutex::new(SortedSet::new()),
             changed: Condvar::new(),
         }
     }
@@ -60,17 +60,17 @@ impl Signal {
         was_raised || may_have_missed_change
     }
 
-    /// Returns the tokens of the events whose state must be checked again, and forgets them.
-    pub(crate) fn take_tokens(&self) -> SortedSet<usize> {
+    /// Returns the listener ids of the events whose state must be checked again, and forgets them.
+    pub(crate) fn take_listener_ids(&self) -> SortedSet<usize> {
         self.retry_handshakes();
-        std::mem::take(&mut self.tokens.lock())
+        std::mem::take(&mut self.listener_ids.lock())
     }
 
     pub(super) fn add_handshake(&self, handshake: PendingHandshake) {
         self.pending_handshakes.lock().push(handshake);
     }
 
-    /// Retries the pending handshakes, and removes those that succeed. Also adds the tokens of all their events.
+    /// Retries the pending handshakes, and removes those that succeed. Also adds the listener ids of all their events.
     fn retry_handshakes(&self) -> HandshakeProgress {
         let mut handshakes = self.pending_handshakes.lock();
         if handshakes.is_empty() {
@@ -78,7 +78,7 @@ impl Signal {
         }
         handshakes.retain(|handshake| {
             // Until its handshake has succeeded, a listener can miss a change, so report its event as possibly fired.
-            self.tokens.lock().insert(handshake.token);
+            self.listener_ids.lock().insert(handshake.listener_id);
             let succeeded = (handshake.try_handshake)();
             !succeeded
         });
@@ -90,13 +90,13 @@ impl Signal {
 #[derive(Debug)]
 pub(super) struct Listener {
     pub(super) signal: Arc<Signal>,
-    pub(super) token: Option<usize>,
+    pub(super) listener_id: Option<usize>,
 }
 
 impl Listener {
     pub(super) fn fire(&self) {
-        if let Some(token) = self.token {
-            self.signal.tokens.lock().insert(token);
+        if let Some(listener_id) = self.listener_id {
+            self.signal.listener_ids.lock().insert(listener_id);
         }
         self.signal.raise();
     }
@@ -105,7 +105,7 @@ impl Listener {
 /// A listener that can miss notifications until `try_handshake` succeeds. See [`Event`](super::Event).
 pub(super) struct PendingHandshake {
     pub(super) try_handshake: Box<dyn Fn() -> bool + Send + Sync>,
-    pub(super) token: usize,
+    pub(super) listener_id: usize,
 }
 
 /// The result of [`Signal::retry_handshakes`].

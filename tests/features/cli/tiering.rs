@@ -121,7 +121,10 @@ fn restore_has_the_changes_of_earlier_commands() {
     assert!(snapshot_directory(&workspace.path("bucket")) == bucket && !workspace.path("new").exists());
 
     let report = workspace.run("restore new --store bucket --take-over --write --json").success().json();
-    assert_eq!((&report["generation"], &report["offsets"]), (&json!(1), &json!({"orders-0": {"start": 5, "end": 21}})));
+    assert_eq!(
+        (&report["owner_epoch"], &report["offsets"]),
+        (&json!(1), &json!({"orders-0": {"start": 5, "end": 21}}))
+    );
     assert_eq!(workspace.run("groups new --store bucket --json").success().json()["lag"], 9);
     workspace.ok("verify new --store bucket");
     workspace.ok("backup new copy --store bucket");
@@ -170,7 +173,7 @@ fn restore_names_missing_objects_and_skips_them_on_request() {
     assert!(!workspace.ok("restore copy --store bucket --rehearse --partial").contains("restored: offsets"));
     workspace.fails("restore new --store bucket --take-over --write", "is missing (offsets 0..20 of orders-0)");
     let report = workspace.run("restore new --store bucket --take-over --write --partial --json").success().json();
-    assert_eq!((&report["generation"], &report["unreadable_objects"][0]["problem"]), (&json!(1), &json!("missing")));
+    assert_eq!((&report["owner_epoch"], &report["unreadable_objects"][0]["problem"]), (&json!(1), &json!("missing")));
 }
 
 #[test]

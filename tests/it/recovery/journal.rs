@@ -2,7 +2,7 @@
 //!
 //! A journal *commit* copies each partition's unsynced bytes (its *tail*) into an *entry* in one of two journal files,
 //! and syncs only that file. After a crash, the *replay* writes the entries back into the segments. Entries are
-//! replayed only while their partition's *token* file exists.
+//! replayed only while their partition's *stamp* file exists.
 //!
 //! In these tests, a *round* appends one record to each partition and then syncs all partitions.
 //!
@@ -182,7 +182,7 @@ impl Model {
             assert_verifies(&crashed, "data", context);
             assert_verifies(storage, "data", &format!("{context}, then recovered"));
         }
-        assert_eq!(journal_files(storage), 0, "{context}: recovery must remove the journal and its tokens");
+        assert_eq!(journal_files(storage), 0, "{context}: recovery must remove the journal and its stamps");
         if log.list_topics().is_empty() {
             return assert!(self.required.iter().all(BTreeSet::is_empty), "{context}: the topic was lost");
         }
@@ -190,7 +190,7 @@ impl Model {
     }
 }
 
-/// Returns the number of journal files and token files.
+/// Returns the number of journal files and stamp files.
 fn journal_files(storage: &MemoryStorage) -> usize {
     storage.paths().iter().filter(|path| path.to_string_lossy().contains("/journal")).count()
 }
@@ -703,10 +703,10 @@ fn loss_of_either_journal_file_is_reported() {
 }
 
 #[test]
-fn token_that_a_killed_process_removed_does_not_outlive_the_journal() {
+fn stamp_that_a_killed_process_removed_does_not_outlive_the_journal() {
     let storage = MemoryStorage::new(1);
     let (log, _) = start(builder(&storage), 2);
-    // Stop the close between the removal of a token and the sync of its directory.
+    // Stop the close between the removal of a stamp and the sync of its directory.
     storage.fail_when(|operation| (operation.path == Path::new("data/t-0")).then_some(Fault::Io));
     log.close().unwrap_err();
     let killed = storage.kill();

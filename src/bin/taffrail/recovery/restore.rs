@@ -191,7 +191,7 @@ fn print_report(topics: &[String], report: &RestoreReport, is_dry_run: bool, out
     out.json(&json!({
         "dry_run": is_dry_run,
         "topics": topics,
-        "generation": report.generation,
+        "owner_epoch": report.owner_epoch,
         "offsets": store::offsets_to_json(&offsets),
         "untiered_topics": report.untiered_topics,
         "unreadable_objects": report.unreadable_objects.iter().map(unreadable_object_to_json).collect::<Value>(),

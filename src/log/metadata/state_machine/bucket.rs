@@ -11,7 +11,7 @@ stored_struct! {
         /// The random id that the catalog must have.
         pub(crate) log_id: [u8; 16],
         /// The number of restores that had taken over the bucket when this log got it.
-        pub(crate) generation: u64,
+        pub(crate) owner_epoch: u64,
         pub(crate) access: BucketAccess,
         /// Whether the catalog has been written. From then on, an empty bucket is the wrong one.
         pub(crate) is_published: bool,

@@ -57,7 +57,7 @@ impl MetadataImage {
         Ok(image)
     }
 
-    /// Makes this log the bucket's owner in the generation of `catalog`. If the catalog is at least as recent as this
+    /// Makes this log the bucket's owner in the owner epoch of `catalog`. If the catalog is at least as recent as this
     /// image, adopts its topics too. New partitions have no state until [`Self::recovered`] is called.
     #[cfg(feature = "tiering")]
     pub(crate) fn adopt_catalog(&mut self, catalog: &crate::tiering::format::Catalog) {
@@ -85,7 +85,7 @@ impl MetadataImage {
             bucket.retired.clear();
             bucket.catalog_version = catalog.metadata_version;
         }
-        bucket.identity.generation = catalog.generation;
+        bucket.identity.owner_epoch = catalog.owner_epoch;
         self.apply_event(&Event::Tier(super::TierEvent::BucketChanged(bucket)));
     }
 }

@@ -51,7 +51,7 @@ pub(super) fn assign_missing_tiers(image: &MetadataImage, seed: u64) -> Vec<Even
         return Vec::new();
     }
     let identity =
-        BucketIdentity { log_id: random.uuid(), generation: 0, access: BucketAccess::Owner, is_published: false };
+        BucketIdentity { log_id: random.uuid(), owner_epoch: 0, access: BucketAccess::Owner, is_published: false };
     let mut events = attach_bucket(image, identity);
     events.push(Event::Tier(TierEvent::TiersAssigned(tiers)));
     events

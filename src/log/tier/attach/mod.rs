@@ -42,7 +42,7 @@ pub(super) async fn attach(
     let mut is_current = false;
     if let Some(catalog) = &found.value {
         check_owner(&remote.bucket, catalog, identity)?;
-        if catalog.generation == identity.generation {
+        if catalog.owner_epoch == identity.owner_epoch {
             gate.check_not_ahead(catalog, &image)?;
             is_current =
                 catalog.metadata_version == image.catalog_version() && find_contradiction(catalog, &image).is_none();
@@ -58,7 +58,8 @@ pub(super) async fn attach(
         if !led.is_leader_in(&image) {
             return Err(Error::NotLeader { partition: name });
         }
-        let writer = Writer { generation: identity.generation, leader_epoch: led.epoch, id: remote.env().next_seed() };
+        let writer =
+            Writer { owner_epoch: identity.owner_epoch, leader_epoch: led.epoch, id: remote.env().next_seed() };
         let min_claim = write_marks::get(&image, &led.prefix.manifest_key()).unwrap_or(0);
         let Some(survey) = Survey::run(led, writer, min_claim, verify).await? else { continue };
         let lost = survey.lost_offsets(led.partition().log_start_offset());

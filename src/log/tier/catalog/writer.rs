@@ -103,7 +103,7 @@ pub(super) async fn describe(
     }
     Ok(Catalog {
         log_id: identity.log_id,
-        generation: identity.generation,
+        owner_epoch: identity.owner_epoch,
         metadata_version: image.catalog_version(),
         write_id: 0,
         next_producer_id: image.next_producer_id(),

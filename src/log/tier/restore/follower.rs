@@ -215,7 +215,7 @@ fn read_catalog(bucket: &Bucket, identity: BucketIdentity) -> Result<Catalog> {
     if catalog.log_id != identity.log_id {
         return Err(bucket.raise(CATALOG_KEY, TierProblem::OtherLog, "this read replica follows another log"));
     }
-    if catalog.generation < identity.generation {
+    if catalog.owner_epoch < identity.owner_epoch {
         return Err(bucket.raise(CATALOG_KEY, TierProblem::Diverged, "the object is older than this read replica"));
     }
     check_topics(bucket, &catalog)?;

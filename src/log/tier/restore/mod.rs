@@ -4,7 +4,7 @@
 //! 2. The metadata log is written from the catalog, and each partition continues at the end of its manifest.
 //!    `__consumer_offsets` comes first, so that a running log cannot make it newer than the other partitions.
 //! 3. The committed offsets are lowered to the ends of their partitions.
-//! 4. Only now that all of this has worked does a takeover fence the old log: it raises the generation in the catalog,
+//! 4. Only now that all of this has worked does a takeover fence the old log: it raises the owner epoch in the catalog,
 //!    and claims every readable manifest. If one has changed meanwhile, it repeats the steps above.
 //! 5. Once everything is durable, `restore.taffrail` is removed.
 //!
@@ -159,7 +159,7 @@ impl Restore<'_> {
         let cluster_id = self.options.cluster_id.clone().unwrap_or_else(|| env.new_topic_id().to_string());
         let image = target.write_metadata(&cluster_id, env.new_topic_id(), metadata_commands(catalog, self.mode))?;
         let mut contents = Contents::default();
-        contents.report.generation = catalog.generation;
+        contents.report.owner_epoch = catalog.owner_epoch;
         for topic in &catalog.topics {
             if topic.tier.is_none() && !is_internal(&topic.name) {
                 contents.report.untiered_topics.push(topic.name.clone());
@@ -241,7 +241,7 @@ fn metadata_commands(catalog: &Catalog, mode: RestoreMode) -> Vec<Command> {
         RestoreMode::ReadReplica => BucketAccess::ReadReplica,
     };
     let identity =
-        BucketIdentity { log_id: catalog.log_id, generation: catalog.generation, access, is_published: true };
+        BucketIdentity { log_id: catalog.log_id, owner_epoch: catalog.owner_epoch, access, is_published: true };
     let mut commands =
         vec![Command::AttachBucket { identity }, Command::AllocateProducerIds { min_id: catalog.next_producer_id }];
     for topic in &catalog.topics {

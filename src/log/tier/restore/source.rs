@@ -24,7 +24,7 @@ pub(super) struct Source<'a> {
 
 /// The catalog from which the new log starts.
 pub(super) struct NewCatalog {
-    /// Its generation is that of the new log, and its producer id and its leader epoch are the first ones there.
+    /// Its owner epoch is that of the new log, and its producer id and its leader epoch are the first ones there.
     pub(super) value: Catalog,
     /// The version of the old log's catalog.
     replaces: ObjectVersion,
@@ -48,7 +48,8 @@ impl Source<'_> {
         if let Replacement::Conflict(_) = replacement {
             return Ok(Takeover::CatalogChanged);
         }
-        let writer = Writer { generation: catalog.value.generation, leader_epoch: LeaderEpoch(0), id: env.next_seed() };
+        let writer =
+            Writer { owner_epoch: catalog.value.owner_epoch, leader_epoch: LeaderEpoch(0), id: env.next_seed() };
         let replaced =
             try_in_parallel(self.scheduler, restored, |point| self.claim(point.prefix, &point.manifest, writer))?;
         let is_unchanged = restored.iter().map(|point| &*point.manifest).eq(&replaced);
@@ -86,16 +87,16 @@ impl Source<'_> {
 
         let mut highest_epoch = catalog.first_leader_epoch;
         // The manifests can be ahead of a catalog that was recovered from an earlier version.
-        let mut highest_generation = catalog.generation;
+        let mut highest_owner_epoch = catalog.owner_epoch;
         for Stored { value: manifest, .. } in stored.into_iter().flatten() {
-            highest_generation = highest_generation.max(manifest.writer.generation);
+            highest_owner_epoch = highest_owner_epoch.max(manifest.writer.owner_epoch);
             highest_epoch = highest_epoch.max(manifest.writer.leader_epoch);
             if let Some((epoch, _)) = manifest.epochs.last() {
                 highest_epoch = highest_epoch.max(*epoch);
             }
         }
         if mode == RestoreMode::TakeOver {
-            catalog.generation = highest_generation + 1;
+            catalog.owner_epoch = highest_owner_epoch + 1;
             catalog.metadata_version = 0;
             catalog.write_id = self.scheduler.env().next_seed();
         }

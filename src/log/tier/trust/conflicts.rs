@@ -1,7 +1,7 @@
 //! Remembers the objects that contradict this log, because its directories are old or second copies.
 //!
 //! The metadata stores them as settings. They therefore reach the controller, and outlast restarts, elections and the
-//! deletion of the records or topics that showed the contradiction. A takeover starts a generation without conflicts.
+//! deletion of the records or topics that showed the contradiction. A takeover starts an owner epoch without conflicts.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::log::metadata::state_machine::{SettingChange, SettingName};
 use crate::util::collections::SortedMap;
 use crate::util::sync::{Mutex, Notify};
 
-/// Its entity is `<generation>/<key of the object>`, and its value is the scope.
+/// Its entity is `<owner_epoch>/<key of the object>`, and its value is the scope.
 const SETTING: SettingName = SettingName("tier.conflict");
 
 /// The part of the log that may be an old copy.
@@ -57,10 +57,10 @@ impl Conflicts {
 
     pub(crate) fn all(&self) -> SortedMap<String, Scope> {
         let unsaved = self.unsaved.lock();
-        let generation = self.entity("");
+        let prefix = self.entity("");
         let mut conflicts = SortedMap::new();
         for (entity, value) in self.metadata.image().settings().entities(SETTING) {
-            let Some(key) = entity.strip_prefix(&generation) else { continue };
+            let Some(key) = entity.strip_prefix(&prefix) else { continue };
             let scope = [Scope::Files, Scope::Partition].into_iter().find(|scope| scope.name() == value);
             conflicts.insert(key.to_owned(), scope.unwrap_or(Scope::Log));
         }
@@ -116,7 +116,7 @@ impl Conflicts {
     }
 
     fn entity(&self, key: &str) -> String {
-        let generation = self.metadata.image().bucket().map_or(0, |identity| identity.generation);
-        format!("{generation}/{key}")
+        let owner_epoch = self.metadata.image().bucket().map_or(0, |identity| identity.owner_epoch);
+        format!("{owner_epoch}/{key}")
     }
 }

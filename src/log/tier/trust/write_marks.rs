@@ -2,7 +2,8 @@
 
 use crate::log::metadata::state_machine::{Command, MetadataImage, SettingChange, SettingName};
 
-/// Its entity is `<generation>/<key of the object>/<number>`. The highest number counts, so a late command is harmless.
+/// Its entity is `<owner_epoch>/<key of the object>/<number>`. The highest number counts, so a late command is
+/// harmless.
 const SETTING: SettingName = SettingName("tier.mark");
 
 /// Returns the mark of an object:
@@ -27,6 +28,6 @@ fn stored(image: &MetadataImage, prefix: &str) -> impl Iterator<Item = u64> {
 }
 
 fn entity_prefix(image: &MetadataImage, key: &str) -> String {
-    let generation = image.bucket().map_or(0, |identity| identity.generation);
-    format!("{generation}/{key}/")
+    let owner_epoch = image.bucket().map_or(0, |identity| identity.owner_epoch);
+    format!("{owner_epoch}/{key}/")
 }

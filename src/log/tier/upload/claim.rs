@@ -23,15 +23,15 @@ pub(crate) struct Claimable {
 impl Claimable {
     /// Waits until the catalog lists the partition, and reads its manifest. Fails if a later leader has claimed it.
     pub(crate) async fn read(gate: &CatalogGate, prefix: PartitionPrefix, leader_epoch: LeaderEpoch) -> Result<Self> {
-        let generation = loop {
+        let owner_epoch = loop {
             let changed = gate.next_change();
             match gate.authorize(prefix, catalog_gate::MAX_AGE).await? {
-                Some(generation) => break generation,
+                Some(owner_epoch) => break owner_epoch,
                 None => changed.await,
             }
         };
         let remote = &gate.remote;
-        let writer = Writer { generation, leader_epoch, id: remote.env().next_seed() };
+        let writer = Writer { owner_epoch, leader_epoch, id: remote.env().next_seed() };
         let Some(stored) = remote.call(move |bucket| read_unless_new(bucket, prefix)).await? else {
             return Ok(Self { prefix, writer, manifest: Arc::default(), version: None });
         };
@@ -56,8 +56,8 @@ impl Claimable {
         let Replacement::Written(version) = replacement else { return Ok(None) };
         // If the tier was deleted and swept meanwhile, no manifest has fenced this leader. It must not upload records
         // there and then evict them.
-        let generation = gate.authorize_again(self.prefix).await?;
-        Ok(generation.map(|_| Stored { value: claimed, version }))
+        let owner_epoch = gate.authorize_again(self.prefix).await?;
+        Ok(owner_epoch.map(|_| Stored { value: claimed, version }))
     }
 }
 
@@ -90,8 +90,8 @@ pub(crate) fn manifest_outdated(bucket: &Bucket, prefix: PartitionPrefix, lackin
 
 /// Returns the error of `writer` after it has lost a manifest to `successor`.
 pub(crate) fn fenced(bucket: &Bucket, prefix: PartitionPrefix, writer: Writer, successor: Writer) -> Error {
-    let claimant = if successor.generation > writer.generation {
-        format!("the restored log of generation {}", successor.generation)
+    let claimant = if successor.owner_epoch > writer.owner_epoch {
+        format!("the restored log of owner epoch {}", successor.owner_epoch)
     } else if successor.leader_epoch > writer.leader_epoch {
         format!("the leader of epoch {}", successor.leader_epoch)
     } else {

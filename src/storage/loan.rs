@@ -1,28 +1,28 @@
 //! Coordinates zero-copy readers of a mapped file with a writer that may truncate or overwrite it.
 //!
-//! A mapped read *leases* bytes of the file. Leased bytes must never change, and must never be truncated away, since
+//! A mapped read borrows bytes of the file. Loaned bytes must never change, and must never be truncated away, since
 //! accessing them would raise `SIGBUS`. Each file has an [`Extent`] to track this:
 //!
 //! ```text
-//!  0              leased_end         stable_end                 length          capacity
+//!  0              loaned_end         stable_end                 length          capacity
 //!  |------------------|------------------|------------------------|-----------------|
-//!  |  may be held by  |  can be leased   | preallocated or being  |  past the end   |
+//!  |  may be held by  |  can be loaned   | preallocated or being  |  past the end   |
 //!  |  a reader        |                  | overwritten: copied    |  of the file    |
 //! ```
 //!
 //! - `stable_end <= length <=` the actual file size. The writer raises `stable_end` after a write completes, and lowers
 //!   it *before* truncating or overwriting. Zeros added by `extend` are not stable, because records will overwrite
 //!   them.
-//! - `leased_end` is the highest end that any reader has requested. A reader first raises `leased_end`, *then* checks
+//! - `loaned_end` is the highest end that any reader has requested. A reader first raises `loaned_end`, *then* checks
 //!   `stable_end`, and proceeds only if its range is still stable.
-//! - The writer first lowers `stable_end`, *then* checks `leased_end`. Both sides access `leased_end` with a
+//! - The writer first lowers `stable_end`, *then* checks `loaned_end`. Both sides access `loaned_end` with a
 //!   read-modify-write, so whichever comes second sees the other's update: either the reader backs off, or the writer
-//!   learns that the bytes may be leased.
-//! - `leased_end` is lowered only when no reader holds the current map and no earlier map is alive.
+//!   learns that the bytes may be loaned.
+//! - `loaned_end` is lowered only when no reader holds the current map and no earlier map is alive.
 //!
-//! If the affected bytes may be leased, the writer switches to a copy of the file with a new extent
+//! If the affected bytes may be loaned, the writer switches to a copy of the file with a new extent
 //! ([`MmapSlot::replace`]). The old extent keeps its lowered `stable_end`, so a reader that already holds the old map
-//! cannot lease truncated bytes.
+//! cannot borrow truncated bytes.
 //!
 //! The lock in `MmapSlot` protects only pointers and is never held during I/O. The writer's methods must be called by
 //! one thread at a time. The types are generic over the map so that loom can check the protocol.
@@ -32,12 +32,12 @@ use std::ops::Range;
 use crate::util::sync::atomic::{AtomicU64, Ordering};
 use crate::util::sync::{Arc, RwLock};
 
-/// The length of one inode and the bounds of its leases.
+/// The length of one inode and the bounds of its loans.
 #[derive(Debug)]
 pub(super) struct Extent {
     length: AtomicU64,
     stable_end: AtomicU64,
-    leased_end: AtomicU64,
+    loaned_end: AtomicU64,
     /// The number of live maps, in the [`MmapSlot`] or held by readers.
     map_count: AtomicU64,
 }
@@ -47,7 +47,7 @@ impl Extent {
         Self {
             length: AtomicU64::new(length),
             stable_end: AtomicU64::new(stable_end.min(length)),
-            leased_end: AtomicU64::new(0),
+            loaned_end: AtomicU64::new(0),
             map_count: AtomicU64::new(0),
         }
     }
@@ -62,7 +62,7 @@ impl Extent {
         self.map_count.load(Ordering::Acquire)
     }
 
-    /// Returns the position below which bytes can be leased.
+    /// Returns the position below which bytes can be loaned.
     pub(super) fn stable_end(&self) -> u64 {
         self.stable_end.load(Ordering::Acquire)
     }
@@ -87,17 +87,17 @@ impl Extent {
     }
 
     /// Returns whether readers may hold bytes beyond `position`. `stable_end` must be lowered first.
-    fn is_leased_beyond(&self, position: u64) -> bool {
+    fn is_loaned_beyond(&self, position: u64) -> bool {
         // `fetch_max(0)` changes nothing. It replaces a plain load, because the protocol needs a read-modify-write.
-        self.leased_end.fetch_max(0, Ordering::AcqRel) > position
+        self.loaned_end.fetch_max(0, Ordering::AcqRel) > position
     }
 
-    /// Marks all bytes below `end` as leased. Returns `false` if they are not all stable.
-    fn try_lease(&self, end: u64) -> bool {
+    /// Marks all bytes below `end` as loaned. Returns `false` if they are not all stable.
+    fn try_lend(&self, end: u64) -> bool {
         if end > self.stable_end.load(Ordering::Acquire) {
             return false;
         }
-        self.leased_end.fetch_max(end, Ordering::AcqRel);
+        self.loaned_end.fetch_max(end, Ordering::AcqRel);
         end <= self.stable_end.load(Ordering::Acquire)
     }
 }
@@ -110,34 +110,34 @@ pub(super) struct Mapping<M> {
     extent: Arc<Extent>,
 }
 
-/// A mapped range that stays readable and unchanged while this value lives. Created only by [`Mapping::lease`].
+/// A mapped range that stays readable and unchanged while this value lives. Created only by [`Mapping::lend`].
 #[derive(Debug)]
-pub(super) struct MmapLease<M> {
+pub(super) struct MmapLoan<M> {
     mapping: Arc<Mapping<M>>,
     range: Range<u64>,
 }
 
-impl<M> MmapLease<M> {
+impl<M> MmapLoan<M> {
     pub(super) fn map(&self) -> &M {
         self.mapping.map()
     }
 
-    /// Returns how many bytes of the map can be leased. This excludes the preallocated end of the file.
+    /// Returns how many bytes of the map can be loaned. This excludes the preallocated end of the file.
     #[cfg(target_os = "linux")]
     pub(super) fn mapped_stable_len(&self) -> u64 {
         self.mapping.extent.stable_end().max(self.range.end).min(self.mapping.len)
     }
 
-    /// Returns the leased range, which lies within both the map and the file.
+    /// Returns the loaned range, which lies within both the map and the file.
     pub(super) fn range(&self) -> Range<u64> {
         self.range.clone()
     }
 }
 
-/// The result of [`Mapping::lease`].
+/// The result of [`Mapping::lend`].
 #[derive(Debug)]
-pub(super) enum LeaseResult<M> {
-    Granted(MmapLease<M>),
+pub(super) enum LoanResult<M> {
+    Granted(MmapLoan<M>),
     /// The range extends past the stable end and must be copied.
     Unstable,
     /// The range extends past the map, so the file must be remapped.
@@ -149,21 +149,21 @@ impl<M> Mapping<M> {
         &self.map
     }
 
-    /// Leases the part of `range` that lies within the file.
-    pub(super) fn lease(mapping: Arc<Self>, range: Range<u64>) -> LeaseResult<M> {
+    /// Lends the part of `range` that lies within the file.
+    pub(super) fn lend(mapping: Arc<Self>, range: Range<u64>) -> LoanResult<M> {
         let end = range.end.min(mapping.extent.length());
         let start = range.start.min(end);
         // An empty range covers no bytes, so it can always be granted.
         if start < end {
             if end > mapping.len {
-                return LeaseResult::NeedsRemap;
+                return LoanResult::NeedsRemap;
             }
-            let is_leased = mapping.extent.try_lease(end);
-            if !is_leased {
-                return LeaseResult::Unstable;
+            let is_loaned = mapping.extent.try_lend(end);
+            if !is_loaned {
+                return LoanResult::Unstable;
             }
         }
-        LeaseResult::Granted(MmapLease { mapping, range: start..end })
+        LoanResult::Granted(MmapLoan { mapping, range: start..end })
     }
 }
 
@@ -211,26 +211,26 @@ impl<M> MmapSlot<M> {
         mapping
     }
 
-    /// Removes the map from the slot. Existing leases stay valid.
+    /// Removes the map from the slot. Existing loans stay valid.
     pub(super) fn take(&self) -> Option<Arc<Mapping<M>>> {
         self.state.write().map.take()
     }
 
-    /// Prevents new leases beyond `position`, and returns `true` if no existing lease can extend beyond it. Only the
+    /// Prevents new loans beyond `position`, and returns `true` if no existing loan can extend beyond it. Only the
     /// writer may call this.
     pub(super) fn try_reclaim_from(&self, extent: &Extent, position: u64) -> bool {
         if position < extent.stable_end.load(Ordering::Relaxed) {
             extent.stable_end.store(position, Ordering::Release);
         }
-        if !extent.is_leased_beyond(position) {
+        if !extent.is_loaned_beyond(position) {
             return true;
         }
-        self.try_reset_leased_end(extent, position)
+        self.try_reset_loaned_end(extent, position)
     }
 
-    /// Lowers `leased_end` to `position` and returns `true` if no reader holds any map of the file. Only the writer may
+    /// Lowers `loaned_end` to `position` and returns `true` if no reader holds any map of the file. Only the writer may
     /// call this.
-    fn try_reset_leased_end(&self, extent: &Extent, position: u64) -> bool {
+    fn try_reset_loaned_end(&self, extent: &Extent, position: u64) -> bool {
         let mut state = self.state.write();
         let is_held_by_reader = state.map.as_mut().is_some_and(|map| Arc::get_mut(map).is_none());
         if is_held_by_reader {
@@ -241,7 +241,7 @@ impl<M> MmapSlot<M> {
         if has_earlier_maps {
             return false;
         }
-        extent.leased_end.store(position, Ordering::Release);
+        extent.loaned_end.store(position, Ordering::Release);
         true
     }
 
@@ -266,35 +266,35 @@ mod tests {
         (MmapSlot::new(Arc::clone(&extent)), extent)
     }
 
-    fn lease(map: &Arc<Mapping<()>>, range: Range<u64>) -> Result<Range<u64>, &'static str> {
-        match Mapping::lease(Arc::clone(map), range) {
-            LeaseResult::Granted(lease) => Ok(lease.range()),
-            LeaseResult::Unstable => Err("unstable"),
-            LeaseResult::NeedsRemap => Err("needs remap"),
+    fn lend(map: &Arc<Mapping<()>>, range: Range<u64>) -> Result<Range<u64>, &'static str> {
+        match Mapping::lend(Arc::clone(map), range) {
+            LoanResult::Granted(loan) => Ok(loan.range()),
+            LoanResult::Unstable => Err("unstable"),
+            LoanResult::NeedsRemap => Err("needs remap"),
         }
     }
 
     #[test]
-    fn unstable_bytes_are_not_leased() {
+    fn unstable_bytes_are_not_loaned() {
         let (slot, extent) = new_slot(100, 60);
         let map = slot.install((), 80);
-        assert_eq!(lease(&map, 10..60), Ok(10..60));
-        assert_eq!(lease(&map, 10..61), Err("unstable"));
+        assert_eq!(lend(&map, 10..60), Ok(10..60));
+        assert_eq!(lend(&map, 10..61), Err("unstable"));
         extent.advance_stable_end(90);
-        assert_eq!(lease(&map, 10..80), Ok(10..80));
-        assert_eq!(lease(&map, 10..81), Err("needs remap"));
-        assert_eq!(lease(&map, 100..300), Ok(100..100));
+        assert_eq!(lend(&map, 10..80), Ok(10..80));
+        assert_eq!(lend(&map, 10..81), Err("needs remap"));
+        assert_eq!(lend(&map, 100..300), Ok(100..100));
     }
 
     #[test]
-    fn leased_bytes_cannot_be_reclaimed() {
+    fn loaned_bytes_cannot_be_reclaimed() {
         let (slot, extent) = new_slot(100, 100);
         let held = slot.install((), 100);
-        assert_eq!(lease(&held, 0..50), Ok(0..50));
-        assert!(slot.try_reclaim_from(&extent, 50), "the lease ends at the truncation point");
+        assert_eq!(lend(&held, 0..50), Ok(0..50));
+        assert!(slot.try_reclaim_from(&extent, 50), "the loan ends at the truncation point");
         assert!(!slot.try_reclaim_from(&extent, 49));
         slot.take();
-        assert!(!slot.try_reclaim_from(&extent, 49), "a map removed from the slot may still be leased");
+        assert!(!slot.try_reclaim_from(&extent, 49), "a map removed from the slot may still be loaned");
         drop(held);
         assert!(slot.try_reclaim_from(&extent, 49));
     }
@@ -303,12 +303,12 @@ mod tests {
     fn old_map_ignores_growth_of_replacement_file() {
         let (slot, extent) = new_slot(100, 100);
         let old = slot.install((), 100);
-        assert_eq!(lease(&old, 0..100), Ok(0..100));
+        assert_eq!(lend(&old, 0..100), Ok(0..100));
         assert!(!slot.try_reclaim_from(&extent, 40));
         extent.set_length(40);
         slot.replace(Arc::new(Extent::new(40, 40)));
         slot.state.read().extent.advance_stable_end(70);
-        assert_eq!(lease(&old, 0..70), Ok(0..40));
+        assert_eq!(lend(&old, 0..70), Ok(0..40));
         assert_eq!((slot.length(), slot.map().is_none()), (70, true));
     }
 }
@@ -332,16 +332,16 @@ mod loom_tests {
 
     fn read(slot: &MmapSlot<Arc<Inode>>) {
         let Some(map) = slot.map() else { return };
-        let LeaseResult::Granted(lease) = Mapping::lease(map, 0..100) else { return };
-        let inode = lease.map();
-        let range = lease.range();
-        assert!(range.end <= inode.length.load(Ordering::Relaxed), "lease extends past the end of the file");
+        let LoanResult::Granted(loan) = Mapping::lend(map, 0..100) else { return };
+        let inode = loan.map();
+        let range = loan.range();
+        assert!(range.end <= inode.length.load(Ordering::Relaxed), "loan extends past the end of the file");
         if range.end > 50 {
             let first = inode.byte.load(Ordering::Relaxed);
-            assert_ne!(first, 0, "lease covers an unwritten byte");
+            assert_ne!(first, 0, "loan covers an unwritten byte");
             loom::thread::yield_now();
-            assert!(range.end <= inode.length.load(Ordering::Relaxed), "leased bytes were truncated");
-            assert_eq!(inode.byte.load(Ordering::Relaxed), first, "leased bytes changed");
+            assert!(range.end <= inode.length.load(Ordering::Relaxed), "loaned bytes were truncated");
+            assert_eq!(inode.byte.load(Ordering::Relaxed), first, "loaned bytes changed");
         }
     }
 
@@ -386,19 +386,19 @@ mod loom_tests {
     }
 
     #[test]
-    fn loom_leased_bytes_are_never_truncated_or_changed() {
+    fn loom_loaned_bytes_are_never_truncated_or_changed() {
         model(/* write_again */ true, /* remap */ false);
     }
 
     #[test]
-    fn loom_replaced_map_still_protects_its_leases() {
+    fn loom_replaced_map_still_protects_its_loans() {
         model(/* write_again */ false, /* remap */ true);
     }
 
-    /// One reader releases its lease before the truncation, while another races with the truncation. The first release
-    /// must not make the writer treat the file as unleased.
+    /// One reader releases its loan before the truncation, while another races with the truncation. The first release
+    /// must not make the writer treat the file as free of loans.
     #[test]
-    fn loom_released_lease_does_not_hide_a_held_one() {
+    fn loom_released_loan_does_not_hide_a_held_one() {
         loom::model(|| {
             let inode = Inode::new(60, 1);
             let extent = Arc::new(Extent::new(60, 60));
