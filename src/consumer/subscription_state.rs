@@ -2,8 +2,8 @@
 //!
 //! A `Fetcher` owns one [`SubscriptionState`], which has an *entry* ([`TopicPartitionState`]) for each partition. Other
 //! modules refer to an entry by its index. The *revision* is a counter that advances whenever those indexes, or
-//! anything else that they have cached, may be out of date. A partition's *route* names its leader and its local
-//! replica. A *remainder* is the part of a fetch that a poll could not return because of `max_poll_records`.
+//! anything else that they have cached, may be out of date. A *remainder* is the part of a fetch that a poll could not
+//! return because of `max_poll_records`.
 //!
 //! Invariants:
 //!

@@ -1,7 +1,7 @@
 //! Raises each alert once per state change rather than on every check. Performs no I/O.
 //!
-//! A group's *headroom* is the retention left before its next unread record can be deleted. The *margin* is the
-//! configured warning threshold (`RetentionMargin`): a group with less headroom than that is inside the margin.
+//! The *margin* is the configured warning threshold (`RetentionMargin`): a group with less headroom than that is inside
+//! the margin.
 //!
 //! `NearRetentionLimit` is raised only when a group enters the margin in a partition that has no active alert.
 //! `UnreadRecordsDeleted` and `InvalidOffset` are raised whenever their condition begins, even if another alert is

@@ -3,9 +3,6 @@
 //! A coordinator supplies a group's committed offset. The leader then *locates* that offset: it reports the bounds of
 //! the log and the number of bytes after the offset. The group's *resume offset* is its committed offset, adjusted for
 //! truncated and deleted records.
-//!
-//! A retention *hold* (`Retention::hold_for_groups`) keeps records past the topic's retention limits until the listed
-//! groups have consumed them.
 
 use super::compute::{LagInputs, RetentionLimits, resume_offset};
 use crate::error::{Error, OtherError, Result};

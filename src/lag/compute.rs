@@ -1,7 +1,4 @@
 //! Pure functions that compute lag and retention headroom. The time and rates are passed in.
-//!
-//! A group's *headroom* is the time that may pass, or the number of bytes that may be appended, before retention can
-//! delete the group's next unread record.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! The runtime of a log (the equivalent of one Kafka broker): open partitions, the controller, the coordinators and
-//! background tasks. A *standalone* log is one that does not belong to a cluster.
+//! background tasks.
 //!
 //! # Components
 //!

@@ -2,7 +2,7 @@
 //!
 //! The `log` layer must not depend on the `cluster` layer, so `cluster` implements [`Peers`] and passes it to the
 //! `Node`. As the node creates each component, it calls the matching method. A method *serves* a component by
-//! registering it as the handler for requests from other nodes. A *frame* is one network message.
+//! registering it as the handler for requests from other nodes.
 
 use std::any::Any;
 use std::sync::{Arc, Weak};

@@ -203,7 +203,7 @@ pub(crate) struct ListenerGuard {
 }
 
 impl ListenerGuard {
-    /// Returns the listener id that the listener reports to its signal.
+    /// Returns the id that the listener reports to its signal.
     pub(crate) const fn listener_id(&self) -> usize {
         self.listener_id
     }

@@ -314,17 +314,7 @@ impl Partition {
 /// ProducerState, PinRegistry, PendingDeletes, AtomicSettings, PartitionDir
 /// ```
 ///
-/// # Terms
-///
-/// - The *view* is the immutable list of segments that readers see (`published.rs`).
-/// - The *group commit* lets concurrent waiters share one fsync. Its *reset count* changes on each truncation or reopen
-///   (`flusher.rs`).
-/// - The *flags* record whether the log has ever had offset gaps, transactions or producers (`partition_dir.rs`).
-/// - The *inventory* is a file that lists the expected segments and the synced offset (`inventory.rs`).
-/// - The *findings* are the corruption and data loss that have been neither repaired nor acknowledged (`findings.rs`).
-/// - The *journal* is a write-ahead log that the partitions of a `Log` share. Its entries are replayed into a partition
-///   only if the partition's directory has the matching *journal stamp* file.
-/// - A *swap* replaces segments with rewritten ones in a way that survives a crash (`segment_swap.rs`).
+/// `src/guide/glossary.md` defines the terms.
 ///
 /// # Lock order
 ///

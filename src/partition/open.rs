@@ -247,8 +247,7 @@ impl Partition {
     }
 
     /// Returns whether the directory had its own lock file when the log opened it. If so, the partition was once opened
-    /// *unmanaged*: on its own, without a log. An unmanaged partition keeps a lock file and checkpoints in its own
-    /// directory.
+    /// without a log. An unmanaged partition keeps a lock file and checkpoints in its own directory.
     pub(crate) fn has_unmanaged_files(&self) -> bool {
         self.inner.dir.has_unmanaged_files()
     }

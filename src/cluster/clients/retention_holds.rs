@@ -1,6 +1,5 @@
-//! Fetches the committed offsets that the leaders on this node need to enforce retention holds. A *hold* keeps
-//! retention from deleting the records that a consumer group has not consumed yet. If such records are deleted anyway,
-//! that is a *loss*, which is recorded for the lag monitors.
+//! Fetches the committed offsets that the leaders on this node need to enforce retention holds. If held records are
+//! deleted anyway, that is a *loss*, which is recorded for the lag monitors.
 //!
 //! Retention runs in periodic *passes*. Each pass ends by requesting the offsets for the next one, so no pass waits for
 //! a group coordinator. If a group's offsets have not arrived, its hold covers all records.

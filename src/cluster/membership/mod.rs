@@ -8,9 +8,7 @@
 //!                                                     Lifecycle ─► registration and heartbeats
 //! ```
 //!
-//! [`ClusterMember`] starts these parts, and is the rest of the node's only way to reach the controller. An *image* is
-//! the cluster's metadata at one version. The *node epoch* is Kafka's broker epoch, and an *active* node is an unfenced
-//! one.
+//! [`ClusterMember`] starts these parts, and is the rest of the node's only way to reach the controller.
 //!
 //! Requests to the controller go through the router even on the controller's own node. They are rare, so the overhead
 //! does not matter, and all nodes share one code path.

@@ -5,8 +5,8 @@
 //! could name the node as a leader although the node has lost data. Such an image could also lack newer topics, whose
 //! directories would then be removed.
 //!
-//! An *image* is the cluster's metadata at one version. If a round finds replicas that are offline or have lost data,
-//! it *reports* them to the controller. The next round applies the image in which the controller has recorded that.
+//! If a round finds replicas that are offline or have lost data, it *reports* them to the controller. The next round
+//! applies the image in which the controller has recorded that.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

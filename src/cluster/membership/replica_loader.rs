@@ -1,9 +1,8 @@
 //! Opens, reconfigures and deletes this node's replicas to match the cluster metadata.
 //!
-//! The `MetadataPublisher` calls [`ReplicaLoader`] with each new *image*, which is the cluster's metadata at one
-//! version. An image's *position* identifies that version in the metadata log. Clients find a partition's leader and
-//! its local replica in the partition's *route*. A *stray* is the directory of a replica that this node should no
-//! longer have. `node.taffrail` is the file that stores the [`NodeState`].
+//! The `MetadataPublisher` calls [`ReplicaLoader`] with each new image. An image's *position* identifies that version
+//! in the metadata log. Clients find a partition's leader and its local replica in the partition's *route*.
+//! `node.taffrail` is the file that stores the [`NodeState`].
 //!
 //! A replica that cannot be opened or has lost data is *withheld*: its route has no replica and it takes no role. The
 //! replica is *released* for use once it is open and the controller has removed it from both the ISR and the eligible

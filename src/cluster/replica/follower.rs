@@ -9,9 +9,8 @@
 //!
 //! # Terms
 //!
-//! - A replica has *caught up in* a leader epoch once it has every record that was committed before that epoch. The
-//!   latest such epoch is its *rank* when an election compares logs. If that epoch cannot be derived from the leader
-//!   epochs of its records, the replica stores it in a `CatchUpPoint`.
+//! - The latest leader epoch in which a replica has caught up is its *rank* when an election compares logs. If that
+//!   epoch cannot be derived from the leader epochs of its records, the replica stores it in a `CatchUpPoint`.
 //! - A replica *stands aside* if its writes fail and the ISR is large enough without it. It keeps fetching, but asks to
 //!   stay out of the ISR.
 //! - The *tombstone horizon* is the offset below which compaction may have removed tombstones and transaction markers.

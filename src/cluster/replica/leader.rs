@@ -6,9 +6,8 @@
 //!
 //! # Catching up
 //!
-//! A replica has *caught up in* a leader epoch once it has every record that was committed before that epoch. If the
-//! controller has to compare logs to elect a leader, it ranks them by the latest epoch in which each has caught up.
-//! That is usually the epoch of the log's last record. A replica that has caught up in a later epoch stores a
+//! If the controller has to compare logs to elect a leader, it ranks them by the latest epoch in which each has caught
+//! up. That is usually the epoch of the log's last record. A replica that has caught up in a later epoch stores a
 //! [`CatchUpPoint`] on disk, which holds that epoch and the offset that the log must reach.
 
 use std::sync::Arc;

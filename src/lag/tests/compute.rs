@@ -1,7 +1,6 @@
 //! Checks lag computation and alert transitions against hand-calculated examples.
 //!
-//! A *hold* (`Retention::hold_for_groups`) keeps unread records past the retention limits, up to a byte limit. The
-//! *margin* ([`RetentionMargin`]) is the remaining retention at which a monitor raises an alert.
+//! The *margin* ([`RetentionMargin`]) is the remaining retention at which a monitor raises an alert.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! Connects a coordinator shard to its partition. A *shard* is the state machine for the groups or transactions that
-//! one partition of the coordinator's internal topic stores.
+//! Connects a coordinator shard to its partition.
 //!
 //! ```text
 //!  command ─► runner ─► batch ─► partition (page cache) ─► PendingWrite ─┐
@@ -11,9 +10,9 @@
 //! holds each reply until its events are committed.
 //!
 //! [`ShardDriver::step`] does not wait for appends to be committed. It returns a [`PendingWrite`]. The caller awaits
-//! that write without holding its lock on the driver, and reports the result as another input. A shard is *loaded* by
-//! replaying its partition, and its state counts as committed only once the replayed records are committed. A failed
-//! write unloads the shard and fails all pending requests.
+//! that write without holding its lock on the driver, and reports the result as another input. A loaded shard's state
+//! counts as committed only once the replayed records are committed. A failed write unloads the shard and fails all
+//! pending requests.
 //!
 //! In a standalone log (one without a cluster), a command loads the shard if necessary. If a disk failure has poisoned
 //! the partition, the partition is reopened first. In a cluster, the `CoordinatorRuntime` loads the shard for one

@@ -1,6 +1,6 @@
 //! Syncs the appends that no caller waits for, at each partition's flush deadline or on request. Also runs the
-//! checkpoints of the *journal*, the write-ahead log that all partitions share. A checkpoint syncs the segments that
-//! have data in a full journal file, so that the file can be reused.
+//! checkpoints of the journal. A checkpoint syncs the segments that have data in a full journal file, so that the file
+//! can be reused.
 //!
 //! A reader may be waiting for records that become visible only once they are synced. Such partitions are synced
 //! together in *rounds*, with a pause after each round. Without the pause, a reader that keeps up with even a slow

@@ -1,8 +1,6 @@
 //! Replays the journal that an unclean shutdown left in a log directory.
 //!
-//! The *journal* is a write-ahead log that makes the appends to many partitions durable with one fsync. After a power
-//! loss, it can hold records that the segments lack. A *stamp* is a file in a partition's directory, which shows that
-//! the journal may hold data of that partition.
+//! After a power loss, the journal can hold records that the segments lack.
 
 use std::path::Path;
 

@@ -4,13 +4,10 @@
 //! adds it to [`LocalTopics`], where clients find it. A standalone log does so only when all its partitions are open.
 //! In a cluster, the `ReplicaLoader` decides what to publish.
 //!
-//! A *stray* is a partition directory that this node should no longer have, because its topic was deleted or its
-//! replica was moved. To *set aside* a directory is to move its files to a `*-stray` directory instead of deleting
-//! them.
+//! To *set aside* a directory is to move its files to a `*-stray` directory instead of deleting them.
 //!
-//! A *standalone* log has no cluster. The *journal* is a write-ahead log that all partitions share. The *checkpoints*
-//! are the files that store offsets, such as the recovery point, for every partition. An entry in them also shows that
-//! this node has had the partition.
+//! The *checkpoints* are the files that store offsets, such as the recovery point, for every partition. An entry in
+//! them also shows that this node has had the partition.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};

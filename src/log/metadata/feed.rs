@@ -1,8 +1,7 @@
 //! The committed part of the metadata log, as far as this node knows it.
 //!
-//! Each *entry* of the log holds the events of one controller command. The [`MetadataFeed`] applies them to the
-//! *image*, which is the resulting cluster metadata. It also keeps the latest entries, so that other nodes can fetch
-//! them.
+//! Each *entry* of the log holds the events of one controller command. The [`MetadataFeed`] applies them to the image.
+//! It also keeps the latest entries, so that other nodes can fetch them.
 
 use std::collections::VecDeque;
 

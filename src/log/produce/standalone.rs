@@ -1,4 +1,4 @@
-//! A producer's access to a partition of a *standalone* log, which is a log without a cluster.
+//! A producer's access to a partition of a standalone log.
 
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};

@@ -15,7 +15,7 @@
 //! | io, slow, cold (in a cluster) | a job | the appends and reads of the [`PartitionWorkers`], then the [`Executor`] |
 //!
 //! *Control tasks* handle heartbeats and the metadata quorum, so they must keep running while the disk stalls.
-//! *Reconciliation* updates the local partitions to match the metadata. A *frame* is a message from another node.
+//! *Reconciliation* updates the local partitions to match the metadata.
 //!
 //! Without background threads, [`Scheduler::tick`] does all of this work.
 //!

@@ -1,7 +1,5 @@
 //! One shard of the transaction coordinator, and the markers that it is sending.
 //!
-//! A *shard* is the coordinator state for one partition of `__transaction_state`.
-//!
 //! A transaction is *prepared* once its result is decided. The shard then asks for its markers to be written. The
 //! context starts their delivery, polls it, and tells the shard to complete the transaction once all are committed.
 

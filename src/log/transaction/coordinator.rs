@@ -1,8 +1,5 @@
 //! The transaction coordinator of a node. It serves the shards whose partitions this node leads.
 //!
-//! A *shard* is the coordinator state for one partition of `__transaction_state`. A *context* holds one shard, and the
-//! markers that are being sent for it.
-//!
 //! A producer gets its reply once the record with the decision (commit or abort) is below the high watermark of that
 //! partition. The coordinator then sends the markers, and completes the transaction. If the coordinator stops before
 //! that, whichever node loads the shard next sends the markers again.

@@ -1,7 +1,7 @@
 //! The compaction methods of [`Partition`]. They delegate to the `Cleaner` in the parent module.
 //!
-//! A *round* is one run of compaction over the cleanable segments. It is split into *steps* of bounded size.
-//! `EarlyRemoval` selects the records that a round removes without waiting for `delete.retention.ms`.
+//! A round of compaction is split into *steps* of bounded size. `EarlyRemoval` selects the records that a round removes
+//! without waiting for `delete.retention.ms`.
 
 use super::{CompactionBacklog, CompactionReport, CompactionStatus, DirtyRatio, EarlyRemoval};
 use crate::clock::ClockReading;

@@ -1,8 +1,8 @@
 //! Captures the inputs of a compaction round and detects when they become stale.
 //!
-//! A *round* is one run of compaction. It takes many steps, between which the partition can change. The cleaner creates
-//! a [`Planner`] under the writer lock, uses it to select the cleanable range, and turns it into a [`CompactionPlan`].
-//! Before each step, the cleaner checks [`CompactionPlan::is_valid`].
+//! A round of compaction takes many steps, between which the partition can change. The cleaner creates a [`Planner`]
+//! under the writer lock, uses it to select the cleanable range, and turns it into a [`CompactionPlan`]. Before each
+//! step, the cleaner checks [`CompactionPlan::is_valid`].
 
 use std::cell::RefCell;
 use std::sync::{Arc, Weak};

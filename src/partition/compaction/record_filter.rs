@@ -1,7 +1,7 @@
 //! Decides which batches and records compaction retains. Performs no I/O.
 //!
-//! A *round* is one run of compaction. It first builds the *offset map*, which holds the latest offset of each key. Its
-//! *copy pass* (here just "pass") then rewrites the segments by these rules:
+//! A round of compaction first builds the *offset map*, which holds the latest offset of each key. Its *copy pass*
+//! (here just "pass") then rewrites the segments by these rules:
 //!
 //! - Everything at or after the end of the offset map is retained unchanged.
 //! - A transaction marker is retained if this pass saw data from its transaction. Otherwise its batch gets a *delete

@@ -1,6 +1,6 @@
 //! The API for finding, acknowledging and repairing corruption.
 //!
-//! The *findings* are the stored record of unresolved corruption and data loss. There are two ways to resolve them:
+//! There are two ways to resolve a partition's findings:
 //!
 //! - Outside a cluster, the application *acknowledges* the loss, and the segments are rewritten without the unreadable
 //!   batches.

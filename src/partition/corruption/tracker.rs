@@ -25,8 +25,7 @@ pub(crate) enum CorruptionHandling {
     Report(CorruptionPolicy),
 }
 
-/// Holds the *findings*: the corruption and data loss that have been neither repaired nor acknowledged. The tracker's
-/// lock is never held during I/O.
+/// Holds the findings. The tracker's lock is never held during I/O.
 #[derive(Debug)]
 pub(crate) struct CorruptionTracker {
     handling: CorruptionHandling,

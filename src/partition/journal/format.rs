@@ -14,10 +14,9 @@
 //!        32    ..  data
 //! ```
 //!
-//! The *stamp* is a file whose name ties a random id to a partition (see `JournalStamp`). Each entry can be decoded by
-//! itself, so a reader skips invalid bytes by searching for the next magic. That search cannot end inside a record's
-//! value, whether its entry is torn or partly overwritten, because data that contains the magic is never journaled. Its
-//! partition syncs its own segment instead.
+//! Each entry can be decoded by itself, so a reader skips invalid bytes by searching for the next magic. That search
+//! cannot end inside a record's value, whether its entry is torn or partly overwritten, because data that contains the
+//! magic is never journaled. Its partition syncs its own segment instead.
 
 use std::io;
 use std::path::{Path, PathBuf};

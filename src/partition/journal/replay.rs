@@ -1,8 +1,7 @@
 //! Reads the journal, and writes its entries back into the segments or compares them with the segments.
 //!
-//! The *journal* is a write-ahead log in two files, which makes the appends to many partitions durable with one fsync.
-//! Each *entry* is a copy of bytes that were appended to a segment. It carries the id of a *stamp*, an empty file in
-//! the partition's directory, and applies only while that file exists.
+//! Each entry of the journal is a copy of bytes that were appended to a segment. It carries the id of a stamp, and
+//! applies only while that file exists.
 //!
 //! Both journal files are created before any stamp, so a stamp without them shows that entries may have been lost.
 

@@ -1,8 +1,7 @@
 //! A partition's directory, with its lock, checkpoints and metadata files.
 //!
-//! An *unmanaged* partition, which is opened by itself and not through a `Log` (the owner of many partitions), keeps
-//! everything in its own directory. If the directory is named `<topic>-<partition>`, the partition also uses some files
-//! of the parent directory:
+//! An unmanaged partition keeps everything in its own directory. If the directory is named `<topic>-<partition>`, the
+//! partition also uses some files of the parent directory:
 //!
 //! ```text
 //! <parent>/
@@ -448,8 +447,8 @@ impl PartitionDir {
         Error::Other(OtherError::ReplicaUnderRepair { partition })
     }
 
-    /// Loads the *findings* (the unresolved corruption and data loss) from `findings.taffrail`. If that file is
-    /// itself corrupt or missing, reports that and makes recovery verify the whole log.
+    /// Loads the findings from `findings.taffrail`. If that file is itself corrupt or missing, reports that and makes
+    /// recovery verify the whole log.
     pub(crate) fn load_findings(&self, is_required: bool) -> Result<()> {
         let result = if self.fails_on_corruption() {
             Ok(Findings::default())

@@ -1,7 +1,5 @@
 //! Maintains a partition's leader epochs, flags and cleaner checkpoint.
 //!
-//! The *flags* record whether the log has ever had offset gaps, transactions or producers.
-//!
 //! A change is written to disk before it takes effect in memory, except in these cases:
 //!
 //! - The `has_producers` flag only has to be on disk when the next sync completes.

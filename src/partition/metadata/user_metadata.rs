@@ -1,4 +1,4 @@
-//! A small value that the application stores with an *unmanaged* partition: one that does not belong to a `Log`.
+//! A small value that the application stores with an unmanaged partition.
 //!
 //! `user-metadata.taffrail` is a checksummed frame (see `storage::checkpoint::framed`) at version 1, whose content is
 //! the value. It is replaced by renaming a synced temporary file. A partition flag records that it exists, so that a

@@ -1,8 +1,7 @@
 //! The read path: fetching batches, waiting for new records and searching by timestamp.
 //!
-//! A read takes no writer lock. It works on a *view*: the immutable list of segments (`LogSegments`) that the writer
-//! last published. A read returns whole batches from one segment, without copying them, after validating their framing
-//! and checksums. The returned bytes never change.
+//! A read takes no writer lock. It works on a view of the segments. A read returns whole batches from one segment,
+//! without copying them, after validating their framing and checksums. The returned bytes never change.
 
 use std::iter::FusedIterator;
 use std::sync::Arc;

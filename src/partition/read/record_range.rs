@@ -1,7 +1,7 @@
 //! Reads single records and ranges of records by offset, in either direction.
 //!
 //! A [`RecordRange`] has a buffer of records at each end, and refills an empty one from the offsets between them. Each
-//! read uses the current *view*: the immutable list of segments that the writer last published.
+//! read uses the current view of the segments.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -223,8 +223,7 @@ pub struct RecordRange<'a> {
     /// Whether the batches of the previous fetch were all [plain](is_plain): small, uncompressed and not transactional.
     /// The next ones then probably are too, so the faster `read_plain` is tried first.
     expects_plain_batches: bool,
-    /// The partition's *reset count* counts its truncations and reopens. This is its value at the last check that found
-    /// the log unchanged below `original_end`.
+    /// The partition's reset count at the last check that found the log unchanged below `original_end`.
     reset_count: u64,
     /// The value of `end` when the range was created.
     original_end: Offset,

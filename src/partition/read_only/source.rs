@@ -2,15 +2,7 @@
 //!
 //! The read-only tools call [`PartitionSource::with_files`], which lists the files before and after an operation. It
 //! repeats the operation if the *writer*, the process that has the log open, has interfered. A listing shows the
-//! directory as it would be after recovery, but changes nothing. This module uses these terms:
-//!
-//! - The *inventory* is a file that lists the expected segments and the synced offset.
-//! - The *flags* record, for example, whether the log has ever had offset gaps. A directory that a Kafka broker wrote
-//!   has no flags file.
-//! - The *findings* are the corruption and data loss that the writer has recorded and not yet resolved.
-//! - The *journal* is a write-ahead log that all partitions of a log share.
-//! - A *merged* segment is the output of an interrupted compaction by a broker. It overlaps the segments that it was
-//!   made from, which are its *sources*.
+//! directory as it would be after recovery, but changes nothing.
 
 use std::io;
 use std::ops::Range;

@@ -1,6 +1,5 @@
-//! Cleans up the files that a crash left in a partition directory, like Kafka's `LogLoader`. A *swap* replaces segments
-//! with rewritten ones. The new files end in `.cleaned` at first, and the swap commits by renaming them to `.swap` (see
-//! `segment_swap.rs`).
+//! Cleans up the files that a crash left in a partition directory, like Kafka's `LogLoader`. The new files of a swap
+//! end in `.cleaned` at first, and the swap commits by renaming them to `.swap` (see `segment_swap.rs`).
 //!
 //! - `.deleted` and `.tmp` files are removed.
 //! - A `.cleaned` file indicates an uncommitted swap. All `.swap` files with the same or a higher base offset are

@@ -8,24 +8,13 @@
 //! 4. Rewrite the data above the recovery point, and sync it if the partition requires syncs.
 //! 5. After an unclean shutdown, start a new leader epoch unless the application manages epochs.
 //!
-//! # Terms
-//!
-//! - The *journal* is a write-ahead log that all partitions of a log share. A *stamp* is a file in the partition's
-//!   directory, which shows that the journal may have records of this partition.
-//! - The *flags* record whether the log has ever had offset gaps, transactions or producers. A directory that comes
-//!   from a Kafka broker has no flags file.
-//! - The *findings* are the stored record of corruption and data loss that are still unresolved.
-//! - A *merged* segment is the output of a broker's interrupted compaction. It overlaps its *sources*, the segments
-//!   that it was meant to replace.
-//!
 //! # Invariants
 //!
 //! - Recovery can be interrupted and repeated. It changes nothing until the clean-shutdown file is removed, and a
 //!   second run truncates the same bytes.
 //! - The log ends at the first invalid batch that the crash explains (see `expected_log.rs`). The rest, including any
 //!   later segments, is saved in `.cut-` files.
-//! - A *pending* segment (`<base>.log.pending`) took appends while the previous segment was still being synced. It has
-//!   no synced records. It is deleted unless the log reaches its base offset.
+//! - A pending segment has no synced records. It is deleted unless the log reaches its base offset.
 //! - All other corrupt ranges are reported and left in place. Reads fail there and can resume after them.
 
 use std::ops::Range;

@@ -3,8 +3,6 @@
 //! A *pin* protects the records from an offset onwards. Each deletion first chooses a number of the oldest segments,
 //! and then calls `delete_oldest_segments`. It holds the *removal lock* throughout, which excludes other deletions,
 //! truncations and new pins. The *writer lock* also blocks appends, so it is released for the slow steps.
-//!
-//! A *view* is an immutable snapshot of the segment list and the log start offset, as readers see them.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Repairs a closed partition: removes invalid indexes and checkpoints, runs recovery, and acknowledges the loss.
 //!
-//! The repair tool calls [`repair_partition`] with the result of the verifier. The *findings* are the stored record of
-//! unresolved corruption. Acknowledging them rewrites each affected segment without its unreadable batches.
+//! The repair tool calls [`repair_partition`] with the result of the verifier. Acknowledging the findings rewrites each
+//! affected segment without its unreadable batches.
 
 use std::ops::Range;
 use std::path::Path;

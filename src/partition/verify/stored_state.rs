@@ -1,9 +1,7 @@
 //! Reads everything in a partition directory except its segments, without locking or changing it.
 //!
 //! The verifier calls [`StoredState::read`] to learn what the segments should contain, and then scans them. Besides
-//! Kafka's checkpoints, that information comes from the *inventory* (the expected segments and the synced offset), the
-//! *flags* (for example, whether the log has ever had offset gaps) and the *findings* (the unresolved corruption and
-//! data loss).
+//! Kafka's checkpoints, that information comes from the inventory, the flags and the findings.
 
 use std::io;
 use std::path::{Path, PathBuf};

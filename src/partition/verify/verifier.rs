@@ -5,7 +5,7 @@
 //! 1. Read the metadata files, which say what the segments should contain ([`StoredState`]).
 //! 2. Scan each segment, and compare its indexes with its batches.
 //! 3. Check the leader epoch checkpoint, the log start offset and the topic id.
-//! 4. Add the *findings*: the losses that an earlier open has recorded, and that nobody has acknowledged yet.
+//! 4. Add the findings of earlier opens.
 
 use std::io;
 use std::ops::Range;

@@ -1,7 +1,4 @@
 //! Tracks how much of the log is synced. Performs no I/O.
-//!
-//! The *group commit* lets all threads that wait for a partition share one fsync. Its *reset count* advances when the
-//! partition is truncated or reopened, because an offset may refer to a different record afterwards.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -5,12 +5,10 @@
 //! offset.
 //!
 //! If the partition belongs to a `Log` and has only a little unsynced data, that data is first offered to the log's
-//! *journal*, which makes the data of many partitions durable with one fsync. The synced offset then covers the data,
-//! although the segment itself is synced only later.
+//! journal. The synced offset then covers the data, although the segment itself is synced only later.
 //!
-//! The *group commit* lets concurrent waiters share one fsync. Each truncation or reopen advances the reset count of
-//! the group commit. Offsets can be reused afterwards, so a request to sync names both an offset and the reset count at
-//! which that offset was observed.
+//! Each truncation or reopen advances the reset count of the group commit. Offsets can be reused afterwards, so a
+//! request to sync names both an offset and the reset count at which that offset was observed.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Tracks a partition's entries in the log's journal, which makes the appends of many partitions durable with one
-//! fsync. Each entry is a copy of the *tail*, the unsynced end of the active segment. Entries are replayed after a
-//! crash only if the partition's *stamp* file exists. See [`crate::partition::journal`] for the invariants.
+//! fsync. Each entry is a copy of the unsynced end of the active segment. Entries are replayed after a crash only if
+//! the partition's stamp file exists. See [`crate::partition::journal`] for the invariants.
 
 use std::ops::Range;
 

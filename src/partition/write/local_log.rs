@@ -1,10 +1,6 @@
 //! Creates, syncs, truncates, replaces and deletes segment files, like Kafka's `LocalLog`.
 //!
-//! - The *view* (`LogSegments`) is the immutable list of segments that is published to readers.
-//! - A *pending* segment, `<base>.log.pending`, receives appends during a roll, while the previous segment is being
-//!   synced. It is *installed* (renamed to `.log`) after that sync.
 //! - The *preallocation* is a run of zeros after the last batch of the active segment, which later appends overwrite.
-//! - The *journal* is a write-ahead log that all partitions of a log share.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,10 +1,7 @@
 //! Orders the steps of each change to the log across its segments, metadata and producer state.
 //!
-//! Readers see the log through the published offsets and the *view*, an immutable list of segments (`LogSegments`). The
-//! *inventory* is a file that lists the expected segments, so that recovery can detect lost ones. The *journal* is
-//! shared by all partitions of a log: they copy their unsynced bytes to it, and one fsync makes all the copies durable.
-//! A failure that leaves the files in an unknown state *poisons* the partition, which then rejects writes until it is
-//! reopened.
+//! Readers see the log through the published offsets and the view (`LogSegments`). A failure that leaves the files in
+//! an unknown state *poisons* the partition, which then rejects writes until it is reopened.
 //!
 //! Each longer operation has its own file, and borrows the [`Writer`]: `append.rs`, `follower_append.rs`, `roll.rs`,
 //! `truncate.rs` and `pending_sync.rs`. This file has the steps that they share, and the short operations.
@@ -477,8 +474,8 @@ impl Writer {
         self.log.trim_large_preallocation()
     }
 
-    // The journal. Each entry is a copy of the *tail*, the unsynced end of the active segment. Recovery replays the
-    // entries only if the partition's *stamp* file exists.
+    // The journal. Each entry is a copy of the unsynced end of the active segment. Recovery replays the entries only if
+    // the partition's stamp file exists.
 
     /// Returns whether some records have been copied to the journal, but are not yet synced in their segment.
     pub(crate) fn has_journal_only_records(&self) -> bool {

@@ -1,7 +1,7 @@
 //! Messages that nodes send to the controller. Tags from 10000 up are additions to Kafka's protocol.
 //!
-//! A *node epoch* is Kafka's broker epoch. A *metadata image* is the state that results from applying the events of the
-//! metadata log, and its *version* is the number of events applied.
+//! A *metadata image* is the state that results from applying the events of the metadata log, and its *version* is the
+//! number of events applied.
 
 use std::time::Duration;
 

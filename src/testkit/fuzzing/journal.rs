@@ -2,7 +2,7 @@
 //!
 //! The journal is a pair of files with copies of recent writes to many partitions, so that one fsync makes them all
 //! durable. After a crash, its entries are replayed into the segments. An entry applies only to the partition whose
-//! directory has the entry's *stamp*: an empty file with an id in its name.
+//! directory has the entry's stamp.
 
 use std::path::Path;
 

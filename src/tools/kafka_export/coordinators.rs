@@ -3,8 +3,7 @@
 //! Kafka gets the current committed offsets and transactional ids, without their history. Group members are omitted,
 //! because they would delay the first rebalance until their sessions expire.
 //!
-//! A *shard* is the state machine of a coordinator for one partition of its topic. The export replays each partition
-//! into a shard, and queries it with `decide`.
+//! The export replays each partition into a shard, and queries it with `decide`.
 
 use std::ops::ControlFlow;
 

@@ -1,8 +1,8 @@
 //! Loads the topics and groups of a log directory without locking or changing it.
 //!
 //! `ReadOnlyLog`, backups and exports read a log through [`StoredLog`]. The topics come from the metadata log. The
-//! groups come from replaying each partition of `__consumer_offsets` into a *shard*, the group coordinator's state
-//! machine for that partition. Both are cached, and brought up to date by each call.
+//! groups come from replaying each partition of `__consumer_offsets` into a shard. Both are cached, and brought up to
+//! date by each call.
 
 use std::sync::Arc;
 

@@ -1,8 +1,5 @@
 //! Handles the group requests of Kafka clients, for the `wire` server. Clients find the coordinator themselves, so no
 //! request is forwarded to another node.
-//!
-//! A *shard* is the state machine for the groups in one partition of `__consumer_offsets`, and a *context* is the
-//! mutex-protected state that contains it.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,8 @@
-//! One shard of the group coordinator, and the metadata that it needs. A *shard* is the state machine for the groups in
-//! one partition of `__consumer_offsets`.
+//! One shard of the group coordinator, and the metadata that it needs.
 //!
 //! Shards do not persist the group configuration or the topic metadata. Both are supplied after every load, and the
-//! topics again whenever they change. A shard is *loaded* by replaying its partition. Its *load count* changes with
-//! each load, and is `None` while the shard is not loaded.
+//! topics again whenever they change. A shard's *load count* changes with each load, and is `None` while the shard is
+//! not loaded.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

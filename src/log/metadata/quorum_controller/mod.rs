@@ -1,6 +1,5 @@
 //! Connects the metadata state machine, the quorum and the metadata log. The *quorum* is this node's consensus state
-//! machine, which performs no I/O itself. An *image* is the whole cluster metadata at one point in the log, and the
-//! *feed* passes committed metadata to the rest of the node.
+//! machine, which performs no I/O itself. The *feed* passes committed metadata to the rest of the node.
 //!
 //! ```text
 //!  command ─► leader's image ─► propose ─► quorum ─► Persist ─► metadata log ─► fsync ─┐

@@ -1,6 +1,4 @@
 //! Requests to the controller, and their results.
-//!
-//! An *image* is the cluster's metadata at one version. The *node epoch* is Kafka's broker epoch.
 
 use std::fmt;
 use std::num::NonZeroU64;

@@ -1,7 +1,6 @@
 //! Elects a leader by comparing logs, for a partition whose ISR and eligible leaders (KIP-966) are all gone or down.
 //!
-//! An *untrusted* replica is a former member of those sets that may have lost data, for example because it crashed. The
-//! *candidates* are the eligible leaders and the untrusted replicas. Each of them once had all committed records.
+//! The *candidates* are the eligible leaders and the untrusted replicas. Each of them once had all committed records.
 //!
 //! 1. The running replicas report their logs to the controller, which collects them in a [`LogComparison`].
 //! 2. The durability guarantee assumes that fewer than `min.insync.replicas` replicas lose data. Once that many
@@ -11,10 +10,9 @@
 //! 3. Otherwise the controller waits for more reports. If waiting cannot help, or the operator allows it, the best log
 //!    of any replica wins an unclean election, and the possible loss is reported.
 //!
-//! A replica has *caught up in* a leader epoch once it has every record that was committed before that epoch. Logs that
-//! reach the highest reported high watermark rank above all others. Logs are then ranked by the latest epoch in which
-//! the replica caught up, and then by their end offset. A log that ranks at least as high as an intact one has all
-//! committed records too.
+//! Logs that reach the highest reported high watermark rank above all others. Logs are then ranked by the latest epoch
+//! in which the replica caught up, and then by their end offset. A log that ranks at least as high as an intact one has
+//! all committed records too.
 //!
 //! Ranking by the epoch of the last record would be wrong. An old copy of a replica with one uncommitted record of
 //! epoch 2 would beat a log whose records of epoch 1 were committed in epoch 3.

@@ -2,8 +2,7 @@
 //!
 //! The changes come from a leader's `AlterPartition` request, a node's report of failed replicas, a preferred leader
 //! election, or a change of `min.insync.replicas` or of the active nodes. Each handler edits a [`PartitionChange`],
-//! which elects the leader and bumps the epochs, and returns the new partition states as events. A *node epoch* is
-//! Kafka's broker epoch, and an *active* node is one that is allowed to be in an ISR.
+//! which elects the leader and bumps the epochs, and returns the new partition states as events.
 
 use super::partition::PartitionChange;
 use super::{

@@ -3,8 +3,7 @@
 //! The thread that ends a transaction appends its markers, but does not sync them. They are synced in the background,
 //! or by the next request for the same transactional id. No request waits for a timer or a background thread.
 //!
-//! A *shard* is the coordinator state for one partition of `__transaction_state`, and a *context* holds one shard and
-//! its pending markers. To *advance* a context is to do all of its work that needs no waiting.
+//! To *advance* a context is to do all of its work that needs no waiting.
 
 mod local_markers;
 mod startup_check;

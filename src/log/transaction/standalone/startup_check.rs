@@ -4,8 +4,7 @@
 //! completed the transaction. A standalone log (one without a cluster) repairs this in three steps:
 //!
 //! 1. List the open transactions of all partitions.
-//! 2. Look up each producer in the *shards*, each of which holds the coordinator's state for one partition of
-//!    `__transaction_state`. Each shard is run by a *context* (`TransactionContext`), which also writes markers.
+//! 2. Look up each producer in the shards. Each shard is run by a `TransactionContext`, which also writes markers.
 //! 3. Unless a shard still tracks the transaction, write a marker. It carries the coordinator's decision if that is
 //!    still known, and otherwise aborts the transaction.
 
