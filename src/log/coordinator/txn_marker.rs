@@ -13,7 +13,7 @@
 use std::sync::Arc;
 
 use crate::clock::ClockReading;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, OtherError, Result, TierProblem};
 use crate::log::runtime::completion::Completion;
 use crate::log::state_machine::ProducerIdentity;
 use crate::partition::{AppendInfo, AppendTicket, Partition};
@@ -61,12 +61,11 @@ impl TxnMarkerEntry {
                 Ok(Some(appended.ticket()))
             }
             // The partition has seen a later producer epoch or a later transaction, so this marker is obsolete.
-            Err(Error::ProducerFenced { .. }) => Ok(None),
+            // Or it is a read replica, which has rejected the transaction's records too.
+            Err(Error::ProducerFenced { .. } | Error::Tier { problem: TierProblem::NotOwner, .. }) => Ok(None),
             // In a standalone log, `append` returns this error only if the producer has no open transaction, so there
             // is nothing to end.
             Err(Error::Other(OtherError::CoordinatorFenced { .. })) if !partition.is_replicated() => Ok(None),
-            // A read replica has rejected the transaction's records too.
-            Err(Error::Tier { problem: crate::error::TierProblem::NotOwner, .. }) => Ok(None),
             Err(error) => Err(error),
         }
     }
