@@ -31,14 +31,20 @@ pub(crate) enum LengthType {
 pub(crate) struct Encoder {
     version: i16,
     is_flexible: bool,
-    /// Whether the message is the key or value of a record. See [`Self::for_record`].
-    pub(super) is_stored: bool,
+    destination: Destination,
     /// Whether a stored number would be read back as another one.
     pub(super) is_lossy: bool,
-    is_for_client: bool,
     buffer: Vec<u8>,
     shared: Vec<SharedBytes>,
     error_details: Vec<u8>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Destination {
+    Node,
+    Client,
+    /// See [`Encoder::for_record`].
+    Record,
 }
 
 /// A byte string that is not copied into the encoder's buffer.
@@ -54,9 +60,8 @@ impl Encoder {
         Self {
             version,
             is_flexible,
-            is_stored: false,
+            destination: Destination::Node,
             is_lossy: false,
-            is_for_client: false,
             buffer: Vec::with_capacity(256),
             shared: Vec::new(),
             error_details: Vec::new(),
@@ -70,9 +75,8 @@ impl Encoder {
         Self {
             version,
             is_flexible,
-            is_stored: true,
+            destination: Destination::Record,
             is_lossy: false,
-            is_for_client: false,
             buffer,
             shared: Vec::new(),
             error_details: Vec::new(),
@@ -81,16 +85,20 @@ impl Encoder {
 
     /// Creates an encoder for a response to a Kafka client.
     pub(super) fn for_client(version: i16, is_flexible: bool) -> Self {
-        Self { is_for_client: true, ..Self::new(version, is_flexible) }
+        Self { destination: Destination::Client, ..Self::new(version, is_flexible) }
     }
 
     pub(super) fn is_for_client(&self) -> bool {
-        self.is_for_client
+        self.destination == Destination::Client
+    }
+
+    pub(super) fn is_stored(&self) -> bool {
+        self.destination == Destination::Record
     }
 
     /// Returns the output of an encoder from [`Self::for_record`].
     pub(crate) fn finish_record(self) -> Vec<u8> {
-        debug_assert!(self.is_stored);
+        debug_assert!(self.is_stored());
         self.buffer
     }
 
@@ -111,7 +119,7 @@ impl Encoder {
     }
 
     pub(super) fn put_string(&mut self, mut text: &str) {
-        if self.is_stored && !self.is_flexible {
+        if self.is_stored() && !self.is_flexible {
             text = &text[..text.floor_char_boundary(i16::MAX as usize)];
         }
         self.put_length(text.len(), LengthType::Int16);
@@ -120,7 +128,7 @@ impl Encoder {
 
     /// Writes a byte string. A large one is not copied, but becomes a chunk of the encoded message.
     pub(super) fn put_shared(&mut self, bytes: &Bytes) {
-        if self.is_stored || bytes.len() < MIN_SHARED_BYTES {
+        if self.is_stored() || bytes.len() < MIN_SHARED_BYTES {
             self.put(bytes);
         } else {
             self.shared.push(SharedBytes { position: self.buffer.len(), bytes: bytes.clone() });

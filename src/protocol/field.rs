@@ -125,7 +125,7 @@ macro_rules! scalars {
                 let $value = *self;
                 let $number: $wire = $encode;
                 encoder.put(&$number.to_be_bytes());
-                if encoder.is_stored {
+                if encoder.is_stored() {
                     let decoded: Option<Self> = $decode;
                     encoder.is_lossy |= decoded != Some(*self);
                 }

@@ -80,16 +80,15 @@ macro_rules! stored_struct {
         }
 
         const _: () = {
-            use $crate::protocol::stored::schema;
-            use $crate::protocol::{DecodeError, Decoder, Encoder, Field};
+            use $crate::protocol::{DecodeError, Decoder, Encoder, Field, stored};
 
             impl Field for $name {
                 fn write(&self, encoder: &mut Encoder) {
-                    schema!($($field $($tag)?),*).write(&[$(&self.$field),*], encoder);
+                    stored::schema!($($field $($tag)?),*).write(&[$(&self.$field),*], encoder);
                 }
 
                 fn read(&mut self, decoder: &mut Decoder<'_>) -> ::std::result::Result<(), DecodeError> {
-                    schema!($($field $($tag)?),*).read(&mut [$(&mut self.$field),*], decoder)
+                    stored::schema!($($field $($tag)?),*).read(&mut [$(&mut self.$field),*], decoder)
                 }
             }
         };
@@ -216,7 +215,8 @@ pub(crate) use schema;
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{decode, encode, fits};
+    use crate::types::NodeId;
     use crate::util::collections::SortedSet;
 
     stored_struct! {

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::ClusterConfig;
 use taffrail::tiering::{AttachMode, DirectoryStore, RestoreMode};
-use taffrail::tools::{KafkaExport, RepairMode, Verifier};
+use taffrail::tools::KafkaExport;
+use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{ErrorKind, Log, NodeId, Partition, Result, TopicConfig};
 use tempfile::TempDir;
 

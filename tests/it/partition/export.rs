@@ -215,8 +215,8 @@ fn failed_export_cannot_be_opened_or_overwritten() {
         append(&partition, 1, &"v".repeat(100));
     }
     storage.fail_when(|operation| {
-        let is_history = operation.path.to_string_lossy().contains("copy-0/history");
-        (operation.kind == OperationKind::Create && is_history).then_some(Fault::NoSpace)
+        let is_flags = operation.path.to_string_lossy().contains("copy-0/flags");
+        (operation.kind == OperationKind::Create && is_flags).then_some(Fault::NoSpace)
     });
     partition.export(EXPORT_PATH).unwrap_err();
     storage.clear_faults();

@@ -23,7 +23,7 @@ use taffrail::{
     BatchBuilder, Error, Log, LogBuilder, Offset, Partition, ReadOptions, Record, Result, Timestamp, TopicConfig,
 };
 
-use crate::support::damage::{Damage, assert_verifies, files_in, reboot};
+use crate::support::damage::{Damage, assert_verifies, files_in};
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 use crate::support::platform::symlink;
 use crate::support::{counts, fault_stride, sample};
