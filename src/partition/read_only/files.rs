@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::Visitor;
 use super::remote::RemoteRecords;
 use crate::error::{Corruption, Error, Result};
 use crate::partition::metadata::partition_dir::{EPOCH_CHECKPOINT_FILE, FLAGS_FILE, PartitionFlags};
@@ -30,9 +31,6 @@ use crate::types::{LeaderEpoch, Offset, TopicId};
 const MAX_INDEX_BYTES: u64 = 64 << 20;
 /// The size of one read. Most scans look only for a few new batches.
 const CHUNK_BYTES: u64 = 64 << 10;
-
-/// Receives a verified batch.
-type Visitor<'a> = &'a mut dyn FnMut(&BatchLocation, &[u8]) -> Result<ControlFlow<()>>;
 
 /// A `.log` file, or a `.log.swap` file that is about to replace one.
 #[derive(Clone, Debug, PartialEq, Eq)]

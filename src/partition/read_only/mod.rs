@@ -39,6 +39,9 @@ pub(crate) use tail::Tail;
 #[cfg(feature = "tiering")]
 pub use tiered::TierStatus;
 
+/// Receives a verified batch.
+type Visitor<'a, B = BatchLocation> = &'a mut dyn FnMut(&B, &[u8]) -> Result<ControlFlow<()>>;
+
 /// The interval at which a waiting read looks for new records.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 

@@ -8,6 +8,7 @@ use std::ops::{ControlFlow, Range};
 use std::path::Path;
 use std::sync::Arc;
 
+use super::Visitor;
 use crate::error::{Error, Result, TierProblem};
 use crate::partition::read::raw_fetch::AbortedRange;
 use crate::partition::verify::stored_tier::read_tier_file;
@@ -122,11 +123,7 @@ impl RemoteRecords {
     }
 
     /// Visits the batches in `offsets`.
-    pub(super) fn scan(
-        &self,
-        offsets: Range<Offset>,
-        visit: &mut dyn FnMut(&BatchHeader, &[u8]) -> Result<ControlFlow<()>>,
-    ) -> Result<()> {
+    pub(super) fn scan(&self, offsets: Range<Offset>, visit: Visitor<'_, BatchHeader>) -> Result<()> {
         let mut position = offsets.start;
         while position < offsets.end {
             let chunk = self.chunk_at(position)?;

@@ -1,10 +1,10 @@
 //! Replaces the module `remote` without the feature `tiering`. Tiered partitions are rejected.
 
 use std::convert::Infallible;
-use std::ops::{ControlFlow, Range};
+use std::ops::Range;
 use std::path::Path;
 
-use super::files::BatchLocation;
+use super::Visitor;
 use crate::error::Result;
 use crate::partition::metadata::partition_dir::check_not_tiered;
 use crate::storage::{DirEntry, Storage};
@@ -37,12 +37,7 @@ impl RemoteRecords {
         match self.never {}
     }
 
-    pub(crate) fn scan_as_segments(
-        &self,
-        _: Range<Offset>,
-        _: u32,
-        _: &mut dyn FnMut(&BatchLocation, &[u8]) -> Result<ControlFlow<()>>,
-    ) -> Result<()> {
+    pub(crate) fn scan_as_segments(&self, _: Range<Offset>, _: u32, _: Visitor<'_>) -> Result<()> {
         match self.never {}
     }
 }

@@ -5,7 +5,7 @@ use std::ops::{ControlFlow, Range};
 use super::files::{BatchLocation, PartitionFiles};
 use super::remote::RemoteRecords;
 use super::tail::Tail;
-use super::{CollectedBatches, ReadOnlyPartition, bytes_from_segment};
+use super::{CollectedBatches, ReadOnlyPartition, Visitor, bytes_from_segment};
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
@@ -127,7 +127,7 @@ impl RemoteRecords {
         &self,
         offsets: Range<Offset>,
         segment_bytes: u32,
-        visit: &mut dyn FnMut(&BatchLocation, &[u8]) -> Result<ControlFlow<()>>,
+        visit: Visitor<'_>,
     ) -> Result<()> {
         let mut segment = offsets.start;
         let mut position = 0;
