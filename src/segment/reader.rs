@@ -228,17 +228,6 @@ impl SegmentReader {
         self.log.largest_timestamp_from(0)
     }
 
-    /// Returns the max timestamp of the first batch, from which the segment's age is measured (Kafka: `segment.ms`).
-    ///
-    /// Returns `None` if the segment is empty, or its first batch has no timestamp or an invalid header.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::Io`] if the `.log` file cannot be read.
-    pub(crate) fn first_timestamp(&self) -> Result<Option<Timestamp>> {
-        self.log.first_timestamp()
-    }
-
     /// Returns the transactions whose abort marker is in this segment, ordered by marker offset.
     ///
     /// # Errors

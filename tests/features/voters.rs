@@ -276,7 +276,7 @@ fn rolling_restart_shows_no_error_to_any_client() {
         while copied < 3 {
             let records = consumer.poll(MINUTE).unwrap();
             assert!(!records.is_empty());
-            for record in records.iter() {
+            for record in &records {
                 transaction.send("output", Record::new(record.value_str().unwrap())).unwrap().wait().unwrap();
                 copied += 1;
             }

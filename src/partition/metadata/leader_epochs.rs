@@ -101,18 +101,13 @@ impl LeaderEpochCache {
         self.entries.drain(..index);
         changed
     }
-
-    /// Returns the largest known epoch less than or equal to `requested`, and its end offset. The latest epoch ends at
-    /// `log_end`.
-    ///
-    /// If `requested` precedes all known epochs, returns `requested` and the start offset of the first epoch. Returns
-    /// `None` if `requested` is negative or above the latest epoch, or if the cache is empty.
-    pub(crate) fn end_offset_for(&self, requested: LeaderEpoch, log_end: Offset) -> Option<(LeaderEpoch, Offset)> {
-        end_offset_for(&self.entries, requested, log_end)
-    }
 }
 
-/// Implements [`LeaderEpochCache::end_offset_for`] for a slice of strictly increasing entries.
+/// Returns the largest known epoch less than or equal to `requested`, and its end offset. The latest epoch ends at
+/// `log_end`. The entries must be strictly increasing.
+///
+/// If `requested` precedes all known epochs, returns `requested` and the start offset of the first epoch. Returns
+/// `None` if `requested` is negative or above the latest epoch, or if `entries` is empty.
 pub(crate) fn end_offset_for(
     entries: &[(LeaderEpoch, Offset)],
     requested: LeaderEpoch,
@@ -190,12 +185,12 @@ mod tests {
         for (requested, expected) in cases {
             let expected = expected.map(|(epoch, end)| (LeaderEpoch(epoch), Offset(end)));
             assert_eq!(
-                sample_cache().end_offset_for(LeaderEpoch(requested), Offset(30)),
+                end_offset_for(sample_cache().entries(), LeaderEpoch(requested), Offset(30)),
                 expected,
                 "epoch {requested}"
             );
         }
-        assert_eq!(LeaderEpochCache::new().end_offset_for(LeaderEpoch(0), Offset(30)), None);
+        assert_eq!(end_offset_for(LeaderEpochCache::new().entries(), LeaderEpoch(0), Offset(30)), None);
     }
 
     #[test]
@@ -244,12 +239,12 @@ mod tests {
     fn follower_finds_divergence_point() {
         let leader = epochs(&[(1, 0), (3, 10)]);
         let mut follower = epochs(&[(1, 0), (2, 10)]);
-        let diverged = leader.end_offset_for(LeaderEpoch(2), Offset(12));
+        let diverged = end_offset_for(leader.entries(), LeaderEpoch(2), Offset(12));
         assert_eq!(diverged, Some((LeaderEpoch(1), Offset(10))));
-        let follower_end = follower.end_offset_for(LeaderEpoch(1), Offset(15));
+        let follower_end = end_offset_for(follower.entries(), LeaderEpoch(1), Offset(15));
         assert_eq!(follower_end, Some((LeaderEpoch(1), Offset(10))));
         assert!(follower.truncate_from_end(Offset(10)));
-        assert_eq!(leader.end_offset_for(LeaderEpoch(1), Offset(12)), Some((LeaderEpoch(1), Offset(10))));
+        assert_eq!(end_offset_for(leader.entries(), LeaderEpoch(1), Offset(12)), Some((LeaderEpoch(1), Offset(10))));
         assert_eq!(follower, epochs(&[(1, 0)]));
     }
 
@@ -334,7 +329,7 @@ mod tests {
                 for requested in 0..10 {
                     let expected =
                         model.end_offset_for(requested, 50).map(|(epoch, end)| (LeaderEpoch(epoch), Offset(end)));
-                    prop_assert_eq!(epochs.end_offset_for(LeaderEpoch(requested), Offset(50)), expected);
+                    prop_assert_eq!(end_offset_for(epochs.entries(), LeaderEpoch(requested), Offset(50)), expected);
                 }
             }
         }

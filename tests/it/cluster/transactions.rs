@@ -434,7 +434,7 @@ fn consume_transform_produce_is_exactly_once_over_a_lossy_network() {
         let mut consumer = log.consumer("group").subscribe(["input"]).open().unwrap();
         let records = consumer.poll(60 * SECOND).unwrap();
         let transaction = producer.begin().unwrap();
-        for record in records.iter() {
+        for record in &records {
             send(&transaction, record.value_str().unwrap());
         }
         transaction.send_offsets(consumer.transaction_offsets()).unwrap();

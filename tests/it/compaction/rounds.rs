@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use taffrail::clock::Clock;
-use taffrail::config::{CleanerConfig, CleanupPolicy};
+use taffrail::config::CleanupPolicy;
 use taffrail::partition::{CompactionStatus, CompactionStopReason};
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::testkit::{OtherError, PartitionTestExt as _};
