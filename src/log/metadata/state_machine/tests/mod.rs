@@ -428,7 +428,7 @@ fn decode_errors_name_the_invalid_field() {
         (with_id(3, &config(1, &[99])), "unexpected end of input in field overrides"),
         (
             with_id(3, &config(1, b"\x02\x04abc\x021")),
-            "unknown topic setting \"abc\"; the closest valid key is cleanup.policy",
+            "unknown topic setting \"abc\"; the closest valid key is preallocate",
         ),
         (b"\0\x02 \0".to_vec(), "invalid cluster id \" \": cluster id must be printable ASCII without spaces"),
         (
