@@ -17,6 +17,11 @@ pub(crate) fn encode(value: &dyn Field) -> Vec<u8> {
     write(value).finish_record()
 }
 
+/// Returns the encoded size in bytes.
+pub(crate) fn size(value: &dyn Field) -> u64 {
+    encode(value).len() as u64
+}
+
 /// Returns `false` if a number in `value` does not fit its field, so that [`encode`] would change it.
 pub(crate) fn fits(value: &dyn Field) -> bool {
     !write(value).is_lossy

@@ -66,14 +66,9 @@ pub(super) fn partitions_changed_bytes(partitions: u32, replication_factor: u32)
 pub(super) fn partition_bytes(partition: &PartitionImage) -> u64 {
     let mut bytes = PARTITION_HEADER_BYTES + MAX_REPLICA_BYTES * partition.state.replicas.len() as u64;
     if let Some(reassignment) = &partition.reassignment {
-        bytes += stored::encode(reassignment).len() as u64;
+        bytes += stored::size(reassignment);
     }
     bytes
-}
-
-/// Returns the size of `config` in an event or a snapshot.
-pub(super) fn config_bytes(config: &TopicConfig) -> u64 {
-    stored::encode(config).len() as u64
 }
 
 /// Fails if `events`, or the image that results from them, could not be read back.

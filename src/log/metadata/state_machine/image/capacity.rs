@@ -5,7 +5,8 @@
 //! own, which fit in that rest.
 
 use crate::error::{Error, Result};
-use crate::log::metadata::state_machine::{Event, MetadataImage, codec, is_internal};
+use crate::log::metadata::state_machine::{Event, MetadataImage, is_internal};
+use crate::protocol::stored;
 use crate::storage::checkpoint::MAX_CHECKPOINT_BYTES;
 
 /// The size limit of a snapshot.
@@ -39,12 +40,12 @@ pub(crate) fn check(image: &MetadataImage, events: &[Event]) -> Result<()> {
     for event in events {
         match event {
             Event::TopicCreated { name, config, .. } => {
-                added.add_topic(name, config.partitions, codec::config_bytes(config));
+                added.add_topic(name, config.partitions, stored::size(config));
             }
             Event::ConfigChanged { id, config } => {
                 let Some(topic) = image.topic_by_id(*id) else { continue };
                 removed.add_topic(&topic.name, topic.config.partitions, topic.config_bytes);
-                added.add_topic(&topic.name, config.partitions, codec::config_bytes(config));
+                added.add_topic(&topic.name, config.partitions, stored::size(config));
             }
             Event::PartitionsAdded { id, total } => {
                 let Some(topic) = image.topic_by_id(*id) else { continue };

@@ -13,11 +13,11 @@ use std::time::Duration;
 use self::settings::Settings;
 use super::history::{History, MetadataPosition};
 use super::node::Sessions;
-use super::{Event, LossReport, NodeImage, NodeStatus, PartitionImage, Registration, codec};
+use super::{Event, LossReport, NodeImage, NodeStatus, PartitionImage, Registration};
 use crate::clock::MonotonicTime;
 use crate::config::{Durability, TopicConfig};
 use crate::error::{Error, OtherError};
-use crate::protocol::{Initial, stored_enum, stored_struct};
+use crate::protocol::{Initial, stored, stored_enum, stored_struct};
 use crate::types::{LeaderEpoch, NodeId, ProducerId, TierId, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
 
@@ -124,7 +124,7 @@ impl TopicImage {
     }
 
     fn set_config(&mut self, config: TopicConfig) {
-        self.config_bytes = codec::config_bytes(&config);
+        self.config_bytes = stored::size(&config);
         self.config = config;
     }
 
@@ -540,7 +540,7 @@ impl MetadataImage {
         }
         for topic in std::mem::take(&mut self.topics).into_values() {
             let mut topic = Arc::unwrap_or_clone(topic);
-            topic.config_bytes = codec::config_bytes(&topic.config);
+            topic.config_bytes = stored::size(&topic.config);
             let name = topic.name.clone();
             let id = topic.id;
             let is_inserted = self.insert(topic);
