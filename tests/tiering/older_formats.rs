@@ -50,8 +50,9 @@ fn assert_log_is_refused(path: &Path) {
     assert_refused(KafkaExport::new(path, &other).run(), OLDER_DIRECTORY);
     assert_refused(Log::builder(&other).disk_reserve_bytes(0).open().unwrap().backup(path), OLDER_DIRECTORY);
     assert_refused(Log::builder(path).plan_recovery("new", &[NODE]), OLDER_DIRECTORY);
-    assert_refused(Log::builder(path).convert_to_cluster(NODE, &cluster()), OLDER_DIRECTORY);
 
+    let reason = if path.join("__taffrail_metadata-0").exists() { OLDER_DIRECTORY } else { "no standalone log" };
+    assert_refused(Log::builder(path).convert_to_cluster(NODE, &cluster()), reason);
     let reason = if path.join("backup.taffrail").exists() { "standalone log" } else { OLDER_DIRECTORY };
     assert_refused(Log::builder(path).format(NODE, &cluster()), reason);
     assert_refused(Log::builder(path).cluster(NODE, cluster(), InProcessNetwork::new().join(NODE)).open(), reason);

@@ -238,7 +238,7 @@ impl RemoteVerifier<'_> {
 
     /// Adds `error` to the report, or returns it if it says nothing about the objects.
     fn add_problem(&mut self, error: Error, offsets: Option<Range<Offset>>) -> Result<()> {
-        if is_outage(&error) {
+        if is_outage(&error) || matches!(error, Error::Tier { problem: TierProblem::OtherFormat, .. }) {
             return Err(error);
         }
         let Error::Tier { location, problem, detail } = error else { return Err(error) };

@@ -188,7 +188,9 @@ impl<'a> Scanner<'a> {
             }
             match checked {
                 Ok(partition) => partitions.push(partition),
-                Err(error @ Error::Tier { .. }) => return Err(error),
+                Err(error @ (Error::Tier { .. } | Error::InvalidLogDir { reason: LogDirProblem::OlderFormat, .. })) => {
+                    return Err(error);
+                }
                 Err(error) => problems.push(Problem::new(ProblemKind::Directory, &path, error.to_string())),
             }
             progress.done = end;
