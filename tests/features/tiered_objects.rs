@@ -10,7 +10,7 @@ const GOLDEN: &[u8] = include_bytes!("../data/paged-manifest.bin");
 const INPUTS_PER_SEED: usize = 500;
 
 #[test]
-fn encoders_reproduce_version_1() {
+fn encoders_reproduce_release_0_1() {
     let report = tiered_objects(GOLDEN);
     // The catalog, the manifest, a page, and six objects with a record and a marker each.
     assert_eq!((report.reproduced, report.batches), (9, 12));

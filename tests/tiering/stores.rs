@@ -251,7 +251,7 @@ fn suite_detects_broken_stores() {
 /// The bucket was written by the first release with tiered storage, and must never be changed. It has six transactions
 /// of one record each, and the third was aborted. Each was uploaded by itself, so the manifest has a page.
 #[test]
-fn bucket_of_version_1_can_be_restored() {
+fn bucket_of_release_0_1_can_be_restored() {
     let root = tempfile::tempdir().unwrap();
     let archive = repository().join("tests/data/bucket-0.1.tar.gz");
     unpack(archive, &root);
