@@ -163,6 +163,8 @@ fn seeking_after_every_poll_starves_no_partition(mode: Mode) {
     let fixture = setup(mode, 2);
     let mut consumer = member(&fixture);
     let first = expect_poll(&fixture, &mut consumer, 0..3).partition();
+    // Let the other partition's records arrive too.
+    fixture.settle();
     consumer.seek(("t", first), Offset(1)).unwrap();
     assert_eq!(expect_poll(&fixture, &mut consumer, 0..3).partition(), 1 - first);
 }

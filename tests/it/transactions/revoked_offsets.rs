@@ -122,7 +122,10 @@ fn revocation_fails_only_current_transaction(mode: Mode) {
     {
         let (fixture, mut producer, mut first) = setup(mode);
         let transaction = producer.begin().unwrap();
-        assert_eq!(process(&fixture, &mut first, &transaction, 2), 2);
+        assert_eq!(process(&fixture, &mut first, &transaction, 1), 1);
+        // Let the other partition's records arrive too.
+        fixture.settle();
+        assert_eq!(process(&fixture, &mut first, &transaction, 1), 1);
         first.pause(PartitionSelector::All).unwrap();
         // Taking the offsets without sending them to a transaction must not count as committing them.
         let unsent_offsets = first.transaction_offsets();
