@@ -9,7 +9,6 @@ pub(crate) mod group;
 pub(crate) mod handle;
 pub(crate) mod leader;
 pub(crate) mod manager;
-#[cfg_attr(not(feature = "cluster"), allow(unreachable_pub, reason = "used by `cluster`"))]
 pub(crate) mod metadata;
 pub(crate) mod node;
 pub(crate) mod peers;

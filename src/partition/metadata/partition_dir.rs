@@ -376,8 +376,7 @@ impl PartitionDir {
         let name = TopicPartition::from_directory_name(file_name)?;
         let entries = list_or_create_unsynced(&*storage, directory)?;
         older_format::check_partition(directory, &entries)?;
-        #[cfg(not(feature = "tiering"))]
-        check_not_tiered(directory, &entries)?;
+        check_tier_supported(directory, &entries)?;
         let had_lock_file = entries.iter().any(|entry| entry.name == LOCK_FILE_NAME);
         if had_lock_file {
             // Take the lock only to check that the partition is not open without a log elsewhere.

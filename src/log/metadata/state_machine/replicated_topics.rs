@@ -86,6 +86,7 @@ pub(super) fn inherit_replica_counts(topic: &TopicImage, mut config: TopicConfig
         if let Some(requested) = topic.config.requested_min_insync_replicas() {
             config = config.min_insync_replicas(requested);
         }
+        // The value in effect can differ from the requested one, which may exceed the replication factor.
         config.min_insync_replicas = topic.config.min_insync_replicas;
     }
     config
