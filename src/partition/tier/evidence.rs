@@ -43,8 +43,7 @@ impl TierState {
             _ if !is_intact => Offset::ZERO,
             Destruction::Evict => self.confirmed_end.min(self.tiered_offset),
             Destruction::Restart => self.confirmed_end,
-            Destruction::Adopt => Offset::MAX,
-            Destruction::Sweep => Offset::MAX,
+            Destruction::Adopt | Destruction::Sweep => Offset::MAX,
         }
     }
 }
