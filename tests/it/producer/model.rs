@@ -373,7 +373,7 @@ impl Model {
             }
             (Expected::ProducerFenced, Err(Error::ProducerFenced { .. })) => self.result_counts[4] += 1,
             (Expected::InvalidTransactionState, Err(Error::InvalidTransactionState { .. })) => {
-                self.result_counts[5] += 1
+                self.result_counts[5] += 1;
             }
             (Expected::CoordinatorFenced, Err(Error::Other(OtherError::CoordinatorFenced { .. }))) => {
                 self.result_counts[6] += 1;
