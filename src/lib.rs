@@ -133,6 +133,7 @@ compile_error!("taffrail needs a 64-bit target, because it maps and indexes file
 pub mod clock;
 pub mod config;
 pub mod error;
+mod ids;
 pub mod partition;
 pub mod record;
 pub mod segment;

@@ -12,7 +12,7 @@ use std::sync::OnceLock;
 /// that entry and from lower layers.
 const LAYERS: &[&[&str]] = &[
     &["types"],
-    &["error"],
+    &["error", "ids"],
     &["util"],
     &["config", "clock"],
     &["record", "storage"],

@@ -12,6 +12,7 @@ use super::decoder::{DecodeError, Decoder};
 use super::encoder::{Encoder, LengthType};
 #[cfg(feature = "internals")]
 use super::sampler::Sampler;
+use crate::ids::NodeEpoch;
 use crate::types::{
     IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, TierId, Timestamp, TopicId,
 };
@@ -193,6 +194,7 @@ scalars! {
         encode: |v| u128::from_be_bytes(v.0),
         decode: |v| Some(Self(v.to_be_bytes())),
     }
+    NodeEpoch as u64 { default: Self(0), null_byte: 0xff, encode: |v| v.0, decode: |v| Some(Self(v)) }
     NodeId as i32 {
         default: Self(0),
         null_byte: 0xff,

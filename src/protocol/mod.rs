@@ -12,7 +12,7 @@
 //! | `u32`, `NodeId`, `LeaderEpoch` | `int32`, not negative |
 //! | `Offset`, `ProducerId`, `usize` | `int64`, not negative |
 //! | `ProducerEpoch` | `int16`, not negative |
-//! | `u64`, `Timestamp` | `int64`, any bits |
+//! | `u64`, `NodeEpoch`, `Timestamp` | `int64`, any bits |
 //! | `Duration` | `int32` milliseconds, rounded up; zero if negative |
 //! | `IsolationLevel` | `int8` |
 //! | `TopicId`, `[u8; 16]` | `uuid` |

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use crate::cluster::transport::Transport;
+use crate::ids::NodeEpoch;
 use crate::log::metadata::state_machine::MetadataImage;
 use crate::protocol::{NodeAddress, stored_struct};
 use crate::types::NodeId;
@@ -17,7 +18,7 @@ pub(super) type Addresses = SortedMap<NodeId, RegisteredAddress>;
 stored_struct! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub(super) struct RegisteredAddress {
-        pub(super) node_epoch: u64,
+        pub(super) node_epoch: NodeEpoch,
         pub(super) address: String,
     }
 }

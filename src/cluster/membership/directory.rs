@@ -16,6 +16,7 @@ use super::voter_storage::{LocalVoter, QuorumProtocol, VoterIdentity, VoterStora
 use crate::clock::Clock;
 use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, ErrorKind, LogDirProblem, Result};
+use crate::ids::NodeEpoch;
 use crate::log::manager::log_dir::LogDir;
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::metadata_log::MetadataLog;
@@ -31,7 +32,7 @@ use crate::util::random::Random;
 pub(crate) struct ClusterDirectory {
     pub(super) state: NodeState,
     /// The node epoch of the previous run, if it stopped cleanly.
-    clean_node_epoch: Option<u64>,
+    clean_node_epoch: Option<NodeEpoch>,
     random: Random,
 }
 

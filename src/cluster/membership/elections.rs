@@ -17,6 +17,7 @@ use crate::clock::MonotonicTime;
 use crate::cluster::replica::PartitionId;
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, OtherError, Result};
+use crate::ids::NodeEpoch;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, TopicImage};
 use crate::log::runtime::executor::{BoxFuture, join_all, race};
@@ -190,7 +191,7 @@ impl Elections {
     }
 
     /// Asks one node about its logs. Gives up when the node is fenced or restarts, or after a timeout.
-    async fn query(&self, node: NodeId, node_epoch: u64, request: &ReplicaLogInfoRequest) -> Vec<ReplicaLogInfo> {
+    async fn query(&self, node: NodeId, node_epoch: NodeEpoch, request: &ReplicaLogInfoRequest) -> Vec<ReplicaLogInfo> {
         let config = self.connection.config();
         let executor = self.connection.executor();
         let deadline = executor.now().after(config.disk_request_timeout());
@@ -228,7 +229,7 @@ impl Elections {
     }
 
     /// Returns `None` if this node has no usable replica of the partition, or if the partition has a leader.
-    async fn describe_log(&self, offline: &OfflinePartition, node_epoch: u64) -> Option<ReplicaLogInfo> {
+    async fn describe_log(&self, offline: &OfflinePartition, node_epoch: NodeEpoch) -> Option<ReplicaLogInfo> {
         let topic = self.topics.get_by_id(offline.topic_id).ok()?;
         let state = &topic.route(offline.partition).ok()?.state;
         let partition = topic.partition(offline.partition).ok()?;

@@ -12,6 +12,7 @@ use super::publisher::MetadataPublisher;
 use crate::clock::MonotonicTime;
 use crate::cluster::disk_monitor::DiskMonitor;
 use crate::error::{Error, OtherError, Result};
+use crate::ids::NodeEpoch;
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::state_machine::{DiskVerdict, PreviousRun, Registration};
 use crate::log::runtime::environment::Environment;
@@ -28,7 +29,7 @@ pub(super) struct Lifecycle {
     log_manager: Arc<LogManager>,
     disk: Arc<DiskMonitor>,
     registration: Registration,
-    node_epoch: Mutex<Option<u64>>,
+    node_epoch: Mutex<Option<NodeEpoch>>,
     is_shutting_down: AtomicBool,
 }
 
@@ -53,7 +54,7 @@ impl Lifecycle {
         }
     }
 
-    pub(super) fn node_epoch(&self) -> Option<u64> {
+    pub(super) fn node_epoch(&self) -> Option<NodeEpoch> {
         *self.node_epoch.lock()
     }
 
@@ -70,7 +71,7 @@ impl Lifecycle {
             self.send_heartbeats(node_epoch).await;
             // The controller no longer accepts this registration. The next one cannot claim a clean shutdown, because
             // the node has kept running. A node epoch is also the metadata version of its registration.
-            previous_run = PreviousRun { metadata_version: node_epoch, ..PreviousRun::default() };
+            previous_run = PreviousRun { metadata_version: node_epoch.metadata_version(), ..PreviousRun::default() };
             self.connection.executor().sleep(self.connection.config().heartbeat_interval).await;
         }
     }
@@ -84,7 +85,7 @@ impl Lifecycle {
     }
 
     /// Sends the registration until the controller accepts or rejects it. Returns the new node epoch.
-    async fn register(&self, metadata_log_id: Option<[u8; 16]>, previous_run: PreviousRun) -> Result<u64> {
+    async fn register(&self, metadata_log_id: Option<[u8; 16]>, previous_run: PreviousRun) -> Result<NodeEpoch> {
         let config = self.connection.config();
         let executor = self.connection.executor();
         let request = self.registration_request(metadata_log_id, previous_run);
@@ -159,14 +160,14 @@ impl Lifecycle {
     }
 
     /// Sends the registration once. Returns the node epoch in the response.
-    async fn send_registration(&self, request: &BrokerRegistrationRequest) -> Result<Option<u64>> {
+    async fn send_registration(&self, request: &BrokerRegistrationRequest) -> Result<Option<NodeEpoch>> {
         let response = self.connection.call_once(request, self.connection.request_deadline()).await?;
         check_error_field(response.error)?;
         Ok(response.broker_epoch)
     }
 
     /// Sends heartbeats until the node must register again.
-    async fn send_heartbeats(&self, node_epoch: u64) {
+    async fn send_heartbeats(&self, node_epoch: NodeEpoch) {
         let config = self.connection.config();
         let executor = self.connection.executor();
         let mut was_reachable = true;
@@ -221,7 +222,7 @@ impl Lifecycle {
     }
 
     /// Sends one heartbeat. Returns `true` if the controller reports that the node is fenced.
-    async fn heartbeat(&self, node_epoch: u64, deadline: MonotonicTime) -> Result<bool> {
+    async fn heartbeat(&self, node_epoch: NodeEpoch, deadline: MonotonicTime) -> Result<bool> {
         let request = BrokerHeartbeatRequest {
             broker_id: self.registration.id,
             broker_epoch: node_epoch,

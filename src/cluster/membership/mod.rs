@@ -63,6 +63,7 @@ use super::rpc::router::Router;
 use crate::clock::MonotonicTime;
 use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, OtherError, Result};
+use crate::ids::NodeEpoch;
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::controller_client::{ControllerClient, Membership};
@@ -532,7 +533,11 @@ fn encode_isr_change(change: &IsrChange) -> AlterPartitionData {
 }
 
 impl ControllerChannel for ClusterMember {
-    fn alter_partition(&self, node_epoch: u64, changes: Vec<IsrChange>) -> BoxFuture<'_, Result<Vec<Result<()>>>> {
+    fn alter_partition(
+        &self,
+        node_epoch: NodeEpoch,
+        changes: Vec<IsrChange>,
+    ) -> BoxFuture<'_, Result<Vec<Result<()>>>> {
         let encoded = changes.iter().map(|change| (change.topic_id, encode_isr_change(change)));
         let mut topics = Vec::new();
         for (topic_id, partitions) in group_by_topic(encoded) {
@@ -588,7 +593,7 @@ impl ControllerChannel for ClusterMember {
         })
     }
 
-    fn report_replicas(&self, node_epoch: u64, reports: Vec<ReplicaReport>) -> BoxFuture<'_, Result<()>> {
+    fn report_replicas(&self, node_epoch: NodeEpoch, reports: Vec<ReplicaReport>) -> BoxFuture<'_, Result<()>> {
         let publisher = &self.publisher;
         let deadline = self.connection.request_deadline();
         Box::pin(async move {

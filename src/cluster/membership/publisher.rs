@@ -18,6 +18,7 @@ use super::replica_loader::ReplicaLoader;
 use crate::clock::MonotonicTime;
 use crate::cluster::disk_monitor::DiskMonitor;
 use crate::error::{CloseReason, Error, Result};
+use crate::ids::NodeEpoch;
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::state_machine::{MetadataImage, ReplicaCondition, ReplicaReport};
@@ -136,7 +137,7 @@ impl MetadataPublisher {
     }
 
     /// Reports replicas that may have lost data. Returns a metadata version that reflects the reports.
-    pub(super) async fn report(&self, node_epoch: u64, reports: &[ReplicaReport]) -> Result<u64> {
+    pub(super) async fn report(&self, node_epoch: NodeEpoch, reports: &[ReplicaReport]) -> Result<u64> {
         let encode = |&ReplicaReport { topic_id, partition, condition }| ReportedReplica {
             topic_id,
             partition,
@@ -211,7 +212,7 @@ impl MetadataPublisher {
     }
 
     /// Returns the node epoch if `image` has the registration of this process.
-    pub(super) fn node_epoch(&self, image: &MetadataImage) -> Option<u64> {
+    pub(super) fn node_epoch(&self, image: &MetadataImage) -> Option<NodeEpoch> {
         let node = image.node(self.env.node_id())?;
         if node.registration.incarnation_id == self.incarnation_id { Some(node.epoch) } else { None }
     }

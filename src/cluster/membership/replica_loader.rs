@@ -22,6 +22,7 @@ use super::node_state::NodeState;
 use crate::cluster::replica::PartitionId;
 use crate::cluster::replica_manager::ReplicaManager;
 use crate::error::{CloseReason, Result};
+use crate::ids::NodeEpoch;
 use crate::log::manager::local_topics::{Route, Topic, Topics};
 use crate::log::manager::log_manager::{LogManager, PartitionToOpen};
 use crate::log::metadata::cache::MetadataCache;
@@ -39,7 +40,7 @@ pub(super) struct ReplicaLoader {
     log_manager: Arc<LogManager>,
     replicas: Arc<ReplicaManager>,
     state: NodeState,
-    node_epoch: Option<u64>,
+    node_epoch: Option<NodeEpoch>,
     withheld: SortedMap<PartitionId, Withheld>,
     /// Whether directories of deleted topics or removed replicas may exist.
     has_strays: bool,
@@ -155,7 +156,7 @@ impl ReplicaLoader {
         &mut self,
         cache: &MetadataCache,
         image: &sync::Arc<MetadataImage>,
-        node_epoch: Option<u64>,
+        node_epoch: Option<NodeEpoch>,
         recorded: &[ReplicaReport],
     ) {
         self.acknowledge(node_epoch, recorded);
@@ -246,7 +247,7 @@ impl ReplicaLoader {
 
     /// Marks the reports in `recorded` as done. If the node epoch has changed, instead marks every withheld replica as
     /// needing a report.
-    fn acknowledge(&mut self, node_epoch: Option<u64>, recorded: &[ReplicaReport]) {
+    fn acknowledge(&mut self, node_epoch: Option<NodeEpoch>, recorded: &[ReplicaReport]) {
         for report in recorded {
             if let Some(replica) = self.withheld.get_mut(&(report.topic_id, report.partition)) {
                 replica.needs_report = false;

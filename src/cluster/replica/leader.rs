@@ -24,6 +24,7 @@ use super::work_queue::{PartitionId, WorkQueue};
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::{Fetch, FetchDecision, FetchResponse, IsrChange, IsrOutcome, LeaderOutput};
 use crate::error::{Error, OtherError, Result};
+use crate::ids::NodeEpoch;
 use crate::log::metadata::state_machine::PendingRemoval;
 use crate::log::runtime::job_queue::{Job, JobQueue};
 use crate::log::runtime::next_deadline::earlier;
@@ -399,7 +400,7 @@ impl LeaderReplica {
                 reason: format!("node {node} is not a follower of {}", log.partition.name()),
             })
         })?;
-        let input = Fetch { follower: node, node_epoch: session.node_epoch, position };
+        let input = Fetch { follower: node, node_epoch: session.node_epoch.0, position };
         let decision = if fetch.stays_out_of_isr {
             // Hide the fetch from the protocol, which would otherwise wait for this follower and add it to the ISR.
             view(&log.partition.log_state()).check_fetch(&position)
@@ -498,14 +499,14 @@ impl LeaderReplica {
 #[derive(Debug)]
 pub(crate) struct SessionLink {
     pub(crate) follower: NodeId,
-    pub(crate) node_epoch: u64,
+    pub(crate) node_epoch: NodeEpoch,
     /// The partitions that may have something to send.
     pub(crate) changed: WorkQueue,
     confirmed_at: Mutex<Option<MonotonicTime>>,
 }
 
 impl SessionLink {
-    pub(crate) fn new(follower: NodeId, node_epoch: u64) -> Arc<Self> {
+    pub(crate) fn new(follower: NodeId, node_epoch: NodeEpoch) -> Arc<Self> {
         Arc::new(Self { follower, node_epoch, changed: WorkQueue::default(), confirmed_at: Mutex::new(None) })
     }
 

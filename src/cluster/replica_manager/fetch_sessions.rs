@@ -23,6 +23,7 @@ use crate::cluster::replica::{ClusterReplica, PartitionFetch, PartitionId, Parti
 use crate::cluster::replication::FetchDecision;
 use crate::cluster::rpc::session_reads::{FinishedRead, KeptReads, SessionReads};
 use crate::error::{Error, OtherError, Result};
+use crate::ids::NodeEpoch;
 use crate::log::runtime::executor::{Executor, race, yield_now};
 use crate::log::runtime::throttle::Throttle;
 use crate::partition::RawFetch;
@@ -54,7 +55,7 @@ pub(crate) struct FetchSessions {
 
 #[derive(Default)]
 struct State {
-    node_epochs: SortedMap<NodeId, u64>,
+    node_epochs: SortedMap<NodeId, NodeEpoch>,
     configured_rates: SortedMap<NodeId, u64>,
     sessions: SortedMap<NodeId, Arc<Session>>,
 }
@@ -65,7 +66,7 @@ impl FetchSessions {
     }
 
     /// Sets the nodes that may fetch, and their latest known epochs.
-    pub(super) fn set_node_epochs(&self, node_epochs: SortedMap<NodeId, u64>) {
+    pub(super) fn set_node_epochs(&self, node_epochs: SortedMap<NodeId, NodeEpoch>) {
         let mut state = self.state.lock();
         state.sessions.retain(|node, _| node_epochs.contains_key(node));
         state.node_epochs = node_epochs;
@@ -139,7 +140,7 @@ impl FetchSessions {
 
     /// Returns the session that `request` names. A request with session epoch 0 instead creates a session, which
     /// replaces the follower's previous one.
-    fn find_or_create(&self, from: NodeId, node_epoch: u64, request: &FetchRequest) -> Result<Arc<Session>> {
+    fn find_or_create(&self, from: NodeId, node_epoch: NodeEpoch, request: &FetchRequest) -> Result<Arc<Session>> {
         let mut state = self.state.lock();
         let current = state.sessions.get(&from);
         let has_current_epoch = state.node_epochs.get(&from).is_some_and(|registered| node_epoch >= *registered);

@@ -10,6 +10,7 @@ use crate::cluster::replica::{FetchStep, PartitionFetch, WorkQueue};
 use crate::cluster::rpc::router::Router;
 use crate::config::ClusterConfig;
 use crate::error::Result;
+use crate::ids::NodeEpoch;
 use crate::log::runtime::executor::{Executor, race};
 use crate::log::runtime::job_queue::{Job, wait_for_fast_jobs};
 use crate::protocol::{
@@ -47,7 +48,7 @@ struct Session {
     id: i32,
     epoch: i32,
     /// This node's epoch (Kafka: broker epoch) when the session started.
-    node_epoch: Option<u64>,
+    node_epoch: Option<NodeEpoch>,
     /// The latest fetch that was sent for each partition.
     partitions: PartitionMap<PartitionFetch>,
 }

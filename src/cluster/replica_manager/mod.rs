@@ -34,6 +34,7 @@ use super::replica::{
 use super::rpc::router::Router;
 use crate::cluster::replication::{ActiveNodes, IsrReplication, Replication, ReplicationContext};
 use crate::config::ClusterConfig;
+use crate::ids::NodeEpoch;
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::state_machine::MetadataImage;
 use crate::log::replica::Replica;
@@ -200,7 +201,7 @@ impl ReplicaManager {
     ///
     /// `node_epoch` (Kafka's broker epoch) is `None` if the image lacks this node's current registration. All replicas
     /// then resign: they stop leading and following.
-    pub(crate) fn apply_image(&self, image: &MetadataImage, node_epoch: Option<u64>) {
+    pub(crate) fn apply_image(&self, image: &MetadataImage, node_epoch: Option<NodeEpoch>) {
         self.registry.set_node_epoch(node_epoch);
         let mut node_epochs = SortedMap::new();
         let mut active_nodes = ActiveNodes::default();
@@ -212,7 +213,7 @@ impl ReplicaManager {
                 rates.insert(node.registration.id, rate);
             }
             if node.is_active() {
-                active_nodes.epochs.insert(node.registration.id, node.epoch);
+                active_nodes.epochs.insert(node.registration.id, node.epoch.0);
             }
         }
         self.sessions.set_node_epochs(node_epochs);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::partition_map::PartitionMap;
 use crate::cluster::replica::{ClusterReplica, PartitionId};
+use crate::ids::NodeEpoch;
 use crate::log::runtime::executor::Task;
 use crate::util::sync::Mutex;
 
@@ -12,7 +13,7 @@ use crate::util::sync::Mutex;
 #[derive(Default)]
 pub(super) struct Registry {
     entries: Mutex<PartitionMap<Entry>>,
-    node_epoch: Mutex<Option<u64>>,
+    node_epoch: Mutex<Option<NodeEpoch>>,
 }
 
 struct Entry {
@@ -40,11 +41,11 @@ impl Registry {
         replicas
     }
 
-    pub(super) fn node_epoch(&self) -> Option<u64> {
+    pub(super) fn node_epoch(&self) -> Option<NodeEpoch> {
         *self.node_epoch.lock()
     }
 
-    pub(super) fn set_node_epoch(&self, epoch: Option<u64>) {
+    pub(super) fn set_node_epoch(&self, epoch: Option<NodeEpoch>) {
         *self.node_epoch.lock() = epoch;
     }
 }

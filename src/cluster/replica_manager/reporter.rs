@@ -9,6 +9,7 @@ use super::registry::Registry;
 use crate::cluster::replica::{ControllerQueues, Divergence, PartitionId, WorkQueue};
 use crate::cluster::replication::{IsrChange, IsrOutcome};
 use crate::error::{Error, OtherError, Result};
+use crate::ids::NodeEpoch;
 use crate::log::metadata::state_machine::{self, ReplicaCondition, ReplicaReport};
 use crate::log::runtime::executor::{BoxFuture, Executor};
 use crate::types::{LeaderEpoch, Offset};
@@ -24,7 +25,7 @@ pub(crate) trait ControllerChannel: Send + Sync {
     /// Sends the changes at most once, and returns their results in the same order.
     fn alter_partition(
         &self,
-        node_epoch: u64,
+        node_epoch: NodeEpoch,
         changes: Vec<state_machine::IsrChange>,
     ) -> BoxFuture<'_, Result<Vec<Result<()>>>>;
 
@@ -40,7 +41,7 @@ pub(crate) trait ControllerChannel: Send + Sync {
     ) -> BoxFuture<'_, Result<()>>;
 
     /// Reports the condition of replicas. Succeeds once this node has applied the resulting metadata.
-    fn report_replicas(&self, node_epoch: u64, reports: Vec<ReplicaReport>) -> BoxFuture<'_, Result<()>>;
+    fn report_replicas(&self, node_epoch: NodeEpoch, reports: Vec<ReplicaReport>) -> BoxFuture<'_, Result<()>>;
 }
 
 /// Sends the requests of the replicas in the [`ControllerQueues`].
@@ -231,7 +232,7 @@ fn to_command((topic_id, partition): PartitionId, change: &IsrChange) -> state_m
         partition,
         leader_epoch: change.leader_epoch,
         partition_epoch: change.partition_epoch,
-        isr: change.isr.iter().map(|&(node, epoch)| (node, Some(epoch))).collect(),
+        isr: change.isr.iter().map(|&(node, epoch)| (node, Some(NodeEpoch(epoch)))).collect(),
     }
 }
 

@@ -11,6 +11,7 @@ use crate::clock::{ManualClock, MonotonicTime};
 use crate::cluster::replica::{Assignment, ClusterReplica, FetchStep, PartitionFetch, RoleChange, WorkQueue};
 use crate::cluster::replication::{FetchPosition, IsrReplication, ReplicationContext};
 use crate::error::{Error, OtherError, Result};
+use crate::ids::NodeEpoch;
 use crate::log::replica::Replica;
 use crate::log::runtime::executor::{Executor, Task};
 use crate::log::runtime::partition_workers::PartitionWorkers;
@@ -79,7 +80,7 @@ impl Fixture {
             Replica::in_cluster(replica)
         });
         let sessions = Arc::new(FetchSessions::new(Arc::clone(&executor), Arc::clone(&registry)));
-        sessions.set_node_epochs([LEADER, FOLLOWER, BYSTANDER].map(|node| (node, NODE_EPOCH)).into());
+        sessions.set_node_epochs([LEADER, FOLLOWER, BYSTANDER].map(|node| (node, NodeEpoch(NODE_EPOCH))).into());
         Self { clock, executor, registry, sessions, replicas }
     }
 
@@ -149,7 +150,7 @@ fn request(session_epoch: i32, offsets: &[(u32, u64)]) -> FetchRequest {
         session_id: 1,
         session_epoch,
         topics: vec![FetchTopic { topic_id: TOPIC, partitions: partitions.collect(), ..Default::default() }],
-        replica_state: Some(ReplicaState { replica_id: FOLLOWER, replica_epoch: Some(NODE_EPOCH) }),
+        replica_state: Some(ReplicaState { replica_id: FOLLOWER, replica_epoch: Some(NodeEpoch(NODE_EPOCH)) }),
         ..FetchRequest::default()
     }
 }
@@ -228,7 +229,7 @@ fn invalid_fetches_change_nothing() {
     let ticket = node.append(0);
     node.fetch(request(0, &[(0, 0)]));
     let fetch = |from, replica_id, node_epoch, session_epoch| {
-        let replica_state = Some(ReplicaState { replica_id, replica_epoch: Some(node_epoch) });
+        let replica_state = Some(ReplicaState { replica_id, replica_epoch: Some(NodeEpoch(node_epoch)) });
         node.fetch_as(from, FetchRequest { replica_state, ..request(session_epoch, &[(0, 1)]) })
     };
     assert!(matches!(fetch(BYSTANDER, FOLLOWER, NODE_EPOCH, 0), Err(Error::Other(OtherError::InvalidRequest { .. }))));

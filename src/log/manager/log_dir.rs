@@ -27,6 +27,7 @@ use std::sync::Arc;
 
 use crate::config::MAX_PARTITIONS;
 use crate::error::{Error, LogDirProblem, OtherError, Result};
+use crate::ids::NodeEpoch;
 use crate::log::manager::backup_dir;
 use crate::partition::{CheckpointKind, FLAGS_FILE, is_own_file, is_tier_file};
 use crate::segment::SegmentFileName;
@@ -74,7 +75,7 @@ pub(crate) struct LogDir {
     /// `None` after [`Self::unlock`].
     locks: Mutex<Option<Locks>>,
     /// See [`Self::set_node_epoch`].
-    node_epoch: Mutex<Option<u64>>,
+    node_epoch: Mutex<Option<NodeEpoch>>,
 }
 
 /// The file locks of a log directory, which are released on drop.
@@ -209,7 +210,7 @@ impl LogDir {
 
     /// Returns the node epoch in the clean-shutdown file. Returns `None` if there is none, or if the recovery points
     /// have changed since the shutdown.
-    pub(crate) fn read_clean_node_epoch(&self) -> Result<Option<u64>> {
+    pub(crate) fn read_clean_node_epoch(&self) -> Result<Option<NodeEpoch>> {
         let path = self.path(clean_shutdown_file::NAME);
         let checkpoint_crc = self.checkpoint_crc()?;
         clean_shutdown_file::read_epoch(&*self.storage, &path, checkpoint_crc)
@@ -229,7 +230,7 @@ impl LogDir {
 
     /// Sets the node epoch that the clean-shutdown file will hold. The controller trusts the node's replicas only if
     /// that is the epoch of its latest registration.
-    pub(crate) fn set_node_epoch(&self, node_epoch: Option<u64>) {
+    pub(crate) fn set_node_epoch(&self, node_epoch: Option<NodeEpoch>) {
         *self.node_epoch.lock() = node_epoch;
     }
 

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use super::fetch::{LeaderIdAndEpoch, SnapshotId};
 use super::quorum::QuorumState;
 use crate::error::Error;
+use crate::ids::NodeEpoch;
 use crate::protocol::structs;
 use crate::types::{LeaderEpoch, NodeId, Offset, ProducerId, TopicId};
 
@@ -24,7 +25,7 @@ structs! {
         is_migrating_zk_broker: bool,
         log_dirs: Vec<[u8; 16]>,
         /// The node epoch of the previous run, if it stopped cleanly (KIP-966).
-        previous_broker_epoch: Option<u64>,
+        previous_broker_epoch: Option<NodeEpoch>,
         session_timeout: Duration [tag 10000],
         /// Whether the node acts only as a client, and is therefore never assigned replicas.
         client_only: bool [tag 10001],
@@ -54,12 +55,12 @@ structs! {
     struct BrokerRegistrationResponse {
         throttle_time: Duration,
         error: Option<Error>,
-        broker_epoch: Option<u64>,
+        broker_epoch: Option<NodeEpoch>,
     }
 
     struct BrokerHeartbeatRequest {
         broker_id: NodeId,
-        broker_epoch: u64,
+        broker_epoch: NodeEpoch,
         /// The version of the metadata image that the node has applied. Unlike in Kafka, this is not a log offset.
         current_metadata_offset: Option<u64>,
         want_fence: bool,
@@ -84,7 +85,7 @@ structs! {
 
     struct AlterPartitionRequest {
         broker_id: NodeId,
-        broker_epoch: u64,
+        broker_epoch: NodeEpoch,
         topics: Vec<AlterPartitionTopic>,
     }
 
@@ -103,7 +104,7 @@ structs! {
 
     struct BrokerState {
         broker_id: NodeId,
-        broker_epoch: Option<u64>,
+        broker_epoch: Option<NodeEpoch>,
     }
 
     struct AlterPartitionResponse {
@@ -129,7 +130,7 @@ structs! {
 
     struct AllocateProducerIdsRequest {
         broker_id: NodeId,
-        broker_epoch: u64,
+        broker_epoch: NodeEpoch,
     }
 
     struct AllocateProducerIdsResponse {
@@ -141,7 +142,7 @@ structs! {
 
     /// Reports replicas of the sender that have failed or may have lost data. Kafka has no equivalent.
     struct ReportReplicasRequest {
-        broker_epoch: u64,
+        broker_epoch: NodeEpoch,
         replicas: Vec<ReportedReplica>,
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::error::Error;
+use crate::ids::NodeEpoch;
 use crate::protocol::structs;
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerId, Timestamp, TopicId};
 
@@ -74,7 +75,7 @@ structs! {
 
     struct ReplicaState {
         replica_id: NodeId,
-        replica_epoch: Option<u64>,
+        replica_epoch: Option<NodeEpoch>,
     }
 
     struct FetchTopic {

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use crate::error::Error;
+use crate::ids::NodeEpoch;
 use crate::protocol::structs;
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
@@ -53,7 +54,7 @@ structs! {
     struct NodeAddress {
         node_id: NodeId,
         /// The node epoch of the registration that has this address.
-        node_epoch: u64,
+        node_epoch: NodeEpoch,
         address: String,
     }
 

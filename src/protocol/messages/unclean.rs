@@ -4,6 +4,7 @@
 //! the controller elects the most complete one. The election is *unclean* if committed records may be lost. The lost
 //! offsets are then reported to the controller, which keeps them until an operator acknowledges the loss.
 
+use crate::ids::NodeEpoch;
 use crate::protocol::structs;
 use crate::types::{LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, TopicId};
 
@@ -30,7 +31,7 @@ structs! {
         topic_id: TopicId,
         partition: u32,
         node: NodeId,
-        node_epoch: u64,
+        node_epoch: NodeEpoch,
         /// The leader epoch in which the partition is offline.
         leader_epoch: LeaderEpoch,
         /// The latest leader epoch for which the log has every record that was committed in earlier epochs.

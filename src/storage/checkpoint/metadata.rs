@@ -23,6 +23,7 @@ use std::path::Path;
 use super::super::Storage;
 use super::{ParseError, ParseResult, malformed, parent_directory, parse_number, read_all, write_atomically};
 use crate::error::{Error, Result};
+use crate::ids::NodeEpoch;
 use crate::types::TopicId;
 
 /// The `partition.metadata` file.
@@ -85,7 +86,7 @@ pub(crate) mod partition_metadata {
 
 /// The `.kafka_cleanshutdown` file.
 pub(crate) mod clean_shutdown_file {
-    use super::{Error, Path, Result, Storage, io, parent_directory, read_all, write_atomically};
+    use super::{Error, NodeEpoch, Path, Result, Storage, io, parent_directory, read_all, write_atomically};
 
     pub(crate) const NAME: &str = ".kafka_cleanshutdown";
     const PREFIX: &str = r#"{"version":0,"brokerEpoch":"#;
@@ -97,13 +98,18 @@ pub(crate) mod clean_shutdown_file {
     }
 
     /// Durably creates the file.
-    pub(crate) fn write_with_epoch(storage: &dyn Storage, path: &Path, epoch: u64, checkpoint_crc: u32) -> Result<()> {
+    pub(crate) fn write_with_epoch(
+        storage: &dyn Storage,
+        path: &Path,
+        epoch: NodeEpoch,
+        checkpoint_crc: u32,
+    ) -> Result<()> {
         let content = format!("{PREFIX}{epoch}{}", suffix(checkpoint_crc));
         write_atomically(storage, path, content.as_bytes())
     }
 
     /// Returns the node epoch, or `None` if the file is missing, holds no valid epoch, or has another checksum.
-    pub(crate) fn read_epoch(storage: &dyn Storage, path: &Path, checkpoint_crc: u32) -> Result<Option<u64>> {
+    pub(crate) fn read_epoch(storage: &dyn Storage, path: &Path, checkpoint_crc: u32) -> Result<Option<NodeEpoch>> {
         match read_all(storage, path, MAX_FILE_BYTES) {
             Ok(Some(bytes)) => Ok(parse_epoch(&bytes, checkpoint_crc)),
             Ok(None) | Err(Error::CorruptFile { .. }) => Ok(None),
@@ -111,10 +117,10 @@ pub(crate) mod clean_shutdown_file {
         }
     }
 
-    fn parse_epoch(bytes: &[u8], checkpoint_crc: u32) -> Option<u64> {
+    fn parse_epoch(bytes: &[u8], checkpoint_crc: u32) -> Option<NodeEpoch> {
         let text = std::str::from_utf8(bytes).ok()?;
         let digits = text.strip_prefix(PREFIX)?.strip_suffix(&suffix(checkpoint_crc))?;
-        digits.parse().ok()
+        digits.parse().ok().map(NodeEpoch)
     }
 
     fn suffix(checkpoint_crc: u32) -> String {

@@ -110,9 +110,8 @@ impl Handler {
             refusing_nodes: request.refusing_nodes,
             voters: self.service.voters(),
         };
-        // A node epoch (Kafka's broker epoch) is the metadata version at which the node registered, so this checks that
-        // the node has applied its own registration.
-        let is_caught_up = heartbeat.metadata_version >= heartbeat.node_epoch;
+        // A node has caught up once it has applied its own registration.
+        let is_caught_up = heartbeat.metadata_version >= heartbeat.node_epoch.metadata_version();
         let should_shut_down = heartbeat.shutting_down;
         let reply = self.service.execute(Command::Heartbeat(heartbeat)).await?;
         let Reply::Heartbeat { is_fenced, disk, .. } = reply else { return Err(UNEXPECTED_REPLY) };
@@ -312,6 +311,7 @@ mod tests {
     use crate::cluster::startup::{format_voter, open_member};
     use crate::cluster::transport::InProcessNetwork;
     use crate::config::{CleanerConfig, ClusterConfig, GroupConfig};
+    use crate::ids::NodeEpoch;
     use crate::log::node::Node;
     use crate::log::startup::NodeOptions;
     use crate::storage::MemoryStorage;
@@ -371,7 +371,7 @@ mod tests {
             errors.iter().all(|error| matches!(error, Some(Error::Other(OtherError::InvalidRequest { .. })))),
             "{errors:?}"
         );
-        for broker_epoch in [0, version + 1] {
+        for broker_epoch in [NodeEpoch(0), NodeEpoch(version + 1)] {
             let errors = [
                 call(&node, &BrokerHeartbeatRequest { broker_epoch, want_shut_down: true, ..Default::default() }).err(),
                 call(&node, &AlterPartitionRequest { broker_epoch, ..Default::default() }).err(),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::config::{ConfigDifference, TopicConfig};
 use crate::error::{Error, OtherError};
+use crate::ids::NodeEpoch;
 use crate::protocol::stored_struct;
 use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState, ProducerId, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
@@ -78,9 +79,9 @@ pub(crate) enum Command {
     /// Removes a node that is not active and has no replicas. A retry succeeds.
     UnregisterNode { node: NodeId },
     /// Changes the ISRs of partitions that `node` leads. Each change succeeds or fails on its own.
-    AlterPartition { node: NodeId, node_epoch: u64, changes: Vec<IsrChange> },
+    AlterPartition { node: NodeId, node_epoch: NodeEpoch, changes: Vec<IsrChange> },
     /// Reports replicas on `node` that may have lost data. Unknown replicas are ignored.
-    ReportReplicas { node: NodeId, node_epoch: u64, reports: Vec<ReplicaReport> },
+    ReportReplicas { node: NodeId, node_epoch: NodeEpoch, reports: Vec<ReplicaReport> },
     /// Elects leaders for offline partitions by comparing their replicas' logs. An outdated comparison is ignored. If
     /// `accepts_loss` is set, the best log is elected even if it may lack committed records.
     ElectByLogs { comparisons: Vec<LogComparison>, accepts_loss: bool },
@@ -123,7 +124,7 @@ pub(crate) enum Reply {
     /// The topic's partition count, or 0 if it does not exist.
     PartitionCount { count: u32 },
     /// The node is registered. Images whose version is at least `node_epoch` reflect the registration.
-    Registered { node_epoch: u64 },
+    Registered { node_epoch: NodeEpoch },
     /// The heartbeat was accepted. Images whose version is at least `metadata_version` include any changes that the
     /// heartbeat caused.
     Heartbeat { is_fenced: bool, metadata_version: u64, disk: DiskVerdict },
@@ -179,7 +180,7 @@ stored_struct! {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PreviousRun {
     /// The node epoch of that run, if it stopped cleanly (KIP-966).
-    pub(crate) clean_node_epoch: Option<u64>,
+    pub(crate) clean_node_epoch: Option<NodeEpoch>,
     /// The version of the last metadata image that the directory reflects.
     pub(crate) metadata_version: u64,
     /// Whether the operating system may have restarted before the run's writes were synced.
@@ -200,7 +201,7 @@ pub(crate) struct LogComparison {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReplicaLog {
     pub(crate) node: NodeId,
-    pub(crate) node_epoch: u64,
+    pub(crate) node_epoch: NodeEpoch,
     /// The latest leader epoch for which the log has every record that was committed in earlier epochs.
     pub(crate) caught_up_epoch: Option<LeaderEpoch>,
     pub(crate) end_offset: Offset,
@@ -218,7 +219,7 @@ pub(crate) struct IsrChange {
     pub(crate) partition_epoch: u32,
     /// Each member with the node epoch of its latest fetch (KIP-903). The epoch can be `None` only for a replica that
     /// is already in the ISR.
-    pub(crate) isr: Vec<(NodeId, Option<u64>)>,
+    pub(crate) isr: Vec<(NodeId, Option<NodeEpoch>)>,
 }
 
 /// The reason why an [`IsrChange`] was rejected, named after Kafka's error code.
@@ -295,7 +296,7 @@ pub(crate) enum ReplicaCondition {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Heartbeat {
     pub(crate) node: NodeId,
-    pub(crate) node_epoch: u64,
+    pub(crate) node_epoch: NodeEpoch,
     /// The version of the image that the node has applied.
     pub(crate) metadata_version: u64,
     /// The version that the node has stored in its directory. It lags behind while the disk is full.

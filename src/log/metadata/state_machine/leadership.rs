@@ -9,6 +9,7 @@ use super::{
     ControllerResult, Event, IsrChange, IsrRejection, MetadataImage, PartitionImage, ReplicaCondition, ReplicaReport,
     Reply, TopicImage,
 };
+use crate::ids::NodeEpoch;
 use crate::types::{NodeId, PartitionState, TopicId};
 use crate::util::collections::SortedMap;
 use crate::util::mutants;
@@ -59,7 +60,7 @@ impl<'a> Changes<'a> {
 pub(super) fn alter_partition(
     image: &MetadataImage,
     node: NodeId,
-    node_epoch: u64,
+    node_epoch: NodeEpoch,
     requests: &[IsrChange],
 ) -> ControllerResult {
     image.node_in_epoch(node, node_epoch)?; // Rejects a request from an earlier run of the node.
@@ -148,7 +149,7 @@ fn find_ineligible_member(image: &MetadataImage, partition: &PartitionImage, req
 pub(super) fn report_replicas(
     image: &MetadataImage,
     node: NodeId,
-    node_epoch: u64,
+    node_epoch: NodeEpoch,
     reports: &[ReplicaReport],
 ) -> ControllerResult {
     image.node_in_epoch(node, node_epoch)?; // Rejects a request from an earlier run of the node.

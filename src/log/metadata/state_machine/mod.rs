@@ -51,6 +51,7 @@ mod tiers;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::TopicConfig;
 use crate::error::Result;
+use crate::ids::NodeEpoch;
 use crate::log::state_machine::{Decision, EventContext, RaftStateMachine, StateMachine};
 use crate::protocol::{stored, stored_enum};
 use crate::types::{NodeId, ProducerId, TopicId};
@@ -98,7 +99,7 @@ stored_enum! {
         /// Turns a standalone log into a cluster. `log_id` is the random id of its metadata log.
         ClusterEnabled { log_id: [u8; 16] } = 8,
         /// Replaces any earlier registration of the node. The node starts out fenced, with the node epoch `epoch`.
-        NodeRegistered { registration: Registration, epoch: u64 } = 9,
+        NodeRegistered { registration: Registration, epoch: NodeEpoch } = 9,
         NodeStatusChanged { node: NodeId, status: NodeStatus } = 10,
         /// Records that a node has stored metadata that includes its current registration. If the node later starts
         /// with older metadata, its directory must have been restored from an old copy.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::{DiskSpeed, Heartbeat, Registration};
 use crate::clock::MonotonicTime;
+use crate::ids::NodeEpoch;
 use crate::protocol::{stored_enum, stored_struct};
 use crate::types::NodeId;
 use crate::util::collections::{SortedMap, SortedSet};
@@ -14,9 +15,9 @@ stored_struct! {
     pub(crate) struct NodeImage {
         pub(crate) registration: Registration,
         /// The version of the first image that contains this registration (Kafka's broker epoch).
-        pub(crate) epoch: u64,
+        pub(crate) epoch: NodeEpoch,
         /// The epoch of the latest registration that the node has stored in its directory, or 0 if there is none.
-        pub(super) stored_epoch: u64,
+        pub(super) stored_epoch: NodeEpoch,
         pub(crate) status: NodeStatus,
     }
 }

@@ -17,6 +17,7 @@ use super::{Event, LossReport, NodeImage, NodeStatus, PartitionImage, Registrati
 use crate::clock::MonotonicTime;
 use crate::config::{Durability, TopicConfig};
 use crate::error::{Error, OtherError};
+use crate::ids::NodeEpoch;
 use crate::protocol::{Initial, stored, stored_enum, stored_struct};
 use crate::types::{LeaderEpoch, NodeId, ProducerId, TierId, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
@@ -286,13 +287,13 @@ impl MetadataImage {
     }
 
     /// Returns a node's epoch (Kafka's broker epoch) if the node is active, that is, neither fenced nor shut down.
-    pub(crate) fn active_node_epoch(&self, id: NodeId) -> Option<u64> {
+    pub(crate) fn active_node_epoch(&self, id: NodeId) -> Option<NodeEpoch> {
         let node = self.node(id)?;
         if node.is_active() { Some(node.epoch) } else { None }
     }
 
     /// Returns the usable replicas of `partition` that are on active nodes, with their node epochs.
-    pub(crate) fn available_replicas(&self, partition: &PartitionImage) -> impl Iterator<Item = (NodeId, u64)> {
+    pub(crate) fn available_replicas(&self, partition: &PartitionImage) -> impl Iterator<Item = (NodeId, NodeEpoch)> {
         let usable = partition.state.replicas.iter().filter(|node| !partition.offline_replicas.contains(node));
         usable.filter_map(|&node| {
             let node_epoch = self.active_node_epoch(node)?;
@@ -312,7 +313,7 @@ impl MetadataImage {
     }
 
     /// Returns a registered node, or `StaleNodeEpoch` if `epoch` is not its current node epoch.
-    pub(super) fn node_in_epoch(&self, id: NodeId, epoch: u64) -> Result<&NodeImage, Error> {
+    pub(super) fn node_in_epoch(&self, id: NodeId, epoch: NodeEpoch) -> Result<&NodeImage, Error> {
         match self.node(id) {
             Some(node) if node.epoch == epoch => Ok(node),
             _ => Err(Error::Other(OtherError::StaleNodeEpoch { node: id })),
@@ -471,8 +472,8 @@ impl MetadataImage {
         }
     }
 
-    fn register(&mut self, registration: &Registration, epoch: u64) {
-        let stored_epoch = self.node(registration.id).map_or(0, |previous| previous.stored_epoch);
+    fn register(&mut self, registration: &Registration, epoch: NodeEpoch) {
+        let stored_epoch = self.node(registration.id).map_or(NodeEpoch(0), |previous| previous.stored_epoch);
         let node = NodeImage { registration: registration.clone(), epoch, stored_epoch, status: NodeStatus::Fenced };
         self.nodes.insert(registration.id, node);
         self.unregistered_nodes.remove(&registration.id);

@@ -26,6 +26,7 @@ use super::{
 };
 use crate::clock::MonotonicTime;
 use crate::error::{Error, OtherError, Result};
+use crate::ids::NodeEpoch;
 use crate::types::NodeId;
 use crate::util::mutants;
 use crate::util::sort::sort_by;
@@ -59,7 +60,7 @@ pub(super) fn register(
     let is_new_directory = previous.is_some_and(|node| node.registration.directory_id != registration.directory_id);
     // `stored_epoch` is the metadata version of the latest registration that the node has reported as stored on its
     // disk. A directory with older metadata than that must have been restored from a copy.
-    let is_old_copy = previous.is_some_and(|node| previous_run.metadata_version < node.stored_epoch);
+    let is_old_copy = previous.is_some_and(|node| previous_run.metadata_version < node.stored_epoch.metadata_version());
     let mut is_trusted = match previous {
         Some(previous) => previous_run.clean_node_epoch == Some(previous.epoch),
         None => true,
@@ -73,7 +74,7 @@ pub(super) fn register(
     }
     image.sessions.renew(&registration, now);
 
-    let node_epoch = image.version().saturating_add(1);
+    let node_epoch = NodeEpoch(image.version().saturating_add(1));
     let mut active_nodes = image.active_nodes();
     active_nodes.retain(|other| *other != node);
     let mut events = vec![Event::NodeRegistered { registration, epoch: node_epoch }];
@@ -175,8 +176,7 @@ pub(super) fn heartbeat(image: &mut MetadataImage, now: MonotonicTime, heartbeat
         // serve as the periodic trigger for adding those replicas.
         grow_internal_topics(image)
     };
-    // A node epoch is the metadata version that first contains the registration, so the two are comparable.
-    let has_stored_registration = heartbeat.stored_version >= node.epoch;
+    let has_stored_registration = heartbeat.stored_version >= node.epoch.metadata_version();
     if has_stored_registration && node.stored_epoch != node.epoch {
         events.push(Event::RegistrationStored { node: id });
     }
@@ -191,7 +191,7 @@ fn status_after_heartbeat(node: &NodeImage, heartbeat: &Heartbeat) -> NodeStatus
     if heartbeat.wants_fence {
         return NodeStatus::Fenced;
     }
-    let has_caught_up = heartbeat.metadata_version >= node.epoch;
+    let has_caught_up = heartbeat.metadata_version >= node.epoch.metadata_version();
     if has_caught_up { NodeStatus::Active } else { node.status }
 }
 

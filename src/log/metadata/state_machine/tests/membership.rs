@@ -3,12 +3,13 @@
 use super::cluster::{Cluster, SESSION_TIMEOUT, registration};
 use super::*;
 use crate::error::OtherError;
+use crate::ids::NodeEpoch;
 use crate::types::LeaderEpoch;
 
 #[test]
 fn node_is_fenced_until_it_has_caught_up() {
     let mut cluster = Cluster::new(0);
-    assert_eq!(cluster.register(registration(1)).unwrap(), Reply::Registered { node_epoch: 2 });
+    assert_eq!(cluster.register(registration(1)).unwrap(), Reply::Registered { node_epoch: NodeEpoch(2) });
     // The node has caught up once its metadata version (the second argument) reaches its node epoch.
     assert_eq!(
         cluster.send_heartbeat(1, 1, /* shutting_down */ false),
@@ -19,7 +20,7 @@ fn node_is_fenced_until_it_has_caught_up() {
         Reply::Heartbeat { is_fenced: false, metadata_version: 4, disk: DiskVerdict::Normal }
     );
     // Delayed duplicates change nothing.
-    assert_eq!(cluster.register(registration(1)).unwrap(), Reply::Registered { node_epoch: 2 });
+    assert_eq!(cluster.register(registration(1)).unwrap(), Reply::Registered { node_epoch: NodeEpoch(2) });
     assert_eq!(
         cluster.send_heartbeat(1, 1, /* shutting_down */ false),
         Reply::Heartbeat { is_fenced: false, metadata_version: 4, disk: DiskVerdict::Normal }
@@ -61,7 +62,7 @@ fn stale_and_future_node_epochs_are_rejected() {
     let mut cluster = Cluster::with_topic(TopicConfig::new());
     let stale = cluster.node(1).epoch;
     cluster.restart(1);
-    for (node, node_epoch) in [(NodeId(1), stale), (NodeId(1), u64::MAX), (NodeId(9), stale)] {
+    for (node, node_epoch) in [(NodeId(1), stale), (NodeId(1), NodeEpoch(u64::MAX)), (NodeId(9), stale)] {
         for command in [
             Command::Heartbeat(Heartbeat { node, node_epoch, shutting_down: true, ..Heartbeat::default() }),
             Command::AlterPartition { node, node_epoch, changes: vec![cluster.proposal(&[1])] },
