@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use crate::types::TopicId;
+
 /// Identifies one registration of a node with the controller (Kafka: broker epoch). A node that restarts gets a higher
 /// epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -19,3 +21,30 @@ impl fmt::Display for NodeEpoch {
         fmt::Display::fmt(&self.0, f)
     }
 }
+
+/// The random id of a node's log directory, or of a voter's metadata log directory (Kafka: `directory.id`).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct DirectoryId(pub [u8; 16]);
+
+impl fmt::Display for DirectoryId {
+    /// Formats the id as Kafka does, which is the same as for a topic id.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&TopicId(self.0), f)
+    }
+}
+
+/// A random id that changes whenever a node starts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct IncarnationId(pub(crate) [u8; 16]);
+
+/// Identifies a cluster's metadata log. Formatting a cluster again gives it a new one, even with the same cluster id.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct MetadataLogId(pub(crate) [u8; 16]);
+
+/// Identifies a Raft quorum, so that logs with separate histories are never merged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct QuorumId(pub [u8; 16]);
+
+/// The random id that ties a tiered log to the catalog in its bucket.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct TieredLogId(pub(crate) [u8; 16]);

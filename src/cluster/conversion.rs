@@ -15,6 +15,7 @@ use super::membership::NodeState;
 use crate::clock::Clock;
 use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, LogDirProblem, OtherError, Result};
+use crate::ids::{DirectoryId, MetadataLogId};
 use crate::log::manager::log_dir::{LogDir, METADATA_DIR};
 use crate::log::metadata::controller_client::ControllerMode;
 use crate::log::metadata::metadata_log::MetadataLog;
@@ -24,7 +25,7 @@ use crate::log::node::Node;
 use crate::log::runtime::environment::mix_seed;
 use crate::log::startup::NodeOptions;
 use crate::partition::OffsetCheckpoints;
-use crate::types::{NodeId, TopicId};
+use crate::types::NodeId;
 use crate::util::random::Random;
 use crate::util::{sync, trace};
 
@@ -38,8 +39,8 @@ pub(crate) fn convert_to_cluster(options: NodeOptions, node_id: NodeId, cluster:
     let node_seed = Random::seeded(mix_seed(options.seed, node_id.0.into())).below(u64::MAX);
     let wall_time = clock.wall().0.cast_unsigned();
     let mut random = Random::seeded(mix_seed(node_seed, wall_time));
-    let log_id = random.uuid();
-    let directory_id = random.uuid();
+    let log_id = MetadataLogId(random.uuid());
+    let directory_id = DirectoryId(random.uuid());
 
     let standalone = NodeOptions { background_threads: false, cluster_id: None, ..options };
     match Node::open(standalone) {
@@ -65,7 +66,7 @@ pub(crate) fn convert_to_cluster(options: NodeOptions, node_id: NodeId, cluster:
     }
     let image = read_metadata(&log_dir, &clock)?;
     check_same_ids(&log_dir, &image, node_id, cluster)?;
-    log_dir.write_meta_properties(&cluster.id, node_id, &TopicId(directory_id).to_string())?;
+    log_dir.write_meta_properties(&cluster.id, node_id, directory_id)?;
     NodeState::create_converted(&log_dir, directory_id, &image)?;
     trace::info(&directory, || format!("converted the log to node {node_id} of cluster {}", cluster.id));
     Ok(())
@@ -93,7 +94,7 @@ fn check_arguments(options: &NodeOptions, node_id: NodeId, cluster: &ClusterConf
 }
 
 /// Commits the conversion to the metadata log of the standalone `node`.
-fn enable_cluster(node: &Node, node_id: NodeId, cluster: &ClusterConfig, log_id: [u8; 16]) -> Result<()> {
+fn enable_cluster(node: &Node, node_id: NodeId, cluster: &ClusterConfig, log_id: MetadataLogId) -> Result<()> {
     let ControllerMode::Standalone(controller) = node.controller().mode() else {
         return Err(Error::Internal { reason: "only a standalone log can be converted" });
     };

@@ -12,7 +12,7 @@ use super::decoder::{DecodeError, Decoder};
 use super::encoder::{Encoder, LengthType};
 #[cfg(feature = "internals")]
 use super::sampler::Sampler;
-use crate::ids::NodeEpoch;
+use crate::ids::{DirectoryId, IncarnationId, MetadataLogId, NodeEpoch, QuorumId, TieredLogId};
 use crate::types::{
     IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, TierId, Timestamp, TopicId,
 };
@@ -176,24 +176,6 @@ scalars! {
         encode: |v| v.try_into().unwrap_or(i64::MAX),
         decode: |v| v.try_into().ok(),
     }
-    [u8; 16] as u128 {
-        default: [0; 16],
-        null_byte: 0,
-        encode: |v| u128::from_be_bytes(v),
-        decode: |v| Some(v.to_be_bytes()),
-    }
-    TopicId as u128 {
-        default: Self([0; 16]),
-        null_byte: 0,
-        encode: |v| u128::from_be_bytes(v.0),
-        decode: |v| Some(Self(v.to_be_bytes())),
-    }
-    TierId as u128 {
-        default: Self([0; 16]),
-        null_byte: 0,
-        encode: |v| u128::from_be_bytes(v.0),
-        decode: |v| Some(Self(v.to_be_bytes())),
-    }
     NodeEpoch as u64 { default: Self(0), null_byte: 0xff, encode: |v| v.0, decode: |v| Some(Self(v)) }
     NodeId as i32 {
         default: Self(0),
@@ -244,6 +226,22 @@ scalars! {
         decode: |v| match v { 0 => Some(Self::ReadUncommitted), 1 => Some(Self::ReadCommitted), _ => None },
     }
 }
+
+/// Implements [`Field`] for wrappers around 16 bytes, which are encoded as Kafka's `uuid`.
+macro_rules! uuids {
+    ($($type:ty),*) => {
+        scalars! {$(
+            $type as u128 {
+                default: Self([0; 16]),
+                null_byte: 0,
+                encode: |v| u128::from_be_bytes(v.0),
+                decode: |v| Some(Self(v.to_be_bytes())),
+            }
+        )*}
+    };
+}
+
+uuids!(DirectoryId, IncarnationId, MetadataLogId, QuorumId, TierId, TieredLogId, TopicId);
 
 impl Initial for u32 {
     const INITIAL: Self = 0;

@@ -15,7 +15,7 @@
 //! | `u64`, `NodeEpoch`, `Timestamp` | `int64`, any bits |
 //! | `Duration` | `int32` milliseconds, rounded up; zero if negative |
 //! | `IsolationLevel` | `int8` |
-//! | `TopicId`, `[u8; 16]` | `uuid` |
+//! | `TopicId` and the other ids of 16 bytes | `uuid` |
 //! | `Bytes` | `bytes` or `records`, shared instead of copied |
 //! | `Option<T>` | −1, null, the zero `uuid`, or an absent tagged field |
 //! | `Option<Error>` | `int16` error code, with the variant and its fields in [`Encoded::error_details`] |

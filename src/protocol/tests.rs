@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::error::{CloseReason, Corruption, Error, ErrorKind, LogDirProblem, MembershipProblem, OtherError};
+use crate::ids::DirectoryId;
 use crate::types::{NodeId, Offset, TopicId};
 
 const PEER: NodeId = NodeId(7);
@@ -23,7 +24,7 @@ structs! {
     struct TestRecord {
         text: String,
         names: Vec<Option<String>>,
-        id: [u8; 16],
+        id: DirectoryId,
         arrays: Vec<Option<Vec<i8>>>,
         number: i8 [tag 0],
     }
@@ -105,7 +106,7 @@ fn flexible_record_round_trips() {
     let record = TestRecord {
         text: "é".repeat(100),
         names: vec![None, Some("b".to_owned())],
-        id: [9; 16],
+        id: DirectoryId([9; 16]),
         arrays: vec![None, Some(Vec::new()), Some(vec![1; 300])],
         number: 7,
     };

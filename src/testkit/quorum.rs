@@ -24,6 +24,7 @@
 
 #[cfg(feature = "raft")]
 pub use crate::cluster::quorum::RaftQuorum;
+pub use crate::ids::{DirectoryId, QuorumId};
 pub use crate::log::metadata::quorum::{
     Entry, EntryId, HardState, InvalidMessage, MetadataQuorum, NotLeader, Output, Persist, PersistSeq, QuorumContext,
     QuorumFactory, QuorumStatus, RaftLog, ReplicaKey, ReplicaStatus, Role, SingleNodeQuorum, VoterChange,

@@ -3,6 +3,7 @@
 //! A record's value has three unsigned varints (frame version, record type and record version), followed by a message
 //! in the flexible encoding. All known values of the three varints fit in one byte.
 
+use crate::ids::DirectoryId;
 use crate::protocol::structs;
 use crate::types::{NodeId, TopicId};
 
@@ -45,7 +46,7 @@ structs! {
         leader: Option<NodeId>,
         leader_epoch: i32,
         partition_epoch: i32,
-        directories: Vec<[u8; 16]> [versions 1..=2],
+        directories: Vec<DirectoryId> [versions 1..=2],
     }
 
     struct ConfigRecord {

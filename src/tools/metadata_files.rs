@@ -86,6 +86,6 @@ pub(crate) fn files_for_image(image: &MetadataImage) -> Result<[(&'static str, V
     Ok([
         ("00000000000000000000.log", batch),
         (SNAPSHOT_FILE, framed::frame(SNAPSHOT_VERSION, &snapshot)),
-        (partition_metadata::NAME, partition_metadata::render(&METADATA_TOPIC_ID.0).into_bytes()),
+        (partition_metadata::NAME, partition_metadata::render(METADATA_TOPIC_ID).into_bytes()),
     ])
 }

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use taffrail::testkit::fuzzing::forged_quorum_messages;
-use taffrail::testkit::quorum::{MetadataQuorum, QuorumContext, RaftQuorum, ReplicaKey};
+use taffrail::testkit::quorum::{DirectoryId, MetadataQuorum, QuorumContext, RaftQuorum, ReplicaKey};
 use taffrail::testkit::{multi_voter_quorum_suite, quorum_suite};
 use taffrail::types::NodeId;
 
@@ -22,7 +22,7 @@ fn create(context: &QuorumContext<'_>) -> Result<Box<dyn MetadataQuorum>, String
 #[test]
 fn single_voter_conforms() {
     quorum_suite(counts::FEATURE_SEEDS.seeds(), &|log, seed| {
-        let local = ReplicaKey { node_id: NodeId(7), directory_id: [7; 16] };
+        let local = ReplicaKey { node_id: NodeId(7), directory_id: DirectoryId([7; 16]) };
         let mut context = QuorumContext::new(local, &[NodeId(7)], log, seed);
         context.max_message_bytes = 1024;
         create(&context).unwrap()

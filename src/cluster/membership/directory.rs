@@ -16,7 +16,7 @@ use super::voter_storage::{LocalVoter, QuorumProtocol, VoterIdentity, VoterStora
 use crate::clock::Clock;
 use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, ErrorKind, LogDirProblem, Result};
-use crate::ids::NodeEpoch;
+use crate::ids::{DirectoryId, MetadataLogId, NodeEpoch};
 use crate::log::manager::log_dir::LogDir;
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::metadata_log::MetadataLog;
@@ -24,7 +24,7 @@ use crate::log::metadata::quorum_controller::QuorumController;
 use crate::log::metadata::state_machine::{MetadataImage, PreviousRun};
 use crate::log::runtime::environment::mix_seed;
 use crate::partition::OffsetCheckpoints;
-use crate::types::{NodeId, TopicId};
+use crate::types::NodeId;
 use crate::util::random::Random;
 
 /// A log directory that is known to belong to this node.
@@ -165,7 +165,8 @@ impl ClusterDirectory {
         if config.voters.len() > 1 {
             log.partition().close_with_reason(CloseReason::LogClosed)?;
             checkpoints.save()?;
-            let identity = VoterIdentity { directory_id: random.uuid(), initial_voters: config.voters.clone() };
+            let identity =
+                VoterIdentity { directory_id: DirectoryId(random.uuid()), initial_voters: config.voters.clone() };
             return identity.write(log_dir);
         }
         let mut controller = QuorumController::open(log, node_id)?;
@@ -183,7 +184,7 @@ impl ClusterDirectory {
         // and the time distinguishes this directory from one that it replaces.
         let seed = Random::seeded(mix_seed(seed, node_id.0.into())).below(u64::MAX);
         let mut random = Random::seeded(mix_seed(seed, clock.wall().0.cast_unsigned()));
-        let state = NodeState::read_or_create(log_dir, random.uuid())?;
+        let state = NodeState::read_or_create(log_dir, DirectoryId(random.uuid()))?;
         if state.recovery.as_ref().is_some_and(|recovery| recovery.is_unfinished) {
             return Err(log_dir.error(LogDirProblem::UnfinishedRecovery));
         }
@@ -203,7 +204,7 @@ impl ClusterDirectory {
         if !is_claimed {
             // The file is missing or names another cluster. In the second case the directory is unused, because startup
             // has already rejected a used directory of another cluster.
-            log_dir.write_meta_properties(&config.id, node_id, &TopicId(state.directory_id).to_string())?;
+            log_dir.write_meta_properties(&config.id, node_id, state.directory_id)?;
         }
         Ok(Self { state, clean_node_epoch: None, random })
     }
@@ -236,7 +237,11 @@ impl ClusterDirectory {
 
 /// Checks that the id of the controller's metadata log (`offered`) is that of the log that this node has `followed` so
 /// far, if any.
-pub(super) fn check_log_id(directory: &Path, followed: Option<[u8; 16]>, offered: Option<[u8; 16]>) -> Result<()> {
+pub(super) fn check_log_id(
+    directory: &Path,
+    followed: Option<MetadataLogId>,
+    offered: Option<MetadataLogId>,
+) -> Result<()> {
     if followed.is_none() || followed == offered {
         return Ok(());
     }

@@ -12,7 +12,7 @@ use super::publisher::MetadataPublisher;
 use crate::clock::MonotonicTime;
 use crate::cluster::disk_monitor::DiskMonitor;
 use crate::error::{Error, OtherError, Result};
-use crate::ids::NodeEpoch;
+use crate::ids::{MetadataLogId, NodeEpoch};
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::state_machine::{DiskVerdict, PreviousRun, Registration};
 use crate::log::runtime::environment::Environment;
@@ -59,7 +59,7 @@ impl Lifecycle {
     }
 
     /// Registers the node and sends heartbeats. Returns only if the controller rejects a registration.
-    pub(super) async fn run(&self, metadata_log_id: Option<[u8; 16]>, mut previous_run: PreviousRun) -> Error {
+    pub(super) async fn run(&self, metadata_log_id: Option<MetadataLogId>, mut previous_run: PreviousRun) -> Error {
         loop {
             let node_epoch = match self.register(metadata_log_id, previous_run).await {
                 Ok(node_epoch) => node_epoch,
@@ -85,7 +85,7 @@ impl Lifecycle {
     }
 
     /// Sends the registration until the controller accepts or rejects it. Returns the new node epoch.
-    async fn register(&self, metadata_log_id: Option<[u8; 16]>, previous_run: PreviousRun) -> Result<NodeEpoch> {
+    async fn register(&self, metadata_log_id: Option<MetadataLogId>, previous_run: PreviousRun) -> Result<NodeEpoch> {
         let config = self.connection.config();
         let executor = self.connection.executor();
         let request = self.registration_request(metadata_log_id, previous_run);
@@ -124,7 +124,7 @@ impl Lifecycle {
 
     fn registration_request(
         &self,
-        metadata_log_id: Option<[u8; 16]>,
+        metadata_log_id: Option<MetadataLogId>,
         previous_run: PreviousRun,
     ) -> BrokerRegistrationRequest {
         let Registration {

@@ -19,6 +19,7 @@ use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::Router;
 use crate::config::ClusterConfig;
 use crate::error::{Error, OtherError, Result};
+use crate::ids::{DirectoryId, MetadataLogId};
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::quorum::MAX_VOTERS;
 use crate::log::runtime::environment::Environment;
@@ -38,7 +39,7 @@ pub(super) struct ControllerLocator {
     config: ClusterConfig,
     feed: Arc<MetadataFeed>,
     /// The id of the metadata log that this node followed when it last ran.
-    stored_log_id: Option<[u8; 16]>,
+    stored_log_id: Option<MetadataLogId>,
     /// The nodes that were registered when this node last ran.
     stored_nodes: Vec<NodeId>,
     addresses: AddressBook,
@@ -67,7 +68,7 @@ struct QuorumSummary {
 #[derive(PartialEq)]
 struct MemberIdentity {
     node_id: NodeId,
-    directory_id: Option<[u8; 16]>,
+    directory_id: Option<DirectoryId>,
 }
 
 impl QuorumSummary {
@@ -129,7 +130,7 @@ impl ControllerLocator {
     }
 
     /// Returns the id of the metadata log that this node follows, once it is known.
-    pub(super) fn log_id(&self) -> Option<[u8; 16]> {
+    pub(super) fn log_id(&self) -> Option<MetadataLogId> {
         self.stored_log_id.or_else(|| self.feed.image().log_id())
     }
 

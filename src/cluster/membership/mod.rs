@@ -63,7 +63,7 @@ use super::rpc::router::Router;
 use crate::clock::MonotonicTime;
 use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, OtherError, Result};
-use crate::ids::NodeEpoch;
+use crate::ids::{IncarnationId, NodeEpoch};
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::controller_client::{ControllerClient, Membership};
@@ -150,7 +150,7 @@ impl ClusterMember {
         let executor = scheduler.executor();
         let state = directory.state.clone();
         // No topic is involved: `new_topic_id` only serves as a source of 16 random bytes.
-        let incarnation_id = env.new_topic_id().0;
+        let incarnation_id = IncarnationId(env.new_uuid());
         let registration = Registration {
             id,
             incarnation_id,

@@ -6,6 +6,7 @@ use super::address_book::Addresses;
 use crate::cluster::replica::PartitionId;
 use crate::config::ClusterConfig;
 use crate::error::{Corruption, Error, LogDirProblem, Result};
+use crate::ids::{DirectoryId, MetadataLogId};
 use crate::log::manager::log_dir::{LogDir, NODE_STATE_FILE};
 use crate::log::metadata::state_machine::{MetadataImage, MetadataPosition};
 use crate::protocol::{stored, stored_struct};
@@ -21,10 +22,10 @@ stored_struct! {
     /// The content of `node.taffrail`.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub(crate) struct NodeState {
-        pub(super) directory_id: [u8; 16],
+        pub(super) directory_id: DirectoryId,
         /// The id of the metadata log that this directory follows. A reformatted controller has a different id and none
         /// of the topics, so applying its metadata would delete every local replica.
-        pub(super) log_id: Option<[u8; 16]>,
+        pub(super) log_id: Option<MetadataLogId>,
         /// The position of the last image that the node applied. The node rejects a metadata log that does not include
         /// it.
         pub(super) applied: MetadataPosition,
@@ -49,16 +50,16 @@ stored_struct! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub(super) struct Recovery {
         pub(super) former_cluster_id: String,
-        pub(super) former_log_id: [u8; 16],
+        pub(super) former_log_id: MetadataLogId,
         pub(super) is_unfinished: bool,
         /// The metadata logs that the directory left in earlier recoveries.
-        pub(super) earlier_log_ids: Vec<[u8; 16]>,
+        pub(super) earlier_log_ids: Vec<MetadataLogId>,
     }
 }
 
 impl Recovery {
     /// Returns the ids of all metadata logs that the directory has left, starting with the latest.
-    pub(super) fn superseded_log_ids(&self) -> Vec<[u8; 16]> {
+    pub(super) fn superseded_log_ids(&self) -> Vec<MetadataLogId> {
         let mut log_ids = vec![self.former_log_id];
         log_ids.extend_from_slice(&self.earlier_log_ids);
         log_ids
@@ -77,7 +78,7 @@ impl NodeState {
     }
 
     /// Reads the file, or creates it if the directory is unused.
-    pub(super) fn read_or_create(log_dir: &LogDir, new_directory_id: [u8; 16]) -> Result<Self> {
+    pub(super) fn read_or_create(log_dir: &LogDir, new_directory_id: DirectoryId) -> Result<Self> {
         if let Some(state) = Self::read(log_dir)? {
             return Ok(state);
         }
@@ -90,7 +91,7 @@ impl NodeState {
     }
 
     /// Creates the file for a standalone log whose metadata has been converted to `image`.
-    pub(crate) fn create_converted(log_dir: &LogDir, directory_id: [u8; 16], image: &MetadataImage) -> Result<()> {
+    pub(crate) fn create_converted(log_dir: &LogDir, directory_id: DirectoryId, image: &MetadataImage) -> Result<()> {
         let state = Self { directory_id, log_id: image.log_id(), applied: image.position(), ..Self::default() };
         state.write(log_dir)
     }

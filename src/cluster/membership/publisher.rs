@@ -18,7 +18,7 @@ use super::replica_loader::ReplicaLoader;
 use crate::clock::MonotonicTime;
 use crate::cluster::disk_monitor::DiskMonitor;
 use crate::error::{CloseReason, Error, Result};
-use crate::ids::NodeEpoch;
+use crate::ids::{IncarnationId, NodeEpoch};
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::state_machine::{MetadataImage, ReplicaCondition, ReplicaReport};
@@ -37,7 +37,7 @@ pub(super) struct MetadataPublisher {
     feed: Arc<MetadataFeed>,
     cache: Arc<MetadataCache>,
     /// The random id of this run of the node, which distinguishes its registration from earlier ones.
-    incarnation_id: [u8; 16],
+    incarnation_id: IncarnationId,
     /// Serializes changes to the log directory with maintenance and shutdown.
     loader: Mutex<ReplicaLoader>,
     /// The version of the latest image that was applied completely.
@@ -60,7 +60,7 @@ impl MetadataPublisher {
         connection: Arc<ControllerConnection>,
         feed: Arc<MetadataFeed>,
         cache: Arc<MetadataCache>,
-        incarnation_id: [u8; 16],
+        incarnation_id: IncarnationId,
         loader: ReplicaLoader,
     ) -> Self {
         Self {

@@ -22,6 +22,7 @@ use super::voter_storage::{LocalVoter, MAX_QUORUM_MESSAGE_BYTES, VoterStorage};
 use crate::clock::MonotonicTime;
 use crate::cluster::disk_monitor::DiskMonitor;
 use crate::error::{Error, LogDirProblem, OtherError, Result};
+use crate::ids::DirectoryId;
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::quorum::{QuorumStatus, ReplicaStatus, VoterChange};
 use crate::log::metadata::quorum_controller::{Input, Outbound, QuorumController, Responder};
@@ -64,7 +65,7 @@ pub(crate) struct QuorumHost {
 #[derive(Default)]
 struct HostState {
     /// `None` if the node has no metadata log.
-    directory_id: Option<[u8; 16]>,
+    directory_id: Option<DirectoryId>,
     /// `None` if the quorum is not running.
     epoch: Option<LeaderEpoch>,
     /// Set while this node is the active controller.
@@ -101,7 +102,7 @@ impl QuorumHost {
     }
 
     /// Creates the metadata log unless it exists, and returns the directory id that identifies this node in the quorum.
-    pub(crate) async fn join(self: &Arc<Self>) -> Result<[u8; 16]> {
+    pub(crate) async fn join(self: &Arc<Self>) -> Result<DirectoryId> {
         let host = Arc::clone(self);
         let join = move || {
             let mut storage = host.storage.lock();
@@ -118,7 +119,7 @@ impl QuorumHost {
         self.connection.executor().run_blocking(join).await
     }
 
-    pub(super) fn directory_id(&self) -> Option<[u8; 16]> {
+    pub(super) fn directory_id(&self) -> Option<DirectoryId> {
         self.state.lock().directory_id
     }
 

@@ -14,6 +14,7 @@ use super::succession::{SUPERSEDED_FILE, is_superseded};
 use super::voter_storage::VoterIdentity;
 use crate::clock::Clock;
 use crate::error::{CloseReason, Error, LogDirProblem, Result};
+use crate::ids::{DirectoryId, MetadataLogId};
 use crate::log::manager::log_dir::LogDir;
 use crate::log::metadata::metadata_log::MetadataLog;
 use crate::log::metadata::quorum::record::RaftRecord;
@@ -22,14 +23,14 @@ use crate::log::metadata::state_machine::{MetadataImage, MetadataPosition};
 use crate::log::startup::check_no_unfinished_repair;
 use crate::log::state_machine::RaftStateMachine;
 use crate::partition::OffsetCheckpoints;
-use crate::types::{NodeId, TopicId, TopicPartition};
+use crate::types::{NodeId, TopicPartition};
 
 /// The locked directory of a surviving node.
 pub(crate) struct Survivor {
     pub(crate) log_dir: LogDir,
     pub(crate) node_id: NodeId,
     /// The metadata log id of the new cluster.
-    pub(crate) log_id: [u8; 16],
+    pub(crate) log_id: MetadataLogId,
     cluster_id: String,
     survivors: Vec<NodeId>,
     recovery: Recovery,
@@ -112,7 +113,7 @@ impl Survivor {
 
     /// Returns a number that is the same for all attempts to recover this node from its former cluster.
     pub(crate) fn recovery_id(&self) -> u64 {
-        u64::from(crc32fast::hash(&self.recovery.former_log_id)) << 32 | u64::from(self.node_id.0)
+        u64::from(crc32fast::hash(&self.recovery.former_log_id.0)) << 32 | u64::from(self.node_id.0)
     }
 
     /// Runs the steps. `image` is the new cluster's metadata if this node becomes its voter.
@@ -138,8 +139,7 @@ impl Survivor {
             self.log_dir.sync()?;
         }
 
-        let directory_id = TopicId(self.state.directory_id).to_string();
-        self.log_dir.write_meta_properties(&self.cluster_id, self.node_id, &directory_id)?;
+        self.log_dir.write_meta_properties(&self.cluster_id, self.node_id, self.state.directory_id)?;
         self.state.recovery = Some(Recovery { is_unfinished: false, ..self.recovery });
         self.state.write(&self.log_dir)
     }
@@ -153,7 +153,7 @@ impl Survivor {
         let (mut raft_log, _) = log.load()?;
 
         // The voter's identity is replaced too, so that it does not matter whether the old one is intact.
-        let local = ReplicaKey { node_id: self.node_id, directory_id: self.log_id };
+        let local = ReplicaKey { node_id: self.node_id, directory_id: DirectoryId(self.log_id.0) };
         VoterIdentity { directory_id: local.directory_id, initial_voters: vec![self.node_id] }.write(log_dir)?;
         // A log that was never part of a Raft quorum records no voters.
         let is_raft_log = raft_log.hard_state().quorum_id.is_some();
@@ -171,12 +171,12 @@ impl Survivor {
 }
 
 /// Returns a new id on which the survivors agree without communicating, provided that they got the same arguments.
-fn derive_log_id(former: [u8; 16], cluster_id: &str, survivors: &[NodeId]) -> [u8; 16] {
+fn derive_log_id(former: MetadataLogId, cluster_id: &str, survivors: &[NodeId]) -> MetadataLogId {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(cluster_id.as_bytes());
     for node in survivors {
         hasher.update(&node.0.to_be_bytes());
     }
     let step = u128::from(hasher.finalize()) + 1;
-    u128::from_be_bytes(former).wrapping_add(step).to_be_bytes()
+    MetadataLogId(u128::from_be_bytes(former.0).wrapping_add(step).to_be_bytes())
 }

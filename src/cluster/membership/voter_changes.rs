@@ -13,6 +13,7 @@ use super::connection::{ControllerConnection, is_unavailable};
 use super::quorum_host::QuorumHost;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, OtherError, Result};
+use crate::ids::DirectoryId;
 use crate::log::metadata::quorum::{ReplicaKey, VoterChange};
 use crate::log::metadata::state_machine::MetadataImage;
 use crate::log::runtime::environment::Environment;
@@ -172,7 +173,7 @@ fn identities(quorum: &QuorumState, node_id: NodeId) -> impl Iterator<Item = &Qu
 }
 
 /// Returns `true` if `member` has `directory_id`, or if the quorum records no directory id for it.
-fn has_directory(member: &QuorumReplica, directory_id: [u8; 16]) -> bool {
+fn has_directory(member: &QuorumReplica, directory_id: DirectoryId) -> bool {
     match member.directory_id {
         Some(id) => id == directory_id,
         None => true,

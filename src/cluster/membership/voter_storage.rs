@@ -15,6 +15,7 @@ use std::time::Duration;
 use crate::clock::Clock;
 use crate::config::ClusterConfig;
 use crate::error::{Corruption, Error, Result};
+use crate::ids::{DirectoryId, MetadataLogId};
 use crate::log::manager::log_dir::{LogDir, METADATA_DIR, VOTER_FILE};
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::metadata_log::MetadataLog;
@@ -74,7 +75,7 @@ impl fmt::Debug for QuorumProtocol {
 stored_struct! {
     /// The content of `voter.taffrail`.
     pub(super) struct VoterIdentity {
-        pub(super) directory_id: [u8; 16],
+        pub(super) directory_id: DirectoryId,
         /// Empty if the node joined an existing quorum.
         pub(super) initial_voters: Vec<NodeId>,
     }
@@ -103,7 +104,7 @@ impl VoterIdentity {
 /// An open metadata log and its quorum.
 pub(crate) struct LocalVoter {
     pub(crate) controller: Box<QuorumController>,
-    pub(super) directory_id: [u8; 16],
+    pub(super) directory_id: DirectoryId,
     /// Whether the log names no other voter. All its entries are then committed.
     pub(super) is_only_voter: bool,
 }
@@ -126,7 +127,7 @@ impl VoterStorage {
     pub(super) fn open(
         &mut self,
         log_dir: &LogDir,
-        log_directory_id: [u8; 16],
+        log_directory_id: DirectoryId,
         has_joined_cluster: bool,
     ) -> Result<Option<LocalVoter>> {
         let identity = VoterIdentity::read(log_dir)?;
@@ -157,7 +158,7 @@ impl VoterStorage {
         self.protocol.check_supports_several_voters()?;
         self.remove_checkpoints()?;
         let log = MetadataLog::open(log_dir, &self.checkpoints, &self.clock)?;
-        let identity = VoterIdentity { directory_id: self.random.uuid(), initial_voters: Vec::new() };
+        let identity = VoterIdentity { directory_id: DirectoryId(self.random.uuid()), initial_voters: Vec::new() };
         identity.write(log_dir)?;
         self.start(log, identity)
     }
@@ -254,7 +255,7 @@ fn sync_stray_directories(log_dir: &LogDir) -> Result<()> {
 pub(super) fn bootstrap_commands(cluster_id: &str, node: NodeId, random: &mut Random) -> Vec<Command> {
     vec![
         Command::Format { cluster_id: cluster_id.to_owned() },
-        Command::EnableCluster { log_id: random.uuid(), node, leader_epoch: LeaderEpoch(0) },
+        Command::EnableCluster { log_id: MetadataLogId(random.uuid()), node, leader_epoch: LeaderEpoch(0) },
     ]
 }
 

@@ -9,7 +9,7 @@ use crate::cluster::replication::{FetchDecision, FetchPosition, FetchResponse};
 use crate::error::{Error, OtherError, Result};
 use crate::partition::CatchUpPoint;
 use crate::protocol::{EpochEndOffset, FetchPartition, FetchPartitionData};
-use crate::types::{Offset, TierId};
+use crate::types::Offset;
 
 /// Returns the epoch of a session's next request. It wraps around to 1, because 0 creates a session.
 pub(super) fn next_session_epoch(epoch: i32) -> i32 {
@@ -88,7 +88,7 @@ fn encode_tier(mut data: FetchPartitionData, tier: Option<LeaderTier>) -> FetchP
     if let Some(tier) = tier {
         data.local_log_start_offset = data.log_start_offset;
         data.log_start_offset = Some(tier.log_start);
-        data.tier_id = tier.id.0;
+        data.tier_id = tier.id;
         data.tiered_offset = Some(tier.tiered_offset);
         data.evictable_offset = Some(tier.evictable_end);
         data.tier_fault = tier.fault;
@@ -100,7 +100,7 @@ fn encode_tier(mut data: FetchPartitionData, tier: Option<LeaderTier>) -> FetchP
 fn decode_tier(data: &FetchPartitionData, mut summary: FetchResponse) -> Result<(FetchResponse, Option<LeaderTier>)> {
     let Some(tiered_offset) = data.tiered_offset else { return Ok((summary, None)) };
     let tier = LeaderTier {
-        id: TierId(data.tier_id),
+        id: data.tier_id,
         log_start: summary.log_start_offset,
         tiered_offset,
         evictable_end: data.evictable_offset.unwrap_or_default(),

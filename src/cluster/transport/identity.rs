@@ -1,12 +1,14 @@
 //! [`ClusterIdentity`], by which nodes recognize those of other clusters.
 
+use crate::ids::MetadataLogId;
+
 /// The cluster that a node belongs to. A node of any other cluster is *foreign*.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClusterIdentity {
     /// The configured id, which several clusters may share.
     pub(crate) cluster_id: String,
     /// The random id of the cluster's metadata log, or `None` until the node has joined.
-    pub(crate) log_id: Option<[u8; 16]>,
+    pub(crate) log_id: Option<MetadataLogId>,
 }
 
 impl ClusterIdentity {

@@ -27,7 +27,7 @@ use std::sync::Arc;
 
 use crate::config::MAX_PARTITIONS;
 use crate::error::{Error, LogDirProblem, OtherError, Result};
-use crate::ids::NodeEpoch;
+use crate::ids::{DirectoryId, NodeEpoch};
 use crate::log::manager::backup_dir;
 use crate::partition::{CheckpointKind, FLAGS_FILE, is_own_file, is_tier_file};
 use crate::segment::SegmentFileName;
@@ -181,7 +181,12 @@ impl LogDir {
         read_meta_properties(&*self.storage, &self.directory, self.is_in_cluster || self.has_metadata_log)
     }
 
-    pub(crate) fn write_meta_properties(&self, cluster_id: &str, node_id: NodeId, directory_id: &str) -> Result<()> {
+    pub(crate) fn write_meta_properties(
+        &self,
+        cluster_id: &str,
+        node_id: NodeId,
+        directory_id: DirectoryId,
+    ) -> Result<()> {
         properties::write(&*self.storage, &self.path(META_PROPERTIES_FILE), cluster_id, node_id, directory_id)
     }
 
@@ -366,7 +371,7 @@ impl LogDir {
     pub(crate) fn read_topic_id(&self, name: &TopicPartition) -> Result<Option<TopicId>> {
         let path = self.path(&name.to_string()).join(partition_metadata::NAME);
         match partition_metadata::read(&*self.storage, &path) {
-            Ok(id) => Ok(id.map(TopicId)),
+            Ok(id) => Ok(id),
             Err(Error::CorruptFile { .. }) => Ok(None),
             Err(error) => Err(error),
         }
@@ -376,7 +381,7 @@ impl LogDir {
     /// ids are random, so a difference this small means that the file is corrupt, not that it belongs to another topic.
     pub(crate) fn correct_topic_id(&self, name: &TopicPartition, expected: TopicId) -> Result<()> {
         let path = self.path(&name.to_string()).join(partition_metadata::NAME);
-        let expected = partition_metadata::render(&expected.0).into_bytes();
+        let expected = partition_metadata::render(expected).into_bytes();
         let found = match read_all(&*self.storage, &path, expected.len() as u64) {
             Ok(bytes) => bytes.unwrap_or_default(),
             Err(Error::CorruptFile { .. }) => return Ok(()),
@@ -397,7 +402,7 @@ impl LogDir {
         match partition_metadata::read(&*self.storage, &path) {
             Err(Error::CorruptFile { .. }) => {
                 trace::warn(&path, || "restoring the corrupt file from the cluster metadata");
-                write_atomically(&*self.storage, &path, partition_metadata::render(&id.0).as_bytes())
+                write_atomically(&*self.storage, &path, partition_metadata::render(id).as_bytes())
             }
             Err(error) => Err(error),
             Ok(_) => Ok(()),

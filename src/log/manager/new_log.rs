@@ -9,6 +9,7 @@ use super::log_dir::LogDir;
 use crate::clock::Clock;
 use crate::config::PartitionConfig;
 use crate::error::{CloseReason, Error, LogDirProblem, Result};
+use crate::ids::DirectoryId;
 use crate::log::metadata::metadata_log::MetadataLog;
 use crate::log::metadata::quorum_controller::QuorumController;
 use crate::log::metadata::state_machine::{Command, MetadataImage};
@@ -65,7 +66,7 @@ impl NewLog {
     pub(crate) fn write_metadata(
         &self,
         cluster_id: &str,
-        directory_id: TopicId,
+        directory_id: DirectoryId,
         commands: Vec<Command>,
     ) -> Result<sync::Arc<MetadataImage>> {
         let node_id = NodeId::default();
@@ -79,7 +80,7 @@ impl NewLog {
             controller.call(now, command)?;
         }
         Self::close_partition(controller.partition())?;
-        self.dir.write_meta_properties(cluster_id, node_id, &directory_id.to_string())?;
+        self.dir.write_meta_properties(cluster_id, node_id, directory_id)?;
         Ok(controller.image())
     }
 

@@ -13,6 +13,7 @@ use super::cache::MetadataCache;
 use super::internal_topics::internal_topic_config;
 use super::quorum_controller::QuorumController;
 use crate::error::{Error, Result};
+use crate::ids::DirectoryId;
 use crate::log::manager::log_manager::{LogManager, TopicErrors};
 use crate::log::manager::topic_import::{TopicImport, find_imports};
 use crate::log::metadata::state_machine::{Action, Command, MetadataImage, Reply, is_internal};
@@ -149,17 +150,19 @@ impl StandaloneController {
     ) -> Result<()> {
         let properties_id = meta.and_then(|meta| meta.cluster_id.clone());
         let metadata_id = self.metadata.image().cluster_id().map(str::to_owned);
-        let cluster_id = metadata_id.clone().or(properties_id).or(configured_id).unwrap_or_else(|| self.new_uuid());
+        let cluster_id =
+            metadata_id.clone().or(properties_id).or(configured_id).unwrap_or_else(|| self.new_cluster_id());
         if metadata_id.is_none() {
             self.call(Command::Format { cluster_id: cluster_id.clone() })?;
         }
         if meta.is_none() {
-            self.log_manager.log_dir().write_meta_properties(&cluster_id, node_id, &self.new_uuid())?;
+            let directory_id = DirectoryId(self.env.new_uuid());
+            self.log_manager.log_dir().write_meta_properties(&cluster_id, node_id, directory_id)?;
         }
         Ok(())
     }
 
-    fn new_uuid(&self) -> String {
+    fn new_cluster_id(&self) -> String {
         self.env.new_topic_id().to_string()
     }
 

@@ -122,7 +122,11 @@ impl Environment {
 
     /// Generates a random topic id.
     pub(crate) fn new_topic_id(&self) -> TopicId {
-        TopicId(self.random.lock().uuid())
+        TopicId(self.new_uuid())
+    }
+
+    pub(crate) fn new_uuid(&self) -> [u8; 16] {
+        self.random.lock().uuid()
     }
 
     /// Returns [`Error::Forked`] in a forked child process, [`Error::Closed`] once shutdown has begun, or else the

@@ -851,12 +851,12 @@ impl PartitionDir {
         self.write_file(FLAGS_FILE, &framed::frame(FLAGS_VERSION, &bytes))
     }
 
-    pub(crate) fn read_topic_id(&self) -> Result<Option<[u8; 16]>> {
+    pub(crate) fn read_topic_id(&self) -> Result<Option<TopicId>> {
         partition_metadata::read(&*self.storage, &self.join(partition_metadata::NAME))
     }
 
     /// Reads the topic id for an export, where it is optional. A corrupt or unsupported file counts as missing.
-    pub(crate) fn read_topic_id_if_valid(&self) -> Result<Option<[u8; 16]>> {
+    pub(crate) fn read_topic_id_if_valid(&self) -> Result<Option<TopicId>> {
         match self.read_topic_id() {
             Err(error @ (Error::CorruptFile { .. } | Error::Other(OtherError::UnsupportedVersion { .. }))) => {
                 trace::warn(&self.path, || format!("exporting without a topic id: {error}"));
@@ -878,22 +878,22 @@ impl PartitionDir {
             result => result?,
         };
         match found {
-            None => self.write_topic_id(id.0),
-            Some(found) if found == id.0 => Ok(()),
-            Some(found) if partition_metadata::is_corrupted_id(TopicId(found), id) => {
+            None => self.write_topic_id(id),
+            Some(found) if found == id => Ok(()),
+            Some(found) if partition_metadata::is_corrupted_id(found, id) => {
                 trace::warn(&self.path, || "restoring the corrupt topic id from the metadata");
-                self.write_topic_id(id.0)
+                self.write_topic_id(id)
             }
             Some(found) => Err(Error::Other(OtherError::InconsistentTopicId {
                 path: self.path.clone(),
-                found: Some(TopicId(found)),
+                found: Some(found),
                 expected: id,
             })),
         }
     }
 
-    pub(crate) fn write_topic_id(&self, id: [u8; 16]) -> Result<()> {
-        self.write_file(partition_metadata::NAME, partition_metadata::render(&id).as_bytes())
+    pub(crate) fn write_topic_id(&self, id: TopicId) -> Result<()> {
+        self.write_file(partition_metadata::NAME, partition_metadata::render(id).as_bytes())
     }
 
     fn parent_path(&self, name: &str) -> Option<PathBuf> {

@@ -345,7 +345,7 @@ impl PartitionFiles {
             flags.has_transactions = true;
         }
         [
-            (partition_metadata::NAME, partition_metadata::render(&topic_id.0).into_bytes()),
+            (partition_metadata::NAME, partition_metadata::render(topic_id).into_bytes()),
             self.epoch_checkpoint(end),
             (FLAGS_FILE, flags.to_file()),
         ]

@@ -113,7 +113,7 @@ impl LogSource {
     /// Returns the topic id in a partition's directory, unless it is missing or corrupt.
     pub(crate) fn topic_id(&self, name: &TopicPartition) -> Result<Option<TopicId>> {
         let path = self.directory.join(name.to_string()).join(partition_metadata::NAME);
-        Ok(default_if_corrupt(partition_metadata::read(&*self.storage, &path))?.map(TopicId))
+        default_if_corrupt(partition_metadata::read(&*self.storage, &path))
     }
 
     /// Returns a partition's entry in one of the log's checkpoint files.

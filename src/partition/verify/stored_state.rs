@@ -213,7 +213,7 @@ impl StoredState {
             is_splitting_batch,
             is_clean,
             is_imported,
-            topic_id: Problem::record_if_invalid(&mut problems, topic_id)?.map(TopicId),
+            topic_id: Problem::record_if_invalid(&mut problems, topic_id)?,
             epochs: Problem::record_if_invalid(&mut problems, epochs)?.unwrap_or_default(),
             findings,
             txn_checksums: Problem::record_if_invalid(&mut problems, checksums.map(Some))?.unwrap_or_default(),

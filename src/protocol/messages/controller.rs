@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::fetch::{LeaderIdAndEpoch, SnapshotId};
 use super::quorum::QuorumState;
 use crate::error::Error;
-use crate::ids::NodeEpoch;
+use crate::ids::{DirectoryId, IncarnationId, MetadataLogId, NodeEpoch};
 use crate::protocol::structs;
 use crate::types::{LeaderEpoch, NodeId, Offset, ProducerId, TopicId};
 
@@ -18,12 +18,12 @@ structs! {
     struct BrokerRegistrationRequest {
         broker_id: NodeId,
         cluster_id: String,
-        incarnation_id: [u8; 16],
+        incarnation_id: IncarnationId,
         listeners: Vec<Listener>,
         features: Vec<Feature>,
         rack: Option<String>,
         is_migrating_zk_broker: bool,
-        log_dirs: Vec<[u8; 16]>,
+        log_dirs: Vec<DirectoryId>,
         /// The node epoch of the previous run, if it stopped cleanly (KIP-966).
         previous_broker_epoch: Option<NodeEpoch>,
         session_timeout: Duration [tag 10000],
@@ -34,7 +34,7 @@ structs! {
         /// The version of the last metadata image that the node's directory reflects.
         metadata_version: u64 [tag 10003],
         /// The id of the metadata log that the node has followed so far, if any.
-        log_id: Option<[u8; 16]> [tag 10030],
+        log_id: Option<MetadataLogId> [tag 10030],
         /// The address that the node's transport advertises.
         peer_address: Option<String> [tag 10031],
     }
@@ -172,11 +172,11 @@ structs! {
         known_version: u64 [tag 0],
         /// The incarnation id of the latest node registration in that image. If the controller has a different
         /// registration at that version, the controller's metadata log was rolled back, for example to a backup.
-        known_incarnation_id: [u8; 16] [tag 1],
+        known_incarnation_id: IncarnationId [tag 1],
     }
 
     struct FetchMetadataResponse {
-        log_id: [u8; 16],
+        log_id: MetadataLogId,
         /// The version of the latest committed image.
         metadata_version: u64,
         entries: Vec<MetadataEntry>,

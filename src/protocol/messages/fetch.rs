@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::error::Error;
 use crate::ids::NodeEpoch;
 use crate::protocol::structs;
-use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerId, Timestamp, TopicId};
+use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerId, TierId, Timestamp, TopicId};
 
 /// The value of [`ListOffsetsPartition::timestamp`] that requests the offset after the last visible record.
 pub(crate) const LATEST_TIMESTAMP: i64 = -1;
@@ -160,7 +160,7 @@ structs! {
         /// Tombstones and transaction markers below this offset may have been removed.
         tombstone_horizon: Option<Offset> [tag 10014],
         /// This and the next four fields are set for the followers of a tiered partition.
-        tier_id: [u8; 16] [tag 10015],
+        tier_id: TierId [tag 10015],
         tiered_offset: Option<Offset> [tag 10016],
         local_log_start_offset: Option<Offset> [tag 10017],
         /// The offset below which the leader permits evictions.

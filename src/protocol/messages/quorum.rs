@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::error::Error;
-use crate::ids::NodeEpoch;
+use crate::ids::{DirectoryId, MetadataLogId, NodeEpoch};
 use crate::protocol::structs;
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
@@ -20,7 +20,7 @@ structs! {
     /// The last state of the quorum that the sender knows.
     struct QuorumState {
         /// The random id of the cluster's metadata log.
-        log_id: Option<[u8; 16]>,
+        log_id: Option<MetadataLogId>,
         /// The leader of the quorum in `epoch`. If `epoch` is 0, no leader is known and this is an arbitrary voter.
         controller: NodeId,
         /// Whether the sender is the active controller, or is in contact with it.
@@ -33,7 +33,7 @@ structs! {
 
     struct QuorumReplica {
         node_id: NodeId,
-        directory_id: Option<[u8; 16]>,
+        directory_id: Option<DirectoryId>,
         /// The index after the last entry that the replica has acknowledged.
         end_index: Option<Offset>,
     }
@@ -44,7 +44,7 @@ structs! {
     struct FindControllerResponse {
         quorum: QuorumState,
         /// The directory id of the responding node's metadata log, if it has one.
-        directory_id: Option<[u8; 16]>,
+        directory_id: Option<DirectoryId>,
         /// The latest quorum epoch in the responding node's metadata log.
         member_epoch: Option<LeaderEpoch>,
         /// The addresses that the responding node knows. The sender may need them to reach the controller.
@@ -62,7 +62,7 @@ structs! {
     struct JoinQuorumRequest {}
 
     struct JoinQuorumResponse {
-        directory_id: [u8; 16],
+        directory_id: DirectoryId,
     }
 
     /// Asks the controller to add a node to the voters, or to remove it.

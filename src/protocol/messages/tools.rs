@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::common::PartitionError;
 use crate::error::Error;
+use crate::ids::DirectoryId;
 use crate::protocol::structs;
 use crate::types::{LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, Timestamp};
 
@@ -138,7 +139,7 @@ structs! {
 
     struct DescribedQuorumReplica {
         replica_id: NodeId,
-        replica_directory_id: [u8; 16] [versions 2..=2],
+        replica_directory_id: DirectoryId [versions 2..=2],
         log_end_offset: Option<Offset>,
         last_fetch_timestamp: Option<Timestamp> [versions 1..=2],
         last_caught_up_timestamp: Option<Timestamp> [versions 1..=2],
@@ -159,7 +160,7 @@ structs! {
         cluster_id: Option<String>,
         timeout: Duration,
         voter_id: NodeId,
-        voter_directory_id: [u8; 16],
+        voter_directory_id: DirectoryId,
         listeners: Vec<QuorumListener>,
     }
 
@@ -172,7 +173,7 @@ structs! {
     struct RemoveRaftVoterRequest {
         cluster_id: Option<String>,
         voter_id: NodeId,
-        voter_directory_id: [u8; 16],
+        voter_directory_id: DirectoryId,
     }
 
     struct RemoveRaftVoterResponse {

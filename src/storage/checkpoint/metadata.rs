@@ -34,14 +34,14 @@ pub(crate) mod partition_metadata {
     const MAX_FILE_BYTES: u64 = 4096;
 
     /// Reads the topic id, or returns `None` if the file does not exist.
-    pub(crate) fn read(storage: &dyn Storage, path: &Path) -> Result<Option<[u8; 16]>> {
+    pub(crate) fn read(storage: &dyn Storage, path: &Path) -> Result<Option<TopicId>> {
         let Some(bytes) = read_all(storage, path, MAX_FILE_BYTES)? else { return Ok(None) };
         let topic_id = parse(&bytes).map_err(|error| error.with_path(path))?;
         Ok(Some(topic_id))
     }
 
     /// Parses the topic id. Accepts any non-negative version, as Kafka does, because later versions only add lines.
-    pub(crate) fn parse(bytes: &[u8]) -> ParseResult<[u8; 16]> {
+    pub(crate) fn parse(bytes: &[u8]) -> ParseResult<TopicId> {
         let text = std::str::from_utf8(bytes).map_err(|error| malformed(error.to_string()))?;
         let mut lines = text.lines();
         let version = parse_field(lines.next(), "version")?;
@@ -50,9 +50,9 @@ pub(crate) mod partition_metadata {
             return Err(ParseError::UnsupportedVersion { found: version.into(), known: 0 });
         }
         let id = parse_field(lines.next(), "topic_id")?;
-        let TopicId(id) =
+        let id: TopicId =
             id.parse().map_err(|_| malformed(format!("invalid topic id {id:?}: expected 16 bytes in base64url")))?;
-        if id == [0; 16] {
+        if id.0 == [0; 16] {
             return Err(malformed("the topic id is zero"));
         }
         Ok(id)
@@ -67,8 +67,8 @@ pub(crate) mod partition_metadata {
         differences == 1
     }
 
-    pub(crate) fn render(topic_id: &[u8; 16]) -> String {
-        format!("version: 0\ntopic_id: {}", TopicId(*topic_id))
+    pub(crate) fn render(topic_id: TopicId) -> String {
+        format!("version: 0\ntopic_id: {topic_id}")
     }
 
     /// Returns the value of a `name: value` line.

@@ -18,6 +18,7 @@ use std::path::Path;
 use super::super::Storage;
 use super::{ParseResult, malformed, parse_number, read_all, write_atomically};
 use crate::error::{Error, Result};
+use crate::ids::DirectoryId;
 use crate::types::NodeId;
 use crate::util::trace;
 
@@ -39,13 +40,13 @@ pub(crate) fn read(storage: &dyn Storage, path: &Path) -> Result<Option<MetaProp
     Ok(Some(properties))
 }
 
-/// Atomically writes a version 1 file. `directory_id` is a UUID in Kafka's base64url format.
+/// Atomically writes a version 1 file.
 pub(crate) fn write(
     storage: &dyn Storage,
     path: &Path,
     cluster_id: &str,
     node_id: NodeId,
-    directory_id: &str,
+    directory_id: DirectoryId,
 ) -> Result<()> {
     let entries = format!("cluster.id={cluster_id}\nversion=1\ndirectory.id={directory_id}\nnode.id={node_id}\n");
     let text = header(entries.as_bytes()) + &entries;
@@ -133,7 +134,7 @@ mod tests {
         let storage = MemoryStorage::new(1);
         let path = Path::new("/meta.properties");
         assert_eq!(read(&storage, path).unwrap(), None);
-        write(&storage, path, "ASNFZ4mrze_-3LqYdlQyEA", NodeId(7), "x").unwrap();
+        write(&storage, path, "ASNFZ4mrze_-3LqYdlQyEA", NodeId(7), DirectoryId([1; 16])).unwrap();
         let expected = MetaProperties { cluster_id: Some("ASNFZ4mrze_-3LqYdlQyEA".to_owned()), node_id: NodeId(7) };
         assert_eq!(read(&storage, path).unwrap(), Some(expected));
     }

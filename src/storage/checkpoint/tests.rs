@@ -9,8 +9,9 @@ use super::super::directory::file_exists;
 use super::framed::{frame, unframe};
 use super::*;
 use crate::error::OtherError;
+use crate::types::TopicId;
 
-const TOPIC_ID: [u8; 16] = 0x0123_4567_89ab_cdef_fedc_ba98_7654_3210_u128.to_be_bytes();
+const TOPIC_ID: TopicId = TopicId(0x0123_4567_89ab_cdef_fedc_ba98_7654_3210_u128.to_be_bytes());
 
 struct TempFile {
     _directory: tempfile::TempDir,
@@ -86,15 +87,15 @@ fn rejects_malformed_checkpoints() {
 fn partition_metadata_matches_kafka() {
     let file = temp_file("partition.metadata");
     assert_eq!(partition_metadata::read(&file.storage, &file.path).unwrap(), None);
-    write_atomically(&file.storage, &file.path, partition_metadata::render(&TOPIC_ID).as_bytes()).unwrap();
+    write_atomically(&file.storage, &file.path, partition_metadata::render(TOPIC_ID).as_bytes()).unwrap();
     assert_eq!(std::fs::read(&file.path).unwrap(), b"version: 0\ntopic_id: ASNFZ4mrze_-3LqYdlQyEA");
     assert_eq!(partition_metadata::read(&file.storage, &file.path).unwrap(), Some(TOPIC_ID));
 }
 
 #[test]
 fn topic_ids_round_trip_and_invalid_ones_are_rejected() {
-    for id in [[0xff; 16], [1; 16], 1_u128.to_be_bytes(), (1_u128 << 127).to_be_bytes()] {
-        assert_eq!(partition_metadata::parse(partition_metadata::render(&id).as_bytes()), Ok(id));
+    for id in [[0xff; 16], [1; 16], 1_u128.to_be_bytes(), (1_u128 << 127).to_be_bytes()].map(TopicId) {
+        assert_eq!(partition_metadata::parse(partition_metadata::render(id).as_bytes()), Ok(id));
     }
     let parse = |text: &str| partition_metadata::parse(text.as_bytes());
     assert_eq!(parse("version: 1\r\ntopic_id:   ASNFZ4mrze_-3LqYdlQyEA\r\nmore: 1\n"), Ok(TOPIC_ID));

@@ -44,7 +44,7 @@ pub fn small_files(bytes: &[u8]) {
         assert_eq!(parse_epochs(render_epochs(&epochs).as_bytes()), Ok(epochs));
     }
     if let Ok(topic_id) = partition_metadata::parse(bytes) {
-        assert_eq!(partition_metadata::parse(partition_metadata::render(&topic_id).as_bytes()), Ok(topic_id));
+        assert_eq!(partition_metadata::parse(partition_metadata::render(topic_id).as_bytes()), Ok(topic_id));
     }
     if let Ok(content) = framed::unframe(&Bytes::copy_from_slice(bytes), 0) {
         assert_eq!(framed::frame(0, &content), bytes);

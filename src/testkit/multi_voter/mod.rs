@@ -19,6 +19,7 @@ use self::history::{History, check};
 use self::host::{Disk, Host, MAX_MESSAGE_BYTES};
 use crate::clock::MonotonicTime;
 use crate::error::Error;
+use crate::ids::DirectoryId;
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{Entry, HardState, QuorumFactory, ReplicaKey, VoterChange, VoterSet};
 use crate::types::{LeaderEpoch, NodeId, Offset};
@@ -184,7 +185,7 @@ impl<'a> Simulation<'a> {
     /// Creates an empty disk. If `may_format` is set and the node is an initial voter, the disk is formatted as one.
     fn new_disk(&mut self, node_id: NodeId, may_format: bool) -> Disk {
         let is_formatted = may_format && self.initial_voters.contains(&node_id);
-        let key = ReplicaKey { node_id, directory_id: self.random.uuid() };
+        let key = ReplicaKey { node_id, directory_id: DirectoryId(self.random.uuid()) };
         let initial_voters = if is_formatted { self.initial_voters.clone() } else { Vec::new() };
         Disk::new(key, initial_voters)
     }

@@ -5,6 +5,7 @@ use bytes::BufMut;
 use super::codec::{Encoded, put_count, read_bounded};
 use super::manifest::read_epoch;
 use crate::config::{StoredTopicConfig, TopicConfig};
+use crate::ids::TieredLogId;
 use crate::types::{LeaderEpoch, ProducerId, TierId, Timestamp, TopicId};
 use crate::util::field_reader::{FieldReader, put_string};
 
@@ -12,7 +13,7 @@ use crate::util::field_reader::{FieldReader, put_string};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Catalog {
     /// A random id. Unlike the cluster id, it survives a restore and a conversion to a cluster.
-    pub(crate) log_id: [u8; 16],
+    pub(crate) log_id: TieredLogId,
     /// The number of restores that have taken over the bucket.
     pub(crate) owner_epoch: u64,
     /// Counts the changes to the topics that this reflects. It never decreases within an owner epoch.
@@ -46,7 +47,7 @@ pub(crate) struct DeletedTier {
 
 impl Encoded for Catalog {
     fn write(&self, out: &mut Vec<u8>) {
-        out.put_slice(&self.log_id);
+        out.put_slice(&self.log_id.0);
         out.put_u64(self.owner_epoch);
         out.put_u64(self.metadata_version);
         out.put_u64(self.write_id);
@@ -68,7 +69,7 @@ impl Encoded for Catalog {
 
     fn read(reader: &mut FieldReader<'_>) -> Result<Self, String> {
         let mut catalog = Self {
-            log_id: reader.array("the log id")?,
+            log_id: TieredLogId(reader.array("the log id")?),
             owner_epoch: read_bounded(reader, "the owner epoch")?,
             metadata_version: reader.u64("the metadata version")?,
             write_id: reader.u64("the write id")?,

@@ -95,7 +95,7 @@ impl<'a> Target<'a> {
         }
         self.storage.create_directory(&path).map_err(|error| Error::io("create", &path, error))?;
         restrict_access(self.storage, &path, source)?;
-        let text = partition_metadata::render(&topic_id.0);
+        let text = partition_metadata::render(topic_id);
         write_atomically(self.storage, &path.join(partition_metadata::NAME), text.as_bytes())?;
         Ok(path)
     }

@@ -22,6 +22,7 @@ pub use self::report::{ImportReport, ImportedTopic, SkippedSetting};
 use self::source::Source;
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, LogDirProblem, Result};
+use crate::ids::DirectoryId;
 use crate::log::manager::log_dir::{IMPORT_MARKER_FILE, KAFKA_METADATA_DIR};
 use crate::log::manager::new_log::NewLog;
 use crate::log::metadata::state_machine::Command;
@@ -206,7 +207,7 @@ impl Import<'_> {
             commands.push(Command::ImportTopic { name: name.clone(), id, partitions: config.partitions });
             commands.push(Command::SetTopicConfig { name, config });
         }
-        let directory_id = TopicId(Random::seeded(self.options.seed).uuid());
+        let directory_id = DirectoryId(Random::seeded(self.options.seed).uuid());
         self.target.write_metadata(cluster_id, directory_id, commands)?;
         Ok(())
     }
@@ -222,7 +223,7 @@ impl Import<'_> {
             self.copy_file(&from.join(&file.name), &to.join(&file.name), file.len)?;
         }
         // This also syncs the directory.
-        write_atomically(storage, &to.join(partition_metadata::NAME), partition_metadata::render(&id.0).as_bytes())
+        write_atomically(storage, &to.join(partition_metadata::NAME), partition_metadata::render(id).as_bytes())
     }
 
     fn copy_file(&mut self, from: &Path, to: &Path, len: u64) -> Result<()> {

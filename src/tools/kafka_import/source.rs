@@ -173,7 +173,7 @@ fn last_segment(files: &[DirEntry]) -> Option<&str> {
 /// Returns `false` if the partition directory has a valid topic id other than `id`.
 fn may_belong_to(storage: &dyn Storage, directory: &Path, id: TopicId) -> Result<bool> {
     match partition_metadata::read(storage, &directory.join(partition_metadata::NAME)) {
-        Ok(Some(found)) => Ok(found == id.0),
+        Ok(Some(found)) => Ok(found == id),
         Ok(None) | Err(Error::CorruptFile { .. }) => Ok(true),
         Err(error) => Err(error),
     }

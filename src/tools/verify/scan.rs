@@ -255,7 +255,7 @@ impl<'a> Scanner<'a> {
         for (id, deletion) in metadata.image.pending_deletions() {
             let is_recreated = |name: &TopicPartition| {
                 let path = self.path.join(name.to_string()).join(partition_metadata::NAME);
-                matches!(partition_metadata::read(self.storage, &path), Ok(Some(found)) if found != id.0)
+                matches!(partition_metadata::read(self.storage, &path), Ok(Some(found)) if found != *id)
             };
             sizes.retain(|name, _| name.topic != deletion.name || is_recreated(name));
         }
@@ -266,8 +266,8 @@ impl<'a> Scanner<'a> {
     fn is_removed_replica(&self, name: &TopicPartition, node_id: Option<NodeId>) -> bool {
         let path = self.partition_path(name).join(partition_metadata::NAME);
         let Ok(Some(id)) = partition_metadata::read(self.storage, &path) else { return false };
-        let Some(partition) = self.image.partition(TopicId(id), name.partition) else {
-            return self.image.recently_deleted().contains(&TopicId(id));
+        let Some(partition) = self.image.partition(id, name.partition) else {
+            return self.image.recently_deleted().contains(&id);
         };
         let is_unassigned = node_id.is_some_and(|node| !partition.state.replicas.contains(&node));
         // The stored metadata may be outdated, but the node removes the checkpoint before the first file.

@@ -18,6 +18,7 @@ use super::storage::{
     LogStore, decode_voter_set, encode_voter_set, to_entry, to_entry_id, to_epoch, to_node_id, to_raft_id, to_term,
 };
 use super::vote_guard::LogEnd;
+use crate::ids::QuorumId;
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{EntryId, HardState, QuorumContext, RaftLog, ReplicaKey, Role, VoterSet};
 use crate::types::Offset;
@@ -343,7 +344,7 @@ impl Engine {
         let is_appended = self.node.raft.append_entry(&mut [entry]);
         require(is_appended, "failed to append the first voter set")?;
         // This node's directory id becomes the id of the new quorum.
-        self.flush(self.local.directory_id, outbox)?;
+        self.flush(QuorumId(self.local.directory_id.0), outbox)?;
         self.node.campaign().map_err(|error| error.to_string())
     }
 
@@ -400,7 +401,7 @@ impl Engine {
     /// Passes the pending writes and the resulting state to `outbox`, and returns the messages to send.
     ///
     /// If the log does not belong to a quorum yet, `quorum_id` is stored together with its first entry or snapshot.
-    pub(super) fn flush(&mut self, quorum_id: [u8; 16], outbox: &mut Outbox) -> Result<Vec<Message>, String> {
+    pub(super) fn flush(&mut self, quorum_id: QuorumId, outbox: &mut Outbox) -> Result<Vec<Message>, String> {
         let mut messages = Vec::new();
         while self.node.has_ready() {
             let mut ready = self.node.ready();
@@ -454,7 +455,7 @@ impl Engine {
     }
 
     /// Stores the hard state and either entries or a snapshot. Returns `true` if the voter set may have changed.
-    fn write(&mut self, ready: &raft::Ready, quorum_id: [u8; 16], outbox: &mut Outbox) -> Result<bool, String> {
+    fn write(&mut self, ready: &raft::Ready, quorum_id: QuorumId, outbox: &mut Outbox) -> Result<bool, String> {
         let entries = ready.entries().iter().map(to_entry).collect::<Result<Vec<_>, _>>()?;
         let has_snapshot = !ready.snapshot().is_empty();
         let adds_voter_set = entries.iter().any(|entry| entry.voter_set.is_some());

@@ -27,6 +27,7 @@ use super::storage::to_raft_id;
 use super::transfers::{IncomingTransfer, OutgoingTransfers, Receipt};
 use super::vote_guard::{LogEnd, VoteGuard};
 use crate::clock::MonotonicTime;
+use crate::ids::{DirectoryId, QuorumId};
 use crate::log::metadata::quorum::{
     EntryId, NotLeader, QuorumContext, QuorumStatus, ReplicaKey, ReplicaStatus, Role, VoterChange, VoterChangeError,
 };
@@ -50,7 +51,7 @@ pub(super) struct Member {
     /// from this node's voter set.
     current_header: Option<Header>,
     /// The quorum id in the latest Raft message. It stands in for this node's own while the log is empty.
-    offered_quorum_id: Option<[u8; 16]>,
+    offered_quorum_id: Option<QuorumId>,
     /// Whether this node was the only voter the last time that it was the leader.
     has_led_alone: bool,
     /// Whether a rival has shown that this node is an old copy.
@@ -259,7 +260,7 @@ impl Member {
     }
 
     /// Returns `true` if the log belongs to the given quorum, or is still empty.
-    fn can_follow(&self, quorum_id: [u8; 16]) -> bool {
+    fn can_follow(&self, quorum_id: QuorumId) -> bool {
         let log = self.engine.log();
         match log.hard_state().quorum_id {
             Some(own_id) => own_id == quorum_id,
@@ -450,7 +451,7 @@ impl Member {
             }
             for (node_id, request) in discovery.requests(self.now, request_interval) {
                 // The recipient's directory id is not known yet.
-                let to = ReplicaKey { node_id, directory_id: [0; 16] };
+                let to = ReplicaKey { node_id, directory_id: DirectoryId([0; 16]) };
                 self.send(to, &Body::DiscoveryRequest(request));
             }
         }
@@ -532,7 +533,7 @@ impl Member {
     }
 
     /// Returns the id of this node's quorum. A node with an empty log has none, and uses the id that it was sent.
-    fn quorum_id(&self) -> [u8; 16] {
+    fn quorum_id(&self) -> QuorumId {
         if let Some(own_id) = self.engine.log().hard_state().quorum_id {
             return own_id;
         }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::storage::{ENTRY_OVERHEAD_BYTES, decode_voter_set};
+use crate::ids::QuorumId;
 use crate::log::metadata::quorum::{MAX_VOTERS, ReplicaKey};
 use crate::protocol::{stored, stored_enum, stored_struct};
 
@@ -50,7 +51,7 @@ stored_struct! {
         /// The directory id is zero in a discovery request.
         pub(super) to: ReplicaKey,
         /// Zero during discovery.
-        pub(super) quorum_id: [u8; 16],
+        pub(super) quorum_id: QuorumId,
     }
 }
 

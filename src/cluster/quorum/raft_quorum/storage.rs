@@ -97,7 +97,7 @@ impl LogStore {
 /// Returns a member's id in the `raft` crate: the node id in the high 32 bits, and a hash of the directory id in the
 /// low 32 bits. The lowest bit is always set, which leaves the even ids free for placeholders.
 pub(super) fn to_raft_id(key: ReplicaKey) -> u64 {
-    let mut hash = crc32fast::hash(&key.directory_id);
+    let mut hash = crc32fast::hash(&key.directory_id.0);
     mutants::inject!(CLUSTER_WIPED_VOTER_VOTES, hash = 0);
     (u64::from(key.node_id.0) << 32) | u64::from(hash | 1)
 }

@@ -6,6 +6,7 @@ use raft::eraftpb::{self, Message, MessageType};
 
 use super::message::{Body, Chunk, Header};
 use super::*;
+use crate::ids::{DirectoryId, QuorumId};
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{Entry, HardState, RaftLog, ReplicaKey, SingleNodeQuorum};
 use crate::util::collections::{SortedMap, SortedSet};
@@ -31,7 +32,7 @@ struct Cluster {
 
 /// Returns a member's identity. A different `directory` for the same node simulates a reformatted disk.
 fn key(node: u32, directory: u8) -> ReplicaKey {
-    ReplicaKey { node_id: NodeId(node), directory_id: [directory; 16] }
+    ReplicaKey { node_id: NodeId(node), directory_id: DirectoryId([directory; 16]) }
 }
 
 fn snapshot() -> Bytes {
@@ -312,7 +313,7 @@ fn invalid_messages_and_snapshots_change_nothing() {
         (snapshot(2, 7, &[1, 1, 0]), "at least one voter"),
     ];
     let chunks = [(chunk(1 << 30), "too large"), (chunk(1), "out of range"), (chunk(2), "unknown kind")];
-    let header = Header { from: key(1, 1), to: key(2, 1), quorum_id: [1; 16] };
+    let header = Header { from: key(1, 1), to: key(2, 1), quorum_id: QuorumId([1; 16]) };
     let mut cluster = Cluster::of_three(0);
     for (body, reason) in
         messages.map(|(message, reason)| (Body::Raft(message.into()), reason)).into_iter().chain(chunks)

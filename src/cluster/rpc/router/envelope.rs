@@ -30,6 +30,7 @@ use bytes::{Buf, BufMut, Bytes};
 use crc_fast::{CrcAlgorithm, Digest};
 
 use crate::cluster::transport::{ClusterIdentity, Frame, MAX_FRAME_BYTES};
+use crate::ids::MetadataLogId;
 use crate::protocol::{Encoded, Request};
 
 /// The protocol versions that this build supports. `.ci/run upgrade` also makes builds with other ranges.
@@ -168,7 +169,7 @@ pub(super) enum Decoded {
     Rejection {
         call: CallId,
         cluster: ClusterIdentity,
-        former_log_ids: Vec<[u8; 16]>,
+        former_log_ids: Vec<MetadataLogId>,
     },
 }
 
@@ -222,10 +223,12 @@ impl Envelope {
 }
 
 /// Encodes the reply to an [incompatible](Decoded::Incompatible) frame.
-pub(super) fn encode_rejection(call: CallId, cluster: &ClusterIdentity, former_log_ids: &[[u8; 16]]) -> Frame {
+pub(super) fn encode_rejection(call: CallId, cluster: &ClusterIdentity, former_log_ids: &[MetadataLogId]) -> Frame {
     let version = call.version.clamp(*VERSIONS.start(), *VERSIONS.end());
     let mut header = start_header(REJECTION, CallId { version, ..call }, cluster);
-    header.put_slice(former_log_ids.as_flattened());
+    for log_id in former_log_ids {
+        header.put_slice(&log_id.0);
+    }
     seal(header, Vec::new())
 }
 
@@ -239,7 +242,7 @@ fn start_header(kind: u8, call: CallId, cluster: &ClusterIdentity) -> Vec<u8> {
     header.put_u64(call.correlation_id);
     put_bytes(&mut header, cluster.cluster_id.as_bytes());
     if let Some(log_id) = &cluster.log_id {
-        header.put_slice(log_id);
+        header.put_slice(&log_id.0);
     }
     header
 }
@@ -288,7 +291,7 @@ pub(super) fn decode(frame: Frame, own_cluster: &ClusterIdentity) -> Option<Deco
     let correlation_id = reader.u64()?;
     let mut call = CallId { version, incarnation, correlation_id, session: NO_SESSION, is_bulk };
     let cluster_id = String::from_utf8(reader.bytes(MAX_CLUSTER_ID_BYTES)?).ok()?;
-    let log_id = if kind & LOG_ID_FLAG == 0 { None } else { Some(reader.array()?) };
+    let log_id = if kind & LOG_ID_FLAG == 0 { None } else { Some(MetadataLogId(reader.array()?)) };
     let cluster = ClusterIdentity { cluster_id, log_id };
     let kind = kind & !LOG_ID_FLAG;
     if kind == REJECTION {
@@ -296,7 +299,7 @@ pub(super) fn decode(frame: Frame, own_cluster: &ClusterIdentity) -> Option<Deco
         while former_log_ids.len() < MAX_FORMER_LOG_IDS
             && let Some(log_id) = reader.array()
         {
-            former_log_ids.push(log_id);
+            former_log_ids.push(MetadataLogId(log_id));
         }
         return Some(Decoded::Rejection { call, cluster, former_log_ids });
     }

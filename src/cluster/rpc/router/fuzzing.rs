@@ -7,13 +7,14 @@ use super::inbound::{Action, Inbound};
 use super::outbound::Outbound;
 use crate::clock::MonotonicTime;
 use crate::cluster::transport::{ClusterIdentity, Frame};
+use crate::ids::MetadataLogId;
 use crate::types::NodeId;
 
 /// Processes `bytes` as a sequence of length-prefixed frames, each with and without a valid checksum added. Checks
 /// that accepted frames round-trip, and that no call runs twice.
 pub(crate) fn fuzz_frames(mut bytes: &[u8]) {
     let from = NodeId(1);
-    let cluster = ClusterIdentity { cluster_id: String::new(), log_id: Some([0; 16]) };
+    let cluster = ClusterIdentity { cluster_id: String::new(), log_id: Some(MetadataLogId([0; 16])) };
     let now = MonotonicTime::default();
     let mut inbound = Inbound::new(0);
     let mut outbound = Outbound::new(0);

@@ -47,6 +47,7 @@ use self::typed::EncodeResponse;
 use crate::clock::MonotonicTime;
 use crate::cluster::transport::{ClusterIdentity, Frame, Transport};
 use crate::error::{Error, LogDirProblem, OtherError, Result};
+use crate::ids::MetadataLogId;
 use crate::log::leader::{Leader, LeaderCall};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::runtime::environment::{Environment, mix_seed};
@@ -88,9 +89,9 @@ pub(crate) struct Router {
     /// Wakes the calls that wait because too many others are outstanding.
     call_ended: Notify,
     /// The metadata logs of the clusters that this node knows to be superseded. Rejections name them.
-    former_log_ids: Mutex<Vec<[u8; 16]>>,
+    former_log_ids: Mutex<Vec<MetadataLogId>>,
     /// The metadata logs that the latest such rejection from another node has named.
-    superseded_log_ids: Mutex<Vec<[u8; 16]>>,
+    superseded_log_ids: Mutex<Vec<MetadataLogId>>,
     superseded: Notify,
     is_closed: AtomicBool,
     malformed_frames: AtomicU64,
@@ -202,12 +203,12 @@ impl Router {
     }
 
     /// Rejects the nodes that follow another metadata log from now on. Only the first call has an effect.
-    pub(crate) fn join_cluster(&self, log_id: [u8; 16]) {
+    pub(crate) fn join_cluster(&self, log_id: MetadataLogId) {
         let cluster_id = &self.initial_cluster.cluster_id;
         let is_first =
             self.joined_cluster.set(ClusterIdentity { cluster_id: cluster_id.clone(), log_id: Some(log_id) }).is_ok();
         if is_first {
-            self.transport.learn_cluster(cluster_id, Some(log_id));
+            self.transport.learn_cluster(cluster_id, Some(log_id.0));
         }
     }
 
@@ -225,7 +226,7 @@ impl Router {
     }
 
     /// Makes rejections tell the nodes that still follow one of these logs that their cluster was superseded.
-    pub(crate) fn supersede(&self, former_log_ids: Vec<[u8; 16]>) {
+    pub(crate) fn supersede(&self, former_log_ids: Vec<MetadataLogId>) {
         *self.former_log_ids.lock() = former_log_ids;
     }
 
@@ -242,7 +243,7 @@ impl Router {
     }
 
     /// Returns `true` if another node has reported that this metadata log is [superseded](Self::supersede).
-    pub(crate) fn is_superseded(&self, log_id: [u8; 16]) -> bool {
+    pub(crate) fn is_superseded(&self, log_id: MetadataLogId) -> bool {
         self.superseded_log_ids.lock().contains(&log_id)
     }
 

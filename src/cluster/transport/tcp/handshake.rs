@@ -33,6 +33,7 @@ use super::connection::Connection;
 use super::priority::Priority;
 use super::settings::Settings;
 use crate::cluster::transport::ClusterIdentity;
+use crate::ids::MetadataLogId;
 use crate::types::NodeId;
 
 const MAGIC: [u8; 4] = *b"TFRL";
@@ -110,7 +111,7 @@ pub(super) fn initiate(
         flags |= HAS_CLUSTER;
         cluster_fields.push(u8::try_from(cluster_id.len()).map_err(io::Error::other)?);
         cluster_fields.extend_from_slice(cluster_id.as_bytes());
-        cluster_fields.extend_from_slice(&log_id.unwrap_or_default());
+        cluster_fields.extend_from_slice(&log_id.unwrap_or_default().0);
     }
     connection.write_slices(&mut [
         IoSlice::new(&MAGIC),
@@ -172,7 +173,7 @@ fn read_origin(connection: &mut Connection) -> io::Result<Origin> {
 
 fn read_cluster(connection: &mut Connection) -> io::Result<ClusterIdentity> {
     let cluster_id = read_text(connection)?.unwrap_or_default();
-    let log_id = Some(connection.read_bytes()?).filter(|id| *id != [0; 16]);
+    let log_id = Some(connection.read_bytes()?).filter(|id| *id != [0; 16]).map(MetadataLogId);
     Ok(ClusterIdentity { cluster_id, log_id })
 }
 

@@ -36,6 +36,7 @@ use self::peers::Peers;
 use self::priority::Priority;
 use self::settings::{Settings, with_context};
 use super::{ClusterIdentity, Frame, Transport};
+use crate::ids::MetadataLogId;
 use crate::types::NodeId;
 use crate::util::collections::SortedMap;
 use crate::util::random::Random;
@@ -150,6 +151,7 @@ impl Transport for TcpTransport {
     }
 
     fn learn_cluster(&self, cluster_id: &str, log_id: Option<[u8; 16]>) {
+        let log_id = log_id.map(MetadataLogId);
         self.peers.set_cluster(ClusterIdentity { cluster_id: cluster_id.to_owned(), log_id });
     }
 

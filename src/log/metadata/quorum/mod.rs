@@ -13,6 +13,7 @@ use bytes::Bytes;
 
 use crate::clock::MonotonicTime;
 use crate::error::Error;
+use crate::ids::{DirectoryId, QuorumId};
 use crate::protocol::stored_struct;
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
@@ -294,7 +295,7 @@ stored_struct! {
         pub vote: Option<NodeId>,
         /// Identifies the quorum that the log belongs to, so that logs with separate histories are never merged. It is
         /// `None` if the log is empty or has only been used by a [`SingleNodeQuorum`].
-        pub quorum_id: Option<[u8; 16]>,
+        pub quorum_id: Option<QuorumId>,
     }
 }
 
@@ -334,7 +335,7 @@ pub struct ReplicaStatus {
     /// The id of the node.
     pub node_id: NodeId,
     /// The id of its log directory, if the log records it.
-    pub directory_id: Option<[u8; 16]>,
+    pub directory_id: Option<DirectoryId>,
     /// The index after the last entry that the member has acknowledged. Only the leader knows it.
     pub end_index: Option<Offset>,
     /// The time of the member's latest response. Only the leader knows it.

@@ -92,11 +92,12 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+    use crate::ids::{DirectoryId, QuorumId};
     use crate::log::metadata::quorum::ReplicaKey;
     use crate::types::{LeaderEpoch, NodeId, Offset};
 
     fn samples() -> [RaftRecord; 7] {
-        let voters = vec![ReplicaKey { node_id: NodeId(7), directory_id: [9; 16] }];
+        let voters = vec![ReplicaKey { node_id: NodeId(7), directory_id: DirectoryId([9; 16]) }];
         let voter_set = Some(VoterSet { voters, learners: Vec::new() });
         let id = EntryId { index: Offset(0x0102), epoch: LeaderEpoch(3) };
         [
@@ -115,7 +116,7 @@ mod tests {
                 payload: Bytes::new(),
                 voter_set: voter_set.clone(),
             }),
-            RaftRecord::HardState(HardState { quorum_id: Some([9; 16]), ..HardState::default() }),
+            RaftRecord::HardState(HardState { quorum_id: Some(QuorumId([9; 16])), ..HardState::default() }),
             RaftRecord::Snapshot(id, voter_set),
         ]
     }

@@ -1,6 +1,7 @@
 //! The members of a quorum, and changes to them.
 
 use super::NotLeader;
+use crate::ids::DirectoryId;
 use crate::protocol::stored_struct;
 use crate::types::NodeId;
 
@@ -17,7 +18,7 @@ stored_struct! {
         /// The id of the node.
         pub node_id: NodeId,
         /// The random id of the node's log directory.
-        pub directory_id: [u8; 16],
+        pub directory_id: DirectoryId,
     }
 }
 

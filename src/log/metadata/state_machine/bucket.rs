@@ -1,6 +1,7 @@
 //! The bucket of a tiered log, and the events that change it or the tiers.
 
 use crate::config::BucketAccess;
+use crate::ids::TieredLogId;
 use crate::protocol::{enum_layout, stored_enum, stored_struct};
 use crate::types::{TierId, TopicId};
 
@@ -9,7 +10,7 @@ stored_struct! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub(crate) struct BucketIdentity {
         /// The random id that the catalog must have.
-        pub(crate) log_id: [u8; 16],
+        pub(crate) log_id: TieredLogId,
         /// The number of restores that had taken over the bucket when this log got it.
         pub(crate) owner_epoch: u64,
         pub(crate) access: BucketAccess,

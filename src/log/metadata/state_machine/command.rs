@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::config::{ConfigDifference, TopicConfig};
 use crate::error::{Error, OtherError};
-use crate::ids::NodeEpoch;
+use crate::ids::{DirectoryId, IncarnationId, MetadataLogId, NodeEpoch};
 use crate::protocol::stored_struct;
 use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState, ProducerId, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
@@ -20,11 +20,11 @@ pub(crate) enum Command {
     /// Turns a standalone log into a cluster, unless it already is one. Existing partitions get `node` as their only
     /// replica. `leader_epoch` must be at least the highest leader epoch in those partitions. `log_id` identifies the
     /// metadata log, and must be random.
-    EnableCluster { log_id: [u8; 16], node: NodeId, leader_epoch: LeaderEpoch },
+    EnableCluster { log_id: MetadataLogId, node: NodeId, leader_epoch: LeaderEpoch },
     /// Like `EnableCluster`, but also replaces the cluster id and skips the producer ids below `min_producer_id`.
     ConvertToCluster {
         cluster_id: String,
-        log_id: [u8; 16],
+        log_id: MetadataLogId,
         node: NodeId,
         leader_epoch: LeaderEpoch,
         min_producer_id: ProducerId,
@@ -161,9 +161,9 @@ stored_struct! {
     pub(crate) struct Registration {
         pub(crate) id: NodeId,
         /// A random id that changes whenever the node starts.
-        pub(crate) incarnation_id: [u8; 16],
+        pub(crate) incarnation_id: IncarnationId,
         /// A random id that is stored in the node's log directory.
-        pub(crate) directory_id: [u8; 16],
+        pub(crate) directory_id: DirectoryId,
         pub(crate) rack: Option<String>,
         /// Whether the node acts only as a client, and is therefore never assigned replicas.
         pub(crate) client_only: bool,

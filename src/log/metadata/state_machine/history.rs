@@ -7,6 +7,7 @@
 
 use std::collections::VecDeque;
 
+use crate::ids::IncarnationId;
 use crate::protocol::stored_struct;
 
 /// The number of registrations to remember. An image that is older than all of these registrations cannot be used to
@@ -20,7 +21,7 @@ stored_struct! {
         /// The image version, which is the number of events applied.
         pub(crate) version: u64,
         /// The incarnation id of the latest registration of any node, or zeros if no node has registered.
-        pub(crate) incarnation_id: [u8; 16],
+        pub(crate) incarnation_id: IncarnationId,
     }
 }
 
@@ -41,7 +42,7 @@ impl History {
     }
 
     /// Returns the incarnation id of the latest registration up to `version`, if it is remembered.
-    pub(super) fn incarnation_at(&self, version: u64) -> Option<[u8; 16]> {
+    pub(super) fn incarnation_at(&self, version: u64) -> Option<IncarnationId> {
         let latest = self.registrations.iter().rfind(|position| position.version <= version)?;
         Some(latest.incarnation_id)
     }

@@ -51,7 +51,7 @@ mod tiers;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::TopicConfig;
 use crate::error::Result;
-use crate::ids::NodeEpoch;
+use crate::ids::{DirectoryId, MetadataLogId, NodeEpoch};
 use crate::log::state_machine::{Decision, EventContext, RaftStateMachine, StateMachine};
 use crate::protocol::{stored, stored_enum};
 use crate::types::{NodeId, ProducerId, TopicId};
@@ -97,7 +97,7 @@ stored_enum! {
         ProducerIdsAllocated { next: ProducerId } = 6,
         SettingChanged(change: SettingChange) = 7,
         /// Turns a standalone log into a cluster. `log_id` is the random id of its metadata log.
-        ClusterEnabled { log_id: [u8; 16] } = 8,
+        ClusterEnabled { log_id: MetadataLogId } = 8,
         /// Replaces any earlier registration of the node. The node starts out fenced, with the node epoch `epoch`.
         NodeRegistered { registration: Registration, epoch: NodeEpoch } = 9,
         NodeStatusChanged { node: NodeId, status: NodeStatus } = 10,
@@ -107,7 +107,7 @@ stored_enum! {
         /// Sets whether a node is excluded from receiving new replicas.
         NodeCordoned { node: NodeId, is_cordoned: bool } = 12,
         /// Removes a node. It cannot register again with the same directory.
-        NodeUnregistered { node: NodeId, directory_id: [u8; 16] } = 13,
+        NodeUnregistered { node: NodeId, directory_id: DirectoryId } = 13,
         /// Replaces the range of offsets that partition `index` may have lost.
         LossReportChanged { id: TopicId, index: u32, report: LossReport } = 14,
         /// Sets the state of new or existing partitions, in index order.

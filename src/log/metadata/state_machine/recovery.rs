@@ -5,6 +5,7 @@
 
 use super::{Event, MetadataImage, NodeStatus, PartitionImage, TopicImage};
 use crate::error::{Error, OtherError, Result};
+use crate::ids::MetadataLogId;
 use crate::types::{LeaderEpoch, NodeId, PartitionState, ProducerId};
 
 /// Allows for a billion blocks of ids that the survivor has not seen.
@@ -12,7 +13,7 @@ const SKIPPED_PRODUCER_IDS: i64 = 1 << 40;
 
 impl MetadataImage {
     /// Returns the metadata of a new cluster that has only the nodes `survivors`.
-    pub(crate) fn recovered(&self, cluster_id: &str, log_id: [u8; 16], survivors: &[NodeId]) -> Result<Self> {
+    pub(crate) fn recovered(&self, cluster_id: &str, log_id: MetadataLogId, survivors: &[NodeId]) -> Result<Self> {
         let mut data_nodes = Vec::new();
         for &id in survivors {
             let node = self.node(id).ok_or_else(|| invalid(format!("node {id} is not in this voter's metadata")))?;

@@ -6,6 +6,7 @@ use super::partition::PartitionChange;
 use super::{ControllerResult, Event, MetadataImage, PartitionImage, Reply, TopicImage, codec, placement};
 use crate::config::{ClusterConfig, TopicConfig};
 use crate::error::{Error, OtherError, Result};
+use crate::ids::MetadataLogId;
 use crate::types::{LeaderEpoch, NodeId, TopicId};
 
 const DEFAULT_REPLICATION_FACTOR: u32 = 3;
@@ -16,7 +17,7 @@ const MAX_PARTITION_STATE_BYTES: u64 = 14 << 20;
 /// Turns a standalone log into a cluster. Its partitions have no leader until `node` is active.
 pub(super) fn enable_cluster(
     image: &MetadataImage,
-    log_id: [u8; 16],
+    log_id: MetadataLogId,
     node: NodeId,
     leader_epoch: LeaderEpoch,
 ) -> ControllerResult {

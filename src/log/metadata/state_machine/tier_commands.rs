@@ -4,6 +4,7 @@ use super::names::is_internal;
 use super::{BucketIdentity, BucketImage, Event, MetadataImage, TierEvent, TopicImage};
 use crate::config::{BucketAccess, TopicConfig, TopicTiering};
 use crate::error::{Error, Result};
+use crate::ids::TieredLogId;
 #[cfg(feature = "tiering")]
 use crate::tiering::format::CatalogTopic;
 use crate::types::TierId;
@@ -50,8 +51,12 @@ pub(super) fn assign_missing_tiers(image: &MetadataImage, seed: u64) -> Vec<Even
     if tiers.is_empty() {
         return Vec::new();
     }
-    let identity =
-        BucketIdentity { log_id: random.uuid(), owner_epoch: 0, access: BucketAccess::Owner, is_published: false };
+    let identity = BucketIdentity {
+        log_id: TieredLogId(random.uuid()),
+        owner_epoch: 0,
+        access: BucketAccess::Owner,
+        is_published: false,
+    };
     let mut events = attach_bucket(image, identity);
     events.push(Event::Tier(TierEvent::TiersAssigned(tiers)));
     events

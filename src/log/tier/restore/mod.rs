@@ -22,6 +22,7 @@ use self::partition::{Damage, Origin, PartitionRestore};
 use self::source::{MAX_ATTEMPTS, Source, Takeover};
 use crate::config::BucketAccess;
 use crate::error::{Error, LogDirProblem, Result, TierProblem};
+use crate::ids::DirectoryId;
 use crate::log::group::state_machine::OFFSETS_TOPIC;
 use crate::log::manager::log_dir::RESTORE_MARKER_FILE;
 use crate::log::manager::new_log::NewLog;
@@ -157,7 +158,8 @@ impl Restore<'_> {
         let scheduler = self.source.scheduler;
         let env = scheduler.env();
         let cluster_id = self.options.cluster_id.clone().unwrap_or_else(|| env.new_topic_id().to_string());
-        let image = target.write_metadata(&cluster_id, env.new_topic_id(), metadata_commands(catalog, self.mode))?;
+        let directory_id = DirectoryId(env.new_uuid());
+        let image = target.write_metadata(&cluster_id, directory_id, metadata_commands(catalog, self.mode))?;
         let mut contents = Contents::default();
         contents.report.owner_epoch = catalog.owner_epoch;
         for topic in &catalog.topics {

@@ -23,6 +23,7 @@ use super::{
 };
 use crate::clock::MonotonicTime;
 use crate::error::Error;
+use crate::ids::QuorumId;
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
 /// The [`MetadataQuorum`] for a standalone log, or a cluster with one voter.
@@ -49,7 +50,7 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 #[derive(Debug)]
 pub struct SingleNodeQuorum {
     node_id: NodeId,
-    quorum_id: Option<[u8; 16]>,
+    quorum_id: Option<QuorumId>,
     /// The latest durable epoch.
     epoch: LeaderEpoch,
     state: ElectionState,

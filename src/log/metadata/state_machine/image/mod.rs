@@ -17,7 +17,7 @@ use super::{Event, LossReport, NodeImage, NodeStatus, PartitionImage, Registrati
 use crate::clock::MonotonicTime;
 use crate::config::{Durability, TopicConfig};
 use crate::error::{Error, OtherError};
-use crate::ids::NodeEpoch;
+use crate::ids::{DirectoryId, MetadataLogId, NodeEpoch};
 use crate::protocol::{Initial, stored, stored_enum, stored_struct};
 use crate::types::{LeaderEpoch, NodeId, ProducerId, TierId, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
@@ -33,11 +33,11 @@ stored_struct! {
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub(crate) struct MetadataImage {
         cluster_id: Option<String>,
-        log_id: Option<[u8; 16]>,
+        log_id: Option<MetadataLogId>,
         nodes: SortedMap<NodeId, NodeImage>,
         cordoned_nodes: SortedSet<NodeId>,
         /// The last directory id of each node that was unregistered.
-        unregistered_nodes: SortedMap<NodeId, [u8; 16]>,
+        unregistered_nodes: SortedMap<NodeId, DirectoryId>,
         topics: SortedMap<TopicId, Arc<TopicImage>>,
         pending_deletions: SortedMap<TopicId, PendingDeletion>,
         recently_deleted: VecDeque<TopicId>,
@@ -235,7 +235,7 @@ impl MetadataImage {
     }
 
     /// Returns the random id of a cluster's metadata log. It distinguishes clusters that have the same cluster id.
-    pub(crate) const fn log_id(&self) -> Option<[u8; 16]> {
+    pub(crate) const fn log_id(&self) -> Option<MetadataLogId> {
         self.log_id
     }
 
@@ -264,7 +264,7 @@ impl MetadataImage {
     }
 
     /// Returns the nodes that were unregistered, with their directory ids.
-    pub(crate) const fn unregistered_nodes(&self) -> &SortedMap<NodeId, [u8; 16]> {
+    pub(crate) const fn unregistered_nodes(&self) -> &SortedMap<NodeId, DirectoryId> {
         &self.unregistered_nodes
     }
 
@@ -409,7 +409,7 @@ impl MetadataImage {
         image
     }
 
-    pub(super) const fn set_log_id(&mut self, log_id: [u8; 16]) {
+    pub(super) const fn set_log_id(&mut self, log_id: MetadataLogId) {
         self.log_id = Some(log_id);
     }
 
@@ -463,7 +463,7 @@ impl MetadataImage {
         self.update_tiers_after(event);
     }
 
-    fn enable_cluster(&mut self, log_id: [u8; 16]) {
+    fn enable_cluster(&mut self, log_id: MetadataLogId) {
         self.log_id = Some(log_id);
         self.pending_deletions.clear();
         for topic in self.topics.values_mut().map(Arc::make_mut) {
@@ -492,7 +492,7 @@ impl MetadataImage {
         }
     }
 
-    fn unregister(&mut self, node: NodeId, directory_id: [u8; 16]) {
+    fn unregister(&mut self, node: NodeId, directory_id: DirectoryId) {
         self.nodes.remove(&node);
         self.cordoned_nodes.remove(&node);
         if self.unregistered_nodes.len() >= MAX_UNREGISTERED_NODES {

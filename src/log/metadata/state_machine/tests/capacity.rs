@@ -1,6 +1,7 @@
 //! Tests the limits on the size of the metadata.
 
 use super::*;
+use crate::ids::MetadataLogId;
 use crate::types::LeaderEpoch;
 
 /// Like `run`, without its comparison of whole images.
@@ -44,7 +45,8 @@ fn only_additions_are_rejected_well_below_the_snapshot_limit() {
     let name = "__consumer_offsets".to_owned();
     execute(&mut image, Command::EnsureInternalTopic { name, id: id(2), config: TopicConfig::new() }).unwrap();
 
-    let enable = Command::EnableCluster { log_id: [1; 16], node: NodeId(1), leader_epoch: LeaderEpoch(0) };
+    let enable =
+        Command::EnableCluster { log_id: MetadataLogId([1; 16]), node: NodeId(1), leader_epoch: LeaderEpoch(0) };
     execute(&mut image, enable).unwrap();
     assert_too_large(&mut image, configure("100", holding(32_000)));
     for number in 200..400 {

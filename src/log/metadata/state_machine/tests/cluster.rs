@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::*;
+use crate::ids::{DirectoryId, IncarnationId, MetadataLogId};
 use crate::types::{LeaderEpoch, Offset, PartitionState};
 
 pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(9);
@@ -20,8 +21,8 @@ pub(super) fn registration(node: u32) -> Registration {
         client_address: None,
         peer_address: None,
         id: NodeId(node),
-        incarnation_id: [0; 16],
-        directory_id: [0; 16],
+        incarnation_id: IncarnationId([0; 16]),
+        directory_id: DirectoryId([0; 16]),
         rack: None,
         client_only: false,
         session_timeout: SESSION_TIMEOUT,
@@ -29,7 +30,7 @@ pub(super) fn registration(node: u32) -> Registration {
 }
 
 pub(super) fn enable_cluster(leader_epoch: i32) -> Command {
-    Command::EnableCluster { log_id: [7; 16], node: NodeId(1), leader_epoch: LeaderEpoch(leader_epoch) }
+    Command::EnableCluster { log_id: MetadataLogId([7; 16]), node: NodeId(1), leader_epoch: LeaderEpoch(leader_epoch) }
 }
 
 pub(super) fn raw_ids(nodes: &[NodeId]) -> Vec<u32> {
@@ -120,7 +121,7 @@ impl Cluster {
     /// Registers a new incarnation with the same directory, and unfences it.
     pub(super) fn register_again(&mut self, node: u32, previous_run: PreviousRun) {
         let mut registration = self.node(node).registration.clone();
-        registration.incarnation_id = u128::from(self.image.version()).to_be_bytes();
+        registration.incarnation_id = IncarnationId(u128::from(self.image.version()).to_be_bytes());
         self.run(Command::RegisterNode { registration, previous_run }).unwrap();
         self.heartbeat(node);
     }
@@ -129,7 +130,11 @@ impl Cluster {
     pub(super) fn replace_directory(&mut self, node: u32) {
         self.fence(&[node]);
         let new_id = u128::from(self.image.version()).to_be_bytes();
-        self.join(Registration { incarnation_id: new_id, directory_id: new_id, ..registration(node) });
+        self.join(Registration {
+            incarnation_id: IncarnationId(new_id),
+            directory_id: DirectoryId(new_id),
+            ..registration(node)
+        });
     }
 
     pub(super) fn heartbeat(&mut self, node: u32) {

@@ -3,7 +3,7 @@
 use super::cluster::{Cluster, SESSION_TIMEOUT, registration};
 use super::*;
 use crate::error::OtherError;
-use crate::ids::NodeEpoch;
+use crate::ids::{DirectoryId, IncarnationId, NodeEpoch};
 use crate::types::LeaderEpoch;
 
 #[test]
@@ -30,7 +30,8 @@ fn node_is_fenced_until_it_has_caught_up() {
 #[test]
 fn duplicate_node_id_is_rejected_while_the_session_is_live() {
     let mut cluster = Cluster::new(1);
-    let other = Registration { incarnation_id: [9; 16], directory_id: [9; 16], ..registration(1) };
+    let other =
+        Registration { incarnation_id: IncarnationId([9; 16]), directory_id: DirectoryId([9; 16]), ..registration(1) };
     assert!(matches!(
         cluster.register(other.clone()),
         Err(Error::Other(OtherError::DuplicateNodeId { node: NodeId(1) }))
@@ -97,7 +98,11 @@ fn shutdown_moves_leaderships_and_is_not_undone_by_a_delayed_heartbeat() {
     cluster.heartbeat(1);
     assert_eq!(cluster.node(1).status, NodeStatus::ShutDown);
     // Another directory can take over the node id without waiting for the session to expire.
-    cluster.join(Registration { incarnation_id: [9; 16], directory_id: [9; 16], ..registration(1) });
+    cluster.join(Registration {
+        incarnation_id: IncarnationId([9; 16]),
+        directory_id: DirectoryId([9; 16]),
+        ..registration(1)
+    });
     assert!(cluster.node(1).is_active());
 }
 
