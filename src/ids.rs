@@ -4,6 +4,19 @@ use std::fmt;
 
 use crate::types::TopicId;
 
+/// Identifies a partition. Unlike its name, the id changes if the topic is deleted and recreated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PartitionId {
+    pub(crate) topic_id: TopicId,
+    pub(crate) index: u32,
+}
+
+impl PartitionId {
+    pub(crate) const fn new(topic_id: TopicId, index: u32) -> Self {
+        Self { topic_id, index }
+    }
+}
+
 /// Identifies one registration of a node with the controller (Kafka: broker epoch). A node that restarts gets a higher
 /// epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

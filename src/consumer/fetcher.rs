@@ -37,6 +37,7 @@ use super::subscription_state::{Buffered, PartitionSelector, ReturnedRecords, Su
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, OtherError, Result};
+use crate::ids::PartitionId;
 use crate::log::fetch::prefetcher::{PrefetchOptions, Prefetcher};
 use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
 use crate::log::group::state_machine::PartitionSet;
@@ -44,7 +45,7 @@ use crate::log::manager::local_topics::Target;
 use crate::log::node::Node;
 use crate::log::replica::Replica;
 use crate::partition::{FetchData, FetchSplitter, ReadOptions};
-use crate::types::{IsolationLevel, Offset, TopicId, TopicPartition};
+use crate::types::{IsolationLevel, Offset, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::sync::{self, Signal, signal_waker};
 
@@ -97,7 +98,7 @@ pub(super) struct Fetcher {
     remote_lookups: RemoteLookups,
     /// For each partition, the offset at which the current poll stops skipping aborted records and transaction markers.
     /// It is the first high watermark that the poll saw, so that the poll ends even if such records keep arriving.
-    skip_limits: SortedMap<(TopicId, u32), Offset>,
+    skip_limits: SortedMap<PartitionId, Offset>,
     /// The group membership whose lease permits reading. `None` unless the consumer has joined a group.
     membership: Option<Arc<MembershipManager>>,
     /// The partition that caused the last poll's error.
@@ -788,7 +789,7 @@ impl Fetcher {
             return FetchOutcome::Idle;
         }
         // The fetch skipped only invisible offsets, so there may be records after them.
-        let key = (state.topic_id(), state.partition_index);
+        let key = PartitionId::new(state.topic_id(), state.partition_index);
         let skip_limit = *self.skip_limits.entry(key).or_insert(fetched.high_watermark());
         if fetched.fetch_offset() < skip_limit { FetchOutcome::Retry } else { FetchOutcome::Idle }
     }

@@ -20,6 +20,7 @@
 use std::sync::Arc;
 
 use crate::error::{Error, OtherError, Result};
+use crate::ids::PartitionId;
 use crate::log::node::Node;
 use crate::log::produce::StandaloneLeader;
 use crate::log::state_machine::ProducerIdentity;
@@ -39,7 +40,7 @@ struct State {
     producer: ProducerIdentity,
     phase: Phase,
     /// The partitions that the coordinator has added to the transaction.
-    partitions: SortedSet<(TopicId, u32)>,
+    partitions: SortedSet<PartitionId>,
     registration: Registration,
     /// The error that prevents the open transaction from committing.
     failure: Option<Error>,
@@ -201,8 +202,8 @@ impl State {
 }
 
 impl TxnPartition {
-    const fn key(&self) -> (TopicId, u32) {
-        (self.topic_id, self.index)
+    const fn key(&self) -> PartitionId {
+        PartitionId::new(self.topic_id, self.index)
     }
 }
 

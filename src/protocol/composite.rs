@@ -9,6 +9,7 @@ use super::encoder::LengthType;
 use super::field::Null;
 use super::schema::layout;
 use super::{DecodeError, Decoder, Encoder, Field, Initial, Nullable, structs};
+use crate::ids::PartitionId;
 use crate::types::{PartitionState, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 
@@ -86,6 +87,23 @@ impl<A: Field, B: Field> Field for (A, B) {
 }
 
 impl<A: Field + Initial, B: Field + Initial> Nullable for (A, B) {}
+
+impl Initial for PartitionId {
+    const INITIAL: Self = Self::new(Initial::INITIAL, 0);
+}
+
+/// Encoded as a pair, so it has no tagged fields.
+impl Field for PartitionId {
+    fn write(&self, encoder: &mut Encoder) {
+        self.topic_id.write(encoder);
+        self.index.write(encoder);
+    }
+
+    fn read(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
+        self.topic_id.read(decoder)?;
+        self.index.read(decoder)
+    }
+}
 
 impl<T> Initial for VecDeque<T> {
     const INITIAL: Self = Self::new();

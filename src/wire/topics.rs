@@ -12,6 +12,7 @@ use super::{admin, codes, configs};
 use crate::cluster::membership::ClusterMember;
 use crate::config::TopicConfig;
 use crate::error::{Error, OtherError, Result};
+use crate::ids::PartitionId;
 use crate::log::metadata::state_machine::{self, Command, Reply};
 use crate::protocol::{
     CreatableTopic, CreatableTopicConfigs, CreatableTopicResult, CreatePartitionsRequest, CreatePartitionsResponse,
@@ -409,7 +410,8 @@ impl Elections<'_> {
         if self.is_unclean
             && let Some(member) = ClusterMember::of(self.context.node().controller())
         {
-            let election = member.elect_unclean_leader_async((topic_id, index), self.context.deadline());
+            let election =
+                member.elect_unclean_leader_async(PartitionId::new(topic_id, index), self.context.deadline());
             audited(self.context, format!("elect an unclean leader for {topic}-{index}"), election).await?;
             return Ok(());
         }

@@ -11,6 +11,7 @@ use crate::cluster::membership::{ClusterMember, Readiness};
 #[cfg(doc)]
 use crate::config::ClusterConfig;
 use crate::error::{Error, Result};
+use crate::ids::PartitionId;
 use crate::log::metadata::state_machine::Command;
 use crate::log::node::Node;
 use crate::types::{NodeId, TopicPartition};
@@ -95,7 +96,7 @@ impl Cluster {
     pub fn elect_unclean_leader(&self, partition: impl Into<TopicPartition>) -> Result<Option<DataLoss>> {
         let TopicPartition { topic, partition } = partition.into();
         let id = self.node.find_topic(&topic, Some(partition))?.id;
-        let was_elected = self.member.elect_unclean_leader((id, partition))?;
+        let was_elected = self.member.elect_unclean_leader(PartitionId::new(id, partition))?;
         if !was_elected {
             return Ok(None);
         }

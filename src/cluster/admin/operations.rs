@@ -9,6 +9,7 @@ use super::reassignment::ReassignmentPlan;
 use crate::clock::MonotonicTime;
 use crate::cluster::membership::ClusterMember;
 use crate::error::{Error, Result};
+use crate::ids::PartitionId;
 use crate::log::metadata::controller_client::Membership as _;
 use crate::log::metadata::state_machine::{self, Command, MetadataImage, Reply, Targets};
 use crate::types::NodeId;
@@ -33,7 +34,7 @@ impl ClusterOperations {
     }
 
     pub(crate) async fn acknowledge_data_loss(&self, loss: &DataLoss) -> Result<()> {
-        let partition = (loss.topic_id, loss.partition.partition);
+        let partition = PartitionId::new(loss.topic_id, loss.partition.partition);
         self.member.acknowledge_loss(partition, loss.leader_epoch, self.deadline).await
     }
 

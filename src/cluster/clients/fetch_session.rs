@@ -30,11 +30,12 @@ use super::reads::{ReadClient, SessionResponse, fetch_request, fetch_result};
 use crate::cluster::rpc::consumer_sessions::{INITIAL_EPOCH, NO_SESSION};
 use crate::cluster::rpc::fetch_service::{MAX_FETCH_BYTES, needs_consumer_action};
 use crate::error::{Error, OtherError, Result};
+use crate::ids::PartitionId;
 use crate::log::fetch::prefetcher::Demand;
 use crate::log::fetch::read_service::{FetchSpec, PartitionQuery};
 use crate::log::runtime::executor::Task;
 use crate::partition::RawFetch;
-use crate::types::{IsolationLevel, NodeId, TopicId};
+use crate::types::{IsolationLevel, NodeId};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sort::sort_by_key;
 
@@ -45,9 +46,9 @@ pub(super) struct SessionHandler {
     session_id: i32,
     next_epoch: i32,
     needs_full_request: bool,
-    partitions: SortedMap<(TopicId, u32), HandledPartition>,
+    partitions: SortedMap<PartitionId, HandledPartition>,
     /// The partitions that the next incremental request must list.
-    unsent: SortedSet<(TopicId, u32)>,
+    unsent: SortedSet<PartitionId>,
     totals: Totals,
     /// Whether the node is expected to have a result already, so that the next request is not a long poll.
     has_backlog: bool,
@@ -100,12 +101,12 @@ impl SessionHandler {
         self.partitions.is_empty()
     }
 
-    pub(super) fn contains(&self, id: (TopicId, u32)) -> bool {
+    pub(super) fn contains(&self, id: PartitionId) -> bool {
         self.partitions.contains_key(&id)
     }
 
     /// Adds a partition, or replaces its index and demand.
-    pub(super) fn set_demand(&mut self, id: (TopicId, u32), index: usize, demand: Demand) {
+    pub(super) fn set_demand(&mut self, id: PartitionId, index: usize, demand: Demand) {
         let new = HandledPartition { index: None, demand: Demand::Nothing, sent: None };
         let partition = self.partitions.entry(id).or_insert(new);
         self.totals.subtract(&partition.demand);
@@ -208,7 +209,7 @@ impl SessionHandler {
         }
         if self.next_epoch == INITIAL_EPOCH {
             // A new session serves the partitions in this order, so those that have waited longest go first (KIP-74).
-            sort_by_key(&mut queries, |query| match self.partitions[&(query.topic_id, query.partition)].demand {
+            sort_by_key(&mut queries, |query| match self.partitions[&query.partition_id()].demand {
                 Demand::Fetch { last_served_round, .. } => last_served_round,
                 _ => 0,
             });
@@ -250,7 +251,8 @@ impl SessionHandler {
         for topic in response.topics {
             for data in topic.partitions {
                 response_bytes += data.records.len();
-                let Some(partition) = self.partitions.get_mut(&(topic.topic_id, data.partition_index)) else {
+                let id = PartitionId::new(topic.topic_id, data.partition_index);
+                let Some(partition) = self.partitions.get_mut(&id) else {
                     continue;
                 };
                 let Some(query) = partition.sent else { continue };

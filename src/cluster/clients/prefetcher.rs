@@ -22,10 +22,11 @@ use super::reads::ReadClient;
 use crate::clock::MonotonicTime;
 use crate::config::ClusterConfig;
 use crate::error::Result;
+use crate::ids::PartitionId;
 use crate::log::fetch::prefetcher::{Assignment, Demand, Lookup, PrefetchOptions, Prefetcher};
 use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
 use crate::log::runtime::executor::{Executor, Task};
-use crate::types::{IsolationLevel, NodeId, Offset, TopicId};
+use crate::types::{IsolationLevel, NodeId, Offset};
 use crate::util::collections::SortedMap;
 
 /// The requests in flight for one consumer or reader in a cluster.
@@ -54,7 +55,7 @@ pub(super) struct ClusterPrefetcher {
 /// A request for offsets from one leader.
 struct InFlightLookup {
     /// The queries, by topic and partition.
-    queries: SortedMap<(TopicId, u32), SentLookup>,
+    queries: SortedMap<PartitionId, SentLookup>,
     task: Task<Vec<Result<Offset>>>,
 }
 
@@ -66,7 +67,7 @@ struct SentLookup {
 
 impl InFlightLookup {
     fn index_of(&self, query: &PartitionQuery<Lookup>) -> Option<usize> {
-        let sent = self.queries.get(&(query.topic_id, query.partition))?;
+        let sent = self.queries.get(&query.partition_id())?;
         if sent.query == *query { Some(sent.index) } else { None }
     }
 
@@ -159,7 +160,7 @@ impl ClusterPrefetcher {
         let mut sent = SortedMap::new();
         let mut queries = Vec::with_capacity(needed.queries.len());
         for &query in &needed.queries {
-            sent.insert((query.topic_id, query.partition), SentLookup { query, index: queries.len() });
+            sent.insert(query.partition_id(), SentLookup { query, index: queries.len() });
             queries.push(without_lookup_id(&query));
         }
         let delay = if needed.has_first_attempt { Duration::ZERO } else { self.retry_backoff };

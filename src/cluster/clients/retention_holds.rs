@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::clock::MonotonicTime;
 use crate::error::Result;
+use crate::ids::PartitionId;
 use crate::log::group::client::GroupClient;
 use crate::log::group::state_machine::CommittedOffsets;
 use crate::log::manager::local_topics::LocalTopics;
@@ -89,7 +90,7 @@ impl HoldingGroups for ClusterHoldingGroups {
 
     fn report_losses(&self, topic_id: TopicId, partition: &TopicPartition, losses: LossesByGroup) {
         let pass = PassLosses { time: self.executor.now(), by_group: losses };
-        self.loss_history.push((topic_id, partition.partition), pass);
+        self.loss_history.push(PartitionId::new(topic_id, partition.partition), pass);
     }
 
     /// Does nothing. In a cluster, lag monitors receive the losses with the statistics of each leader.

@@ -14,10 +14,9 @@ use std::time::Duration;
 use super::connection::ControllerConnection;
 use super::publisher::MetadataPublisher;
 use crate::clock::MonotonicTime;
-use crate::cluster::replica::PartitionId;
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, OtherError, Result};
-use crate::ids::NodeEpoch;
+use crate::ids::{NodeEpoch, PartitionId};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, TopicImage};
 use crate::log::runtime::executor::{BoxFuture, join_all, race};
@@ -65,7 +64,8 @@ impl Elections {
 
     /// Elects a leader for an offline partition. Returns `false` if no unclean election was needed, because the
     /// partition already had a leader or got one in a clean election.
-    pub(super) async fn elect(&self, (id, index): PartitionId, deadline: MonotonicTime) -> Result<bool> {
+    pub(super) async fn elect(&self, partition_id: PartitionId, deadline: MonotonicTime) -> Result<bool> {
+        let PartitionId { topic_id: id, index } = partition_id;
         // The partition's leader epoch at the start of this call.
         let mut initial_epoch = None;
         loop {
@@ -78,7 +78,7 @@ impl Elections {
                 let had_unclean_election = partition.unclean_leader_epoch > initial_epoch;
                 return Ok(had_unclean_election);
             }
-            let partitions = [(id, index)];
+            let partitions = [partition_id];
             let collection = self.collect_logs(&image, &partitions);
             let logs = self.connection.executor().timeout_at(deadline, collection).await.ok_or(Error::TimedOut)?;
             if logs.is_empty() {
@@ -93,7 +93,7 @@ impl Elections {
     /// Clears the controller's report of the loss in `epoch`, and waits until this node has applied the change.
     pub(super) async fn acknowledge(
         &self,
-        (topic_id, partition): PartitionId,
+        PartitionId { topic_id, index: partition }: PartitionId,
         epoch: LeaderEpoch,
         deadline: MonotonicTime,
     ) -> Result<()> {
@@ -139,7 +139,7 @@ impl Elections {
         for topic in image.topics() {
             for (index, partition) in (0..).zip(&topic.partitions) {
                 if needs_comparison(topic, partition) {
-                    offline.push((topic.id, index));
+                    offline.push(PartitionId::new(topic.id, index));
                 }
                 has_losses |= topic.unacknowledged_loss(index).is_some();
                 if let Some(report) = self.unreported_loss(topic, index) {
@@ -168,7 +168,7 @@ impl Elections {
     /// Asks the available replicas of `partitions` to describe their logs.
     async fn collect_logs(&self, image: &MetadataImage, partitions: &[PartitionId]) -> Vec<ReplicaLogInfo> {
         let mut requests = SortedMap::new();
-        for &(topic_id, index) in partitions {
+        for &PartitionId { topic_id, index } in partitions {
             let Some(partition) = image.partition(topic_id, index) else { continue };
             for node in image.available_replicas(partition) {
                 let request = requests.entry(node).or_insert_with(|| ReplicaLogInfoRequest {

@@ -63,7 +63,7 @@ use super::rpc::router::Router;
 use crate::clock::MonotonicTime;
 use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, OtherError, Result};
-use crate::ids::{IncarnationId, NodeEpoch};
+use crate::ids::{IncarnationId, NodeEpoch, PartitionId};
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::controller_client::{ControllerClient, Membership};
@@ -76,7 +76,7 @@ use crate::protocol::{
     AllocateProducerIdsRequest, AlterPartitionData, AlterPartitionRequest, AlterPartitionTopic, BrokerState,
     ChangeVotersRequest, QuorumState, ReportDivergenceRequest, group_by_topic,
 };
-use crate::types::{LeaderEpoch, NodeId, TopicId};
+use crate::types::{LeaderEpoch, NodeId};
 use crate::util::trace;
 
 pub(crate) use connection::is_unavailable;
@@ -435,14 +435,14 @@ impl ClusterMember {
 
     /// Elects a leader for an offline partition. Returns `false` if no unclean election was needed, because the
     /// partition already had a leader or got one in a clean election.
-    pub(crate) fn elect_unclean_leader(&self, partition: (TopicId, u32)) -> Result<bool> {
+    pub(crate) fn elect_unclean_leader(&self, partition: PartitionId) -> Result<bool> {
         self.block_on(|deadline| self.elections.elect(partition, deadline))
     }
 
     /// Like [`Self::elect_unclean_leader`], but does not block the thread.
     pub(crate) async fn elect_unclean_leader_async(
         &self,
-        partition: (TopicId, u32),
+        partition: PartitionId,
         deadline: MonotonicTime,
     ) -> Result<bool> {
         self.elections.elect(partition, deadline).await
@@ -452,7 +452,7 @@ impl ClusterMember {
     /// partition's latest loss.
     pub(crate) async fn acknowledge_loss(
         &self,
-        partition: (TopicId, u32),
+        partition: PartitionId,
         epoch: LeaderEpoch,
         deadline: MonotonicTime,
     ) -> Result<()> {
@@ -564,7 +564,7 @@ impl ControllerChannel for ClusterMember {
 
     fn report_loss(
         &self,
-        (topic_id, partition): (TopicId, u32),
+        PartitionId { topic_id, index: partition }: PartitionId,
         epoch: LeaderEpoch,
         first_offset: crate::types::Offset,
     ) -> BoxFuture<'_, Result<()>> {
@@ -577,7 +577,7 @@ impl ControllerChannel for ClusterMember {
 
     fn report_divergence(
         &self,
-        (topic_id, partition): (TopicId, u32),
+        PartitionId { topic_id, index: partition }: PartitionId,
         divergence: Divergence,
     ) -> BoxFuture<'_, Result<()>> {
         let request = ReportDivergenceRequest {

@@ -3,10 +3,9 @@
 //! `node.taffrail` marks a log directory as part of a cluster.
 
 use super::address_book::Addresses;
-use crate::cluster::replica::PartitionId;
 use crate::config::ClusterConfig;
 use crate::error::{Corruption, Error, LogDirProblem, Result};
-use crate::ids::{DirectoryId, MetadataLogId};
+use crate::ids::{DirectoryId, MetadataLogId, PartitionId};
 use crate::log::manager::log_dir::{LogDir, NODE_STATE_FILE};
 use crate::log::metadata::state_machine::{MetadataImage, MetadataPosition};
 use crate::protocol::{stored, stored_struct};

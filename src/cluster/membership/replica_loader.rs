@@ -19,10 +19,9 @@ use std::sync::Arc;
 use super::address_book::registered_addresses;
 use super::events::report_changes;
 use super::node_state::NodeState;
-use crate::cluster::replica::PartitionId;
 use crate::cluster::replica_manager::ReplicaManager;
 use crate::error::{CloseReason, Result};
-use crate::ids::NodeEpoch;
+use crate::ids::{NodeEpoch, PartitionId};
 use crate::log::manager::local_topics::{Route, Topic, Topics};
 use crate::log::manager::log_manager::{LogManager, PartitionToOpen};
 use crate::log::metadata::cache::MetadataCache;
@@ -129,7 +128,7 @@ impl ReplicaLoader {
     /// Returns the reports that the controller has yet to record.
     pub(super) fn reports(&self) -> Vec<ReplicaReport> {
         let mut reports = Vec::new();
-        for (&(topic_id, partition), replica) in &self.withheld {
+        for (id, replica) in &self.withheld {
             if !replica.needs_report {
                 continue;
             }
@@ -137,7 +136,7 @@ impl ReplicaLoader {
                 None => ReplicaCondition::Offline,
                 Some(_) => ReplicaCondition::Incomplete,
             };
-            reports.push(ReplicaReport { topic_id, partition, condition });
+            reports.push(ReplicaReport { topic_id: id.topic_id, partition: id.index, condition });
         }
         reports
     }
@@ -212,7 +211,7 @@ impl ReplicaLoader {
         if !is_unchanged {
             return true;
         }
-        let mut withheld = self.withheld.range((topic.id, 0)..=(topic.id, u32::MAX));
+        let mut withheld = self.withheld.range(PartitionId::new(topic.id, 0)..=PartitionId::new(topic.id, u32::MAX));
         withheld.next().is_some()
     }
 
@@ -249,7 +248,7 @@ impl ReplicaLoader {
     /// needing a report.
     fn acknowledge(&mut self, node_epoch: Option<NodeEpoch>, recorded: &[ReplicaReport]) {
         for report in recorded {
-            if let Some(replica) = self.withheld.get_mut(&(report.topic_id, report.partition)) {
+            if let Some(replica) = self.withheld.get_mut(&PartitionId::new(report.topic_id, report.partition)) {
                 replica.needs_report = false;
             }
         }
@@ -263,7 +262,7 @@ impl ReplicaLoader {
     }
 
     fn remove_deleted(&mut self, image: &MetadataImage) {
-        self.close_withheld(CloseReason::TopicDeleted, |(topic_id, _)| image.topic_by_id(*topic_id).is_none());
+        self.close_withheld(CloseReason::TopicDeleted, |id| image.topic_by_id(id.topic_id).is_none());
         for topic in self.log_manager.topics().snapshot().values() {
             if image.topic_by_id(topic.id).is_some() {
                 continue;
@@ -284,8 +283,8 @@ impl ReplicaLoader {
         partition.state.replicas.contains(&node) && !partition.was_added_after(node, self.state.applied.version)
     }
 
-    fn is_unassigned(&self, image: &MetadataImage, (id, index): PartitionId) -> bool {
-        image.partition(id, index).is_some_and(|partition| !self.is_assigned(partition))
+    fn is_unassigned(&self, image: &MetadataImage, id: PartitionId) -> bool {
+        image.partition(id.topic_id, id.index).is_some_and(|partition| !self.is_assigned(partition))
     }
 
     /// Closes the replicas that were moved off this node, and removes them from the routes.
@@ -310,7 +309,7 @@ impl ReplicaLoader {
         if self.log_manager.tier().is_some() || image.bucket().is_none() {
             return;
         }
-        let is_tiered = |&(id, _): &PartitionId| image.topic_by_id(id).is_some_and(|topic| topic.tier.is_some());
+        let is_tiered = |id: &PartitionId| image.topic_by_id(id.topic_id).is_some_and(|topic| topic.tier.is_some());
         let mut closed = SortedSet::new();
         for (id, replica) in &self.withheld {
             if is_tiered(id) && replica.opened.is_some() {
@@ -333,7 +332,7 @@ impl ReplicaLoader {
         let mut closed = Vec::new();
         for topic in topics.values_mut() {
             for index in 0..topic.partition_count() {
-                let id = (topic.id, index);
+                let id = PartitionId::new(topic.id, index);
                 let Some(replica) = &topic.routes[index as usize].replica else { continue };
                 if is_selected(id, replica) {
                     self.replicas.remove_replica(replica);
@@ -368,7 +367,7 @@ impl ReplicaLoader {
         if self.has_strays || !withheld.is_empty() {
             let result = self.log_manager.remove_strays(image, &|id, name| {
                 let Some(topic) = image.topic_by_id(id) else { return !self.removals.contains(&id) };
-                topic.name == name.topic && self.is_unassigned(image, (id, name.partition))
+                topic.name == name.topic && self.is_unassigned(image, PartitionId::new(id, name.partition))
             });
             self.has_strays = result.is_err();
             self.report_if_failed("delete a replica", result);
@@ -425,8 +424,8 @@ impl ReplicaLoader {
                     continue;
                 }
                 let is_in_use = existing.is_some_and(|topic| topic.replica(index).is_ok());
-                let is_open_but_withheld =
-                    self.withheld.get(&(metadata.id, index)).is_some_and(|replica| replica.opened.is_some());
+                let id = PartitionId::new(metadata.id, index);
+                let is_open_but_withheld = self.withheld.get(&id).is_some_and(|replica| replica.opened.is_some());
                 if !is_in_use && !is_open_but_withheld {
                     requests.push(PartitionToOpen { metadata, index });
                 }
@@ -514,7 +513,7 @@ impl ReplicaLoader {
         let mut routes = Vec::with_capacity(metadata.partitions.len());
         for (index, partition) in (0..).zip(&metadata.partitions) {
             let previous = existing.and_then(|topic| topic.routes.get(index as usize));
-            let released = self.release((metadata.id, index));
+            let released = self.release(PartitionId::new(metadata.id, index));
             let released = released.map(|partition| self.replicas.create_replica(metadata.id, partition));
             let has_same_state = previous.is_some_and(|route| route.state == partition.state);
             if released.is_some() || !has_same_state {

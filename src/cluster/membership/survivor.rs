@@ -14,7 +14,7 @@ use super::succession::{SUPERSEDED_FILE, is_superseded};
 use super::voter_storage::VoterIdentity;
 use crate::clock::Clock;
 use crate::error::{CloseReason, Error, LogDirProblem, Result};
-use crate::ids::{DirectoryId, MetadataLogId};
+use crate::ids::{DirectoryId, MetadataLogId, PartitionId};
 use crate::log::manager::log_dir::LogDir;
 use crate::log::metadata::metadata_log::MetadataLog;
 use crate::log::metadata::quorum::record::RaftRecord;
@@ -104,7 +104,7 @@ impl Survivor {
     pub(crate) fn incomplete_replicas(&self) -> Result<Vec<TopicPartition>> {
         let mut names = self.log_dir.list_partitions()?;
         names.retain(|name| match self.log_dir.read_topic_id(name) {
-            Ok(Some(id)) => self.state.incomplete.contains(&(id, name.partition)),
+            Ok(Some(id)) => self.state.incomplete.contains(&PartitionId::new(id, name.partition)),
             // A starting node also takes a missing or unreadable topic id as a sign of lost files.
             Ok(None) | Err(_) => !matches!(self.log_dir.is_partition(name), Ok(false)),
         });

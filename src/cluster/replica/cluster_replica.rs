@@ -40,11 +40,12 @@ use super::replicated_log::{Divergence, PartitionFetch, PartitionResponse, Repli
 use super::tail_cache::CachedBatch;
 use super::tier::TierAccess;
 use super::tier_claim::TierClaim;
-use super::work_queue::{PartitionId, WorkQueue};
+use super::work_queue::WorkQueue;
 use super::write_health::WriteHealth;
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::{IsrChange, IsrOutcome, PartitionMetadata, Replication};
 use crate::error::{Error, OtherError, Result};
+use crate::ids::PartitionId;
 use crate::log::metadata::state_machine::PendingRemoval;
 use crate::log::replica::{Replica, ReplicaRole};
 use crate::log::runtime::executor::{Executor, LazyTimer, current_waker};

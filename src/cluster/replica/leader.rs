@@ -20,11 +20,11 @@ use super::replicated_log::{PartitionFetch, PartitionResponse, ReplicatedLog, vi
 use super::tail_cache::TailCache;
 use super::tier::LeaderTier;
 use super::tier_announcements::receive_fault;
-use super::work_queue::{PartitionId, WorkQueue};
+use super::work_queue::WorkQueue;
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::{Fetch, FetchDecision, FetchResponse, IsrChange, IsrOutcome, LeaderOutput};
 use crate::error::{Error, OtherError, Result};
-use crate::ids::NodeEpoch;
+use crate::ids::{NodeEpoch, PartitionId};
 use crate::log::metadata::state_machine::PendingRemoval;
 use crate::log::runtime::job_queue::{Job, JobQueue};
 use crate::log::runtime::next_deadline::earlier;

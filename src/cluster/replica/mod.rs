@@ -26,4 +26,4 @@ pub(crate) use replicated_log::{Divergence, PartitionFetch, PartitionResponse};
 pub(crate) use tail_cache::MAX_CACHED_BYTES;
 pub(crate) use tier::LeaderTier;
 pub(crate) use tier_claim::TierClaim;
-pub(crate) use work_queue::{PartitionId, WorkQueue};
+pub(crate) use work_queue::WorkQueue;

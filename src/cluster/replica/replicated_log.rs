@@ -5,10 +5,10 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::tier::{LeaderTier, TierAccess};
-use super::work_queue::PartitionId;
 use super::write_health::WriteHealth;
 use crate::cluster::replication::{FetchDecision, FetchPosition, FetchResponse, LogView, Replication};
 use crate::error::Result;
+use crate::ids::PartitionId;
 use crate::partition::{CatchUpPoint, LogState, Partition, ReadLimit, ReadOptions};
 use crate::types::{IsolationLevel, LeaderEpoch, Offset};
 use crate::util::trace;

@@ -2,12 +2,9 @@
 
 use std::collections::VecDeque;
 
-use crate::types::TopicId;
+use crate::ids::PartitionId;
 use crate::util::collections::SortedSet;
 use crate::util::sync::{Mutex, Notify};
-
-/// A topic id and a partition index.
-pub(crate) type PartitionId = (TopicId, u32);
 
 /// A FIFO queue that holds each partition at most once.
 #[derive(Debug, Default)]

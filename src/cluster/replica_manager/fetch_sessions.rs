@@ -19,11 +19,11 @@ use super::messages::{decode_fetch, encode_response, next_session_epoch, require
 use super::pending_responses::{OFFSET_UPDATE_DELAY, PendingResponses};
 use super::registry::Registry;
 use crate::clock::MonotonicTime;
-use crate::cluster::replica::{ClusterReplica, PartitionFetch, PartitionId, PartitionResponse, SessionLink, WorkQueue};
+use crate::cluster::replica::{ClusterReplica, PartitionFetch, PartitionResponse, SessionLink, WorkQueue};
 use crate::cluster::replication::FetchDecision;
 use crate::cluster::rpc::session_reads::{FinishedRead, KeptReads, SessionReads};
 use crate::error::{Error, OtherError, Result};
-use crate::ids::NodeEpoch;
+use crate::ids::{NodeEpoch, PartitionId};
 use crate::log::runtime::executor::{Executor, race, yield_now};
 use crate::log::runtime::throttle::Throttle;
 use crate::partition::RawFetch;
@@ -92,7 +92,7 @@ impl FetchSessions {
         for topic in &request.topics {
             fetches.reserve(topic.partitions.len());
             for fetch in &topic.partitions {
-                let id = (topic.topic_id, fetch.partition);
+                let id = PartitionId::new(topic.topic_id, fetch.partition);
                 fetches.push((id, decode_fetch(fetch)?));
             }
         }
@@ -118,8 +118,7 @@ impl FetchSessions {
         *session.offset_updates.lock() = responses;
         session.end_fetch(request.session_epoch, now);
 
-        let partitions =
-            due.into_iter().map(|((topic_id, index), response)| (topic_id, encode_response(index, response)));
+        let partitions = due.into_iter().map(|(id, response)| (id.topic_id, encode_response(id.index, response)));
         let mut topics = Vec::new();
         for (topic_id, partitions) in group_by_topic(partitions) {
             topics.push(FetchableTopicResponse { topic_id, partitions, ..Default::default() });
@@ -186,7 +185,7 @@ impl FetchSessions {
             }
         };
         for topic in &request.forgotten_topics_data {
-            for id in topic.partitions.iter().map(|index| (topic.topic_id, *index)) {
+            for id in topic.partitions.iter().map(|index| PartitionId::new(topic.topic_id, *index)) {
                 cancel_read(id);
                 responses.remove(id);
                 if let Some(replica) = self.registry.get(id) {
@@ -313,7 +312,7 @@ impl FetchSessions {
     }
 
     fn replica(&self, id: PartitionId) -> Result<Arc<ClusterReplica>> {
-        self.registry.get(id).ok_or(Error::Other(OtherError::UnknownTopicId { id: id.0 }))
+        self.registry.get(id).ok_or(Error::Other(OtherError::UnknownTopicId { id: id.topic_id }))
     }
 }
 

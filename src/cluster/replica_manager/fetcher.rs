@@ -10,7 +10,7 @@ use crate::cluster::replica::{FetchStep, PartitionFetch, WorkQueue};
 use crate::cluster::rpc::router::Router;
 use crate::config::ClusterConfig;
 use crate::error::Result;
-use crate::ids::NodeEpoch;
+use crate::ids::{NodeEpoch, PartitionId};
 use crate::log::runtime::executor::{Executor, race};
 use crate::log::runtime::job_queue::{Job, wait_for_fast_jobs};
 use crate::protocol::{
@@ -80,7 +80,7 @@ impl ReplicaFetcher {
             session.epoch = next_session_epoch(session.epoch);
             for topic in response.responses {
                 for data in topic.partitions {
-                    let id = (topic.topic_id, data.partition_index);
+                    let id = PartitionId::new(topic.topic_id, data.partition_index);
                     if let Some(replica) = self.registry.get(id)
                         && let Some(fetch) = session.partitions.get(id)
                     {
@@ -108,8 +108,7 @@ impl ReplicaFetcher {
             match step {
                 FetchStep::Fetch(fetch) => {
                     session.partitions.insert(id, fetch);
-                    let (topic_id, index) = id;
-                    updated.push((topic_id, encode_fetch(index, &fetch)));
+                    updated.push((id.topic_id, encode_fetch(id.index, &fetch)));
                     continue;
                 }
                 FetchStep::Truncate(job) => self.writes.push(PendingWrite { job, bytes: 0 }),
@@ -117,7 +116,7 @@ impl ReplicaFetcher {
             }
             let was_in_session = session.partitions.remove(id).is_some();
             if was_in_session {
-                forgotten.push(id);
+                forgotten.push((id.topic_id, id.index));
             }
         }
         self.writes.retain(|write| !write.job.is_finished());

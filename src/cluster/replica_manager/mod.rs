@@ -29,12 +29,12 @@ use std::time::Duration;
 
 use super::disk_monitor::DiskMonitor;
 use super::replica::{
-    Assignment, ClusterReplica, ControllerQueues, MAX_CACHED_BYTES, MemoryBudget, PartitionId, RoleChange, WorkQueue,
+    Assignment, ClusterReplica, ControllerQueues, MAX_CACHED_BYTES, MemoryBudget, RoleChange, WorkQueue,
 };
 use super::rpc::router::Router;
 use crate::cluster::replication::{ActiveNodes, IsrReplication, Replication, ReplicationContext};
 use crate::config::ClusterConfig;
-use crate::ids::NodeEpoch;
+use crate::ids::{NodeEpoch, PartitionId};
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::state_machine::MetadataImage;
 use crate::log::replica::Replica;
@@ -167,7 +167,7 @@ impl ReplicaManager {
     pub(crate) fn create_replica(&self, topic_id: TopicId, partition: Partition) -> Arc<Replica> {
         let name = partition.name().clone();
         let executor = self.scheduler.executor();
-        let id = (topic_id, name.partition);
+        let id = PartitionId::new(topic_id, name.partition);
         let context = ReplicationContext::new(self.env.node_id(), name, self.config.max_replica_lag);
         let replication = (self.factory.0)(&context);
         let queues = Arc::clone(&self.controller_queues);
@@ -279,7 +279,7 @@ impl ReplicaManager {
     fn assignment(
         &self,
         image: &MetadataImage,
-        (topic_id, index): PartitionId,
+        PartitionId { topic_id, index }: PartitionId,
         active_nodes: &Arc<ActiveNodes>,
     ) -> Option<Assignment> {
         let node_id = self.env.node_id();

@@ -1,7 +1,7 @@
 //! A map keyed by topic id and partition index. Replication looks up a partition for every batch, so the partitions of
 //! a topic are indexed directly instead of searched.
 
-use crate::cluster::replica::PartitionId;
+use crate::ids::PartitionId;
 use crate::types::TopicId;
 use crate::util::collections::SortedMap;
 
@@ -24,12 +24,12 @@ impl<T> PartitionMap<T> {
         self.topics.is_empty()
     }
 
-    pub(super) fn get(&self, (topic_id, index): PartitionId) -> Option<&T> {
+    pub(super) fn get(&self, PartitionId { topic_id, index }: PartitionId) -> Option<&T> {
         let values = self.topics.get(&topic_id)?;
         values.get(index as usize)?.as_ref()
     }
 
-    pub(super) fn insert(&mut self, (topic_id, index): PartitionId, value: T) {
+    pub(super) fn insert(&mut self, PartitionId { topic_id, index }: PartitionId, value: T) {
         let index = index as usize;
         let values = self.topics.entry(topic_id).or_default();
         while values.len() <= index {
@@ -38,7 +38,7 @@ impl<T> PartitionMap<T> {
         values[index] = Some(value);
     }
 
-    pub(super) fn remove(&mut self, (topic_id, index): PartitionId) -> Option<T> {
+    pub(super) fn remove(&mut self, PartitionId { topic_id, index }: PartitionId) -> Option<T> {
         let values = self.topics.get_mut(&topic_id)?;
         let removed = values.get_mut(index as usize)?.take();
         while let Some(None) = values.last() {
@@ -55,7 +55,7 @@ impl<T> PartitionMap<T> {
         for (topic_id, values) in &self.topics {
             for (index, value) in (0..).zip(values) {
                 if let Some(value) = value {
-                    visit((*topic_id, index), value);
+                    visit(PartitionId::new(*topic_id, index), value);
                 }
             }
         }

@@ -7,8 +7,9 @@ use std::mem;
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
-use crate::cluster::replica::{PartitionId, PartitionResponse};
+use crate::cluster::replica::PartitionResponse;
 use crate::error::Result;
+use crate::ids::PartitionId;
 use crate::util::collections::SortedMap;
 
 /// The age at which an offset update joins the records of other partitions, and the time for which a fetch waits for

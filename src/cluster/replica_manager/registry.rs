@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::partition_map::PartitionMap;
-use crate::cluster::replica::{ClusterReplica, PartitionId};
-use crate::ids::NodeEpoch;
+use crate::cluster::replica::ClusterReplica;
+use crate::ids::{NodeEpoch, PartitionId};
 use crate::log::runtime::executor::Task;
 use crate::util::sync::Mutex;
 

@@ -18,9 +18,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::registry::Registry;
-use crate::cluster::replica::{ClusterReplica, ControllerQueues, PartitionId};
+use crate::cluster::replica::{ClusterReplica, ControllerQueues};
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, OtherError, Result};
+use crate::ids::PartitionId;
 use crate::log::runtime::executor::{Executor, Task};
 use crate::partition::{Partition, Patch, RepairStep, SegmentRepair, WantedRange};
 use crate::protocol::{RepairFetchRequest, RepairFetchResponse};
@@ -196,7 +197,7 @@ impl Repairer {
     ///   records has responded.
     async fn search(&mut self, replica: &ClusterReplica, base: Offset, wanted: &WantedRange) -> Search {
         let Some(sources) = replica.repair_sources() else { return Search::NotFound };
-        let (topic_id, partition) = replica.id();
+        let PartitionId { topic_id, index: partition } = replica.id();
         let start_offset = wanted.offsets.start;
         let end_offset = wanted.offsets.end;
         let request =
@@ -330,7 +331,7 @@ pub(super) fn register_handler(router: &Router, executor: &Arc<Executor>, regist
     router.register(move |_, request: RepairFetchRequest| {
         let scrub_lock = Arc::clone(&scrub_lock);
         let executor = Arc::clone(&executor);
-        let replica = registry.get((request.topic_id, request.partition));
+        let replica = registry.get(PartitionId::new(request.topic_id, request.partition));
         async move {
             let replica = replica.ok_or(Error::Other(OtherError::UnknownTopicId { id: request.topic_id }))?;
             let wanted =

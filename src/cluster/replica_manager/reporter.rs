@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::registry::Registry;
-use crate::cluster::replica::{ControllerQueues, Divergence, PartitionId, WorkQueue};
+use crate::cluster::replica::{ControllerQueues, Divergence, WorkQueue};
 use crate::cluster::replication::{IsrChange, IsrOutcome};
 use crate::error::{Error, OtherError, Result};
-use crate::ids::NodeEpoch;
+use crate::ids::{NodeEpoch, PartitionId};
 use crate::log::metadata::state_machine::{self, ReplicaCondition, ReplicaReport};
 use crate::log::runtime::executor::{BoxFuture, Executor};
 use crate::types::{LeaderEpoch, Offset};
@@ -85,11 +85,11 @@ impl Reporter {
         loop {
             self.queues.confirmations.ready().await;
             let mut reports = Vec::new();
-            for (topic_id, partition) in self.queues.confirmations.drain() {
-                let Some(replica) = self.registry.get((topic_id, partition)) else { continue };
+            for id in self.queues.confirmations.drain() {
+                let Some(replica) = self.registry.get(id) else { continue };
                 let Some(partition_epoch) = replica.confirmed_epoch() else { continue };
                 let condition = ReplicaCondition::ConfirmsRemoval { partition_epoch };
-                reports.push(ReplicaReport { topic_id, partition, condition });
+                reports.push(ReplicaReport { topic_id: id.topic_id, partition: id.index, condition });
             }
             self.send_reports(&reports).await;
         }
@@ -205,8 +205,8 @@ impl Reporter {
 
     async fn report(&self, partitions: &[PartitionId], condition: ReplicaCondition) {
         let mut reports = Vec::with_capacity(partitions.len());
-        for &(topic_id, partition) in partitions {
-            reports.push(ReplicaReport { topic_id, partition, condition });
+        for id in partitions {
+            reports.push(ReplicaReport { topic_id: id.topic_id, partition: id.index, condition });
         }
         self.send_reports(&reports).await;
     }
@@ -226,7 +226,7 @@ impl Reporter {
     }
 }
 
-fn to_command((topic_id, partition): PartitionId, change: &IsrChange) -> state_machine::IsrChange {
+fn to_command(PartitionId { topic_id, index: partition }: PartitionId, change: &IsrChange) -> state_machine::IsrChange {
     state_machine::IsrChange {
         topic_id,
         partition,

@@ -11,7 +11,7 @@ use crate::clock::{ManualClock, MonotonicTime};
 use crate::cluster::replica::{Assignment, ClusterReplica, FetchStep, PartitionFetch, RoleChange, WorkQueue};
 use crate::cluster::replication::{FetchPosition, IsrReplication, ReplicationContext};
 use crate::error::{Error, OtherError, Result};
-use crate::ids::NodeEpoch;
+use crate::ids::{NodeEpoch, PartitionId};
 use crate::log::replica::Replica;
 use crate::log::runtime::executor::{Executor, Task};
 use crate::log::runtime::partition_workers::PartitionWorkers;
@@ -66,7 +66,7 @@ impl Fixture {
             let partition = builder.in_log(context).open().unwrap();
             let isr = IsrReplication::new(&ReplicationContext::new(LEADER, partition.name().clone(), 30 * SECOND));
             let replica = ClusterReplica::new(
-                (TOPIC, index),
+                PartitionId::new(TOPIC, index),
                 partition,
                 Box::new(isr),
                 Arc::clone(&executor),
@@ -296,7 +296,7 @@ fn response_from_before_a_role_change_is_ignored() {
     let fetcher = Arc::default();
     source.append(0);
     let data = source.fetch(request(0, &[(0, 0)])).remove(0);
-    let replica = node.registry.get((TOPIC, 0)).unwrap();
+    let replica = node.registry.get(PartitionId::new(TOPIC, 0)).unwrap();
     let follow = |epoch| {
         let assignment = assignment(|state| (state.leader, state.leader_epoch) = (Some(FOLLOWER), LeaderEpoch(epoch)));
         assign(&replica, assignment, Some(Arc::clone(&fetcher)));

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
+use crate::ids::PartitionId;
 use crate::log::group::state_machine::{
     Assignor, CommittedOffsets, Epoch, GroupProtocol, GroupSnapshot, GroupState, GroupSummary, HeartbeatIntent,
     HeartbeatRequest, HeartbeatResponse, Incarnation, MemberDescription, MemberDetails, MemberReport,
@@ -314,7 +315,7 @@ fn encode_described_assignment(assigned: &PartitionSet) -> DescribedAssignment {
 
 fn decode_described_assignment(assignment: &DescribedAssignment) -> PartitionSet {
     let topics = assignment.topic_partitions.iter();
-    topics.flat_map(|topic| topic.partitions.iter().map(|index| (topic.topic_id, *index))).collect()
+    topics.flat_map(|topic| topic.partitions.iter().map(|index| PartitionId::new(topic.topic_id, *index))).collect()
 }
 
 /// Returns the only entry in a message's list of groups.
@@ -334,7 +335,10 @@ fn encode_partitions(partitions: &PartitionSet) -> Vec<TopicPartitions> {
 }
 
 fn decode_partitions(topics: &[TopicPartitions]) -> PartitionSet {
-    topics.iter().flat_map(|topic| topic.partitions.iter().map(|index| (topic.topic_id, *index))).collect()
+    topics
+        .iter()
+        .flat_map(|topic| topic.partitions.iter().map(|index| PartitionId::new(topic.topic_id, *index)))
+        .collect()
 }
 
 /// Encodes an *incarnation*, which identifies a coordinator instance by the time at which it was loaded.

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::marker_channel::MarkerChannel;
-use crate::cluster::replica::PartitionId;
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, OtherError, Result};
+use crate::ids::PartitionId;
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::cache::MetadataCache;
@@ -100,7 +100,7 @@ impl HangingTransactions {
                 if !is_affected {
                     continue;
                 }
-                let id = (topic.id, index);
+                let id = PartitionId::new(topic.id, index);
                 let Ok(partition) = self.local_leader(id) else { continue };
                 let leader_epoch = metadata.state.leader_epoch;
                 let mut transactions = partition.open_transactions();
@@ -118,7 +118,7 @@ impl HangingTransactions {
         suspects
     }
 
-    fn local_leader(&self, (topic_id, index): PartitionId) -> Result<Partition> {
+    fn local_leader(&self, PartitionId { topic_id, index }: PartitionId) -> Result<Partition> {
         let replica = Arc::clone(self.topics.get_by_id(topic_id)?.replica(index)?);
         replica.check_leader(None)?;
         Ok(replica.partition().clone())
@@ -126,7 +126,6 @@ impl HangingTransactions {
 
     async fn end_if_hanging(&self, id: PartitionId, transaction: OpenTransaction) -> Result<()> {
         let partition = self.local_leader(id)?;
-        let (topic_id, _) = id;
         let OpenTransaction { producer_id, epoch } = transaction;
         // Before KIP-890, a producer's next transaction has the same epoch, so compare the first offset too.
         let first_offset = partition.open_transaction_offset(producer_id);
@@ -147,14 +146,14 @@ impl HangingTransactions {
         let producer = ProducerIdentity { id: producer_id, epoch: ProducerEpoch(epoch.0.saturating_add(1)) };
         let mut marker =
             TxnMarkerEntry { producer, result, version: TransactionVersion::V2, coordinator_epoch: LeaderEpoch(0) };
-        match self.write(marker, topic_id, &partition).await {
+        match self.write(marker, id.topic_id, &partition).await {
             Ok(()) => {}
             // This node is not the coordinator, so it first tried the lowest coordinator epoch. Retry with exactly the
             // coordinator epoch of the producer's previous marker, because a higher epoch could fence the real
             // coordinator.
             Err(Error::Other(OtherError::CoordinatorFenced { current, .. })) => {
                 marker.coordinator_epoch = LeaderEpoch(current);
-                self.write(marker, topic_id, &partition).await?;
+                self.write(marker, id.topic_id, &partition).await?;
             }
             Err(error) => return Err(error),
         }

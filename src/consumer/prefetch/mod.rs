@@ -16,12 +16,13 @@ use super::position::FetchPosition;
 use super::subscription_state::{Buffered, SubscriptionState, TopicPartitionState};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
+use crate::ids::PartitionId;
 use crate::log::fetch::prefetcher::{AssignedPartition, Assignment, Demand, Lookup};
 use crate::log::fetch::read_service::{FetchSpec, OffsetSpec, PartitionQuery};
 use crate::log::leader::is_routing_error;
 use crate::log::manager::local_topics::Target;
 use crate::partition::RawFetch;
-use crate::types::{IsolationLevel, NodeId, Offset, TopicId};
+use crate::types::{IsolationLevel, NodeId, Offset};
 
 impl Assignment for SubscriptionState {
     fn revision(&self) -> u64 {
@@ -50,8 +51,8 @@ impl Assignment for SubscriptionState {
 }
 
 impl AssignedPartition for TopicPartitionState {
-    fn id(&self) -> (TopicId, u32) {
-        (self.topic_id(), self.partition_index)
+    fn id(&self) -> PartitionId {
+        PartitionId::new(self.topic_id(), self.partition_index)
     }
 
     fn demand(&self, max_bytes: usize) -> Option<(NodeId, Demand)> {

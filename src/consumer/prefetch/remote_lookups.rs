@@ -6,19 +6,20 @@ use std::task::{Context, Poll};
 
 use crate::consumer::subscription_state::{SubscriptionState, TopicPartitionState};
 use crate::error::Result;
+use crate::ids::PartitionId;
 use crate::log::fetch::prefetcher::{AssignedPartition as _, Lookup};
 use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
 use crate::log::manager::local_topics::Target;
 use crate::log::node::Node;
 use crate::log::runtime::executor::BoxFuture;
-use crate::types::{IsolationLevel, Offset, TopicId};
+use crate::types::{IsolationLevel, Offset};
 use crate::util::collections::SortedMap;
 use crate::util::sync::{self, Mutex, Signal, signal_waker};
 
 /// The lookups of one consumer. They advance on the thread that polls it.
 #[derive(Default)]
 pub(in crate::consumer) struct RemoteLookups {
-    pending: SortedMap<(TopicId, u32), PendingLookup>,
+    pending: SortedMap<PartitionId, PendingLookup>,
     /// The latest revision of the assignment in which no position needed a lookup.
     resolved_revision: Option<u64>,
 }

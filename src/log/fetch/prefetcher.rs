@@ -15,8 +15,9 @@ use std::task::Waker;
 use super::read_service::{FetchSpec, OffsetSpec, PartitionQuery};
 use crate::clock::MonotonicTime;
 use crate::error::Result;
+use crate::ids::PartitionId;
 use crate::partition::RawFetch;
-use crate::types::{IsolationLevel, NodeId, Offset, TopicId};
+use crate::types::{IsolationLevel, NodeId, Offset};
 
 /// Runs one consumer's fetches and offset lookups in the background.
 pub(crate) trait Prefetcher: Send + Sync {
@@ -59,7 +60,7 @@ pub(crate) trait Assignment {
 /// A consumer's position in one partition, and its buffered result.
 pub(crate) trait AssignedPartition {
     /// Returns the topic id and the partition index.
-    fn id(&self) -> (TopicId, u32);
+    fn id(&self) -> PartitionId;
 
     /// Returns the node that serves the partition and what is needed from it, or `None` if there is no leader.
     fn demand(&self, max_bytes: usize) -> Option<(NodeId, Demand)>;

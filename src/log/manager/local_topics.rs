@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::config::TopicConfig;
 use crate::error::{Error, OtherError, Result};
+use crate::ids::PartitionId;
 use crate::log::metadata::state_machine::{MetadataImage, TopicImage};
 use crate::log::replica::Replica;
 use crate::log::runtime::environment::Environment;
@@ -266,11 +267,11 @@ impl<'t> TopicNames<'t> {
     }
 
     /// Replaces topic ids with names, omitting the partitions of unknown topics.
-    pub(crate) fn resolve(&self, partitions: impl Iterator<Item = (TopicId, u32)>) -> SortedSet<TopicPartition> {
+    pub(crate) fn resolve(&self, partitions: impl Iterator<Item = PartitionId>) -> SortedSet<TopicPartition> {
         let mut resolved = SortedSet::new();
-        for (id, partition) in partitions {
-            if let Some(&name) = self.0.get(&id) {
-                resolved.insert(TopicPartition { topic: name.to_owned(), partition });
+        for id in partitions {
+            if let Some(&name) = self.0.get(&id.topic_id) {
+                resolved.insert(TopicPartition { topic: name.to_owned(), partition: id.index });
             }
         }
         resolved

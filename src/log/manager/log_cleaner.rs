@@ -19,12 +19,12 @@ use super::metrics::report_compaction_metrics;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::CleanerConfig;
 use crate::error::{Error, Result};
+use crate::ids::PartitionId;
 use crate::log::metadata::state_machine::is_internal;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Worker;
 use crate::log::runtime::throttle::transfer_time;
 use crate::partition::{CompactionReport, CompactionStatus, DirtyRatio, EarlyRemoval, Partition};
-use crate::types::TopicId;
 use crate::util::sync::{Mutex, Signal};
 use crate::util::trace;
 
@@ -48,7 +48,7 @@ pub(crate) struct LogCleaner {
     config: CleanerConfig,
     started_at: MonotonicTime,
     /// The topic id and index of the partition being compacted. Locked for the duration of a step.
-    in_progress: Mutex<Option<(TopicId, u32)>>,
+    in_progress: Mutex<Option<PartitionId>>,
     /// Has a lock of its own, so that `Log::next_tick` does not wait for a step.
     next_run: Mutex<NextRun>,
     /// The bytes that the coordinators have appended since the cleaner last looked for work.
@@ -172,7 +172,7 @@ impl Worker for LogCleaner {
         }
         let topics = self.topics.snapshot();
         let previous = in_progress.take();
-        let resumed = previous.and_then(|(topic_id, index)| find_partition(&topics, topic_id, index));
+        let resumed = previous.and_then(|id| find_partition(&topics, id));
         if resumed.is_none() {
             self.roll_internal_partitions(&topics, now);
         }
@@ -191,7 +191,7 @@ impl Worker for LogCleaner {
         };
         match status {
             Ok(CompactionStatus::InProgress { bytes }) => {
-                *in_progress = Some((topic.id, index));
+                *in_progress = Some(PartitionId::new(topic.id, index));
                 *self.next_run.lock() = NextRun::At(self.throttled_until(now.monotonic, bytes));
             }
             // The next partition is selected without delay.
@@ -225,7 +225,7 @@ struct SelectedPartition<'t> {
 }
 
 /// Returns a partition if this node still has it.
-fn find_partition(topics: &Topics, topic_id: TopicId, index: u32) -> Option<SelectedPartition<'_>> {
+fn find_partition(topics: &Topics, PartitionId { topic_id, index }: PartitionId) -> Option<SelectedPartition<'_>> {
     let topic = topics.values().find(|topic| topic.id == topic_id)?;
     let partition = topic.partition(index).ok()?;
     Some(SelectedPartition { topic, index, partition })

@@ -24,6 +24,7 @@ use super::space_reclaimer::SpaceReclaimer;
 use super::writeback::Writeback;
 use crate::config::{CleanerConfig, CorruptionPolicy, DiskQuota, JournalConfig, PartitionConfig};
 use crate::error::{CloseReason, Error, LogDirProblem, Result};
+use crate::ids::PartitionId;
 use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, TopicImage, is_internal};
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Scheduler;
@@ -823,8 +824,8 @@ pub(crate) struct PartitionToOpen<'c> {
 }
 
 impl PartitionToOpen<'_> {
-    pub(crate) const fn id(&self) -> (TopicId, u32) {
-        (self.metadata.id, self.index)
+    pub(crate) const fn id(&self) -> PartitionId {
+        PartitionId::new(self.metadata.id, self.index)
     }
 
     pub(crate) fn name(&self) -> TopicPartition {

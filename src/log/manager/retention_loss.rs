@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
+use crate::ids::PartitionId;
 use crate::types::{Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
@@ -74,10 +75,10 @@ pub(crate) struct PassLosses {
 
 /// The latest losses of each partition, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct LossHistory(Mutex<SortedMap<(TopicId, u32), VecDeque<PassLosses>>>);
+pub(crate) struct LossHistory(Mutex<SortedMap<PartitionId, VecDeque<PassLosses>>>);
 
 impl LossHistory {
-    pub(crate) fn push(&self, partition: (TopicId, u32), pass: PassLosses) {
+    pub(crate) fn push(&self, partition: PartitionId, pass: PassLosses) {
         let mut partitions = self.0.lock();
         let passes = partitions.entry(partition).or_default();
         if passes.len() == HISTORY_LEN {
@@ -86,7 +87,7 @@ impl LossHistory {
         passes.push_back(pass);
     }
 
-    pub(crate) fn get(&self, partition: (TopicId, u32), now: MonotonicTime) -> Vec<RecentLoss> {
+    pub(crate) fn get(&self, partition: PartitionId, now: MonotonicTime) -> Vec<RecentLoss> {
         let partitions = self.0.lock();
         let Some(passes) = partitions.get(&partition) else { return Vec::new() };
         let mut recent = Vec::new();
@@ -99,6 +100,6 @@ impl LossHistory {
     }
 
     pub(crate) fn retain_topics(&self, exists: impl Fn(TopicId) -> bool) {
-        self.0.lock().retain(|(topic, _), _| exists(*topic));
+        self.0.lock().retain(|id, _| exists(id.topic_id));
     }
 }

@@ -7,6 +7,7 @@ use super::take_up_to;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::GroupConfig;
 use crate::error::Result;
+use crate::ids::PartitionId;
 use crate::log::group::state_machine::{
     Action, AssignableTopic, Command, Epoch, GroupCoordinatorShard, GroupSnapshot, GroupState, HeartbeatIntent,
     HeartbeatRequest, HeartbeatResponse, Incarnation, MemberDetails, MemberReport, PartitionSet, Reply, Subscription,
@@ -261,5 +262,5 @@ fn assert_stable_assignment(description: &GroupSnapshot) {
         }
     }
     assert_eq!(description.state, GroupState::Stable, "{description:?}");
-    assert!((0..4).all(|partition| owned.contains(&(ORDERS, partition))), "{description:?}");
+    assert!((0..4).all(|partition| owned.contains(&PartitionId::new(ORDERS, partition))), "{description:?}");
 }

@@ -4,6 +4,7 @@
 
 use super::{client_host, execute, new_member_id, reserve_growth, to_code};
 use crate::error::{Error, Result};
+use crate::ids::PartitionId;
 use crate::log::group::state_machine::{
     ClientHeartbeat, Command, Epoch, HeartbeatIntent, PartitionSet, PatternScope, Reply,
 };
@@ -116,7 +117,10 @@ fn decode(context: &RequestContext, request: ConsumerGroupHeartbeatRequest) -> R
         return Err(codes::INVALID_REQUEST);
     }
     let owned = request.topic_partitions.map(|topics| {
-        topics.iter().flat_map(|topic| topic.partitions.iter().map(|index| (topic.topic_id, *index))).collect()
+        topics
+            .iter()
+            .flat_map(|topic| topic.partitions.iter().map(|index| PartitionId::new(topic.topic_id, *index)))
+            .collect()
     });
     // Ignore an invalid topic name, because subscribing to a topic that does not exist is not an error.
     let topics = request

@@ -16,6 +16,7 @@ use crate::cluster::admin::operations::ClusterOperations;
 use crate::cluster::admin::reassignment::{self, ReassignmentPlan, ReassignmentProgress};
 use crate::cluster::membership::ClusterMember;
 use crate::error::Result;
+use crate::ids::PartitionId;
 use crate::log::metadata::state_machine::Command;
 use crate::partition::Partition;
 use crate::types::{NodeId, Offset, TopicPartition};
@@ -157,7 +158,8 @@ impl Handle for ElectUncleanLeader {
         let index = self.partition.partition;
         let topic = context.node().local_topics().get(&self.partition.topic)?;
         topic.route(index)?;
-        let was_elected = member.elect_unclean_leader_async((topic.id, index), context.deadline()).await?;
+        let was_elected =
+            member.elect_unclean_leader_async(PartitionId::new(topic.id, index), context.deadline()).await?;
         if !was_elected {
             return Ok(None);
         }

@@ -9,6 +9,7 @@ use crate::cluster::membership::{ControllerService, is_unavailable};
 use crate::cluster::rpc::admin_messages::{AdminRequest, AdminResponse};
 use crate::cluster::rpc::router::{RequestContext, Router};
 use crate::error::{Error, OtherError, Result};
+use crate::ids::PartitionId;
 use crate::log::metadata::state_machine::{
     Command, DiskSpeed, Heartbeat, IsrChange, LogComparison, PRODUCER_ID_BLOCK_SIZE, PreviousRun, Registration,
     ReplicaCondition, ReplicaLog, ReplicaReport, Reply, is_internal,
@@ -206,7 +207,7 @@ impl Handler {
 
     async fn report_divergence(self, request: ReportDivergenceRequest) -> Result<ReportDivergenceResponse> {
         let command = Command::ReportDivergence {
-            partition: (request.topic_id, request.partition),
+            partition: PartitionId::new(request.topic_id, request.partition),
             follower: self.from,
             leader_epoch: request.leader_epoch,
             offsets: request.first_offset..request.end_offset,
@@ -217,14 +218,15 @@ impl Handler {
 
     async fn report_loss(self, request: ReportLossRequest) -> Result<ReportLossResponse> {
         let ReportLossRequest { topic_id, partition, epoch, first_offset, end_offset } = request;
-        let command = Command::ReportLoss { partition: (topic_id, partition), epoch, first_offset, end_offset };
+        let partition = PartitionId::new(topic_id, partition);
+        let command = Command::ReportLoss { partition, epoch, first_offset, end_offset };
         self.service.execute(command).await?;
         Ok(ReportLossResponse {})
     }
 
     async fn acknowledge_loss(self, request: AcknowledgeLossRequest) -> Result<AcknowledgeLossResponse> {
-        let command =
-            Command::AcknowledgeLoss { partition: (request.topic_id, request.partition), epoch: request.epoch };
+        let partition = PartitionId::new(request.topic_id, request.partition);
+        let command = Command::AcknowledgeLoss { partition, epoch: request.epoch };
         self.service.execute(command).await?;
         Ok(AcknowledgeLossResponse {})
     }

@@ -14,6 +14,7 @@ use std::time::Duration;
 use crate::clock::MonotonicTime;
 use crate::config::ClusterConfig;
 use crate::error::{Error, OtherError, Result};
+use crate::ids::PartitionId;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::manager::retention_loss::LossHistory;
 use crate::log::metadata::controller_client::ControllerClient;
@@ -42,6 +43,10 @@ pub(crate) struct PartitionQuery<T> {
 impl<T> PartitionQuery<T> {
     pub(crate) const fn new(topic_id: TopicId, partition: u32, spec: T) -> Self {
         Self { topic_id, partition, leader_epoch: None, spec }
+    }
+
+    pub(crate) const fn partition_id(&self) -> PartitionId {
+        PartitionId::new(self.topic_id, self.partition)
     }
 
     /// Returns the local replica if it leads the partition in the expected epoch.
@@ -205,7 +210,7 @@ impl ReadService {
                 stats.leader_epoch = query.leader_epoch;
                 stats.copied_offset =
                     query.replica(&self.topics).ok().and_then(|replica| replica.role()?.copied_offset());
-                stats.losses = self.losses.get((query.topic_id, query.partition), now);
+                stats.losses = self.losses.get(query.partition_id(), now);
             }
         }
         // An offset that seems to be beyond this log may exist on a newer leader, so such a result needs confirmation.

@@ -8,6 +8,7 @@ use crate::clock::{Clock, ManualClock};
 use crate::config::{Durability, TopicConfig};
 use crate::consumer::MembershipManager;
 use crate::error::OtherError;
+use crate::ids::PartitionId;
 use crate::log::group::state_machine::{MemberConfig, MemberDetails, PartitionSet, Subscription};
 use crate::log::metadata::internal_topics::STANDALONE_PARTITIONS;
 use crate::log::metadata::state_machine::Command as AdminCommand;
@@ -92,10 +93,10 @@ impl TestMember {
         self.membership.wait_for_responses();
         let upcoming = self.membership.pending_changes();
         let changes = self.membership.on_poll(&upcoming.revoked).unwrap();
-        for (_, index) in changes.lost.iter().chain(changes.revoked.iter()) {
+        for PartitionId { index, .. } in changes.lost.iter().chain(changes.revoked.iter()) {
             assert!(self.owned.remove(&index));
         }
-        self.owned.extend(changes.assigned.iter().map(|(_, index)| index));
+        self.owned.extend(changes.assigned.iter().map(|id| id.index));
         self.membership.wait_for_responses();
     }
 }

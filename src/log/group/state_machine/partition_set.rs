@@ -1,5 +1,6 @@
 //! A set of partitions keyed by topic id, so that a recreated topic is distinct from its predecessor.
 
+use crate::ids::PartitionId;
 use crate::types::TopicId;
 use crate::util::collections::{SortedMap, SortedSet};
 
@@ -26,8 +27,8 @@ impl PartitionSet {
     }
 
     /// Iterates in order of topic id and partition index.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (TopicId, u32)> {
-        self.0.iter().flat_map(|(topic, indexes)| indexes.iter().map(|index| (*topic, *index)))
+    pub(crate) fn iter(&self) -> impl Iterator<Item = PartitionId> {
+        self.0.iter().flat_map(|(topic, indexes)| indexes.iter().map(|index| PartitionId::new(*topic, *index)))
     }
 
     /// Iterates over the partitions grouped by topic.
@@ -40,11 +41,11 @@ impl PartitionSet {
     }
 
     pub(crate) fn difference(&self, other: &Self) -> Self {
-        self.iter().filter(|(topic, index)| !other.contains(*topic, *index)).collect()
+        self.iter().filter(|id| !other.contains(id.topic_id, id.index)).collect()
     }
 
     pub(crate) fn intersection(&self, other: &Self) -> Self {
-        self.iter().filter(|(topic, index)| other.contains(*topic, *index)).collect()
+        self.iter().filter(|id| other.contains(id.topic_id, id.index)).collect()
     }
 
     pub(crate) fn union(&self, other: &Self) -> Self {
@@ -52,8 +53,8 @@ impl PartitionSet {
     }
 
     pub(crate) fn is_subset(&self, other: &Self) -> bool {
-        for (topic, index) in self.iter() {
-            if !other.contains(topic, index) {
+        for id in self.iter() {
+            if !other.contains(id.topic_id, id.index) {
                 return false;
             }
         }
@@ -61,8 +62,8 @@ impl PartitionSet {
     }
 
     pub(crate) fn intersects(&self, other: &Self) -> bool {
-        for (topic, index) in self.iter() {
-            if other.contains(topic, index) {
+        for id in self.iter() {
+            if other.contains(id.topic_id, id.index) {
                 return true;
             }
         }
@@ -70,11 +71,11 @@ impl PartitionSet {
     }
 }
 
-impl FromIterator<(TopicId, u32)> for PartitionSet {
-    fn from_iter<I: IntoIterator<Item = (TopicId, u32)>>(partitions: I) -> Self {
+impl FromIterator<PartitionId> for PartitionSet {
+    fn from_iter<I: IntoIterator<Item = PartitionId>>(partitions: I) -> Self {
         let mut set = Self::default();
-        for (topic, index) in partitions {
-            set.insert(topic, index);
+        for id in partitions {
+            set.insert(id.topic_id, id.index);
         }
         set
     }

@@ -18,6 +18,7 @@ use super::state::{GroupCoordinatorShard, GroupEntry};
 use super::topics::{TopicResolver, TopicsSnapshot};
 use super::{Action, EXPIRY_CHECK_INTERVAL, Event, MAX_RECORDS_PER_COMMAND, classic_commands};
 use crate::clock::{ClockReading, MonotonicTime};
+use crate::ids::PartitionId;
 use crate::types::{Timestamp, TopicPartition};
 use crate::util::collections::SortedSet;
 
@@ -221,12 +222,12 @@ fn is_target_valid(consumer_group: &ConsumerGroup, resolver: &mut TopicResolver)
     for (_, member, details) in consumer_group.assignable_members() {
         let subscribed = resolver.resolve(&details.subscription);
         let target = member.target();
-        for (topic, partition) in target.iter() {
-            let exists = resolver.topic(topic).is_some_and(|topic| partition < topic.partitions);
-            if !exists || !subscribed.contains(&topic) {
+        for PartitionId { topic_id, index } in target.iter() {
+            let exists = resolver.topic(topic_id).is_some_and(|topic| index < topic.partitions);
+            if !exists || !subscribed.contains(&topic_id) {
                 return false;
             }
-            let is_new = targeted.insert(topic, partition);
+            let is_new = targeted.insert(topic_id, index);
             if !is_new {
                 return false;
             }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::config::{ConfigDifference, TopicConfig};
 use crate::error::{Error, OtherError};
-use crate::ids::{DirectoryId, IncarnationId, MetadataLogId, NodeEpoch};
+use crate::ids::{DirectoryId, IncarnationId, MetadataLogId, NodeEpoch, PartitionId};
 use crate::protocol::stored_struct;
 use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState, ProducerId, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
@@ -86,12 +86,12 @@ pub(crate) enum Command {
     /// `accepts_loss` is set, the best log is elected even if it may lack committed records.
     ElectByLogs { comparisons: Vec<LogComparison>, accepts_loss: bool },
     /// Reports that the leader of `leader_epoch` lacks committed `offsets` that `follower` has.
-    ReportDivergence { partition: (TopicId, u32), follower: NodeId, leader_epoch: LeaderEpoch, offsets: Range<Offset> },
+    ReportDivergence { partition: PartitionId, follower: NodeId, leader_epoch: LeaderEpoch, offsets: Range<Offset> },
     /// Records offsets that were lost in the unclean election that started the leader epoch `epoch`. `partition` is the
     /// topic id and the partition index.
-    ReportLoss { partition: (TopicId, u32), epoch: LeaderEpoch, first_offset: Offset, end_offset: Option<Offset> },
+    ReportLoss { partition: PartitionId, epoch: LeaderEpoch, first_offset: Offset, end_offset: Option<Offset> },
     /// Clears a partition's loss report, provided that its latest loss started the leader epoch `epoch`.
-    AcknowledgeLoss { partition: (TopicId, u32), epoch: LeaderEpoch },
+    AcknowledgeLoss { partition: PartitionId, epoch: LeaderEpoch },
     /// Moves the leadership of each partition to its first replica, if that replica is in sync. `partitions` has the
     /// indexes for each topic, or is `None` for all partitions.
     ElectPreferredLeaders { partitions: Option<SortedMap<String, SortedSet<u32>>> },

@@ -13,12 +13,13 @@ use std::ops::Range;
 
 use super::partition::PartitionChange;
 use super::{Event, LossReport, MetadataImage};
-use crate::types::{LeaderEpoch, NodeId, Offset, TopicId};
+use crate::ids::PartitionId;
+use crate::types::{LeaderEpoch, NodeId, Offset};
 
 /// Adds offsets to a partition's loss report. Does nothing if the election in `election_epoch` is already acknowledged.
 pub(super) fn report_loss(
     image: &MetadataImage,
-    (id, index): (TopicId, u32),
+    PartitionId { topic_id: id, index }: PartitionId,
     election_epoch: LeaderEpoch,
     first_offset: Offset,
     end_offset: Option<Offset>,
@@ -37,7 +38,7 @@ pub(super) fn report_loss(
 /// to truncate. Does nothing if the report is outdated.
 pub(super) fn report_divergence(
     image: &MetadataImage,
-    (id, index): (TopicId, u32),
+    PartitionId { topic_id: id, index }: PartitionId,
     follower: NodeId,
     leader_epoch: LeaderEpoch,
     offsets: &Range<Offset>,
@@ -78,7 +79,11 @@ pub(super) fn report_divergence(
 }
 
 /// Clears a partition's loss report, unless there was another loss after `epoch`.
-pub(super) fn acknowledge_loss(image: &MetadataImage, (id, index): (TopicId, u32), epoch: LeaderEpoch) -> Vec<Event> {
+pub(super) fn acknowledge_loss(
+    image: &MetadataImage,
+    PartitionId { topic_id: id, index }: PartitionId,
+    epoch: LeaderEpoch,
+) -> Vec<Event> {
     let Some(topic) = image.topic_by_id(id) else { return Vec::new() };
     let Some((latest_epoch, _)) = topic.unacknowledged_loss(index) else { return Vec::new() };
     if latest_epoch != epoch {

@@ -5,6 +5,7 @@ use proptest::option;
 use proptest::prelude::*;
 
 use super::*;
+use crate::ids::PartitionId;
 
 pub(super) fn hex(text: &str) -> Vec<u8> {
     let digits: Vec<u8> = text.bytes().filter(|byte| !byte.is_ascii_whitespace()).collect();
@@ -194,8 +195,9 @@ fn malformed_records_report_reason() {
 }
 
 pub(super) fn any_partitions() -> impl Strategy<Value = PartitionSet> {
-    vec((0_u8..3, 0_u32..=i32::MAX.unsigned_abs()), 0..5)
-        .prop_map(|pairs| pairs.into_iter().map(|(topic, partition)| (TopicId([topic; 16]), partition)).collect())
+    vec((0_u8..3, 0_u32..=i32::MAX.unsigned_abs()), 0..5).prop_map(|pairs| {
+        pairs.into_iter().map(|(topic, partition)| PartitionId::new(TopicId([topic; 16]), partition)).collect()
+    })
 }
 
 pub(super) fn any_details() -> impl Strategy<Value = MemberDetails> {

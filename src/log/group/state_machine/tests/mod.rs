@@ -4,6 +4,7 @@ use super::protocol::Incarnation;
 use super::reconcile::Presence;
 use super::*;
 use crate::error::{CloseReason, Error};
+use crate::ids::PartitionId;
 use crate::types::{LeaderEpoch, ProducerEpoch, ProducerId, Timestamp, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
 
@@ -197,7 +198,7 @@ fn id(name: &str) -> TopicId {
 }
 
 fn partition_set(topic: &str, indexes: impl IntoIterator<Item = u32>) -> PartitionSet {
-    indexes.into_iter().map(|index| (id(topic), index)).collect()
+    indexes.into_iter().map(|index| PartitionId::new(id(topic), index)).collect()
 }
 
 fn subscription_to(topics: &[&str]) -> Subscription {

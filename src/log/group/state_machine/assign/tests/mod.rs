@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::super::topics::TopicsSnapshot;
 use super::*;
+use crate::ids::PartitionId;
 use crate::util::random::Random;
 
 mod range;
@@ -74,7 +75,7 @@ impl TestGroup {
     fn assert_valid(&self, targets: &[PartitionSet]) {
         let mut seen = SortedSet::new();
         for (member, target) in self.members.iter().zip(targets) {
-            for (topic, index) in target.iter() {
+            for PartitionId { topic_id: topic, index } in target.iter() {
                 assert!(member.topics.contains(&topic) && index < self.topics[&topic].partitions);
                 assert!(seen.insert((topic, index)), "{topic}-{index} is assigned twice");
             }
@@ -97,12 +98,12 @@ fn load_spread(targets: &[PartitionSet]) -> usize {
 }
 
 /// Counts the partitions whose owner changed.
-fn count_moves(before: &SortedMap<(TopicId, u32), String>, after: &SortedMap<(TopicId, u32), String>) -> usize {
+fn count_moves(before: &SortedMap<PartitionId, String>, after: &SortedMap<PartitionId, String>) -> usize {
     after.iter().filter(|(partition, member)| before.get(partition).is_some_and(|owner| owner != *member)).count()
 }
 
 /// Maps each partition to the id of the member that has it in `previous_target`.
-fn owners(members: &[MemberSubscription]) -> SortedMap<(TopicId, u32), String> {
+fn owners(members: &[MemberSubscription]) -> SortedMap<PartitionId, String> {
     let owned_by = |member: &MemberSubscription| {
         member.previous_target.iter().map(|partition| (partition, member.member_id.clone())).collect::<Vec<_>>()
     };

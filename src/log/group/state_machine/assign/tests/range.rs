@@ -1,6 +1,7 @@
 //! Tests that the range assignor matches Kafka's and moves as few partitions as an even split of each topic allows.
 
 use super::*;
+use crate::ids::PartitionId;
 
 /// An independent, straightforward implementation of the range assignor.
 fn reference_range(group: &TestGroup) -> Vec<PartitionSet> {
@@ -205,7 +206,7 @@ fn matches_kafka_test_cases() {
             let shares = || shares.iter().enumerate().map(|(topic, share)| (id(topic), *share));
             member.topics = shares().filter(|(_, share)| share.0).map(|(topic, _)| topic).collect();
             let with_topic = |topic: TopicId, partitions: &'static [u32]| {
-                partitions.iter().map(move |partition| (topic, *partition))
+                partitions.iter().map(move |partition| PartitionId::new(topic, *partition))
             };
             member.previous_target = shares().flat_map(|(topic, share)| with_topic(topic, share.1)).collect();
             expected.push(shares().flat_map(|(topic, share)| with_topic(topic, share.2)).collect::<PartitionSet>());

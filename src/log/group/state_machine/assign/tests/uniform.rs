@@ -2,6 +2,7 @@
 
 use super::super::uniform;
 use super::*;
+use crate::ids::PartitionId;
 
 #[test]
 fn balances_identical_subscriptions() {
@@ -122,8 +123,8 @@ fn minimizes_moves_among_balanced_assignments() {
                 group.members.iter().map(|member| (member.member_id.clone(), member.topics.clone())).collect();
             let targets = group.assign(Assignor::Uniform);
             let after = owners(&group.members);
-            let can_retain = |partition: &(TopicId, u32), owner: &String| {
-                subscriptions.iter().any(|(member, topics)| member == owner && topics.contains(&partition.0))
+            let can_retain = |partition: &PartitionId, owner: &String| {
+                subscriptions.iter().any(|(member, topics)| member == owner && topics.contains(&partition.topic_id))
             };
             let moves = before
                 .iter()
@@ -165,8 +166,8 @@ fn is_as_balanced_as_subscriptions_allow() {
 fn balances_through_intermediate_member() {
     let topics = SortedMap::from([(id(0), topic(0, 2)), (id(1), topic(1, 1))]);
     let mut members = vec![subscriber(0, [0]), subscriber(1, [0, 1]), subscriber(2, [1])];
-    members[0].previous_target = [(id(0), 0), (id(0), 1)].into_iter().collect();
-    members[1].previous_target = [(id(1), 0)].into_iter().collect();
+    members[0].previous_target = [PartitionId::new(id(0), 0), PartitionId::new(id(0), 1)].into_iter().collect();
+    members[1].previous_target = [PartitionId::new(id(1), 0)].into_iter().collect();
     let targets = TestGroup { topics, members }.assign(Assignor::Uniform);
     assert_eq!(loads(&targets), [1, 1, 1]);
 }
@@ -185,7 +186,7 @@ fn prefers_replica_racks_and_stays_balanced() {
     let assignments = targets
         .iter()
         .enumerate()
-        .flat_map(|(index, target)| target.iter().map(move |(_, partition)| (index, partition)));
+        .flat_map(|(index, target)| target.iter().map(move |partition| (index, partition.index)));
     assert_eq!((load_spread(&targets), assignments.filter(|partition| is_rack_local(*partition)).count()), (0, 12));
     // Assigned partitions stay with their owners when replicas move.
     let before = owners(&group.members);
@@ -228,7 +229,7 @@ fn work_is_bounded_for_large_groups() {
 
     // Choosing the best partition for each move would take 37 million visits.
     let mut group = TestGroup::homogeneous(&[10_000], 2);
-    group.members[0].previous_target = (0..10_000).map(|index| (id(0), index)).collect();
+    group.members[0].previous_target = (0..10_000).map(|index| PartitionId::new(id(0), index)).collect();
     let (visits, targets) = run_plan(&group);
     assert!(visits < 7_000_000, "{visits}");
     assert_eq!(load_spread(&targets), 0);

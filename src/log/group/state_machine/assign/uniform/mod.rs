@@ -21,6 +21,7 @@ mod minimize_moves;
 use super::super::partition_set::PartitionSet;
 use super::super::topics::AssignableTopic;
 use super::{MemberSubscription, SubscribedTopics};
+use crate::ids::PartitionId;
 use crate::types::TopicId;
 use crate::util::collections::{SortedMap, SortedSet};
 
@@ -100,7 +101,7 @@ impl Plan {
         }
         let topic_starts = plan.add_partitions(subscriptions, topics, &rack_indexes);
         for (member, subscription) in subscriptions.iter().enumerate() {
-            for (topic, index) in subscription.previous_target.iter() {
+            for PartitionId { topic_id: topic, index } in subscription.previous_target.iter() {
                 // Skip the partition if the member has unsubscribed, or if it no longer exists.
                 if subscription.topics.contains(&topic)
                     && let Some(topic_start) = topic_starts.get(&topic)

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::error::OtherError;
+use crate::ids::PartitionId;
 
 /// Scenarios that at least one seed must reach for the simulation to be meaningful. A group is *homogeneous* if all
 /// members have the same subscription.
@@ -137,7 +138,7 @@ impl Simulation {
     }
 
     /// Maps each partition to the live client that reads it.
-    fn readers(&self) -> SortedMap<(TopicId, u32), usize> {
+    fn readers(&self) -> SortedMap<PartitionId, usize> {
         let readable_by = |index: usize| {
             let readable = self.clients[index].member.as_ref().and_then(|member| member.readable(self.now()));
             readable.into_iter().flat_map(PartitionSet::iter).map(move |partition| (partition, index))
