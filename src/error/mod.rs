@@ -1179,6 +1179,9 @@ fn describe_write_failure(cause: &Error) -> String {
 }
 
 impl Error {
+    /// The `operation` of an [`Error::Io`] from a failed sync. Error handling depends on it, unlike on the others.
+    pub(crate) const SYNC: &'static str = "sync";
+
     /// Creates an [`Error::Io`]. `operation` is a verb, such as "read" or "sync".
     #[must_use]
     pub fn io(operation: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {

@@ -288,7 +288,7 @@ impl SegmentFiles {
         if let Some(error) = &*failure {
             return Err(Error::clone(error));
         }
-        let result = file.sync().map_err(|error| self.io_error("sync", kind, error));
+        let result = file.sync().map_err(|error| self.io_error(Error::SYNC, kind, error));
         *failure = result.clone().err().map(Box::new);
         result
     }
@@ -309,7 +309,7 @@ impl SegmentFiles {
         if self.synced_txn_index_version.load(Ordering::Acquire) >= version {
             return Ok(());
         }
-        let sync_error = |error| self.io_error("sync", FileKind::TxnIndex, error);
+        let sync_error = |error| self.io_error(Error::SYNC, FileKind::TxnIndex, error);
         if let Some(file) = self.open_index(FileKind::TxnIndex).map_err(sync_error)? {
             self.sync_file(FileKind::TxnIndex, &**file)?;
             // Make a new file's directory entry durable too. Recovery does not rescan batches that are below both the

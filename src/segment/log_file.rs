@@ -240,7 +240,7 @@ impl LogFile {
                 .map_err(|e| Error::io("write", destination, e))?;
             position += bytes.len() as u64;
         }
-        copy.sync().map_err(|e| Error::io("sync", destination, e))
+        copy.sync().map_err(|e| Error::io(Error::SYNC, destination, e))
     }
 
     /// Reads the data from byte `from` onwards and writes it back unchanged, so that the next sync covers it. After a

@@ -545,7 +545,7 @@ impl SegmentReader {
         }
         let copy = storage.create(destination, 0).map_err(|e| Error::io("create", destination, e))?;
         copy.write(0, &[IoSlice::new(&index.to_bytes())]).map_err(|e| Error::io("write", destination, e))?;
-        copy.sync().map_err(|e| Error::io("sync", destination, e))
+        copy.sync().map_err(|e| Error::io(Error::SYNC, destination, e))
     }
 
     /// Returns the offset index, loading or rebuilding it on first use.

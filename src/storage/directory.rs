@@ -55,7 +55,7 @@ pub(crate) fn list_partition(storage: &dyn Storage, directory: &Path) -> Result<
 }
 
 pub(crate) fn sync_directory(storage: &dyn Storage, directory: &Path) -> Result<()> {
-    storage.sync_directory(directory).map_err(|error| Error::io("sync", directory, error))
+    storage.sync_directory(directory).map_err(|error| Error::io(Error::SYNC, directory, error))
 }
 
 /// Stores a value in `name`, the name of an empty file. Renames the file with the `previous` value, if there is one.
@@ -218,7 +218,7 @@ fn sync_if_permitted(storage: &dyn Storage, directory: &Path) -> Result<()> {
             );
             Ok(())
         }
-        result => result.map_err(|error| Error::io("sync", directory, error)),
+        result => result.map_err(|error| Error::io(Error::SYNC, directory, error)),
     }
 }
 

@@ -404,7 +404,7 @@ impl Journal {
             return Ok(());
         }
         self.write(writer, &*file, commit)?;
-        file.sync().map_err(|error| Error::io("sync", self.current_path(writer), error))
+        file.sync().map_err(|error| Error::io(Error::SYNC, self.current_path(writer), error))
     }
 
     fn current_path(&self, writer: &FileWriter) -> PathBuf {

@@ -295,7 +295,7 @@ pub(crate) fn sync(dir: &PartitionDir, offset: Offset) -> Result<bool> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => {
             dir.remove(&file_name(offset))?;
-            Err(Error::io("sync", path, error))
+            Err(Error::io(Error::SYNC, path, error))
         }
     }
 }

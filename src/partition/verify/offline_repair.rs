@@ -180,7 +180,7 @@ fn remove_invalid_files(dir: &PartitionDir, verified: &VerifiedPartition) -> Res
 fn record_log_as_synced(dir: &PartitionDir, verified: &VerifiedPartition) -> Result<()> {
     rewrite_unsynced_segments(dir, verified)?;
     for path in &verified.segments {
-        dir.storage.open(path, 0).and_then(|file| file.sync()).map_err(|error| Error::io("sync", path, error))?;
+        dir.storage.open(path, 0).and_then(|file| file.sync()).map_err(|error| Error::io(Error::SYNC, path, error))?;
     }
     dir.sync_directory()?;
     // A `.log.swap` file at the end of the log can come from an interrupted truncation in the middle of a batch (see

@@ -135,7 +135,7 @@ pub(crate) mod clean_shutdown_file {
             Err(error) => return Err(Error::io("remove", path, error)),
         }
         let directory = parent_directory(path);
-        storage.sync_directory(directory).map_err(|error| Error::io("sync", directory, error))?;
+        storage.sync_directory(directory).map_err(|error| Error::io(Error::SYNC, directory, error))?;
         Ok(true)
     }
 }

@@ -53,7 +53,7 @@ pub(crate) const MAX_CHECKPOINT_BYTES: u64 = 64 << 20;
 pub(crate) fn write_atomically(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> Result<()> {
     write_and_rename(storage, path, bytes)?;
     let directory = parent_directory(path);
-    storage.sync_directory(directory).map_err(|error| Error::io("sync", directory, error))
+    storage.sync_directory(directory).map_err(|error| Error::io(Error::SYNC, directory, error))
 }
 
 /// Like [`write_atomically`], but a crash may restore the old contents until the caller syncs the directory.
@@ -73,7 +73,7 @@ pub(crate) fn write_and_rename(storage: &dyn Storage, path: &Path, bytes: &[u8])
 /// Returns `true` if an operation failed on a full disk. If the operation was an atomic replacement, the file is then
 /// known to be unchanged. A failed sync does not count, because it leaves the state on disk unknown.
 pub(crate) fn lacked_space(error: &Error) -> bool {
-    matches!(error, Error::Io { operation, source, .. } if *operation != "sync" && is_out_of_space(source))
+    matches!(error, Error::Io { operation, source, .. } if *operation != Error::SYNC && is_out_of_space(source))
 }
 
 /// Converts the result of an optional write: `Ok(true)` if it succeeded, and `Ok(false)` if it failed on a full disk

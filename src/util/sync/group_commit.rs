@@ -317,7 +317,7 @@ impl Drop for PanicGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.group_commit.state.lock();
         if self.group_commit.reset_count() == self.reset_count {
-            let panicked = Error::io("sync", PathBuf::new(), io::Error::other("the sync panicked"));
+            let panicked = Error::io(Error::SYNC, PathBuf::new(), io::Error::other("the sync panicked"));
             // The waiters receive the error. The leader is unwinding and does not need it.
             let _ = self.group_commit.finish_sync(&mut state, Err(panicked));
         }
