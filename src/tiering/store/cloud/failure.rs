@@ -27,10 +27,10 @@ const PHRASES: &[(&str, Failure)] = &[
     ("dns error", Failure::Other("the host name cannot be resolved")),
     ("peer certificate", Failure::Other("the server's TLS certificate was rejected")),
     ("timed out", Failure::TimedOut),
-    ("Connection refused", Failure::Other("the connection was refused")),
-    ("(Connect)", Failure::Other("no connection could be established")),
-    ("HTTP error", Failure::Disconnected),
 ];
+/// Like [`PHRASES`], but these apply only if no more specific cause is known.
+const GENERAL_PHRASES: &[(&str, Failure)] =
+    &[("(Connect)", Failure::Other("no connection could be established")), ("HTTP error", Failure::Disconnected)];
 
 /// The reason why a request has failed.
 #[derive(Clone, Debug)]
@@ -80,11 +80,18 @@ impl Failure {
         }
     }
 
-    fn from_phrases(text: &str) -> Self {
-        match PHRASES.iter().find(|(phrase, _)| text.contains(phrase)) {
-            Some((_, failure)) => failure.clone(),
-            None => Self::Other("the client could not make the request, or did not understand the response"),
+    /// Classifies an error that has neither an HTTP status nor an error code.
+    fn without_status(error: &Error) -> Self {
+        // `HttpErrorKind` needs a feature of `object_store` that `cloud` does not enable, but `Debug` prints it.
+        let text = format!("{}\n{error:?}", text_with_sources(error));
+        if let Some(failure) = find_phrase(PHRASES, &text) {
+            return failure;
         }
+        if is_connection_refused(error) {
+            return Self::Other("the connection was refused");
+        }
+        let unknown = Self::Other("the client could not make the request, or did not understand the response");
+        find_phrase(GENERAL_PHRASES, &text).unwrap_or(unknown)
     }
 }
 
@@ -112,8 +119,7 @@ impl From<Error> for Failure {
             }
             (Error::InvalidPath { source }, _) => source.into(),
             (_, Some(416)) => Self::RangeAfterEnd,
-            // Only the `Debug` output has the kind of an HTTP error.
-            (error, None) if code.is_none() => Self::from_phrases(&format!("{text}\n{error:?}")),
+            (error, None) if code.is_none() => Self::without_status(&error),
             _ => rejected(ErrorKind::Other),
         }
     }
@@ -131,13 +137,23 @@ impl From<Elapsed> for Failure {
     }
 }
 
+fn find_phrase(phrases: &[(&str, Failure)], text: &str) -> Option<Failure> {
+    let (_, failure) = phrases.iter().find(|(phrase, _)| text.contains(phrase))?;
+    Some(failure.clone())
+}
+
+fn is_connection_refused(error: &Error) -> bool {
+    let mut io_errors = sources(error).filter_map(|source| source.downcast_ref::<io::Error>());
+    io_errors.any(|source| source.kind() == ErrorKind::ConnectionRefused)
+}
+
+fn sources(error: &Error) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
+    std::iter::successors(error.source(), |&cause| cause.source())
+}
+
 fn text_with_sources(error: &Error) -> String {
     let mut lines = vec![error.to_string()];
-    let mut source = error.source();
-    while let Some(cause) = source {
-        lines.push(cause.to_string());
-        source = cause.source();
-    }
+    lines.extend(sources(error).map(ToString::to_string));
     lines.join("\n")
 }
 
