@@ -225,7 +225,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::TimedOut`] if `timeout` passes first. The reassignments continue.
+    /// Returns [`Error::WaitTimedOut`] if `timeout` passes first. The reassignments continue.
     pub fn wait_for_reassignments(&self, timeout: Duration) -> Result<()> {
         self.node.check_open()?;
         self.member.wait_for_reassignments(timeout)

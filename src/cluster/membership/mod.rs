@@ -402,10 +402,14 @@ impl ClusterMember {
         self.scheduler.block_on(async {
             match self.publisher.sync(deadline, deadline).await {
                 Ok(()) => {}
-                Err(error) if is_unavailable(&error) => return Err(Error::TimedOut),
+                Err(error) if is_unavailable(&error) => {
+                    let condition = "the controller to report the running reassignments".to_owned();
+                    return Err(Error::WaitTimedOut { condition });
+                }
                 Err(error) => return Err(error),
             }
-            self.publisher.wait_for(deadline, &|image| image.reassignment_count() == 0).await
+            let result = self.publisher.wait_for(deadline, &|image| image.reassignment_count() == 0).await;
+            result.map_err(|_| Error::WaitTimedOut { condition: "the running reassignments to finish".to_owned() })
         })?
     }
 

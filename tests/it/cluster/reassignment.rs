@@ -91,7 +91,8 @@ fn old_replicas_are_deleted_only_after_the_new_ones_are_in_sync() {
     let old = cluster.log(1).partition(("t", 0)).unwrap();
     cluster.block(4, 1);
     cluster.log(2).cluster().unwrap().reassign(&plan(&[4, 3])).unwrap();
-    assert!(matches!(cluster.log(3).cluster().unwrap().wait_for_reassignments(5 * SECOND), Err(Error::TimedOut)));
+    let result = cluster.log(3).cluster().unwrap().wait_for_reassignments(5 * SECOND);
+    assert!(matches!(result, Err(Error::WaitTimedOut { .. })), "{result:?}");
     assert_eq!((replicas(&cluster), cluster.isr("t", 0)), (vec![1, 2, 3, 4], vec![1, 2, 3]));
     assert!(cluster.log(0).cluster().unwrap().describe().unwrap().under_replicated.is_empty());
     cluster.kill(2);
