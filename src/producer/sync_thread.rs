@@ -3,7 +3,7 @@
 //! This is not the thread that runs delivery callbacks, so a slow callback cannot delay an acknowledgement, and a
 //! callback can itself wait with a timeout.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
@@ -20,16 +20,14 @@ pub(super) type SyncJob = Box<dyn FnOnce() -> Result<()> + Send>;
 pub(super) struct SyncThread {
     scheduler: Arc<Scheduler>,
     jobs: ClientThread<()>,
-    /// A bounded channel that holds one message for each unfinished job.
-    take_slot: Sender<()>,
-    free_slot: Receiver<()>,
+    /// Each unfinished job holds a permit.
+    permits: Semaphore,
 }
 
 impl SyncThread {
     pub(super) fn start(scheduler: &Arc<Scheduler>) -> Result<Self> {
         let jobs = ClientThread::start(scheduler, "taffrail-sync", || Some(()))?;
-        let (take_slot, free_slot) = bounded(MAX_UNFINISHED_JOBS);
-        Ok(Self { scheduler: Arc::clone(scheduler), jobs, take_slot, free_slot })
+        Ok(Self { scheduler: Arc::clone(scheduler), jobs, permits: Semaphore::new(MAX_UNFINISHED_JOBS) })
     }
 
     /// Runs `job` and returns its result. Returns `None` after `timeout`, in which case the job may or may not run.
@@ -39,21 +37,43 @@ impl SyncThread {
         }
         let executor = self.scheduler.executor();
         let deadline = executor.now().after(timeout);
-        self.take_slot.send_timeout((), timeout).ok()?;
+        let permit = self.permits.acquire_timeout(timeout)?;
 
-        let result = Arc::new(OnceLock::new());
-        let (running, finished) = bounded::<()>(0);
-        let job_result = Arc::clone(&result);
+        let (result_sender, result_receiver) = bounded(1);
         let scheduler = Arc::clone(&self.scheduler);
-        let free_slot = self.free_slot.clone();
         self.jobs.submit(move |()| {
-            // Neither call can fail, because only this job sets its result, and it has taken a slot.
-            let _ = job_result.set(scheduler.fail_on_panic(job));
-            let _ = free_slot.recv();
-            drop(running);
+            let result = scheduler.fail_on_panic(job);
+            drop(permit);
+            // This fails only if the caller has timed out.
+            let _ = result_sender.send(result);
         });
-        // Nothing is ever sent, so this returns an error when the job has finished or the time is up.
-        let _ = finished.recv_timeout(deadline.since(executor.now()));
-        result.get().cloned()
+        result_receiver.recv_timeout(deadline.since(executor.now())).ok()
+    }
+}
+
+/// A counting semaphore, built on a bounded channel that holds one message for each permit in use.
+struct Semaphore {
+    sender: Sender<()>,
+    receiver: Receiver<()>,
+}
+
+impl Semaphore {
+    fn new(permits: usize) -> Self {
+        let (sender, receiver) = bounded(permits);
+        Self { sender, receiver }
+    }
+
+    fn acquire_timeout(&self, timeout: Duration) -> Option<Permit> {
+        self.sender.send_timeout((), timeout).ok()?;
+        Some(Permit(self.receiver.clone()))
+    }
+}
+
+struct Permit(Receiver<()>);
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        // This cannot fail, because the channel holds a message for this permit.
+        let _ = self.0.recv();
     }
 }
