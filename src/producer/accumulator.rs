@@ -209,7 +209,7 @@ impl RecordAccumulator {
     pub(super) fn flush_open_batches(&self) {
         for queue in self.linger_queue.open_queues() {
             // A failure is reported through the batch's deliveries and the next `flush`.
-            let _ = queue.flush_batch(None);
+            let _ = queue.flush_all();
         }
     }
 
@@ -219,7 +219,7 @@ impl RecordAccumulator {
         let mut completions = Vec::new();
         for queue in self.linger_queue.incomplete_queues() {
             // A failure is reported through the batch's deliveries and the next `flush`.
-            let _ = queue.flush_batch(None);
+            let _ = queue.flush_all();
             completions.push(queue.sender.completion());
         }
         async move {
@@ -241,7 +241,7 @@ impl RecordAccumulator {
     pub(super) fn fail_unacknowledged(&self, error: &Error) {
         for queue in self.linger_queue.incomplete_queues() {
             // A failure is reported through the batch's deliveries and the next `flush`.
-            let _ = queue.flush_batch(None);
+            let _ = queue.flush_all();
             queue.sender.fail_in_flight(error);
         }
     }
@@ -252,7 +252,7 @@ impl RecordAccumulator {
         let queues = self.linger_queue.close();
         self.context.buffer_pool.notify();
         for queue in queues {
-            if let Err(error) = queue.flush_batch(None) {
+            if let Err(error) = queue.flush_all() {
                 queue.log_failure(&error);
             }
         }

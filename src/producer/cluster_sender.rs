@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::context::ProducerContext;
 use super::linger_queue::BatchId;
-use super::partition_queue::{BatchCompletion, BatchMetadata, PartitionQueue, ProducerBatch, Sender};
+use super::partition_queue::{BatchCompletion, BatchMetadata, FlushScope, PartitionQueue, ProducerBatch, Sender};
 use crate::error::{Error, Result};
 use crate::log::produce::{Acknowledgement, ClosedBatch, PartitionSender};
 use crate::log::runtime::executor::{BoxFuture, Task};
@@ -32,8 +32,8 @@ impl ClusterSender {
         Self { background, send_lock: Mutex::new(None) }
     }
 
-    fn send_batches(&self, queue: &PartitionQueue, deferred: &mut DeferredFlush, last: Option<BatchId>) -> Result<()> {
-        queue.take_batches(last, |batch| {
+    fn send_batches(&self, queue: &PartitionQueue, deferred: &mut DeferredFlush, scope: FlushScope) -> Result<()> {
+        queue.take_batches(scope, |batch| {
             // Cancel any deferred flush. It can only be for the oldest unsent batch, which is this one.
             *deferred = None;
             self.send_batch(queue, batch)
@@ -66,14 +66,14 @@ impl ClusterSender {
         executor.spawn(async move {
             background.progressed().until_true(|| !is_congested(&queue, &*background)).await;
             // A failure is reported through the batch's deliveries.
-            let _ = queue.flush_batch(Some(batch_id));
+            let _ = queue.flush_batch(batch_id);
         })
     }
 }
 
 impl Sender for ClusterSender {
-    fn flush(&self, queue: &PartitionQueue, last: Option<BatchId>) -> Result<()> {
-        self.send_batches(queue, &mut self.send_lock.lock(), last)
+    fn flush(&self, queue: &PartitionQueue, scope: FlushScope) -> Result<()> {
+        self.send_batches(queue, &mut self.send_lock.lock(), scope)
     }
 
     fn try_flush(&self, queue: &PartitionQueue, last: BatchId) -> Option<Result<()>> {
@@ -81,7 +81,7 @@ impl Sender for ClusterSender {
             return None;
         }
         let mut deferred = self.send_lock.try_lock()?;
-        Some(self.send_batches(queue, &mut deferred, Some(last)))
+        Some(self.send_batches(queue, &mut deferred, FlushScope::UpTo(last)))
     }
 
     fn flush_expired(&self, queue: &Arc<PartitionQueue>, last: BatchId) -> Result<()> {
@@ -91,7 +91,7 @@ impl Sender for ClusterSender {
             *deferred = Some(self.spawn_deferred_flush(queue, last));
             return Ok(());
         }
-        self.send_batches(queue, &mut deferred, Some(last))
+        self.send_batches(queue, &mut deferred, FlushScope::UpTo(last))
     }
 
     fn flush_before_wait(&self, batch: &BatchCompletion) {

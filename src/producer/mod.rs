@@ -92,7 +92,7 @@ use accumulator::RecordAccumulator;
 use builder::ProducerConfig;
 use context::{ProducerContext, ProducerThread, ThreadRole};
 use metadata::{PartitionChoice, ProducerMetadata, TopicRoute};
-use partition_queue::{AcceptedRecord, PushResult};
+use partition_queue::{AcceptedRecord, NoRoom, PushResult};
 use standalone_sender::StandaloneSender;
 use sticky::BatchState;
 use transaction_manager::TransactionManager;
@@ -396,10 +396,9 @@ impl Producer {
         loop {
             let queue = route.queue(choice.partition)?;
             queue.validate_record(record, route.compression)?;
-            let full_batch = match queue.push(record, timestamp, route.compression, &mut buffer)? {
+            let reason = match queue.push(record, timestamp, route.compression, &mut buffer)? {
                 PushResult::Accepted(accepted) => return self.finish_send(&route, choice, timestamp, accepted),
-                PushResult::BatchFull(batch_id) => Some(batch_id),
-                PushResult::NeedsBuffer => None,
+                PushResult::NoRoom(reason) => reason,
             };
 
             // No open batch can take the record, so the sticky partition may switch.
@@ -411,21 +410,22 @@ impl Producer {
                 }
             }
 
-            if let Some(batch_id) = full_batch {
-                queue.flush_full_batch(batch_id);
-            } else {
-                if let BufferFullPolicy::Block(timeout) = policy {
-                    context.wait_for_sync_backlog(timeout)?;
+            match reason {
+                NoRoom::BatchFull(batch_id) => queue.flush_full_batch(batch_id),
+                NoRoom::NeedsBuffer => {
+                    if let BufferFullPolicy::Block(timeout) = policy {
+                        context.wait_for_sync_backlog(timeout)?;
+                    }
+                    // The next push opens a batch with this buffer.
+                    let mut batch_size = queue.batch_size(route.compression);
+                    if reservation.is_some() {
+                        // The caller reserved memory in advance, but only for the configured batch size.
+                        batch_size = batch_size.min(context.config.batch_size);
+                    }
+                    let bytes = record.batch_size_bytes();
+                    let new_buffer = accumulator.allocate_buffer(bytes, batch_size, policy, reservation.take())?;
+                    buffer = Some(new_buffer);
                 }
-                // The partition has no open batch. The next push opens one with this buffer.
-                let mut batch_size = queue.batch_size(route.compression);
-                if reservation.is_some() {
-                    // The caller reserved memory in advance, but only for the configured batch size.
-                    batch_size = batch_size.min(context.config.batch_size);
-                }
-                let bytes = record.batch_size_bytes();
-                let new_buffer = accumulator.allocate_buffer(bytes, batch_size, policy, reservation.take())?;
-                buffer = Some(new_buffer);
             }
         }
     }
@@ -468,7 +468,7 @@ fn append_and_sync(accumulator: &RecordAccumulator, metadata: &ProducerMetadata)
     let queues = metadata.queues();
     for queue in &queues {
         // This also waits for appends on other threads. The context records any failure.
-        let _ = queue.flush_batch(None);
+        let _ = queue.flush_all();
     }
     // Wait for every partition, even after an error, and return the first error.
     let mut result = Ok(());

@@ -61,17 +61,26 @@ struct UnsentBatches {
     open: Option<ProducerBatch>,
 }
 
+/// The unsent batches that a flush sends.
+#[derive(Clone, Copy)]
+pub(super) enum FlushScope {
+    /// All that exist once the send lock is held.
+    All,
+    /// This batch and the older ones.
+    UpTo(BatchId),
+}
+
 /// Delivers the batches of a [`PartitionQueue`], and waits for their acknowledgements. It owns the send lock.
 pub(super) trait Sender: Any + Send + Sync {
-    /// Implements [`PartitionQueue::flush_batch`].
-    fn flush(&self, queue: &PartitionQueue, last: Option<BatchId>) -> Result<()>;
+    /// Waits for the send lock, then sends the batches in `scope`.
+    fn flush(&self, queue: &PartitionQueue, scope: FlushScope) -> Result<()>;
 
     /// Implements [`PartitionQueue::try_flush_batch`].
     fn try_flush(&self, queue: &PartitionQueue, last: BatchId) -> Option<Result<()>>;
 
     /// Implements [`PartitionQueue::flush_expired`].
     fn flush_expired(&self, queue: &Arc<PartitionQueue>, last: BatchId) -> Result<()> {
-        self.flush(queue, Some(last))
+        self.flush(queue, FlushScope::UpTo(last))
     }
 
     /// Flushes a batch that the calling thread will probably wait for.
@@ -115,6 +124,11 @@ pub(super) struct ProducerBatch {
 /// The result of adding a record to the open batch.
 pub(super) enum PushResult {
     Accepted(AcceptedRecord),
+    NoRoom(NoRoom),
+}
+
+/// Why a partition has no room for a record.
+pub(super) enum NoRoom {
     /// The record does not fit in the open batch.
     BatchFull(BatchId),
     /// There is no open batch, and the caller supplied no buffer for a new one.
@@ -211,11 +225,11 @@ impl PartitionQueue {
         let mut batches = self.batches.lock();
         let batch = if let Some(batch) = &mut batches.open {
             if !self.has_room(batch, record, timestamp) {
-                return Ok(PushResult::BatchFull(batch.completion.id));
+                return Ok(PushResult::NoRoom(NoRoom::BatchFull(batch.completion.id)));
             }
             batch
         } else {
-            let Some(buffer) = buffer.take() else { return Ok(PushResult::NeedsBuffer) };
+            let Some(buffer) = buffer.take() else { return Ok(PushResult::NoRoom(NoRoom::NeedsBuffer)) };
             let new_batch = self.new_batch(buffer, compression)?;
             batches.open.insert(new_batch)
         };
@@ -306,7 +320,7 @@ impl PartitionQueue {
     pub(super) fn flush_full_batch(self: &Arc<Self>, batch_id: BatchId) {
         let Some(thread) = self.context.append_thread() else {
             // A failure is reported through the batch's deliveries.
-            let _ = self.flush_batch(Some(batch_id));
+            let _ = self.flush_batch(batch_id);
             return;
         };
         let mut batches = self.batches.lock();
@@ -319,16 +333,23 @@ impl PartitionQueue {
         let queue = Arc::clone(self);
         thread.submit(move |()| {
             // A failure is reported through the batch's deliveries.
-            let _ = queue.flush_batch(Some(batch_id));
+            let _ = queue.flush_batch(batch_id);
         });
     }
 
-    /// Waits for the send lock, then sends the unsent batches. If `batch_id` is given, later batches are not sent.
+    /// Waits for the send lock, then sends the unsent batches up to and including `batch_id`.
     ///
     /// An error is also reported through the batch's deliveries. In a cluster, this only queues the batches, so most
     /// errors occur after it has returned.
-    pub(super) fn flush_batch(&self, batch_id: Option<BatchId>) -> Result<()> {
-        let result = self.sender.flush(self, batch_id);
+    pub(super) fn flush_batch(&self, batch_id: BatchId) -> Result<()> {
+        let result = self.sender.flush(self, FlushScope::UpTo(batch_id));
+        self.notify_unlocked();
+        result
+    }
+
+    /// Like [`Self::flush_batch`], for all unsent batches.
+    pub(super) fn flush_all(&self) -> Result<()> {
+        let result = self.sender.flush(self, FlushScope::All);
         self.notify_unlocked();
         result
     }
@@ -355,22 +376,21 @@ impl PartitionQueue {
         self.context.buffer_pool.notify();
     }
 
-    /// Passes the unsent batches to `send`, oldest first. Stops after the batch `last`. If `last` is `None`, stops
-    /// after the batch that is newest when the call starts. Returns the first error. The caller must hold the send
-    /// lock.
+    /// Passes the batches in `scope` to `send`, oldest first, and returns the first error. The caller must hold the
+    /// send lock.
     pub(super) fn take_batches(
         &self,
-        mut last: Option<BatchId>,
+        scope: FlushScope,
         mut send: impl FnMut(ProducerBatch) -> Result<()>,
     ) -> Result<()> {
+        let mut batches = self.batches.lock();
+        let Some(newest) = batches.newest() else { return Ok(()) };
+        let last_id = match scope {
+            FlushScope::All => newest,
+            FlushScope::UpTo(batch_id) => batch_id,
+        };
         let mut result = Ok(());
-        loop {
-            let mut batches = self.batches.lock();
-            if last.is_none() {
-                last = batches.newest();
-            }
-            let Some(last_id) = last else { return result };
-            let Some(batch) = batches.pop_oldest(last_id) else { return result };
+        while let Some(batch) = batches.pop_oldest(last_id) {
             drop(batches);
 
             let is_last = batch.completion.id == last_id;
@@ -378,9 +398,11 @@ impl PartitionQueue {
             let send_result = send(batch);
             result = result.and(send_result);
             if is_last {
-                return result;
+                break;
             }
+            batches = self.batches.lock();
         }
+        result
     }
 
     pub(super) fn has_unsent_batch(&self) -> bool {
@@ -395,7 +417,7 @@ impl PartitionQueue {
     /// Fails all batches that are not acknowledged. Called after the topic is deleted.
     pub(super) fn fail_pending(&self) {
         // A failure is reported through the batch's deliveries and the next `flush`.
-        let _ = self.flush_batch(None);
+        let _ = self.flush_all();
         self.sender.on_topic_deleted();
     }
 
@@ -585,7 +607,7 @@ impl BatchCompletion {
 
     pub(super) fn flush(&self) {
         // A failure is stored in `self.result`.
-        let _ = self.queue.flush_batch(Some(self.id));
+        let _ = self.queue.flush_batch(self.id);
     }
 }
 

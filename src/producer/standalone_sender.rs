@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::context::ProducerContext;
 use super::linger_queue::BatchId;
-use super::partition_queue::{BatchCompletion, BatchMetadata, PartitionQueue, ProducerBatch, Sender};
+use super::partition_queue::{BatchCompletion, BatchMetadata, FlushScope, PartitionQueue, ProducerBatch, Sender};
 use super::sequencer::Sequencer;
 use super::transaction_manager::TxnPartition;
 use crate::error::{Error, Result};
@@ -344,14 +344,14 @@ impl StandaloneSender {
 }
 
 impl Sender for StandaloneSender {
-    fn flush(&self, queue: &PartitionQueue, last: Option<BatchId>) -> Result<()> {
+    fn flush(&self, queue: &PartitionQueue, scope: FlushScope) -> Result<()> {
         let mut state = self.send_state.lock();
-        queue.take_batches(last, |batch| self.append_and_complete(&mut state, batch))
+        queue.take_batches(scope, |batch| self.append_and_complete(&mut state, batch))
     }
 
     fn try_flush(&self, queue: &PartitionQueue, last: BatchId) -> Option<Result<()>> {
         let mut state = self.send_state.try_lock()?;
-        Some(queue.take_batches(Some(last), |batch| self.append_and_complete(&mut state, batch)))
+        Some(queue.take_batches(FlushScope::UpTo(last), |batch| self.append_and_complete(&mut state, batch)))
     }
 
     fn wait(&self, batch: &BatchCompletion) -> Result<Acknowledgement> {

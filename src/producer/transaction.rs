@@ -370,7 +370,7 @@ impl TransactionalProducer {
             return;
         }
         // The flush that follows reports a failure.
-        let _ = queue.flush_batch(None);
+        let _ = queue.flush_all();
         if let Some(ticket) = sender.take_unsynced_ticket() {
             self.sole_batch = Some((Arc::clone(queue), ticket));
         }
