@@ -54,12 +54,18 @@ pub(super) struct Reservation {
 pub(super) struct Buffer {
     pub(super) builder: BatchBuilder,
     capacity: usize,
-    /// False for the buffer of an oversized record, which is freed instead of reused.
-    is_poolable: bool,
-    /// Whether the compression buffer was already returned to the pool. The builder then holds only a copy of the
-    /// compressed bytes, which is not pooled.
-    is_compression_buffer_detached: bool,
+    reuse: Reuse,
     pool: Arc<BufferPool>,
+}
+
+/// The parts of a [`Buffer`] that go back to the pool. The others are freed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reuse {
+    BuilderAndCompressionBuffer,
+    /// The compression buffer was detached, and left only a copy of the compressed bytes in its place.
+    BuilderOnly,
+    /// The buffer was sized for an oversized record.
+    Nothing,
 }
 
 impl BufferPool {
@@ -110,13 +116,8 @@ impl BufferPool {
         drop(evicted);
 
         let builder = pooled.unwrap_or_else(|| BatchBuilder::with_capacity(capacity));
-        Some(Buffer {
-            builder,
-            capacity,
-            is_poolable: capacity == batch_size,
-            is_compression_buffer_detached: false,
-            pool: Arc::clone(self),
-        })
+        let reuse = if capacity == batch_size { Reuse::BuilderAndCompressionBuffer } else { Reuse::Nothing };
+        Some(Buffer { builder, capacity, reuse, pool: Arc::clone(self) })
     }
 
     /// Waits for earlier calls to finish and for `bytes` to be available, and reserves them. Whenever this call is
@@ -197,6 +198,13 @@ impl State {
         Some(builder)
     }
 
+    /// Takes `buffer` for reuse, unless enough are pooled already.
+    fn offer_compression_buffer(&mut self, buffer: &mut CompressionBuffer) {
+        if self.compression_buffers.len() < MAX_POOLED_COMPRESSION_BUFFERS {
+            self.compression_buffers.push(std::mem::take(buffer));
+        }
+    }
+
     /// Removes pooled buffers until the total is within `limit`. Returns them so that they can be freed outside the
     /// lock.
     fn evict(&mut self, limit: usize) -> Vec<BatchBuilder> {
@@ -229,12 +237,11 @@ impl Buffer {
 
     /// Returns the codec's state to the pool early. The batch keeps its compressed bytes.
     pub(super) fn detach_compression_buffer(&mut self) {
-        let compression_buffer = self.builder.detach_compression_buffer();
-        let mut state = self.pool.state.lock();
-        if self.is_poolable && state.compression_buffers.len() < MAX_POOLED_COMPRESSION_BUFFERS {
-            state.compression_buffers.push(compression_buffer);
+        let mut compression_buffer = self.builder.detach_compression_buffer();
+        if self.reuse != Reuse::Nothing {
+            self.pool.state.lock().offer_compression_buffer(&mut compression_buffer);
+            self.reuse = Reuse::BuilderOnly;
         }
-        self.is_compression_buffer_detached = true;
     }
 }
 
@@ -247,17 +254,14 @@ impl Drop for Buffer {
         let mut state = pool.state.lock();
         state.used -= self.capacity;
         let mut unpooled_builder = None;
-        if self.is_poolable {
+        if self.reuse == Reuse::Nothing {
+            unpooled_builder = Some(builder);
+        } else {
             state.free_lists.entry(self.capacity).or_default().push(builder);
             state.pooled += self.capacity;
-            if compression_buffer.is_allocated()
-                && !self.is_compression_buffer_detached
-                && state.compression_buffers.len() < MAX_POOLED_COMPRESSION_BUFFERS
-            {
-                state.compression_buffers.push(std::mem::take(&mut compression_buffer));
-            }
-        } else {
-            unpooled_builder = Some(builder);
+        }
+        if self.reuse == Reuse::BuilderAndCompressionBuffer && compression_buffer.is_allocated() {
+            state.offer_compression_buffer(&mut compression_buffer);
         }
         // Whatever was not pooled is freed outside the lock.
         drop(state);
