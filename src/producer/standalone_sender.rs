@@ -13,7 +13,7 @@ use super::context::ProducerContext;
 use super::linger_queue::BatchId;
 use super::partition_queue::{BatchCompletion, BatchMetadata, FlushScope, PartitionQueue, ProducerBatch, Sender};
 use super::sequencer::Sequencer;
-use super::transaction_manager::TxnPartition;
+use super::transaction_manager::{TransactionManager, TxnPartition};
 use crate::error::{Error, Result};
 use crate::log::manager::local_topics::Topic;
 use crate::log::produce::{Acknowledgement, StandaloneLeader};
@@ -53,6 +53,12 @@ struct SendState {
 struct TxnSequence {
     producer: ProducerIdentity,
     next_sequence: Sequence,
+}
+
+/// The result of [`StandaloneSender::sync_unless_lost`].
+pub(super) enum SyncOutcome {
+    Durable,
+    Lost,
 }
 
 impl StandaloneSender {
@@ -153,8 +159,8 @@ impl StandaloneSender {
         builder: &mut BatchBuilder,
         condition: Option<AppendCondition>,
     ) -> Result<AppendInfo<'_>> {
-        if self.context.txn_manager.is_some() {
-            return self.append_in_transaction(state, builder);
+        if let Some(txn_manager) = &self.context.txn_manager {
+            return self.append_in_transaction(txn_manager, state, builder);
         }
         let Some(id) = self.context.producer_id else { return self.leader.append(builder) };
         let node = &self.context.node;
@@ -171,30 +177,34 @@ impl StandaloneSender {
     }
 
     /// Appends a batch as part of the open transaction.
-    fn append_in_transaction(&self, state: &mut SendState, builder: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
+    fn append_in_transaction(
+        &self,
+        txn_manager: &TransactionManager,
+        state: &mut SendState,
+        builder: &mut BatchBuilder,
+    ) -> Result<AppendInfo<'_>> {
         let record_count = u32::try_from(builder.len()).unwrap_or(u32::MAX);
-        self.join_transaction(state, builder)?;
+        let sequence = self.join_transaction(txn_manager, state)?;
+        builder.producer(sequence.producer.id, sequence.producer.epoch, sequence.next_sequence);
+        builder.transactional(true);
         let appended = match self.leader.append(builder) {
             Ok(appended) => appended,
             // The batch would start a transaction in the partition, but the partition has no record that the
             // coordinator verified that transaction. Verify it now and try again.
             Err(Error::TransactionAborted) => {
-                self.verify_transaction(state)?;
+                self.verify_transaction(txn_manager, *sequence)?;
                 self.leader.append(builder)?
             }
             Err(error) => return Err(error),
         };
-        if let Some(txn_sequence) = &mut state.txn_sequence {
-            txn_sequence.next_sequence = txn_sequence.next_sequence.plus(record_count);
-        }
+        sequence.next_sequence = sequence.next_sequence.plus(record_count);
         Ok(appended)
     }
 
     /// Checks with the coordinator that a transaction unknown to the partition is still ongoing.
     #[cold]
-    fn verify_transaction(&self, state: &SendState) -> Result<()> {
-        let Some(txn_manager) = &self.context.txn_manager else { return Ok(()) };
-        let Some(TxnSequence { producer, next_sequence }) = state.txn_sequence else { return Ok(()) };
+    fn verify_transaction(&self, txn_manager: &TransactionManager, sequence: TxnSequence) -> Result<()> {
+        let TxnSequence { producer, next_sequence } = sequence;
         txn_manager.add_partitions(&self.context.node, producer, &[self.txn_partition()])?;
         if next_sequence != Sequence(0) {
             // The transaction has already written to this partition, yet the partition does not know it. Those earlier
@@ -204,19 +214,19 @@ impl StandaloneSender {
         Ok(())
     }
 
-    /// Adds the partition to the open transaction if necessary, and sets the batch's producer id, epoch and sequence.
-    fn join_transaction(&self, state: &mut SendState, builder: &mut BatchBuilder) -> Result<()> {
-        let Some(txn_manager) = &self.context.txn_manager else { return Ok(()) };
+    /// Adds the partition to the open transaction if necessary, and returns its sequence in that transaction.
+    fn join_transaction<'s>(
+        &self,
+        txn_manager: &TransactionManager,
+        state: &'s mut SendState,
+    ) -> Result<&'s mut TxnSequence> {
         let last_added_by = state.txn_sequence.map(|current| current.producer);
         let producer = txn_manager.maybe_add_partition(&self.context.node, last_added_by, || self.txn_partition())?;
         let next_sequence = match state.txn_sequence {
             Some(current) if current.producer == producer => current.next_sequence,
             _ => Sequence(0),
         };
-        state.txn_sequence = Some(TxnSequence { producer, next_sequence });
-        builder.producer(producer.id, producer.epoch, next_sequence);
-        builder.transactional(true);
-        Ok(())
+        Ok(state.txn_sequence.insert(TxnSequence { producer, next_sequence }))
     }
 
     pub(super) fn is_in_transaction(&self, producer: ProducerIdentity) -> bool {
@@ -284,12 +294,11 @@ impl StandaloneSender {
         state.last_ticket.take()
     }
 
-    /// Syncs an append, and returns `false` if it has been lost. Unlike [`Self::wait_durable`], this checks whether
-    /// recovery kept the append when the partition was reopened. An error means that it is still unknown whether the
-    /// append will survive.
-    pub(super) fn sync_unless_lost(&self, ticket: AppendTicket) -> Result<bool> {
+    /// Syncs an append. Unlike [`Self::wait_durable`], this checks whether recovery kept the append when the partition
+    /// was reopened. An error means that it is still unknown whether the append will survive.
+    pub(super) fn sync_unless_lost(&self, ticket: AppendTicket) -> Result<SyncOutcome> {
         match self.leader.wait_durable(ticket) {
-            Ok(()) => return Ok(true),
+            Ok(()) => return Ok(SyncOutcome::Durable),
             // A deleted topic can never be synced, so an error would leave the outcome unknown forever. The append
             // counts as lost, unless an earlier reopen recovered it.
             Err(_) if self.is_topic_deleted() => {}
@@ -297,7 +306,7 @@ impl StandaloneSender {
             Err(Error::LogChanged { .. }) => self.leader.sync()?,
             Err(error) => return Err(error),
         }
-        Ok(self.leader.was_recovered(ticket))
+        Ok(if self.leader.was_recovered(ticket) { SyncOutcome::Durable } else { SyncOutcome::Lost })
     }
 
     /// Blocks until all appends are durable, if `acks` requires it.

@@ -23,7 +23,7 @@ use super::builder::ProducerBuilder;
 use super::delivery::{Delivery, RecordMetadata};
 use super::partition_queue::PartitionQueue;
 use super::partitioner::Partitioner;
-use super::standalone_sender::StandaloneSender;
+use super::standalone_sender::{StandaloneSender, SyncOutcome};
 use super::transaction_manager::{TransactionManager, abortable_error};
 use super::{BufferFullPolicy, Producer};
 use crate::error::{Error, Result};
@@ -277,14 +277,7 @@ impl TransactionalProducer {
     /// transaction.
     fn end_transaction(&mut self, outcome: TransactionResult) -> Result<ProducerIdentity> {
         self.state = SessionState::EndInDoubt(outcome);
-        let producer = self.txn_manager.producer();
-        let mut response = self.node().txn_client().end_transaction(&self.txn_manager.id, producer, outcome);
-        if outcome == TransactionResult::Committed && response.is_ok() {
-            let synced = self.sync_sole_batch();
-            if let Err(error) = synced {
-                response = Err(error);
-            }
-        }
+        let response = self.request_end(outcome);
         self.state = match &response {
             Ok(_) => SessionState::Ready,
             Err(error) if has_ended_differently(error) => SessionState::NeedsReinit,
@@ -292,6 +285,15 @@ impl TransactionalProducer {
             Err(_) => SessionState::EndInDoubt(outcome),
         };
         response
+    }
+
+    fn request_end(&self, outcome: TransactionResult) -> Result<ProducerIdentity> {
+        let producer = self.txn_manager.producer();
+        let next_identity = self.node().txn_client().end_transaction(&self.txn_manager.id, producer, outcome)?;
+        if outcome == TransactionResult::Committed {
+            self.sync_sole_batch()?;
+        }
+        Ok(next_identity)
     }
 
     fn reinitialize(&mut self) -> Result<ProducerIdentity> {
@@ -382,8 +384,8 @@ impl TransactionalProducer {
         let Some((queue, ticket)) = &self.sole_batch else { return Ok(()) };
         let Some(sender) = StandaloneSender::of(queue) else { return Ok(()) };
         match sender.sync_unless_lost(*ticket) {
-            Ok(true) => Ok(()),
-            Ok(false) => Err(Error::TransactionAborted),
+            Ok(SyncOutcome::Durable) => Ok(()),
+            Ok(SyncOutcome::Lost) => Err(Error::TransactionAborted),
             Err(error) => Err(Error::CommitOutcomeUnknown { cause: Arc::new(error) }),
         }
     }
