@@ -53,8 +53,7 @@ impl ConsumerCore {
     /// Initializes positions if an attempt is due or a lookup of committed offsets is in flight. If the coordinator is
     /// still loading, a later call retries.
     pub(super) fn maybe_initialize_positions(&mut self) -> Result<()> {
-        let is_due = self.initializer.next_attempt().is_some_and(|deadline| deadline <= self.now());
-        if !is_due && !self.initializer.is_waiting() {
+        if !self.initializer.is_due(&self.fetcher) {
             return Ok(());
         }
         match self.initialize_positions(Wait::Never) {

@@ -33,10 +33,26 @@ pub(super) struct PositionInitializer {
     start_offset: StartOffset,
     /// Partition counts at the time the consumer was opened. Empty unless starting at `Latest`.
     initial_partition_counts: SortedMap<TopicId, u32>,
-    /// `None` if all positions are initialized, or while `lookup` is in flight.
-    next_attempt: Option<MonotonicTime>,
-    /// In a cluster, the request for committed offsets that is in flight.
-    lookup: Option<OffsetLookup>,
+    progress: Progress,
+}
+
+#[derive(Debug)]
+enum Progress {
+    /// All positions are initialized.
+    Complete,
+    NextAttemptAt(MonotonicTime),
+    /// Occurs only in a cluster.
+    AwaitingReply(OffsetLookup),
+}
+
+/// The result of [`fetch_stable_offsets`].
+enum StableOffsets {
+    /// `partitions` omits those that must be looked up again, for example because a transactional commit is pending.
+    Fetched {
+        partitions: Vec<TopicPartition>,
+        committed: SortedMap<TopicPartition, OffsetCommit>,
+    },
+    Pending(OffsetLookup),
 }
 
 /// A background request for committed offsets.
@@ -62,7 +78,7 @@ impl PositionInitializer {
         } else {
             SortedMap::new()
         };
-        Self { start_offset, initial_partition_counts, next_attempt: None, lookup: None }
+        Self { start_offset, initial_partition_counts, progress: Progress::Complete }
     }
 
     fn start_offset_for(&self, topic: TopicId, partition: u32) -> StartOffset {
@@ -77,18 +93,24 @@ impl PositionInitializer {
     }
 
     pub(super) fn next_attempt(&self) -> Option<MonotonicTime> {
-        self.next_attempt
+        match self.progress {
+            Progress::NextAttemptAt(time) => Some(time),
+            Progress::Complete | Progress::AwaitingReply(_) => None,
+        }
     }
 
-    /// Returns `true` while committed offsets are being fetched in the background.
-    pub(super) const fn is_waiting(&self) -> bool {
-        self.lookup.is_some()
+    /// Returns whether a poll must call [`Self::initialize`].
+    pub(super) fn is_due(&self, fetcher: &Fetcher) -> bool {
+        match self.progress {
+            Progress::Complete => false,
+            Progress::NextAttemptAt(time) => time <= fetcher.now(),
+            Progress::AwaitingReply(_) => true,
+        }
     }
 
     pub(super) fn schedule_now(&mut self) {
         // Discard any lookup in flight. It predates the assignment or seek, so it may miss later commits.
-        self.lookup = None;
-        self.next_attempt = Some(MonotonicTime::default());
+        self.progress = Progress::NextAttemptAt(MonotonicTime::default());
     }
 
     /// Initializes all missing positions except those with a pending transactional commit. Errors of paused partitions
@@ -100,30 +122,36 @@ impl PositionInitializer {
                 uninitialized.push(state.topic_partition());
             }
         }
-        self.next_attempt = None;
+        let in_flight = match std::mem::replace(&mut self.progress, Progress::Complete) {
+            Progress::AwaitingReply(lookup) => Some(lookup),
+            Progress::Complete | Progress::NextAttemptAt(_) => None,
+        };
         if uninitialized.is_empty() {
-            self.lookup = None;
             return Ok(());
         }
-        // Schedule the retry first, so that it also follows an early return.
-        self.next_attempt = Some(fetcher.now().after(RETRY_BACKOFF));
-        let mut stable = uninitialized.clone();
-        let Some(committed) = self.fetch_stable_offsets(fetcher, group, &mut stable, wait)? else { return Ok(()) };
+        // Schedule the retry first, so that it also follows an error.
+        self.progress = Progress::NextAttemptAt(fetcher.now().after(RETRY_BACKOFF));
+
+        let mut remaining = uninitialized.len();
+        let (stable, committed) = match fetch_stable_offsets(fetcher, group, uninitialized, in_flight, wait)? {
+            StableOffsets::Fetched { partitions, committed } => (partitions, committed),
+            StableOffsets::Pending(lookup) => {
+                self.progress = Progress::AwaitingReply(lookup);
+                return Ok(());
+            }
+        };
         let mut first_error = Ok(());
-        let mut all_initialized = stable.len() == uninitialized.len();
         for partition in stable {
             let result = self.initialize_position(fetcher, &partition, committed.get(&partition));
             if result.is_ok() {
-                continue;
-            }
-            all_initialized = false;
-            if first_error.is_ok() && !fetcher.assignment().is_paused(&partition) {
+                remaining -= 1;
+            } else if first_error.is_ok() && !fetcher.assignment().is_paused(&partition) {
                 fetcher.set_error_partition(partition);
                 first_error = result;
             }
         }
-        if all_initialized {
-            self.next_attempt = None;
+        if remaining == 0 {
+            self.progress = Progress::Complete;
         }
         first_error
     }
@@ -154,49 +182,45 @@ impl PositionInitializer {
         fetcher.assignment_mut().state_mut(index).committed = committed_position;
         Ok(())
     }
+}
 
-    /// Fetches the committed offsets of the sorted `partitions`. Removes from `partitions` those that must be looked up
-    /// later, for example because a transactional commit is pending. Returns `None` if the coordinator has not
-    /// responded yet.
-    fn fetch_stable_offsets(
-        &mut self,
-        fetcher: &Fetcher,
-        group: &str,
-        partitions: &mut Vec<TopicPartition>,
-        wait: Wait,
-    ) -> Result<Option<SortedMap<TopicPartition, OffsetCommit>>> {
-        let groups = fetcher.node().groups();
-        // In a standalone log, the coordinator is local, so even a poll can wait for it.
-        let may_block = wait == Wait::Block || !groups.route_properties().waits_for_peers;
-        while !partitions.is_empty() {
-            let previous_lookup = self.lookup.take();
-            let result = if may_block {
-                groups.fetch_offsets(group, Some(partitions.clone()), /* require_stable */ true)
-            } else {
-                let lookup = match previous_lookup {
-                    Some(lookup) => lookup,
-                    None => OffsetLookup::begin(fetcher, group, partitions)?,
-                };
-                let Some(result) = lookup.reply.try_take() else {
-                    self.lookup = Some(lookup);
-                    self.next_attempt = None;
-                    return Ok(None);
-                };
-                // The lookup may be from an earlier call. It says nothing about partitions that it did not request.
-                partitions.retain(|partition| lookup.partitions.binary_search(partition).is_ok());
-                result
+/// Fetches the committed offsets of the sorted `partitions`. `in_flight` is the lookup that the last call left pending.
+fn fetch_stable_offsets(
+    fetcher: &Fetcher,
+    group: &str,
+    mut partitions: Vec<TopicPartition>,
+    mut in_flight: Option<OffsetLookup>,
+    wait: Wait,
+) -> Result<StableOffsets> {
+    let groups = fetcher.node().groups();
+    // In a standalone log, the coordinator is local, so even a poll can wait for it.
+    let may_block = wait == Wait::Block || !groups.route_properties().waits_for_peers;
+    while !partitions.is_empty() {
+        let previous_lookup = in_flight.take();
+        let result = if may_block {
+            groups.fetch_offsets(group, Some(partitions.clone()), /* require_stable */ true)
+        } else {
+            let lookup = match previous_lookup {
+                Some(lookup) => lookup,
+                None => OffsetLookup::begin(fetcher, group, &partitions)?,
             };
-            match result {
-                Err(Error::Other(OtherError::UnstableOffsetCommit { partition, .. }))
-                    if partitions.contains(&partition) =>
-                {
-                    // One unstable offset fails the whole request, so ask again without that partition.
-                    partitions.retain(|candidate| *candidate != partition);
-                }
-                Err(error) => return Err(error),
-                Ok(committed) => return Ok(Some(committed.into_iter().collect())),
+            let Some(result) = lookup.reply.try_take() else { return Ok(StableOffsets::Pending(lookup)) };
+            // The lookup may be from an earlier call. It says nothing about partitions that it did not request.
+            partitions.retain(|partition| lookup.partitions.binary_search(partition).is_ok());
+            result
+        };
+        match result {
+            Err(Error::Other(OtherError::UnstableOffsetCommit { partition, .. }))
+                if partitions.contains(&partition) =>
+            {
+                // One unstable offset fails the whole request, so ask again without that partition.
+                partitions.retain(|candidate| *candidate != partition);
+            }
+            Err(error) => return Err(error),
+            Ok(committed) => {
+                return Ok(StableOffsets::Fetched { partitions, committed: committed.into_iter().collect() });
             }
         }
-        Ok(Some(SortedMap::new()))
     }
+    Ok(StableOffsets::Fetched { partitions, committed: SortedMap::new() })
 }
