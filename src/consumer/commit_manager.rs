@@ -217,16 +217,12 @@ impl CommitManager {
         }
     }
 
-    /// Finishes the pending commits, then commits if auto-commit is enabled. In a cluster, returns `None` instead of
-    /// blocking, and must be called again.
-    pub(super) fn commit_for_revocation(
-        &mut self,
-        fetcher: &mut Fetcher,
-        session: &GroupSession,
-    ) -> Option<Result<()>> {
+    /// Finishes the pending commits, then commits if auto-commit is enabled. In a cluster, returns `Pending` instead
+    /// of blocking, and must be called again.
+    pub(super) fn commit_for_revocation(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> Poll<Result<()>> {
         if !route_properties(fetcher).waits_for_peers {
             self.wait_for_pending(fetcher, session);
-            return Some(self.auto_commit_now(fetcher, session));
+            return Poll::Ready(self.auto_commit_now(fetcher, session));
         }
         if self.revocation != Revocation::AwaitingAutoCommit {
             self.revocation = Revocation::AwaitingEarlierCommits;
@@ -236,10 +232,10 @@ impl CommitManager {
             }
         }
         if self.has_pending() {
-            return None;
+            return Poll::Pending;
         }
         self.end_revocation();
-        Some(self.take_auto_commit_error())
+        Poll::Ready(self.take_auto_commit_error())
     }
 
     pub(super) const fn end_revocation(&mut self) {
@@ -461,8 +457,7 @@ impl InFlightCommit {
 
     fn mark_for_resend(&mut self) {
         for request in &mut self.requests {
-            request.response = None;
-            request.member = None;
+            request.state = RequestState::Unsent;
         }
     }
 
@@ -478,15 +473,22 @@ impl InFlightCommit {
 /// A part of a commit that fits within the coordinator's size limit.
 struct CommitRequest {
     contents: OffsetsWithTopicIds,
-    /// The member id and epoch with which the request was last sent. `mark_for_resend` clears this, so an unsent
-    /// request has a value only if the coordinator rejected that epoch as stale.
-    member: Option<MemberIdentity>,
-    /// `None` while the request is waiting to be sent or resent.
-    response: Option<PendingReply<()>>,
+    state: RequestState,
     retries_left: u32,
     deadline: MonotonicTime,
     /// Set once any of the request's partitions is unassigned. A cancelled request is not resent.
     is_cancelled: bool,
+}
+
+enum RequestState {
+    Unsent,
+    /// `member` is `None` if partitions are assigned manually.
+    Sent {
+        member: Option<MemberIdentity>,
+        reply: PendingReply<()>,
+    },
+    /// The coordinator has rejected this member epoch, so the request waits for a newer one.
+    StaleEpoch(MemberIdentity),
 }
 
 impl CommitRequest {
@@ -494,8 +496,7 @@ impl CommitRequest {
     fn new(deadline: MonotonicTime) -> Self {
         Self {
             contents: OffsetsWithTopicIds::default(),
-            member: None,
-            response: None,
+            state: RequestState::Unsent,
             retries_left: MAX_STALE_EPOCH_RETRIES,
             deadline,
             is_cancelled: false,
@@ -503,7 +504,7 @@ impl CommitRequest {
     }
 
     const fn is_sent(&self) -> bool {
-        self.response.is_some()
+        matches!(self.state, RequestState::Sent { .. })
     }
 
     /// Returns `true` if the request has an offset for any of `partitions`, which must be sorted.
@@ -512,12 +513,11 @@ impl CommitRequest {
     }
 
     fn send(&mut self, fetcher: &Fetcher, session: &GroupSession) -> Result<()> {
-        self.member = session.member_identity()?;
+        let member = session.member_identity()?;
         let offsets = (self.contents.offsets.clone(), self.contents.topic_ids.as_slice());
         let groups = fetcher.node().groups();
-        let response =
-            groups.begin_commit(session.group(), self.member.clone(), offsets, self.deadline, fetcher.signal())?;
-        self.response = Some(response);
+        let reply = groups.begin_commit(session.group(), member.clone(), offsets, self.deadline, fetcher.signal())?;
+        self.state = RequestState::Sent { member, reply };
         Ok(())
     }
 
@@ -540,15 +540,21 @@ impl CommitRequest {
         }
     }
 
-    /// Takes the coordinator's response. Returns `None` if it has not arrived yet.
+    /// Takes the coordinator's response to a sent request. Returns `None` if it has not arrived yet.
     fn take_response(&mut self, wait: Wait) -> Option<Result<()>> {
-        if wait == Wait::Block {
-            let response = self.response.take()?;
-            return Some(response.wait());
+        let state = std::mem::replace(&mut self.state, RequestState::Unsent);
+        let RequestState::Sent { member, reply } = state else { return None };
+        let result = if wait == Wait::Block {
+            reply.wait()
+        } else if let Some(result) = reply.try_take() {
+            result
+        } else {
+            self.state = RequestState::Sent { member, reply };
+            return None;
+        };
+        if let (Err(Error::StaleMemberEpoch { .. }), Some(member)) = (&result, member) {
+            self.state = RequestState::StaleEpoch(member);
         }
-        let response = self.response.as_ref()?;
-        let result = response.try_take()?;
-        self.response = None;
         Some(result)
     }
 
@@ -558,12 +564,12 @@ impl CommitRequest {
         if self.is_cancelled {
             return Poll::Ready(Err(cancellation_error(session)));
         }
-        let was_rejected = self.member.is_some();
+        let stale = if let RequestState::StaleEpoch(member) = &self.state { Some(member) } else { None };
         if wait == Wait::Block {
             if let Some(membership) = session.membership() {
-                membership.wait_for_new_epoch(self.member.as_ref(), self.deadline);
+                membership.wait_for_new_epoch(stale, self.deadline);
             }
-        } else if was_rejected && fetcher.now() < self.deadline && session.member_identity()? == self.member {
+        } else if stale.is_some() && fetcher.now() < self.deadline && session.member_identity()?.as_ref() == stale {
             return Poll::Pending;
         }
         Poll::Ready(self.send(fetcher, session))

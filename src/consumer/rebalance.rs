@@ -10,6 +10,7 @@
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::task::{Poll, ready};
 
 use super::committed_offset::{CommittedOffset, to_partition_offsets};
 use super::core::ConsumerCore;
@@ -210,13 +211,12 @@ impl Rebalancer {
     /// Applies any pending assignment changes.
     pub(super) fn rebalance(&mut self, core: &mut ConsumerCore) -> Result<()> {
         let Some(membership) = core.session.ensure_joined(&mut core.fetcher)? else { return Ok(()) };
-        let mut revoked = membership.pending_changes().revoked;
-        let mut revoke_result = Ok(());
-        match self.prepare_revocation(core, &revoked) {
-            Some(result) => revoke_result = result,
+        let to_revoke = membership.pending_changes().revoked;
+        let (revoked, revoke_result) = match self.prepare_revocation(core, &to_revoke) {
+            Poll::Ready(result) => (to_revoke, result),
             // Commits are still in flight, so leave the revocation to a later poll.
-            None => revoked = PartitionSet::default(),
-        }
+            Poll::Pending => (PartitionSet::default(), Ok(())),
+        };
         let changes = match membership.on_poll(&revoked) {
             Ok(changes) => changes,
             Err(error) => {
@@ -236,19 +236,18 @@ impl Rebalancer {
         apply_result
     }
 
-    /// Finishes commits and notifies the listener before `revoked` is released. Returns `None` if commits are still in
-    /// flight, in which case the consumer keeps the partitions.
-    fn prepare_revocation(&mut self, core: &mut ConsumerCore, revoked: &PartitionSet) -> Option<Result<()>> {
+    /// Finishes commits and notifies the listener before `revoked` is released.
+    fn prepare_revocation(&mut self, core: &mut ConsumerCore, revoked: &PartitionSet) -> Poll<Result<()>> {
         if revoked.is_empty() {
             core.commits.end_revocation();
-            return Some(Ok(()));
+            return Poll::Ready(Ok(()));
         }
         let partitions = core.fetcher.assigned_among(revoked);
         // Finish all commits first, because a commit that is retried after the release could overwrite the next owner's
         // offsets.
-        let commit_result = core.commits.commit_for_revocation(&mut core.fetcher, &core.session)?;
+        let commit_result = ready!(core.commits.commit_for_revocation(&mut core.fetcher, &core.session));
         let listener_result = self.notify_listener(core, RebalanceEvent::Revoked, &partitions);
-        if commit_result.is_err() { Some(commit_result) } else { Some(listener_result) }
+        Poll::Ready(commit_result.and(listener_result))
     }
 
     /// Applies `changes`. The listener already knows about `revoked`, so those partitions are not reported as lost.
