@@ -377,19 +377,26 @@ impl Fetcher {
         Ok(existing)
     }
 
-    pub(super) fn set_paused(&mut self, selector: PartitionSelector<'_>, paused: bool) -> Result<()> {
+    pub(super) fn pause(&mut self, selector: PartitionSelector<'_>) -> Result<()> {
         self.refresh_metadata()?;
         for index in self.select(selector)? {
             let state = self.assignment.state_mut(index);
-            state.paused = paused;
-            if paused {
-                // Pausing discards the buffered result, unless it is a remainder. If remainders were discarded too, an
-                // application that pauses between polls would have the same batch decompressed repeatedly.
-                if !state.prefetch.has_remainder() {
-                    state.prefetch.buffered = None;
-                }
-                state.listener = None;
+            state.paused = true;
+            // Pausing discards the buffered result, unless it is a remainder. If remainders were discarded too, an
+            // application that pauses between polls would have the same batch decompressed repeatedly.
+            if !state.prefetch.has_remainder() {
+                state.prefetch.buffered = None;
             }
+            state.listener = None;
+        }
+        self.assignment.bump_revision();
+        Ok(())
+    }
+
+    pub(super) fn resume(&mut self, selector: PartitionSelector<'_>) -> Result<()> {
+        self.refresh_metadata()?;
+        for index in self.select(selector)? {
+            self.assignment.state_mut(index).paused = false;
         }
         self.assignment.bump_revision();
         Ok(())
@@ -503,8 +510,7 @@ impl Fetcher {
         }
         if let Some(prefetcher) = &mut self.prefetcher {
             prefetcher.receive(&mut self.assignment);
-        }
-        if self.prefetcher.is_none() {
+        } else {
             self.remote_lookups.poll(&self.node, &mut self.assignment, self.options.isolation, self.waker.signal());
         }
         let outcome = self.fetch_next();

@@ -539,7 +539,7 @@ impl Consumer {
     ///
     /// Returns the same errors as [`Reader::pause`](crate::Reader::pause).
     pub fn pause<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
-        self.core.fetcher.set_paused(partitions.into(), /* paused */ true)
+        self.core.fetcher.pause(partitions.into())
     }
 
     /// Resumes fetching from the selected partitions.
@@ -548,7 +548,7 @@ impl Consumer {
     ///
     /// Returns the same errors as [`Consumer::pause`].
     pub fn resume<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
-        self.core.fetcher.set_paused(partitions.into(), /* paused */ false)
+        self.core.fetcher.resume(partitions.into())
     }
 
     /// Returns the paused partitions, sorted by topic and partition.

@@ -388,7 +388,7 @@ impl Reader {
     /// Returns the same errors as [`Reader::seek_to_beginning`], except that assigned partitions of a deleted topic can
     /// be paused.
     pub fn pause<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
-        self.fetcher.set_paused(partitions.into(), /* paused */ true)
+        self.fetcher.pause(partitions.into())
     }
 
     /// Resumes fetching from the selected partitions.
@@ -397,7 +397,7 @@ impl Reader {
     ///
     /// Returns the same errors as [`Reader::pause`].
     pub fn resume<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
-        self.fetcher.set_paused(partitions.into(), /* paused */ false)
+        self.fetcher.resume(partitions.into())
     }
 
     /// Returns the paused partitions, sorted by topic and partition.

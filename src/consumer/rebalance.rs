@@ -177,7 +177,7 @@ impl RebalanceContext<'_> {
     ///
     /// Returns the same errors as [`Consumer::pause`](crate::Consumer::pause).
     pub fn pause<'p>(&mut self, partitions: impl Into<PartitionSelector<'p>>) -> Result<()> {
-        self.core.fetcher.set_paused(partitions.into(), /* paused */ true)
+        self.core.fetcher.pause(partitions.into())
     }
 
     fn check_not_lost(&self) -> Result<()> {

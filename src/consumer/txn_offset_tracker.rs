@@ -67,16 +67,19 @@ impl TxnOffsetTracker {
         if self.revoked_before_commit.is_some() {
             return;
         }
-        let accepted_offsets = self.pending.as_ref().filter(|pending| pending.status.is_accepted());
+        let accepted = self.pending.as_ref().filter(|pending| pending.status.is_accepted());
         for state in assignment.states() {
             let Some(position) = state.uncommitted_position() else { continue };
-            if state.returned_records == ReturnedRecords::None || !is_revoked(state) {
+            if !is_revoked(state) {
                 continue;
             }
-            // After an abort, the consumer reads the same records again, up to the same position.
-            let is_in_transaction = state.returned_records == ReturnedRecords::InTransaction
-                && accepted_offsets.is_some_and(|offsets| offsets.covers(state, position));
-            if !is_in_transaction {
+            let has_uncommitted_records = match state.returned_records {
+                ReturnedRecords::None => false,
+                ReturnedRecords::InTransaction => !accepted.is_some_and(|offsets| offsets.covers(state, position)),
+                // A matching position proves nothing: after an abort, the consumer reads the same records again.
+                ReturnedRecords::New => true,
+            };
+            if has_uncommitted_records {
                 self.revoked_before_commit = Some(state.topic_partition());
                 return;
             }
