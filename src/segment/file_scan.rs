@@ -225,9 +225,9 @@ impl<'a> FileScan<'a> {
         }
         let previous_position = self.position();
         let previous_expected = self.expected;
-        self.move_to(entry.position, ExpectedOffset { offset: self.expected.offset, exact: false });
+        self.move_to(entry.position, ExpectedOffset::at_least(self.expected.offset));
         if let Some(header) = self.skip_to_batch_ending_at(entry.offset)? {
-            self.expected = ExpectedOffset { offset: header.base_offset(), exact: true };
+            self.expected = ExpectedOffset::exactly(header.base_offset());
             return Ok(true);
         }
         self.move_to(previous_position, previous_expected);

@@ -96,7 +96,7 @@ impl OffsetSearch<'_> {
             let next_offset = bounds.next_base_offset.unwrap_or(request.from).min(bounds.up_to).max(request.from);
             return Ok(SegmentBatches { next_offset, end_of_segment: true, ..SegmentBatches::default() });
         };
-        let expected = ExpectedOffset { offset: location.header.base_offset(), exact: true };
+        let expected = ExpectedOffset::exactly(location.header.base_offset());
         let mut scan = self.log.scan(0..request.segment_size, &request.validator);
         scan.move_to(location.position, expected);
         let max_bytes = count_valid_bytes(&mut scan, request.max_bytes).map_err(|e| self.log.read_error(e))?;
@@ -185,7 +185,7 @@ impl OffsetSearch<'_> {
             let confirmed = cursor.confirm_entry(entry, validator, validator.expected_anywhere());
             let was_rebuilt = match confirmed.map_err(|e| self.log.read_error(e))? {
                 Ok(header) => {
-                    let expected = ExpectedOffset { offset: header.base_offset(), exact: true };
+                    let expected = ExpectedOffset::exactly(header.base_offset());
                     return Ok(ScanStart { offset_index, position: entry.position, expected });
                 }
                 // Unreadable bytes are no evidence against the index.

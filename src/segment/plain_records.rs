@@ -79,7 +79,7 @@ pub(crate) fn read_plain_records(
         let Some(header) = BatchHeader::parse_if_valid(rest) else { break };
         let size = usize::try_from(header.size()).unwrap_or(usize::MAX);
         let Some(batch) = rest.get(..size) else { break };
-        let expected = ExpectedOffset { offset: next_offset, exact: true };
+        let expected = ExpectedOffset::exactly(next_offset);
         if validator.validate(&header, batch, expected).is_err() || header.next_offset() > bounds.log_end_offset {
             break;
         }

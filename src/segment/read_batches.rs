@@ -330,7 +330,7 @@ impl BatchCollector<'_> {
             return Err(Corruption::UnexpectedBaseOffset { found: header.base_offset().to_i64(), expected: offset });
         }
         self.indexed_offset = None;
-        self.expected = ExpectedOffset { offset: header.base_offset(), exact: true };
+        self.expected = ExpectedOffset::exactly(header.base_offset());
         Ok(())
     }
 
@@ -436,7 +436,7 @@ pub(super) fn read_batches_strict(
         return Err(corruption_error_at(log, position, min_offset, Corruption::Missing));
     }
     let mut batches = Batches::new(bytes.clone());
-    let mut expected = ExpectedOffset { offset: min_offset, exact: false };
+    let mut expected = ExpectedOffset::at_least(min_offset);
     loop {
         let start = batches.size_bytes();
         let rest = bytes.get(start..).unwrap_or_default();

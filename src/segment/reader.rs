@@ -482,7 +482,7 @@ impl SegmentReader {
         let validator = BatchValidator::with_bounds(self.log.base_offset, &bounds);
         let read_error = |e| self.log.read_error(e);
         let mut scan = self.log.scan(0..self.size(), &validator);
-        scan.move_to(start, ExpectedOffset { offset: min_offset, exact: false });
+        scan.move_to(start, ExpectedOffset::at_least(min_offset));
         while scan.position() < start.saturating_add(max_bytes) {
             let Some(header) = scan.peek_header().map_err(read_error)? else { break };
             let is_last = scan.position() + header.size() >= self.size();

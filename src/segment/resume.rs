@@ -31,7 +31,7 @@ pub(super) fn find_resume_position(
         position += header.size();
     }
     // The invalid batch held at least one offset.
-    let later = ExpectedOffset { offset: expected.offset.plus(1), exact: false };
+    let later = ExpectedOffset::at_least(expected.offset.plus(1));
     let min_position = loop {
         match find_end(cursor, position, validator, expected, index)? {
             BatchEnd::Exactly(end) => position = end,

@@ -311,7 +311,7 @@ pub(super) fn compare_with_successors(
         return Ok(BaseOffsetCheck::Valid);
     }
     // A second batch that is itself corrupt is no evidence against the first.
-    let lower_bound = ExpectedOffset { offset: expected.offset, exact: false };
+    let lower_bound = ExpectedOffset::at_least(expected.offset);
     if cursor.verify_batch(second_position, validator, lower_bound)?.is_err() {
         return Ok(BaseOffsetCheck::Valid);
     }

@@ -26,6 +26,21 @@ pub(super) struct ExpectedOffset {
     pub(super) exact: bool,
 }
 
+impl ExpectedOffset {
+    pub(super) const fn exactly(offset: Offset) -> Self {
+        Self { offset, exact: true }
+    }
+
+    pub(super) const fn at_least(offset: Offset) -> Self {
+        Self { offset, exact: false }
+    }
+
+    #[inline]
+    fn allows(self, base_offset: Offset) -> bool {
+        if self.exact { base_offset == self.offset } else { base_offset >= self.offset }
+    }
+}
+
 impl<'a> BatchValidator<'a> {
     pub(super) fn with_bounds(base_offset: Offset, bounds: &ReadBounds<'a>) -> Self {
         Self {
@@ -47,7 +62,7 @@ impl<'a> BatchValidator<'a> {
 
     /// Returns the constraint for a batch whose predecessor is unknown.
     pub(super) fn expected_anywhere(&self) -> ExpectedOffset {
-        ExpectedOffset { offset: self.base_offset, exact: false }
+        ExpectedOffset::at_least(self.base_offset)
     }
 
     pub(super) fn expected_after(&self, header: &BatchHeader) -> ExpectedOffset {
@@ -56,8 +71,7 @@ impl<'a> BatchValidator<'a> {
 
     /// Returns `true` if the base offset of `next` is valid directly after `header`.
     pub(super) fn is_valid_successor(&self, header: &BatchHeader, next: &BatchHeader) -> bool {
-        let expected = self.expected_after(header);
-        if expected.exact { next.base_offset() == expected.offset } else { next.base_offset() >= expected.offset }
+        self.expected_after(header).allows(next.base_offset())
     }
 
     /// Validates the offsets and leader epoch of `header`, which was parsed from the start of `bytes`.
@@ -70,7 +84,7 @@ impl<'a> BatchValidator<'a> {
         expected: ExpectedOffset,
     ) -> Result<(), Corruption> {
         let base_offset = header.base_offset();
-        let in_order = if expected.exact { base_offset == expected.offset } else { base_offset >= expected.offset };
+        let in_order = expected.allows(base_offset);
         // As in Kafka, an offset relative to the segment's base offset must fit in an `i32`.
         let in_range = header.last_offset().0.wrapping_sub(self.base_offset.0) <= i32::MAX.unsigned_abs().into();
         let overlaps_next_segment = self.next_base_offset.is_some_and(|next| header.last_offset() >= next);

@@ -257,7 +257,7 @@ impl Segment {
     /// Checks that a read would accept the batches in `bytes` at the end of the segment, and returns their headers.
     fn validate_batches(&self, bytes: &[u8]) -> Result<Vec<BatchHeader>> {
         let validator = BatchValidator::new(self.base_offset());
-        let mut expected = ExpectedOffset { offset: self.end_offset()?, exact: false };
+        let mut expected = ExpectedOffset::at_least(self.end_offset()?);
         let batches = Batches::parse(Bytes::copy_from_slice(bytes), self.config.max_decompressed_bytes)?;
         let mut headers = Vec::with_capacity(batches.len());
         let mut position = 0;
