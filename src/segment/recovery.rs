@@ -15,16 +15,12 @@
 
 use std::io;
 use std::ops::Range;
-use std::sync::Arc;
 
 use super::bounds::ReadBounds;
 use super::file_scan::FileScan;
 use super::index::cache::{LoadedIndexes, spill_indexes};
-use super::index::indexer::Indexer;
-use super::index::offset_index::OffsetIndex;
+use super::index::indexer::IndexBuilder;
 use super::index::source::IndexSource;
-use super::index::sparse_index::SparseIndex;
-use super::index::time_index::TimeIndex;
 use super::index::txn_index::AbortedTransaction;
 use super::log_file::LogFile;
 use super::scan::{BatchCursor, RECOVERY_CHUNK_BYTES};
@@ -205,21 +201,18 @@ pub(super) fn recover_log(
         cursor: BatchCursor::new(log.file(), log.size(), RECOVERY_CHUNK_BYTES),
         log,
         options: *options,
-        offset_index: OffsetIndex(SparseIndex::file_backed(base_offset, &log.files)),
-        time_index: TimeIndex(SparseIndex::file_backed(base_offset, &log.files)),
-        indexer: Indexer::new(log.config.index_interval_bytes),
+        indexes: IndexBuilder::new(log),
         aborted: Vec::new(),
         report: SegmentRecovery::default(),
     };
     scan.run(checks).map_err(|e| log.read_error(e))?;
-    let RecoveryScan { offset_index, time_index, aborted, mut report, indexer, .. } = scan;
+    let RecoveryScan { indexes, aborted, mut report, .. } = scan;
     if !report.corrupt_ranges.is_empty() {
         log.mark_corrupt();
     }
-    indexer.append_time_entry(&time_index);
-    report.max_timestamp = indexer.max_time_entry.map(|entry| entry.timestamp);
-    let indexes = spill_indexes(Arc::new(offset_index), Arc::new(time_index));
-    Ok(RecoveryOutput { report, indexes, aborted })
+    report.max_timestamp = indexes.max_timestamp();
+    let (offset_index, time_index) = indexes.finish();
+    Ok(RecoveryOutput { report, indexes: spill_indexes(offset_index, time_index), aborted })
 }
 
 struct RecoveryScan<'a> {
@@ -228,9 +221,7 @@ struct RecoveryScan<'a> {
     cursor: BatchCursor<'a>,
     log: &'a LogFile,
     options: RecoveryOptions,
-    offset_index: OffsetIndex,
-    time_index: TimeIndex,
-    indexer: Indexer,
+    indexes: IndexBuilder,
     aborted: Vec<AbortedTransaction>,
     report: SegmentRecovery,
 }
@@ -296,9 +287,7 @@ impl RecoveryScan<'_> {
         }
         if self.batches.position() != self.options.start_position {
             self.batches = start;
-            self.offset_index = OffsetIndex(SparseIndex::file_backed(self.log.base_offset, &self.log.files));
-            self.time_index = TimeIndex(SparseIndex::file_backed(self.log.base_offset, &self.log.files));
-            self.indexer = Indexer::new(self.log.config.index_interval_bytes);
+            self.indexes = IndexBuilder::new(self.log);
             self.report.next_offset = None;
         }
         Ok(())
@@ -306,7 +295,7 @@ impl RecoveryScan<'_> {
 
     /// Indexes the next batch and moves past it.
     fn accept(&mut self, header: &BatchHeader) {
-        self.indexer.add_scanned_batch(&self.batches, header, &self.offset_index, &self.time_index);
+        self.indexes.add_batch(&self.batches, header);
         self.batches.advance(header);
         self.report.next_offset = Some(header.next_offset());
     }
@@ -353,7 +342,7 @@ impl RecoveryScan<'_> {
     fn keep_index_entries_from(&self, position: u64) -> io::Result<()> {
         for entry in self.batches.index_entries()? {
             if (position..self.log.size()).contains(&entry.position) {
-                self.offset_index.0.push(entry);
+                self.indexes.offset_index.0.push(entry);
             }
         }
         Ok(())

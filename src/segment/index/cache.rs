@@ -13,7 +13,7 @@ use std::io;
 use std::sync::Arc;
 
 use super::check::{offset_index_matches_log, time_index_matches_log};
-use super::indexer::{build_from_headers, build_skipping_corruption};
+use super::indexer::{Readability, index_log};
 use super::offset_index::{IndexEntry, OffsetIndex};
 use super::sparse_index::SparseIndex;
 use super::time_index::TimeIndex;
@@ -209,28 +209,13 @@ fn load_time_index(log: &LogFile, offset_index: &OffsetIndex, from: Timestamp) -
 
 /// Builds both indexes from the log, and writes them to disk if possible.
 fn build_indexes(log: &LogFile, validator: &BatchValidator<'_>) -> Result<LoadedIndexes> {
-    let file = log.file();
-    let end = log.size();
-    let interval = log.config.index_interval_bytes;
-    let read_error = |e| log.read_error(e);
-
-    let mut offset_index = OffsetIndex(SparseIndex::file_backed(log.base_offset, &log.files));
-    let mut time_index = TimeIndex(SparseIndex::file_backed(log.base_offset, &log.files));
-    let is_complete =
-        build_from_headers(file, end, interval, validator, &offset_index, &time_index).map_err(read_error)?;
-    if !is_complete {
-        // A header is invalid, so start again with empty indexes and verify every batch.
-        offset_index = OffsetIndex(SparseIndex::file_backed(log.base_offset, &log.files));
-        time_index = TimeIndex(SparseIndex::file_backed(log.base_offset, &log.files));
-        let mut scan = log.scan(0..end, validator);
-        scan.move_to(0, validator.expected_at_start());
-        let is_readable = build_skipping_corruption(scan, interval, &offset_index, &time_index).map_err(read_error)?;
-        if !is_readable {
-            // Keep the files, which may describe batches that become readable again.
-            return Ok(LoadedIndexes::new(Arc::new(offset_index), Arc::new(time_index)));
-        }
-    }
-    Ok(spill_indexes(Arc::new(offset_index), Arc::new(time_index)))
+    let (builder, readability) = index_log(log, validator).map_err(|e| log.read_error(e))?;
+    let (offset_index, time_index) = builder.finish();
+    Ok(match readability {
+        Readability::Complete => spill_indexes(offset_index, time_index),
+        // Keep the files, which may describe batches that become readable again.
+        Readability::Partial => LoadedIndexes::new(offset_index, time_index),
+    })
 }
 
 /// Writes the indexes to disk and releases their memory. An index that cannot be written stays in memory.

@@ -7,15 +7,18 @@
 //! Appending, rebuilding and recovery all use [`Indexer`], so they produce identical files.
 
 use std::io;
+use std::sync::Arc;
 
 use super::offset_index::{IndexEntry, OffsetIndex};
+use super::sparse_index::SparseIndex;
 use super::time_index::{TimeIndex, TimeIndexEntry};
 use crate::error::Corruption;
 use crate::record::header::BatchHeader;
 use crate::segment::file_scan::FileScan;
+use crate::segment::log_file::LogFile;
 use crate::segment::scan::{HEADER_CHUNK_BYTES, VERIFY_CHUNK_BYTES};
 use crate::segment::validator::BatchValidator;
-use crate::storage::StorageFile;
+use crate::types::Timestamp;
 
 /// Tracks the state needed to add index entries for a segment.
 #[derive(Clone, Copy, Debug)]
@@ -49,21 +52,6 @@ impl Indexer {
         needs_entry
     }
 
-    /// Processes the next batch of `scan`. A batch after corruption always gets an entry, because later scans may have
-    /// no other way to find it.
-    pub(crate) fn add_scanned_batch(
-        &mut self,
-        scan: &FileScan<'_>,
-        header: &BatchHeader,
-        offset_index: &OffsetIndex,
-        time_index: &TimeIndex,
-    ) {
-        let is_indexed = self.add_batch(scan.position(), header, offset_index, time_index);
-        if !is_indexed && scan.follows_corruption() {
-            self.add_entry(scan.position(), header, offset_index, time_index);
-        }
-    }
-
     fn add_entry(&mut self, position: u64, header: &BatchHeader, offset_index: &OffsetIndex, time_index: &TimeIndex) {
         offset_index.0.push(IndexEntry { offset: header.last_offset(), position });
         self.append_time_entry(time_index);
@@ -89,50 +77,79 @@ impl Indexer {
     }
 }
 
-/// Builds both indexes from the batch headers up to byte `end`. Returns `false` at the first invalid header, leaving
-/// the indexes incomplete.
-pub(crate) fn build_from_headers(
-    file: &dyn StorageFile,
-    end: u64,
-    interval: u32,
-    validator: &BatchValidator<'_>,
-    offset_index: &OffsetIndex,
-    time_index: &TimeIndex,
-) -> io::Result<bool> {
-    let mut indexer = Indexer::new(interval);
-    let mut scan = FileScan::with_validator(file, end, validator, HEADER_CHUNK_BYTES);
-    while !scan.is_at_end() {
-        let Some(header) = scan.peek_header()? else { return Ok(false) };
-        indexer.add_batch(scan.position(), &header, offset_index, time_index);
-        scan.advance(&header);
-    }
-    indexer.append_time_entry(time_index);
-    Ok(true)
+/// Fills a new offset index and a new time index from a scan of the log.
+pub(crate) struct IndexBuilder {
+    pub(crate) offset_index: OffsetIndex,
+    time_index: TimeIndex,
+    indexer: Indexer,
 }
 
-/// Builds both indexes like [`build_from_headers`], but verifies every batch and skips the corrupt ones.
-/// Returns `false` if any bytes were unreadable.
-pub(crate) fn build_skipping_corruption(
-    mut scan: FileScan<'_>,
-    interval: u32,
-    offset_index: &OffsetIndex,
-    time_index: &TimeIndex,
-) -> io::Result<bool> {
-    let mut indexer = Indexer::new(interval);
-    let mut is_readable = true;
+impl IndexBuilder {
+    pub(crate) fn new(log: &LogFile) -> Self {
+        Self {
+            offset_index: OffsetIndex(SparseIndex::file_backed(log.base_offset, &log.files)),
+            time_index: TimeIndex(SparseIndex::file_backed(log.base_offset, &log.files)),
+            indexer: Indexer::new(log.config.index_interval_bytes),
+        }
+    }
+
+    /// Processes the next batch of `scan`. A batch after corruption always gets an entry, because later scans may have
+    /// no other way to find it.
+    pub(crate) fn add_batch(&mut self, scan: &FileScan<'_>, header: &BatchHeader) {
+        let is_indexed = self.indexer.add_batch(scan.position(), header, &self.offset_index, &self.time_index);
+        if !is_indexed && scan.follows_corruption() {
+            self.indexer.add_entry(scan.position(), header, &self.offset_index, &self.time_index);
+        }
+    }
+
+    pub(crate) fn max_timestamp(&self) -> Option<Timestamp> {
+        self.indexer.max_time_entry.map(|entry| entry.timestamp)
+    }
+
+    pub(crate) fn finish(self) -> (Arc<OffsetIndex>, Arc<TimeIndex>) {
+        self.indexer.append_time_entry(&self.time_index);
+        (Arc::new(self.offset_index), Arc::new(self.time_index))
+    }
+}
+
+/// How much of a log the disk could read.
+pub(crate) enum Readability {
+    Complete,
+    Partial,
+}
+
+/// Indexes a log from its batch headers. If one is invalid, starts again and indexes the batches that pass
+/// verification.
+pub(crate) fn index_log(log: &LogFile, validator: &BatchValidator<'_>) -> io::Result<(IndexBuilder, Readability)> {
+    let end = log.size();
+    let mut builder = IndexBuilder::new(log);
+    let mut scan = FileScan::with_validator(log.file(), end, validator, HEADER_CHUNK_BYTES);
+    while let Some(header) = scan.peek_header()? {
+        builder.add_batch(&scan, &header);
+        scan.advance(&header);
+    }
+    if scan.is_at_end() {
+        return Ok((builder, Readability::Complete));
+    }
+
+    builder = IndexBuilder::new(log);
+    scan = log.scan(0..end, validator);
+    scan.move_to(0, validator.expected_at_start());
     scan.set_chunk_bytes(VERIFY_CHUNK_BYTES);
+    let mut readability = Readability::Complete;
     while !scan.is_at_end() {
         match scan.verify()? {
             Ok(header) => {
-                indexer.add_scanned_batch(&scan, &header, offset_index, time_index);
+                builder.add_batch(&scan, &header);
                 scan.advance(&header);
             }
             Err(reason) => {
-                is_readable &= reason != Corruption::Unreadable;
+                if reason == Corruption::Unreadable {
+                    readability = Readability::Partial;
+                }
                 scan.skip_corruption()?;
             }
         }
     }
-    indexer.append_time_entry(time_index);
-    Ok(is_readable)
+    Ok((builder, readability))
 }
