@@ -226,38 +226,30 @@ struct RecoveryScan<'a> {
     report: SegmentRecovery,
 }
 
+/// What the scan does at an invalid batch.
+enum NextStep {
+    Skip,
+    Stop,
+}
+
 impl RecoveryScan<'_> {
     fn run(&mut self, checks: &mut dyn RecoveryChecks) -> io::Result<()> {
         self.index_trusted_prefix()?;
         let mut ends_in_corruption = false;
         while !self.batches.is_at_end() {
-            let reason = match self.verify(checks)? {
+            let verified = self.verify(checks)?;
+            ends_in_corruption = verified.is_err();
+            match verified {
                 Ok(header) => {
                     self.accept(&header);
                     self.report.batches += 1;
                     self.report.invalid_tail = None;
-                    ends_in_corruption = false;
-                    continue;
                 }
-                Err(reason) => reason,
-            };
-            ends_in_corruption = true;
-            if self.options.mode == RecoveryMode::Active || self.is_at_leftover_preallocation()? {
-                let tail = self.inspect_tail(reason.clone())?;
-                let is_last = tail.cause == TailCause::InterruptedWrite || tail.legacy_magic.is_some();
-                let resume_position = if is_last { None } else { self.batches.find_resume_position()? };
-                // Of several consecutive invalid batches, keep the first as the start of the tail. If the scan
-                // accepts a later batch, `invalid_tail` is cleared again.
-                if self.report.invalid_tail.is_none() {
-                    self.report.invalid_tail = Some(tail);
-                }
-                let Some(resume_position) = resume_position else { break };
-                if self.batches.next_offset() >= self.options.holes_possible_from && reason != Corruption::Unreadable {
-                    self.keep_index_entries_from(resume_position)?;
-                    break;
-                }
+                Err(reason) => match self.handle_invalid_batch(&reason)? {
+                    NextStep::Skip => self.skip_corruption(reason)?,
+                    NextStep::Stop => break,
+                },
             }
-            self.skip_corruption(reason)?;
         }
         self.report.valid_bytes = self.batches.position();
         if let Some(tail) = &self.report.invalid_tail {
@@ -268,6 +260,28 @@ impl RecoveryScan<'_> {
             self.check_missing_tail();
         }
         Ok(())
+    }
+
+    /// Notes where the invalid tail may start, and decides whether to look for valid batches after the next one.
+    fn handle_invalid_batch(&mut self, reason: &Corruption) -> io::Result<NextStep> {
+        if self.options.mode == RecoveryMode::Sealed && !self.is_at_leftover_preallocation()? {
+            return Ok(NextStep::Skip);
+        }
+        let tail = self.inspect_tail(reason.clone())?;
+        let is_last = tail.cause == TailCause::InterruptedWrite || tail.legacy_magic.is_some();
+        // The tail starts at the first of several consecutive invalid batches. A later valid batch clears it again.
+        self.report.invalid_tail.get_or_insert(tail);
+        if is_last {
+            return Ok(NextStep::Stop);
+        }
+        let Some(resume_position) = self.batches.find_resume_position()? else { return Ok(NextStep::Stop) };
+        let may_be_hole =
+            self.batches.next_offset() >= self.options.holes_possible_from && *reason != Corruption::Unreadable;
+        if may_be_hole {
+            self.keep_index_entries_from(resume_position)?;
+            return Ok(NextStep::Stop);
+        }
+        Ok(NextStep::Skip)
     }
 
     /// Returns whether a sealed segment has all of its offsets, and only zeros remain. Sealing a segment truncates its
