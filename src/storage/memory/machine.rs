@@ -14,7 +14,7 @@ use super::inode::Inode;
 use super::namespace::{Namespace, Node, Tree, parent};
 use crate::storage::BootId;
 use crate::types::Timestamp;
-use crate::util::collections::{SortedMap, SortedSet};
+use crate::util::collections::SortedMap;
 use crate::util::random::Random;
 
 /// The unit in which files and directories occupy the disk.
@@ -32,6 +32,17 @@ enum RunState {
 pub(super) struct Handle {
     pub(super) inode: u64,
     pub(super) path: Arc<str>,
+    pub(super) state: HandleState,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum HandleState {
+    /// Keeps the file's disk space in use, even if the file is removed.
+    Open,
+    /// `release` was called, so `FileStorage` would have no descriptor.
+    Released,
+    /// Used again after a release. It counts as open under the rules of Windows, but holds no disk space.
+    Reopened,
 }
 
 /// The mode of a held lock, with the number of holders if it is shared.
@@ -56,10 +67,6 @@ pub(super) struct SimulatedMachine {
     /// Unreferenced inodes are collected when the inode count exceeds this.
     gc_threshold: usize,
     pub(super) handles: SortedMap<u64, Handle>,
-    /// The handles on which `release` was called. They count as closed when the used disk space is computed.
-    pub(super) released_handles: SortedSet<u64>,
-    /// The released handles that have not been used since. `FileStorage` would have no descriptor for them.
-    pub(super) closed_handles: SortedSet<u64>,
     next_handle: u64,
     pub(super) has_windows_rules: bool,
     /// The files that are deleted, but keep their names while they are open.
@@ -86,8 +93,6 @@ impl SimulatedMachine {
             next_inode: 0,
             gc_threshold: 64,
             handles: SortedMap::new(),
-            released_handles: SortedSet::new(),
-            closed_handles: SortedSet::new(),
             next_handle: 0,
             has_windows_rules: false,
             pending_deletions: Vec::new(),
@@ -226,8 +231,8 @@ impl SimulatedMachine {
         for (_, inode) in tree.files() {
             is_in_use[to_usize(inode)] = true;
         }
-        for (number, handle) in &self.handles {
-            if !self.released_handles.contains(number) {
+        for handle in self.handles.values() {
+            if handle.state == HandleState::Open {
                 is_in_use[to_usize(handle.inode)] = true;
             }
         }
@@ -274,20 +279,19 @@ impl SimulatedMachine {
     pub(super) fn add_handle(&mut self, inode: u64, path: &str) -> u64 {
         let number = self.next_handle;
         self.next_handle += 1;
-        self.handles.insert(number, Handle { inode, path: Arc::from(path) });
+        self.handles.insert(number, Handle { inode, path: Arc::from(path), state: HandleState::Open });
         number
     }
 
     pub(super) fn release_handle(&mut self, number: u64) {
-        self.released_handles.insert(number);
-        self.closed_handles.insert(number);
+        if let Some(handle) = self.handles.get_mut(&number) {
+            handle.state = HandleState::Released;
+        }
         self.on_close();
     }
 
     pub(super) fn remove_handle(&mut self, number: u64) {
         self.handles.remove(&number);
-        self.released_handles.remove(&number);
-        self.closed_handles.remove(&number);
         self.on_close();
     }
 

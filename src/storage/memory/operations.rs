@@ -15,7 +15,7 @@ use super::content::{Content, to_u64};
 use super::crash_outcomes::random_ranges;
 use super::faults::{Fault, FaultDecision, OperationKind, PendingOperation};
 use super::inode::{Change, Inode};
-use super::machine::{BLOCK_BYTES, Handle, LockState, SimulatedMachine, path_error, power_loss_error};
+use super::machine::{BLOCK_BYTES, Handle, HandleState, LockState, SimulatedMachine, path_error, power_loss_error};
 use super::namespace::{NamespaceChange, Node, parent};
 use crate::storage::{DirEntry, LockMode, pending_removals};
 use crate::types::Timestamp;
@@ -229,7 +229,7 @@ impl SimulatedMachine {
 /// Operations on open files.
 impl SimulatedMachine {
     pub(super) fn write(&mut self, handle: u64, position: u64, bytes: Bytes) -> io::Result<()> {
-        let Handle { inode, path } = self.handle(handle)?;
+        let Handle { inode, path, .. } = self.handle(handle)?;
         let end = position.saturating_add(to_u64(bytes.len()));
         let operation = PendingOperation::new(OperationKind::Write, &path).with_range(position..end);
         let decision = self.evaluate_faults(&operation)?;
@@ -240,7 +240,7 @@ impl SimulatedMachine {
     }
 
     pub(super) fn extend(&mut self, handle: u64, len: u64) -> io::Result<()> {
-        let Handle { inode, path } = self.handle(handle)?;
+        let Handle { inode, path, .. } = self.handle(handle)?;
         let current_len = self.inode_len(inode);
         let zeros = current_len..len.max(current_len);
         let operation = PendingOperation::new(OperationKind::Extend, &path).with_range(zeros.clone());
@@ -329,20 +329,20 @@ impl SimulatedMachine {
     /// Returns a snapshot of the whole file, which the caller reads after unlocking the machine. `range` is used only
     /// for fault rules and for the recorded history of operations.
     pub(super) fn read(&mut self, handle: u64, range: Range<u64>) -> io::Result<Content> {
-        let Handle { inode, path } = self.handle(handle)?;
+        let Handle { inode, path, .. } = self.handle(handle)?;
         self.begin_operation(&PendingOperation::new(OperationKind::Read, &path).with_range(range))?;
         Ok(self.inode_content(inode))
     }
 
     /// Like [`Self::read`], but bypasses the cache.
     pub(super) fn read_uncached(&mut self, handle: u64, range: Range<u64>) -> io::Result<Content> {
-        let Handle { inode, path } = self.handle(handle)?;
+        let Handle { inode, path, .. } = self.handle(handle)?;
         self.begin_operation(&PendingOperation::new(OperationKind::Read, &path).with_range(range))?;
         Ok(self.inode(inode).map(Inode::uncached_content).unwrap_or_default())
     }
 
     pub(super) fn truncate(&mut self, handle: u64, len: u64) -> io::Result<()> {
-        let Handle { inode, path } = self.handle(handle)?;
+        let Handle { inode, path, .. } = self.handle(handle)?;
         let current_len = self.inode_len(inode);
         let removed = len.min(current_len)..current_len;
         self.begin_operation(&PendingOperation::new(OperationKind::Truncate, &path).with_range(removed))?;
@@ -358,7 +358,7 @@ impl SimulatedMachine {
     }
 
     pub(super) fn unshare(&mut self, handle: u64) -> io::Result<()> {
-        let Handle { inode, path } = self.handle(handle)?;
+        let Handle { inode, path, .. } = self.handle(handle)?;
         let current_len = self.inode_len(inode);
         if self.has_other_link(inode, &path) {
             let operation = PendingOperation::new(OperationKind::Truncate, &path).with_range(current_len..current_len);
@@ -392,7 +392,7 @@ impl SimulatedMachine {
     }
 
     pub(super) fn rename_handle(&mut self, handle: u64, to: &str) -> io::Result<()> {
-        let Handle { inode, path: from } = self.handle(handle)?;
+        let Handle { inode, path: from, .. } = self.handle(handle)?;
         self.begin_operation(&PendingOperation::new(OperationKind::Rename, &from).with_destination(to))?;
         if parent(&from) != parent(to) {
             return Err(path_error(io::ErrorKind::InvalidInput, "is in another directory", to));
@@ -404,7 +404,7 @@ impl SimulatedMachine {
     }
 
     pub(super) fn sync(&mut self, handle: u64) -> io::Result<()> {
-        let Handle { inode, path } = self.handle(handle)?;
+        let Handle { inode, path, .. } = self.handle(handle)?;
         match self.evaluate_faults(&PendingOperation::new(OperationKind::Sync, &path))? {
             FaultDecision::Proceed => {
                 self.inode_mut(inode).sync();
@@ -420,15 +420,19 @@ impl SimulatedMachine {
     }
 
     pub(super) fn len(&mut self, handle: u64) -> io::Result<u64> {
-        let Handle { inode, path } = self.handle(handle)?;
+        let Handle { inode, path, .. } = self.handle(handle)?;
         self.begin_operation(&PendingOperation::new(OperationKind::Length, &path))?;
         Ok(self.inode_len(inode))
     }
 
     /// Looks up a handle, and reopens it if it was released.
     fn handle(&mut self, handle: u64) -> io::Result<Handle> {
-        self.closed_handles.remove(&handle);
-        self.handles.get(&handle).cloned().ok_or_else(|| io::Error::other("the handle belongs to another storage"))
+        let handle =
+            self.handles.get_mut(&handle).ok_or_else(|| io::Error::other("the handle belongs to another storage"))?;
+        if handle.state == HandleState::Released {
+            handle.state = HandleState::Reopened;
+        }
+        Ok(handle.clone())
     }
 
     fn inode_len(&self, inode: u64) -> u64 {

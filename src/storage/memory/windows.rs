@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::machine::{SimulatedMachine, path_error};
+use super::machine::{HandleState, SimulatedMachine, path_error};
 use super::namespace::{NamespaceChange, Node};
 use super::normalize_path;
 use crate::storage::pending_removals::Volume;
@@ -42,7 +42,7 @@ impl SimulatedMachine {
     fn is_open(&self, path: &str, closing: Option<u64>) -> bool {
         let Some(Node::File(inode)) = self.namespace.current().get(path) else { return false };
         let mut handles = self.handles.iter().filter(|(number, _)| Some(**number) != closing);
-        handles.any(|(number, handle)| handle.inode == inode && !self.closed_handles.contains(number))
+        handles.any(|(_, handle)| handle.inode == inode && handle.state != HandleState::Released)
     }
 }
 
