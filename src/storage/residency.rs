@@ -8,15 +8,31 @@ use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::clock::coarse_monotonic;
+use crate::clock::{MonotonicTime, coarse_monotonic};
 
 const CHUNK_PAGES: usize = 256;
-/// The bits of a result that hold a number of pages. The others hold a time in nanoseconds.
-const COUNT_MASK: u64 = 2 * CHUNK_PAGES as u64 - 1;
+
+/// The time of a query in nanoseconds. Its lowest bits instead hold how many pages at the chunk's start were resident.
+#[derive(Clone, Copy)]
+struct QueryResult(u64);
+
+impl QueryResult {
+    const COUNT_MASK: u64 = 2 * CHUNK_PAGES as u64 - 1;
+
+    const fn new(now: MonotonicTime, resident_pages: usize) -> Self {
+        Self((now.0 & !Self::COUNT_MASK) | resident_pages as u64)
+    }
+
+    /// Returns whether the result is still current, and found the chunk's first `pages` resident.
+    const fn covers(self, pages: usize, now: MonotonicTime) -> bool {
+        let is_current = self.0 & !Self::COUNT_MASK == now.0 & !Self::COUNT_MASK;
+        is_current && self.0 & Self::COUNT_MASK >= pages as u64
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct Residency {
-    /// For each chunk, the time of the last query, and how many pages at the chunk's start were resident.
+    /// The latest [`QueryResult`] of each chunk.
     results: Box<[AtomicU64]>,
 }
 
@@ -35,12 +51,12 @@ impl Residency {
         file_pages: usize,
         query: impl Fn(usize, &mut [u8]) -> io::Result<()>,
     ) -> bool {
-        let now = coarse_monotonic().0 & !COUNT_MASK;
+        let now = coarse_monotonic();
         for chunk in pages.start / CHUNK_PAGES..pages.end.div_ceil(CHUNK_PAGES) {
             let first_page = chunk * CHUNK_PAGES;
             let needed = pages.start.saturating_sub(first_page)..(pages.end - first_page).min(CHUNK_PAGES);
-            let result = self.results[chunk].load(Ordering::Relaxed);
-            if result & !COUNT_MASK == now && result & COUNT_MASK >= needed.end as u64 {
+            let cached = QueryResult(self.results[chunk].load(Ordering::Relaxed));
+            if cached.covers(needed.end, now) {
                 continue;
             }
             let mut states = [0; CHUNK_PAGES];
@@ -49,7 +65,8 @@ impl Residency {
             let skipped = if pages.end == file_pages { needed.start } else { 0 };
             let Ok(()) = query(first_page + skipped, &mut states[skipped..page_count]) else { return false };
             if skipped == 0 {
-                self.results[chunk].store(now | leading_resident(&states) as u64, Ordering::Relaxed);
+                let result = QueryResult::new(now, leading_resident(&states));
+                self.results[chunk].store(result.0, Ordering::Relaxed);
             }
             let needed_states = &states[needed];
             if leading_resident(needed_states) < needed_states.len() {
