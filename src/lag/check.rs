@@ -52,24 +52,13 @@ pub(super) struct CheckCache {
     timestamps: TimestampCache,
 }
 
-/// The lag inputs for one committed offset and, after sampling, the computed result.
-struct PartitionEntry {
-    inputs: LagInputs,
-    result: Option<(PartitionLag, RetentionHeadroom)>,
-}
-
 /// One group's committed offsets.
 struct GroupOffsets {
     committed: CommittedOffsets,
-    /// An entry for each offset that its partition's leader could locate.
-    entries: Vec<PartitionEntry>,
-}
-
-impl GroupOffsets {
-    /// Returns the results that [`LagCheck::sample`] has computed.
-    fn results(&self) -> impl Iterator<Item = &(PartitionLag, RetentionHeadroom)> {
-        self.entries.iter().filter_map(|entry| entry.result.as_ref())
-    }
+    /// One for each offset that its partition's leader could locate.
+    inputs: Vec<LagInputs>,
+    /// Computed from `inputs` by [`LagCheck::sample`].
+    results: Vec<(PartitionLag, RetentionHeadroom)>,
 }
 
 /// The data gathered during one check.
@@ -155,13 +144,12 @@ impl LagCheck {
         let now = node.clock().now();
         let mut responses = node.partitions().stats(&queries, RetryPolicy::BestEffort).await.into_iter();
 
-        let mut entries: SortedMap<String, Vec<_>> = SortedMap::new();
+        let mut inputs_by_group: SortedMap<String, Vec<_>> = SortedMap::new();
         for (target, response) in targets.iter().zip(&mut responses) {
             let Ok(response) = response else { continue };
             let inputs = target.inputs(&response, &holds, &cache.timestamps);
             target.cache_timestamp(&inputs, &mut next_cache.timestamps);
-            let group_entries = entries.entry(target.group.to_owned()).or_default();
-            group_entries.push(PartitionEntry { inputs, result: None });
+            inputs_by_group.entry(target.group.to_owned()).or_default().push(inputs);
         }
         let mut partitions = SortedMap::new();
         for (partition, response) in user_partitions.into_iter().zip(responses) {
@@ -171,8 +159,8 @@ impl LagCheck {
         }
         let mut offsets = SortedMap::new();
         for (group, committed) in committed {
-            let entries = entries.remove(&group).unwrap_or_default();
-            offsets.insert(group, GroupOffsets { committed, entries });
+            let inputs = inputs_by_group.remove(&group).unwrap_or_default();
+            offsets.insert(group, GroupOffsets { committed, inputs, results: Vec::new() });
         }
         let check = Self { settings, now, topics, partitions, rates: SortedMap::new(), offsets, groups };
         (check, next_cache)
@@ -207,12 +195,12 @@ impl LagCheck {
             samples.record_produced(now, partition, stats.appended);
         }
         for (group, offsets) in &mut self.offsets {
-            for PartitionEntry { inputs, result } in &mut offsets.entries {
+            for inputs in &offsets.inputs {
                 let appended = self.partitions.get(&inputs.partition).map(|stats| stats.appended).unwrap_or_default();
                 let committed = inputs.committed.unwrap_or(Offset::ZERO);
                 samples.record_consumed(now, group, &inputs.partition, committed, inputs.location.lag_bytes, appended);
                 let throughput = samples.throughput(group, &inputs.partition, now);
-                *result = Some(compute_partition_lag(inputs, throughput, self.now.wall));
+                offsets.results.push(compute_partition_lag(inputs, throughput, self.now.wall));
             }
         }
         self.rates.clear();
@@ -251,7 +239,7 @@ impl LagCheck {
         for (group, offsets) in &self.offsets {
             let partitions = offsets.committed.keys().cloned().collect();
             tracker.retain_partitions(group, &partitions);
-            for (lag, headroom) in offsets.results() {
+            for (lag, headroom) in &offsets.results {
                 let zone = headroom.zone(self.settings.margin);
                 if let Some(alert) = tracker.update(group, lag, zone) {
                     alerts.push(alert);
@@ -287,7 +275,7 @@ impl LagCheck {
             metrics::GROUPS.set(&[], metrics::to_f64(groups.len() as u64));
         }
         for (group, offsets) in &self.offsets {
-            for (lag, _) in offsets.results() {
+            for (lag, _) in &offsets.results {
                 gauges.publish(group, lag);
             }
         }
