@@ -13,10 +13,9 @@ const MIN_RECORDS_PER_SECOND: f64 = 10.0;
 
 /// The state of a partition that is above the threshold.
 #[derive(Clone, Copy, Debug)]
-struct HotState {
-    /// When the partition rose above the threshold.
-    since: MonotonicTime,
-    is_reported: bool,
+enum HotState {
+    Since(MonotonicTime),
+    Reported,
 }
 
 /// Tracks the partitions that are currently above the threshold.
@@ -36,13 +35,8 @@ impl HotPartitionDetector {
         window: Duration,
         now: MonotonicTime,
     ) -> Vec<LagAlert> {
-        let mut known_rates = Vec::with_capacity(rates.len());
-        let mut total = 0.0;
-        for rate in rates {
-            let Some(rate) = rate else { continue };
-            known_rates.push(rate.records);
-            total += rate.records;
-        }
+        let known_rates: Vec<f64> = rates.iter().flatten().map(|rate| rate.records).collect();
+        let total: f64 = known_rates.iter().sum();
         let mean = total / to_f64(rates.len() as u64);
         let is_busy = known_rates.len() == rates.len() && total >= MIN_RECORDS_PER_SECOND;
         let mut alerts = Vec::new();
@@ -55,9 +49,9 @@ impl HotPartitionDetector {
                     continue;
                 }
             };
-            let state = self.states.entry(partition.clone()).or_insert(HotState { since: now, is_reported: false });
-            if !state.is_reported && now >= state.since.after(window) {
-                state.is_reported = true;
+            let state = self.states.entry(partition.clone()).or_insert(HotState::Since(now));
+            if matches!(*state, HotState::Since(since) if now >= since.after(window)) {
+                *state = HotState::Reported;
                 let shares: Vec<f64> = known_rates.iter().map(|records| records / total).collect();
                 alerts.push(LagAlert::HotPartition { partition, rate, share: rate.records / total, shares });
             }

@@ -20,8 +20,13 @@ pub(super) struct UploadAlerts {
 #[derive(Debug, Default)]
 struct UploadState {
     is_lag_reported: bool,
-    failing_since: Option<MonotonicTime>,
-    is_failure_reported: bool,
+    failure: Option<Failure>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Failure {
+    Since(MonotonicTime),
+    Reported,
 }
 
 impl UploadAlerts {
@@ -49,14 +54,14 @@ impl UploadAlerts {
             known.is_lag_reported = is_late;
 
             let Some(error) = &leader.upload_error else {
-                known.failing_since = None;
-                known.is_failure_reported = false;
+                known.failure = None;
                 continue;
             };
-            let since = *known.failing_since.get_or_insert(now);
+            let failure = known.failure.get_or_insert(Failure::Since(now));
+            let Failure::Since(since) = *failure else { continue };
             let is_lasting = error.kind() != ErrorKind::Retriable || now.since(since) >= window;
-            if is_lasting && !known.is_failure_reported {
-                known.is_failure_reported = true;
+            if is_lasting {
+                *failure = Failure::Reported;
                 alerts.push(LagAlert::UploadFailed { partition: partition.clone(), error: error.to_string() });
             }
         }
