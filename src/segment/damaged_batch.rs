@@ -52,7 +52,7 @@ impl DamagedBatch {
 
     /// Returns the end according to the length field.
     pub(super) fn declared_end(&self) -> u64 {
-        self.position + LOG_OVERHEAD + u64::from(self.field(8))
+        self.position + LOG_OVERHEAD + u64::from(self.length())
     }
 
     /// Finds the end of the batch, which is not expected beyond byte `limit`.
@@ -79,7 +79,7 @@ impl DamagedBatch {
         if declared_end < self.records_start() || !self.starts_at(expected) {
             return Ok(unknown);
         }
-        let fits = self.checksum_fits(cursor, limit)?;
+        let fits = self.ends_matching_checksum(cursor, limit)?;
         for end in &fits {
             // This is no place to resume, because a Kafka client can pad a compressed stream with bytes of its choice.
             if self.is_intact_up_to(cursor, *end)? {
@@ -100,13 +100,12 @@ impl DamagedBatch {
             return Ok(false);
         }
         // The batch may be complete, with a length field that is too large.
-        let mut other_ends = Vec::new();
-        match self.end_of_records(cursor)? {
+        let other_ends = match self.end_of_records(cursor)? {
             Some(end) if end < written_end => return Ok(false),
-            Some(end) => other_ends.push(end),
-            None if self.is_compressed() => other_ends = self.checksum_fits(cursor, declared_end)?,
-            None => {}
-        }
+            Some(end) => vec![end],
+            None if self.is_compressed() => self.ends_matching_checksum(cursor, declared_end)?,
+            None => Vec::new(),
+        };
         for end in other_ends {
             if self.is_intact_up_to(cursor, end)? {
                 return Ok(false);
@@ -154,14 +153,14 @@ impl DamagedBatch {
         if !is_end_confirmed && self.has_later_header(cursor, expected, written_end)? {
             return Ok(false);
         }
-        let lacks_length = self.field(8) == 0;
+        let lacks_length = self.length() == 0;
         if lacks_length {
             return Ok(true);
         }
         if declared_end < written_end {
             return Ok(false);
         }
-        for end in self.checksum_fits(cursor, declared_end)? {
+        for end in self.ends_matching_checksum(cursor, declared_end)? {
             if self.is_intact_up_to(cursor, end)? {
                 return Ok(end == declared_end && self.lacks_base_offset(expected));
             }
@@ -228,7 +227,7 @@ impl DamagedBatch {
     }
 
     /// Returns the ends up to byte `limit` at which the checksum fits. Stops at unreadable bytes.
-    fn checksum_fits(&self, cursor: &mut BatchCursor<'_>, limit: u64) -> io::Result<Vec<u64>> {
+    fn ends_matching_checksum(&self, cursor: &mut BatchCursor<'_>, limit: u64) -> io::Result<Vec<u64>> {
         let table: Vec<u32> = (0..256).map(|byte| (0..8).fold(byte, |crc, _| shift(crc))).collect();
         let limit = limit.min(self.position + MAX_SEARCH_BYTES);
         let wanted = !self.checksum();
@@ -259,7 +258,7 @@ impl DamagedBatch {
         let Ok(next) = cursor.parse_header(position)? else { return Ok(false) };
         let Some(distance) = next.base_offset().0.checked_sub(self.base_offset().0) else { return Ok(false) };
         // Either the last offset delta or the record count may be the damaged field.
-        let counts = [u64::from(self.field(23)) + 1, self.record_count().into()];
+        let counts = [u64::from(self.last_offset_delta()) + 1, self.record_count().into()];
         Ok(counts.into_iter().any(|count| distance == count || (distance > count && !validator.contiguous)))
     }
 
@@ -280,12 +279,20 @@ impl DamagedBatch {
         Offset(u64::from_be_bytes(std::array::from_fn(|i| self.header[i])))
     }
 
+    fn length(&self) -> u32 {
+        self.field(8)
+    }
+
     fn checksum(&self) -> u32 {
         self.field(17)
     }
 
     const fn is_compressed(&self) -> bool {
         self.header[22] & 0b111 != 0
+    }
+
+    fn last_offset_delta(&self) -> u32 {
+        self.field(23)
     }
 
     fn record_count(&self) -> u32 {
