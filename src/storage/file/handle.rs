@@ -117,6 +117,14 @@ pub(super) struct FileHandle {
     writer: Mutex<Writer>,
 }
 
+/// The memory map that a read needs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MapRequest {
+    Any,
+    /// The file has outgrown its current map.
+    Larger,
+}
+
 struct FileLocation {
     /// The absolute path.
     path: PathBuf,
@@ -345,10 +353,9 @@ impl FileHandle {
         Ok(())
     }
 
-    /// Returns the length for a new map. `has_grown` means that the file has outgrown its previous map. On Linux a map
-    /// can extend past the end of the file and reflects later appends, so a growing file is remapped only when it has
-    /// doubled in size.
-    fn map_len(&self, has_grown: bool) -> u64 {
+    /// Returns the length for a new map. On Linux a map can extend past the end of the file and reflects later appends,
+    /// so a growing file is remapped only when it has doubled in size.
+    fn map_len(&self, request: MapRequest) -> u64 {
         let length = self.mmap_slot.length();
         if !cfg!(target_os = "linux") {
             return length;
@@ -356,23 +363,24 @@ impl FileHandle {
         let doubled = length.saturating_mul(2).max(MIN_MAPPED_BYTES);
         if length <= self.capacity {
             doubled.min(self.capacity)
-        } else if has_grown {
+        } else if request == MapRequest::Larger {
             doubled
         } else {
             length
         }
     }
 
-    /// Returns the memory map, creating a new one if there is none or `remap` is set. Returns `None` if the file cannot
-    /// be mapped.
-    fn get_or_map(&self, remap: bool) -> io::Result<Option<sync::Arc<Mapping<FileMap>>>> {
+    /// Returns the memory map, creating a new one if necessary. Returns `None` if the file cannot be mapped.
+    fn get_or_map(&self, request: MapRequest) -> io::Result<Option<sync::Arc<Mapping<FileMap>>>> {
         self.descriptor()?;
         let location = self.location.lock();
-        if !remap && let Some(map) = self.mmap_slot.map() {
+        if request == MapRequest::Any
+            && let Some(map) = self.mmap_slot.map()
+        {
             return Ok(Some(map));
         }
         let file = self.descriptor_locked(&location)?;
-        let len = self.map_len(remap);
+        let len = self.map_len(request);
         let Ok(map) = FileMap::new(&file, len) else { return Ok(None) };
         let map = self.mmap_slot.install(map, len);
         if self.file.read().is_none() {
@@ -385,7 +393,7 @@ impl FileHandle {
     fn read_mapped(&self, range: &Range<u64>) -> io::Result<Option<Bytes>> {
         let mut map = self.mmap_slot.map();
         if map.is_none() {
-            map = self.get_or_map(/* remap */ false)?;
+            map = self.get_or_map(MapRequest::Any)?;
         }
         let Some(map) = map else { return Ok(None) };
         match Mapping::lend(map, range.clone()) {
@@ -397,7 +405,7 @@ impl FileHandle {
 
     /// Like [`Self::read_mapped`], for a file that has outgrown its map.
     fn remap_and_read(&self, range: &Range<u64>) -> io::Result<Option<Bytes>> {
-        let Some(map) = self.get_or_map(/* remap */ true)? else { return Ok(None) };
+        let Some(map) = self.get_or_map(MapRequest::Larger)? else { return Ok(None) };
         match Mapping::lend(map, range.clone()) {
             LoanResult::Granted(loan) => Ok(loan_into_bytes(loan)),
             LoanResult::Unstable | LoanResult::NeedsRemap => Ok(None),
