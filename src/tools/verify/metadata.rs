@@ -93,7 +93,7 @@ impl RecoveredMetadata {
         }
 
         let expected_records = offsets.end.0.saturating_sub(offsets.start.0);
-        if records.has_gap || (records.values.len() as u64) < expected_records {
+        if records.unreadable == UnreadableBytes::BeforeValidBatch || (records.values.len() as u64) < expected_records {
             log = Err("records are missing".to_owned());
         }
         let replayed = match records.entries() {
@@ -363,10 +363,16 @@ struct Records {
     values: Vec<Vec<u8>>,
     /// The offset after the last record that holds a Raft entry.
     last_entry_end: Offset,
-    /// Whether unreadable bytes follow the last valid batch.
-    is_skipping: bool,
-    /// Whether a valid batch follows unreadable bytes.
-    has_gap: bool,
+    unreadable: UnreadableBytes,
+}
+
+/// The position of the first bytes that are not part of a valid batch.
+#[derive(Default, PartialEq, Eq)]
+enum UnreadableBytes {
+    #[default]
+    None,
+    AtEnd,
+    BeforeValidBatch,
 }
 
 impl Records {
@@ -400,13 +406,14 @@ impl Records {
     fn read_batches(&mut self, mut bytes: &[u8]) {
         while bytes.iter().any(|byte| *byte != 0) {
             let Some(batches) = parse_batch(bytes).or_else(|| correct_batch(bytes)) else {
-                self.is_skipping = true;
+                if self.unreadable == UnreadableBytes::None {
+                    self.unreadable = UnreadableBytes::AtEnd;
+                }
                 return;
             };
-            if self.is_skipping {
-                self.has_gap = true;
+            if self.unreadable == UnreadableBytes::AtEnd {
+                self.unreadable = UnreadableBytes::BeforeValidBatch;
             }
-            self.is_skipping = false;
             for record in batches.iter().flat_map(|batch| batch.records()) {
                 let value = record.value().unwrap_or_default();
                 if matches!(RaftRecord::decode(value), Ok(RaftRecord::Entry(_))) {

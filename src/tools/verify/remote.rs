@@ -14,7 +14,8 @@ use crate::config::BucketAccess;
 use crate::error::{Error, Result, TierProblem};
 use crate::log::metadata::state_machine::MetadataImage;
 use crate::partition::{
-    LogSource, PartitionSource, Problem, ProblemKind, TierFile, VerifiedPartition, Visibility, parse_producer_snapshot,
+    LogSource, PartitionFiles, PartitionSource, Problem, ProblemKind, TierFile, VerifiedPartition, Visibility,
+    parse_producer_snapshot,
 };
 use crate::record::batches::Batches;
 use crate::tiering::bucket::Bucket;
@@ -64,7 +65,12 @@ impl RemoteVerifier<'_> {
         for (partition, file) in tiered_partitions(verified) {
             let prefix = PartitionPrefix { tier: file.id, partition: partition.summary.partition.partition };
             let remote_only = file.log_start..partition.tier.local_log_start;
-            match self.load_manifest(prefix, !uploaded_offsets(partition, file).is_empty()) {
+            let loaded = if uploaded_offsets(partition, file).is_empty() {
+                self.manifest_or_empty(prefix)
+            } else {
+                self.required_manifest(prefix)
+            };
+            match loaded {
                 Ok(manifest) => {
                     self.check_gap(prefix, &manifest, remote_only)?;
                     if let Some(detail) = self.find_contradiction(partition, &manifest, image) {
@@ -118,13 +124,15 @@ impl RemoteVerifier<'_> {
         Ok(())
     }
 
-    fn load_manifest(&self, prefix: PartitionPrefix, must_exist: bool) -> Result<Manifest> {
+    fn manifest_or_empty(&self, prefix: PartitionPrefix) -> Result<Manifest> {
+        let stored = self.bucket.manifest(prefix)?;
+        Ok(stored.map(|stored| stored.value).unwrap_or_default())
+    }
+
+    fn required_manifest(&self, prefix: PartitionPrefix) -> Result<Manifest> {
         match self.bucket.manifest(prefix)? {
             Some(stored) => Ok(stored.value),
-            None if must_exist => {
-                Err(self.bucket.raise(&prefix.manifest_key(), TierProblem::Missing, "the manifest does not exist"))
-            }
-            None => Ok(Manifest::default()),
+            None => Err(self.bucket.raise(&prefix.manifest_key(), TierProblem::Missing, "the manifest does not exist")),
         }
     }
 
@@ -150,29 +158,18 @@ impl RemoteVerifier<'_> {
         }
         let name = &partition.summary.partition;
         let is_compacted = image.topic(&name.topic)?.config.partition.cleanup_policy.compacts();
-        let checksum = if is_compacted { None } else { manifest.last_batch_checksum };
+        let uploaded_checksum = if is_compacted { None } else { manifest.last_batch_checksum };
         let last_offset = Offset(manifest.end.0.checked_sub(1)?);
         let log = Arc::clone(&self.log);
         let source = PartitionSource { log, name: name.clone(), topic_id: None, visibility: Visibility::Written };
-        let matches = source.with_files(|files| {
-            if last_offset < files.local_log_start {
-                return Ok(true);
-            }
-            let mut found = None;
-            let log_end = files.scan(last_offset, &mut None, &mut |batch, _| {
-                found = Some(batch.header.checksum());
-                Ok(ControlFlow::Break(()))
-            })?;
-            match log_end {
-                Some(log_end) => Ok(log_end >= manifest.end),
-                None => Ok(checksum.is_none() || checksum == found),
-            }
-        });
-        match matches {
-            Ok(false) => Some(format!("{name} lacks the record that was uploaded at offset {last_offset}")),
-            // Unreadable files have been reported already.
-            Ok(true) | Err(_) => None,
-        }
+        // Unreadable files have been reported already.
+        let local = source.with_files(|files| LocalBatch::find(files, last_offset)).ok()?;
+        let is_missing = match local {
+            LocalBatch::BelowLocalLog => false,
+            LocalBatch::Found { checksum } => uploaded_checksum.is_some_and(|uploaded| uploaded != checksum),
+            LocalBatch::NotFound { log_end } => log_end < manifest.end,
+        };
+        is_missing.then(|| format!("{name} lacks the record that was uploaded at offset {last_offset}"))
     }
 
     fn check_objects(&mut self, prefix: PartitionPrefix, manifest: Manifest, decode_limit: usize) -> Result<()> {
@@ -194,9 +191,10 @@ impl RemoteVerifier<'_> {
                     self.add_problem(error, Some(position..next))?;
                     position = next;
                 }
+                // A running log may have deleted the object, so retry once with the current manifest.
                 Err(_) => {
                     failed_at = Some(position);
-                    let current = match self.load_manifest(prefix, /* must exist */ true) {
+                    let current = match self.required_manifest(prefix) {
                         Ok(current) => current,
                         Err(error) => return self.add_problem(error, Some(position..end)),
                     };
@@ -246,6 +244,30 @@ impl RemoteVerifier<'_> {
         let problem = Problem::new(ProblemKind::ObjectStore, Path::new(&location), description);
         self.report.problems.push(Problem { offsets: offsets.filter(|offsets| !offsets.is_empty()), ..problem });
         Ok(())
+    }
+}
+
+/// The first batch on the disk that ends after an offset.
+enum LocalBatch {
+    BelowLocalLog,
+    Found { checksum: u32 },
+    NotFound { log_end: Offset },
+}
+
+impl LocalBatch {
+    fn find(files: &PartitionFiles, offset: Offset) -> Result<Self> {
+        if offset < files.local_log_start {
+            return Ok(Self::BelowLocalLog);
+        }
+        let mut checksum = 0;
+        let log_end = files.scan(offset, &mut None, &mut |batch, _| {
+            checksum = batch.header.checksum();
+            Ok(ControlFlow::Break(()))
+        })?;
+        match log_end {
+            Some(log_end) => Ok(Self::NotFound { log_end }),
+            None => Ok(Self::Found { checksum }),
+        }
     }
 }
 

@@ -11,10 +11,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::metadata::derive_topic_id;
+use super::metadata::{RecoveredMetadata, derive_topic_id};
 use super::originals::Originals;
 use super::report::{RepairMode, RepairReport};
 use super::scan::{Layout, Scanner, VerifiedDirectory};
+use super::uploaded::{UploadedRecords, offsets_to_discard};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{CloseReason, Error, LogDirProblem, Result};
 use crate::log::manager::backup_dir;
@@ -29,8 +30,8 @@ use crate::partition::{
     LogContext, OffsetCheckpoints, PartitionKind, PartitionVerifier, Problem, ProblemKind, StoredCheckpoints,
     VerifiedPartition, is_affected_by_repair, repair_partition, schedule_replica_repair,
 };
-use crate::storage::Storage;
 use crate::storage::directory::{list, list_or_create, lock_unmanaged_partition, parent_of, sync_directory};
+use crate::storage::{Storage, StorageLock};
 use crate::tools::progress::Progress;
 use crate::types::TopicPartition;
 use crate::util::trace;
@@ -39,26 +40,21 @@ pub(crate) fn repair(
     storage: &Arc<dyn Storage>,
     path: &Path,
     mode: RepairMode,
-    uploaded: &super::uploaded::UploadedRecords,
+    uploaded: &UploadedRecords,
     on_progress: &mut dyn FnMut(Progress),
 ) -> Result<RepairReport> {
     let mut scanner = Scanner::new(&**storage, path, /* decode records */ false)?;
     let path = &scanner.path.clone();
-    let is_partition = scanner.layout == Layout::SinglePartition;
-    let root = if is_partition { parent_of(path).unwrap_or(path) } else { path };
+    let root = if scanner.layout == Layout::SinglePartition { parent_of(path).unwrap_or(path) } else { path };
     check_directory(&**storage, path, root, scanner.layout, mode)?;
 
-    let mut log_dir = None;
-    let mut partition_lock = None;
-    if mode == RepairMode::Write {
-        if is_partition {
-            let entries = list(&**storage, path)?;
-            partition_lock = Some(lock_unmanaged_partition(&**storage, path, &entries)?);
-        } else {
-            log_dir = Some(LogDir::open(Arc::clone(storage), path, None)?);
-        }
+    if mode == RepairMode::DryRun {
+        let verified = scanner.scan(on_progress)?;
+        return Ok(Plan::new(verified, scanner.layout, uploaded)?.report);
     }
-    if let Some(log_dir) = &log_dir {
+
+    let lock = Lock::acquire(storage, path, scanner.layout)?;
+    if let Lock::Log(log_dir) = &lock {
         match replay_journal(log_dir, None, None) {
             // A partition's directory is a dangling link, which the scan will report. The other partitions were
             // replayed, and the journal is kept for that one.
@@ -68,14 +64,13 @@ pub(crate) fn repair(
     }
 
     let verified = scanner.scan(on_progress)?;
-    if mode == RepairMode::Write && scanner.layout == Layout::ClusterNode {
+    if scanner.layout == Layout::ClusterNode {
         for partition in &verified.partitions {
             schedule_replica_repair(&**storage, partition)?;
         }
     }
-    let verified = uploaded.prepare_repair(verified, scanner.layout)?;
-    let mut plan = Plan::new(verified, scanner.layout)?;
-    if mode == RepairMode::DryRun || plan.report.repaired.is_empty() {
+    let mut plan = Plan::new(verified, scanner.layout, uploaded)?;
+    if plan.report.repaired.is_empty() {
         return Ok(plan.report);
     }
 
@@ -83,13 +78,14 @@ pub(crate) fn repair(
     plan.save_partitions(&originals)?;
     plan.report.originals = Some(originals.path());
 
-    // The partition takes this lock itself when it is opened.
-    drop(partition_lock);
-    if let Some(log_dir) = &log_dir {
-        plan.repair_log(log_dir, &originals)?;
-    } else {
-        for partition in &plan.partitions {
-            repair_partition(storage, partition, None)?;
+    match lock {
+        Lock::Log(ref log_dir) => plan.repair_log(log_dir, &originals)?,
+        Lock::Partition(partition_lock) => {
+            // The partition takes this lock itself when it is opened.
+            drop(partition_lock);
+            for partition in &plan.partitions {
+                repair_partition(storage, partition, None)?;
+            }
         }
     }
 
@@ -122,6 +118,23 @@ fn check_directory(storage: &dyn Storage, path: &Path, root: &Path, layout: Layo
     Ok(())
 }
 
+/// The lock on the directory that is being repaired.
+enum Lock {
+    Log(LogDir),
+    Partition(Box<dyn StorageLock>),
+}
+
+impl Lock {
+    fn acquire(storage: &Arc<dyn Storage>, path: &Path, layout: Layout) -> Result<Self> {
+        if layout == Layout::SinglePartition {
+            let entries = list(&**storage, path)?;
+            lock_unmanaged_partition(&**storage, path, &entries).map(Self::Partition)
+        } else {
+            LogDir::open(Arc::clone(storage), path, None).map(Self::Log)
+        }
+    }
+}
+
 /// The changes of a repair.
 #[derive(Default)]
 struct Plan {
@@ -137,7 +150,8 @@ struct Plan {
 impl Plan {
     /// Sorts the problems into those that will be repaired and those that remain: first those of the top-level files,
     /// then those of the metadata log, and then those of each partition.
-    fn new(mut verified: VerifiedDirectory, layout: Layout) -> Result<Self> {
+    fn new(verified: VerifiedDirectory, layout: Layout, uploaded: &UploadedRecords) -> Result<Self> {
+        let mut verified = uploaded.prepare_repair(verified, layout)?;
         let mut plan = Self::default();
         for problem in verified.problems {
             if layout == Layout::StandaloneLog && is_repairable(&problem) {
@@ -152,16 +166,7 @@ impl Plan {
         {
             if partition.problems.iter().all(is_repairable) {
                 plan.report.remaining.extend(metadata.check_bucket_known(&partition.path, &verified.partitions));
-                // If the metadata log has lost entries, it can be reconstructed from the partitions on disk, except in
-                // two cases. In a cluster, the other nodes depend on the original entries. If an unrepairable problem
-                // remains, such as an unreadable partition, the new metadata could omit a partition.
-                let may_reconstruct = layout != Layout::ClusterNode && plan.report.remaining.is_empty();
-                if let Some(log) = metadata.complete_log {
-                    plan.new_metadata = Some((log, metadata.snapshot));
-                } else if may_reconstruct {
-                    let log = metadata.reconstruct(&mut verified.partitions, &mut plan.report.lost_settings)?;
-                    plan.new_metadata = Some((log, None));
-                }
+                plan.choose_new_metadata(metadata, &mut verified.partitions, layout)?;
             }
             if plan.new_metadata.is_some() {
                 plan.report.repaired.extend(partition.problems);
@@ -174,7 +179,7 @@ impl Plan {
             // restore.
             if layout != Layout::ClusterNode && partition.problems.iter().all(is_repairable) {
                 plan.report.repaired.extend_from_slice(&partition.problems);
-                if let Some(offsets) = super::uploaded::offsets_to_discard(&partition) {
+                if let Some(offsets) = offsets_to_discard(&partition) {
                     plan.report.discarded_offsets.insert(partition.summary.partition.clone(), offsets);
                 }
                 plan.partitions.push(partition);
@@ -183,6 +188,27 @@ impl Plan {
             }
         }
         Ok(plan)
+    }
+
+    /// Plans to write a complete metadata log again, or else to reconstruct it from `partitions` if that is safe.
+    fn choose_new_metadata(
+        &mut self,
+        metadata: RecoveredMetadata,
+        partitions: &mut [VerifiedPartition],
+        layout: Layout,
+    ) -> Result<()> {
+        self.new_metadata = match metadata.complete_log {
+            Some(log) => Some((log, metadata.snapshot)),
+            // The other nodes depend on the original entries.
+            None if layout == Layout::ClusterNode => None,
+            // With a problem such as an unreadable partition, the new metadata could omit a partition.
+            None if !self.report.remaining.is_empty() => None,
+            None => {
+                let log = metadata.reconstruct(partitions, &mut self.report.lost_settings)?;
+                Some((log, None))
+            }
+        };
+        Ok(())
     }
 
     /// Saves the files that the repair of the partitions will change. After an error, removes the copies again.

@@ -45,6 +45,35 @@ pub(super) enum Layout {
     WithoutMetadata,
 }
 
+impl Layout {
+    fn detect(
+        storage: &dyn Storage,
+        path: &Path,
+        entries: &[DirEntry],
+        checkpoints: &StoredCheckpoints,
+    ) -> Result<Self> {
+        let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
+        let is_partition = |entry: &DirEntry| {
+            matches!(parse_partition_dir(entry), Ok(Some(_)))
+                && storage.list(&path.join(&entry.name)).is_ok_and(|entries| is_partition_listing(&entries))
+        };
+        // The checkpoints still identify a log that has lost its metadata log, or a partition without segments.
+        let has_metadata_checkpoint = checkpoints.partitions().any(|name| name.to_string() == METADATA_DIR);
+        let has_own_checkpoint = checkpoints.partitions().any(|name| path.ends_with(name.to_string()));
+        if exists(NODE_STATE_FILE) {
+            Ok(Self::ClusterNode)
+        } else if exists(METADATA_DIR) || has_metadata_checkpoint {
+            Ok(Self::StandaloneLog)
+        } else if is_partition_listing(entries) || has_own_checkpoint {
+            Ok(Self::SinglePartition)
+        } else if entries.iter().any(is_partition) {
+            Ok(Self::WithoutMetadata)
+        } else {
+            Err(Error::InvalidLogDir { path: path.to_owned(), reason: LogDirProblem::NoPartitions })
+        }
+    }
+}
+
 /// The result of checking a directory.
 #[derive(Default)]
 pub(super) struct VerifiedDirectory {
@@ -93,24 +122,7 @@ impl<'a> Scanner<'a> {
         if exists(RESTORE_MARKER_FILE) {
             return Err(Error::InvalidLogDir { path: path.to_owned(), reason: LogDirProblem::UnfinishedRestore });
         }
-        let is_partition = |entry: &DirEntry| {
-            matches!(parse_partition_dir(entry), Ok(Some(_)))
-                && storage.list(&path.join(&entry.name)).is_ok_and(|entries| is_partition_listing(&entries))
-        };
-        // The checkpoints still identify a log that has lost its metadata log, or a partition without segments.
-        let has_metadata_checkpoint = checkpoints.partitions().any(|name| name.to_string() == METADATA_DIR);
-        let has_own_checkpoint = checkpoints.partitions().any(|name| path.ends_with(name.to_string()));
-        let layout = if exists(NODE_STATE_FILE) {
-            Layout::ClusterNode
-        } else if exists(METADATA_DIR) || has_metadata_checkpoint {
-            Layout::StandaloneLog
-        } else if is_partition_listing(&entries) || has_own_checkpoint {
-            Layout::SinglePartition
-        } else if entries.iter().any(is_partition) {
-            Layout::WithoutMetadata
-        } else {
-            return Err(Error::InvalidLogDir { path: path.to_owned(), reason: LogDirProblem::NoPartitions });
-        };
+        let layout = Layout::detect(storage, path, &entries, &checkpoints)?;
         // A path such as `.` does not contain the partition's name, so make it absolute.
         let is_unnamed = layout == Layout::SinglePartition && path.file_name().is_none();
         let path =
@@ -124,8 +136,7 @@ impl<'a> Scanner<'a> {
             Some((_, metadata)) if self.layout == Layout::StandaloneLog => Some(metadata),
             _ => None,
         };
-        let root = if self.layout == Layout::SinglePartition { enclosing_log(&self.path) } else { Some(&*self.path) };
-        self.checkpoints = match root {
+        self.checkpoints = match self.log_directory() {
             Some(root) => StoredCheckpoints::read(self.storage, root)?,
             None => StoredCheckpoints::default(),
         };
@@ -133,8 +144,7 @@ impl<'a> Scanner<'a> {
         if let Some(problem) = self.check_meta_properties(metadata)? {
             result.problems.push(problem);
         }
-        let root = root.map(Path::to_owned);
-        result.partitions = self.check_partitions(root.as_deref(), metadata, &mut result.problems, on_progress)?;
+        result.partitions = self.check_partitions(metadata, &mut result.problems, on_progress)?;
         if let Some(metadata) = metadata {
             for partition in &mut result.partitions {
                 partition.tier.expected_id = metadata.current_tier(&partition.summary.partition.topic);
@@ -143,11 +153,9 @@ impl<'a> Scanner<'a> {
         Ok(result)
     }
 
-    /// Checks each partition. One that cannot be checked is added to `problems` instead of the result. `root` is the
-    /// log directory that contains the partitions. It is `None` for a single partition that cannot belong to a log.
+    /// Checks each partition. One that cannot be checked is added to `problems` instead of the result.
     fn check_partitions(
         &mut self,
-        root: Option<&Path>,
         metadata: Option<&RecoveredMetadata>,
         problems: &mut Vec<Problem>,
         on_progress: &mut dyn FnMut(Progress),
@@ -169,13 +177,7 @@ impl<'a> Scanner<'a> {
             };
             let path = self.partition_path(&name);
             let topic_id = expected_topic_id(metadata, &name);
-            // After a power loss, some data may be only in the journal, the write-ahead log that all partitions share.
-            // A partition with such data cannot be checked until the journal has been replayed into its segments.
-            let journal_check = match root {
-                Some(root) => pending_replays.check(self.storage, root, &path),
-                None => Ok(()),
-            };
-            let mut checked = match journal_check {
+            let mut checked = match self.check_replayed(&pending_replays, &path) {
                 Ok(()) => self.check_partition(&path, &name, topic_id, &mut on_bytes),
                 Err(error) => Err(error),
             };
@@ -197,6 +199,17 @@ impl<'a> Scanner<'a> {
             on_progress(progress);
         }
         Ok(partitions)
+    }
+
+    /// Fails if some data of the partition at `path` is only in the log's journal, as it can be after a power loss.
+    fn check_replayed(&self, pending_replays: &PendingReplays, path: &Path) -> Result<()> {
+        let Some(log_directory) = self.log_directory() else { return Ok(()) };
+        pending_replays.check(self.storage, log_directory, path)
+    }
+
+    /// Returns the directory that contains the partitions, or `None` for a partition that cannot belong to a log.
+    fn log_directory(&self) -> Option<&Path> {
+        if self.layout == Layout::SinglePartition { enclosing_log(&self.path) } else { Some(&*self.path) }
     }
 
     fn partition_path(&self, name: &TopicPartition) -> PathBuf {
@@ -223,9 +236,7 @@ impl<'a> Scanner<'a> {
         // A partition with a checkpoint should exist, even if its directory is missing.
         if self.layout != Layout::WithoutMetadata {
             for name in self.checkpoints.partitions() {
-                let is_deleted = metadata.is_some_and(|metadata| {
-                    metadata.complete_log.is_some() && metadata.image.topic(&name.topic).is_none()
-                });
+                let is_deleted = complete_image(metadata).is_some_and(|image| image.topic(&name.topic).is_none());
                 if !is_deleted {
                     sizes.insert(name.clone(), 0);
                 }
@@ -250,22 +261,28 @@ impl<'a> Scanner<'a> {
             let node_id = node.map(|node| node.node_id);
             sizes.retain(|name, _| !self.is_removed_replica(name, node_id));
         }
-        let Some(metadata) = metadata else { return Ok(sizes) };
-        // Skip the leftovers of topics that are being deleted, but not a new topic with the same name.
-        for (id, deletion) in metadata.image.pending_deletions() {
-            let is_recreated = |name: &TopicPartition| {
-                let path = self.path.join(name.to_string()).join(partition_metadata::NAME);
-                matches!(partition_metadata::read(self.storage, &path), Ok(Some(found)) if found != *id)
-            };
-            sizes.retain(|name, _| name.topic != deletion.name || is_recreated(name));
+        if let Some(metadata) = metadata {
+            for (&id, deletion) in metadata.image.pending_deletions() {
+                sizes.retain(|name, _| !self.belongs_to_topic(name, &deletion.name, id));
+            }
         }
         Ok(sizes)
     }
 
+    /// Returns whether a partition has the name of `topic`, and its directory has no topic id other than `id`.
+    fn belongs_to_topic(&self, name: &TopicPartition, topic: &str, id: TopicId) -> bool {
+        name.topic == topic && self.stored_topic_id(name).is_none_or(|stored| stored == id)
+    }
+
+    /// Returns the topic id in a partition's directory, or `None` if it is missing or unreadable.
+    fn stored_topic_id(&self, name: &TopicPartition) -> Option<TopicId> {
+        let path = self.partition_path(name).join(partition_metadata::NAME);
+        partition_metadata::read(self.storage, &path).ok().flatten()
+    }
+
     /// Returns whether a node may have begun to delete a replica, whose topic was deleted or which was moved away.
     fn is_removed_replica(&self, name: &TopicPartition, node_id: Option<NodeId>) -> bool {
-        let path = self.partition_path(name).join(partition_metadata::NAME);
-        let Ok(Some(id)) = partition_metadata::read(self.storage, &path) else { return false };
+        let Some(id) = self.stored_topic_id(name) else { return false };
         let Some(partition) = self.image.partition(id, name.partition) else {
             return self.image.recently_deleted().contains(&id);
         };
@@ -377,10 +394,13 @@ fn has_directory_problem(partition: &VerifiedPartition) -> bool {
     partition.problems.iter().any(|problem| problem.kind == ProblemKind::Directory)
 }
 
-/// Returns the topic id that a partition must have. Incomplete metadata is not used, because it may be outdated.
+/// Returns the image unless the metadata log has lost entries, in which case it may be outdated.
+fn complete_image(metadata: Option<&RecoveredMetadata>) -> Option<&MetadataImage> {
+    let metadata = metadata?;
+    if metadata.complete_log.is_some() { Some(&metadata.image) } else { None }
+}
+
+/// Returns the topic id that a partition must have.
 fn expected_topic_id(metadata: Option<&RecoveredMetadata>, name: &TopicPartition) -> Option<TopicId> {
-    match metadata {
-        Some(metadata) if metadata.complete_log.is_some() => metadata.image.topic(&name.topic).map(|topic| topic.id),
-        _ => None,
-    }
+    complete_image(metadata)?.topic(&name.topic).map(|topic| topic.id)
 }

@@ -28,9 +28,9 @@ impl UploadedRecords {
         for partition in verified.partitions.iter_mut().filter(|partition| !partition.problems.is_empty()) {
             let Some(tier) = partition.tier.id() else { continue };
             let name = &partition.summary.partition;
+            let prefix = PartitionPrefix { tier, partition: name.partition };
             if let Some(bucket) = &self.bucket
-                && let Some(end) =
-                    end_of_uploads(bucket, PartitionPrefix { tier, partition: name.partition }, partition)?
+                && let Uploads::EndAt(end) = Uploads::find(bucket, prefix, partition)?
             {
                 let topic = image.and_then(|image| image.topic(&name.topic));
                 let policy = topic.map(|topic| topic.config.partition.cleanup_policy).unwrap_or_default();
@@ -57,17 +57,30 @@ pub(super) fn offsets_to_discard(partition: &VerifiedPartition) -> Option<Vec<Ra
     Some(remaining.filter(|offsets| !offsets.is_empty()).collect())
 }
 
-/// Returns the end of the partition's manifest, or 0 if `bucket` shows that it has never had one.
-fn end_of_uploads(bucket: &Bucket, prefix: PartitionPrefix, partition: &VerifiedPartition) -> Result<Option<Offset>> {
-    let Some(manifest) = unless_damaged(|| bucket.manifest(prefix))? else { return Ok(None) };
-    if let Some(manifest) = manifest {
-        return Ok(Some(manifest.value.end));
+/// What the bucket shows about the uploaded records of a partition.
+enum Uploads {
+    EndAt(Offset),
+    /// The manifest is damaged, or may have been lost.
+    Unknown,
+}
+
+impl Uploads {
+    fn find(bucket: &Bucket, prefix: PartitionPrefix, partition: &VerifiedPartition) -> Result<Self> {
+        let Some(manifest) = unless_damaged(|| bucket.manifest(prefix))? else { return Ok(Self::Unknown) };
+        match manifest {
+            Some(manifest) => Ok(Self::EndAt(manifest.value.end)),
+            None if has_never_uploaded(bucket, prefix, partition)? => Ok(Self::EndAt(Offset::ZERO)),
+            None => Ok(Self::Unknown),
+        }
     }
-    let Some(catalog) = bucket.catalog()? else { return Ok(None) };
+}
+
+/// Returns whether `bucket` is the partition's, and neither it nor the partition's files show any upload.
+fn has_never_uploaded(bucket: &Bucket, prefix: PartitionPrefix, partition: &VerifiedPartition) -> Result<bool> {
+    let Some(catalog) = bucket.catalog()? else { return Ok(false) };
     let is_listed = catalog.value.topics.iter().any(|topic| topic.tier == Some(prefix.tier));
     let is_new = partition.tier.file.is_some_and(|file| file.tiered_offset == Offset::ZERO);
-    let has_no_uploads = is_listed && is_new && bucket.list(&prefix.to_string(), None)?.is_empty();
-    Ok(has_no_uploads.then_some(Offset::ZERO))
+    Ok(is_listed && is_new && bucket.list(&prefix.to_string(), None)?.is_empty())
 }
 
 fn may_have_lost_uploads(partition: &VerifiedPartition) -> bool {
