@@ -43,9 +43,7 @@ pub(super) struct PartitionCopy {
     segment_bytes: u32,
     /// Keyed by base offset.
     segments: SortedMap<Offset, FileCopy>,
-    /// Whether the next `synchronize` compares whole segments. The previous backup may be damaged, or hold another
-    /// history of the log. Once it has been compared, the last batches suffice until the source is truncated.
-    needs_full_comparison: bool,
+    next_comparison: Comparison,
     /// The offsets and open transactions of the source, as of the last scan.
     tail: Tail,
     /// The source's latest leader epoch at the last `synchronize`. If it changes, the source may have been truncated.
@@ -54,6 +52,15 @@ pub(super) struct PartitionCopy {
     has_transactions: bool,
     /// The names and contents of the files other than segments.
     metadata_files: Vec<(&'static str, Vec<u8>)>,
+}
+
+/// The part of each copied segment that `synchronize` compares with the source.
+#[derive(Clone, Copy)]
+enum Comparison {
+    /// The previous backup may be damaged or hold another history of the log, or the source may have been truncated.
+    WholeSegment,
+    /// This backup has already compared or written the earlier batches.
+    LastBatch,
 }
 
 impl PartitionCopy {
@@ -78,7 +85,7 @@ impl PartitionCopy {
             remote: None,
             segment_bytes: topic.config.partition.effective_segment_bytes(),
             segments,
-            needs_full_comparison: true,
+            next_comparison: Comparison::WholeSegment,
             tail: Tail::default(),
             epoch: None,
             has_transactions: false,
@@ -96,7 +103,7 @@ impl PartitionCopy {
             let wanted = &files.segments[..count];
             self.omitted = files.log_start()..files.local_log_start;
             if files.latest_epoch() != self.epoch {
-                self.needs_full_comparison = true;
+                self.next_comparison = Comparison::WholeSegment;
             }
             self.segments.retain(|base, copy| {
                 let is_local = wanted.binary_search_by_key(base, |segment| segment.base_offset).is_ok();
@@ -118,7 +125,7 @@ impl PartitionCopy {
             self.metadata_files = files.metadata_files(self.topic_id, self.end().offset, self.has_transactions).into();
             Ok(tail)
         })?;
-        self.needs_full_comparison = false;
+        self.next_comparison = Comparison::LastBatch;
         Ok(())
     }
 
@@ -267,8 +274,11 @@ impl PartitionCopy {
         }
         let last_batch =
             IndexEntry { offset: Offset(copy.end_offset.0.saturating_sub(1)), position: copy.last_batch_position };
-        // Equal bytes can still be corrupt, for example in a hard link, so the compared batches are verified too.
-        let (from, hint) = if self.needs_full_comparison { (base, None) } else { (copy.end_offset, Some(last_batch)) };
+        let (from, hint) = match self.next_comparison {
+            // Equal bytes can still be corrupt, for example in a hard link, so the compared batches are verified too.
+            Comparison::WholeSegment => (base, None),
+            Comparison::LastBatch => (copy.end_offset, Some(last_batch)),
+        };
         files.scan_segment(index, from, hint, &mut |batch, bytes| {
             if batch.header.next_offset() > limit {
                 return Ok(ControlFlow::Break(()));
@@ -293,7 +303,10 @@ impl PartitionCopy {
     fn is_prefix(&self, base: Offset, copy: &FileCopy, source: &Path, dir: &BackupDir) -> io::Result<bool> {
         let source = dir.storage.open_read_only(source)?;
         let target = CopyReader::open(dir, &self.source.name, base, copy)?;
-        let mut position = if self.needs_full_comparison { 0 } else { copy.last_batch_position };
+        let mut position = match self.next_comparison {
+            Comparison::WholeSegment => 0,
+            Comparison::LastBatch => copy.last_batch_position,
+        };
         while position < copy.len {
             let end = copy.len.min(position + COPY_BYTES);
             let bytes = source.read(position..end)?;

@@ -217,8 +217,13 @@ fn read_image(log: &StoredLog, options: &ExportOptions) -> Result<sync::Arc<Meta
 struct Source<'a> {
     log: &'a StoredLog,
     image: &'a MetadataImage,
-    /// `None` for a standalone log.
-    node_id: Option<NodeId>,
+    kind: SourceKind,
+}
+
+#[derive(Clone, Copy)]
+enum SourceKind {
+    Standalone,
+    ClusterNode(NodeId),
 }
 
 impl<'a> Source<'a> {
@@ -233,12 +238,14 @@ impl<'a> Source<'a> {
         // checkpoint, but an export that did so would let Kafka serve deleted records.
         OffsetCheckpoint::read(storage, &directory.join(CheckpointKind::LogStart.file_name()))?;
         if !log.is_cluster_node {
-            return Ok(Self { log, image, node_id: None });
+            return Ok(Self { log, image, kind: SourceKind::Standalone });
         }
         // A node that crashed may have lost records, and does not know whether it has left the ISR since.
         let was_clean = file_exists(storage, &directory.join(clean_shutdown_file::NAME))?;
         match properties::read(storage, &directory.join(META_PROPERTIES_FILE))? {
-            Some(meta) if was_clean && image.is_cluster() => Ok(Self { log, image, node_id: Some(meta.node_id) }),
+            Some(meta) if was_clean && image.is_cluster() => {
+                Ok(Self { log, image, kind: SourceKind::ClusterNode(meta.node_id) })
+            }
             _ => Err(invalid(LogDirProblem::NodeNotExportable)),
         }
     }
@@ -255,26 +262,27 @@ impl<'a> Source<'a> {
         let log = Arc::clone(&self.log.source);
         let topic_id = log.topic_id(&name)?;
         let source = PartitionSource { log, name, topic_id, visibility: Visibility::Written };
-        let is_in_sync = self.is_in_sync(topic, partition);
-        let is_present = match topic_id {
-            Some(id) if id != topic.id => false,
-            // A crash can interrupt the creation of a partition, which is then empty.
-            _ if self.node_id.is_none() => source.with_files(|files| {
-                Ok(!files.segments.is_empty() || files.check_first_segment(files.local_log_start).is_ok())
-            })?,
-            _ => source.with_files(|files| Ok(!files.segments.is_empty()))?,
-        };
-        if is_in_sync && is_present {
+        let is_other_topic = topic_id.is_some_and(|id| id != topic.id);
+        if !is_other_topic && self.has_committed_records(topic, &source)? {
             Ok(source)
         } else {
             Err(Error::InvalidLogDir { path: source.directory(), reason: LogDirProblem::IncompletePartition })
         }
     }
 
-    /// Returns whether this node is in the ISR of a partition or is an eligible leader (KIP-966). Always returns `true`
-    /// for a log without a cluster.
-    fn is_in_sync(&self, topic: &TopicImage, partition: u32) -> bool {
-        let Some(id) = self.node_id else { return true };
+    fn has_committed_records(&self, topic: &TopicImage, source: &PartitionSource) -> Result<bool> {
+        source.with_files(|files| {
+            let has_segments = !files.segments.is_empty();
+            Ok(match self.kind {
+                // A crash can interrupt the creation of a partition, which is then empty.
+                SourceKind::Standalone => has_segments || files.check_first_segment(files.local_log_start).is_ok(),
+                SourceKind::ClusterNode(id) => has_segments && self.is_in_sync(id, topic, source.name.partition),
+            })
+        })
+    }
+
+    /// Returns whether a node is in the ISR of a partition or is an eligible leader (KIP-966).
+    fn is_in_sync(&self, id: NodeId, topic: &TopicImage, partition: u32) -> bool {
         let Some(partition) = self.image.partition(topic.id, partition) else { return false };
         partition.state.isr.contains(&id) || partition.state.eligible_leaders.contains(&id)
     }

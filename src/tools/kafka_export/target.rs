@@ -44,7 +44,10 @@ pub(super) struct Target<'a> {
 impl<'a> Target<'a> {
     /// Checks and reads the directory, without changing it.
     pub(super) fn read(storage: &'a dyn Storage, directory: &'a Path) -> Result<Self> {
-        let properties_path = directory.join(find_unused_meta_properties(storage, directory)?);
+        let properties_path = match read_state(storage, directory)? {
+            TargetState::NewlyFormatted => directory.join(META_PROPERTIES_FILE),
+            TargetState::UnfinishedExport => directory.join(UNFINISHED_FILE),
+        };
         let meta = properties::read(storage, &properties_path)?.ok_or_else(|| invalid(directory))?;
         let mut snapshot = None;
         // An older Kafka version can have both files. `SNAPSHOT_FILE` then lists only the voters, so the legacy file is
@@ -66,7 +69,7 @@ impl<'a> Target<'a> {
         let storage = self.storage;
         check_no_links(storage, self.directory)?;
         let lock = acquire_lock(storage, &self.directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
-        if find_unused_meta_properties(storage, self.directory)? == META_PROPERTIES_FILE {
+        if read_state(storage, self.directory)? == TargetState::NewlyFormatted {
             self.rename(META_PROPERTIES_FILE, UNFINISHED_FILE)?;
         }
         for entry in list(storage, self.directory)? {
@@ -185,9 +188,15 @@ fn has_single_voter(voters_record: &[u8]) -> bool {
     voters_record.get(2) == Some(&2)
 }
 
-/// Checks that Kafka has never used `directory`, and that it has no finished export. Returns the current name of its
-/// `meta.properties`.
-fn find_unused_meta_properties(storage: &dyn Storage, directory: &Path) -> Result<&'static str> {
+/// The states of a directory in which an export can start.
+#[derive(PartialEq, Eq)]
+enum TargetState {
+    NewlyFormatted,
+    UnfinishedExport,
+}
+
+/// Fails if Kafka has used `directory`, or if it has a finished export.
+fn read_state(storage: &dyn Storage, directory: &Path) -> Result<TargetState> {
     let list_if_exists = |path: &Path| match storage.list(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         entries => entries.map_err(|error| Error::io("list", path, error)),
@@ -201,9 +210,9 @@ fn find_unused_meta_properties(storage: &dyn Storage, directory: &Path) -> Resul
     if has_kafka_started {
         Err(invalid(directory))
     } else if has_unfinished_export {
-        Ok(UNFINISHED_FILE)
+        Ok(TargetState::UnfinishedExport)
     } else if is_newly_formatted {
-        Ok(META_PROPERTIES_FILE)
+        Ok(TargetState::NewlyFormatted)
     } else {
         Err(invalid(directory))
     }

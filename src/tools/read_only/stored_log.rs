@@ -45,8 +45,22 @@ pub struct StoredTopic {
 }
 
 impl StoredTopic {
-    fn new(name: &str, id: TopicId, config: TopicConfig, imported: bool) -> Self {
-        Self { name: name.to_owned(), id, config, imported, is_internal: is_internal(name), partitions: Vec::new() }
+    /// Describes a topic in the metadata, without any partitions yet.
+    fn from_image(topic: &TopicImage) -> Self {
+        Self { config: topic.config.clone(), imported: topic.imported, ..Self::without_settings(&topic.name, topic.id) }
+    }
+
+    /// Describes a topic that is known only from its directories, without any partitions yet.
+    fn without_settings(name: &str, id: TopicId) -> Self {
+        let config = TopicConfig::with_unlimited_retention();
+        Self {
+            name: name.to_owned(),
+            id,
+            config,
+            imported: true,
+            is_internal: is_internal(name),
+            partitions: Vec::new(),
+        }
     }
 }
 
@@ -102,25 +116,22 @@ impl StoredLog {
     /// Returns the topics by name. If `only` is given, omits all others.
     pub(crate) fn topics(&self, only: Option<&str>) -> Result<SortedMap<String, StoredTopic>> {
         let image = self.image()?;
-        let is_wanted = |name: &str| match only {
-            Some(only) => only == name,
-            None => true,
-        };
-        // A standalone log has every partition that its metadata lists. For a cluster node or a Kafka broker, only the
-        // directory listing shows which partitions are present.
-        let is_authoritative = !self.is_cluster_node && image.cluster_id().is_some();
+        let is_wanted = |name: &str| only.is_none_or(|only| only == name);
         let mut topics = SortedMap::new();
-        for TopicImage { name, id, config, imported, .. } in image.topics().filter(|topic| is_wanted(&topic.name)) {
-            let mut topic = StoredTopic::new(name, *id, config.clone(), *imported);
-            if is_authoritative {
-                topic.partitions = (0..config.partitions).collect();
-            }
-            topics.insert(name.clone(), topic);
+        for topic in image.topics().filter(|topic| is_wanted(&topic.name)) {
+            topics.insert(topic.name.clone(), StoredTopic::from_image(topic));
         }
-        if is_authoritative {
+
+        // A standalone log has every partition that its metadata lists.
+        let is_standalone = !self.is_cluster_node && image.cluster_id().is_some();
+        if is_standalone {
+            for topic in topics.values_mut() {
+                topic.partitions = (0..topic.config.partitions).collect();
+            }
             return Ok(topics);
         }
-        // Add the partitions that have a directory. A topic that the metadata lacks is inferred from its directories.
+
+        // A cluster node or a Kafka broker has those with a directory, even if its metadata lacks their topic.
         for name in &self.list_partition_dirs()? {
             if !is_wanted(&name.topic) || check_allowed_topic_name(&name.topic).is_err() {
                 continue;
@@ -129,12 +140,7 @@ impl StoredLog {
                 Entry::Occupied(entry) => entry.into_mut(),
                 Entry::Vacant(entry) => {
                     let id = self.source.topic_id(name)?.unwrap_or(TopicId([0; 16]));
-                    entry.insert(StoredTopic::new(
-                        &name.topic,
-                        id,
-                        TopicConfig::with_unlimited_retention(),
-                        /* imported */ true,
-                    ))
+                    entry.insert(StoredTopic::without_settings(&name.topic, id))
                 }
             };
             topic.config.partitions = topic.config.partitions.max(name.partition + 1);
