@@ -45,30 +45,9 @@ pub(super) async fn fetch(context: RequestContext, mut request: FetchRequest) ->
     };
 
     let quota = context.quota(QuotaType::Fetch);
-    let mut max_bytes = response_limit(&context, &request, quota);
-    let max_wait = request.max_wait.min(context.config().idle_timeout);
-    let deadline = context.executor().now().after(max_wait);
-    let memory = &context.session.record_memory;
-    let user = context.session.user();
-    let mut reservation = Reservation::empty(memory);
-    let ReadAttempt { results, first_skipped, bytes, .. } = loop {
-        let affordable_bytes = FREE_BYTES + memory.available(user) / MEMORY_PARTS;
-        let read = read_ready_partitions(&context, &request, max_bytes.min(affordable_bytes), &mut session);
-        if read.should_respond || context.executor().now() >= deadline {
-            let is_reserved = reservation.try_resize(user, memory.message_cost(read.bytes));
-            if is_reserved {
-                break read;
-            }
-            drop(read);
-            let retry_at = context.executor().now().after(MEMORY_BACKOFF);
-            context.executor().sleep_until(retry_at.min(deadline)).await;
-            max_bytes = 0;
-            continue;
-        }
-        // Drop the records, because holding them would keep deleted segments on disk during the wait.
-        drop(read);
-        session.wait(deadline).await;
-    };
+    let max_bytes = response_limit(&context, &request, quota);
+    let (read, reservation) = wait_for_records(&context, &request, max_bytes, &mut session).await;
+    let ReadAttempt { results, first_skipped, bytes, .. } = read;
 
     let mut responses = Vec::new();
     for (slot, result) in results {
@@ -90,6 +69,39 @@ pub(super) async fn fetch(context: RequestContext, mut request: FetchRequest) ->
     let response = FetchResponse { throttle_time, session_id, responses, ..FetchResponse::default() };
     let body = FetchResponse::FORMAT.encode_for_client(&response, context.version);
     Outcome::Records { body, record_bytes: bytes, reservation }
+}
+
+/// Reads until there are enough records or `max_wait` has passed. Returns the last read, and the memory for it.
+async fn wait_for_records(
+    context: &RequestContext,
+    request: &FetchRequest,
+    mut max_bytes: usize,
+    session: &mut FetchSession,
+) -> (ReadAttempt, Reservation) {
+    let max_wait = request.max_wait.min(context.config().idle_timeout);
+    let deadline = context.executor().now().after(max_wait);
+    let memory = &context.session.record_memory;
+    let user = context.session.user();
+    let mut reservation = Reservation::empty(memory);
+    loop {
+        let affordable_bytes = FREE_BYTES + memory.available(user) / MEMORY_PARTS;
+        let read = read_ready_partitions(context, request, max_bytes.min(affordable_bytes), session);
+        if !read.should_respond && context.executor().now() < deadline {
+            // Drop the records, because holding them would keep deleted segments on disk during the wait.
+            drop(read);
+            session.wait(deadline).await;
+            continue;
+        }
+        let is_reserved = reservation.try_resize(user, memory.message_cost(read.bytes));
+        if is_reserved {
+            return (read, reservation);
+        }
+        // The user is out of memory. Pause, and then respond without records.
+        drop(read);
+        let retry_at = context.executor().now().after(MEMORY_BACKOFF);
+        context.executor().sleep_until(retry_at.min(deadline)).await;
+        max_bytes = 0;
+    }
 }
 
 /// Returns the size limit of the records. It is zero for a client that is already above its quota, so that opening
@@ -133,11 +145,9 @@ fn read_ready_partitions(
         remaining_bytes: max_bytes,
         response_bytes: 0,
         has_stopped_early: false,
-        skipped_count: 0,
     };
     let mut results = Vec::new();
     let mut first_skipped = None;
-    let mut has_error = false;
     // Adjacent slots usually have the same topic, so keep the result of the latest lookup.
     let mut requested_topic = None;
     let mut topic = Err(codes::UNKNOWN_TOPIC_OR_PARTITION);
@@ -147,17 +157,16 @@ fn read_ready_partitions(
             requested_topic = Some(Arc::clone(&partition.topic));
             topic = find_topic(context, &partition.topic);
         }
-        let skipped_before = reader.skipped_count;
-        let result = match &topic {
+        let read = match &topic {
             Ok(topic) => reader.read(topic, &partition.request).map_err(|error| codes::for_partition(&error)),
             Err(error) => Err(codes::for_partition(error)),
         };
-        has_error |= result.is_err();
+        let was_skipped = matches!(read, Ok(PartitionRead::Skipped(_)));
+        let result = read.map(PartitionRead::into_fetch);
         let is_included = match &result {
             Ok(fetched) => !fetched.records.is_empty() || partition.reported != Some(reported_offsets(fetched)),
             Err(_) => true,
         };
-        let was_skipped = reader.skipped_count > skipped_before;
         if was_skipped && first_skipped.is_none() {
             first_skipped = Some(slot);
         }
@@ -168,6 +177,7 @@ fn read_ready_partitions(
             results.push((slot, result));
         }
     }
+    let has_error = results.iter().any(|(_, result)| result.is_err());
     let should_respond = has_error
         || session.is_empty()
         || reader.has_stopped_early
@@ -201,19 +211,30 @@ struct PartitionReader {
     response_bytes: usize,
     /// Whether a read stopped at a size limit or at the end of a segment. Such a read would not grow by waiting.
     has_stopped_early: bool,
-    /// The number of partitions that a size limit has kept from returning any records.
-    skipped_count: usize,
+}
+
+enum PartitionRead {
+    Fetched(RawFetch),
+    /// A size limit left no room for any records, so this has only the partition's offsets.
+    Skipped(RawFetch),
+}
+
+impl PartitionRead {
+    fn into_fetch(self) -> RawFetch {
+        match self {
+            Self::Fetched(fetched) | Self::Skipped(fetched) => fetched,
+        }
+    }
 }
 
 impl PartitionReader {
-    fn read(&mut self, topic: &Topic, query: &FetchPartition) -> Result<RawFetch> {
+    fn read(&mut self, topic: &Topic, query: &FetchPartition) -> Result<PartitionRead> {
         let replica = topic.replica(query.partition)?;
         replica.check_leader(query.current_leader_epoch)?;
         let offset = Offset::from_i64(query.fetch_offset).ok_or(codes::OFFSET_OUT_OF_RANGE)?;
         let partition = replica.partition();
         if self.remaining_bytes == 0 {
-            self.skipped_count += 1;
-            return Ok(without_records(partition));
+            return Ok(PartitionRead::Skipped(without_records(partition)));
         }
 
         let max_bytes = self.remaining_bytes.min(byte_count(query.partition_max_bytes));
@@ -247,11 +268,10 @@ impl PartitionReader {
         self.remaining_bytes = self.remaining_bytes.saturating_sub(size);
         let is_first_in_response = self.response_bytes == 0;
         if size > max_bytes && !is_first_in_response {
-            self.skipped_count += 1;
-            return Ok(without_records(partition));
+            return Ok(PartitionRead::Skipped(without_records(partition)));
         }
         self.response_bytes += size;
-        Ok(fetched)
+        Ok(PartitionRead::Fetched(fetched))
     }
 }
 
