@@ -29,10 +29,6 @@ const MAX_NEW_PARTITIONS: u32 = 10_000;
 /// The `replication_factor` of a client that leaves the choice to the server.
 const DEFAULT_REPLICATION_FACTOR: i16 = -1;
 
-/// The values of `election_type` in `ElectLeaders`.
-const PREFERRED_ELECTION: i8 = 0;
-const UNCLEAN_ELECTION: i8 = 1;
-
 pub(super) fn authorize_creation(context: &RequestContext, name: &str) -> Result<()> {
     if context.is_allowed(Operation::Create, Resource::Cluster) {
         return Ok(());
@@ -319,43 +315,57 @@ async fn add_partitions(
 
 pub(super) async fn elect_leaders(context: RequestContext, request: ElectLeadersRequest) -> ElectLeadersResponse {
     let context = context.with_timeout(request.timeout);
-    let mut checked = context.authorize(Operation::Alter, Resource::Cluster);
-    if !matches!(request.election_type, PREFERRED_ELECTION | UNCLEAN_ELECTION) {
-        checked = Err(codes::INVALID_REQUEST);
-    }
-    let elections = Elections { context: &context, is_unclean: request.election_type == UNCLEAN_ELECTION, checked };
+    let elections = Elections { context: &context, election_type: check_election(&context, request.election_type) };
     let topics = request.topic_partitions.unwrap_or_else(|| elections.all_needed());
     let results = admin::concurrently(&context, &topics, |topic| elections.run(topic)).await;
     ElectLeadersResponse {
-        error: elections.checked.err(),
+        error: elections.election_type.err(),
         replica_election_results: results,
         ..ElectLeadersResponse::default()
+    }
+}
+
+/// Checks an `ElectLeaders` request as a whole. An unknown type takes precedence over a missing permission.
+fn check_election(context: &RequestContext, type_code: i8) -> Result<ElectionType> {
+    let authorized = context.authorize(Operation::Alter, Resource::Cluster);
+    let election_type = match type_code {
+        0 => ElectionType::Preferred,
+        1 => ElectionType::Unclean,
+        _ => return Err(codes::INVALID_REQUEST),
+    };
+    authorized?;
+    Ok(election_type)
+}
+
+#[derive(Clone, Copy)]
+enum ElectionType {
+    Preferred,
+    Unclean,
+}
+
+impl ElectionType {
+    fn is_needed(self, state: &PartitionState) -> bool {
+        match self {
+            Self::Preferred => state.leader != state.replicas.first().copied(),
+            Self::Unclean => state.leader.is_none(),
+        }
     }
 }
 
 /// The elections of one `ElectLeaders` request.
 struct Elections<'a> {
     context: &'a RequestContext,
-    is_unclean: bool,
-    /// The result of checking the request as a whole. An error applies to every partition.
-    checked: Result<()>,
+    /// An error applies to every partition.
+    election_type: Result<ElectionType>,
 }
 
 impl Elections<'_> {
     /// Returns the topic's id if the partition needs an election.
     fn check_needed(&self, name: &str, index: u32) -> Result<TopicId> {
-        self.checked.clone()?;
+        let election_type = self.election_type.clone()?;
         let topic = self.context.node().local_topics().get(name).map_err(|_| codes::UNKNOWN_TOPIC_OR_PARTITION)?;
         let route = topic.routes.get(index as usize).ok_or(codes::UNKNOWN_TOPIC_OR_PARTITION)?;
-        if self.is_elected(&route.state) { Err(codes::ELECTION_NOT_NEEDED) } else { Ok(topic.id) }
-    }
-
-    fn is_elected(&self, state: &PartitionState) -> bool {
-        if self.is_unclean {
-            return state.leader.is_some();
-        }
-        let preferred_leader = state.replicas.first().copied();
-        state.leader == preferred_leader
+        if election_type.is_needed(&route.state) { Ok(topic.id) } else { Err(codes::ELECTION_NOT_NEEDED) }
     }
 
     /// Returns all partitions that need an election.
@@ -387,7 +397,7 @@ impl Elections<'_> {
 
         // One command elects the preferred leaders of all partitions, whereas unclean elections run one by one.
         let mut preferred = Ok(());
-        if !self.is_unclean && !needed.is_empty() {
+        if matches!(self.election_type, Ok(ElectionType::Preferred)) && !needed.is_empty() {
             let command = Command::ElectPreferredLeaders { partitions: Some([(topic.clone(), needed)].into()) };
             preferred = admin::execute(self.context, topic, command).await;
         }
@@ -407,7 +417,7 @@ impl Elections<'_> {
     /// Runs a partition's unclean election, or checks whether its preferred election has succeeded. `preferred` is the
     /// result of the command for the topic's preferred elections.
     async fn finish(&self, topic: &str, topic_id: TopicId, index: u32, preferred: &Result<()>) -> Result<()> {
-        if self.is_unclean
+        if matches!(self.election_type, Ok(ElectionType::Unclean))
             && let Some(member) = ClusterMember::of(self.context.node().controller())
         {
             let election =

@@ -198,7 +198,8 @@ impl Connection {
         *self.unsent = Unsent::default();
         let mut output = None;
         while let Some(request) = self.in_flight.front_mut() {
-            request.poll(context, /* waits for acknowledgement */ true);
+            request.poll_handler(context);
+            request.poll_acknowledgement(context);
             match &mut request.state {
                 State::Done(Outcome::Close(reason)) if output.is_none() => return Poll::Ready(Err(reason.clone())),
                 State::Done(Outcome::Respond(body)) => {
@@ -386,7 +387,7 @@ impl Connection {
                 Ok(mut request) => {
                     request.is_pipelined = is_pipelined;
                     if is_pipelined {
-                        request.poll(context, /* waits for acknowledgement */ false);
+                        request.poll_handler(context);
                     } else {
                         request.bytes += size;
                     }
@@ -522,6 +523,15 @@ enum State {
     Done(Outcome),
 }
 
+impl State {
+    fn after(outcome: Outcome) -> Self {
+        match outcome {
+            Outcome::Appended(acknowledgement) => Self::Appended(acknowledgement),
+            outcome => Self::Done(outcome),
+        }
+    }
+}
+
 impl InFlight {
     const fn new(header: Vec<u8>, state: State) -> Self {
         Self { header, state, is_pipelined: false, bytes: 0 }
@@ -531,20 +541,17 @@ impl InFlight {
         self.is_pipelined && matches!(self.state, State::Running(_))
     }
 
-    /// Polls the handler. Waiting for an acknowledgement can start an fsync, so the caller postpones that until it has
-    /// appended all the requests that have arrived.
-    fn poll(&mut self, context: &mut Context<'_>, waits_for_acknowledgement: bool) {
-        loop {
-            let future = match &mut self.state {
-                State::Running(future) => future,
-                State::Appended(future) if waits_for_acknowledgement => future,
-                _ => return,
-            };
-            self.state = match future.as_mut().poll(context) {
-                Poll::Ready(Outcome::Appended(future)) => State::Appended(future),
-                Poll::Ready(outcome) => State::Done(outcome),
-                Poll::Pending => return,
-            };
+    fn poll_handler(&mut self, context: &mut Context<'_>) {
+        let State::Running(handler) = &mut self.state else { return };
+        let Poll::Ready(outcome) = handler.as_mut().poll(context) else { return };
+        self.state = State::after(outcome);
+    }
+
+    /// This can start an fsync, so call it only after appending all the requests that have arrived.
+    fn poll_acknowledgement(&mut self, context: &mut Context<'_>) {
+        while let State::Appended(acknowledgement) = &mut self.state {
+            let Poll::Ready(outcome) = acknowledgement.as_mut().poll(context) else { return };
+            self.state = State::after(outcome);
         }
     }
 }

@@ -62,8 +62,7 @@ async fn init_transactional(
         (None, None) => None,
         _ => return Err(codes::INVALID_REQUEST),
     };
-    let knows_fenced = context.version >= 4;
-    call(context, id, TxnRequest::InitProducerId { timeout, expected }, knows_fenced).await
+    call(context, id, TxnRequest::InitProducerId { timeout, expected }).await
 }
 
 /// Returns a new producer id for a producer without transactions.
@@ -147,8 +146,7 @@ async fn add_to_transaction(
         } else {
             TxnRequest::AddPartitions { producer, partitions: &partitions }
         };
-        let knows_fenced = context.version >= 2;
-        call(context, id, request, knows_fenced).await.err()
+        call(context, id, request).await.err()
     };
     for result in results.iter_mut().flat_map(|topic| &mut topic.results_by_partition) {
         if result.error.is_none() {
@@ -172,8 +170,7 @@ async fn add_group_partition(context: &RequestContext, request: &AddOffsetsToTxn
     let producer = ProducerIdentity { id: request.producer_id, epoch: request.producer_epoch };
     let partitions = [(topic.id, TopicPartition::from((&*topic.name, index)))];
     let add = TxnRequest::AddPartitions { producer, partitions: &partitions };
-    let knows_fenced = context.version >= 2;
-    call(context, &request.transactional_id, add, knows_fenced).await?;
+    call(context, &request.transactional_id, add).await?;
     Ok(())
 }
 
@@ -185,9 +182,8 @@ pub(super) async fn end_txn(context: RequestContext, request: EndTxnRequest) -> 
     } else {
         TxnRequest::EndTxn { producer, outcome }
     };
-    let knows_fenced = context.version >= 2;
     let ended = match authorize(&context, &request.transactional_id) {
-        Ok(()) => call(&context, &request.transactional_id, end, knows_fenced).await,
+        Ok(()) => call(&context, &request.transactional_id, end).await,
         Err(error) => Err(error),
     };
     let mut response = EndTxnResponse::default();
@@ -207,22 +203,23 @@ fn authorize(context: &RequestContext, id: &str) -> Result<()> {
     validate_id(id).map_err(|_| codes::INVALID_REQUEST)
 }
 
-/// Calls this node's coordinator, and returns the producer's next identity if the reply has one. `knows_fenced` is
-/// whether the request's version has the code `PRODUCER_FENCED` (KIP-588).
-async fn call(
-    context: &RequestContext,
-    id: &str,
-    request: TxnRequest<'_>,
-    knows_fenced: bool,
-) -> Result<Option<ProducerIdentity>> {
+/// Calls this node's coordinator, and returns the producer's next identity if the reply has one.
+async fn call(context: &RequestContext, id: &str, request: TxnRequest<'_>) -> Result<Option<ProducerIdentity>> {
     reserve_state(context, id, request).map_err(|error| codes::bare(&error))?;
     let reply = context.node().txn_client().call_local(id, request, context.deadline());
     match context.call_coordinator(reply).await {
         Ok(Reply::Identity(identity)) => Ok(Some(identity)),
         Ok(_) => Ok(None),
-        Err(Error::ProducerFenced { .. }) if !knows_fenced => Err(codes::INVALID_PRODUCER_EPOCH),
+        Err(Error::ProducerFenced { .. }) if context.version < first_version_with_producer_fenced(request) => {
+            Err(codes::INVALID_PRODUCER_EPOCH)
+        }
         Err(error) => Err(codes::for_coordinator(&error)),
     }
+}
+
+/// Returns the first version of the client's request that has the code `PRODUCER_FENCED` (KIP-588).
+const fn first_version_with_producer_fenced(request: TxnRequest<'_>) -> i16 {
+    if matches!(request, TxnRequest::InitProducerId { .. }) { 4 } else { 2 }
 }
 
 /// Counts the state that `request` creates against the user's limits.
