@@ -33,9 +33,9 @@ pub(super) fn all() -> Vec<Api> {
         Api::new(transactions::add_partitions),
         Api::new(transactions::add_offsets),
         Api::new(transactions::end_txn),
-        Api::in_turn(transactions::admin::describe_producers),
-        Api::in_turn(transactions::admin::describe_transactions),
-        Api::in_turn(transactions::admin::list_transactions),
+        Api::with_scan_permit(transactions::admin::describe_producers),
+        Api::with_scan_permit(transactions::admin::describe_transactions),
+        Api::with_scan_permit(transactions::admin::list_transactions),
         Api::new(transactions::admin::write_txn_markers),
         Api::new(groups::join_group),
         Api::new(groups::sync_group),
@@ -46,9 +46,9 @@ pub(super) fn all() -> Vec<Api> {
         Api::new(groups::txn_offset_commit),
         Api::new(groups::offset_fetch),
         Api::new(groups::offset_delete),
-        Api::in_turn(groups::list_groups),
-        Api::in_turn(groups::describe_groups),
-        Api::in_turn(groups::consumer_group_describe),
+        Api::with_scan_permit(groups::list_groups),
+        Api::with_scan_permit(groups::describe_groups),
+        Api::with_scan_permit(groups::consumer_group_describe),
         Api::new(groups::delete_groups),
         Api::new(topics::create_topics),
         Api::new(topics::delete_topics),
@@ -73,7 +73,7 @@ pub(super) fn all() -> Vec<Api> {
         Api::new(disabled::renew_token),
         Api::new(disabled::expire_token),
         Api::new(disabled::describe_tokens),
-        Api::in_turn(configs::describe_configs),
+        Api::with_scan_permit(configs::describe_configs),
         Api::new(configs::alter_configs),
         Api::new(configs::incremental_alter_configs),
     ];
@@ -131,12 +131,12 @@ impl Api {
     }
 
     /// Like [`Self::new`], for a request whose response can list much of the log's state.
-    fn in_turn<R: Request, F>(handler: fn(RequestContext, R) -> F) -> Self
+    fn with_scan_permit<R: Request, F>(handler: fn(RequestContext, R) -> F) -> Self
     where
         F: Future<Output = R::Response> + Send + 'static,
     {
         Self::with_outcome(move |context: RequestContext, request| async move {
-            match context.take_turn().await {
+            match context.acquire_scan_permit().await {
                 Ok(()) => Outcome::respond(&handler(context.clone(), request).await, context.version),
                 Err(_) => Outcome::Close(Disconnect::TimedOut),
             }

@@ -23,7 +23,7 @@ use crate::partition::DecompressionSlots;
 use crate::util::sync::{Mutex, RwLock};
 
 /// The number of requests that may copy or search the log's state at once.
-const TURNS: usize = 9;
+const SCAN_PERMITS: usize = 9;
 
 /// Serves a [`Log`] to Kafka clients, like a broker without its sockets. Clones share their limits.
 ///
@@ -35,7 +35,7 @@ pub struct Server {
     appender: LeaderAppender,
     fetch_sessions: Arc<SessionCache>,
     record_memory: Arc<Pool>,
-    turns: Arc<Pool>,
+    scan_permits: Arc<Pool>,
     quota_usage: Arc<QuotaUsage>,
     user_state: Arc<UserState>,
     shared: Arc<Shared>,
@@ -99,7 +99,7 @@ impl Server {
             config: Arc::clone(&self.config),
             appender: self.appender.clone(),
             record_memory: Arc::clone(&self.record_memory),
-            turns: Arc::clone(&self.turns),
+            scan_permits: Arc::clone(&self.scan_permits),
             quota_usage: Arc::clone(&self.quota_usage),
             user_state: Arc::clone(&self.user_state),
             throttled_until: Arc::default(),
@@ -258,7 +258,7 @@ impl ServerBuilder {
             appender,
             fetch_sessions,
             record_memory: Pool::new(config.max_buffered_bytes),
-            turns: Pool::new(TURNS),
+            scan_permits: Pool::new(SCAN_PERMITS),
             quota_usage: Arc::default(),
             user_state: Arc::new(UserState::new(config.max_state_bytes)),
             shared: Arc::new(Shared::new(&config)),

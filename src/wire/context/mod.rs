@@ -72,8 +72,8 @@ pub(super) struct Session {
     pub(super) fetch_sessions: Arc<SessionCache>,
     /// The memory for the records in fetch responses.
     pub(super) record_memory: Arc<Pool>,
-    /// See [`RequestContext::take_turn`].
-    pub(super) turns: Arc<Pool>,
+    /// See [`RequestContext::acquire_scan_permit`].
+    pub(super) scan_permits: Arc<Pool>,
     pub(super) quota_usage: Arc<QuotaUsage>,
     pub(super) user_state: Arc<UserState>,
     /// The [`MonotonicTime`] at which the connection's latest throttle ends.
@@ -116,14 +116,14 @@ pub(super) struct RequestContext {
     pub(super) client_id: String,
     pub(super) started_at: MonotonicTime,
     pub(super) time_limit: Arc<TimeLimit>,
-    turn: Arc<OnceLock<Reservation>>,
+    scan_permit: Arc<OnceLock<Reservation>>,
 }
 
 impl RequestContext {
     pub(super) fn new(session: Arc<Session>, version: i16, client_id: String) -> Self {
         let started_at = session.node.clock().monotonic();
         let time_limit = Arc::new(TimeLimit::new(started_at, DEFAULT_TIMEOUT));
-        Self { session, version, client_id, started_at, time_limit, turn: Arc::default() }
+        Self { session, version, client_id, started_at, time_limit, scan_permit: Arc::default() }
     }
 
     /// Applies the timeout in an administrative request. Clients that send zero still expect the request to take
@@ -187,11 +187,11 @@ impl RequestContext {
 
     /// Waits until few other requests copy or search the log's state, and counts this one among them until it ends.
     /// Such a request can need far more memory than its size suggests. Fails only at the deadline.
-    pub(super) async fn take_turn(&self) -> Result<()> {
-        if self.turn.get().is_none() {
-            let turn = Reservation::wait_for(&self.session.turns, self.session.user(), 1);
-            let turn = self.executor().timeout_at(self.deadline(), turn).await.ok_or(Error::TimedOut)?;
-            self.turn.get_or_init(|| turn);
+    pub(super) async fn acquire_scan_permit(&self) -> Result<()> {
+        if self.scan_permit.get().is_none() {
+            let permit = Reservation::wait_for(&self.session.scan_permits, self.session.user(), 1);
+            let permit = self.executor().timeout_at(self.deadline(), permit).await.ok_or(Error::TimedOut)?;
+            self.scan_permit.get_or_init(|| permit);
         }
         Ok(())
     }
@@ -209,7 +209,7 @@ impl RequestContext {
         {
             return Ok(cached.matches.clone());
         }
-        self.take_turn().await?;
+        self.acquire_scan_permit().await?;
         let regex = patterns::compile(pattern, names)?;
         let mut matches = Vec::with_capacity(names.len());
         for name in names {

@@ -31,7 +31,7 @@ use crate::wire::security::{Operation, Resource};
 /// could otherwise queue so many writes that the commits of all others time out.
 const MAX_PIPELINED_BYTES: usize = 32 << 10;
 const MAX_PIPELINED_BACKLOG: usize = 1000;
-/// A fetch of up to this many offsets does not wait for its turn.
+/// A fetch of up to this many offsets does not need a scan permit.
 const MAX_PROMPT_PARTITIONS: usize = 256;
 
 /// The offsets of a commit, after the checks that concern single partitions.
@@ -240,7 +240,7 @@ pub(in crate::wire) async fn offset_fetch(context: RequestContext, request: Offs
         }
         if group.topics.is_none() || requested_partitions > MAX_PROMPT_PARTITIONS {
             // After a timeout, the fetch below fails too, with the error fields of this version.
-            let _ = context.take_turn().await;
+            let _ = context.acquire_scan_permit().await;
         }
         let fetched = if requested_partitions > MAX_ENTRIES {
             failed_group(group.group_id, codes::INVALID_REQUEST)
