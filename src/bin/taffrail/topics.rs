@@ -33,6 +33,7 @@ pub(crate) struct Arguments {
 struct Status {
     partition: PartitionStatus,
     tier: Option<TierStatus>,
+    has_all_segments: bool,
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
@@ -45,8 +46,11 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let topics = log.list_topics()?;
     let is_tiered = topics.iter().any(|topic| topic.config.get_remote_storage());
     for topic in topics.iter().filter(|topic| arguments.internal || !topic.is_internal) {
-        match statuses(&log, topic, &mut is_complete) {
-            Ok(statuses) => rows.push(topic_row(topic, &statuses, is_tiered)),
+        match statuses(&log, topic) {
+            Ok(statuses) => {
+                is_complete &= statuses.iter().all(|status| status.has_all_segments);
+                rows.push(topic_row(topic, &statuses, is_tiered));
+            }
             Err(error) => {
                 note(format_args!("error: topic {}: {}", topic.name, describe_error(&*error)));
                 is_complete = false;
@@ -60,17 +64,17 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     Ok(exit_code(is_complete))
 }
 
-/// Returns the status of each partition. If segments are missing, reports them and clears `is_complete`.
-fn statuses(log: &ReadOnlyLog, topic: &StoredTopic, is_complete: &mut bool) -> Result<Vec<Status>> {
+/// Returns the status of each partition, and reports those with missing segments.
+fn statuses(log: &ReadOnlyLog, topic: &StoredTopic) -> Result<Vec<Status>> {
     let mut statuses = Vec::new();
     for &index in &topic.partitions {
         let mut partition = log.partition((&topic.name, index))?;
-        if !partition.missing_offsets()?.is_empty() {
+        let has_all_segments = partition.missing_offsets()?.is_empty();
+        if !has_all_segments {
             note(format_args!("problem: {} has missing segments; run `taffrail verify` for details", partition.name()));
-            *is_complete = false;
         }
         let tier = partition.tier_status()?;
-        statuses.push(Status { partition: partition.status()?, tier });
+        statuses.push(Status { partition: partition.status()?, tier, has_all_segments });
     }
     Ok(statuses)
 }
@@ -104,7 +108,7 @@ fn topic_row(topic: &StoredTopic, statuses: &[Status], shows_tier: bool) -> Row 
 }
 
 fn partition_row(index: u32, status: &Status, shows_tier: bool) -> Row {
-    let Status { partition: status, tier } = status;
+    let Status { partition: status, tier, .. } = status;
     let mut row = vec![
         ("partition", Cell::Number(index.into())),
         ("log_start_offset", status.log_start_offset.into()),
@@ -122,8 +126,8 @@ fn partition_row(index: u32, status: &Status, shows_tier: bool) -> Row {
 }
 
 fn describe(log: &ReadOnlyLog, topic: &StoredTopic, out: Output) -> Result<ExitCode> {
-    let mut is_complete = true;
-    let statuses = statuses(log, topic, &mut is_complete)?;
+    let statuses = statuses(log, topic)?;
+    let is_complete = statuses.iter().all(|status| status.has_all_segments);
     let is_tiered = statuses.iter().any(|status| status.tier.is_some());
     let rows: Vec<Row> = topic
         .partitions

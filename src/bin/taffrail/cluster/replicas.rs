@@ -52,18 +52,20 @@ pub(super) fn verify(connection: Connection<'_>, arguments: &VerifyArguments, ou
         // Unlike the next request, this one times out if the node has stopped responding.
         replica.status(connection)?;
         let found = connection.call_without_timeout(|client| client.verify_replica(replica.node, replica.name))?;
-        let status = replica.wait_for_repair(connection)?;
-        if status.has_loss {
-            replica.print("lost", &status.lost_offsets, out)?;
-            let TopicPartition { topic, partition } = replica.name;
-            let advice = format!("run `taffrail cluster acknowledge-corruption {topic}:{partition}`");
-            return Err(format!("no intact copy exists; restore it from a backup, or {advice}").into());
+        match replica.wait_for_repair(connection)? {
+            RepairOutcome::Intact if found.is_empty() => replica.print("intact", &found, out),
+            RepairOutcome::Intact => replica.print("repaired", &found, out),
+            RepairOutcome::Unfinished => {
+                replica.print("repairing", &found, out)?;
+                Err("the repair continues; it may need a replica that is down".into())
+            }
+            RepairOutcome::Lost(offsets) => {
+                replica.print("lost", &offsets, out)?;
+                let TopicPartition { topic, partition } = replica.name;
+                let advice = format!("run `taffrail cluster acknowledge-corruption {topic}:{partition}`");
+                Err(format!("no intact copy exists; restore it from a backup, or {advice}").into())
+            }
         }
-        if status.is_repairing {
-            replica.print("repairing", &found, out)?;
-            return Err("the repair continues; it may need a replica that is down".into());
-        }
-        replica.print(if found.is_empty() { "intact" } else { "repaired" }, &found, out)
     })
 }
 
@@ -74,24 +76,23 @@ pub(super) fn acknowledge(
 ) -> Result<ExitCode> {
     let mut has_loss = false;
     let code = for_each_replica(connection, Some(&arguments.partitions), None, |connection, replica| {
-        let status = replica.wait_for_repair(connection)?;
-        if !status.has_loss {
-            if status.is_repairing {
+        let lost_offsets = match replica.wait_for_repair(connection)? {
+            RepairOutcome::Intact => return Ok(()),
+            RepairOutcome::Unfinished => {
                 return Err("a repair is still possible; start the replicas that are down".into());
             }
-            return Ok(());
-        }
+            RepairOutcome::Lost(offsets) => offsets,
+        };
         has_loss = true;
-        replica.print("lost", &status.lost_offsets, out)?;
+        replica.print("lost", &lost_offsets, out)?;
         if !arguments.write {
             return Ok(());
         }
         connection.call_without_timeout(|client| client.acknowledge_corruption(replica.node, replica.name))?;
-        let remaining = replica.wait_for_repair(connection)?;
-        if remaining.is_repairing || remaining.has_loss {
-            return Err("the replica is not intact yet; check it with `taffrail cluster verify`".into());
+        match replica.wait_for_repair(connection)? {
+            RepairOutcome::Intact => replica.print("deleted", &lost_offsets, out),
+            _ => Err("the replica is not intact yet; check it with `taffrail cluster verify`".into()),
         }
-        replica.print("deleted", &status.lost_offsets, out)
     })?;
     if !has_loss {
         note("note: no lost records are known; `taffrail cluster verify` searches for them");
@@ -152,6 +153,13 @@ fn for_each_replica(
     Ok(exit_code(is_success))
 }
 
+enum RepairOutcome {
+    Intact,
+    Unfinished,
+    /// Some damage cannot be repaired. These are its offsets, as far as they are known.
+    Lost(Vec<Range<Offset>>),
+}
+
 #[derive(Clone, Copy)]
 struct Replica<'a> {
     node: NodeId,
@@ -163,16 +171,19 @@ impl Replica<'_> {
         connection.call(|client| client.replica_status(self.node, self.name))
     }
 
-    /// Returns the status once no repair is running, or after the timeout.
-    fn wait_for_repair(self, connection: &mut Connection<'_>) -> Result<ReplicaStatus> {
+    /// Waits until no repair is running, or until the timeout.
+    fn wait_for_repair(self, connection: &mut Connection<'_>) -> Result<RepairOutcome> {
         let started = Instant::now();
-        loop {
-            let status = self.status(connection)?;
-            if !status.is_repairing || started.elapsed() >= connection.timeout() {
-                return Ok(status);
-            }
+        let mut status = self.status(connection)?;
+        while status.is_repairing && started.elapsed() < connection.timeout() {
             thread::sleep(POLL_INTERVAL);
+            status = self.status(connection)?;
         }
+        Ok(match status {
+            ReplicaStatus { has_loss: true, lost_offsets, .. } => RepairOutcome::Lost(lost_offsets),
+            ReplicaStatus { is_repairing: true, .. } => RepairOutcome::Unfinished,
+            _ => RepairOutcome::Intact,
+        })
     }
 
     fn print(self, state: &str, offsets: &[Range<Offset>], out: Output) -> Result<()> {

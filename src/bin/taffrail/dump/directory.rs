@@ -135,7 +135,7 @@ impl PartitionFiles {
                 self.segments.push(SegmentFile { name: name.to_owned(), path, base, len });
             }
             Some(SegmentFileName { suffix: ".snapshot", .. }) => {
-                if let Ok(producers) = parse_snapshot(&read_file(&path)?) {
+                if let Some(producers) = parse_snapshot(&read_file(&path)?) {
                     self.snapshots.push(Snapshot { name: name.to_owned(), producers });
                 }
             }
@@ -144,7 +144,7 @@ impl PartitionFiles {
                 LEADER_EPOCH_FILE => {
                     self.epochs = parse_checkpoint(&read_file(&path)?, parse_epoch_entry).unwrap_or_default();
                 }
-                METADATA_FILE => self.topic_id = parse_topic_id(&read_file(&path)?).ok(),
+                METADATA_FILE => self.topic_id = parse_topic_id(&read_file(&path)?),
                 _ if is_other_known_file(name) => {}
                 _ => self.unknown_files.push(name.to_owned()),
             },
@@ -219,51 +219,30 @@ fn parse_tier(file_name: &str) -> Option<Tier> {
 
 /// Parses `partition.metadata` by the same rules as opening a partition: a line with a non-negative version, then a
 /// line with the topic id. Further lines are ignored.
-fn parse_topic_id(bytes: &[u8]) -> std::result::Result<TopicId, String> {
-    let text = std::str::from_utf8(bytes).map_err(|error| error.to_string())?;
-    let mut lines = text.lines();
-    let version = parse_field(lines.next(), "version")?;
-    if !version.parse::<i32>().is_ok_and(|version| version >= 0) {
-        return Err(format!("invalid version {version:?}"));
-    }
-    let id = parse_field(lines.next(), "topic_id")?;
-    match id.parse::<TopicId>() {
-        Ok(parsed) if parsed != TopicId([0; 16]) => Ok(parsed),
-        _ => Err(format!("invalid topic id {id:?}: expected 16 bytes in base64url, not all zero")),
-    }
+fn parse_topic_id(bytes: &[u8]) -> Option<TopicId> {
+    let mut lines = str::from_utf8(bytes).ok()?.lines();
+    let version: i32 = parse_field(lines.next()?, "version")?.parse().ok()?;
+    let id: TopicId = parse_field(lines.next()?, "topic_id")?.parse().ok()?;
+    if version >= 0 && id != TopicId([0; 16]) { Some(id) } else { None }
 }
 
 /// Returns the value in a line of the form `name: value`.
-fn parse_field<'a>(line: Option<&'a str>, name: &str) -> std::result::Result<&'a str, String> {
-    if let Some(line) = line
-        && let Some((found_name, value)) = line.split_once(':')
-        && found_name == name
-        && value.starts_with(|first: char| first.is_ascii_whitespace())
-    {
-        return Ok(value.trim());
-    }
-    Err(format!("expected a line `{name}: ...`"))
+fn parse_field<'a>(line: &'a str, name: &str) -> Option<&'a str> {
+    let value = line.strip_prefix(name)?.strip_prefix(':')?;
+    value.strip_prefix(|first: char| first.is_ascii_whitespace()).map(str::trim)
 }
 
 /// Parses a checkpoint file: the version (0), the entry count, then one line per entry.
-fn parse_checkpoint<T>(bytes: &[u8], parse: impl Fn(&[&str]) -> Option<T>) -> std::result::Result<Vec<T>, String> {
-    let text = std::str::from_utf8(bytes).map_err(|error| error.to_string())?;
-    let mut lines = text.lines();
-    let Some(version) = lines.next() else { return Ok(Vec::new()) };
-    let Some(count) = lines.next() else { return Ok(Vec::new()) };
-    if version != "0" {
-        return Err(format!("unsupported version {version:?}, expected 0"));
-    }
+fn parse_checkpoint<T>(bytes: &[u8], parse: impl Fn(&[&str]) -> Option<T>) -> Option<Vec<T>> {
+    let mut lines = str::from_utf8(bytes).ok()?.lines();
+    let version = lines.next()?;
+    let count: usize = lines.next()?.parse().ok()?;
     let mut entries = Vec::new();
     for line in lines {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let entry = parse(&fields).ok_or_else(|| format!("invalid entry {line:?}"))?;
-        entries.push(entry);
+        entries.push(parse(&fields)?);
     }
-    if count.parse() != Ok(entries.len()) {
-        return Err(format!("expected {count} entries, found {}", entries.len()));
-    }
-    Ok(entries)
+    if version == "0" && count == entries.len() { Some(entries) } else { None }
 }
 
 /// Parses a line of the leader epoch checkpoint into an epoch and its start offset.
@@ -282,23 +261,19 @@ fn parse_offset_entry(fields: &[&str]) -> Option<(String, Offset)> {
 }
 
 /// Parses a producer snapshot: version, CRC-32C, entry count, then 46 bytes per producer.
-fn parse_snapshot(bytes: &[u8]) -> std::result::Result<Vec<ProducerEntry>, String> {
-    let header = bytes.first_chunk::<10>().ok_or("the header is truncated")?;
+fn parse_snapshot(bytes: &[u8]) -> Option<Vec<ProducerEntry>> {
+    let header = bytes.first_chunk::<10>()?;
     let version = i16::from_be_bytes(field(header, 0));
-    if version != 1 {
-        return Err(format!("unsupported version {version}, expected 1"));
-    }
-    let stored = u32::from_be_bytes(field(header, 2));
-    let computed = crc_fast::crc32_iscsi(&bytes[6..]);
-    if stored != computed {
-        return Err(format!("CRC-32C mismatch: computed {computed:08x}, stored {stored:08x}"));
+    let checksum = u32::from_be_bytes(field(header, 2));
+    if version != 1 || checksum != crc_fast::crc32_iscsi(&bytes[6..]) {
+        return None;
     }
     let count = i32::from_be_bytes(field(header, 6));
     let (entries, rest) = bytes[10..].as_chunks::<46>();
     if !rest.is_empty() || usize::try_from(count) != Ok(entries.len()) {
-        return Err("the producer count does not match the file size".to_owned());
+        return None;
     }
-    Ok(entries.iter().map(parse_producer_entry).collect())
+    Some(entries.iter().map(parse_producer_entry).collect())
 }
 
 /// Parses a producer's entry in a snapshot. Skips bytes 22 to 37, which hold the offset delta, the timestamp and the
