@@ -1,4 +1,9 @@
 //! Arranges a flush for the appends that no thread waits for.
+//!
+//! The first append after a sync starts a timer. The records then become durable in one of two ways:
+//!
+//! - The [`FlushListener`] syncs the partition once the flush interval has passed, or earlier on request.
+//! - The log's journal commits them before that, with one fsync for many partitions.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,21 +13,17 @@ use crate::clock::{Clock, MonotonicTime};
 use crate::partition::journal::{Journal, JournalClient};
 use crate::partition::settings::AtomicSettings;
 
-/// The value of [`FlushScheduler::scheduled_at`] while no flush is needed.
-const NOT_SCHEDULED: u64 = u64::MAX;
-
 /// Times a partition's next flush, and announces it to the log's flusher and journal. Performs no I/O.
 pub(crate) struct FlushScheduler {
-    /// The [`MonotonicTime`] from which the flush interval counts, usually that of the oldest unsynced append.
-    scheduled_at: AtomicU64,
+    /// Runs while a flush is scheduled.
+    timer: Timer,
     listener: Option<Arc<dyn FlushListener>>,
     journal: OnceLock<JournalHandle>,
     clock: Arc<dyn Clock>,
     settings: Arc<AtomicSettings>,
 }
 
-/// The log's journal, which makes the appends of many partitions durable with one fsync, and the partition's identity
-/// in it.
+/// The log's journal, and the partition's identity in it.
 pub(crate) struct JournalHandle {
     pub(crate) journal: Arc<Journal>,
     pub(crate) key: u64,
@@ -50,50 +51,45 @@ impl FlushScheduler {
         clock: Arc<dyn Clock>,
         settings: Arc<AtomicSettings>,
     ) -> Self {
-        Self { scheduled_at: AtomicU64::new(NOT_SCHEDULED), listener, journal: OnceLock::new(), clock, settings }
+        Self { timer: Timer::stopped(), listener, journal: OnceLock::new(), clock, settings }
     }
 
     /// Returns the time at which the flush is due, or `None` if none is scheduled.
     pub(crate) fn deadline(&self) -> Option<MonotonicTime> {
-        match self.scheduled_at.load(Ordering::Acquire) {
-            NOT_SCHEDULED => None,
-            time => Some(MonotonicTime(time).after(self.settings.flush_interval())),
-        }
+        let started_at = self.timer.started_at()?;
+        Some(started_at.after(self.settings.flush_interval()))
     }
 
     /// Schedules a flush after an append, unless one is scheduled already.
     pub(super) fn schedule(&self) {
-        if self.scheduled_at.load(Ordering::Relaxed) == NOT_SCHEDULED {
-            self.start_timer();
-            self.offer_to_journal();
-            if let Some(listener) = &self.listener {
-                listener.on_flush_needed();
-            }
+        if self.timer.is_running() {
+            return;
+        }
+        self.timer.start(self.clock.monotonic());
+        self.offer_to_journal();
+        if let Some(listener) = &self.listener {
+            listener.on_flush_needed();
         }
     }
 
     /// Restarts the interval of a scheduled flush, so that a failed one is not retried immediately.
     pub(super) fn postpone(&self) {
-        if self.scheduled_at.load(Ordering::Relaxed) != NOT_SCHEDULED {
-            self.start_timer();
+        if self.timer.is_running() {
+            self.timer.start(self.clock.monotonic());
         }
     }
 
     /// Stops the timer, and withdraws the partition from the journal's next commit.
     pub(super) fn cancel(&self) {
-        self.stop_timer();
+        self.timer.stop();
         if let Some(JournalHandle { journal, key, .. }) = self.journal() {
             journal.remove_waiting(*key);
         }
     }
 
-    fn start_timer(&self) {
-        self.scheduled_at.store(self.clock.monotonic().0.min(NOT_SCHEDULED - 1), Ordering::Release);
-    }
-
-    /// Replaces [`Self::cancel`] during a commit of the journal, which has already withdrawn the partition.
-    pub(super) fn stop_timer(&self) {
-        self.scheduled_at.store(NOT_SCHEDULED, Ordering::Release);
+    /// Records that a commit of the journal has taken the unsynced appends, which therefore need no flush.
+    pub(super) fn on_taken_by_journal(&self) {
+        self.timer.stop();
     }
 
     pub(crate) fn request_flush(&self) {
@@ -122,5 +118,33 @@ impl FlushScheduler {
         if let Some(JournalHandle { journal, key, client }) = self.journal() {
             journal.add_waiting(*key, Weak::clone(client));
         }
+    }
+}
+
+/// An atomic `Option<MonotonicTime>`, so that the flush deadline can be read without a lock.
+struct Timer(AtomicU64);
+
+impl Timer {
+    const STOPPED: u64 = u64::MAX;
+
+    const fn stopped() -> Self {
+        Self(AtomicU64::new(Self::STOPPED))
+    }
+
+    fn start(&self, now: MonotonicTime) {
+        self.0.store(now.0.min(Self::STOPPED - 1), Ordering::Release);
+    }
+
+    fn stop(&self) {
+        self.0.store(Self::STOPPED, Ordering::Release);
+    }
+
+    fn is_running(&self) -> bool {
+        self.0.load(Ordering::Relaxed) != Self::STOPPED
+    }
+
+    fn started_at(&self) -> Option<MonotonicTime> {
+        let time = self.0.load(Ordering::Acquire);
+        if time == Self::STOPPED { None } else { Some(MonotonicTime(time)) }
     }
 }

@@ -515,7 +515,7 @@ impl Writer {
                 return None;
             }
         };
-        self.flush.scheduler.stop_timer();
+        self.flush.scheduler.on_taken_by_journal();
         self.log.restart_preallocation();
         Some(UnsyncedTail { entry, end, reset_count: self.flush.reset_count() })
     }
