@@ -28,30 +28,74 @@ pub(crate) struct Evictor {
     pass_lock: Mutex<()>,
 }
 
+#[derive(Clone, Copy)]
+enum Trigger {
+    Maintenance,
+    /// The disk or the quota is full. `write_bytes` is the size of the write that waits for space, if any.
+    NoSpace {
+        write_bytes: u64,
+    },
+}
+
+/// The space that a pass must free.
+enum Shortage {
+    Quota {
+        bytes: u64,
+        timing: Timing,
+    },
+    /// The disk is full, by an unknown amount.
+    Disk,
+}
+
 impl Evictor {
     pub(super) fn new(env: Arc<Environment>, topics: Arc<LocalTopics>, quota: Option<Arc<QuotaUsage>>) -> Self {
         Self { env, topics, quota, evictions: AtomicU64::new(0), pass_lock: Mutex::new(()) }
     }
 
-    /// Makes room for `write_bytes`, and keeps a quarter of the quota free, so that appends can continue during
-    /// uploads. Returns whether this or a concurrent call has evicted a segment.
-    pub(super) fn evict(&self, write_bytes: u64, is_full: bool, now: Timestamp) -> bool {
+    /// Keeps a quarter of the quota free, so that appends can continue during uploads.
+    pub(super) fn maintain(&self, now: Timestamp) {
+        self.run_pass(Trigger::Maintenance, now);
+    }
+
+    pub(super) fn maintain_full_disk(&self, now: Timestamp) {
+        self.run_pass(Trigger::NoSpace { write_bytes: 0 }, now);
+    }
+
+    fn shortage(&self, trigger: Trigger) -> Option<Shortage> {
+        if let Some(usage) = &self.quota {
+            let headroom = usage.quota().max_bytes / 4;
+            let (wanted_bytes, timing) = match trigger {
+                Trigger::NoSpace { write_bytes } => (write_bytes.max(headroom), Timing::AtOnce),
+                Trigger::Maintenance if usage.shortfall(0) > 0 => (headroom, Timing::AtOnce),
+                Trigger::Maintenance => (headroom, Timing::AfterInspection),
+            };
+            let bytes = usage.shortfall(wanted_bytes);
+            if bytes > 0 {
+                return Some(Shortage::Quota { bytes, timing });
+            }
+        }
+        match trigger {
+            Trigger::Maintenance => None,
+            Trigger::NoSpace { .. } => Some(Shortage::Disk),
+        }
+    }
+
+    /// Returns whether this or a concurrent pass has evicted a segment.
+    fn run_pass(&self, trigger: Trigger, now: Timestamp) -> bool {
         let evictions_before = self.evictions.load(Ordering::Relaxed);
         let _guard = self.pass_lock.lock();
         if self.evictions.load(Ordering::Relaxed) > evictions_before {
             return true;
         }
-        let shortfall = match &self.quota {
-            Some(usage) => usage.shortfall(write_bytes.max(usage.quota().max_bytes / 4)),
-            None => 0,
+        let Some(shortage) = self.shortage(trigger) else { return false };
+        let (bytes, timing) = match shortage {
+            Shortage::Quota { bytes, timing } => (bytes, timing),
+            Shortage::Disk => (FULL_DISK_BYTES, Timing::AtOnce),
         };
-        let bytes = if shortfall == 0 && is_full { FULL_DISK_BYTES } else { shortfall };
-        let is_over_quota = self.quota.as_ref().is_some_and(|usage| usage.shortfall(write_bytes) > 0);
-        let timing = if is_full || is_over_quota { Timing::AtOnce } else { Timing::AfterInspection };
         let has_evicted = evict_oldest(&self.env, &self.topics.snapshot(), bytes, timing, now);
         if has_evicted {
             self.evictions.fetch_add(1, Ordering::Relaxed);
-        } else if shortfall == 0 && is_full {
+        } else if matches!(shortage, Shortage::Disk) {
             self.roll_active_segments();
         }
         has_evicted
@@ -74,11 +118,11 @@ impl DiskFullHandler for Evictor {
         if self.env.cluster().is_some() {
             return false;
         }
-        self.evict(bytes, /* is_full */ true, self.env.now().wall)
+        self.run_pass(Trigger::NoSpace { write_bytes: bytes }, self.env.now().wall)
     }
 }
 
-/// Whether there is time to look at the bucket once more. Either way, the evidence must permit the eviction.
+/// Whether to check first that the uploaded objects still exist. A known fault prevents the eviction either way.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Timing {
     AtOnce,
@@ -88,9 +132,6 @@ enum Timing {
 /// Evicts the oldest uploaded segments of the whole log to free `bytes`. If there are too few, asks for uploads.
 /// Returns whether it has evicted any.
 fn evict_oldest(env: &Environment, topics: &Topics, mut bytes: u64, timing: Timing, now: Timestamp) -> bool {
-    if bytes == 0 {
-        return false;
-    }
     let report = |error: Error| {
         if !matches!(error, Error::Closed { .. }) {
             env.background_errors().report("remove uploaded segments from the disk", &error);

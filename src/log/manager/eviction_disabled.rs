@@ -16,9 +16,9 @@ impl Evictor {
         Self
     }
 
-    pub(super) fn evict(&self, _: u64, _: bool, _: Timestamp) -> bool {
-        false
-    }
+    pub(super) fn maintain(&self, _: Timestamp) {}
+
+    pub(super) fn maintain_full_disk(&self, _: Timestamp) {}
 }
 
 impl DiskFullHandler for Evictor {

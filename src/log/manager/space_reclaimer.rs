@@ -77,6 +77,13 @@ struct Candidate {
 /// The partitions that a pass has rolled, each with its dirty bytes before the pass.
 type RolledPartitions = SortedMap<TopicPartition, u64>;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Trigger {
+    Maintenance,
+    FailedAppend,
+    MaintenanceAfterFailedAppend,
+}
+
 /// Selects the partitions of a pass.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scope {
@@ -126,7 +133,11 @@ impl SpaceReclaimer {
 
     /// Removes uploaded segments from the disk if space is short.
     pub(crate) fn evict(&self, now: ClockReading) {
-        self.evictor.evict(/* write_bytes */ 0, self.is_disk_full(), now.wall);
+        if self.is_disk_full() {
+            self.evictor.maintain_full_disk(now.wall);
+        } else {
+            self.evictor.maintain(now.wall);
+        }
     }
 
     /// Runs a pass if space is short. Returns the number of bytes by which the log still exceeds its quota, not
@@ -134,10 +145,12 @@ impl SpaceReclaimer {
     pub(crate) fn maintain(&self, now: ClockReading) -> u64 {
         let _guard = self.pass_lock.lock();
         let has_failed_append = self.has_failed_append.swap(false, Ordering::Relaxed);
-        let Some(min_dirty_bytes) = self.min_dirty_bytes(has_failed_append) else { return 0 };
-        let scope = if has_failed_append { Scope::All } else { Scope::Worthwhile };
-        // Once appends fail in a log with a quota, any amount of space is worth a pass.
-        let min_dirty_bytes = if has_failed_append && self.quota.is_some() { 1 } else { min_dirty_bytes };
+        let (trigger, scope) = if has_failed_append {
+            (Trigger::MaintenanceAfterFailedAppend, Scope::All)
+        } else {
+            (Trigger::Maintenance, Scope::Worthwhile)
+        };
+        let Some(min_dirty_bytes) = self.min_dirty_bytes(trigger) else { return 0 };
         let rolled = self.run_pass(now, scope, min_dirty_bytes);
         self.excess_after_compaction(now, &rolled)
     }
@@ -166,7 +179,12 @@ impl SpaceReclaimer {
     }
 
     /// Returns the dirty bytes that start a pass, or `None` if there is enough space.
-    fn min_dirty_bytes(&self, has_failed_append: bool) -> Option<u64> {
+    fn min_dirty_bytes(&self, trigger: Trigger) -> Option<u64> {
+        if trigger == Trigger::MaintenanceAfterFailedAppend && self.quota.is_some() {
+            // Any amount of space is worth a pass.
+            return Some(1);
+        }
+        let has_failed_append = trigger != Trigger::Maintenance;
         let mut limits = Vec::new();
         if has_failed_append || !self.reserve.is_complete() {
             limits.push(MIN_DIRTY_BYTES);
@@ -204,7 +222,7 @@ impl SpaceReclaimer {
                 waiting_bytes += backlog.unreplicated_bytes.min(*compacted_bytes);
             }
         }
-        let min_dirty_bytes = self.min_dirty_bytes(/* has_failed_append */ false).unwrap_or(u64::MAX);
+        let min_dirty_bytes = self.min_dirty_bytes(Trigger::Maintenance).unwrap_or(u64::MAX);
         let bytes = cleanable_bytes + waiting_bytes;
         // Below the threshold, no pass will run for the cleanable bytes.
         if bytes < min_dirty_bytes { waiting_bytes } else { bytes }
@@ -330,7 +348,7 @@ impl DiskFullHandler for SpaceReclaimer {
         if fits_quota() {
             return true;
         }
-        if let Some(min_dirty_bytes) = self.min_dirty_bytes(/* has_failed_append */ true) {
+        if let Some(min_dirty_bytes) = self.min_dirty_bytes(Trigger::FailedAppend) {
             self.run_pass(self.env.now(), Scope::Worthwhile, min_dirty_bytes);
         }
         fits_quota() || self.freed_bytes.load(Ordering::Relaxed) > freed_before
