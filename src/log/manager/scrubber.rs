@@ -3,10 +3,11 @@
 //! A *pass* visits the partitions in the order of their names. The maintenance thread continues it once per second.
 //! Its progress is kept in `scrub.taffrail`, which is only a hint: without that file, a new pass starts.
 
-use std::ptr;
+use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+use std::{mem, ptr};
 
 use super::local_topics::{LocalTopics, Topics};
 use crate::clock::MonotonicTime;
@@ -59,16 +60,22 @@ pub(crate) struct Scrubber {
 #[derive(Default)]
 struct State {
     runs: u64,
-    /// The time at which the last pass ended, if that is known.
-    finished_at: Option<Timestamp>,
+    progress: Progress,
     /// Set if the previous process had errors. They are not stored, so another whole pass must find them again.
     must_repeat: bool,
-    pass: Option<Pass>,
     /// The bytes that count against the current run. A large batch can use up several runs.
     spent_bytes: u64,
     failed_attempts: u32,
     /// Each error stays listed until its segment is removed or scrubbed again.
     errors: Vec<(Weak<SegmentReader>, Error)>,
+}
+
+#[derive(Default)]
+enum Progress {
+    #[default]
+    NotStarted,
+    Running(Pass),
+    FinishedAt(Timestamp),
 }
 
 /// The place at which a pass continues.
@@ -117,12 +124,14 @@ impl Scrubber {
         for (_, error) in &state.errors {
             self.env.background_errors().report("verify a segment", error);
         }
-        let should_save = has_work && (state.pass.is_none() || state.runs.is_multiple_of(RUNS_PER_SAVE));
+        let is_finished = matches!(state.progress, Progress::FinishedAt(_));
+        let should_save = has_work && (is_finished || state.runs.is_multiple_of(RUNS_PER_SAVE));
         if should_save { Some(state.encode()) } else { None }
     }
 
     fn continue_pass(&self, state: &mut State, topics: &Topics, now: Timestamp) {
-        let mut pass = if let Some(pass) = state.pass.take() {
+        let progress = mem::take(&mut state.progress);
+        let mut pass = if let Progress::Running(pass) = progress {
             pass
         } else {
             trace::debug(self.env.directory(), || "started to scrub the local partitions");
@@ -141,37 +150,37 @@ impl Scrubber {
                 } else if index < pass.partition {
                     continue;
                 }
-                let is_finished = self.scrub_partition(state, partition, &mut pass.cursor, deadline);
-                if !is_finished {
-                    state.pass = Some(pass);
+                let flow = self.scrub_partition(state, partition, &mut pass.cursor, deadline);
+                if flow.is_break() {
+                    state.progress = Progress::Running(pass);
                     return;
                 }
             }
         }
-        state.finished_at = Some(now);
+        state.progress = Progress::FinishedAt(now);
         self.passes.fetch_add(1, Ordering::Relaxed);
         metrics::SCRUB_PASSES.increment(&[], 1);
         trace::debug(self.env.directory(), || "finished scrubbing the local partitions");
     }
 
-    /// Returns `false` if the next run must continue with this partition.
+    /// Breaks if the next run must continue with this partition.
     fn scrub_partition(
         &self,
         state: &mut State,
         partition: &Partition,
         cursor: &mut ScrubCursor,
         deadline: MonotonicTime,
-    ) -> bool {
+    ) -> ControlFlow<()> {
         let rate = self.options.bytes_per_second;
         while state.spent_bytes < rate && self.env.clock().monotonic() < deadline {
             let max_bytes = (rate - state.spent_bytes).clamp(MIN_STEP_BYTES, MAX_STEP_BYTES);
-            let Some(step) = partition.scrub(*cursor, max_bytes) else { return true };
+            let Some(step) = partition.scrub(*cursor, max_bytes) else { return ControlFlow::Continue(()) };
             let ScrubStep { segment, bytes, cursor: next, error } = step;
             state.spent_bytes += bytes.max(MIN_STEP_BYTES);
             if error.is_some() {
                 state.failed_attempts += 1;
                 if state.failed_attempts < MAX_ATTEMPTS {
-                    return false;
+                    return ControlFlow::Break(());
                 }
             }
             state.failed_attempts = 0;
@@ -188,7 +197,7 @@ impl Scrubber {
                 }
             }
         }
-        false
+        ControlFlow::Break(())
     }
 
     /// Stores the result of [`Self::run`]. The log directory must be locked.
@@ -210,22 +219,23 @@ impl Scrubber {
 
 impl State {
     fn is_due(&self, now: Timestamp, interval: Duration) -> bool {
-        let Some(finished_at) = self.finished_at else { return true };
+        let Progress::FinishedAt(finished_at) = self.progress else { return true };
         // The clock may have been set back.
         let elapsed = Duration::from_millis(now.0.abs_diff(finished_at.0));
-        self.pass.is_some() || self.must_repeat || elapsed >= interval
+        self.must_repeat || elapsed >= interval
     }
 
     fn encode(&self) -> Vec<u8> {
         let must_repeat = self.must_repeat || !self.errors.is_empty();
-        let mut bytes = vec![u8::from(must_repeat), u8::from(self.pass.is_some())];
-        if let Some(Pass { topic, partition, cursor }) = &self.pass {
+        let is_running = matches!(self.progress, Progress::Running(_));
+        let mut bytes = vec![u8::from(must_repeat), u8::from(is_running)];
+        if let Progress::Running(Pass { topic, partition, cursor }) = &self.progress {
             put_string(topic, &mut bytes);
             bytes.extend(partition.to_be_bytes());
             bytes.extend(cursor.next.offset.0.to_be_bytes());
             bytes.extend(cursor.next.position.to_be_bytes());
             bytes.extend(cursor.end.0.to_be_bytes());
-        } else if let Some(finished_at) = self.finished_at {
+        } else if let Progress::FinishedAt(finished_at) = self.progress {
             bytes.extend(finished_at.0.to_be_bytes());
         }
         framed::frame(VERSION, &bytes)
@@ -240,9 +250,9 @@ impl State {
             let partition = reader.u32("the partition")?;
             let next = IndexEntry::new(Offset(reader.u64("the offset")?), reader.u64("the position")?);
             let end = Offset(reader.u64("the end offset")?);
-            self.pass = Some(Pass { topic, partition, cursor: ScrubCursor { next, end } });
+            self.progress = Progress::Running(Pass { topic, partition, cursor: ScrubCursor { next, end } });
         } else {
-            self.finished_at = Some(Timestamp(reader.i64("the time")?));
+            self.progress = Progress::FinishedAt(Timestamp(reader.i64("the time")?));
         }
         Ok(())
     }
