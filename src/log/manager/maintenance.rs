@@ -37,44 +37,34 @@ pub(crate) struct Maintenance {
     log_manager: Arc<LogManager>,
     retention: RetentionManager,
     scrubber: Scrubber,
-    last_runs: Mutex<LastRuns>,
+    timers: Mutex<Timers>,
     opened_at: MonotonicTime,
     catch_up_at: Mutex<Option<MonotonicTime>>,
 }
 
-/// The time at which each job last ran.
-struct LastRuns {
-    maintenance: MonotonicTime,
-    checkpoint: MonotonicTime,
-    metrics: MonotonicTime,
+struct Timers {
+    maintenance: Timer,
+    checkpoint: Timer,
+    metrics: Timer,
 }
 
-impl LastRuns {
-    /// Returns the jobs whose interval has elapsed, and records that they run at `now`.
-    fn take_due_jobs(&mut self, now: MonotonicTime) -> DueJobs {
-        let due = DueJobs {
-            maintenance: now >= self.maintenance.after(MAINTENANCE_INTERVAL),
-            checkpoint: now >= self.checkpoint.after(CHECKPOINT_INTERVAL),
-            metrics: now >= self.metrics.after(METRICS_INTERVAL),
-        };
-        if due.maintenance {
-            self.maintenance = now;
-        }
-        if due.checkpoint {
-            self.checkpoint = now;
-        }
-        if due.metrics {
-            self.metrics = now;
-        }
-        due
+struct Timer {
+    interval: Duration,
+    due: MonotonicTime,
+}
+
+impl Timer {
+    fn start(interval: Duration, now: MonotonicTime) -> Self {
+        Self { interval, due: now.after(interval) }
     }
-}
 
-/// Whether each job must run now.
-struct DueJobs {
-    maintenance: bool,
-    checkpoint: bool,
-    metrics: bool,
+    fn restart_if_due(&mut self, now: MonotonicTime) -> bool {
+        let is_due = now >= self.due;
+        if is_due {
+            self.due = now.after(self.interval);
+        }
+        is_due
+    }
 }
 
 impl Maintenance {
@@ -86,7 +76,11 @@ impl Maintenance {
         scrub: ScrubOptions,
     ) -> Self {
         let now = env.clock().monotonic();
-        let last_runs = Mutex::new(LastRuns { maintenance: now, checkpoint: now, metrics: now });
+        let timers = Mutex::new(Timers {
+            maintenance: Timer::start(MAINTENANCE_INTERVAL, now),
+            checkpoint: Timer::start(CHECKPOINT_INTERVAL, now),
+            metrics: Timer::start(METRICS_INTERVAL, now),
+        });
         let scrubber = Scrubber::new(Arc::clone(&env), Arc::clone(log_manager.topics()), scrub);
         Self {
             env,
@@ -94,7 +88,7 @@ impl Maintenance {
             log_manager,
             retention,
             scrubber,
-            last_runs,
+            timers,
             opened_at: now,
             catch_up_at: Mutex::new(None),
         }
@@ -190,7 +184,7 @@ impl Worker for Maintenance {
     }
 
     fn next_run(&self) -> MonotonicTime {
-        let scheduled = self.last_runs.lock().maintenance.after(MAINTENANCE_INTERVAL);
+        let scheduled = self.timers.lock().maintenance.due;
         self.catch_up_at.lock().map_or(scheduled, |time| time.min(scheduled))
     }
 
@@ -205,20 +199,22 @@ impl Worker for Maintenance {
             let group_offsets = self.prepare_catch_up();
             self.retention.catch_up(&group_offsets, self.log_manager.reclaimer());
         }
-        let due = self.last_runs.lock().take_due_jobs(now.monotonic);
+        let mut timers = self.timers.lock();
+        let is_maintenance_due = timers.maintenance.restart_if_due(now.monotonic);
+        let is_checkpoint_due = timers.checkpoint.restart_if_due(now.monotonic);
+        let are_metrics_due = timers.metrics.restart_if_due(now.monotonic);
+        drop(timers);
         let errors = self.env.background_errors();
-        if due.maintenance {
+        if is_maintenance_due {
             self.maintain(now);
         }
-        if due.metrics {
+        if are_metrics_due {
             self.log_manager.metrics().report_topics();
         }
-        if due.checkpoint
-            && let Err(error) = self.run_if_open(|| self.log_manager.save_checkpoints())
-        {
+        if is_checkpoint_due && let Err(error) = self.run_if_open(|| self.log_manager.save_checkpoints()) {
             errors.report("write checkpoints", &error);
         }
-        if due.maintenance {
+        if is_maintenance_due {
             errors.remove_expired(now.monotonic);
             self.report_error_count();
         }
