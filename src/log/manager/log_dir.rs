@@ -87,10 +87,17 @@ struct Locks {
     _parent: Option<Box<dyn StorageLock>>,
 }
 
+/// What opening does with the backup of a cluster's node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ClusterBackup {
+    Restore,
+    Reject,
+}
+
 impl LogDir {
     /// Creates the directory if necessary, validates its contents and cluster id, and locks it.
     pub(crate) fn open(storage: Arc<dyn Storage>, directory: &Path, cluster_id: Option<&str>) -> Result<Self> {
-        Self::open_with(storage, directory, cluster_id, /* is_standalone */ false)
+        Self::open_with(storage, directory, cluster_id, ClusterBackup::Restore)
     }
 
     /// Like [`Self::open`], but rejects a backup that belongs to a cluster instead of restoring it.
@@ -99,21 +106,21 @@ impl LogDir {
         directory: &Path,
         cluster_id: Option<&str>,
     ) -> Result<Self> {
-        Self::open_with(storage, directory, cluster_id, /* is_standalone */ true)
+        Self::open_with(storage, directory, cluster_id, ClusterBackup::Reject)
     }
 
     fn open_with(
         storage: Arc<dyn Storage>,
         directory: &Path,
         cluster_id: Option<&str>,
-        is_standalone: bool,
+        cluster_backup: ClusterBackup,
     ) -> Result<Self> {
         let parent_lock = lock_parent_log(&*storage, directory)?;
         let mut entries = list_or_create(&*storage, directory)?;
         older_format::check_log(&*storage, directory, &entries)?;
         check_no_import_needed(directory, &entries)?;
         if backup_dir::is_backup(&entries) {
-            if is_standalone && contains(&entries, NODE_STATE_FILE) {
+            if cluster_backup == ClusterBackup::Reject && contains(&entries, NODE_STATE_FILE) {
                 return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::InCluster });
             }
             backup_dir::restore(&storage, directory)?;
@@ -142,14 +149,7 @@ impl LogDir {
             sync_directory(&*storage, directory)?;
         }
         let locks = Locks { _directory: lock, _parent: parent_lock };
-        Ok(Self {
-            storage,
-            directory: directory.to_owned(),
-            has_metadata_log,
-            is_in_cluster,
-            locks: Mutex::new(Some(locks)),
-            node_epoch: Mutex::new(None),
-        })
+        Ok(Self { has_metadata_log, is_in_cluster, ..Self::new(storage, directory, locks) })
     }
 
     /// Locks an existing directory whose contents an import or a restore will replace.
@@ -157,15 +157,18 @@ impl LogDir {
         let parent_lock = lock_parent_log(&*storage, directory)?;
         sync_ancestors(&*storage, directory)?;
         let lock = acquire_lock(&*storage, &directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
-        let locks = Locks { _directory: lock, _parent: parent_lock };
-        Ok(Self {
+        Ok(Self::new(storage, directory, Locks { _directory: lock, _parent: parent_lock }))
+    }
+
+    fn new(storage: Arc<dyn Storage>, directory: &Path, locks: Locks) -> Self {
+        Self {
             storage,
             directory: directory.to_owned(),
             has_metadata_log: false,
             is_in_cluster: false,
             locks: Mutex::new(Some(locks)),
             node_epoch: Mutex::new(None),
-        })
+        }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
