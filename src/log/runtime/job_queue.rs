@@ -59,7 +59,7 @@ impl JobQueue {
             return self.submit(work);
         }
         let state = Mutex::new(JobState { stage: Stage::Finished(Some(disk_waits::allow(work))), waker: None });
-        Job { cell: Arc::new(JobCell { state, has_done_io: |_| true }), speed: Speed::Fast }
+        Job { cell: Arc::new(JobCell { state, has_done_io: |_| true }), is_expected_soon: true }
     }
 
     /// Like [`Self::submit`], for work that returns `None` if it has skipped its I/O, and so says nothing about speed.
@@ -74,7 +74,7 @@ impl JobQueue {
         let state = Mutex::new(JobState { stage: Stage::Queued(work), waker: None });
         let cell = Arc::new(JobCell { state, has_done_io });
         let speed = self.push(Arc::downgrade(&cell) as _);
-        Job { cell, speed }
+        Job { cell, is_expected_soon: speed == Speed::Fast }
     }
 
     /// Adds a job, and returns the speed to expect of it.
@@ -128,8 +128,8 @@ impl fmt::Debug for JobQueue {
 #[must_use = "dropping the handle cancels the job"]
 pub(crate) struct Job<T> {
     cell: Arc<JobCell<T>>,
-    /// `Slow` if the job is not worth delaying a message for.
-    speed: Speed,
+    /// Whether [`wait_for_fast_jobs`] delays a message for this job.
+    is_expected_soon: bool,
 }
 
 impl<T> Job<T> {
@@ -175,7 +175,7 @@ impl<T> fmt::Debug for Job<T> {
 
 /// Waits up to [`MAX_STRAGGLER_WAIT`] for the jobs that are expected to be fast. No job is waited for twice.
 pub(crate) async fn wait_for_fast_jobs<T: Send>(executor: &Executor, mut jobs: Vec<&mut Job<T>>) {
-    jobs.retain(|job| job.speed == Speed::Fast);
+    jobs.retain(|job| job.is_expected_soon);
     if jobs.is_empty() {
         return;
     }
@@ -189,7 +189,7 @@ pub(crate) async fn wait_for_fast_jobs<T: Send>(executor: &Executor, mut jobs: V
     });
     executor.timeout_at(executor.now().after(MAX_STRAGGLER_WAIT), all_finished).await;
     for job in jobs {
-        job.speed = Speed::Slow;
+        job.is_expected_soon = false;
     }
 }
 
