@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::objects::{ChunkQuery, ObjectReader};
 use super::queue::{DownloadQueue, Job, Read};
-use super::retry::Retry;
+use super::retry::{Retry, Runner};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::Result;
 use crate::log::runtime::executor::BoxFuture;
@@ -76,6 +76,10 @@ impl Downloader {
         output
     }
 
+    fn blocking_runner(&self) -> Runner {
+        if self.scheduler.has_background_threads() { Runner::Background } else { Runner::Reader }
+    }
+
     fn submit(&self, job: Job) {
         let this = Weak::clone(&self.this);
         self.pool.submit(Box::new(move || {
@@ -112,7 +116,7 @@ impl Downloader {
             return Ok(wanted.end);
         }
         let executor = self.scheduler.executor();
-        let mut retry = Retry::new(executor.now(), !self.scheduler.has_background_threads());
+        let mut retry = Retry::new(executor.now(), self.blocking_runner());
         loop {
             let objects = Arc::clone(&self.objects);
             let attempt = ChunkQuery { should_reload_manifest: retry.should_reload_manifest(), ..query.clone() };
@@ -139,8 +143,8 @@ impl ChunkSource for Downloader {
         mode: RemoteReadMode,
     ) -> Result<Option<Arc<RemoteChunk>>> {
         self.scheduler.env().check_open()?;
-        let is_inline = mode != RemoteReadMode::Poll && !self.scheduler.has_background_threads();
-        let read = Read { partition: partition.downgrade(), range, mode, is_inline };
+        let runner = if mode == RemoteReadMode::Poll { Runner::Background } else { self.blocking_runner() };
+        let read = Read { partition: partition.downgrade(), range, mode, runner };
         self.update(|queue, now| queue.read(read, now))
     }
 

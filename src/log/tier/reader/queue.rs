@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use super::chunk_cache::{ChunkCache, Content, PREFETCH_RESERVATION, Position, RESERVATION};
 use super::objects::{ChunkLocation, ChunkQuery};
-use super::retry::Retry;
+use super::retry::{Retry, Runner};
 use crate::clock::MonotonicTime;
 use crate::config::TieringConfig;
 use crate::error::{Error, Result};
@@ -74,20 +74,24 @@ pub(super) struct Read<'a> {
     pub(super) partition: WeakPartition,
     pub(super) range: &'a RemoteRange,
     pub(super) mode: RemoteReadMode,
-    /// See [`Retry::is_inline`].
-    pub(super) is_inline: bool,
+    pub(super) runner: Runner,
 }
 
 struct Request {
     partition: WeakPartition,
     stage: Stage,
-    /// `None` if only a prefetch needs the chunk.
-    last_asked: Option<MonotonicTime>,
+    needed_by: NeededBy,
     /// The prefetch that continues once the chunk is located.
     prefetch: Option<Prefetch>,
     retry: Retry,
     /// The error for the next reader. The attempts continue meanwhile, so that it is never out of date for long.
     error: Option<Error>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NeededBy {
+    PrefetchOnly,
+    Reader { last_asked: MonotonicTime },
 }
 
 enum Stage {
@@ -173,7 +177,9 @@ impl DownloadQueue {
         let Some(request) = self.requests.get_mut(&position) else { return };
         let prefetch = request.prefetch.take();
         match &location {
-            Some(location) if request.last_asked.is_some() => self.await_chunk(position, location.clone(), now),
+            Some(location) if request.needed_by != NeededBy::PrefetchOnly => {
+                self.await_chunk(position, location.clone(), now);
+            }
             _ => self.remove_request(position),
         }
         if let Some(prefetch) = prefetch
@@ -268,11 +274,11 @@ impl DownloadQueue {
     fn record_miss(&mut self, position: Position, read: Read<'_>, now: MonotonicTime) -> Result<()> {
         let known_location = self.cache.get(position).map(|entry| entry.location.clone());
         let request = self.request(position, read.partition, now);
-        let is_new = request.last_asked.is_none();
-        request.last_asked = Some(now);
-        let becomes_inline = read.is_inline && !request.retry.is_inline;
-        if becomes_inline {
-            request.retry = Retry::new(now, true);
+        let is_first_reader = request.needed_by == NeededBy::PrefetchOnly;
+        request.needed_by = NeededBy::Reader { last_asked: now };
+        let reader_takes_over = read.runner == Runner::Reader && request.retry.runner == Runner::Background;
+        if reader_takes_over {
+            request.retry = Retry::new(now, Runner::Reader);
             request.error = None;
         }
         if let Some(error) = request.error.take() {
@@ -283,8 +289,8 @@ impl DownloadQueue {
             return Err(error);
         }
         match (&request.stage, known_location) {
-            (Stage::Due(_), Some(location)) if is_new => self.await_chunk(position, location, now),
-            (Stage::Due(_), _) if becomes_inline => self.set_stage(position, Stage::Due(now)),
+            (Stage::Due(_), Some(location)) if is_first_reader => self.await_chunk(position, location, now),
+            (Stage::Due(_), _) if reader_takes_over => self.set_stage(position, Stage::Due(now)),
             (Stage::Located(_), None) => {
                 self.stall.has_waiting_reader = true;
                 if !self.stall.is_check_pending {
@@ -304,9 +310,9 @@ impl DownloadQueue {
         let request = self.requests.entry(position).or_insert_with(|| Request {
             partition: partition.clone(),
             stage: Stage::Due(now),
-            last_asked: None,
+            needed_by: NeededBy::PrefetchOnly,
             prefetch: None,
-            retry: Retry::new(now, false),
+            retry: Retry::new(now, Runner::Background),
             error: None,
         });
         // The replica may have been replaced since the request was created.
@@ -330,17 +336,17 @@ impl DownloadQueue {
         if let Stage::Due(time) = request.stage {
             self.due.remove(&(time, position));
         }
-        if request.last_asked.is_some() {
+        if request.needed_by != NeededBy::PrefetchOnly {
             self.effects.partitions_to_wake.push(request.partition);
         }
     }
 
     fn fail_request(&mut self, position: Position, error: &Error, now: MonotonicTime, random: u64) {
         let Some(request) = self.requests.get_mut(&position) else { return };
-        let is_needed = match request.last_asked {
+        let is_needed = match request.needed_by {
             // The first error is always delivered, however long its attempt took.
-            Some(time) => request.error.is_none() || now.since(time) < REQUEST_LIFETIME,
-            None => false,
+            NeededBy::Reader { last_asked } => request.error.is_none() || now.since(last_asked) < REQUEST_LIFETIME,
+            NeededBy::PrefetchOnly => false,
         };
         if !is_needed || matches!(error, Error::Closed { .. }) {
             self.remove_request(position);
@@ -424,7 +430,7 @@ impl DownloadQueue {
                 if self.awaited_chunks.is_empty() { &mut self.prefetched_chunks } else { &mut self.awaited_chunks };
             let position = *queue.front()?;
             let allowed_at = self.max_rate.map_or(now, |rate| self.throttle.empty_at(rate));
-            if allowed_at > now && !self.requests.values().any(|request| request.retry.is_inline) {
+            if allowed_at > now && !self.requests.values().any(|request| request.retry.runner == Runner::Reader) {
                 self.throttled_until = Some(allowed_at);
                 return None;
             }

@@ -8,12 +8,18 @@ use crate::tiering::bucket::{CORRUPT_ATTEMPTS, RETRY_TIME, StoreBackoff};
 
 /// The failures of one read.
 pub(super) struct Retry {
-    /// Whether the reader's own thread runs the jobs. It then waits for no timer, because the clock may be a manual one
-    /// that only this thread advances.
-    pub(super) is_inline: bool,
+    pub(super) runner: Runner,
     started_at: MonotonicTime,
     corrupt_attempts: u32,
     backoff: StoreBackoff,
+}
+
+/// The thread that runs the jobs of a read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Runner {
+    Background,
+    /// The blocked reader. It waits for no timer, because the clock may be a manual one that only it advances.
+    Reader,
 }
 
 pub(super) struct RetryDecision {
@@ -23,8 +29,8 @@ pub(super) struct RetryDecision {
 }
 
 impl Retry {
-    pub(super) fn new(now: MonotonicTime, is_inline: bool) -> Self {
-        Self { is_inline, started_at: now, corrupt_attempts: 0, backoff: StoreBackoff::default() }
+    pub(super) fn new(now: MonotonicTime, runner: Runner) -> Self {
+        Self { runner, started_at: now, corrupt_attempts: 0, backoff: StoreBackoff::default() }
     }
 
     pub(super) const fn should_reload_manifest(&self) -> bool {
@@ -44,6 +50,6 @@ impl Retry {
 
     /// Returns whether the reader waits for the cause of `error` to go away.
     pub(super) fn waits_after(&self, error: &Error) -> bool {
-        error.kind() == ErrorKind::Retriable && !self.is_inline
+        error.kind() == ErrorKind::Retriable && self.runner == Runner::Background
     }
 }
