@@ -47,6 +47,15 @@ pub(super) trait Leaders: Send + Sync {
     fn have_compared<'a>(&'a self, partitions: &'a [(&'a TopicImage, u32)]) -> BoxFuture<'a, bool>;
 }
 
+/// Whether this node may write a partition's objects.
+pub(crate) enum Authorization {
+    Granted {
+        owner_epoch: u64,
+    },
+    /// The catalog does not list the partition, or this node has yet to learn the catalog's settings.
+    Pending,
+}
+
 #[derive(Clone)]
 struct CatalogRead {
     /// The number of invalidations before the request.
@@ -71,24 +80,26 @@ impl CatalogGate {
         }
     }
 
-    /// Returns the log's owner epoch if this node may write under `prefix`, or `None` if the controller has yet to list
-    /// that partition in the catalog, or this node has yet to learn the catalog's settings. Makes one attempt.
+    /// Makes one attempt to find out whether this node may write under `prefix`.
     ///
     /// Fails if the log does not own the bucket, the catalog is gone or has another log id or a later owner epoch, or
     /// the store ignores the conditions of writes.
-    pub(crate) async fn authorize(&self, prefix: PartitionPrefix, max_age: Duration) -> Result<Option<u64>> {
-        let Some(catalog) = self.published_catalog(max_age).await? else { return Ok(None) };
+    pub(crate) async fn authorize(&self, prefix: PartitionPrefix, max_age: Duration) -> Result<Authorization> {
+        let Some(catalog) = self.published_catalog(max_age).await? else { return Ok(Authorization::Pending) };
         let is_ahead = catalog.metadata_version > self.metadata.image().catalog_version();
         if is_ahead {
             // Either this node's metadata lags, or the controller is about to find a conflict.
             self.remote.check_no_conflict()?;
-            return Ok(None);
+            return Ok(Authorization::Pending);
         }
-        if lists(&catalog, prefix) { Ok(Some(catalog.owner_epoch)) } else { Ok(None) }
+        if !lists(&catalog, prefix) {
+            return Ok(Authorization::Pending);
+        }
+        Ok(Authorization::Granted { owner_epoch: catalog.owner_epoch })
     }
 
     /// Like [`Self::authorize`], with a read that begins after this call.
-    pub(super) async fn authorize_again(&self, prefix: PartitionPrefix) -> Result<Option<u64>> {
+    pub(super) async fn authorize_again(&self, prefix: PartitionPrefix) -> Result<Authorization> {
         self.reads.wait_for_running().await;
         self.authorize(prefix, Duration::ZERO).await
     }

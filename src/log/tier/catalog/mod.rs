@@ -63,8 +63,8 @@ pub(super) async fn rewrite(
     let client = CatalogClient { gate: &controller.gate, controller };
     let remote = &controller.gate.remote;
     let catalog = writer::describe(remote, image, identity, found.value).await?;
-    let is_written = client.replace(catalog, found.version).await?;
-    if !is_written {
+    let replacement = client.replace(catalog, found.version).await?;
+    if let Replacement::Conflict(_) = replacement {
         // The controller or another node may have been faster.
         controller.gate.load(image).await?;
     }
@@ -96,8 +96,8 @@ impl CatalogClient<'_> {
         Ok(stored)
     }
 
-    /// Replaces the version `expected`. Returns `false` if the catalog has changed since.
-    async fn replace(self, mut catalog: Catalog, expected: Option<ObjectVersion>) -> Result<bool> {
+    /// Replaces the version `expected`, unless the catalog has changed since.
+    async fn replace(self, mut catalog: Catalog, expected: Option<ObjectVersion>) -> Result<Replacement<Catalog>> {
         let remote = &self.gate.remote;
         self.gate.probe().await?;
         self.gate.add_own_version(catalog.metadata_version);
@@ -110,7 +110,7 @@ impl CatalogClient<'_> {
         if let Err(error) = &outcome {
             self.gate.record_write_failure(error);
         }
-        Ok(matches!(outcome?, Replacement::Written(_)))
+        outcome
     }
 
     /// Waits until the next attempt. Reports `error`, unless it may only mean that this controller was replaced.

@@ -10,7 +10,7 @@ use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Result, TierProblem};
 use crate::log::tier::remote::Remote;
 use crate::log::tier::trigger::Trigger;
-use crate::tiering::bucket::{StoreBackoff, Stored};
+use crate::tiering::bucket::{Replacement, StoreBackoff, Stored};
 use crate::tiering::format::{CATALOG_KEY, Catalog, DeletedTier, PROBE_KEY, tier_prefix};
 use crate::types::{TierId, Timestamp};
 use crate::util::collections::{SortedMap, SortedSet};
@@ -55,16 +55,15 @@ impl Sweeper<'_> {
             for tier in &catalog.deleted {
                 remaining.extend(self.sweep_if_due(tier).await?);
             }
-            let is_stored = if remaining == catalog.deleted {
-                true
-            } else {
+            if remaining != catalog.deleted {
                 catalog.deleted = remaining;
-                self.client.replace(catalog.clone(), Some(version)).await?
-            };
-            if is_stored {
-                self.schedules.retain(|id, _| catalog.deleted.iter().any(|tier| tier.id == *id));
-                return self.report_unknown_prefixes_once(&catalog).await;
+                let replacement = self.client.replace(catalog.clone(), Some(version)).await?;
+                if let Replacement::Conflict(_) = replacement {
+                    continue;
+                }
             }
+            self.schedules.retain(|id, _| catalog.deleted.iter().any(|tier| tier.id == *id));
+            return self.report_unknown_prefixes_once(&catalog).await;
         }
     }
 

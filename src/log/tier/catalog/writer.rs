@@ -10,7 +10,7 @@ use crate::log::runtime::executor::race;
 use crate::log::tier::catalog_check::describe_topics;
 use crate::log::tier::remote::Remote;
 use crate::log::tier::trigger::Trigger;
-use crate::tiering::bucket::{Bucket, StoreBackoff, Stored};
+use crate::tiering::bucket::{Bucket, Replacement, StoreBackoff, Stored};
 use crate::tiering::format::{Catalog, DeletedTier, tier_prefix};
 use crate::types::{LeaderEpoch, TierId};
 
@@ -74,8 +74,8 @@ async fn write(client: CatalogClient<'_>, image: &MetadataImage, identity: Bucke
         };
         client.gate.wait_until_writable().await?;
         let catalog = describe(&client.gate.remote, image, identity, previous).await?;
-        let is_written = client.replace(catalog, expected).await?;
-        if is_written {
+        let replacement = client.replace(catalog, expected).await?;
+        if let Replacement::Written(_) = replacement {
             return Ok(());
         }
     }

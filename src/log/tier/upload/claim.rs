@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::error::{Error, Result, TierProblem};
-use crate::log::tier::catalog_gate::{self, CatalogGate};
+use crate::log::tier::catalog_gate::{self, Authorization, CatalogGate};
 use crate::log::tier::trust::write_marks;
 use crate::tiering::ObjectVersion;
 use crate::tiering::bucket::{Bucket, Replacement, Stored};
@@ -26,8 +26,8 @@ impl Claimable {
         let owner_epoch = loop {
             let changed = gate.next_change();
             match gate.authorize(prefix, catalog_gate::MAX_AGE).await? {
-                Some(owner_epoch) => break owner_epoch,
-                None => changed.await,
+                Authorization::Granted { owner_epoch } => break owner_epoch,
+                Authorization::Pending => changed.await,
             }
         };
         let remote = &gate.remote;
@@ -56,8 +56,10 @@ impl Claimable {
         let Replacement::Written(version) = replacement else { return Ok(None) };
         // If the tier was deleted and swept meanwhile, no manifest has fenced this leader. It must not upload records
         // there and then evict them.
-        let owner_epoch = gate.authorize_again(self.prefix).await?;
-        Ok(owner_epoch.map(|_| Stored { value: claimed, version }))
+        match gate.authorize_again(self.prefix).await? {
+            Authorization::Granted { .. } => Ok(Some(Stored { value: claimed, version })),
+            Authorization::Pending => Ok(None),
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use super::resources::CopyResources;
 use super::sweeper::Sweeper;
 use crate::error::{Error, ErrorKind, Result, TierProblem};
 use crate::log::tier::catalog::ControllerLink;
-use crate::log::tier::catalog_gate::{self, CatalogGate};
+use crate::log::tier::catalog_gate::{self, Authorization, CatalogGate};
 use crate::log::tier::trust::conflicts::Scope;
 use crate::partition::Partition;
 use crate::tiering::bucket::{StoreBackoff, Stored, is_fault};
@@ -96,7 +96,8 @@ impl Uploader {
         if !self.led.partition().awaits_manifest() {
             return;
         }
-        let Ok(Some(_)) = self.gate.authorize(self.led.prefix, catalog_gate::MAX_AGE).await else { return };
+        let authorization = self.gate.authorize(self.led.prefix, catalog_gate::MAX_AGE).await;
+        let Ok(Authorization::Granted { .. }) = authorization else { return };
         let Ok(()) = self.controller.save_conflicts().await else { return };
         self.end_comparison();
     }
@@ -104,7 +105,8 @@ impl Uploader {
     /// Returns `true` if it is certain that neither a takeover nor an election has replaced this leader. Only another
     /// copy of the log can then have fenced it.
     async fn is_rightful_writer(&self) -> bool {
-        let Ok(Some(_)) = self.gate.authorize(self.led.prefix, Duration::ZERO).await else { return false };
+        let authorization = self.gate.authorize(self.led.prefix, Duration::ZERO).await;
+        let Ok(Authorization::Granted { .. }) = authorization else { return false };
         let Ok(image) = self.controller.latest_image().await else { return false };
         self.led.is_leader_in(&image)
     }
