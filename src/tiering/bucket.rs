@@ -147,6 +147,24 @@ impl Bucket {
         self.load(&prefix.manifest_key())
     }
 
+    /// Like [`Self::manifest`], but fails with `if_lost` if the partition has objects and no manifest. An empty one
+    /// in its place would cause their deletion.
+    pub(crate) fn manifest_unless_new(
+        &self,
+        prefix: PartitionPrefix,
+        if_lost: impl FnOnce() -> Error,
+    ) -> Result<Option<Stored<Manifest>>> {
+        if let Some(stored) = self.manifest(prefix)? {
+            return Ok(Some(stored));
+        }
+        if self.list(&prefix.to_string(), None)?.is_empty() {
+            return Ok(None);
+        }
+        // A leader creates the manifest before any other object, and may have just done so.
+        let stored = self.manifest(prefix)?.ok_or_else(if_lost)?;
+        Ok(Some(stored))
+    }
+
     /// Returns the version of a small object, if it exists.
     pub(crate) fn version(&self, key: &str) -> Result<Option<ObjectVersion>> {
         let object = self.get(key, None)?;
@@ -298,6 +316,15 @@ impl Bucket {
             }
             keys.extend(page);
         }
+    }
+
+    /// Returns the ids of a partition's data objects, in the order of their keys.
+    pub(crate) fn list_data_objects(&self, prefix: PartitionPrefix) -> Result<Vec<ObjectId>> {
+        let mut ids = Vec::new();
+        for key in self.list_partition(prefix)? {
+            ids.extend(prefix.parse_key(&key).filter(|id| key == prefix.data_key(*id)));
+        }
+        Ok(ids)
     }
 
     pub(crate) fn delete(&self, keys: &[String]) -> Result<()> {

@@ -10,7 +10,7 @@ use crate::log::tier::upload::led_partition::LedPartition;
 use crate::partition::{Partition, original_checksum};
 use crate::record::header::BatchHeader;
 use crate::tiering::bucket::{Bucket, Found, unless_damaged};
-use crate::tiering::format::{Manifest, ObjectEntry, ObjectId, PartitionPrefix, ScannedObject, Writer};
+use crate::tiering::format::{Manifest, ObjectEntry, ObjectId, ScannedObject, Writer};
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::collections::SortedSet;
 use crate::util::sort::sort_by_key;
@@ -76,7 +76,7 @@ impl Survey {
                 led: &led,
                 verify,
                 bucket,
-                stored: list_data_objects(bucket, led.prefix)?,
+                stored: bucket.list_data_objects(led.prefix)?.into_iter().collect(),
                 uploaded: partition.log_start_offset().max(manifest.log_start)..manifest.end.max(tiered_offset),
                 is_manifest_current: previous.value.is_some() && manifest.end >= tiered_offset,
                 awaits_records: !led.is_leading() || partition.awaits_download() || local.end == Offset::ZERO,
@@ -289,12 +289,4 @@ fn gaps_between(objects: &[ObjectEntry], offsets: Range<Offset>) -> Vec<Range<Of
     gaps.push(position..offsets.end);
     gaps.retain(|gap| !gap.is_empty());
     gaps
-}
-
-fn list_data_objects(bucket: &Bucket, prefix: PartitionPrefix) -> Result<SortedSet<ObjectId>> {
-    let mut ids = SortedSet::new();
-    for key in bucket.list_partition(prefix)? {
-        ids.extend(prefix.parse_key(key.as_str()).filter(|id| key == prefix.data_key(*id)));
-    }
-    Ok(ids)
 }

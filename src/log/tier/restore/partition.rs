@@ -135,10 +135,8 @@ impl PartitionRestore<'_> {
     fn end_of_objects(&self) -> Result<Offset> {
         // The keys are sorted by their first offset, and only the objects of different claims overlap.
         let mut last_by_claim = SortedMap::new();
-        for key in self.source.bucket.list_partition(self.prefix)? {
-            if let Some(id) = self.prefix.parse_key(&key).filter(|id| key == self.prefix.data_key(*id)) {
-                last_by_claim.insert(id.claim, id);
-            }
+        for id in self.source.bucket.list_data_objects(self.prefix)? {
+            last_by_claim.insert(id.claim, id);
         }
         let now = self.source.scheduler.env().now().wall;
         let mut end = Offset::ZERO;

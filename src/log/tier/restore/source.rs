@@ -112,18 +112,9 @@ impl Source<'_> {
 
     /// Returns `None` only if the partition has no objects at all. They would otherwise be swept.
     pub(super) fn read_manifest(&self, prefix: PartitionPrefix) -> Result<Option<Stored<Manifest>>> {
-        if let Some(stored) = self.bucket.manifest(prefix)? {
-            return Ok(Some(stored));
-        }
-        if self.bucket.list(&prefix.to_string(), None)?.is_empty() {
-            return Ok(None);
-        }
-        // A leader creates the manifest before any other object, and may have just done so.
-        if let Some(stored) = self.bucket.manifest(prefix)? {
-            return Ok(Some(stored));
-        }
         let detail = "the partition has objects, but its manifest does not exist";
-        Err(self.bucket.raise(&prefix.manifest_key(), TierProblem::Missing, detail))
+        let if_lost = || self.bucket.raise(&prefix.manifest_key(), TierProblem::Missing, detail);
+        self.bucket.manifest_unless_new(prefix, if_lost)
     }
 
     /// Claims or creates a manifest, and returns its previous version. `checked` is the one that was restored.

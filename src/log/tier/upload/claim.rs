@@ -32,7 +32,8 @@ impl Claimable {
         };
         let remote = &gate.remote;
         let writer = Writer { owner_epoch, leader_epoch, id: remote.env().next_seed() };
-        let Some(stored) = remote.call(move |bucket| read_unless_new(bucket, prefix)).await? else {
+        let read = move |bucket: &Bucket| bucket.manifest_unless_new(prefix, || manifest_gone(bucket, prefix));
+        let Some(stored) = remote.call(read).await? else {
             return Ok(Self { prefix, writer, manifest: Arc::default(), version: None });
         };
         if writer.is_fenced_by(stored.value.writer) {
@@ -60,21 +61,6 @@ impl Claimable {
             Authorization::Granted { .. } => Ok(Some(Stored { value: claimed, version })),
             Authorization::Pending => Ok(None),
         }
-    }
-}
-
-/// Returns the manifest, or `None` if the partition has no objects at all.
-fn read_unless_new(bucket: &Bucket, prefix: PartitionPrefix) -> Result<Option<Stored<Manifest>>> {
-    if let Some(stored) = bucket.manifest(prefix)? {
-        return Ok(Some(stored));
-    }
-    // The manifest is written before any other object. An empty one in its place would cause their deletion.
-    if bucket.list(&prefix.to_string(), None)?.is_empty() {
-        return Ok(None);
-    }
-    match bucket.manifest(prefix)? {
-        Some(created_meanwhile) => Ok(Some(created_meanwhile)),
-        None => Err(manifest_gone(bucket, prefix)),
     }
 }
 
