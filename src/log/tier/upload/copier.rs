@@ -24,6 +24,11 @@ enum ObjectSize {
     Small,
 }
 
+enum Event {
+    UploadFailed,
+    RecordsWaiting(Range<Offset>),
+}
+
 /// Uploads the records of one partition under one claim.
 pub(crate) struct Copier {
     led: Arc<LedPartition>,
@@ -68,10 +73,10 @@ impl Copier {
         loop {
             let failure = async {
                 changed.until_true(|| objects.lock().count_uploads(UploadState::Failed) > 0).await;
-                None
+                Event::UploadFailed
             };
-            let work = async { Some(changed.until(|| self.find_work()).await) };
-            let Some(waiting) = race(failure, work).await else {
+            let work = async { Event::RecordsWaiting(changed.until(|| self.find_work()).await) };
+            let Event::RecordsWaiting(waiting) = race(failure, work).await else {
                 self.rewind().await;
                 continue;
             };
@@ -118,11 +123,7 @@ impl Copier {
             self.led.clear_failure(Activity::ReadLog);
             return None;
         };
-        let is_busy = self.running_uploads() >= self.led.remote.config.copier_threads;
-        if is_busy || !self.led.is_leading() || !self.objects.lock().has_room_for_upload() {
-            return None;
-        }
-        if self.led.remote.conflicts.blocking_key().is_some() {
+        if !self.may_start_upload() {
             return None;
         }
         // If earlier objects are still on their way, they may be all that the partition waits for.
@@ -130,9 +131,18 @@ impl Copier {
         if is_awaited || now.since(since) >= settings.upload_interval {
             self.due_end = self.due_end.max(waiting.end);
         }
-        self.due_end =
-            self.due_end.max(self.led.requested().end).max(self.led.partition().due_offset().min(waiting.end));
-        if waiting.start < self.due_end || waiting != self.too_few { Some(waiting) } else { None }
+        self.due_end = self.due_end.max(self.led.requested().end);
+        self.due_end = self.due_end.max(self.led.partition().due_offset().min(waiting.end));
+        let is_due = waiting.start < self.due_end;
+        let may_fill_object = waiting != self.too_few;
+        if is_due || may_fill_object { Some(waiting) } else { None }
+    }
+
+    fn may_start_upload(&self) -> bool {
+        self.running_uploads() < self.led.remote.config.copier_threads
+            && self.led.is_leading()
+            && self.objects.lock().has_room_for_upload()
+            && self.led.remote.conflicts.blocking_key().is_none()
     }
 
     async fn upload_if_ready(&mut self, waiting: Range<Offset>) -> Result<()> {
@@ -154,19 +164,18 @@ impl Copier {
         let partition = self.led.partition().clone();
         let upload = self.resources.pool.call(move || reader.lock().read(&partition, start, &config)).await?;
         // A replica that has resigned may have received the records of another leader.
-        let mut is_full = false;
-        match upload {
-            Some(upload) if self.led.is_leading() => {
-                is_full = upload.object.offsets.end < waiting.end;
-                self.start_upload(upload, slot);
-                if self.next_size == ObjectSize::Small {
-                    self.wait_for_uploads().await;
-                    self.next_size = ObjectSize::Regular;
-                }
-            }
-            _ => drop(slot),
+        let Some(upload) = upload.filter(|_| self.led.is_leading()) else {
+            drop(slot);
+            self.pause().await;
+            return Ok(());
+        };
+        let has_caught_up = upload.object.offsets.end >= waiting.end;
+        self.start_upload(upload, slot);
+        if self.next_size == ObjectSize::Small {
+            self.wait_for_uploads().await;
+            self.next_size = ObjectSize::Regular;
         }
-        if !is_full {
+        if has_caught_up {
             self.pause().await;
         }
         Ok(())
