@@ -14,6 +14,7 @@ pub(crate) mod claim;
 pub(crate) mod committer;
 pub(crate) mod copier;
 pub(crate) mod draft;
+mod history_check;
 pub(crate) mod led_partition;
 pub(crate) mod objects;
 pub(crate) mod output_barrier;

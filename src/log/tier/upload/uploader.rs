@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::claim::{Claimable, manifest_gone, manifest_outdated};
+use super::claim::{Claimable, manifest_gone};
 use super::committer::{Committer, is_worth_replacing};
 use super::copier::Copier;
+use super::history_check::HistoryCheck;
 use super::led_partition::{Activity, LedPartition};
 use super::objects::ClaimObjects;
 use super::resources::CopyResources;
@@ -126,28 +127,11 @@ impl Uploader {
     /// Compares the manifest with the log. Fails if the manifest must not be claimed.
     async fn plan(&self, claimable: &Claimable) -> Result<Plan> {
         let led = &self.led;
+        let manifest = &claimable.manifest;
         if claimable.version.is_none() && led.partition().tiered_offset() > Some(Offset::ZERO) {
             return Err(manifest_gone(&led.remote.bucket, led.prefix));
         }
-        let manifest = &claimable.manifest;
-        let tiered_offset = led.partition().tiered_offset().unwrap_or_default();
-        if manifest.end < tiered_offset {
-            return Err(manifest_outdated(&led.remote.bucket, led.prefix, manifest.end..tiered_offset));
-        }
-        let mut contradiction = self.find_contradiction(manifest).await?;
-        if contradiction.is_none() {
-            contradiction = self.find_foreign_records(manifest).await?;
-        }
-        // Any other leader has the history of its predecessors, and may merely have missed their last deletion.
-        if contradiction.is_none() && led.replica.is_standalone() {
-            contradiction = self.unknown_deletion(manifest);
-        }
-        if let Some(contradiction) = contradiction {
-            self.record_conflict(manifest).await?;
-            let detail = format!("the manifest contradicts the log of {}: {contradiction}", led.partition().name());
-            return Err(led.remote.bucket.raise(&led.prefix.manifest_key(), TierProblem::Diverged, detail));
-        }
-        self.check_deleted_records(manifest).await?;
+        HistoryCheck { led, gate: &self.gate, manifest }.run().await?;
         self.end_comparison();
         self.compare_with_copy(manifest).await?;
         // Another replica may have uploaded records whose tombstones this one had removed before it was tiered.
@@ -181,103 +165,6 @@ impl Uploader {
         let manifest = Arc::clone(manifest);
         let compare = move |partition: &Partition| partition.compare_with_copy(&bucket, prefix, manifest);
         self.led.remote.read_copy(self.led.partition(), compare).await
-    }
-
-    async fn find_contradiction(&self, manifest: &Arc<Manifest>) -> Result<Option<String>> {
-        let compared = Arc::clone(manifest);
-        match self.led.with_partition(move |partition| partition.contradiction_with(&compared)).await {
-            // A standalone log may be unable to repair the batch, which need not hold back later ones.
-            Err(Error::Corrupt { .. }) if self.led.replica.is_standalone() => {
-                self.check_last_writer(manifest).await?;
-                Ok(None)
-            }
-            result => result,
-        }
-    }
-
-    /// Detects records that no predecessor can have uploaded, even if either side has deleted them since.
-    async fn find_foreign_records(&self, manifest: &Arc<Manifest>) -> Result<Option<String>> {
-        let partition = self.led.partition();
-        let is_known = Some(manifest.end) <= partition.tiered_offset();
-        let was_compared = !manifest.objects.is_empty() && manifest.end > partition.local_log_start_offset();
-        if is_known || was_compared {
-            return Ok(None);
-        }
-        let is_own = self.has_written(manifest).await?;
-        let is_beyond_log = !is_own && manifest.end > partition.inherited_end();
-        let was_foreign = self.led.remote.conflicts.foreign_keys().contains(&self.led.prefix.manifest_key());
-        if is_beyond_log || was_foreign {
-            return Ok(Some(format!(
-                "another copy of this log has uploaded the records before offset {}",
-                manifest.end
-            )));
-        }
-        Ok(None)
-    }
-
-    async fn record_conflict(&self, manifest: &Arc<Manifest>) -> Result<()> {
-        let is_own = self.has_written(manifest).await?;
-        let scope = if is_own {
-            Scope::Files
-        } else if self.relies_on_one_replica() {
-            Scope::Partition
-        } else {
-            Scope::Log
-        };
-        // A replica that has resigned may have changed its log during the comparison.
-        if self.led.is_leading() {
-            self.led.remote.conflicts.add(&self.led.prefix.manifest_key(), scope);
-        }
-        Ok(())
-    }
-
-    /// Returns `true` if one old disk in an otherwise current cluster can make the leader lack committed records.
-    fn relies_on_one_replica(&self) -> bool {
-        let image = self.gate.metadata.image();
-        let topic = image.topic(&self.led.partition().name().topic);
-        image.is_cluster() && topic.is_none_or(|topic| topic.min_insync_replicas() == 1)
-    }
-
-    /// Returns `true` if this directory is known to have written the manifest. Only a standalone log records that.
-    async fn has_written(&self, manifest: &Arc<Manifest>) -> Result<bool> {
-        let Some(sequences) = self.led.remote.sequences.clone() else { return Ok(false) };
-        let prefix = self.led.prefix;
-        let recorded = self.led.remote.call(move |_| sequences.get(prefix)).await?;
-        Ok(recorded >= Some(manifest.sequence))
-    }
-
-    /// Fails if the log has deleted the records that it should compare with a manifest from another copy of the log.
-    async fn check_deleted_records(&self, manifest: &Arc<Manifest>) -> Result<()> {
-        let partition = self.led.partition();
-        let is_known = Some(manifest.end) <= partition.tiered_offset();
-        let was_compared = manifest.end > partition.local_log_start_offset();
-        if is_known || was_compared {
-            return Ok(());
-        }
-        self.check_last_writer(manifest).await
-    }
-
-    /// Fails if another copy of a standalone log has written the manifest.
-    async fn check_last_writer(&self, manifest: &Arc<Manifest>) -> Result<()> {
-        let Some(sequences) = self.led.remote.sequences.clone() else { return Ok(()) };
-        let prefix = self.led.prefix;
-        let manifest = Arc::clone(manifest);
-        let result = self.led.remote.call(move |bucket| sequences.check(bucket, prefix, &manifest)).await;
-        if result.as_ref().is_err_and(is_fault) {
-            self.led.remote.conflicts.add(&prefix.manifest_key(), Scope::Log);
-        }
-        result
-    }
-
-    /// Detects a manifest that would make the log delete records which it has never uploaded. Without objects, nothing
-    /// shows that the deleted records were the same ones.
-    fn unknown_deletion(&self, manifest: &Manifest) -> Option<String> {
-        let partition = self.led.partition();
-        let known_end = partition.local_log_start_offset().max(partition.tiered_offset()?);
-        if !manifest.objects.is_empty() || manifest.end <= known_end {
-            return None;
-        }
-        Some(format!("the records below offset {} were deleted, but not by this log", manifest.end))
     }
 
     async fn upload(&self, claimed: Stored<Manifest>, plan: Plan) -> Result<()> {
