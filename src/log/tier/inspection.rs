@@ -25,8 +25,11 @@ pub(super) struct Inspection {
     pub(super) partition: Partition,
 }
 
-/// An error, and the part of the bucket that was being read.
-type Failure = (Fault, Error);
+struct Failure {
+    /// The part of the bucket that was being read.
+    part: Fault,
+    error: Error,
+}
 
 impl Inspection {
     pub(super) fn is_needed(partition: &Partition) -> bool {
@@ -79,16 +82,18 @@ impl Inspection {
         while let Some(fault) = self.partition.faults().first()
             && self.has_same_tier()
         {
-            let Err((found, error)) = self.inspect(fault).await else {
+            let result = self.inspect(fault).await;
+            let Err(Failure { part, error }) = result else {
                 self.partition.update_faults(self.prefix.tier, |faults| faults.dismiss(fault));
                 continue;
             };
             if is_fault(&error) {
                 self.partition.update_faults(self.prefix.tier, |faults| {
-                    if found != Fault::Manifest {
+                    // Without the manifest, the inspection has not reached the object that `fault` names.
+                    if part != Fault::Manifest {
                         faults.dismiss(fault);
                     }
-                    faults.confirm(found);
+                    faults.confirm(part);
                 });
             }
             self.gate.remote.back_off("check the uploaded records", &error, &mut backoff).await;
@@ -101,7 +106,7 @@ impl Inspection {
 
     async fn inspect(&self, fault: Fault) -> Result<(), Failure> {
         let bucket = self.gate.remote.bucket.unobserved();
-        let reader = self.read_manifest(bucket).await.map_err(|error| (Fault::Manifest, error))?;
+        let reader = self.read_manifest(bucket).await.map_err(|error| Failure { part: Fault::Manifest, error })?;
         let Fault::Object(offset) = fault else { return Ok(()) };
         let listed = reader.manifest.log_start..reader.manifest.end;
         let reader = Arc::new(Mutex::new(reader));
@@ -109,7 +114,7 @@ impl Inspection {
         if start < listed.end {
             let shared = Arc::clone(&reader);
             let object = self.gate.remote.call(move |_| shared.lock().object_at(start)).await;
-            let object = object.map_err(|error| (fault, error))?;
+            let object = object.map_err(|error| Failure { part: fault, error })?;
             self.verify(&reader, start..object.end).await?;
         }
         if self.partition.faults().confirmed() == Some(fault) {
@@ -126,7 +131,7 @@ impl Inspection {
         while offset < offsets.end {
             let reader = Arc::clone(reader);
             let next = self.gate.remote.call(move |_| reader.lock().verify_chunk_at(offset)).await;
-            offset = next.map_err(|error| (Fault::Object(offset), error))?;
+            offset = next.map_err(|error| Failure { part: Fault::Object(offset), error })?;
         }
         Ok(())
     }
@@ -135,7 +140,9 @@ impl Inspection {
     async fn read_manifest(&self, bucket: Bucket) -> Result<ManifestReader, Error> {
         let prefix = self.prefix;
         let confirmed_end = self.partition.confirmed_end();
-        if self.partition.tiered_offset() <= Some(Offset::ZERO) && confirmed_end == Offset::ZERO {
+        let tiered_offset = self.partition.tiered_offset().unwrap_or_default();
+        if tiered_offset == Offset::ZERO && confirmed_end == Offset::ZERO {
+            // Nothing was uploaded, so the manifest need not exist yet.
             return Ok(ManifestReader::new(bucket, prefix, Arc::default()));
         }
         self.gate.check_listed(prefix, Duration::ZERO).await?;
