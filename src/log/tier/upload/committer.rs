@@ -89,15 +89,19 @@ impl Committer {
     }
 
     async fn wait_for_work(&self) {
-        let partition = self.led.partition();
-        let manifest = &self.draft.manifest;
         let poll_count = self.led.poll_count();
-        // A partition forgets the manifest when it is reopened, and its high watermark limits its log start offset.
-        let is_out_of_date = || partition.manifest().is_none() || partition.log_start_offset() < manifest.log_start;
-        let needs_attention = || is_out_of_date() || is_worth_replacing(&self.led, manifest);
-        let has_work = || self.has_changes() || (self.led.poll_count() != poll_count && needs_attention());
+        let has_work = || self.has_changes() || (self.led.poll_count() != poll_count && self.has_periodic_work());
         let work = self.led.changed.until_true(has_work);
         if self.output.has_caught_up() { work.await } else { race(work, self.output.caught_up()).await }
+    }
+
+    /// Checked only once per poll, because the work may leave these conditions unchanged.
+    fn has_periodic_work(&self) -> bool {
+        let partition = self.led.partition();
+        let manifest = &self.draft.manifest;
+        // A partition forgets the manifest when it is reopened, and its high watermark limits its log start offset.
+        let is_partition_behind = partition.manifest().is_none() || partition.log_start_offset() < manifest.log_start;
+        is_partition_behind || is_worth_replacing(&self.led, manifest)
     }
 
     fn has_changes(&self) -> bool {

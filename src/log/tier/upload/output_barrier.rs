@@ -70,6 +70,10 @@ impl OutputBarrier {
         self.update(|rounds| rounds.requested = rounds.started + 1).requested
     }
 
+    fn has_finished(&self, round: u64) -> bool {
+        round <= self.rounds().finished
+    }
+
     fn make_urgent(&self, round: u64) {
         self.update(|rounds| rounds.urgent = rounds.urgent.max(round));
     }
@@ -80,13 +84,13 @@ pub(crate) struct OutputWait {
     barrier: Arc<OutputBarrier>,
     /// The round that covers all objects in the manifest, if any has needed one during this claim.
     round: Option<u64>,
-    /// The latest round that was waited for, or 0. If it is unfinished, the wait has timed out.
-    awaited_round: u64,
+    /// The latest round that was waited for. If it is unfinished, the wait has timed out.
+    awaited_round: Option<u64>,
 }
 
 impl OutputWait {
     pub(crate) fn new(barrier: &Arc<OutputBarrier>, claimed: &Manifest) -> Self {
-        let mut wait = Self { barrier: Arc::clone(barrier), round: None, awaited_round: 0 };
+        let mut wait = Self { barrier: Arc::clone(barrier), round: None, awaited_round: None };
         if claimed.may_be_ahead_of_output {
             let round = barrier.request_round();
             barrier.make_urgent(round);
@@ -104,12 +108,12 @@ impl OutputWait {
         let is_first = self.round.is_none();
         let round = self.barrier.request_round();
         self.round = Some(round);
-        if self.awaited_round > self.barrier.rounds().finished {
+        if self.awaited_round.is_some_and(|awaited| !self.barrier.has_finished(awaited)) {
             // The output is still stuck, and the manifest says so already.
             self.barrier.make_urgent(round);
             return;
         }
-        self.awaited_round = round;
+        self.awaited_round = Some(round);
         // The output normally has the same interval, so starting its uploads sooner would only add requests.
         let hasten = async {
             let is_urgent =
@@ -124,7 +128,7 @@ impl OutputWait {
 
     /// Returns whether the output is known to have caught up with the manifest's objects.
     pub(crate) fn has_caught_up(&self) -> bool {
-        self.round.is_none_or(|round| round <= self.barrier.rounds().finished)
+        self.round.is_none_or(|round| self.barrier.has_finished(round))
     }
 
     pub(crate) async fn caught_up(&self) {
