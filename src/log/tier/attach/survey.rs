@@ -72,14 +72,16 @@ impl Survey {
                 // An unclean leader may have other records than those that were uploaded.
                 local.end = matching_end;
             }
+            let stored = bucket.list_data_objects(led.prefix)?.into_iter().collect();
+            let is_incomplete = !led.is_leading() || partition.awaits_download() || local.end == Offset::ZERO;
             let surveyor = Surveyor {
                 led: &led,
                 verify,
                 bucket,
-                stored: bucket.list_data_objects(led.prefix)?.into_iter().collect(),
+                stored,
                 uploaded: partition.log_start_offset().max(manifest.log_start)..manifest.end.max(tiered_offset),
                 is_manifest_current: previous.value.is_some() && manifest.end >= tiered_offset,
-                awaits_records: !led.is_leading() || partition.awaits_download() || local.end == Offset::ZERO,
+                local_state: if is_incomplete { LocalState::Incomplete } else { LocalState::Authoritative },
                 local,
                 manifest,
             };
@@ -113,8 +115,15 @@ struct Surveyor<'a> {
     /// The retained offsets that are known to have been uploaded.
     uploaded: Range<Offset>,
     local: Range<Offset>,
-    /// Whether the log has lost records, and will continue from the manifest. It cannot vouch for the objects then.
-    awaits_records: bool,
+    local_state: LocalState,
+}
+
+#[derive(PartialEq, Eq)]
+enum LocalState {
+    /// The objects must match the log.
+    Authoritative,
+    /// The log may lack uploaded records, and will continue from the manifest.
+    Incomplete,
 }
 
 impl Surveyor<'_> {
@@ -218,7 +227,7 @@ impl Surveyor<'_> {
     }
 
     fn check_history(&self, manifest: &Manifest) -> Result<()> {
-        if self.awaits_records {
+        if self.local_state == LocalState::Incomplete {
             return Ok(());
         }
         let partition = self.led.partition();
@@ -242,7 +251,7 @@ impl Surveyor<'_> {
         let end = objects.iter().map(|object| object.end).fold(self.uploaded.end, Offset::max);
         // A gap may have had the tombstones for earlier objects, which compaction has removed from the disk since.
         let has_gaps = !gaps_between(objects, start..end).is_empty();
-        let is_local_whole = !self.awaits_records && self.local.start <= start;
+        let is_local_whole = self.local_state == LocalState::Authoritative && self.local.start <= start;
         if self.led.is_compacted && has_gaps && is_local_whole {
             return vec![Piece::Local(start..end)];
         }
