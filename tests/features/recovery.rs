@@ -311,6 +311,41 @@ fn recovery_takes_over_the_bucket_with_its_newer_topics_and_records() {
 }
 
 #[test]
+fn recovery_keeps_the_uploaded_records_of_compacted_topics() {
+    let store = Arc::new(MemoryObjectStore::new());
+    let shared = Arc::clone(&store);
+    let cluster =
+        TestCluster::builder(3).voters(1..=3).customize(move |_, builder| builder.object_store(shared.clone())).start();
+    let config =
+        TopicConfig::new().set("remote.storage.enable", "true").unwrap().set("cleanup.policy", "compact").unwrap();
+    let send_key = |node, topic: &str, key: &str| {
+        let producer = cluster.log(node).producer().open().unwrap();
+        producer.send(topic, Record::new("value").key(key)).unwrap().wait().unwrap().offset
+    };
+    cluster.create_topic("behind", config.clone());
+    send_key(0, "behind", "a");
+    cluster.run_for(Duration::from_secs(1));
+    cluster.stop(1);
+    cluster.isolate(1);
+    cluster.create_topic("unseen", config);
+    send_key(0, "unseen", "a");
+    for topic in ["behind", "unseen"] {
+        send_key(0, topic, "b");
+        cluster.log(cluster.leader(topic, 0)).upload(TIMEOUT).unwrap();
+    }
+
+    recover(builder(&cluster.storage(1)).object_store(store), &[1]).unwrap();
+    start(&cluster, &[1]);
+    for topic in ["behind", "unseen"] {
+        assert_eq!(send_key(1, topic, "c"), Offset(2), "{topic}");
+        let partition = cluster.log(1).partition((topic, 0)).unwrap();
+        for offset in [Offset(0), Offset(1)] {
+            assert!(partition.get(offset).unwrap().is_some(), "{topic} lacks offset {offset}");
+        }
+    }
+}
+
+#[test]
 fn replicas_that_stale_metadata_lacks_are_set_aside_despite_crashes() {
     let cluster = TestCluster::builder(4).voters(1..=3).start();
     create(&cluster, "grown", &[1]);

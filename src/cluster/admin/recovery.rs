@@ -81,8 +81,8 @@ pub struct PartitionRecovery {
     pub former_min_insync_replicas: u32,
 }
 
-/// The state of a partition on the survivors, according to the new voter. A tiered topic that is not compacted
-/// also keeps its uploaded records.
+/// The state of a partition on the survivors, according to the new voter. A tiered topic also keeps its uploaded
+/// records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SurvivingData {
