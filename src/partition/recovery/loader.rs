@@ -24,10 +24,10 @@ use std::sync::Arc;
 use super::expected_log::{CrashDamage, ExpectedLog};
 use super::integrity_check::{IntegrityCheck, RecoveryCause};
 use super::leftover_files::{DirectoryContents, clean_up_directory};
-use super::merged_segments::{find_merges, replace_sources};
+use super::merged_segments::{Merge, find_merges, replace_sources};
 use super::replay::{LogPosition, RecoveryState, readers_of};
 use super::report::{PossibleLoss, RecoveryReport, TruncatedTail};
-use super::segment_split;
+use super::segment_split::SegmentSplit;
 use super::unsynced_tail::find_torn_segment;
 use crate::clock::Clock;
 use crate::config::{CorruptionPolicy, Durability, HighWatermarkMode, PartitionConfig};
@@ -46,6 +46,7 @@ use crate::partition::producers::state_manager::ProducerFiles;
 use crate::partition::producers::txn_index_checksums::TxnIndexChecksums;
 use crate::partition::published::{LogOffsets, LogSegments};
 use crate::partition::segment_list::SegmentList;
+use crate::partition::tier::recovery::{expect_unknown_loss, fit_tier_to_log};
 use crate::partition::write::local_log::LocalLogFiles;
 use crate::segment::{
     InvalidTail, PENDING_LOG_SUFFIX, Segment, SegmentConfig, SegmentFileName, SegmentReader, TailCause,
@@ -86,6 +87,27 @@ pub(crate) struct LogLoader<'a> {
     pub(crate) clean_shutdown: bool,
     /// On reopen, the high watermark that the application last requested.
     pub(crate) requested_high_watermark: Option<Offset>,
+}
+
+/// Where the files of a partition come from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    /// An earlier open has stored these flags.
+    Existing(PartitionFlags),
+    /// There are neither flags nor records.
+    Created,
+    /// There is a log without flags, as in the directory of a Kafka broker.
+    Imported,
+}
+
+/// What recovery syncs after an unclean shutdown.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SyncScope {
+    Nothing,
+    /// The segments and the directory. The recovery point stays where it is.
+    Segments,
+    /// Also the producer snapshots, so that the recovery point can move to the log end.
+    Everything,
 }
 
 impl LogLoader<'_> {
@@ -142,7 +164,7 @@ impl LogLoader<'_> {
             state.report.suspect(PossibleLoss::Synced);
             self.record_unknown_loss(&mut state);
         }
-        crate::partition::tier::recovery::expect_unknown_loss(self.dir, &mut state, cause);
+        expect_unknown_loss(self.dir, &mut state, cause);
         self.handle_lost_tail(&mut state, &integrity)?;
         let end = self.resolve_log_end(&mut state, &obsolete)?;
         integrity.save_findings(&state)?;
@@ -172,7 +194,7 @@ impl LogLoader<'_> {
         // Adjust the metadata files to the recovered log.
         let cleaned_offset = self.repair_cleaner_checkpoint(checkpoints.cleaned_offset, &state)?;
         self.repair_high_watermark_checkpoint(&checkpoints, end)?;
-        crate::partition::tier::recovery::fit_tier_to_log(self.dir, state.log_start, end)?;
+        fit_tier_to_log(self.dir, state.log_start, end)?;
         self.recover_leader_epoch(&mut state, end)?;
         self.dir.finish_creation()?;
         integrity.finish(&mut state, synced);
@@ -208,19 +230,23 @@ impl LogLoader<'_> {
         let offsets = expected.log_start..expected.end;
         let has_no_segments = contents.segment_files.is_empty();
         let has_history = checkpoints.log_start.is_some() || offsets != (FIRST_OFFSET..FIRST_OFFSET);
-        let is_new = has_no_segments && !has_history;
-        // A partition that tolerates the loss of all its segments continues after the last synced offset.
-        let tolerates_loss = !self.dir.fails_on_corruption() && !self.reserves_lost_offsets();
-        let starts_after_loss = has_no_segments && !offsets.is_empty() && tolerates_loss;
-        let log_start = if starts_after_loss { offsets.end } else { offsets.start };
+        let mut log_start = offsets.start;
         if has_no_segments && !offsets.is_empty() {
             self.record_loss_of_all_segments(offsets.clone())?;
+            if !self.dir.fails_on_corruption() && !self.reserves_lost_offsets() {
+                // The loss is tolerated, so continue after the last synced offset.
+                log_start = offsets.end;
+            }
         }
-        let mut state = self.load_state(contents, checkpoints, stored_flags, expected, log_start, is_new)?;
+        let mut state = self.load_state(contents, checkpoints, stored_flags, expected, log_start)?;
+        if has_no_segments && !has_history {
+            // A new partition has nothing to recover.
+            state.report.clean_shutdown = true;
+        }
         if may_have_lost_tail {
             state.report.suspect(PossibleLoss::Unsynced);
         }
-        if starts_after_loss {
+        if log_start > offsets.start {
             state.record_lost(offsets);
         }
         if state.segments.is_empty() {
@@ -263,8 +289,7 @@ impl LogLoader<'_> {
     fn record_unknown_loss(&self, state: &mut RecoveryState) {
         state.report.suspect(PossibleLoss::Unsynced);
         if !self.dir.is_replica() {
-            let found_end = state.end.max(state.log_start);
-            state.expected.end = state.expected.end.max(found_end.plus(1));
+            state.expect_more(1);
         }
     }
 
@@ -304,50 +329,46 @@ impl LogLoader<'_> {
     ///
     /// Journal stamps remain only if a file of the journal is missing.
     fn prepare_directory(&mut self) -> Result<DirectoryContents> {
-        let mut is_replayed = false;
-        // Each step that changes the segments starts over, with a new listing of the directory.
+        let mut contents = self.clean_up_and_list()?;
+        if !contents.journal_stamps.is_empty() {
+            self.replay_journal(&contents.journal_stamps)?;
+            contents = self.clean_up_and_list()?;
+        }
+        if self.cause(&contents) == RecoveryCause::Reopen {
+            return Ok(contents);
+        }
         loop {
-            let mut replaced = SortedSet::new();
-            let result = clean_up_directory(self.dir, &mut replaced, &|base, len| self.open_segment(base, len));
-            self.replaced.extend(replaced);
-            let mut contents = result?;
-            if !is_replayed && !contents.journal_stamps.is_empty() {
-                self.replay_journal(&contents.journal_stamps)?;
-                is_replayed = true;
-                continue;
-            }
-            let is_reopen = !self.open_segments.is_empty();
-            if is_reopen {
+            let merges = self.find_merges(&contents)?;
+            if !merges.is_empty() {
+                let set_aside = |base| self.quarantine(base, &mut Vec::new());
+                for merge in &merges {
+                    replace_sources(self.dir, &mut contents.snapshots, merge, self.segment_config, &set_aside)?;
+                }
+            } else if !contents.has_flags
+                && let Some(split) = SegmentSplit::find(self.dir, &contents.segment_files, self.segment_config)?
+            {
+                split.commit(self.dir, &mut contents.snapshots)?;
+            } else {
                 return Ok(contents);
             }
-            let has_replaced_sources = self.replace_merged_sources(&mut contents)?;
-            if has_replaced_sources {
-                continue;
-            }
-            let is_import = !contents.has_flags;
-            if is_import {
-                let has_split_segment = segment_split::split_next(self.dir, &mut contents, self.segment_config)?;
-                if has_split_segment {
-                    continue;
-                }
-            }
-            return Ok(contents);
+            contents = self.clean_up_and_list()?;
         }
     }
 
-    /// Removes the segments that a merged segment replaces. Returns `false` if there is no merged segment.
-    fn replace_merged_sources(&self, contents: &mut DirectoryContents) -> Result<bool> {
+    fn clean_up_and_list(&mut self) -> Result<DirectoryContents> {
+        let mut replaced = SortedSet::new();
+        let result = clean_up_directory(self.dir, &mut replaced, &|base, len| self.open_segment(base, len));
+        self.replaced.extend(replaced);
+        result
+    }
+
+    fn find_merges(&self, contents: &DirectoryContents) -> Result<Vec<Merge>> {
         if contents.segment_files.len() < 2 {
-            return Ok(false);
+            return Ok(Vec::new());
         }
         let storage = &*self.dir.storage;
         let inventory = Inventory::read(storage, &self.dir.path)?;
-        let merges = find_merges(storage, &self.dir.path, &contents.segment_files, contents.has_flags, &inventory)?;
-        let set_aside = |base| self.quarantine(base, &mut Vec::new());
-        for merge in &merges {
-            replace_sources(self.dir, &mut contents.snapshots, merge, self.segment_config, &set_aside)?;
-        }
-        Ok(!merges.is_empty())
+        find_merges(storage, &self.dir.path, &contents.segment_files, contents.has_flags, &inventory)
     }
 
     /// Returns whether records may have been lost with the journal, given the stamps that remain after the replay.
@@ -440,24 +461,24 @@ impl LogLoader<'_> {
         stored_flags: Option<PartitionFlags>,
         mut expected: ExpectedLog,
         log_start: Offset,
-        is_new: bool,
     ) -> Result<RecoveryState> {
         let DirectoryContents { segment_files, snapshots, saved_tails, .. } = contents;
         // A crash during creation can leave an empty first segment without a flags file.
         let has_only_initial_segment = segment_files.iter().all(|file| *file == (FIRST_OFFSET, 0));
-        let is_unwritten = is_new || (log_start == FIRST_OFFSET && has_only_initial_segment);
-        let flags = match stored_flags {
-            Some(flags) => flags,
-            None => self.write_initial_flags(is_unwritten)?,
+        let origin = match stored_flags {
+            Some(flags) => Origin::Existing(flags),
+            None if log_start == FIRST_OFFSET && has_only_initial_segment => Origin::Created,
+            None => Origin::Imported,
         };
+        let flags = self.ensure_flags(origin)?;
         let epochs = self.read_valid_epochs()?;
-        let imported = stored_flags.is_none() && !is_unwritten;
+        let imported = origin == Origin::Imported;
         let rebuild_epochs = imported || epochs.entries().is_empty();
         let mut segments = Vec::with_capacity(segment_files.len());
         for (base, len) in segment_files {
             segments.push(self.open_segment(base, len)?);
         }
-        if is_unwritten && stored_flags.is_none() {
+        if origin == Origin::Created {
             expected.has_had_gaps = false;
         }
         Ok(RecoveryState {
@@ -482,27 +503,25 @@ impl LogLoader<'_> {
                 TxnIndexChecksums::default()
             },
             now: self.clock.wall(),
-            report: RecoveryReport {
-                clean_shutdown: self.clean_shutdown || is_new,
-                imported,
-                ..RecoveryReport::default()
-            },
+            report: RecoveryReport { clean_shutdown: self.clean_shutdown, imported, ..RecoveryReport::default() },
         })
     }
 
-    /// Creates the flags file of a partition that has none, and returns the flags.
-    fn write_initial_flags(&self, is_unwritten: bool) -> Result<PartitionFlags> {
-        let flags = if is_unwritten {
-            // Most partitions in a log get an idempotent producer. Setting a flag later would cost three more fsyncs.
-            let expects_producers = !self.dir.is_unmanaged() && !self.dir.fails_on_corruption();
-            let has_unsynced_rolls = match self.config.durability {
-                Durability::Os => true,
-                Durability::Auto => self.dir.is_replica(),
-                Durability::Sync => false,
-            };
-            PartitionFlags { has_producers: expects_producers, has_unsynced_rolls, ..PartitionFlags::NONE }
-        } else {
-            PartitionFlags::UNKNOWN
+    /// Returns the partition's flags, and creates their file if there is none.
+    fn ensure_flags(&self, origin: Origin) -> Result<PartitionFlags> {
+        let flags = match origin {
+            Origin::Existing(flags) => return Ok(flags),
+            Origin::Imported => PartitionFlags::UNKNOWN,
+            Origin::Created => {
+                // Most partitions in a log get an idempotent producer. Setting a flag later costs three more fsyncs.
+                let expects_producers = !self.dir.is_unmanaged() && !self.dir.fails_on_corruption();
+                let has_unsynced_rolls = match self.config.durability {
+                    Durability::Os => true,
+                    Durability::Auto => self.dir.is_replica(),
+                    Durability::Sync => false,
+                };
+                PartitionFlags { has_producers: expects_producers, has_unsynced_rolls, ..PartitionFlags::NONE }
+            }
         };
         self.dir.write_flags(flags)?;
         Ok(flags)
@@ -580,7 +599,7 @@ impl LogLoader<'_> {
     /// Verifies the part of the log that needs it. Returns the position from which the log may be unsynced.
     fn verify_segments(&self, state: &mut RecoveryState, has_active_txn_index: bool) -> Result<LogPosition> {
         let last = state.segments.len() - 1;
-        let epochs_are_unknown = state.epochs.entries().is_empty() && state.rebuild_epochs;
+        let epochs_are_unknown = state.epochs.entries().is_empty();
         if state.report.clean_shutdown && !epochs_are_unknown && state.replay_from.is_none() {
             if let Some(end) = confirmed_clean_end(state, &state.segments[last], has_active_txn_index)? {
                 state.end = end;
@@ -669,22 +688,7 @@ impl LogLoader<'_> {
         if let Some(magic) = tail.legacy_magic {
             return Err(Error::Other(OtherError::LegacyFormat { path, position, magic }));
         }
-        let is_unreadable = reason == Corruption::Unreadable;
-        if is_unreadable {
-            let bytes = state.segments[index].size() - position;
-            self.expect_unreadable_records(state, bytes);
-        } else if tail.cause != TailCause::InterruptedWrite {
-            match state.expected.crash_damage_at(state.end) {
-                CrashDamage::None => {}
-                CrashDamage::LastWrite if tail.cause == TailCause::Other => self.record_unknown_loss(state),
-                // The records may have been acknowledged without a sync.
-                CrashDamage::LastWrite | CrashDamage::Any => {
-                    if self.config.durability != Durability::Sync {
-                        state.report.suspect(PossibleLoss::Unsynced);
-                    }
-                }
-            }
-        }
+        self.estimate_loss(state, index, tail);
         let is_active = index + 1 == state.segments.len();
         let is_corruption = is_active && state.expected.crash_damage_at(state.end) == CrashDamage::None;
         if is_corruption && self.dir.fails_on_corruption() {
@@ -694,7 +698,7 @@ impl LogLoader<'_> {
         if tail.all_zeros {
             return segment.truncate_zeros(position);
         }
-        if is_corruption && (is_unreadable || self.reserves_lost_offsets()) {
+        if is_corruption && (reason == Corruption::Unreadable || self.reserves_lost_offsets()) {
             state.corrupt_tail = Some((position, reason));
             return Ok(());
         }
@@ -712,14 +716,26 @@ impl LogLoader<'_> {
         segment.truncate_bytes(position)
     }
 
-    /// Raises the expected end of the log above the records in an unreadable tail of `bytes` bytes.
-    fn expect_unreadable_records(&self, state: &mut RecoveryState, bytes: u64) {
-        // After a crash, their number is unknown. Leave room for one per byte, so that they keep their offsets if they
-        // become readable again. A replica gets them from the others instead.
-        let count = if self.clean_shutdown || self.dir.is_replica() { 1 } else { bytes };
-        let found_end = state.end.max(state.log_start);
-        state.expected.end = state.expected.end.max(found_end.plus(count));
-        state.report.suspect(PossibleLoss::Unsynced);
+    /// Records what may have been lost with the invalid tail of the segment at `index`.
+    fn estimate_loss(&self, state: &mut RecoveryState, index: usize, tail: &InvalidTail) {
+        if tail.reason == Corruption::Unreadable {
+            // After a crash, the number of records is unknown. Leave room for one per byte, so that they keep their
+            // offsets if they become readable again. A replica gets them from the others instead.
+            let bytes = state.segments[index].size() - tail.position;
+            state.expect_more(if self.clean_shutdown || self.dir.is_replica() { 1 } else { bytes });
+            state.report.suspect(PossibleLoss::Unsynced);
+            return;
+        }
+        match (state.expected.crash_damage_at(state.end), &tail.cause) {
+            (CrashDamage::None, _) | (_, TailCause::InterruptedWrite) => {}
+            (CrashDamage::LastWrite, TailCause::Other) => self.record_unknown_loss(state),
+            // The records may have been acknowledged without a sync.
+            (CrashDamage::LastWrite | CrashDamage::Any, _) => {
+                if self.config.durability != Durability::Sync {
+                    state.report.suspect(PossibleLoss::Unsynced);
+                }
+            }
+        }
     }
 
     /// Fails if synced records are corrupt or missing.
@@ -789,15 +805,8 @@ impl LogLoader<'_> {
         if state.report.clean_shutdown {
             return Ok(end);
         }
-        let requires_sync = self.config.durability != Durability::Os;
         let had_failed_sync = self.dir.has_failed_sync()?;
-        // Without this flag, the next recovery takes the sealed segments to be synced. It may have been lost.
-        let must_sync_sealed = !state.flags.has_unsynced_rolls && from.segment + 1 < state.segments.len();
-        // A power loss must not bring a cut tail back, since no recovery examines a sealed segment whose records are
-        // all synced. The recovery that cut it may have been interrupted.
-        let has_cut_tail = state.report.truncated_tail.is_some()
-            || state.segments.last().is_some_and(|active| state.saved_tails.has_tail_of(active));
-        let syncs_segments = requires_sync || must_sync_sealed || has_cut_tail;
+        let scope = self.sync_scope(state, from);
         // After a failed fsync, later fsyncs only cover data that is written again. Always assume such a failure,
         // because the previous process may have been unable to record it.
         for (index, segment) in state.segments.iter_mut().enumerate().skip(from.segment) {
@@ -806,7 +815,7 @@ impl LogLoader<'_> {
                 start = start.max(segment.reader().approximate_position(rewrite_from)?);
             }
             segment.rewrite(start)?;
-            if syncs_segments {
+            if scope != SyncScope::Nothing {
                 segment.reader().sync()?;
             }
         }
@@ -814,12 +823,30 @@ impl LogLoader<'_> {
         if had_failed_sync {
             self.dir.clear_failed_sync()?;
         }
-        if !requires_sync {
-            if syncs_segments {
-                self.dir.sync_directory()?;
-            }
-            return Ok(state.recovery_point.min(end));
+        match scope {
+            SyncScope::Nothing => {}
+            SyncScope::Segments => self.dir.sync_directory()?,
+            SyncScope::Everything => return self.move_recovery_point_to_end(state),
         }
+        Ok(state.recovery_point.min(end))
+    }
+
+    fn sync_scope(&self, state: &RecoveryState, from: LogPosition) -> SyncScope {
+        if self.config.durability != Durability::Os {
+            return SyncScope::Everything;
+        }
+        // Without this flag, the next recovery takes the sealed segments to be synced. It may have been lost.
+        let must_sync_sealed = !state.flags.has_unsynced_rolls && from.segment + 1 < state.segments.len();
+        // A power loss must not bring a cut tail back, since no recovery examines a sealed segment whose records are
+        // all synced. The recovery that cut it may have been interrupted.
+        let has_cut_tail = state.report.truncated_tail.is_some()
+            || state.segments.last().is_some_and(|active| state.saved_tails.has_tail_of(active));
+        if must_sync_sealed || has_cut_tail { SyncScope::Segments } else { SyncScope::Nothing }
+    }
+
+    /// Returns the new recovery point. The segments must be synced.
+    fn move_recovery_point_to_end(&self, state: &mut RecoveryState) -> Result<Offset> {
+        let end = state.end;
         // No later recovery would replace a snapshot below the recovery point that a power loss has torn.
         for offset in state.snapshots.unsynced() {
             match snapshot_files::sync(self.dir, offset) {
@@ -860,8 +887,7 @@ impl LogLoader<'_> {
         // exactly at the log end has no records yet and is kept.
         let highest_epoch = state.epochs.latest().max(state.flags.highest_epoch);
         state.epochs.truncate_from_end(end.plus(1));
-        let log_start = state.log_start;
-        let log_start = self.dir.tier.log_start().unwrap_or(log_start);
+        let log_start = self.dir.tier.log_start().unwrap_or(state.log_start);
         state.epochs.truncate_from_start(log_start);
         let manages_epochs = self.config.high_watermark_mode == HighWatermarkMode::Automatic;
         let next = match highest_epoch {

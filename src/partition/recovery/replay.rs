@@ -86,6 +86,12 @@ impl RecoveryState {
         }
     }
 
+    /// Raises the expected end of the log to at least `count` offsets after the last valid batch.
+    pub(crate) fn expect_more(&mut self, count: u64) {
+        let found_end = self.end.max(self.log_start);
+        self.expected.end = self.expected.end.max(found_end.plus(count));
+    }
+
     /// Returns the base offset and size of each segment.
     pub(crate) fn segment_sizes(&self) -> Vec<(Offset, u64)> {
         self.segments.iter().map(|segment| (segment.base_offset(), segment.size())).collect()
