@@ -22,13 +22,13 @@ use bytes::Bytes;
 
 use crate::error::{Error, Result};
 use crate::partition::metadata::inventory::Inventory;
-use crate::partition::metadata::partition_dir::{PartitionDir, PartitionFlags};
+use crate::partition::metadata::partition_dir::{PartitionDir, PartitionFlags, file_base_offset};
 use crate::partition::producers::snapshot_files::SnapshotFiles;
 use crate::record::batches::Batches;
 use crate::record::header::BatchHeader;
 use crate::segment::{FileScan, IndexSource, OffsetIndex, ReadBounds, Region, Segment, SegmentConfig, SegmentFileName};
 use crate::storage::checkpoint::read_all;
-use crate::storage::{Storage, StorageFile};
+use crate::storage::{DirEntry, Storage, StorageFile};
 use crate::types::Offset;
 use crate::util::trace;
 
@@ -44,19 +44,24 @@ pub(crate) struct Merge {
     /// The size in bytes of the part that belongs to the log. The rest is also in a source that is kept.
     pub(crate) len: u64,
     file_len: u64,
-    pub(crate) replaced: Vec<ReplacedSegment>,
+    /// The base offset of each later segment that it overlaps, and what becomes of that segment.
+    sources: Vec<(Offset, SourceAction)>,
 }
 
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ReplacedSegment {
-    pub(crate) base_offset: Offset,
-    /// Whether the merged segment has all records of this segment.
-    is_duplicate: bool,
+/// What recovery does with a source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SourceAction {
+    /// The merged segment has all of its records.
+    Delete,
+    /// The merged segment replaces it, but lacks some of its records, or may do so.
+    SetAside,
+    /// It has all of the overlapping batches and more, so the merged segment is cut before them.
+    Keep,
 }
 
 impl Merge {
     pub(crate) fn replaces(&self, base: Offset) -> bool {
-        self.replaced.iter().any(|source| source.base_offset == base)
+        self.sources.iter().any(|&(source, action)| source == base && action != SourceAction::Keep)
     }
 }
 
@@ -99,10 +104,9 @@ fn find_merge(
     let file = ScannedFile::open(storage, directory, base_offset, "")?;
     let mut merged = file.batches_from(next_base)?;
     merged.skip_below(next_base)?;
-    let mut len = file_len;
-    let mut replaced = Vec::new();
+    let mut merge = Merge { base_offset, len: file_len, file_len, sources: Vec::new() };
     let mut overlapping_batches = 0;
-    let mut has_unique_original = false;
+    let mut is_proven = false;
     for (index, &(source_base, _)) in later.iter().enumerate() {
         let Some(first_batch) = &merged.current else { break };
         let overlap_position = first_batch.position;
@@ -112,53 +116,38 @@ fn find_merge(
         };
         let source = ScannedFile::open(storage, directory, source_base, "")?;
         let Some(overlap) = compare(&mut merged, &source, end)? else { return Ok(None) };
-        overlapping_batches += overlap.copied + overlap.unmatched;
-        if overlapping_batches == 1
-            && let Some(checksum) = overlap.original_checksum
-        {
-            has_unique_original = source.count_batches_with(checksum)? == 1;
+        overlapping_batches += overlap.batches;
+        if overlapping_batches > 1 {
+            is_proven = true;
+        } else if let Some(checksum) = overlap.original_checksum {
+            // A single overlapping batch may just have a corrupt base offset, and match the source because the log has
+            // several identical batches. It therefore proves a merge only if its original is unique in the source.
+            is_proven = source.count_batches_with(checksum)? == 1;
         }
-        let ends_inside_source = merged.current.is_none() && overlap.source_continues;
-        if !ends_inside_source {
-            replaced.push(ReplacedSegment { base_offset: source_base, is_duplicate: overlap.is_duplicate });
-        } else if overlap.unmatched == 0 {
-            // The source has all of the overlapping batches and more. Keep it, and cut the merged segment before them.
-            len = overlap_position;
-        } else {
-            // Each file has batches that the other lacks, so neither can replace the other.
-            return Ok(None);
+        if overlap.action == SourceAction::Keep {
+            merge.len = overlap_position;
         }
+        merge.sources.push((source_base, overlap.action));
     }
-    // A single overlapping batch may just have a corrupt base offset, and match the source because the log has several
-    // identical batches. It therefore proves a merge only if its original is unique in the source.
-    let is_merge = overlapping_batches > 1 || has_unique_original;
-    if is_merge && !merged.follows_corruption {
-        Ok(Some(Merge { base_offset, len, file_len, replaced }))
-    } else {
-        Ok(None)
-    }
+    Ok(if is_proven && !merged.follows_corruption { Some(merge) } else { None })
 }
 
 /// The result of comparing a merged segment with one source.
-#[derive(Default)]
 struct Overlap {
-    /// The number of merged batches that come from a batch of the source.
-    copied: u64,
-    /// The number of merged batches at whose offsets the source has no batch.
-    unmatched: u64,
+    /// The number of merged batches in the offset range of the source.
+    batches: u64,
     /// The checksum of the last source batch that was copied.
     original_checksum: Option<u32>,
-    /// Whether the source has, or may have, records after the last merged batch.
-    source_continues: bool,
-    /// Whether the merged segment has all records of the source.
-    is_duplicate: bool,
+    action: SourceAction,
 }
 
 /// Compares the batches of `merged` below `end` with those of `source`, and moves past them. Returns `None` if one of
 /// them is corrupt or contradicts the source.
 fn compare(merged: &mut BatchReader<'_>, source: &ScannedFile<'_>, end: Offset) -> Result<Option<Overlap>> {
     let mut originals = source.batches()?;
-    let mut overlap = Overlap::default();
+    let mut original_checksum = None;
+    let mut copied_batches = 0;
+    let mut unmatched_batches = 0;
     let mut copied_records = 0;
     while let Some(batch) = merged.current.take_if(|batch| batch.header.base_offset() < end) {
         let header = &batch.header;
@@ -172,19 +161,28 @@ fn compare(merged: &mut BatchReader<'_>, source: &ScannedFile<'_>, end: Offset) 
                 if !batch.is_copy_of(original) {
                     return Ok(None);
                 }
-                overlap.copied += 1;
-                overlap.original_checksum = Some(original.header.checksum());
+                copied_batches += 1;
+                original_checksum = Some(original.header.checksum());
                 copied_records += u64::from(header.record_count());
                 originals.advance()?;
             }
-            _ => overlap.unmatched += 1,
+            _ => unmatched_batches += 1,
         }
         merged.advance()?;
     }
-    overlap.source_continues = originals.current.is_some() || originals.follows_corruption;
-    overlap.is_duplicate =
-        !overlap.source_continues && !originals.has_corruption && originals.records == copied_records;
-    Ok(Some(overlap))
+    let source_may_continue = originals.current.is_some() || originals.follows_corruption;
+    let action = if source_may_continue && merged.current.is_none() {
+        if unmatched_batches > 0 {
+            // Each file has batches that the other lacks, so neither can replace the other.
+            return Ok(None);
+        }
+        SourceAction::Keep
+    } else if source_may_continue || originals.has_corruption || originals.records != copied_records {
+        SourceAction::SetAside
+    } else {
+        SourceAction::Delete
+    };
+    Ok(Some(Overlap { batches: copied_batches + unmatched_batches, original_checksum, action }))
 }
 
 /// Removes the sources of `merge` from the directory. A source with records that the merged segment lacks is passed to
@@ -214,14 +212,19 @@ pub(crate) fn replace_sources(
     dir.remove(&SegmentFileName::new(base, ".index").to_string())?;
     dir.remove(&SegmentFileName::new(base, ".timeindex").to_string())?;
     dir.sync_directory()?;
-    for source in &merge.replaced {
-        let name = SegmentFileName::log(source.base_offset).to_string();
-        if source.is_duplicate {
-            trace::info(&dir.join(&name), || format!("deleting a segment that was merged into segment {base}"));
-            dir.remove(&name)?;
-        } else {
-            trace::warn(&dir.join(&name), || format!("setting aside a segment that was compacted into segment {base}"));
-            set_aside(source.base_offset)?;
+    for &(source, action) in &merge.sources {
+        let name = SegmentFileName::log(source).to_string();
+        let path = dir.join(&name);
+        match action {
+            SourceAction::Delete => {
+                trace::info(&path, || format!("deleting a segment that was merged into segment {base}"));
+                dir.remove(&name)?;
+            }
+            SourceAction::SetAside => {
+                trace::warn(&path, || format!("setting aside a segment that was compacted into segment {base}"));
+                set_aside(source)?;
+            }
+            SourceAction::Keep => continue,
         }
         dir.sync_directory()?;
     }
@@ -250,10 +253,8 @@ fn shorten_merged_segment(dir: &PartitionDir, merge: &Merge, config: &SegmentCon
 pub(crate) fn current_segments<'a>(
     storage: &dyn Storage,
     directory: &Path,
-    entries: &'a [crate::storage::DirEntry],
-) -> Vec<(Offset, &'a crate::storage::DirEntry)> {
-    use crate::partition::metadata::partition_dir::file_base_offset;
-
+    entries: &'a [DirEntry],
+) -> Vec<(Offset, &'a DirEntry)> {
     let files = |suffix| {
         let all = entries.iter().filter(|entry| !entry.is_directory);
         all.filter_map(move |entry| Some((SegmentFileName::parse_offset(&entry.name, suffix)?, entry)))
