@@ -19,7 +19,7 @@ use super::grouping::{GroupCandidate, first_group_len};
 use super::live_counts::LiveRecordCounts;
 use super::offset_map::OffsetMap;
 use super::plan::CompactionPlan;
-use super::record_filter::{BatchRetention, RecordFilter, TransactionTracker};
+use super::record_filter::{BatchRetention, IfEmpty, RecordFilter, TransactionTracker};
 use super::report::CompactionReport;
 use super::segment_writer::CleanedSegmentWriter;
 use crate::error::{Error, Result};
@@ -165,8 +165,9 @@ impl CopyPass {
         let bounds = plan.read_bounds(plan.end_offsets.get(group.index).copied());
         let (position, next_offset) =
             source.skip_batches_while(start_position, max_bytes, group.next_offset, bounds, &mut |header, bytes| {
-                let skip = filter.try_skip(header, bytes, transactions);
+                let skip = filter.can_skip(header, bytes);
                 if skip {
+                    transactions.track_batch(header, &BatchRetention::Delete);
                     records_dropped += u64::from(header.record_count());
                 }
                 skip
@@ -229,8 +230,8 @@ impl CopyPass {
         let mut written = 0;
         for batch in batches {
             group.position += batch.header().size();
-            let must_keep_header = group.must_keep_header(source, run.next_offset(&group.output));
-            let decision = filter.filter_batch(&batch, &mut self.transactions, &mut self.deferred, must_keep_header);
+            let if_empty = group.if_empty(source, run.next_offset(&group.output));
+            let decision = filter.filter_batch(&batch, &mut self.transactions, &mut self.deferred, if_empty);
             group.next_offset = batch.header().next_offset();
             if let Some(marker) = decision.removed_marker {
                 group.removed_markers.push(marker);
@@ -351,10 +352,10 @@ fn rewrite<'a>(
 impl SegmentGroup {
     /// Returns whether the batch of `source` that ends at `position` must keep its header, given the end offset of the
     /// output so far. The module documentation explains why the group's last batch may have to.
-    fn must_keep_header(&self, source: &SegmentReader, output_end: Offset) -> bool {
+    fn if_empty(&self, source: &SegmentReader, output_end: Offset) -> IfEmpty {
         let ends_group = self.index == self.last_non_empty && self.position == source.size();
         let output_reaches_source = self.index == self.sources.start || output_end > source.base_offset();
-        ends_group && (self.is_final || !output_reaches_source)
+        if ends_group && (self.is_final || !output_reaches_source) { IfEmpty::KeepHeader } else { IfEmpty::MayDelete }
     }
 
     /// Adds what remains of a batch that had `original_records` records to the output. Returns the size of `bytes`.

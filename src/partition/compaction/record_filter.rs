@@ -89,48 +89,37 @@ pub(super) struct TransactionTracker {
     retained_markers: SortedMap<ProducerId, Offset>,
 }
 
+/// What a pass has done with the data batches before a marker.
+#[derive(Default)]
+struct EndedTransaction {
+    /// Whether the pass has read any. The marker must then outlive the pass.
+    had_data: bool,
+    /// Whether none remains after the pass, so that the next one finds only the marker.
+    is_removed: bool,
+}
+
 impl TransactionTracker {
-    /// Tracks a batch. Returns `true` if it is a marker whose transaction had data in this pass.
-    fn on_batch_read(&mut self, header: &BatchHeader, control: Option<ControlRecord>) -> bool {
-        let Some(producer) = header.producer_id() else { return false };
-        if !header.is_transactional() {
-            return false;
-        }
-        if is_marker(control) {
-            return self.producers_with_data.remove(&producer);
-        }
-        if !header.is_control() {
+    /// Records what becomes of a batch that is not a marker.
+    pub(super) fn track_batch(&mut self, header: &BatchHeader, retention: &BatchRetention) {
+        let Some(producer) = header.producer_id() else { return };
+        if header.is_transactional() && !header.is_control() {
             self.producers_with_data.insert(producer);
+            if *retention != BatchRetention::Delete {
+                self.producers_with_retained_data.insert(producer);
+            }
         }
-        false
     }
 
-    /// Tracks which transactions keep a data batch. Returns `true` for a marker whose transaction keeps none.
-    fn track_retained_data(
-        &mut self,
-        header: &BatchHeader,
-        control: Option<ControlRecord>,
-        retention: &BatchRetention,
-    ) -> bool {
-        let Some(producer) = header.producer_id() else { return false };
-        if is_marker(control) {
-            let has_data = self.producers_with_retained_data.remove(&producer);
-            return !has_data;
-        }
-        if header.is_transactional() && !header.is_control() && *retention != BatchRetention::Delete {
-            self.producers_with_retained_data.insert(producer);
-        }
-        false
+    fn end_transaction(&mut self, marker: &BatchHeader) -> EndedTransaction {
+        let Some(producer) = marker.producer_id() else { return EndedTransaction::default() };
+        let had_data = if marker.is_transactional() { self.producers_with_data.remove(&producer) } else { false };
+        let keeps_data = self.producers_with_retained_data.remove(&producer);
+        EndedTransaction { had_data, is_removed: !keeps_data }
     }
 
-    /// If the batch is a transaction marker, remembers it if it is retained, and returns it if it is removed.
-    fn track_marker(
-        &mut self,
-        header: &BatchHeader,
-        control: Option<ControlRecord>,
-        retention: &BatchRetention,
-    ) -> Option<RemovedMarker> {
-        if !is_marker(control) || !header.is_transactional() {
+    /// Records what becomes of a marker, and returns it if it is removed.
+    fn track_marker(&mut self, header: &BatchHeader, retention: &BatchRetention) -> Option<RemovedMarker> {
+        if !header.is_transactional() {
             return None;
         }
         let producer = header.producer_id()?;
@@ -158,6 +147,13 @@ pub(super) enum BatchRetention {
     RetainEmpty,
     /// Remove the batch entirely.
     Delete,
+}
+
+/// What the copy pass needs of a batch that loses all its records.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum IfEmpty {
+    MayDelete,
+    KeepHeader,
 }
 
 /// Result of filtering one batch.
@@ -191,81 +187,88 @@ pub(super) struct RecordFilter<'a> {
 }
 
 impl RecordFilter<'_> {
-    /// Decides what to retain of a batch. If `must_keep_header` is set, at least the header is retained. Retained bytes
-    /// that a later round can remove are added to `deferred`.
+    /// Decides what to retain of a batch. Retained bytes that a later round can remove are added to `deferred`.
     pub(super) fn filter_batch(
         &self,
         batch: &Batch<'_>,
         transactions: &mut TransactionTracker,
         deferred: &mut DeferredBytes,
-        must_keep_header: bool,
+        if_empty: IfEmpty,
     ) -> FilterDecision {
         let header = batch.header();
-        let control = batch.control();
-        let mut txn_had_data = transactions.on_batch_read(header, control);
-        mutants::inject!(TXN_MARKER_REMOVED_EARLY, txn_had_data = false);
-        let is_abort_marker = matches!(control, Some(ControlRecord::Abort { .. }));
-        if header.base_offset() >= self.map_end {
-            let removed_marker = transactions.track_marker(header, control, &BatchRetention::Retain);
-            let aborted = if is_abort_marker { self.aborted.ended_by(header) } else { None };
-            return FilterDecision { retention: BatchRetention::Retain, aborted, removed_marker };
-        }
-        let mut retention = if header.is_control() {
-            self.filter_control_batch(header, control, txn_had_data)
-        } else if self.aborted.contains_batch(header) {
-            BatchRetention::Delete
-        } else {
-            self.filter_data_batch(batch, deferred)
+        let mut retention = match batch.control() {
+            Some(ControlRecord::Abort { .. } | ControlRecord::Commit { .. }) => {
+                return self.filter_marker(batch, transactions, deferred, if_empty);
+            }
+            Some(_) => BatchRetention::Retain,
+            None if header.base_offset() >= self.map_end => BatchRetention::Retain,
+            // An earlier pass has removed the control record, and kept only the header.
+            None if header.is_control() => BatchRetention::Delete,
+            None if self.aborted.contains_batch(header) => BatchRetention::Delete,
+            None => self.filter_data_batch(batch, deferred),
         };
-        let needs_header = must_keep_header || self.is_header_needed(header);
-        if retention == BatchRetention::Delete && needs_header {
-            retention = BatchRetention::RetainEmpty;
+        if retention == BatchRetention::Delete {
+            retention = self.filter_empty_batch(header, deferred, if_empty);
         }
-        let ends_removed_transaction = transactions.track_retained_data(header, control, &retention);
-        self.count_deferred(header, &retention, ends_removed_transaction, deferred);
-        let removed_marker = transactions.track_marker(header, control, &retention);
-        // As in Kafka, an aborted transaction keeps its index entry until a pass finds none of its batches.
-        let aborted = if is_abort_marker && txn_had_data { self.aborted.ended_by(header) } else { None };
+        transactions.track_batch(header, &retention);
+        FilterDecision { retention, aborted: None, removed_marker: None }
+    }
+
+    fn filter_marker(
+        &self,
+        batch: &Batch<'_>,
+        transactions: &mut TransactionTracker,
+        deferred: &mut DeferredBytes,
+        if_empty: IfEmpty,
+    ) -> FilterDecision {
+        let header = batch.header();
+        let mut transaction = transactions.end_transaction(header);
+        mutants::inject!(TXN_MARKER_REMOVED_EARLY, transaction.had_data = false);
+        let is_abort = matches!(batch.control(), Some(ControlRecord::Abort { .. }));
+        let mut aborted = if is_abort { self.aborted.ended_by(header) } else { None };
+        let mut retention = BatchRetention::Retain;
+        if header.base_offset() < self.map_end {
+            if !transaction.had_data {
+                // As in Kafka, an aborted transaction keeps its index entry until a pass finds none of its batches.
+                aborted = None;
+                retention = self.filter_marker_without_data(header);
+            }
+            if retention == BatchRetention::Delete {
+                retention = self.filter_empty_batch(header, deferred, if_empty);
+            } else if transaction.is_removed {
+                self.defer_marker(header, deferred);
+            }
+        }
+        let removed_marker = transactions.track_marker(header, &retention);
         FilterDecision { retention, aborted, removed_marker }
     }
 
-    /// Adds a retained batch to `deferred` if it is an empty batch or a marker that a later round can remove.
-    fn count_deferred(
+    /// Decides whether a batch that loses all its records keeps its header.
+    fn filter_empty_batch(
         &self,
         header: &BatchHeader,
-        retention: &BatchRetention,
-        ends_removed_transaction: bool,
         deferred: &mut DeferredBytes,
-    ) {
-        match retention {
-            BatchRetention::RetainEmpty if self.is_last_of_producer(header) => {
-                deferred.add_producer_state(HEADER_BYTES as u64, self.producer_expiry);
-            }
-            BatchRetention::Retain | BatchRetention::Rewrite { .. } if ends_removed_transaction => {
-                if self.is_last_of_producer(header) {
-                    deferred.add_producer_state(header.size(), self.producer_expiry);
-                } else {
-                    deferred.add_marker(header, header.delete_horizon().unwrap_or(self.delete_horizon));
-                }
-            }
-            _ => {}
+        if_empty: IfEmpty,
+    ) -> BatchRetention {
+        if if_empty == IfEmpty::MayDelete && !self.is_header_needed(header) {
+            return BatchRetention::Delete;
+        }
+        if self.is_last_of_producer(header) {
+            deferred.add_producer_state(HEADER_BYTES as u64, self.producer_expiry);
+        }
+        BatchRetention::RetainEmpty
+    }
+
+    /// Records when a later round can remove a marker whose transaction has no data left.
+    fn defer_marker(&self, header: &BatchHeader, deferred: &mut DeferredBytes) {
+        if self.is_last_of_producer(header) {
+            deferred.add_producer_state(header.size(), self.producer_expiry);
+        } else {
+            deferred.add_marker(header, header.delete_horizon().unwrap_or(self.delete_horizon));
         }
     }
 
-    /// Decides what to retain of a control batch. `txn_had_data` is whether this pass saw data from its transaction.
-    fn filter_control_batch(
-        &self,
-        header: &BatchHeader,
-        control: Option<ControlRecord>,
-        txn_had_data: bool,
-    ) -> BatchRetention {
-        if control.is_none() {
-            // An earlier pass has removed the record, and kept only the header.
-            return BatchRetention::Delete;
-        }
-        if !is_marker(control) || txn_had_data {
-            return BatchRetention::Retain;
-        }
+    fn filter_marker_without_data(&self, header: &BatchHeader) -> BatchRetention {
         if self.can_remove_marker(header) {
             return BatchRetention::Delete;
         }
@@ -276,15 +279,11 @@ impl RecordFilter<'_> {
     }
 
     /// Returns whether a batch can be deleted unread, because all its records are superseded and its header is not
-    /// needed. If so, also tracks it in `transactions`. `bytes` must start with the batch header.
-    pub(super) fn try_skip(&self, header: &BatchHeader, bytes: &[u8], transactions: &mut TransactionTracker) -> bool {
-        let skip = !header.is_control()
+    /// needed. `bytes` must start with the batch header.
+    pub(super) fn can_skip(&self, header: &BatchHeader, bytes: &[u8]) -> bool {
+        !header.is_control()
             && self.live_counts.liveness(header, bytes) == Some(BatchLiveness::AllSuperseded)
-            && !self.is_header_needed(header);
-        if skip {
-            transactions.on_batch_read(header, None);
-        }
-        skip
+            && !self.is_header_needed(header)
     }
 
     fn filter_data_batch(&self, batch: &Batch<'_>, deferred: &mut DeferredBytes) -> BatchRetention {
@@ -302,7 +301,8 @@ impl RecordFilter<'_> {
         self.map.prefetch(hashes.iter().filter_map(|hash| *hash));
         let mut retained = Vec::with_capacity(hashes.len());
         for (record, hash) in batch.records().zip(&hashes) {
-            let retain = self.should_retain_record(&record, *hash, is_past_horizon);
+            let is_expired_tombstone = is_past_horizon && record.value().is_none();
+            let retain = record.offset() >= self.map_end || (self.is_latest(&record, *hash) && !is_expired_tombstone);
             retained.push(retain);
             if retain {
                 retained_count += 1;
@@ -327,14 +327,10 @@ impl RecordFilter<'_> {
         BatchRetention::Rewrite { retained, delete_horizon }
     }
 
-    fn should_retain_record(&self, record: &RecordView<'_>, key: Option<KeyHash>, is_past_horizon: bool) -> bool {
-        if record.offset() >= self.map_end {
-            return true;
-        }
+    /// Returns whether the record has a key that does not occur at a later offset.
+    fn is_latest(&self, record: &RecordView<'_>, key: Option<KeyHash>) -> bool {
         let Some(key) = key else { return false };
-        let is_superseded = self.map.get(key).is_some_and(|latest| latest > record.offset());
-        let is_expired_tombstone = record.value().is_none() && is_past_horizon;
-        !is_superseded && !is_expired_tombstone
+        self.map.get(key).is_none_or(|latest| latest <= record.offset())
     }
 
     /// Returns whether a marker whose transaction had no data in this pass can be removed.
@@ -375,11 +371,6 @@ impl RecordFilter<'_> {
             None => header.is_control() && header.producer_epoch() == Some(last.epoch),
         }
     }
-}
-
-/// Returns whether `control` is a transaction marker.
-fn is_marker(control: Option<ControlRecord>) -> bool {
-    matches!(control, Some(ControlRecord::Abort { .. } | ControlRecord::Commit { .. }))
 }
 
 fn retain_all(header: &BatchHeader) -> Vec<bool> {
