@@ -239,8 +239,7 @@ impl PartitionSource {
         let merges = if is_swapping { Vec::new() } else { self.find_merges(&sizes, has_flags, &inventory)? };
         apply_merges(&mut segments, &merges);
         if !merges.is_empty() {
-            expected.has_had_gaps = true;
-            expected.unrecorded_segments.clear();
+            expected.allow_all_gaps();
         }
         let log_start = expected.log_start;
         remove_segments_below(&mut segments, log_start);

@@ -95,6 +95,12 @@ impl ExpectedLog {
         }
     }
 
+    /// Accepts the gaps of a compaction that the flags and the inventory do not record, such as a broker's.
+    pub(crate) fn allow_all_gaps(&mut self) {
+        self.has_had_gaps = true;
+        self.unrecorded_segments.clear();
+    }
+
     /// Returns whether the sealed segment at `base` may end before the next one starts.
     pub(crate) fn allows_gap_after(&self, base: Offset) -> bool {
         let is_incomplete = self.incomplete.iter().any(|offsets| offsets.start == base);

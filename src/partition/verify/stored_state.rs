@@ -4,7 +4,7 @@
 //! Kafka's checkpoints, that information comes from the inventory, the flags and the findings.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use super::problem::{Problem, ProblemKind};
 use super::stored_tier::StoredTier;
@@ -92,6 +92,15 @@ pub(crate) enum SegmentStatus {
     Incomplete,
 }
 
+/// An unfinished operation that has left `.log.swap` files, and that recovery would complete.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Swap {
+    /// A truncation is replacing the last batch with a shorter one, whose file follows all segments.
+    BatchSplit,
+    /// A compaction or a repair is replacing segments.
+    Segments,
+}
+
 /// The expected state of a partition's segments, according to its checkpoints and other metadata files.
 pub(crate) struct StoredState {
     /// The segments that should exist, by base offset.
@@ -104,8 +113,7 @@ pub(crate) struct StoredState {
     pub(crate) log_start: Offset,
     pub(crate) recovery_point: Offset,
     pub(crate) expected: ExpectedLog,
-    /// Whether a truncation was interrupted while it replaced the last batch with a `.log.swap` file.
-    pub(crate) is_splitting_batch: bool,
+    pub(crate) swap: Option<Swap>,
     /// Whether the partition was shut down cleanly.
     pub(crate) is_clean: bool,
     /// Whether the directory lacks taffrail's flags file, as a broker's does.
@@ -132,116 +140,94 @@ impl StoredState {
         let inventory = Inventory::read(storage, path)?;
         let entries = list_partition(storage, path)?;
         older_format::check_partition(path, &entries)?;
-        let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
         check_tier_supported(path, &entries)?;
         let checkpoints = local.offsets(name, parent);
+        let mut files = FileChecker { storage, path, entries: &entries, problems: local.problems };
+        // A lock file shows that the partition was last opened without its log, so the log's clean-shutdown file does
+        // not apply to the partition.
+        let is_clean = local.is_clean || (parent.is_clean && !files.exists(LOCK_FILE_NAME));
+        let is_imported = !files.exists(FLAGS_FILE);
 
-        let mut problems = local.problems.clone();
-        if exists(EXPORT_MARKER_FILE) {
-            let description = "an export into this directory was not finished";
-            problems.push(Problem::new(ProblemKind::Directory, &path.join(EXPORT_MARKER_FILE), description));
-        }
-        let flags = read_flags(storage, path, &mut problems)?;
-        check_user_metadata(storage, path, flags.unwrap_or(PartitionFlags::UNKNOWN), &mut problems)?;
+        // Read the other metadata files.
+        files.check_export();
+        let flags = files.read_flags()?;
+        files.check_user_metadata(flags.unwrap_or(PartitionFlags::UNKNOWN))?;
         let boot_start = inventory.boot_start(storage);
         let may_have_rebooted = boot_start.is_none();
         if may_have_rebooted {
-            // After a power loss, some records may be only in the log's write-ahead journal.
-            let log_directory = parent_of(path).unwrap_or(Path::new("."));
-            match journal::check_exists(storage, log_directory, &JournalStamp::find(path, &entries)) {
-                Err(error @ Error::CorruptFile { .. }) => {
-                    problems.push(Problem::new(ProblemKind::Records, path, error.to_string()));
-                }
-                result => result?,
-            }
+            files.check_journal()?;
         }
-        // A lock file shows that the partition was last opened without its log, so the log's clean-shutdown file does
-        // not apply to the partition.
-        let is_clean = local.is_clean || (parent.is_clean && !exists(LOCK_FILE_NAME));
-        let is_imported = !exists(FLAGS_FILE);
-
-        // Read the other metadata files. The invalid ones are added to `problems`.
-        let topic_id = partition_metadata::read(storage, &path.join(partition_metadata::NAME));
-        let epochs = read_epoch_cache(storage, path.join(EPOCH_CHECKPOINT_FILE));
-        let findings = read_findings(storage, path).map(Some);
-        let findings = Problem::record_if_invalid(&mut problems, findings)?.unwrap_or_default();
-        let checksums = match TxnIndexChecksums::read_file(storage, path) {
+        let findings = files.report_if_invalid(read_findings(storage, path))?;
+        let topic_id =
+            files.report_if_invalid(partition_metadata::read(storage, &path.join(partition_metadata::NAME)))?;
+        let epochs = files.report_if_invalid(read_epoch_cache(storage, path))?;
+        let txn_checksums = match TxnIndexChecksums::read_file(storage, path) {
             // The file is neither synced nor replaced atomically, and recovery writes it again.
-            Err(Error::CorruptFile { .. }) if !is_clean || may_have_rebooted => Ok(TxnIndexChecksums::default()),
-            result => result,
+            Err(Error::CorruptFile { .. }) if !is_clean || may_have_rebooted => TxnIndexChecksums::default(),
+            result => files.report_if_invalid(result)?,
         };
 
         // Determine the offsets that the segments must cover.
         let logs = files_with_suffix(&entries, ".log");
-        let is_metadata_log = name.topic.starts_with("__taffrail_");
-        let swaps = files_with_suffix(&entries, ".log.swap");
-        let last_segment = logs.last().map(|(base, _)| *base).max(inventory.active_base_offset());
-        let is_splitting_batch = matches!((last_segment, &swaps[..]), (Some(last), &[(swap, _)]) if last < swap);
+        let swap = find_swap(&entries, &logs, &inventory);
         let current: Vec<_> =
             current_segments(storage, path, &entries).iter().map(|(base, file)| (*base, file.len)).collect();
+        let is_metadata_log = name.topic.starts_with("__taffrail_");
         let evidence = Evidence {
-            files: if is_splitting_batch { &logs } else { &current },
+            files: if swap == Some(Swap::BatchSplit) { &logs } else { &current },
             inventory: &inventory,
             checkpoints,
             synced_marker: synced_marker::find(&entries),
             flags,
             findings: &findings,
-            writes: UnsyncedWrites::new(storage, &inventory, is_clean, exists(SYNC_FAILED_FILE)),
+            writes: UnsyncedWrites::new(storage, &inventory, is_clean, files.exists(SYNC_FAILED_FILE)),
             is_replica: parent.is_cluster_node && !is_metadata_log,
         };
-        let mut expected = ExpectedLog::new(&evidence);
-
-        // Recovery would first complete an interrupted compaction.
-        let is_swapping = !swaps.is_empty();
-        let merges =
-            if is_swapping { Vec::new() } else { find_merges(storage, path, &logs, !is_imported, &inventory)? };
-        if is_swapping || !merges.is_empty() {
-            expected.has_had_gaps = true;
-        }
-        if !merges.is_empty() {
-            expected.unrecorded_segments.clear();
-        }
-
         let mut state = Self {
             segments: SortedMap::new(),
-            merges,
+            merges: Vec::new(),
             // A Kafka broker syncs its indexes, so a power loss does not explain damage to any of them.
             boot_start: if is_imported { Offset::ZERO } else { boot_start.unwrap_or(Offset::MAX) },
             log_start: evidence.stored_log_start(),
             recovery_point: checkpoints.recovery_point.unwrap_or_default(),
-            expected,
-            is_splitting_batch,
+            expected: ExpectedLog::new(&evidence),
+            swap,
             is_clean,
             is_imported,
-            topic_id: Problem::record_if_invalid(&mut problems, topic_id)?,
-            epochs: Problem::record_if_invalid(&mut problems, epochs)?.unwrap_or_default(),
+            topic_id,
+            epochs,
             findings,
-            txn_checksums: Problem::record_if_invalid(&mut problems, checksums.map(Some))?.unwrap_or_default(),
+            txn_checksums,
             tier: StoredTier::default(),
-            problems,
+            problems: Vec::new(),
         };
+
+        // List the segments that recovery would keep. It would first complete an interrupted compaction.
+        match swap {
+            Some(_) => state.expected.has_had_gaps = true,
+            None => state.merges = find_merges(storage, path, &logs, /* has_flags */ !is_imported, &inventory)?,
+        }
+        if !state.merges.is_empty() {
+            state.expected.allow_all_gaps();
+        }
         state.list_segments(&entries, &inventory);
         if let Some(torn) = find_torn_segment(storage, path, &logs, &state.expected, state.epochs.entries())? {
             state.segments.retain(|base, _| *base <= torn);
         }
-        for (base, _) in swaps {
-            state.problems.extend(check_swap_file(storage, path, base)?);
+
+        for (base, _) in files_with_suffix(&entries, ".log.swap") {
+            files.problems.extend(check_swap_file(storage, path, base)?);
         }
-        state.check_snapshots(storage, path, &entries)?;
-        state.read_tier(storage, path, &entries)?;
+        files.check_snapshots(&state)?;
+        state.tier.local_log_start = state.log_start;
+        let tier_result = state.tier.read_file(storage, path, &entries);
+        files.report_if_corrupt(ProblemKind::Directory, tier_result)?;
+        state.problems = files.problems;
         Ok(state)
     }
 
-    fn read_tier(&mut self, storage: &dyn Storage, directory: &Path, entries: &[DirEntry]) -> Result<()> {
-        self.tier.local_log_start = self.log_start;
-        match self.tier.read_file(storage, directory, entries) {
-            Ok(()) => {}
-            Err(Error::CorruptFile { path, reason }) => {
-                self.problems.push(Problem::new(ProblemKind::Directory, &path, reason.to_string()));
-            }
-            Err(error) => return Err(error),
-        }
-        Ok(())
+    pub(crate) fn merge_at(&self, base: Offset) -> Option<&Merge> {
+        self.merges.iter().find(|merge| merge.base_offset == base)
     }
 
     /// Fills `segments` with the segment files that exist, and with those that other files show to be missing.
@@ -283,16 +269,71 @@ impl StoredState {
             self.segments.entry(base).or_insert(SegmentStatus::Incomplete);
         }
     }
+}
+
+/// Reads the files of one listing of a partition's directory, and collects their problems.
+struct FileChecker<'a> {
+    storage: &'a dyn Storage,
+    path: &'a Path,
+    entries: &'a [DirEntry],
+    problems: Vec<Problem>,
+}
+
+impl FileChecker<'_> {
+    fn exists(&self, name: &str) -> bool {
+        self.entries.iter().any(|entry| entry.name == name)
+    }
+
+    /// Returns the content of a file that a repair can rebuild. If it is invalid, reports that and returns the default.
+    fn report_if_invalid<T: Default>(&mut self, content: Result<T>) -> Result<T> {
+        Ok(Problem::record_if_invalid(&mut self.problems, content.map(Some))?.unwrap_or_default())
+    }
+
+    fn report_if_corrupt(&mut self, kind: ProblemKind, result: Result<()>) -> Result<()> {
+        let Err(Error::CorruptFile { path, reason }) = &result else { return result };
+        self.problems.push(Problem::new(kind, path, reason.to_string()));
+        Ok(())
+    }
+
+    fn check_export(&mut self) {
+        if self.exists(EXPORT_MARKER_FILE) {
+            let description = "an export into this directory was not finished";
+            self.problems.push(Problem::new(ProblemKind::Directory, &self.path.join(EXPORT_MARKER_FILE), description));
+        }
+    }
+
+    /// Reads the partition's flags as recovery does. An invalid file is reported, even if it can be corrected.
+    fn read_flags(&mut self) -> Result<Option<PartitionFlags>> {
+        let result = read_framed(self.storage, &self.path.join(FLAGS_FILE), FLAGS_VERSION, MAX_FLAGS_BYTES);
+        match self.report_if_invalid(result)? {
+            Some(bytes) => Ok(Some(PartitionFlags::parse(&bytes))),
+            None => PartitionFlags::read_or_unknown(self.storage, self.path),
+        }
+    }
+
+    fn check_user_metadata(&mut self, flags: PartitionFlags) -> Result<()> {
+        let result = user_metadata::read(self.storage, self.path, flags);
+        self.report_if_corrupt(ProblemKind::UserMetadata, result.map(drop))
+    }
+
+    /// Reports the loss of the log's write-ahead journal. After a power loss, some records may be only there.
+    fn check_journal(&mut self) -> Result<()> {
+        let log_directory = parent_of(self.path).unwrap_or(Path::new("."));
+        let result = journal::check_exists(self.storage, log_directory, &JournalStamp::find(self.path, self.entries));
+        let Err(error @ Error::CorruptFile { .. }) = &result else { return result };
+        self.problems.push(Problem::new(ProblemKind::Records, self.path, error.to_string()));
+        Ok(())
+    }
 
     /// Reports the invalid producer snapshots, except those that a crash may have torn. Recovery writes snapshots at
     /// any offset, and the writer from the recovery point onwards.
-    fn check_snapshots(&mut self, storage: &dyn Storage, directory: &Path, entries: &[DirEntry]) -> Result<()> {
-        for (offset, _) in files_with_suffix(entries, ".snapshot") {
-            if offset < self.boot_start || (!self.is_clean && offset >= self.recovery_point) {
+    fn check_snapshots(&mut self, state: &StoredState) -> Result<()> {
+        for (offset, _) in files_with_suffix(self.entries, ".snapshot") {
+            if offset < state.boot_start || (!state.is_clean && offset >= state.recovery_point) {
                 continue;
             }
-            let path = SegmentFileName::new(offset, ".snapshot").path_in(directory);
-            let bytes = Problem::record_if_invalid(&mut self.problems, read_all(storage, &path, MAX_SNAPSHOT_BYTES))?;
+            let path = SegmentFileName::new(offset, ".snapshot").path_in(self.path);
+            let bytes = self.report_if_invalid(read_all(self.storage, &path, MAX_SNAPSHOT_BYTES))?;
             if let Some(bytes) = bytes
                 && let Err(reason) = snapshot_codec::parse(&bytes, offset)
             {
@@ -323,36 +364,17 @@ fn check_swap_file(storage: &dyn Storage, directory: &Path, base: Offset) -> Res
     Ok(None)
 }
 
-/// Reads the partition's flags as recovery does. An invalid file is added to `problems`, even if it can be corrected.
-fn read_flags(storage: &dyn Storage, directory: &Path, problems: &mut Vec<Problem>) -> Result<Option<PartitionFlags>> {
-    let result = read_framed(storage, &directory.join(FLAGS_FILE), FLAGS_VERSION, MAX_FLAGS_BYTES);
-    match Problem::record_if_invalid(problems, result)? {
-        Some(bytes) => Ok(Some(PartitionFlags::parse(&bytes))),
-        None => PartitionFlags::read_or_unknown(storage, directory),
+fn find_swap(entries: &[DirEntry], logs: &[(Offset, u64)], inventory: &Inventory) -> Option<Swap> {
+    let last_segment = logs.last().map(|(base, _)| *base).max(inventory.active_base_offset());
+    match files_with_suffix(entries, ".log.swap").as_slice() {
+        [] => None,
+        [(base, _)] if last_segment.is_some_and(|last| last < *base) => Some(Swap::BatchSplit),
+        _ => Some(Swap::Segments),
     }
 }
 
-/// Adds a problem if the user metadata is corrupt or has been lost.
-fn check_user_metadata(
-    storage: &dyn Storage,
-    directory: &Path,
-    flags: PartitionFlags,
-    problems: &mut Vec<Problem>,
-) -> Result<()> {
-    match user_metadata::read(storage, directory, flags) {
-        Ok(_) => Ok(()),
-        Err(Error::CorruptFile { path, reason }) => {
-            problems.push(Problem::new(ProblemKind::UserMetadata, &path, reason.to_string()));
-            Ok(())
-        }
-        Err(error) => Err(error),
-    }
-}
-
-fn read_epoch_cache(storage: &dyn Storage, path: PathBuf) -> Result<Option<LeaderEpochCache>> {
-    let Some(entries) = read_epochs(storage, &path)? else { return Ok(None) };
-    match LeaderEpochCache::from_entries(entries) {
-        Ok(cache) => Ok(Some(cache)),
-        Err(reason) => Err(Error::CorruptFile { path, reason }),
-    }
+fn read_epoch_cache(storage: &dyn Storage, directory: &Path) -> Result<LeaderEpochCache> {
+    let path = directory.join(EPOCH_CHECKPOINT_FILE);
+    let entries = read_epochs(storage, &path)?.unwrap_or_default();
+    LeaderEpochCache::from_entries(entries).map_err(|reason| Error::CorruptFile { path, reason })
 }

@@ -15,14 +15,13 @@ use bytes::Bytes;
 
 use super::index_verifier::IndexVerifier;
 use super::problem::{PartitionSummary, Problem, ProblemKind};
-use super::stored_state::{SegmentStatus, StoredCheckpoints, StoredState};
+use super::stored_state::{SegmentStatus, StoredCheckpoints, StoredState, Swap};
 use crate::error::{Corruption, Error, Result};
 use crate::partition::corruption::findings::{FINDINGS_FILE, Findings};
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::EPOCH_CHECKPOINT_FILE;
 use crate::partition::producers::state::{ProducerState, parse_control_record};
-use crate::partition::recovery::merged_segments::Merge;
 use crate::partition::recovery::unsynced_tail::is_end_of_log;
 use crate::record::batches::Batches;
 use crate::record::control::ControlRecord;
@@ -89,6 +88,29 @@ impl PartitionVerifier<'_> {
     }
 }
 
+/// A segment that should exist.
+struct ExpectedSegment<'a> {
+    path: PathBuf,
+    /// These end at the next segment, or at the expected end of the log.
+    offsets: Range<Offset>,
+    kind: SegmentKind,
+    bounds: ReadBounds<'a>,
+}
+
+/// Determines where the batches of a segment may end.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SegmentKind {
+    /// It must reach the expected end of the log, and unsynced batches may follow.
+    Active,
+    /// It must reach the next segment.
+    Sealed,
+    /// It must reach the next segment, because the inventory does not confirm a gap. A gap may be the loss of a later
+    /// file, so its own indexes still apply.
+    Unrecorded,
+    /// Compaction may have left a gap before the next segment.
+    MayEndInGap,
+}
+
 /// One pass over the segments.
 struct Scan<'a> {
     verifier: &'a PartitionVerifier<'a>,
@@ -140,45 +162,37 @@ impl<'a> Scan<'a> {
         };
         let mut segments = state.segments.iter().peekable();
         while let Some((&base, &status)) = segments.next() {
-            let is_incomplete = status == SegmentStatus::Incomplete;
+            let next_base_offset = segments.peek().map(|(base, _)| **base);
+            let kind = match next_base_offset {
+                None => SegmentKind::Active,
+                Some(_) if status == SegmentStatus::Incomplete || !state.expected.has_had_gaps => SegmentKind::Sealed,
+                Some(_) if state.expected.allows_gap_after(base) => SegmentKind::MayEndInGap,
+                Some(_) => SegmentKind::Unrecorded,
+            };
             let bounds = ReadBounds {
-                next_base_offset: segments.peek().map(|(base, _)| **base),
+                next_base_offset,
                 contiguous: !state.expected.has_had_gaps,
                 leader_epochs: Some(epochs.entries()),
                 ..ReadBounds::default()
             };
             let path = SegmentFileName::log(base).path_in(verifier.path);
-            scan.next_offset = base;
-            let valid_bytes = scan.scan_segment(&path, is_incomplete, &bounds, on_bytes)?;
-            let must_reach_next = is_incomplete || !state.expected.allows_gap_after(base);
-            if let Some(end) = scan.missing_end(must_reach_next, &bounds) {
-                scan.report_unreadable(ProblemKind::Records, &path, valid_bytes, end, Corruption::Missing.to_string());
+            let end = next_base_offset.unwrap_or(state.expected.end);
+            let segment = ExpectedSegment { path, offsets: base..end, kind, bounds };
+            let valid_bytes = scan.scan_segment(&segment, on_bytes)?;
+            if scan.next_offset < end && kind != SegmentKind::MayEndInGap {
+                let description = Corruption::Missing.to_string();
+                scan.report_unreadable(ProblemKind::Records, &segment.path, valid_bytes, end, description);
             }
         }
         Ok(scan)
     }
 
-    /// If records are missing at the end of the segment that was just scanned, returns the offset at which that segment
-    /// should end. In a log with offset gaps, a sealed segment may legitimately end before the next one starts, unless
-    /// `must_reach_next` is set.
-    fn missing_end(&self, must_reach_next: bool, bounds: &ReadBounds<'_>) -> Option<Offset> {
-        let may_have_gap = bounds.next_base_offset.is_some() && !bounds.contiguous && !must_reach_next;
-        let end = bounds.next_base_offset.unwrap_or(self.state.expected.end);
-        if self.next_offset < end && !may_have_gap { Some(end) } else { None }
-    }
-
-    /// Checks the segment that starts at `next_offset`, and returns the byte position after its last valid batch.
-    fn scan_segment(
-        &mut self,
-        path: &Path,
-        is_incomplete: bool,
-        bounds: &ReadBounds<'_>,
-        on_bytes: &mut dyn FnMut(u64),
-    ) -> Result<u64> {
+    /// Checks a segment, and returns the byte position after its last valid batch.
+    fn scan_segment(&mut self, segment: &ExpectedSegment<'_>, on_bytes: &mut dyn FnMut(u64)) -> Result<u64> {
         let storage = self.verifier.storage;
-        let state = self.state;
-        let base = self.next_offset;
-        let next_base = bounds.next_base_offset;
+        let path = segment.path.as_path();
+        let Range { start: base, end } = segment.offsets;
+        self.next_offset = base;
         let read_error = |error| Error::io("read", path, error);
         let file = match storage.open_read_only(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
@@ -187,26 +201,18 @@ impl<'a> Scan<'a> {
         self.result.summary.segments += 1;
         self.result.segments.push(path.to_owned());
 
-        // A segment above the recovery point may still be changed, by the writer or by recovery.
-        let is_final = state.is_clean || next_base.is_some_and(|next| next <= state.recovery_point);
-        let merge = state.merges.iter().find(|merge| merge.base_offset == base);
-        let mut indexes = if is_final { self.read_indexes(path, base, merge)? } else { None };
-        let end = next_base.unwrap_or(state.expected.end);
+        let mut indexes = self.read_indexes(segment)?;
         let mut valid_bytes = 0;
-        let len = match merge {
+        let len = match self.state.merge_at(base) {
             Some(merge) => merge.len,
             None => file.len().map_err(read_error)?,
         };
-        let mut regions = self.start_file_scan(&*file, len, base, bounds);
+        let mut regions = self.start_file_scan(&*file, len, base, &segment.bounds);
         regions.set_index_source(IndexSource::NextTo(storage, path));
         loop {
             let has_reached_end = self.next_offset >= end;
-            let is_in_unsynced_tail = has_reached_end && next_base.is_none();
-            if is_in_unsynced_tail
-                && regions.peek().map_err(read_error)?.is_err()
-                && !regions.is_legacy().map_err(read_error)?
-                && (state.is_splitting_batch || is_end_of_log(&mut regions, &state.expected).map_err(read_error)?)
-            {
+            let is_in_unsynced_tail = has_reached_end && segment.kind == SegmentKind::Active;
+            if is_in_unsynced_tail && self.would_recovery_cut(&mut regions).map_err(read_error)? {
                 break;
             }
             let Some((bytes, region)) = regions.next_region().map_err(read_error)? else { break };
@@ -239,9 +245,8 @@ impl<'a> Scan<'a> {
             let lost_end = if is_in_unsynced_tail { self.next_offset.plus(1) } else { end };
             self.report_unreadable(kind, path, bytes.start, resume_offset.unwrap_or(lost_end), description);
         }
-        if let Some(indexes) = indexes
-            && self.missing_end(is_incomplete, bounds).is_none()
-        {
+        let is_truncated = self.next_offset < end && matches!(segment.kind, SegmentKind::Active | SegmentKind::Sealed);
+        if !is_truncated && let Some(indexes) = indexes {
             for (extension, description) in indexes.finish(end.max(self.next_offset)) {
                 self.report_file(&SegmentFileName::new(base, &format!(".{extension}")).to_string(), &description);
             }
@@ -249,21 +254,31 @@ impl<'a> Scan<'a> {
         Ok(valid_bytes)
     }
 
-    /// Reads the indexes of a segment that no longer changes, or returns `None` if they must not be checked. `merge` is
-    /// set if the segment is the output of a broker's interrupted compaction.
-    fn read_indexes(&self, path: &Path, base: Offset, merge: Option<&Merge>) -> Result<Option<IndexVerifier>> {
+    /// Returns whether recovery would end the log at the position of `regions`, which is in the unsynced tail.
+    fn would_recovery_cut(&self, regions: &mut FileScan<'_>) -> io::Result<bool> {
+        if regions.peek()?.is_ok() || regions.is_legacy()? {
+            return Ok(false);
+        }
+        Ok(self.state.swap == Some(Swap::BatchSplit) || is_end_of_log(regions, &self.state.expected)?)
+    }
+
+    /// Reads the indexes of a segment, or returns `None` if they must not be checked.
+    fn read_indexes(&self, segment: &ExpectedSegment<'_>) -> Result<Option<IndexVerifier>> {
         let storage = self.verifier.storage;
-        // Without a clean shutdown, check the indexes only if the offset index exists. A backup has no indexes until it
-        // is opened, and its missing transaction indexes must not be reported.
-        if !self.state.is_clean && !file_exists(storage, &path.with_extension("index"))? {
-            return Ok(None);
+        let Range { start: base, end } = segment.offsets;
+        if !self.state.is_clean {
+            // A segment above the recovery point may still be changed, by the writer or by recovery.
+            let may_change = segment.kind == SegmentKind::Active || end > self.state.recovery_point;
+            // A backup has no indexes until it is opened, and its missing transaction indexes must not be reported.
+            if may_change || !file_exists(storage, &segment.path.with_extension("index"))? {
+                return Ok(None);
+            }
         }
         // Recovery rebuilds the indexes of a merged segment.
-        if merge.is_some() {
+        if self.state.merge_at(base).is_some() {
             return Ok(None);
         }
-        let indexes = IndexVerifier::read(storage, path, base, self.state)?;
-        Ok(Some(indexes))
+        IndexVerifier::read(storage, &segment.path, base, self.state).map(Some)
     }
 
     /// Starts a scan of the first `len` bytes of the segment at `base`.
@@ -378,7 +393,7 @@ impl<'a> Scan<'a> {
         if state.is_clean && self.epoch.is_some() && state.epochs.latest().is_none() {
             self.report_file(EPOCH_CHECKPOINT_FILE, "the file is missing or empty");
         }
-        if state.log_start > self.next_offset && !state.is_splitting_batch {
+        if state.log_start > self.next_offset && state.swap != Some(Swap::BatchSplit) {
             self.report_file(CheckpointKind::LogStart.file_name(), "the log start offset is after the end of the log");
         }
         match (state.topic_id, self.verifier.topic_id) {
