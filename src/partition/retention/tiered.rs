@@ -138,9 +138,9 @@ impl<'a> TieredRetention<'a> {
         // The active segment does not hasten the upload, which would make every object small.
         let sealed_count = count.min(summaries.len().saturating_sub(1));
         let wanted = end_of(&summaries[..sealed_count]);
-        self.local.dir.tier.with_state(|state| state.wanted_offset = wanted);
+        self.local.dir.tier.with_state(|state| state.requests.upload_for_space = wanted);
         let end = end_of(&self.evictable_segments(end_of(&summaries[..count]))?);
-        self.local.dir.tier.with_state(|state| state.requested_eviction = state.requested_eviction.max(end));
+        self.local.dir.tier.with_state(|state| state.requests.eviction = state.requests.eviction.max(end));
         self.save_tier()
     }
 
@@ -167,7 +167,7 @@ impl<'a> TieredRetention<'a> {
 
     fn evict(&self, end: Offset) -> Result<()> {
         let local = self.local;
-        local.dir.tier.with_state(|state| state.requested_eviction = Offset::ZERO);
+        local.dir.tier.with_state(|state| state.requests.eviction = Offset::ZERO);
         let segments = self.evictable_segments(end)?;
         if segments.is_empty() {
             return Ok(());

@@ -191,12 +191,12 @@ impl Partition {
 
     /// Asks the node to inspect the bucket, and then to call [`Self::evict`]. Does not block.
     pub(crate) fn request_eviction(&self, end: Offset) {
-        self.inner.dir.tier.with_state(|state| state.requested_eviction = state.requested_eviction.max(end));
+        self.inner.dir.tier.with_state(|state| state.requests.eviction = state.requests.eviction.max(end));
     }
 
     /// Returns the end of the segments that wait for an inspection of the bucket. Does not block.
     pub(crate) fn requested_eviction(&self) -> Option<Offset> {
-        let end = self.inner.dir.tier.with_state(|state| state.requested_eviction)?;
+        let end = self.inner.dir.tier.with_state(|state| state.requests.eviction)?;
         if end > self.local_log_start_offset() { Some(end) } else { None }
     }
 

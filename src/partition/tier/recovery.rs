@@ -2,6 +2,7 @@
 //!
 //! Only recovery and the holder of both the removal lock and the writer lock may call these functions.
 
+use super::state::IfFileMissing;
 use crate::config::{BucketAccess, PartitionTiering};
 use crate::error::{Error, Result};
 use crate::partition::metadata::partition_dir::{FlagsFile, PartitionDir};
@@ -16,12 +17,12 @@ pub(crate) fn load_tier(dir: &PartitionDir, config: Option<PartitionTiering>) ->
     if config.is_none() && !dir.tier.was_tiered() {
         return Ok(());
     }
-    let was_required = match FlagsFile::read(&*dir.storage, &dir.path) {
-        Ok(Some(file)) => file.requires_tier_file,
-        Ok(None) | Err(Error::CorruptFile { .. }) => true,
+    let stored = match FlagsFile::read(&*dir.storage, &dir.path) {
+        Ok(Some(file)) if !file.requires_tier_file => IfFileMissing::NewTier,
+        Ok(_) | Err(Error::CorruptFile { .. }) => IfFileMissing::Lost,
         Err(error) => return Err(error),
     };
-    dir.tier.load(config, was_required);
+    dir.tier.load(config, stored);
     Ok(())
 }
 
@@ -55,8 +56,8 @@ pub(crate) fn fit_tier_to_log(dir: &PartitionDir, local_start: Offset, log_end: 
         state.tiered_offset = state.tiered_offset.min(log_end);
         state.confirmed_end = state.confirmed_end.min(log_end);
         state.inherited_end = log_end;
-        state.requested_eviction = Offset::ZERO;
-        state.wanted_offset = Offset::ZERO;
+        state.requests.eviction = Offset::ZERO;
+        state.requests.upload_for_space = Offset::ZERO;
         state.download.invalidate_comparison();
         if state.manifest.as_ref().is_some_and(|manifest| manifest.end > log_end) {
             state.manifest = None;

@@ -25,15 +25,13 @@ pub(crate) struct TierState {
     pub(crate) config: PartitionTiering,
     /// See [`TierFile::log_start`].
     pub(crate) log_start: Offset,
+    /// The offset below which the records have been uploaded.
     pub(crate) tiered_offset: Offset,
-    /// Committed offsets wait for the upload of the records below this offset.
-    pub(crate) due_offset: Offset,
+    /// The latest manifest that is known to match the log.
     pub(crate) manifest: Option<Arc<Manifest>>,
+    /// The oldest page of that manifest, which lets retention delete single objects.
     pub(crate) first_page: Option<Arc<Page>>,
-    /// Records would leave the disk if the tiered offset reached this offset.
-    pub(crate) wanted_offset: Offset,
-    /// The segments below this offset leave the disk once the node has inspected the bucket.
-    pub(crate) requested_eviction: Offset,
+    pub(crate) requests: TierRequests,
     /// The offset below which the leader has found the records in the bucket. It is 0 after a restart.
     pub(crate) confirmed_end: Offset,
     /// Whether the replica has yet to compare its log with the manifest, as a leader and since it was opened.
@@ -47,6 +45,17 @@ pub(crate) struct TierState {
     pub(crate) max_evicted_timestamp: Option<Timestamp>,
     pub(crate) upload_status: UploadStatus,
     pub(crate) download: DownloadState,
+}
+
+/// The work that a partition waits for. Each request covers the records below its offset.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TierRequests {
+    /// An upload that the committed offsets of consumer groups wait for.
+    pub(crate) upload_for_commits: Offset,
+    /// An upload that would let records leave the disk.
+    pub(crate) upload_for_space: Offset,
+    /// The removal of uploaded segments from the disk, once the node has inspected the bucket.
+    pub(crate) eviction: Offset,
 }
 
 /// The progress of a partition's uploader.
@@ -67,9 +76,9 @@ pub(crate) struct TierTracker {
     /// The value for [`TierFile::synced_offset`]. Only recovery and the holder of the writer lock may change it.
     synced_offset: Mutex<Offset>,
     flag: Mutex<Flag>,
-    /// A part of `state` that every append checks.
+    /// Mirrors the access in [`TierState::config`], so that an append needs no lock.
     is_read_replica: AtomicBool,
-    /// Likewise.
+    /// Mirrors [`TierState::conflict`], for the same reason.
     has_conflict: AtomicBool,
     /// The tier that the directory had when it was opened.
     initial_tier: Option<TierId>,
@@ -81,12 +90,21 @@ pub(crate) struct TierTracker {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CompactionSuspension(Arc<()>);
 
-/// The bit in the partition's flags that requires the tier file.
+/// What the absence of the tier file means. This is stored as a bit in the partition's flags.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum IfFileMissing {
+    /// The file was never created, so no record has left the disk.
+    NewTier,
+    /// The file was lost, so the bucket may have records below the local log start offset.
+    Lost,
+}
+
+/// That bit, in memory and on the disk.
 #[derive(Clone, Copy, Debug)]
 struct Flag {
-    wanted: bool,
+    wanted: IfFileMissing,
     /// `None` after a failed write. That or any later write of the flags may have changed the bit.
-    stored: Option<bool>,
+    stored: Option<IfFileMissing>,
 }
 
 impl TierTracker {
@@ -95,7 +113,7 @@ impl TierTracker {
             state: Mutex::new(None),
             files: Mutex::new(TierFiles::new(storage, directory, entries)),
             synced_offset: Mutex::new(TierFile::synced_offset(entries).unwrap_or_default()),
-            flag: Mutex::new(Flag { wanted: false, stored: Some(false) }),
+            flag: Mutex::new(Flag { wanted: IfFileMissing::NewTier, stored: Some(IfFileMissing::NewTier) }),
             is_read_replica: AtomicBool::new(false),
             has_conflict: AtomicBool::new(false),
             initial_tier: TierFile::find(entries).map(|file| file.id),
@@ -158,7 +176,7 @@ impl TierTracker {
     }
 
     pub(crate) fn requires_file(&self) -> bool {
-        self.flag.lock().wanted
+        self.flag.lock().wanted == IfFileMissing::Lost
     }
 
     /// Returns whether the directory had a current tier when it was opened.
@@ -166,13 +184,17 @@ impl TierTracker {
         self.initial_tier.is_some()
     }
 
-    /// Sets the initial state. `was_required` tells whether the flags require the tier file, or are unknown.
-    pub(super) fn load(&self, config: Option<PartitionTiering>, was_required: bool) {
-        let is_lost = was_required && self.initial_tier.is_none();
-        // Recovery lowers `Offset::MAX` to the local log start offset.
-        self.configure(config, if is_lost { Offset::ZERO } else { Offset::MAX });
-        let is_same_tier = self.id() == self.initial_tier;
-        *self.flag.lock() = Flag { wanted: is_lost || (was_required && is_same_tier), stored: Some(was_required) };
+    /// Sets the initial state. `stored` comes from the partition's flags.
+    pub(super) fn load(&self, config: Option<PartitionTiering>, stored: IfFileMissing) {
+        let log_start = match (self.initial_tier, stored) {
+            (None, IfFileMissing::Lost) => Offset::ZERO,
+            // Recovery lowers this to the local log start offset.
+            _ => Offset::MAX,
+        };
+        self.configure(config, log_start);
+        let has_left_tier = self.id() != self.initial_tier && self.was_tiered();
+        let wanted = if has_left_tier { IfFileMissing::NewTier } else { stored };
+        *self.flag.lock() = Flag { wanted, stored: Some(stored) };
     }
 
     /// Applies `config` in memory. A tier that has no file yet starts at `log_start`.
@@ -187,7 +209,7 @@ impl TierTracker {
         }
         let state = config.map(|config| self.initial_state(config, log_start));
         *self.state.lock() = state;
-        self.flag.lock().wanted = false;
+        self.flag.lock().wanted = IfFileMissing::NewTier;
     }
 
     fn initial_state(&self, config: PartitionTiering, log_start: Offset) -> TierState {
@@ -195,11 +217,9 @@ impl TierTracker {
             config,
             log_start,
             tiered_offset: Offset::ZERO,
-            due_offset: Offset::ZERO,
             manifest: None,
             first_page: None,
-            wanted_offset: Offset::ZERO,
-            requested_eviction: Offset::ZERO,
+            requests: TierRequests::default(),
             confirmed_end: Offset::ZERO,
             awaits_manifest: true,
             faults: Faults::default(),
@@ -236,14 +256,13 @@ impl TierTracker {
             synced_offset,
             is_former: false,
         });
-        if file.is_none() && !self.is_flag_stored() {
-            // The flags still require a file. Without the old one, the next tier's would count as lost.
-            return Ok(());
-        }
-        let result = files.save(file);
-        let Some(file) = file else { return result };
-        match result {
-            Ok(()) => self.flag.lock().wanted = true,
+        let Some(file) = file else {
+            // The partition is not tiered. While the flags still require a file, keep that of the previous tier.
+            // Without it, the next tier's would count as lost.
+            return if self.is_flag_stored() { files.save(None) } else { Ok(()) };
+        };
+        match files.save(Some(file)) {
+            Ok(()) => self.flag.lock().wanted = IfFileMissing::Lost,
             Err(error) if error.is_disk_full() && files.get(file.id).is_none() => {}
             Err(error) => return Err(error),
         }

@@ -179,7 +179,7 @@ impl Partition {
     /// free space that the log needs, only because records were not uploaded yet. Does not block.
     pub(crate) fn is_waiting_for_upload(&self) -> bool {
         let tier = &self.inner.dir.tier;
-        let Some(mut wanted) = tier.with_state(|state| state.wanted_offset) else { return false };
+        let Some(mut wanted) = tier.with_state(|state| state.requests.upload_for_space) else { return false };
         let (view, offsets) = self.inner.published.load();
         // Compaction waits for the upload of each stable, sealed segment.
         if self.inner.settings.is_compacted()
@@ -197,11 +197,11 @@ impl Partition {
 
     /// Returns the offset below which records should not wait for the upload interval. Does not block.
     pub(crate) fn due_offset(&self) -> Offset {
-        self.inner.dir.tier.with_state(|state| state.due_offset).unwrap_or_default()
+        self.inner.dir.tier.with_state(|state| state.requests.upload_for_commits).unwrap_or_default()
     }
 
     pub(crate) fn set_due_offset(&self, offset: Offset) {
-        self.inner.dir.tier.with_state(|state| state.due_offset = offset);
+        self.inner.dir.tier.with_state(|state| state.requests.upload_for_commits = offset);
     }
 
     /// Seals the active segment if it has at least `min_bytes`, and can leave the disk after its upload.
@@ -216,7 +216,7 @@ impl Partition {
     /// Records that the log needs the space of this partition's stable records, until the next maintenance.
     pub(crate) fn request_upload(&self) {
         if !self.inner.settings.is_compacted() {
-            self.inner.dir.tier.with_state(|state| state.wanted_offset = self.last_stable_offset());
+            self.inner.dir.tier.with_state(|state| state.requests.upload_for_space = self.last_stable_offset());
         }
     }
 }
