@@ -286,13 +286,18 @@ pub(crate) fn record_failure(dir: &PartitionDir, error: &Error) {
     *dir.snapshot_error.lock() = Some(Box::new(error.clone()));
 }
 
-/// Syncs a snapshot, or returns `false` if it does not exist. On failure the file is deleted, because no later fsync
-/// could be trusted.
-pub(crate) fn sync(dir: &PartitionDir, offset: Offset) -> Result<bool> {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SnapshotSync {
+    Synced,
+    Missing,
+}
+
+/// Syncs a snapshot. On failure the file is deleted, because no later fsync could be trusted.
+pub(crate) fn sync(dir: &PartitionDir, offset: Offset) -> Result<SnapshotSync> {
     let path = file_path(dir, offset);
     match dir.storage.open(&path, 0).and_then(|file| file.sync()) {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Ok(()) => Ok(SnapshotSync::Synced),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(SnapshotSync::Missing),
         Err(error) => {
             dir.remove(&file_name(offset))?;
             Err(Error::io(Error::SYNC, path, error))

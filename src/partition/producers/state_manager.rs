@@ -13,8 +13,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::snapshot_files::{self, RemovedMarker, SnapshotFiles};
-use super::state::{AppendOrigin, DuplicateBatch, ProducerState, parse_control_record};
+use super::snapshot_files::{self, RemovedMarker, SnapshotFiles, SnapshotSync};
+use super::state::{AppendOrigin, DuplicateBatch, MarkerStatus, ProducerState, parse_control_record};
 use super::txn_index_checksums::TxnIndexChecksums;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::error::Result;
@@ -119,10 +119,13 @@ impl ProducerStateManager {
                 // Any marker shows that the coordinator is ending the transaction. Revoke the producer's permission to
                 // open it (the verification guard) even if the marker is then rejected.
                 producers.clear_verification_guard(marker.producer_id, version.max_ended_epoch(marker.producer_epoch));
-                let is_new = producers.check_marker(marker, version)?;
+                let status = producers.check_marker(marker, version)?;
                 drop(producers);
                 let end = self.published.log_end();
-                if is_new { Ok(None) } else { Ok(Some(DuplicateBatch { offsets: end..end, timestamp: None })) }
+                match status {
+                    MarkerStatus::New => Ok(None),
+                    MarkerStatus::Duplicate => Ok(Some(DuplicateBatch { offsets: end..end, timestamp: None })),
+                }
             }
         }
     }
@@ -250,9 +253,9 @@ impl ProducerStateManager {
     /// segments.
     pub(crate) fn ensure_durable_snapshot(&mut self, start: Offset) -> Result<()> {
         // An existing snapshot may come from a previous process that never synced it.
-        let is_synced =
-            if self.files.snapshots.contains(start) { snapshot_files::sync(&self.dir, start)? } else { false };
-        if !is_synced {
+        let outcome =
+            if self.has_snapshot(start) { snapshot_files::sync(&self.dir, start)? } else { SnapshotSync::Missing };
+        if outcome == SnapshotSync::Missing {
             self.files.snapshots.untrack(start);
             let view = self.published.view();
             let now = self.clock.wall();

@@ -45,6 +45,14 @@ pub(crate) struct TxnIndexChecksums {
     is_dirty: bool,
 }
 
+/// The result of comparing a transaction index with its recorded checksum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ChecksumStatus {
+    Match,
+    Mismatch,
+    NotRecorded,
+}
+
 /// Checksum of the first `count` entries of a transaction index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct IndexChecksum {
@@ -101,17 +109,19 @@ impl TxnIndexChecksums {
         bytes
     }
 
-    /// Returns whether `entries` match the checksum of the segment at `base`, or `None` if it has none.
-    pub(crate) fn matches(&self, base: Offset, entries: &[AbortedTransaction]) -> Option<bool> {
-        let checksum = self.by_segment.get(&base)?;
-        let Some(prefix) = entries.get(..checksum.count as usize) else { return Some(false) };
-        Some(IndexChecksum::compute(prefix) == *checksum)
+    /// Compares `entries` with the checksum of the segment at `base`.
+    pub(crate) fn check(&self, base: Offset, entries: &[AbortedTransaction]) -> ChecksumStatus {
+        let Some(checksum) = self.by_segment.get(&base) else { return ChecksumStatus::NotRecorded };
+        match entries.get(..checksum.count as usize) {
+            Some(prefix) if IndexChecksum::compute(prefix) == *checksum => ChecksumStatus::Match,
+            _ => ChecksumStatus::Mismatch,
+        }
     }
 
     /// Returns whether the segment's transaction index is corrupt or does not match its checksum.
     pub(crate) fn needs_rebuild(&self, reader: &SegmentReader) -> Result<bool> {
         match reader.aborted_transactions() {
-            Ok(entries) => Ok(self.matches(reader.base_offset(), &entries) == Some(false)),
+            Ok(entries) => Ok(self.check(reader.base_offset(), &entries) == ChecksumStatus::Mismatch),
             Err(Error::CorruptFile { .. }) => Ok(true),
             Err(error) => Err(error),
         }

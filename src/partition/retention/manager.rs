@@ -17,7 +17,7 @@ use crate::partition::handles::Handles;
 use crate::partition::health::Health;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::PartitionDir;
-use crate::partition::producers::snapshot_files;
+use crate::partition::producers::snapshot_files::{self, SnapshotSync};
 use crate::partition::published::{LogSegments, PublishedState};
 use crate::partition::write::flusher::Flusher;
 use crate::partition::write::roll::{Roll, RollOutcome};
@@ -447,8 +447,8 @@ impl PartitionRetention {
         // Sync the producer snapshot even if it is not listed as unsynced, because it may come from a previous process
         // that never synced it.
         if let Some(offset) = deletion.snapshot {
-            let is_synced = snapshot_files::sync(&self.dir, offset)?;
-            if !is_synced {
+            let outcome = snapshot_files::sync(&self.dir, offset)?;
+            if outcome == SnapshotSync::Missing {
                 self.lock_writer()?.producers.ensure_durable_snapshot(offset)?;
             }
         }

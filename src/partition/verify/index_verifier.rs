@@ -9,6 +9,7 @@ use std::path::Path;
 
 use super::stored_state::StoredState;
 use crate::error::{Corruption, Error, Result};
+use crate::partition::producers::txn_index_checksums::ChecksumStatus;
 use crate::record::header::BatchHeader;
 use crate::segment::{AbortedTransaction, IndexEntry, OffsetIndex, TimeIndex, TimeIndexEntry, TxnIndex};
 use crate::storage::Storage;
@@ -84,12 +85,17 @@ impl IndexVerifier {
                 verifier.report(kind, reason.to_string());
             }
         }
-        let checksum_matches = state.txn_checksums.matches(base, verifier.aborted.make_contiguous());
-        let may_have_lost_checksum = may_be_torn || (!state.is_clean && !state.is_imported);
-        verifier.accepts_lost_markers =
-            checksum_matches.unwrap_or(may_have_lost_checksum && state.expected.has_had_gaps);
-        if checksum_matches == Some(false) && !may_be_torn {
-            verifier.report(IndexKind::Transaction, "the entries do not match their checksum".to_owned());
+        match state.txn_checksums.check(base, verifier.aborted.make_contiguous()) {
+            ChecksumStatus::Match => verifier.accepts_lost_markers = true,
+            ChecksumStatus::Mismatch if may_be_torn => {}
+            ChecksumStatus::Mismatch => {
+                verifier.report(IndexKind::Transaction, "the entries do not match their checksum".to_owned());
+            }
+            ChecksumStatus::NotRecorded => {
+                // A repair that has given up a marker leaves a gap, and a crash can lose the checksum that confirms it.
+                let may_have_lost_checksum = may_be_torn || (!state.is_clean && !state.is_imported);
+                verifier.accepts_lost_markers = may_have_lost_checksum && state.expected.has_had_gaps;
+            }
         }
         verifier.last_offset_entry = verifier.offsets.back().copied();
         Ok(verifier)

@@ -94,6 +94,13 @@ pub(crate) struct DuplicateBatch {
     pub(crate) timestamp: Option<Timestamp>,
 }
 
+/// Whether a valid transaction marker has been written before.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MarkerStatus {
+    New,
+    Duplicate,
+}
+
 /// A transaction that no marker has ended yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct OpenTransaction {
@@ -192,11 +199,11 @@ impl ProducerState {
         self.verification_guards.clear();
     }
 
-    /// Validates a marker. Returns `false` if it is a duplicate.
-    pub(crate) fn check_marker(&self, marker: &EndTxnMarker, version: TransactionVersion) -> Result<bool> {
+    /// Validates a marker.
+    pub(crate) fn check_marker(&self, marker: &EndTxnMarker, version: TransactionVersion) -> Result<MarkerStatus> {
         let producer_id = marker.producer_id;
         let epoch = marker.producer_epoch;
-        let Some(producer) = self.entries.get(&producer_id) else { return Ok(true) };
+        let Some(producer) = self.entries.get(&producer_id) else { return Ok(MarkerStatus::New) };
         if epoch < producer.epoch {
             return Err(producer.fenced_error(producer_id, epoch));
         }
@@ -220,12 +227,12 @@ impl ProducerState {
         // Under V2, each marker bumps the producer epoch. A marker with the current epoch therefore repeats the
         // previous one, and must not end a transaction that has started since.
         if version == TransactionVersion::V1 || epoch > producer.epoch {
-            return Ok(true);
+            return Ok(MarkerStatus::New);
         }
         if producer.txn_first_offset.is_some() {
             return Err(producer.fenced_error(producer_id, epoch));
         }
-        Ok(false)
+        Ok(MarkerStatus::Duplicate)
     }
 
     /// Applies an appended batch. Returns a transaction index entry if the batch aborts a transaction, either as an

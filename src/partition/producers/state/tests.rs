@@ -305,12 +305,14 @@ fn commit_must_match_open_transaction() {
     for version in versions {
         let result = check(&log, 5, TransactionResult::Committed, version);
         assert!(matches!(result, Err(Error::InvalidTransactionState { .. })), "{version:?}: {result:?}");
-        assert!(matches!(check(&log, 4, TransactionResult::Committed, version), Ok(true)), "{version:?}");
-        assert!(matches!(check(&log, 5, TransactionResult::Aborted, version), Ok(true)), "{version:?}");
+        assert!(matches!(check(&log, 4, TransactionResult::Committed, version), Ok(MarkerStatus::New)), "{version:?}");
+        assert!(matches!(check(&log, 5, TransactionResult::Aborted, version), Ok(MarkerStatus::New)), "{version:?}");
     }
     log.append_marker(4, TransactionResult::Committed);
     assert!(
-        versions.iter().all(|version| matches!(check(&log, 9, TransactionResult::Committed, *version), Ok(true))),
+        versions
+            .iter()
+            .all(|version| matches!(check(&log, 9, TransactionResult::Committed, *version), Ok(MarkerStatus::New))),
         "any newer epoch is accepted without an open transaction"
     );
 }
