@@ -37,14 +37,29 @@ const CHUNK_BYTES: u64 = 64 << 10;
 pub(crate) struct SegmentFile {
     pub(crate) base_offset: Offset,
     pub(crate) path: PathBuf,
-    /// The size in bytes, or 0 for the active segment, whose file includes preallocation.
-    pub(super) sealed_size: u64,
-    /// Whether this is a sealed segment into which later segments were merged. Only its first `sealed_size` bytes
-    /// count.
-    pub(super) is_merged: bool,
+    pub(super) extent: Extent,
+}
+
+/// The part of a segment's file that belongs to the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Extent {
+    /// Only a scan can tell, because the file includes preallocation and can still grow.
+    Active,
+    /// The whole file, which was listed with this size.
+    Sealed(u64),
+    /// This many bytes at the start of a sealed segment into which later segments were merged.
+    Merged(u64),
 }
 
 impl SegmentFile {
+    /// Returns the size in bytes, or 0 for the active segment.
+    pub(super) const fn sealed_size(&self) -> u64 {
+        match self.extent {
+            Extent::Active => 0,
+            Extent::Sealed(size) | Extent::Merged(size) => size,
+        }
+    }
+
     pub(super) fn is_swap(&self) -> bool {
         self.path.extension().is_some_and(|extension| extension == "swap")
     }
@@ -279,7 +294,7 @@ impl PartitionFiles {
             contiguous: !self.expected.has_had_gaps,
             ..ReadBounds::default()
         };
-        let len = if segment.is_merged { segment.sealed_size } else { file.len()? };
+        let len = if let Extent::Merged(len) = segment.extent { len } else { file.len()? };
         let mut scan = FileScan::with_len(file, len, segment.base_offset, &bounds);
         scan.set_index_source(IndexSource::NextTo(&*self.storage, &segment.path));
         scan.set_chunk_bytes(CHUNK_BYTES);

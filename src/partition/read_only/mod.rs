@@ -30,6 +30,7 @@ use crate::partition::metadata::leader_epochs::divergent_offset;
 use crate::record::batches::Batches;
 use crate::record::header::BatchHeader;
 use crate::types::{IsolationLevel, LeaderEpoch, Offset, Timestamp, TopicPartition};
+use files::SegmentFile;
 use lookahead::Lookahead;
 
 pub(crate) use files::{BatchLocation, PartitionFiles};
@@ -182,7 +183,7 @@ impl ReadOnlyPartition {
             let mut summaries = Vec::with_capacity(files.segments.len());
             for (index, segment) in files.segments.iter().enumerate() {
                 let (end_offset, bytes) = match files.segments.get(index + 1) {
-                    Some(next) => (next.base_offset, segment.sealed_size),
+                    Some(next) => (next.base_offset, segment.sealed_size()),
                     None => (tail.log_end, tail.active_size()),
                 };
                 summaries.push(SegmentSummary { base_offset: segment.base_offset, end_offset, bytes });
@@ -470,7 +471,7 @@ fn collect_batches(
 /// Returns the total size of the segment at `index` and all later ones.
 fn bytes_from_segment(files: &PartitionFiles, tail: &Tail, index: usize) -> u64 {
     let active_size = if index < files.segments.len() { tail.active_size() } else { 0 };
-    files.segments.iter().skip(index).map(|segment| segment.sealed_size).sum::<u64>() + active_size
+    files.segments.iter().skip(index).map(SegmentFile::sealed_size).sum::<u64>() + active_size
 }
 
 /// Estimates the largest timestamp in a segment. Scans a sealed segment only if it has no time index.

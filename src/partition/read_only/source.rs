@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::files::{PartitionFiles, SegmentFile};
+use super::files::{Extent, PartitionFiles, SegmentFile};
 use super::remote::{RemoteRecords, RemoteSource};
 use crate::error::{Error, Result};
 use crate::partition::corruption::findings::Findings;
@@ -249,9 +249,7 @@ impl PartitionSource {
             segments.retain(|segment| segment.base_offset <= torn);
         }
         if let Some(active) = segments.last_mut() {
-            // The active segment can still grow, so its listed size means nothing.
-            active.sealed_size = 0;
-            active.is_merged = false;
+            active.extent = Extent::Active;
         }
 
         let remote = RemoteRecords::find(&self.log.remote, storage, &directory, &entries, &self.name, log_start)?;
@@ -392,11 +390,7 @@ impl PartitionSource {
 
 /// Returns the base offset and size of each segment.
 fn sizes_of(segments: &[SegmentFile]) -> Vec<(Offset, u64)> {
-    let mut sizes = Vec::with_capacity(segments.len());
-    for segment in segments {
-        sizes.push((segment.base_offset, segment.sealed_size));
-    }
-    sizes
+    segments.iter().map(|segment| (segment.base_offset, segment.sealed_size())).collect()
 }
 
 /// Returns the offset ranges of the segments that are absent or too short, followed by the ranges that the writer has
@@ -433,8 +427,7 @@ fn apply_merges(segments: &mut Vec<SegmentFile>, merges: &[Merge]) {
     for merge in merges {
         segments.retain(|segment| !merge.replaces(segment.base_offset));
         if let Some(merged) = segments.iter_mut().find(|segment| segment.base_offset == merge.base_offset) {
-            merged.sealed_size = merge.len;
-            merged.is_merged = true;
+            merged.extent = Extent::Merged(merge.len);
         }
     }
 }
@@ -443,7 +436,7 @@ fn segment_files(storage: &dyn Storage, directory: &Path, entries: &[DirEntry]) 
     let mut files = Vec::new();
     for (base_offset, entry) in current_segments(storage, directory, entries) {
         let path = directory.join(&entry.name);
-        files.push(SegmentFile { base_offset, path, sealed_size: entry.len, is_merged: false });
+        files.push(SegmentFile { base_offset, path, extent: Extent::Sealed(entry.len) });
     }
     files
 }
