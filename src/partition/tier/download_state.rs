@@ -22,15 +22,15 @@ pub(super) enum Comparison {
     #[default]
     Due,
     /// Compaction explains the absence of every uploaded record that the log lacks.
-    Whole,
+    Complete,
     Inconclusive {
         retry_at: MonotonicTime,
     },
 }
 
 impl DownloadState {
-    pub(crate) fn is_whole(&self) -> bool {
-        self.comparison == Comparison::Whole
+    pub(crate) fn is_log_complete(&self) -> bool {
+        self.comparison == Comparison::Complete
     }
 
     /// Forgets what was known about the segments, after they were recovered, truncated or rewritten.

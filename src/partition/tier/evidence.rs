@@ -33,7 +33,7 @@ impl TierState {
         let is_intact = self.faults.is_empty();
         match destruction {
             // The absence of records proves no compaction.
-            Destruction::Replace if !self.download.is_whole() => Offset::ZERO,
+            Destruction::Replace if !self.download.is_log_complete() => Offset::ZERO,
             Destruction::Compact if !is_owner => Offset::MAX,
             _ if self.conflict.is_some() => Offset::ZERO,
             // Compaction waits for the upload, so that the copy in the bucket misses no tombstone or marker.

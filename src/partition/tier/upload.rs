@@ -37,7 +37,15 @@ pub(crate) struct Upload {
 #[derive(Debug, Default)]
 pub(crate) struct UploadReader {
     position: Option<Position>,
-    end: Option<Offset>,
+    limit: ReadLimit,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+enum ReadLimit {
+    #[default]
+    LastStable,
+    /// The end of an earlier upload, or the first open transaction if that is lower.
+    UploadedEnd(Offset),
 }
 
 /// An offset in one version of a partition's log, and the producer state there.
@@ -54,7 +62,7 @@ impl UploadReader {
     /// Returns a reader of the batches below `end`. They were uploaded before, and so are committed even if the high
     /// watermark has yet to reach them.
     pub(crate) const fn ending_at(end: Offset) -> Self {
-        Self { position: None, end: Some(end) }
+        Self { position: None, limit: ReadLimit::UploadedEnd(end) }
     }
 
     /// Reads and verifies the stable batches from `start` on, across segments, until they reach the size of an object.
@@ -71,7 +79,7 @@ impl UploadReader {
         inner.dir.check_online()?;
         let mut writer = inner.lock_writer()?;
         let (view, mut offsets) = inner.published.load();
-        if let Some(end) = self.end {
+        if let ReadLimit::UploadedEnd(end) = self.limit {
             let producers = inner.producers.lock();
             let open_transactions = producers.iter().filter_map(|(_, producer)| producer.txn_first_offset);
             offsets.last_stable = open_transactions.fold(end.min(offsets.log_end), Offset::min);

@@ -1,9 +1,9 @@
 //! Tells lost records from those that compaction has removed, by comparing a log with its copy in the bucket.
 //!
 //! Compaction stays below the tiered offset, so the copy has every record that has superseded another. A compacted log
-//! is therefore *whole* if each key of the copy has the same or a later state in it, and each of its transactions still
-//! has its marker. This relies on no local record of the loss, which may be gone too, or may be on the replica from
-//! which this one was copied.
+//! is therefore complete if each key of the copy has the same or a later state in it, and each of its transactions
+//! still has its marker. This relies on no local record of the loss, which may be gone too, or may be on the replica
+//! from which this one was copied.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -35,12 +35,12 @@ impl Partition {
         !self.inner.published.view().contiguous
     }
 
-    /// Returns whether only a call to [`Self::compare_with_copy`] can show that the log is whole. Does not block.
+    /// Returns whether only a call to [`Self::compare_with_copy`] can show that the log is complete. Does not block.
     pub(crate) fn is_comparison_due(&self) -> bool {
         match self.inner.dir.tier.with_state(|state| state.download.comparison) {
             Some(Comparison::Due) => true,
             Some(Comparison::Inconclusive { retry_at }) => retry_at <= self.inner.clock.monotonic(),
-            Some(Comparison::Whole) | None => false,
+            Some(Comparison::Complete) | None => false,
         }
     }
 
@@ -68,7 +68,7 @@ impl Partition {
             return Err(Error::LogChanged { offset: copy.offsets.start });
         }
         let comparison = match verdict {
-            Verdict::Whole if !self.needs_repair() => Comparison::Whole,
+            Verdict::Complete if !self.needs_repair() => Comparison::Complete,
             _ => Comparison::Inconclusive { retry_at: inner.clock.monotonic().after(RETRY_INTERVAL) },
         };
         inner.dir.tier.with_state(|state| state.download.comparison = comparison);
@@ -82,9 +82,9 @@ impl Partition {
 
     /// Compares a log that is not compacted, but may have been earlier.
     fn compare_gaps(&self, local: &LocalCopy, copy: &mut UploadedCopy) -> Result<Verdict> {
-        let Some(gap) = last_uploaded_gap(local, copy)? else { return Ok(Verdict::Whole) };
-        let cleaned_offset = self.inner.lock_writer()?.metadata().cleaned_offset;
-        if Some(gap) >= cleaned_offset {
+        let Some(gap) = last_uploaded_gap(local, copy)? else { return Ok(Verdict::Complete) };
+        let cleaned_offset = self.inner.lock_writer()?.metadata().cleaned_offset.unwrap_or(Offset::ZERO);
+        if gap >= cleaned_offset {
             return Ok(Verdict::Lacks(gap));
         }
         copy.offsets.start = copy.offsets.start.max(local.view.local_log_start);
@@ -93,42 +93,58 @@ impl Partition {
 
     fn compare_keys(&self, local: &LocalCopy, copy: &mut UploadedCopy) -> Result<Verdict> {
         let Range { start, end } = copy.offsets;
-        // In the second case, a replica has removed later tombstones before the topic was tiered. The copy then has
-        // deleted records, and must be replaced.
-        if start >= end || end < self.tombstone_horizon() {
-            return Ok(Verdict::Whole);
+        if start >= end {
+            return Ok(Verdict::Complete);
+        }
+        if end < self.tombstone_horizon() {
+            // A replica has removed later tombstones before the topic was tiered. The copy then has deleted records,
+            // and must be replaced.
+            return Ok(Verdict::Complete);
         }
         if start < local.view.local_log_start {
-            return Ok(if copy.covers_any(&(start..start))? { Verdict::Lacks(start) } else { Verdict::Unknown });
+            return Ok(if copy.covers_any(&(start..start))? { Verdict::Lacks(start) } else { Verdict::Inconclusive });
         }
-        let cleaned_offset = self.inner.lock_writer()?.metadata().cleaned_offset;
+        let cleaned_offset = self.inner.lock_writer()?.metadata().cleaned_offset.unwrap_or(Offset::ZERO);
         let stable_end = self.last_stable_offset().max(end).min(local.log_end);
         let mut next_key = Some(Vec::new());
         while let Some(first_key) = next_key {
             let mut pass = KeyPass::new(first_key, self.inner.settings.max_decompressed_bytes());
             let mut markers = MarkerCheck::default();
-            pass.read_uploaded(copy, &mut |piece| markers.add(local, piece))?;
+            let mut position = start;
+            while position < end {
+                let piece = copy.read(position)?;
+                markers.add(local, &piece)?;
+                match piece.batches {
+                    Ok(batches) => pass.visit(position, batches, &copy.aborted_around(position)?, Side::Uploaded),
+                    Err(_) => pass.unreadable_end = piece.end,
+                }
+                position = piece.end;
+            }
             if let Some(offset) = markers.missing {
                 return Ok(Verdict::Lacks(offset));
             }
             pass.read_local(local, stable_end)?;
             if let Some(offset) = pass.last_missing() {
                 // The record may have a tombstone that neither copy shows.
-                let may_be_deleted = offset < pass.unreadable_end || Some(end) < cleaned_offset;
-                let is_uncertain = may_be_deleted && Some(offset) < cleaned_offset.max(Some(self.tombstone_horizon()));
-                return Ok(if is_uncertain { Verdict::Unknown } else { Verdict::Lacks(offset) });
+                let may_be_deleted = offset < pass.unreadable_end || end < cleaned_offset;
+                let is_uncertain = may_be_deleted && offset < cleaned_offset.max(self.tombstone_horizon());
+                return Ok(if is_uncertain { Verdict::Inconclusive } else { Verdict::Lacks(offset) });
             }
             next_key = pass.end_key;
         }
-        Ok(Verdict::Whole)
+        Ok(Verdict::Complete)
     }
 }
 
+/// Whether the local log has the uploaded records.
 #[derive(Clone, Copy)]
 enum Verdict {
-    Whole,
+    /// It has all that compaction would retain.
+    Complete,
+    /// It has lost the record at this offset.
     Lacks(Offset),
-    Unknown,
+    /// A record is absent, but the copy cannot show whether it was lost.
+    Inconclusive,
 }
 
 /// Returns the start of the last gap between segments in which the copy has batches.
@@ -189,7 +205,7 @@ fn nonempty_batches(local: &LocalCopy, mut offsets: Range<Offset>) -> Result<Sor
     Ok(found)
 }
 
-/// Compares the keys in `first_key..end_key`.
+/// Compares the keys in `first_key..end_key`. It visits all uploaded records, and then the local ones.
 struct KeyPass {
     first_key: Vec<u8>,
     /// Lowered whenever the memory is exhausted.
@@ -199,6 +215,12 @@ struct KeyPass {
     max_decompressed_bytes: usize,
     /// The end of the last unreadable part of the copy.
     unreadable_end: Offset,
+}
+
+#[derive(Clone, Copy)]
+enum Side {
+    Uploaded,
+    Local,
 }
 
 /// The last uploaded record of a key.
@@ -214,40 +236,20 @@ impl KeyPass {
         Self { first_key, end_key: None, latest, memory_bytes: 0, max_decompressed_bytes, unreadable_end: Offset::ZERO }
     }
 
-    fn read_uploaded(&mut self, copy: &mut UploadedCopy, inspect: &mut dyn FnMut(&Piece) -> Result<()>) -> Result<()> {
-        let mut offset = copy.offsets.start;
-        while offset < copy.offsets.end {
-            let piece = copy.read(offset)?;
-            inspect(&piece)?;
-            match piece.batches {
-                Ok(batches) => self.visit(offset, batches, &copy.aborted_around(offset)?, Self::add_uploaded),
-                Err(_) => self.unreadable_end = piece.end,
-            }
-            offset = piece.end;
-        }
-        Ok(())
-    }
-
     fn read_local(&mut self, local: &LocalCopy, end: Offset) -> Result<()> {
         let mut offset = local.view.local_log_start;
         while offset < end {
             let piece = local.read(offset)?.up_to(end);
             if let Ok(batches) = piece.batches {
-                self.visit(offset, batches, &aborted_between(&local.view, offset, piece.end)?, Self::add_local);
+                self.visit(offset, batches, &aborted_between(&local.view, offset, piece.end)?, Side::Local);
             }
             offset = piece.end;
         }
         Ok(())
     }
 
-    /// Passes the records from `start` on to `add`, except those that compaction removes regardless of their key.
-    fn visit(
-        &mut self,
-        start: Offset,
-        batches: Vec<(BatchHeader, Bytes)>,
-        aborted: &[AbortedRange],
-        add: fn(&mut Self, &[u8], &RecordView<'_>),
-    ) {
+    /// Adds the records from `start` on, except those that compaction removes regardless of their key.
+    fn visit(&mut self, start: Offset, batches: Vec<(BatchHeader, Bytes)>, aborted: &[AbortedRange], side: Side) {
         for (header, bytes) in batches {
             if header.is_control() || is_aborted(&header, aborted) {
                 continue;
@@ -258,7 +260,10 @@ impl KeyPass {
                 if let Some(key) = record.key()
                     && record.offset() >= start
                 {
-                    add(self, key, &record);
+                    match side {
+                        Side::Uploaded => self.add_uploaded(key, &record),
+                        Side::Local => self.add_local(key, &record),
+                    }
                 }
             }
         }

@@ -15,7 +15,7 @@ use std::sync::{Arc, Weak};
 pub(crate) use self::damage::Downloads;
 use self::rewrite::Rewrite;
 pub(crate) use self::sources::CopySource;
-use self::sources::{LocalCopy, UploadedCopy};
+use self::sources::{Author, LocalCopy, UploadedCopy};
 use super::upload::original_checksum;
 use crate::error::{Error, Result, TierProblem};
 use crate::partition::Partition;
@@ -127,7 +127,7 @@ impl Partition {
         let has_lost_end = self.inner.dir.has_lost_end(local.log_end);
         let is_end_unknown = has_lost_end && self.recovery().possible_loss == PossibleLoss::Synced;
         if local.log_end < manifest.end || (local.log_end == manifest.end && is_end_unknown) {
-            if !has_lost_end && !copy.is_own {
+            if !has_lost_end && copy.author != Author::ThisLog {
                 return Err(copy.diverged("the local log ends before the manifest"));
             }
             return self.extend_to(&manifest, local.log_end);
@@ -152,7 +152,7 @@ impl Partition {
                 last.leader_epoch() == uploaded.leader_epoch() && checksums.is_none_or(|(ours, theirs)| ours == theirs)
             }
             // Another replica may have compacted its log further, and so may this one before a download.
-            None => self.is_replicated() || copy.is_own,
+            None => self.is_replicated() || copy.author == Author::ThisLog,
         };
         if is_same { Ok(()) } else { Err(copy.diverged("the manifest and the local log have different records")) }
     }
@@ -198,8 +198,8 @@ impl Partition {
     fn replace_lost_markers(&self, copy: &UploadedCopy) -> Result<()> {
         let end = copy.offsets.end;
         // The last object knows nothing about the markers before it.
-        let is_whole = self.inner.dir.damaged_offsets().iter().all(|offsets| offsets.start >= end);
-        if !is_whole || self.open_transactions().is_empty() {
+        let has_earlier_damage = self.inner.dir.damaged_offsets().iter().any(|offsets| offsets.start < end);
+        if has_earlier_damage || self.open_transactions().is_empty() {
             return Ok(());
         }
         let log_end = self.log_end_offset();

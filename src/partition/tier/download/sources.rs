@@ -131,15 +131,22 @@ pub(super) struct UploadedCopy {
     reader: ManifestReader,
     /// The offsets that may be downloaded.
     pub(super) offsets: Range<Offset>,
-    /// Whether this directory is known to have written the manifest.
-    pub(super) is_own: bool,
+    pub(super) author: Author,
+}
+
+/// The log that has written a version of a manifest, according to its sequence number.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Author {
+    ThisLog,
+    OtherLog,
+    Unknown,
 }
 
 impl UploadedCopy {
     pub(super) fn new(bucket: &Bucket, prefix: PartitionPrefix, manifest: Arc<Manifest>) -> Self {
         let offsets = manifest.log_start..manifest.end;
         let reader = ManifestReader::new(bucket.clone(), prefix, manifest);
-        Self { bucket: bucket.clone(), reader, offsets, is_own: false }
+        Self { bucket: bucket.clone(), reader, offsets, author: Author::Unknown }
     }
 
     /// Reads the current manifest. Returns `None` if the partition has no bucket, or has uploaded nothing.
@@ -154,14 +161,18 @@ impl UploadedCopy {
         let last_sequence = source.last_sequence(prefix)?;
         let Some(stored) = stored else {
             // The first version of a manifest is only a claim.
-            if tiered_offset == Offset::ZERO && last_sequence <= Some(1) {
+            if tiered_offset == Offset::ZERO && last_sequence.is_none_or(|sequence| sequence <= 1) {
                 return Ok(None);
             }
             return Err(bucket.raise(&prefix.manifest_key(), TierProblem::Missing, "the manifest does not exist"));
         };
-        let is_own = last_sequence >= Some(stored.value.sequence);
-        let copy = Self { is_own, ..Self::new(bucket, prefix, Arc::new(stored.value)) };
-        if last_sequence.is_some() && !is_own && copy.offsets.end > tiered_offset {
+        let author = match last_sequence {
+            Some(last) if stored.value.sequence <= last => Author::ThisLog,
+            Some(_) => Author::OtherLog,
+            None => Author::Unknown,
+        };
+        let copy = Self { author, ..Self::new(bucket, prefix, Arc::new(stored.value)) };
+        if author == Author::OtherLog && copy.offsets.end > tiered_offset {
             return Err(copy.diverged("another copy of this log has written the manifest"));
         }
         Ok(Some(copy))
