@@ -7,6 +7,7 @@
 //! - In a cluster, the node *repairs* a replica with batches from other replicas, using the crate-internal methods
 //!   here.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -22,6 +23,14 @@ use crate::segment::{Decoding, ReadBounds, SegmentBatches};
 use crate::types::Offset;
 use crate::util::collections::SortedSet;
 use crate::util::trace;
+
+/// The state of a replica's known corruption.
+pub(crate) struct RepairProgress {
+    /// The unrepairable offsets that wait for an acknowledgement.
+    pub(crate) lost_offsets: Vec<Range<Offset>>,
+    /// Whether any other repair is unfinished.
+    pub(crate) is_repairing: bool,
+}
 
 impl Partition {
     /// Returns whether reads and appends fail with [`Error::PartitionOffline`] because durable data is corrupt or
@@ -260,8 +269,7 @@ impl Partition {
         is_new
     }
 
-    /// Returns the unrepairable offsets that wait for an acknowledgement, and whether any other repair is unfinished.
-    pub(crate) fn repair_progress(&self) -> (Vec<std::ops::Range<Offset>>, bool) {
+    pub(crate) fn repair_progress(&self) -> RepairProgress {
         self.inner.dir.corruption.with_state(|state| {
             let ranges = &state.findings.ranges;
             let mut lost = Vec::new();
@@ -279,7 +287,7 @@ impl Partition {
                     is_repairing = true;
                 }
             }
-            (lost, is_repairing)
+            RepairProgress { lost_offsets: lost, is_repairing }
         })
     }
 

@@ -217,8 +217,9 @@ impl Handle for AttachStore {
 
 fn replica_status(partition: &Partition) -> ReplicaStatus {
     if partition.is_replicated() {
-        let (lost_offsets, is_repairing) = partition.repair_progress();
-        return ReplicaStatus { is_repairing, has_loss: !lost_offsets.is_empty(), lost_offsets };
+        let progress = partition.repair_progress();
+        let has_loss = !progress.lost_offsets.is_empty();
+        return ReplicaStatus { is_repairing: progress.is_repairing, has_loss, lost_offsets: progress.lost_offsets };
     }
     let report = partition.recovery();
     let mut lost_offsets: Vec<_> = report.corrupt_ranges.iter().map(|range| range.offsets.clone()).collect();
