@@ -50,6 +50,36 @@ impl fmt::Display for DecodeError {
     }
 }
 
+/// The reason why this build cannot read a stored value.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Unreadable {
+    /// The value is corrupt, or comes from a newer release.
+    Invalid(String),
+    /// The value may be valid, but only a build with the feature `tiering` can use it.
+    NeedsTiering,
+}
+
+impl From<String> for Unreadable {
+    fn from(reason: String) -> Self {
+        Self::Invalid(reason)
+    }
+}
+
+impl From<&str> for Unreadable {
+    fn from(reason: &str) -> Self {
+        Self::Invalid(reason.to_owned())
+    }
+}
+
+impl fmt::Display for Unreadable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Invalid(reason) => reason.as_str(),
+            Self::NeedsTiering => "the log uses tiered storage, but this build lacks the feature `tiering`",
+        })
+    }
+}
+
 const TRUNCATED: DecodeError = DecodeError::new("unexpected end of input");
 
 /// Decodes one message.
@@ -60,7 +90,7 @@ pub(crate) struct Decoder<'a> {
     is_from_client: bool,
     pub(super) rejects_unknown_tags: bool,
     /// The reason that was passed to [`Self::reject`].
-    pub(super) rejection: Option<String>,
+    pub(super) rejection: Option<Unreadable>,
     input: Cursor<'a>,
     /// The number of bytes that may still be allocated.
     pub(super) budget: usize,
@@ -110,8 +140,8 @@ impl<'a> Decoder<'a> {
 
     /// Returns the error for a value that this build cannot accept. The decoder keeps `reason`, so that errors stay
     /// `Copy`.
-    pub(crate) fn reject(&mut self, reason: String) -> DecodeError {
-        self.rejection = Some(reason);
+    pub(crate) fn reject(&mut self, reason: impl Into<Unreadable>) -> DecodeError {
+        self.rejection = Some(reason.into());
         DecodeError::new("unknown or invalid value")
     }
 

@@ -44,7 +44,7 @@ mod tests;
 
 #[cfg(feature = "cluster")]
 pub(crate) use apis::is_bulk;
-pub(crate) use decoder::{DecodeError, Decoder};
+pub(crate) use decoder::{DecodeError, Decoder, Unreadable};
 pub(crate) use encoder::{Encoded, Encoder};
 pub(crate) use errors::{decode_error, encode_error, error_code};
 pub(crate) use field::{Field, Initial, Nullable, non_negative, round_down_to_millis};

@@ -10,7 +10,7 @@
 use bytes::Bytes;
 
 use super::error_details::DetailReader;
-use super::{Decoder, Encoder, Field, Initial};
+use super::{Decoder, Encoder, Field, Initial, Unreadable};
 use crate::types::NodeId;
 
 pub(crate) fn encode(value: &dyn Field) -> Vec<u8> {
@@ -36,22 +36,22 @@ fn write(value: &dyn Field) -> Encoder {
 /// Decodes all of `bytes`, or describes why they are invalid.
 pub(crate) fn decode<T: Field + Initial>(bytes: &[u8]) -> Result<T, String> {
     let mut value = T::INITIAL;
-    decode_into(&mut value, Bytes::copy_from_slice(bytes))?;
+    decode_into(&mut value, Bytes::copy_from_slice(bytes)).map_err(|reason| reason.to_string())?;
     Ok(value)
 }
 
 /// Like [`decode`], into a `value` that has its default.
-pub(crate) fn decode_into(value: &mut dyn Field, bytes: Bytes) -> Result<(), String> {
+pub(crate) fn decode_into(value: &mut dyn Field, bytes: Bytes) -> Result<(), Unreadable> {
     let chunks = [bytes];
     let error_details = DetailReader { rest: &[], from: NodeId(0), depth: 0 };
     let mut decoder = Decoder::new(0, /* is_flexible */ true, &chunks, error_details);
     decoder.rejects_unknown_tags = true;
     if let Err(error) = value.read(&mut decoder) {
-        return Err(decoder.rejection.unwrap_or_else(|| error.to_string()));
+        return Err(decoder.rejection.unwrap_or_else(|| Unreadable::Invalid(error.to_string())));
     }
     match decoder.remaining() {
         0 => Ok(()),
-        count => Err(format!("unexpected trailing bytes: {count}")),
+        count => Err(Unreadable::Invalid(format!("unexpected trailing bytes: {count}"))),
     }
 }
 

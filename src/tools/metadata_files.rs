@@ -41,13 +41,13 @@ pub(crate) fn read_image(source: &PartitionSource) -> Result<sync::Arc<MetadataI
         let content = read_framed(&*source.log.storage, &path.join(name), SNAPSHOT_VERSION, MAX_SNAPSHOT_BYTES)?;
         let Some(content) = content else { continue };
         let (last_included, bytes) = parse_snapshot(&content).map_err(|reason| corrupt(start, reason))?;
-        let image = MetadataImage::restore(&bytes).map_err(|reason| corrupt(start, reason))?;
+        let image = MetadataImage::restore(&bytes).map_err(|reason| unreadable_log_error(&path, start, reason))?;
         feed.restore(last_included, image);
     }
     if feed.end() < start {
         return Err(corrupt(start, "the snapshot is missing".to_owned()));
     }
-    feed.append(raft_log.entries()).map_err(|(index, reason)| corrupt(index, reason))?;
+    feed.append(raft_log.entries()).map_err(|(index, reason)| unreadable_log_error(&path, index, reason))?;
     Ok(feed.image())
 }
 
@@ -68,7 +68,7 @@ fn read_raft_log(source: &PartitionSource) -> Result<RaftLog> {
 }
 
 fn corrupt_log(source: &PartitionSource, offset: Offset, reason: String) -> Error {
-    unreadable_log_error(&source.directory(), offset, reason)
+    unreadable_log_error(&source.directory(), offset, reason.into())
 }
 
 /// Returns the names and contents of the files of a new metadata log that holds only a snapshot of `image`.

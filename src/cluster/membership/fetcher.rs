@@ -16,13 +16,14 @@ use super::connection::{ControllerConnection, check_error_field, invalid_respons
 use super::directory::check_log_id;
 use crate::error::{Error, LogDirProblem, OtherError, Result};
 use crate::log::metadata::feed::{MetadataFeed, Snapshot};
-use crate::log::metadata::metadata_log::MAX_SNAPSHOT_BYTES;
+use crate::log::metadata::metadata_log::{MAX_SNAPSHOT_BYTES, tiering_disabled_error};
 use crate::log::metadata::quorum::{Entry, EntryId};
-use crate::log::metadata::state_machine::{MetadataImage, MetadataPosition, missing_feature_error};
+use crate::log::metadata::state_machine::{MetadataImage, MetadataPosition};
 use crate::log::runtime::environment::Environment;
 use crate::log::state_machine::RaftStateMachine;
 use crate::protocol::{
     FetchMetadataRequest, FetchSnapshotPartition, FetchSnapshotRequest, FetchSnapshotTopic, QuorumState, SnapshotId,
+    Unreadable,
 };
 use crate::types::{NodeId, Offset};
 use crate::util::trace;
@@ -101,10 +102,10 @@ impl MetadataFetcher {
         Ok(())
     }
 
-    fn decoding_error(&self, reason: String) -> Error {
-        match missing_feature_error(self.env.directory(), &reason) {
-            Some(error) => error,
-            None => invalid_response(reason),
+    fn decoding_error(&self, reason: Unreadable) -> Error {
+        match reason {
+            Unreadable::Invalid(reason) => invalid_response(reason),
+            Unreadable::NeedsTiering => tiering_disabled_error(self.env.directory()),
         }
     }
 

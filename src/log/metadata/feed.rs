@@ -11,6 +11,7 @@ use crate::config::ClusterConfig;
 use crate::log::metadata::quorum::{Entry, EntryId};
 use crate::log::metadata::state_machine::{Event, MetadataImage};
 use crate::log::state_machine::{EventContext, RaftStateMachine, StateMachine};
+use crate::protocol::Unreadable;
 use crate::types::Offset;
 use crate::util::sync::{Arc, Mutex, Notify};
 
@@ -85,7 +86,7 @@ impl MetadataFeed {
 
     /// Applies committed entries, skipping those that are already applied. If an entry is invalid, changes nothing and
     /// returns its index and the reason.
-    pub(crate) fn append(&self, entries: &[Entry]) -> Result<(), (Offset, String)> {
+    pub(crate) fn append(&self, entries: &[Entry]) -> Result<(), (Offset, Unreadable)> {
         let _write_guard = self.write_lock.lock();
         let mut next = self.end();
         let applied_count = entries.partition_point(|entry| entry.index < next);
@@ -94,7 +95,7 @@ impl MetadataFeed {
         let mut image = MetadataImage::clone(&self.image());
         for entry in entries {
             if entry.index != next {
-                return Err((entry.index, format!("expected entry {next}")));
+                return Err((entry.index, Unreadable::Invalid(format!("expected entry {next}"))));
             }
             replay_entry(&mut image, entry).map_err(|reason| (next, reason))?;
             next = next.plus(1);
@@ -166,7 +167,7 @@ pub(crate) fn encode_entry(events: &[Event]) -> Bytes {
 }
 
 /// Applies the events of an entry. After an error, the image must be discarded.
-fn replay_entry(image: &mut MetadataImage, entry: &Entry) -> Result<(), String> {
+fn replay_entry(image: &mut MetadataImage, entry: &Entry) -> Result<(), Unreadable> {
     let context = EventContext { offset: entry.index, timestamp: None, producer: None };
     let events = decode_entry(entry)?;
     for event in &events {
@@ -176,7 +177,7 @@ fn replay_entry(image: &mut MetadataImage, entry: &Entry) -> Result<(), String> 
 }
 
 /// Reverses [`encode_entry`].
-pub(crate) fn decode_entry(entry: &Entry) -> Result<Vec<Event>, String> {
+pub(crate) fn decode_entry(entry: &Entry) -> Result<Vec<Event>, Unreadable> {
     let mut rest = &*entry.payload;
     let mut events = Vec::new();
     while !rest.is_empty() {

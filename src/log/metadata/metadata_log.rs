@@ -27,13 +27,13 @@ use bytes::Bytes;
 use super::feed::Snapshot;
 use crate::clock::Clock;
 use crate::config::{Durability, PartitionConfig};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, TierProblem};
 use crate::log::manager::log_dir::{LogDir, METADATA_DIR};
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{EntryId, Persist, RaftLog, RaftLogLoader};
 pub(crate) use crate::log::metadata::state_machine::MAX_SNAPSHOT_BYTES;
-use crate::log::metadata::state_machine::missing_feature_error;
 use crate::partition::{AppendTicket, LogContext, OffsetCheckpoints, Partition, PartitionKind, ReadLimit, ReadOptions};
+use crate::protocol::Unreadable;
 use crate::record::builder::{BatchBuilder, Record};
 use crate::storage::checkpoint::{check_readable_size, read_framed, write_framed};
 use crate::storage::directory::make_private;
@@ -289,7 +289,7 @@ impl MetadataLog {
         }
     }
 
-    pub(crate) fn corruption_error(&self, offset: Offset, reason: impl Into<String>) -> Error {
+    pub(crate) fn corruption_error(&self, offset: Offset, reason: impl Into<Unreadable>) -> Error {
         unreadable_log_error(&self.path, offset, reason.into())
     }
 }
@@ -301,11 +301,16 @@ pub(crate) fn has_credentials(bytes: &[u8]) -> bool {
 }
 
 /// Returns the error for a metadata log that is corrupt, or that needs a feature which this build lacks.
-pub(crate) fn unreadable_log_error(path: &Path, offset: Offset, reason: String) -> Error {
-    match missing_feature_error(path, &reason) {
-        Some(error) => error,
-        None => Error::CorruptMetadataLog { path: path.to_owned(), offset, reason },
+pub(crate) fn unreadable_log_error(path: &Path, offset: Offset, reason: Unreadable) -> Error {
+    match reason {
+        Unreadable::Invalid(reason) => Error::CorruptMetadataLog { path: path.to_owned(), offset, reason },
+        Unreadable::NeedsTiering => tiering_disabled_error(path),
     }
+}
+
+pub(crate) fn tiering_disabled_error(directory: &Path) -> Error {
+    let detail = "the log uses tiered storage".to_owned();
+    Error::Tier { location: directory.display().to_string(), problem: TierProblem::FeatureDisabled, detail }
 }
 
 pub(crate) fn encode_snapshot(last_included: EntryId, snapshot: &[u8]) -> Vec<u8> {

@@ -73,17 +73,20 @@ pub(crate) trait StateMachine {
 
 /// A state machine that is persisted as Raft log entries and snapshots.
 pub(crate) trait RaftStateMachine: StateMachine {
+    /// The reason why an event or a snapshot cannot be read.
+    type DecodeError;
+
     /// Appends the encoded event to `into`.
     fn encode(event: &Self::Event, into: &mut Vec<u8>);
 
     /// Decodes an event, or describes why it is invalid.
-    fn decode(bytes: &[u8]) -> Result<Self::Event, String>;
+    fn decode(bytes: &[u8]) -> Result<Self::Event, Self::DecodeError>;
 
     /// Serializes all persistent state.
     fn snapshot(&self) -> Vec<u8>;
 
     /// Rebuilds the state machine from a snapshot, or describes why the snapshot is invalid.
-    fn restore(bytes: &[u8]) -> Result<Self, String>
+    fn restore(bytes: &[u8]) -> Result<Self, Self::DecodeError>
     where
         Self: Sized;
 }

@@ -153,7 +153,7 @@ impl RecoveredMetadata {
 
     fn restore_snapshot(&mut self, bytes: &Bytes) -> std::result::Result<(), String> {
         let (id, state) = parse_snapshot(bytes)?;
-        self.image = MetadataImage::restore(&state)?;
+        self.image = MetadataImage::restore(&state).map_err(|reason| reason.to_string())?;
         self.snapshot = Some((id, state));
         Ok(())
     }
@@ -189,7 +189,7 @@ impl RecoveredMetadata {
                 self.mark_outdated();
             }
             next_index = entry.index.plus(1);
-            for event in decode_entry(entry)? {
+            for event in decode_entry(entry).map_err(|reason| reason.to_string())? {
                 self.image.apply(EventContext { offset: entry.index, timestamp: None, producer: None }, &event);
                 match event {
                     Event::TopicCreated { id, config, imported, .. } => {

@@ -47,17 +47,17 @@ mod recovery;
 mod replicated_topics;
 mod tier_commands;
 mod tiers;
+mod validation;
 
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::TopicConfig;
 use crate::error::Result;
 use crate::ids::{DirectoryId, MetadataLogId, NodeEpoch};
 use crate::log::state_machine::{Decision, EventContext, RaftStateMachine, StateMachine};
-use crate::protocol::{stored, stored_enum};
+use crate::protocol::{Unreadable, stored, stored_enum};
 use crate::types::{NodeId, ProducerId, TopicId};
 
 pub(crate) use bucket::{BucketIdentity, BucketImage, TierEvent};
-pub(crate) use codec::missing_feature_error;
 pub(crate) use command::{
     Command, DiskSpeed, DiskVerdict, Heartbeat, IsrChange, IsrRejection, LogComparison, PreviousRun, Registration,
     ReplicaCondition, ReplicaLog, ReplicaReport, Reply, SettingChange,
@@ -167,11 +167,13 @@ impl StateMachine for MetadataImage {
 }
 
 impl RaftStateMachine for MetadataImage {
+    type DecodeError = Unreadable;
+
     fn encode(event: &Event, into: &mut Vec<u8>) {
         into.extend(stored::encode(event));
     }
 
-    fn decode(bytes: &[u8]) -> std::result::Result<Event, String> {
+    fn decode(bytes: &[u8]) -> std::result::Result<Event, Unreadable> {
         codec::decode_event(bytes)
     }
 
@@ -179,7 +181,7 @@ impl RaftStateMachine for MetadataImage {
         codec::encode_snapshot(self)
     }
 
-    fn restore(bytes: &[u8]) -> std::result::Result<Self, String> {
+    fn restore(bytes: &[u8]) -> std::result::Result<Self, Unreadable> {
         codec::decode_snapshot(bytes)
     }
 }

@@ -361,7 +361,7 @@ fn decode_detects_truncation_and_never_panics() {
         for length in 0..bytes.len() {
             assert!(MetadataImage::decode(&bytes[..length]).is_err(), "{length} bytes of {event:?}");
         }
-        assert_eq!(MetadataImage::decode(&[&bytes[..], &[0]].concat()), Err("unexpected trailing bytes: 1".to_owned()));
+        assert_eq!(MetadataImage::decode(&[&bytes[..], &[0]].concat()), Err("unexpected trailing bytes: 1".into()));
         // Change each byte to each of its 255 other values.
         for index in (0..bytes.len() * 255).step_by(crate::util::fault_stride()) {
             let mut flipped = bytes.clone();
@@ -402,14 +402,14 @@ fn restore_validates_content_despite_valid_checksum() {
     }
     assert_eq!(
         MetadataImage::restore(&framed::frame(3, &content)),
-        Err("unsupported snapshot version 3: expected 4".to_owned())
+        Err("unsupported snapshot version 3: expected 4".into())
     );
     let longer = framed::frame(4, &[&content[..], &[0]].concat());
-    assert_eq!(MetadataImage::restore(&longer), Err("unexpected trailing bytes: 1".to_owned()));
+    assert_eq!(MetadataImage::restore(&longer), Err("unexpected trailing bytes: 1".into()));
     let huge_count = [&[0; 17][..], &[0xff, 0xff, 0xff, 0x7f][..]].concat();
     assert_eq!(
         MetadataImage::restore(&framed::frame(4, &huge_count)),
-        Err("unexpected end of input in field nodes".to_owned())
+        Err("unexpected end of input in field nodes".into())
     );
 }
 
@@ -437,7 +437,7 @@ fn decode_errors_name_the_invalid_field() {
         ),
     ];
     for (bytes, reason) in cases {
-        let error = MetadataImage::decode(&bytes).unwrap_err();
+        let error = MetadataImage::decode(&bytes).unwrap_err().to_string();
         assert!(error.ends_with(reason), "{error}");
     }
 }
