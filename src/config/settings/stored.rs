@@ -156,6 +156,19 @@ impl TopicConfig {
         self
     }
 
+    /// Copies the replication factor and `min.insync.replicas` from `current` if they are unset.
+    pub(crate) fn inherit_replica_counts(mut self, current: &Self) -> Self {
+        self.replication_factor = self.replication_factor.or(current.replication_factor);
+        if self.min_insync_replicas.is_none() {
+            // Copy both the value that was asked for, which may exceed the replication factor, and the one in effect.
+            if let Some(requested) = current.requested_min_insync_replicas() {
+                self = self.min_insync_replicas(requested);
+            }
+            self.min_insync_replicas = current.min_insync_replicas;
+        }
+        self
+    }
+
     /// Unsets the replication factor and `min.insync.replicas`.
     pub(crate) fn reset_replica_counts(&mut self) {
         self.replication_factor = None;

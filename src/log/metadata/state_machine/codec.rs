@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::image::capacity;
 use super::validation::{validate_event, validate_image};
-use super::{Event, MetadataImage, PartitionImage};
+use super::{Event, MetadataImage};
 use crate::config::{StoredTopicConfig, TopicConfig};
 use crate::error::Error;
 use crate::protocol::schema::layout;
@@ -12,13 +12,6 @@ use crate::protocol::{DecodeError, Decoder, Encoder, Field, Initial, Unreadable,
 use crate::storage::checkpoint::{ParseError, framed};
 
 const SNAPSHOT_VERSION: u16 = 4;
-
-/// The largest size of an [`Event::PartitionsChanged`] in a log entry, without its partitions.
-const EVENT_HEADER_BYTES: u64 = 25;
-/// The size of a partition in that event, without its replicas and its reassignment.
-const PARTITION_HEADER_BYTES: u64 = 33;
-/// A node's id is in at most four lists: it can be a replica that is untrusted, suspect and offline.
-const MAX_REPLICA_BYTES: u64 = 16;
 
 layout!(StoredTopicConfig: partitions, replication_factor, min_insync_replicas, defaults, overrides);
 
@@ -42,21 +35,6 @@ impl Field for TopicConfig {
         }
         Ok(())
     }
-}
-
-/// Returns the size that an [`Event::PartitionsChanged`] can reach in a log entry, unless partitions are reassigned.
-pub(super) fn partitions_changed_bytes(partitions: u32, replication_factor: u32) -> u64 {
-    let bytes_per_partition = PARTITION_HEADER_BYTES + MAX_REPLICA_BYTES * u64::from(replication_factor);
-    EVENT_HEADER_BYTES + u64::from(partitions) * bytes_per_partition
-}
-
-/// Returns the size that one partition can reach in an [`Event::PartitionsChanged`], until it is reassigned again.
-pub(super) fn partition_bytes(partition: &PartitionImage) -> u64 {
-    let mut bytes = PARTITION_HEADER_BYTES + MAX_REPLICA_BYTES * partition.state.replicas.len() as u64;
-    if let Some(reassignment) = &partition.reassignment {
-        bytes += stored::size(reassignment);
-    }
-    bytes
 }
 
 /// Fails if `events`, or the image that results from them, could not be read back.

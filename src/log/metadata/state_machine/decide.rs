@@ -151,17 +151,14 @@ fn create_topic(
         return Err(Error::Other(OtherError::TopicNameCollision { name, existing: existing.name.clone() }));
     }
     config.validate()?;
-    let config = if image.is_cluster() {
-        replicated_topics::resolve_new_config(image, config)?
+    let events = if image.is_cluster() {
+        let config = replicated_topics::resolve_new_config(image, config)?;
+        let partitions = replicated_topics::create_partitions(image, id, &config, 0..config.partitions, assignments)?;
+        vec![Event::TopicCreated { name, id, config, imported: false }, partitions]
     } else {
         check_single_replica(&config)?;
-        config
+        vec![Event::TopicCreated { name, id, config, imported: false }]
     };
-    let partitions_event = replicated_topics::create_partitions(image, id, &config, 0..config.partitions, assignments)?;
-    let mut events = vec![Event::TopicCreated { name, id, config, imported: false }];
-    if let Some(event) = partitions_event {
-        events.push(event);
-    }
     Ok((events, Reply::Created { id }))
 }
 
@@ -220,7 +217,7 @@ fn import_topic(image: &MetadataImage, name: String, id: TopicId, partitions: u3
 fn compare_with_existing(image: &MetadataImage, topic: &TopicImage, config: TopicConfig) -> ControllerResult {
     config.validate()?;
     check_partition_count(topic, config.partitions)?;
-    let config = if image.is_cluster() { replicated_topics::inherit_replica_counts(topic, config) } else { config };
+    let config = if image.is_cluster() { config.inherit_replica_counts(&topic.config) } else { config };
     Ok((Vec::new(), Reply::AlreadyExists { id: topic.id, differences: topic.config.differences(&config) }))
 }
 
@@ -233,9 +230,9 @@ fn add_partitions(image: &MetadataImage, name: &str, total: u32, assignments: Ve
     topic.config.clone().partitions(total).validate()?;
     let previous_count = topic.config.partitions;
     let mut events = vec![Event::PartitionsAdded { id: topic.id, total }];
-    let indexes = previous_count..total;
-    if let Some(event) = replicated_topics::create_partitions(image, topic.id, &topic.config, indexes, assignments)? {
-        events.push(event);
+    if image.is_cluster() {
+        let indexes = previous_count..total;
+        events.push(replicated_topics::create_partitions(image, topic.id, &topic.config, indexes, assignments)?);
     }
     Ok((events, Reply::PartitionsAdded { previous_count }))
 }

@@ -30,6 +30,7 @@ mod codec;
 mod command;
 mod decide;
 mod election;
+mod entry_size;
 mod history;
 mod image;
 mod leadership;

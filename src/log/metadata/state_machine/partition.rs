@@ -90,6 +90,11 @@ impl PartitionImage {
         }
     }
 
+    /// Returns the state in which the replicas outside `active_nodes` have left the ISR and given up the leadership.
+    pub(super) fn with_active_nodes(&self, active_nodes: &[NodeId], min_isr: u32) -> Self {
+        PartitionChange::new(self, min_isr, active_nodes).finish()
+    }
+
     /// Returns the replicas, except for those that a running reassignment has added.
     pub(crate) fn assigned_replicas(&self) -> &[NodeId] {
         let replicas = &self.state.replicas;

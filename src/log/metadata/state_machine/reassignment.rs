@@ -7,11 +7,12 @@
 
 use std::num::NonZeroU64;
 
+use super::entry_size::{check_capacity, partition_bytes};
 use super::partition::PartitionChange;
-use super::replicated_topics::{check_capacity, default_min_isr, default_replication_factor};
+use super::replicated_topics::{default_min_isr, default_replication_factor};
 use super::{
-    ControllerResult, Event, MetadataImage, NodeImage, PartitionImage, Reply, TopicImage, codec, is_internal,
-    leadership, planner,
+    ControllerResult, Event, MetadataImage, NodeImage, PartitionImage, Reply, TopicImage, is_internal, leadership,
+    planner,
 };
 use crate::error::{Error, OtherError, Result};
 use crate::types::{NodeId, TopicId, TopicPartition};
@@ -45,7 +46,7 @@ pub(super) fn alter(
         }
         let next = change.finish();
         if next != *current {
-            added_bytes += codec::partition_bytes(&next).saturating_sub(codec::partition_bytes(current));
+            added_bytes += partition_bytes(&next).saturating_sub(partition_bytes(current));
             topics.entry(topic.id).or_default().push((name.partition, next));
         }
     }

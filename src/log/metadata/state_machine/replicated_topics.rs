@@ -2,17 +2,14 @@
 
 use std::ops::Range;
 
-use super::partition::PartitionChange;
-use super::{ControllerResult, Event, MetadataImage, PartitionImage, Reply, TopicImage, codec, placement};
+use super::entry_size::{check_capacity, partitions_changed_bytes};
+use super::{ControllerResult, Event, MetadataImage, PartitionImage, Reply, TopicImage, placement};
 use crate::config::{ClusterConfig, TopicConfig};
 use crate::error::{Error, OtherError, Result};
 use crate::ids::MetadataLogId;
 use crate::types::{LeaderEpoch, NodeId, TopicId};
 
 const DEFAULT_REPLICATION_FACTOR: u32 = 3;
-/// The limit on the encoded state of all partitions. One command can change every partition, and its events must fit in
-/// one entry of the metadata log. The limit allows about 180,000 partitions with three replicas each.
-const MAX_PARTITION_STATE_BYTES: u64 = 14 << 20;
 
 /// Turns a standalone log into a cluster. Its partitions have no leader until `node` is active.
 pub(super) fn enable_cluster(
@@ -24,11 +21,10 @@ pub(super) fn enable_cluster(
     if image.is_cluster() {
         return Ok((Vec::new(), Reply::Done));
     }
-    check_capacity(image, 0)?;
-    let initial = PartitionImage::new(node, /* followers */ &[], leader_epoch);
-    // No node is active yet, so this leaves the partition without a leader. It lists `node` as an eligible leader
-    // (KIP-966), which can be elected once it is active.
-    let partition = PartitionChange::new(&initial, /* min_isr */ 1, /* active_nodes */ &[]).finish();
+    check_capacity(image, /* added_bytes */ 0)?;
+    // No node is active yet, so `node` becomes an eligible leader (KIP-966), which is elected once it is active.
+    let in_sync = PartitionImage::new(node, /* followers */ &[], leader_epoch);
+    let partition = in_sync.with_active_nodes(&[], /* min_isr */ 1);
     let mut events = vec![Event::ClusterEnabled { log_id }];
     for topic in image.topics() {
         check_config(&topic.config).map_err(|error| match error {
@@ -46,26 +42,31 @@ pub(super) fn enable_cluster(
 /// Fills in the default replication factor and minimum ISR size of a new topic. Fenced nodes are counted too, so that
 /// an outage does not lower the defaults.
 pub(super) fn resolve_new_config(image: &MetadataImage, config: TopicConfig) -> Result<TopicConfig> {
-    let nodes = assignable_node_count(image);
-    if config.replication_factor.is_none()
-        && let Some(min_isr) = config.min_insync_replicas
-        && min_isr > nodes.max(1)
-    {
-        let reason =
-            format!("{min_isr} exceeds the {nodes} nodes that can hold replicas; lower it or start more nodes");
-        return Err(Error::InvalidConfig { setting: "min_insync_replicas", reason });
-    }
-    let default = default_replication_factor(image).max(config.min_insync_replicas.unwrap_or(1));
-    let replication_factor = config.replication_factor.unwrap_or(default);
+    let replication_factor = match config.replication_factor {
+        Some(requested) => requested,
+        None => choose_replication_factor(image, config.min_insync_replicas.unwrap_or(1))?,
+    };
     let min_isr = config.min_insync_replicas.unwrap_or(default_min_isr(replication_factor));
     let config = config.with_replica_counts(replication_factor, min_isr);
     check_config(&config)?;
     Ok(config)
 }
 
+/// Returns the default replication factor, raised to `min_isr` if necessary.
+fn choose_replication_factor(image: &MetadataImage, min_isr: u32) -> Result<u32> {
+    let nodes = assignable_node_count(image);
+    // A cluster that cannot hold even one replica gets its error from `create_partitions`.
+    if min_isr > 1 && min_isr > nodes {
+        let reason =
+            format!("{min_isr} exceeds the {nodes} nodes that can hold replicas; lower it or start more nodes");
+        return Err(Error::InvalidConfig { setting: "min_insync_replicas", reason });
+    }
+    Ok(default_replication_factor(image).max(min_isr))
+}
+
 /// Fills in and validates the replacement for a topic's configuration.
 pub(super) fn resolve_changed_config(topic: &TopicImage, config: TopicConfig) -> Result<TopicConfig> {
-    let config = inherit_replica_counts(topic, config);
+    let config = config.inherit_replica_counts(&topic.config);
     if config.replication_factor != topic.config.replication_factor {
         let reason = format!("is {}; call `set_replication_factor` to change it", topic.replication_factor());
         return Err(Error::InvalidConfig { setting: "replication_factor", reason });
@@ -80,38 +81,22 @@ pub(super) fn resolve_changed_config(topic: &TopicImage, config: TopicConfig) ->
     Ok(config)
 }
 
-/// Copies the replication factor and the minimum ISR size from `topic` if they are unset in `config`.
-pub(super) fn inherit_replica_counts(topic: &TopicImage, mut config: TopicConfig) -> TopicConfig {
-    config.replication_factor = config.replication_factor.or(topic.config.replication_factor);
-    if config.min_insync_replicas.is_none() {
-        if let Some(requested) = topic.config.requested_min_insync_replicas() {
-            config = config.min_insync_replicas(requested);
-        }
-        // The value in effect can differ from the requested one, which may exceed the replication factor.
-        config.min_insync_replicas = topic.config.min_insync_replicas;
-    }
-    config
-}
-
-/// Assigns replicas to the new partitions in `indexes`. The defaults in `config` must already be filled in. Returns
-/// `None` in a standalone log. If `assignments` is empty, the controller chooses the replicas.
+/// Assigns replicas to the new partitions in `indexes`. The defaults in `config` must already be filled in. If
+/// `assignments` is empty, the controller chooses the replicas.
 pub(super) fn create_partitions(
     image: &MetadataImage,
     id: TopicId,
     config: &TopicConfig,
     indexes: Range<u32>,
     mut assignments: Vec<Vec<NodeId>>,
-) -> Result<Option<Event>> {
-    if !image.is_cluster() {
-        return Ok(None);
-    }
+) -> Result<Event> {
     let requested = config.replication_factor.unwrap_or(1);
     let nodes = assignable_node_count(image);
     if requested > nodes {
         return Err(Error::Other(OtherError::InvalidReplicationFactor { requested, nodes }));
     }
     let count = indexes.end - indexes.start;
-    check_capacity(image, codec::partitions_changed_bytes(count, requested))?;
+    check_capacity(image, partitions_changed_bytes(count, requested))?;
 
     let min_isr = config.min_insync_replicas.unwrap_or(1);
     let active_nodes = image.active_nodes();
@@ -125,12 +110,10 @@ pub(super) fn create_partitions(
     for (index, replicas) in indexes.zip(assignments) {
         // Every assignment starts with its preferred leader.
         let Some((leader, followers)) = replicas.split_first() else { continue };
-        let initial = PartitionImage::new(*leader, followers, LeaderEpoch(0));
-        // Take the replicas on fenced nodes out of the ISR.
-        let partition = PartitionChange::new(&initial, min_isr, &active_nodes).finish();
-        partitions.push((index, partition));
+        let in_sync = PartitionImage::new(*leader, followers, LeaderEpoch(0));
+        partitions.push((index, in_sync.with_active_nodes(&active_nodes, min_isr)));
     }
-    Ok(Some(Event::PartitionsChanged { id, partitions }))
+    Ok(Event::PartitionsChanged { id, partitions })
 }
 
 /// Checks that there are `count` assignments, each of which lists `replication_factor` different members of `nodes`.
@@ -145,8 +128,10 @@ pub(crate) fn check_assignments(
         return invalid("there must be one assignment for each new partition");
     }
     for replicas in assignments {
-        let usable = nodes.iter().filter(|node| replicas.contains(node)).count();
-        if usable == 0 || usable != replicas.len() || usable != replication_factor as usize {
+        let has_right_count = !replicas.is_empty() && replicas.len() == replication_factor as usize;
+        // A duplicate or unknown node makes this count too low.
+        let distinct_known_nodes = nodes.iter().filter(|node| replicas.contains(node)).count();
+        if !has_right_count || distinct_known_nodes != replicas.len() {
             return invalid("every partition needs the same number of replicas, on different nodes that exist");
         }
     }
@@ -172,33 +157,7 @@ fn check_config(config: &TopicConfig) -> Result<()> {
     config.validate()
 }
 
-/// Checks that the encoded state of all partitions can grow by `added_bytes` without exceeding its limit.
-pub(super) fn check_capacity(image: &MetadataImage, added_bytes: u64) -> Result<()> {
-    let mut total = added_bytes;
-    for topic in image.topics() {
-        total = total.saturating_add(partition_state_bytes(image, topic));
-    }
-    if total <= MAX_PARTITION_STATE_BYTES {
-        return Ok(());
-    }
-    let reason = format!(
-        "the cluster's partitions would need {total} bytes of metadata, but the limit is {MAX_PARTITION_STATE_BYTES}; \
-         use fewer partitions or replicas"
-    );
-    Err(Error::InvalidConfig { setting: "partitions", reason })
-}
-
-/// Returns the size of an event that contains all partitions of `topic`. For a standalone log, this is the size once
-/// the log has become a cluster.
-fn partition_state_bytes(image: &MetadataImage, topic: &TopicImage) -> u64 {
-    if !image.is_cluster() {
-        return codec::partitions_changed_bytes(topic.config.partitions, /* replication_factor */ 1);
-    }
-    let header_bytes = codec::partitions_changed_bytes(/* partitions */ 0, /* replication_factor */ 0);
-    let partition_bytes: u64 = topic.partitions.iter().map(codec::partition_bytes).sum();
-    header_bytes + partition_bytes
-}
-
+/// Counts the nodes that may receive new replicas: those that are neither client-only nor cordoned.
 fn assignable_node_count(image: &MetadataImage) -> u32 {
     u32::try_from(image.assignable_nodes().count()).unwrap_or(u32::MAX)
 }

@@ -227,8 +227,8 @@ fn events_of_one_command_fit_in_one_metadata_log_entry() {
         partition.suspect_replicas.clone_from(&partition.state.replicas);
         partition.offline_replicas.clone_from(&partition.state.replicas);
     }
-    assert_eq!(4 + encoded(&events[1]).len() as u64, codec::partitions_changed_bytes(100_000, 3));
-    assert!(codec::partitions_changed_bytes(100_000, 3) < 8 << 20);
+    assert_eq!(4 + encoded(&events[1]).len() as u64, entry_size::partitions_changed_bytes(100_000, 3));
+    assert!(entry_size::partitions_changed_bytes(100_000, 3) < 8 << 20);
 }
 
 #[test]
