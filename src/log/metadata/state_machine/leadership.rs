@@ -172,7 +172,11 @@ fn apply_condition(change: &mut PartitionChange<'_>, node: NodeId, condition: Re
         ReplicaCondition::Unwritable => change.remove_unwritable(node),
         ReplicaCondition::Offline | ReplicaCondition::Incomplete => {
             change.mark_suspect(node);
-            change.set_offline(node, condition == ReplicaCondition::Offline);
+            if condition == ReplicaCondition::Offline {
+                change.mark_offline(node);
+            } else {
+                change.mark_online(node);
+            }
             // A fetch from before the failure must not bring the replica back into the ISR. After a restart, the new
             // node epoch invalidates such a fetch. A report leaves the node epoch unchanged, so start a new leader
             // epoch instead.

@@ -53,8 +53,7 @@ struct Session {
     /// The time at which the node is fenced if it is [`Liveness::Refusing`]. The session still lasts until `deadline`,
     /// because refused connections do not prove that another process may take the node's id.
     early_deadline: MonotonicTime,
-    /// Whether the node is only presumed to be running, because it has not contacted this controller yet.
-    is_presumed: bool,
+    origin: SessionOrigin,
     /// The voters whose connections the node refuses.
     refused_voters: SortedSet<NodeId>,
     liveness: Liveness,
@@ -62,10 +61,19 @@ struct Session {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SessionOrigin {
+    /// The node has sent a registration or a heartbeat to this controller.
+    Contact,
+    /// A new controller presumes that every active node is running.
+    Presumed,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Liveness {
     Reachable,
     /// The node refuses the connections of a majority of the voters.
     Refusing,
+    /// The node was fenced at its early deadline. Only the end of its session is still to come.
     FencedEarly,
 }
 
@@ -76,7 +84,7 @@ impl Sessions {
 
     /// Starts a session for a node that is presumed to be running, although it has not contacted this controller yet.
     pub(super) fn presume(&mut self, registration: &Registration, now: MonotonicTime) {
-        self.0.insert(registration.id, Session { is_presumed: true, ..Session::new(registration, now) });
+        self.0.insert(registration.id, Session { origin: SessionOrigin::Presumed, ..Session::new(registration, now) });
     }
 
     /// Shortens a session that has just started, because the node has already been unresponsive for `silence`.
@@ -117,10 +125,6 @@ impl Sessions {
         self.0.get(&node).map_or(DiskSpeed::Unknown, |session| session.disk)
     }
 
-    pub(super) fn is_presumed(&self, node: NodeId) -> bool {
-        self.0.get(&node).is_some_and(|session| session.is_presumed)
-    }
-
     pub(super) fn end(&mut self, node: NodeId) {
         self.0.remove(&node);
     }
@@ -135,8 +139,10 @@ impl Sessions {
         }
     }
 
-    pub(super) fn is_live(&self, node: NodeId, now: MonotonicTime) -> bool {
-        self.0.get(&node).is_some_and(|session| now < session.deadline)
+    /// Returns `None` if the node has no session, or if it has expired.
+    pub(super) fn live_session_origin(&self, node: NodeId, now: MonotonicTime) -> Option<SessionOrigin> {
+        let session = self.0.get(&node)?;
+        if now < session.deadline { Some(session.origin) } else { None }
     }
 
     pub(super) fn must_fence(&self, node: NodeId, now: MonotonicTime) -> bool {
@@ -155,7 +161,7 @@ impl Session {
             timeout,
             deadline: now.after(timeout),
             early_deadline: now.after(timeout / 3),
-            is_presumed: false,
+            origin: SessionOrigin::Contact,
             refused_voters: SortedSet::new(),
             liveness: Liveness::Reachable,
             disk: DiskSpeed::Unknown,

@@ -409,10 +409,12 @@ impl<'a> PartitionChange<'a> {
         }
     }
 
-    pub(super) fn set_offline(&mut self, node: NodeId, is_offline: bool) {
-        let offline = &self.next.offline_replicas;
-        self.next.offline_replicas =
-            if is_offline { self.next.subset_with(offline, node) } else { self.next.subset_without(offline, node) };
+    pub(super) fn mark_offline(&mut self, node: NodeId) {
+        self.next.offline_replicas = self.next.subset_with(&self.next.offline_replicas, node);
+    }
+
+    pub(super) fn mark_online(&mut self, node: NodeId) {
+        self.next.offline_replicas = self.next.subset_without(&self.next.offline_replicas, node);
     }
 
     /// Makes the first replica the leader if it is in sync.

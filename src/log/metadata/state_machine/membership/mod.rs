@@ -19,6 +19,7 @@ mod slow_disks;
 use std::time::Duration;
 
 use super::leadership::change_partitions;
+use super::node::SessionOrigin;
 use super::reassignment::grow_internal_topics;
 use super::{
     ControllerResult, DiskSpeed, DiskVerdict, Event, Heartbeat, MetadataImage, NodeImage, NodeStatus, PreviousRun,
@@ -57,19 +58,10 @@ pub(super) fn register(
     {
         return Ok((Vec::new(), Reply::Registered { node_epoch: previous.epoch }));
     }
-    let is_new_directory = previous.is_some_and(|node| node.registration.directory_id != registration.directory_id);
-    // `stored_epoch` is the metadata version of the latest registration that the node has reported as stored on its
-    // disk. A directory with older metadata than that must have been restored from a copy.
-    let is_old_copy = previous.is_some_and(|node| previous_run.metadata_version < node.stored_epoch.metadata_version());
-    let mut is_trusted = match previous {
-        Some(previous) => previous_run.clean_node_epoch == Some(previous.epoch),
-        None => true,
-    };
-    mutants::inject!(CLUSTER_TRUSTS_STALE_EPOCH, is_trusted |= previous_run.clean_node_epoch.is_some());
-    let has_other_directory = is_new_directory || (is_old_copy && !is_trusted);
+    let start = StartKind::of(previous, &registration, previous_run);
     // A directory is locked while in use, so a registration from the same directory proves that the previous process
     // has stopped. With another directory, two processes may be using the same node id.
-    if has_other_directory {
+    if start == StartKind::OtherDirectory {
         check_previous_process_stopped(image, node, now)?;
     }
     image.sessions.renew(&registration, now);
@@ -79,14 +71,14 @@ pub(super) fn register(
     active_nodes.retain(|other| *other != node);
     let mut events = vec![Event::NodeRegistered { registration, epoch: node_epoch }];
     let partition_events = change_partitions(image, &active_nodes, &|topic, change| {
-        change.set_offline(node, /* is_offline */ false);
+        change.mark_online(node);
         let may_have_lost_records =
             previous_run.may_have_lost_unsynced_writes && !topic.sync_history.covers(change.current());
         // Both calls remove the replica from the ISR and the eligible leaders. `mark_suspect` also records that there
         // is a concrete sign of data loss, which matters if an election has to compare logs.
-        if has_other_directory || may_have_lost_records {
+        if start == StartKind::OtherDirectory || may_have_lost_records {
             change.mark_suspect(node);
-        } else if !is_trusted {
+        } else if start == StartKind::Unclean {
             change.distrust(node);
         }
     });
@@ -94,18 +86,43 @@ pub(super) fn register(
     Ok((events, Reply::Registered { node_epoch }))
 }
 
+/// How a starting node relates to its previous registration.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StartKind {
+    /// The node is new, or its previous process stopped cleanly.
+    Trusted,
+    /// The node has the same directory, but its previous process did not stop cleanly.
+    Unclean,
+    /// The directory is new, or was restored from an old copy.
+    OtherDirectory,
+}
+
+impl StartKind {
+    fn of(previous: Option<&NodeImage>, registration: &Registration, previous_run: PreviousRun) -> Self {
+        let Some(previous) = previous else { return Self::Trusted };
+        if previous.registration.directory_id != registration.directory_id {
+            return Self::OtherDirectory;
+        }
+        let mut stopped_cleanly = previous_run.clean_node_epoch == Some(previous.epoch);
+        mutants::inject!(CLUSTER_TRUSTS_STALE_EPOCH, stopped_cleanly |= previous_run.clean_node_epoch.is_some());
+        if stopped_cleanly {
+            return Self::Trusted;
+        }
+        // The node has reported that its disk has the metadata up to the version `stored_epoch`.
+        let is_old_copy = previous_run.metadata_version < previous.stored_epoch.metadata_version();
+        if is_old_copy { Self::OtherDirectory } else { Self::Unclean }
+    }
+}
+
 /// Fails if the process that last registered as `node` still has a session.
 fn check_previous_process_stopped(image: &MetadataImage, node: NodeId, now: MonotonicTime) -> Result<()> {
-    if !image.sessions.is_live(node, now) {
-        return Ok(());
+    match image.sessions.live_session_origin(node, now) {
+        None => Ok(()),
+        // This does not prove that the previous process is alive, so return an error that the new process retries. A
+        // persistent `DuplicateNodeId` would stop that process.
+        Some(SessionOrigin::Presumed) => Err(Error::Other(OtherError::NodeUnavailable { node })),
+        Some(SessionOrigin::Contact) => Err(Error::Other(OtherError::DuplicateNodeId { node })),
     }
-    // A new controller presumes that every active node is running, so a presumed session does not prove that the
-    // previous process is alive. Return an error that the new process retries. A persistent `DuplicateNodeId` would
-    // stop that process.
-    if image.sessions.is_presumed(node) {
-        return Err(Error::Other(OtherError::NodeUnavailable { node }));
-    }
-    Err(Error::Other(OtherError::DuplicateNodeId { node }))
 }
 
 fn check_registration(image: &MetadataImage, registration: &Registration) -> Result<()> {
