@@ -22,11 +22,14 @@ use super::{Event, LogComparison, MetadataImage, PartitionImage, ReplicaLog, Top
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::mutants;
 
-/// The outcome of a comparison.
-struct Winner {
-    log: ReplicaLog,
-    /// Whether the winner may lack committed records.
-    is_unclean: bool,
+/// The best log of a comparison.
+enum BestLog {
+    /// It has all committed records.
+    Complete(ReplicaLog),
+    /// It may lack committed records, but waiting for more reports cannot help.
+    Final(ReplicaLog),
+    /// It may lack committed records, and a replica that has not reported may have a better one.
+    SoFar(ReplicaLog),
 }
 
 /// Elects a leader for each partition whose logs allow a decision. `accepts_loss` means that an operator has requested
@@ -39,33 +42,35 @@ pub(super) fn elect_by_logs(image: &MetadataImage, comparisons: &[LogComparison]
         let index = comparison.partition;
         let Some(topic) = image.topic_by_id(id) else { continue };
         let Some(partition) = image.partition(id, index) else { continue };
-        let Some(winner) = choose(image, topic, partition, comparison, accepts_loss) else { continue };
+        let Some(best) = compare(image, topic, partition, comparison) else { continue };
+        let waits_for_reports = !accepts_loss && !topic.config.unclean_leader_election;
 
         let mut change = PartitionChange::new(partition, topic.min_insync_replicas(), &active_nodes);
-        if winner.is_unclean {
-            change.elect_unclean(winner.log.node);
-            let mut report = topic.loss_report(index);
-            // The tier may have records that the winner lacks. The winner finds out, and reports the offset itself.
-            if topic.owned_tier().is_none() {
-                report = report.including(winner.log.end_offset, None);
+        match best {
+            BestLog::Complete(winner) => change.trust(winner.node),
+            BestLog::SoFar(_) if waits_for_reports => continue,
+            BestLog::SoFar(winner) | BestLog::Final(winner) => {
+                change.elect_unclean(winner.node);
+                let mut report = topic.loss_report(index);
+                // The tier may have records that the winner lacks. The winner finds out, and reports the offset itself.
+                if topic.owned_tier().is_none() {
+                    report = report.including(winner.end_offset, None);
+                }
+                events.push(Event::LossReportChanged { id, index, report });
             }
-            events.push(Event::LossReportChanged { id, index, report });
-        } else {
-            change.trust(winner.log.node);
         }
         events.push(Event::PartitionsChanged { id, partitions: vec![(index, change.finish())] });
     }
     events
 }
 
-/// Returns the replica to elect, or `None` if the comparison is outdated or more replicas have to report.
-fn choose(
+/// Returns `None` if the comparison is outdated, or has no current log.
+fn compare(
     image: &MetadataImage,
     topic: &TopicImage,
     partition: &PartitionImage,
     comparison: &LogComparison,
-    accepts_loss: bool,
-) -> Option<Winner> {
+) -> Option<BestLog> {
     if partition.state.leader.is_some() || partition.state.leader_epoch != comparison.leader_epoch {
         return None;
     }
@@ -87,7 +92,7 @@ fn choose(
             candidate_logs.retain(|log| !log.is_corrupt);
         }
         let log = best_log(&candidate_logs, committed_offset)?;
-        return Some(Winner { log, is_unclean: false });
+        return Some(BestLog::Complete(log));
     }
 
     // No candidate is known to be intact, so the other replicas are considered too.
@@ -95,11 +100,10 @@ fn choose(
     let all_candidates_reported = candidate_logs.len() == candidates.len();
     // If the best log is empty, even a replica that is not a candidate is worth waiting for.
     let absent_replica_may_be_better = log.end_offset == Offset::ZERO && logs.len() < partition.state.replicas.len();
-    let is_unavoidable = all_candidates_reported && !absent_replica_may_be_better;
-    if is_unavoidable || accepts_loss || topic.config.unclean_leader_election {
-        Some(Winner { log, is_unclean: true })
+    if all_candidates_reported && !absent_replica_may_be_better {
+        Some(BestLog::Final(log))
     } else {
-        None
+        Some(BestLog::SoFar(log))
     }
 }
 
