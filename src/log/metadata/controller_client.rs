@@ -30,6 +30,15 @@ pub(crate) enum ControllerMode {
     Cluster(Arc<dyn Membership>),
 }
 
+/// What ended [`ControllerClient::wait_for_confirmation`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ConfirmationWait {
+    /// This node has applied the controller's latest metadata.
+    MetadataCurrent,
+    /// The followers have decided, or the deadline has passed. This node's metadata may be outdated.
+    FollowersOrDeadline,
+}
+
 impl ControllerClient {
     pub(crate) const fn new(env: Arc<Environment>, mode: ControllerMode) -> Self {
         Self { env, mode }
@@ -83,8 +92,7 @@ impl ControllerClient {
     }
 
     /// Waits until this node can tell whether it still leads a partition, either from the controller's metadata or from
-    /// its followers' fetches. Returns `true` if the metadata caught up first. Returns `false` if the wait ended
-    /// because of `followers_decided` or `deadline`.
+    /// its followers' fetches.
     ///
     /// `followers_decided` must return `true` once the followers' fetches have confirmed the leadership. It may also
     /// return `true` if the leadership is known to be lost. The controller usually responds before an idle follower's
@@ -94,19 +102,19 @@ impl ControllerClient {
         executor: &Executor,
         deadline: MonotonicTime,
         followers_decided: &(dyn Fn() -> bool + Sync),
-    ) -> bool {
+    ) -> ConfirmationWait {
         let by_followers = async {
             while !followers_decided() && executor.now() < deadline {
                 executor.sleep(CONFIRMATION_INTERVAL).await;
             }
-            false
+            ConfirmationWait::FollowersOrDeadline
         };
         let by_controller = async {
             if self.sync_metadata(deadline).await.is_err() {
                 // Only the followers or the deadline can end the wait now.
                 pending::<()>().await;
             }
-            true
+            ConfirmationWait::MetadataCurrent
         };
         race(by_followers, by_controller).await
     }

@@ -17,7 +17,7 @@ use crate::error::{Error, OtherError, Result};
 use crate::ids::PartitionId;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::manager::retention_loss::LossHistory;
-use crate::log::metadata::controller_client::ControllerClient;
+use crate::log::metadata::controller_client::{ConfirmationWait, ControllerClient};
 use crate::log::replica::Replica;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::Executor;
@@ -269,14 +269,13 @@ impl ReadService {
         };
 
         // Wait until the followers have confirmed every leader, or this node has the controller's latest metadata.
-        // The wait returns `true` in the second case.
         let deadline = read_at.after(timeout);
         let all_confirmed = || leaders.iter().all(is_confirmed);
-        let is_metadata_current = self.controller.wait_for_confirmation(&self.executor, deadline, &all_confirmed).await;
+        let wait = self.controller.wait_for_confirmation(&self.executor, deadline, &all_confirmed).await;
 
         for (query, result) in selected {
             match query.leader(&self.topics) {
-                Ok(leader) if is_metadata_current || is_confirmed(&leader) => {}
+                Ok(leader) if wait == ConfirmationWait::MetadataCurrent || is_confirmed(&leader) => {}
                 Ok(leader) => {
                     *result = Err(Error::Other(OtherError::OffsetNotAvailable {
                         partition: leader.partition().name().clone(),
