@@ -3,8 +3,15 @@
 
 use bytes::Bytes;
 
-use crate::protocol::{MessageType, decode_error, encode_error, message_types};
+use crate::cluster::rpc::admin_messages::{AdminRequest, AdminResponse};
+use crate::protocol::{MessageType, Request as _, decode_error, encode_error, message_types};
 use crate::types::NodeId;
+
+/// The messages that are declared outside the `protocol` module.
+const ADMIN_MESSAGES: &[MessageType] = &[
+    MessageType::of::<AdminRequest>(AdminRequest::API_KEY, "AdminRequest"),
+    MessageType::of::<AdminResponse>(AdminRequest::API_KEY, "AdminResponse"),
+];
 
 /// Parses `bytes` as an API key (2 bytes), a chunk size (1 byte), length-prefixed error details and a body.
 ///
@@ -19,7 +26,7 @@ pub fn messages(bytes: &[u8]) {
     }
     let chunks: Vec<_> = body.chunks(usize::from(chunk_size) + 1).map(Bytes::copy_from_slice).collect();
     let api_key = i16::from_be_bytes([key_high, key_low]);
-    for message_type in message_types().filter(|message_type| message_type.api_key == api_key) {
+    for message_type in message_types().chain(ADMIN_MESSAGES).filter(|message_type| message_type.api_key == api_key) {
         for version in message_type.format.versions.clone() {
             let reencode = |body: &[Bytes], details: &[u8]| decode_and_encode(message_type, version, body, details);
             let encoded = reencode(&[Bytes::copy_from_slice(body)], details);
@@ -49,6 +56,20 @@ mod tests {
     use super::*;
     use crate::protocol::sampler::Sampler;
     use crate::util::random::Random;
+
+    #[test]
+    fn admin_request_survives_corruption() {
+        // Creates topic `t` with one partition on node 0, and `retention.ms=1`.
+        let config = [&[0, 0, 0, 1][..], &[0xff; 8], b"\x01\x02\x0dretention.ms\x021\0"].concat();
+        let body = [&b"\0\x02t"[..], &[1; 16], &config, &[2, 2, 0, 0, 0, 0], &[0, 0]].concat();
+        assert!(decode_and_encode(&ADMIN_MESSAGES[0], 0, &[body.clone().into()], &[]).is_some());
+        let input = [&AdminRequest::API_KEY.to_be_bytes()[..], &[2, 0], &body].concat();
+        for bit in 0..8 * input.len() {
+            let mut corrupted = input.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            messages(&corrupted);
+        }
+    }
 
     #[test]
     fn every_message_round_trips_and_survives_corruption() {
