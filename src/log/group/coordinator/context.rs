@@ -146,26 +146,26 @@ impl GroupContext {
         {
             shard.store_topic_ids();
         }
-        let mut is_newly_loaded = true;
-        if let Some(applied) = &self.applied_metadata
-            && applied.load_count == load_count
-        {
-            if Arc::ptr_eq(&applied.topics, &topics) {
-                return topics;
+        match &self.applied_metadata {
+            Some(applied) if applied.load_count == load_count => {
+                if Arc::ptr_eq(&applied.topics, &topics) {
+                    return topics;
+                }
             }
-            is_newly_loaded = false;
+            _ => self.configure_loaded_shard(metadata, now),
         }
         self.applied_metadata = Some(AppliedMetadata { load_count, topics: Arc::clone(&topics) });
-        if is_newly_loaded {
-            if !self.inner.driver.is_standalone()
-                && let Some(shard) = self.inner.driver.shard_mut()
-            {
-                shard.use_topic_ids();
-            }
-            self.inner.submit_detached(now, Command::Configure(metadata.config));
-        }
         self.inner.submit_detached(now, Command::UpdateTopics(Arc::clone(&topics)));
         topics
+    }
+
+    fn configure_loaded_shard(&mut self, metadata: &ShardMetadata, now: ClockReading) {
+        if !self.inner.driver.is_standalone()
+            && let Some(shard) = self.inner.driver.shard_mut()
+        {
+            shard.use_topic_ids();
+        }
+        self.inner.submit_detached(now, Command::Configure(metadata.config));
     }
 
     /// Processes one input after bringing the shard up to date.

@@ -5,7 +5,7 @@
 use super::heartbeat::{fenced_epoch_error, unfenced_member, unknown_member_error};
 use super::offsets::{OffsetAndMetadata, OffsetCommit};
 use super::protocol::MemberIdentity;
-use super::state::{GroupCoordinatorShard, GroupEntry};
+use super::state::{GroupCoordinatorShard, GroupEntry, TopicIds};
 use super::validation::check_group_id;
 use super::{CommandResult, Event, MAX_OFFSET_METADATA_BYTES, Reply};
 use crate::clock::ClockReading;
@@ -63,15 +63,15 @@ pub(super) fn fetch(
     let mut fetched = Vec::new();
     for partition in partitions {
         let Some(committed) = offsets.get(&partition) else { continue };
-        let topic_id = state.topic_id(&partition.topic);
-        // A cluster omits the offsets of a topic that has been deleted or recreated.
-        let is_current = match topic_id {
-            Some(id) => committed.applies_to(id),
-            None => !state.transient.uses_topic_ids,
+        let topic_id = match state.transient.topic_ids {
+            TopicIds::Omitted | TopicIds::Stored => None,
+            TopicIds::Checked => match state.current_topic_id(&partition.topic) {
+                Some(id) if committed.applies_to(id) => Some(id),
+                // The topic has been deleted or recreated.
+                _ => continue,
+            },
         };
-        if is_current {
-            fetched.push((partition, OffsetCommit { topic_id, ..committed.clone() }));
-        }
+        fetched.push((partition, OffsetCommit { topic_id, ..committed.clone() }));
     }
     Ok((Vec::new(), Reply::Offsets(fetched)))
 }

@@ -89,10 +89,7 @@ pub(super) struct TransientState {
     pub(super) departed: SortedMap<u64, Duration>,
     /// The topic metadata, or `None` until the first `Command::UpdateTopics`.
     pub(super) resolver: Option<TopicResolver>,
-    /// Whether offsets are stored with their topic ids and checked against them.
-    pub(super) uses_topic_ids: bool,
-    /// Whether offsets are stored with their topic ids even though `uses_topic_ids` is not set.
-    stores_topic_ids: bool,
+    pub(super) topic_ids: TopicIds,
     /// Deleted topics whose offsets have yet to be removed.
     pub(super) deleted_topics: SortedSet<String>,
     /// Whether a sweep is unfinished. A sweep updates the groups and their offsets after a change of the topic
@@ -104,6 +101,18 @@ pub(super) struct TransientState {
     pub(super) next_tick: MonotonicTime,
     /// Time of the next check for expired offsets.
     pub(super) next_expiry: MonotonicTime,
+}
+
+/// What the coordinator does with the topic ids of committed offsets.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum TopicIds {
+    /// Offsets refer to their topics only by name, as in a standalone log.
+    #[default]
+    Omitted,
+    /// Each new offset is stored with its topic id, as in a standalone log with tiered storage.
+    Stored,
+    /// Ids are stored, and an offset whose topic id is outdated is ignored, as in a cluster.
+    Checked,
 }
 
 impl TransientState {
@@ -248,28 +257,26 @@ impl GroupCoordinatorShard {
     /// Makes the coordinator store the topic id with each new offset, and ignore offsets whose topic id is outdated.
     /// Must be called before the first command.
     pub(crate) const fn use_topic_ids(&mut self) {
-        self.transient.uses_topic_ids = true;
+        self.transient.topic_ids = TopicIds::Checked;
     }
 
     /// Makes the coordinator store the topic id with each new offset. A restore from the object store needs that,
     /// because it can find a recreated topic, but not the tombstones for the offsets of the deleted one.
     pub(crate) const fn store_topic_ids(&mut self) {
-        self.transient.stores_topic_ids = true;
+        if matches!(self.transient.topic_ids, TopicIds::Omitted) {
+            self.transient.topic_ids = TopicIds::Stored;
+        }
     }
 
     /// Returns the topic id to store with a new offset.
     pub(super) fn stored_topic_id(&self, name: &str) -> Option<TopicId> {
-        if self.transient.stores_topic_ids {
-            return self.transient.resolver.as_ref()?.topics().id(name);
+        match self.transient.topic_ids {
+            TopicIds::Omitted => None,
+            TopicIds::Stored | TopicIds::Checked => self.current_topic_id(name),
         }
-        self.topic_id(name)
     }
 
-    /// Returns the current id of a topic, if topic ids are in use.
-    pub(super) fn topic_id(&self, name: &str) -> Option<TopicId> {
-        if !self.transient.uses_topic_ids {
-            return None;
-        }
+    pub(super) fn current_topic_id(&self, name: &str) -> Option<TopicId> {
         let resolver = self.transient.resolver.as_ref()?;
         resolver.topics().id(name)
     }

@@ -14,7 +14,7 @@ use super::commits::offset_tombstone;
 use super::consumer_group::ConsumerGroup;
 use super::partition_set::PartitionSet;
 use super::staged_group::StagedGroup;
-use super::state::{GroupCoordinatorShard, GroupEntry};
+use super::state::{GroupCoordinatorShard, GroupEntry, TopicIds};
 use super::topics::{TopicResolver, TopicsSnapshot};
 use super::{Action, EXPIRY_CHECK_INTERVAL, Event, MAX_RECORDS_PER_COMMAND, classic_commands};
 use crate::clock::{ClockReading, MonotonicTime};
@@ -203,7 +203,7 @@ fn is_of_deleted_topic(
     group: &GroupEntry,
     partition: &TopicPartition,
 ) -> bool {
-    if state.transient.uses_topic_ids
+    if state.transient.topic_ids == TopicIds::Checked
         && let Some(resolver) = resolver
     {
         let Some(current_id) = resolver.topics().id(&partition.topic) else { return true };
