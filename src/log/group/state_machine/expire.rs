@@ -20,7 +20,7 @@ use super::offsets::OffsetCommit;
 use super::protocol::GroupState;
 use super::state::{GroupCoordinatorShard, GroupEntry};
 use super::topics::TopicResolver;
-use super::{Event, MAX_RECORDS_PER_COMMAND};
+use super::{EXPIRY_CHECK_INTERVAL, Event, MAX_RECORDS_PER_COMMAND};
 use crate::clock::ClockReading;
 use crate::types::Timestamp;
 
@@ -68,7 +68,7 @@ pub(super) fn expire(state: &mut GroupCoordinatorShard, now: ClockReading) -> Ve
     }
     state.transient.resolver = resolver;
     let is_done = events.len() <= MAX_RECORDS_PER_COMMAND;
-    state.schedule_expiry(now, is_done);
+    state.transient.next_expiry = if is_done { now.monotonic.after(EXPIRY_CHECK_INTERVAL) } else { now.monotonic };
     events.truncate(MAX_RECORDS_PER_COMMAND);
     events
 }

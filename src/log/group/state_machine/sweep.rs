@@ -16,7 +16,7 @@ use super::partition_set::PartitionSet;
 use super::staged_group::StagedGroup;
 use super::state::{GroupCoordinatorShard, GroupEntry, TopicIds};
 use super::topics::{TopicResolver, TopicsSnapshot};
-use super::{Action, EXPIRY_CHECK_INTERVAL, Event, MAX_RECORDS_PER_COMMAND, classic_commands};
+use super::{Action, Event, MAX_RECORDS_PER_COMMAND, classic_commands};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::ids::PartitionId;
 use crate::types::{Timestamp, TopicPartition};
@@ -240,34 +240,27 @@ fn is_target_valid(consumer_group: &ConsumerGroup, resolver: &mut TopicResolver)
 impl GroupCoordinatorShard {
     pub(super) fn due_actions(&self, now: ClockReading) -> Vec<Action> {
         let mut actions = Vec::new();
-        if self.needs_ticks() && self.transient.next_tick <= now.monotonic {
+        if self.tick_time().is_some_and(|time| time <= now.monotonic) {
             actions.push(Action::Tick);
         }
-        if self.needs_expiry_checks() && self.transient.next_expiry <= now.monotonic {
+        if self.expiry_time().is_some_and(|time| time <= now.monotonic) {
             actions.push(Action::Expire);
         }
         actions
     }
 
     pub(super) fn next_action_time(&self) -> Option<MonotonicTime> {
-        match (self.needs_ticks(), self.needs_expiry_checks()) {
-            (true, true) => Some(self.transient.next_tick.min(self.transient.next_expiry)),
-            (true, false) => Some(self.transient.next_tick),
-            (false, true) => Some(self.transient.next_expiry),
-            (false, false) => None,
-        }
+        [self.tick_time(), self.expiry_time()].into_iter().flatten().min()
     }
 
-    fn needs_expiry_checks(&self) -> bool {
-        self.group_count() > 0
+    /// Returns the time of the next tick, or `None` if it would have nothing to do.
+    fn tick_time(&self) -> Option<MonotonicTime> {
+        let has_timers = !self.transient.timers.is_empty() || !self.transient.classic.is_empty();
+        if has_timers || self.transient.needs_sweep { Some(self.transient.next_tick) } else { None }
     }
 
-    fn needs_ticks(&self) -> bool {
-        !self.transient.timers.is_empty() || !self.transient.classic.is_empty() || self.transient.needs_sweep
-    }
-
-    /// Schedules the next offset expiry check, immediately if this one did not finish.
-    pub(super) fn schedule_expiry(&mut self, now: ClockReading, is_done: bool) {
-        self.transient.next_expiry = if is_done { now.monotonic.after(EXPIRY_CHECK_INTERVAL) } else { now.monotonic };
+    /// Returns the time of the next check for expired offsets, or `None` if there are no groups.
+    fn expiry_time(&self) -> Option<MonotonicTime> {
+        if self.group_count() > 0 { Some(self.transient.next_expiry) } else { None }
     }
 }
