@@ -187,30 +187,25 @@ fn replace_static_member(
     let old = staged.consumer_group.member(previous_id).cloned().unwrap_or_default();
     let target = old.target();
     let needs_rebalance = rejoin_affects_target(&old, details);
-    let can_remove = old.has_left_temporarily() || !old.holds_partitions();
-    if can_remove {
+    if old.has_left_temporarily() || !old.holds_partitions() {
         staged.remove_member(previous_id);
-    } else {
-        staged.push(Event::TargetAssignment {
-            group: staged.group_id(),
-            member_id: previous_id.to_owned(),
-            partitions: None,
-        });
-    }
-    if !target.is_empty() {
-        staged.push(Event::TargetAssignment {
-            group: staged.group_id(),
-            member_id: member_id.to_owned(),
-            partitions: Some(target),
-        });
-    }
-    if can_remove {
+        inherit_target(staged, member_id, target);
         let assigned = old.current.map(|current| current.assigned).unwrap_or_default();
         init_assignment(staged, member_id, assigned);
         JoinOutcome { needs_rebalance, removed_member_id: Some(previous_id.to_owned()) }
     } else {
+        let group = staged.group_id();
+        staged.push(Event::TargetAssignment { group, member_id: previous_id.to_owned(), partitions: None });
+        inherit_target(staged, member_id, target);
         init_assignment(staged, member_id, PartitionSet::default());
         JoinOutcome { needs_rebalance, removed_member_id: None }
+    }
+}
+
+fn inherit_target(staged: &mut StagedGroup, member_id: &str, target: PartitionSet) {
+    if !target.is_empty() {
+        let group = staged.group_id();
+        staged.push(Event::TargetAssignment { group, member_id: member_id.to_owned(), partitions: Some(target) });
     }
 }
 
@@ -247,7 +242,7 @@ fn keep_alive(
         let reply = build_response(&state.transient, &group, &member_id, Some(current), &report);
         return Ok((Vec::new(), reply));
     }
-    let missed_epoch_bump = check_epoch(&group, &member_id, current, epoch, &report)?;
+    let sent_epoch = check_epoch(&group, &member_id, current, epoch, &report)?;
     // A member can report partitions that are not assigned to it only if it received them before the group was deleted
     // and recreated. Epochs restart in a recreated group, so the epoch check alone does not detect this.
     let owns_unassigned = !report.owned.is_subset(&current.assigned.union(&current.revoking));
@@ -266,7 +261,8 @@ fn keep_alive(
     let is_report_trusted = report.last_incarnation == Some(state.transient.incarnation);
     let owned = if is_report_trusted { Some(&report.owned) } else { None };
 
-    let update = if missed_epoch_bump {
+    let update = if sent_epoch == SentEpoch::Previous {
+        // Skip the reconciliation, so that the member cannot fall two epochs behind.
         MemberUpdate::unchanged(member)
     } else if !details_changed && consumer_group.is_target_current() {
         // Only this member's current assignment can change, so avoid staging, which copies the group.
@@ -328,23 +324,28 @@ impl MemberUpdate {
     }
 }
 
-/// Validates the member epoch. Returns `true` if the member still uses its previous epoch, because it missed the
-/// response with the current one. The caller then skips reconciliation, so that the member cannot fall two epochs
-/// behind.
+/// A valid member epoch in a heartbeat.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SentEpoch {
+    Current,
+    /// The member has missed the response with its current epoch.
+    Previous,
+}
+
 fn check_epoch(
     group: &str,
     member_id: &str,
     current: &CurrentAssignment,
     epoch: Epoch,
     report: &MemberReport,
-) -> Result<bool> {
+) -> Result<SentEpoch> {
     let Some(current_epoch) = current.epoch() else { return Err(fenced_epoch_error(group, member_id, epoch)) };
     if epoch == current_epoch {
-        return Ok(false);
+        return Ok(SentEpoch::Current);
     }
     let is_previous_epoch = epoch < current_epoch && epoch == current.previous_epoch;
     if is_previous_epoch && report.owned.is_subset(&current.assigned) {
-        return Ok(true);
+        return Ok(SentEpoch::Previous);
     }
     Err(fenced_epoch_error(group, member_id, epoch))
 }
