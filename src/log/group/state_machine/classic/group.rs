@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::protocol::{
-    ClassicReply, JoinRequest, JoinResponse, MemberName, NameProblem, Protocol, SyncRequest, Ticket,
+    ClassicReply, JoinRequest, JoinResponse, MemberName, NameProblem, Protocol, SyncRequest, Ticket, WaitingRequest,
 };
 use super::record::{CONSUMER_PROTOCOL_TYPE, ClassicGroupRecord, ClassicMemberRecord};
 use crate::config::GroupConfig;
@@ -389,7 +389,7 @@ impl ClassicGroup {
 
     /// Counts the member as joined for the rebalance in progress.
     fn await_join(&mut self, member: MemberName, now: Duration) -> ClassicReply {
-        let ticket = self.issue_ticket(member, None);
+        let ticket = self.issue_ticket(member, WaitingRequest::Join);
         self.try_complete_join(now);
         if self.is_waiting(&ticket) {
             ClassicReply::Waiting(ticket)
@@ -398,8 +398,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Marks the member as waiting, and returns its ticket. `generation` is `None` for a join, and set for a sync.
-    fn issue_ticket(&mut self, name: MemberName, generation: Option<Epoch>) -> Ticket {
+    /// Marks the member as waiting, and returns its ticket.
+    fn issue_ticket(&mut self, name: MemberName, request: WaitingRequest) -> Ticket {
         self.last_ticket += 1;
         if let Some(member) = self.members.get_mut(&name.member_id) {
             if member.is_waiting {
@@ -409,7 +409,7 @@ impl ClassicGroup {
             member.ticket = self.last_ticket;
             member.is_waiting = true;
         }
-        Ticket { member: name, number: self.last_ticket, generation }
+        Ticket { member: name, number: self.last_ticket, request }
     }
 
     /// Handles a sync that may grow the group by at most `free_bytes`.
@@ -433,7 +433,7 @@ impl ClassicGroup {
         if self.phase == Phase::Stable {
             return Ok(self.sync_response(&name.member_id));
         }
-        let ticket = self.issue_ticket(name, Some(self.generation));
+        let ticket = self.issue_ticket(name, WaitingRequest::Sync { generation: self.generation });
         Ok(ClassicReply::Waiting(ticket))
     }
 
@@ -462,15 +462,15 @@ impl ClassicGroup {
         if self.is_waiting(&ticket) {
             return Ok(ClassicReply::Waiting(ticket));
         }
-        if let Some(sync_generation) = ticket.generation {
-            let has_assignment = self.phase == Phase::Stable && sync_generation == self.generation;
-            return if has_assignment { Ok(self.sync_response(member_id)) } else { Err(self.rebalance_error()) };
-        }
-        if let Phase::Preparing { .. } = self.phase {
+        match (ticket.request, self.phase) {
+            (WaitingRequest::Sync { generation }, Phase::Stable) if generation == self.generation => {
+                Ok(self.sync_response(member_id))
+            }
+            (WaitingRequest::Sync { .. }, _) => Err(self.rebalance_error()),
             // The next rebalance began before the member learned of the last one, so its join counts for the new one.
-            return Ok(self.await_join(ticket.member, now));
+            (WaitingRequest::Join, Phase::Preparing { .. }) => Ok(self.await_join(ticket.member, now)),
+            (WaitingRequest::Join, _) => Ok(ClassicReply::Joined(self.join_response(member_id))),
         }
-        Ok(ClassicReply::Joined(self.join_response(member_id)))
     }
 
     pub(super) fn heartbeat(&mut self, member: &MemberIdentity, now: Duration) -> Result<()> {

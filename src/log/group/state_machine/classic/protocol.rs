@@ -76,8 +76,13 @@ pub(crate) struct SyncRequest {
 pub(crate) struct Ticket {
     pub(super) member: MemberName,
     pub(super) number: u64,
-    /// The generation of a sync, or `None` for a join.
-    pub(super) generation: Option<Epoch>,
+    pub(super) request: WaitingRequest,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum WaitingRequest {
+    Join,
+    Sync { generation: Epoch },
 }
 
 /// The response to a successful [`ClassicRequest`].
