@@ -16,7 +16,6 @@ use crate::log::metadata::internal_topics::STANDALONE_PARTITIONS;
 use crate::log::runtime::completion::Completion;
 use crate::log::runtime::next_deadline::earlier;
 use crate::log::state_machine::{ProducerIdentity, StateMachine};
-use crate::record::control::TransactionVersion;
 use crate::types::TopicPartition;
 use crate::util::collections::SortedMap;
 use crate::util::sync::Notify;
@@ -115,12 +114,11 @@ impl TransactionContext {
         let coordinator_epoch = self.inner.driver.coordinator_epoch();
         for action in self.ready_actions(now) {
             match action {
-                Action::WriteMarkers { id, producer, outcome, partitions, is_epoch_bumped } => {
+                Action::WriteMarkers { id, producer, outcome, partitions, version } => {
                     // The shard repeats this action until the transaction is complete, so send the markers only once.
                     if self.prepared.get(&id).is_some_and(|transaction| transaction.producer == producer) {
                         continue;
                     }
-                    let version = if is_epoch_bumped { TransactionVersion::V2 } else { TransactionVersion::V1 };
                     let marker = TxnMarkerEntry { producer, result: outcome, version, coordinator_epoch };
                     let markers = send_markers(&id, marker, partitions);
                     self.prepared.insert(id, PreparedTransaction { producer, markers });

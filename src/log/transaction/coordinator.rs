@@ -106,7 +106,7 @@ impl TransactionCoordinator {
                     }
                 }
                 // Start sending the markers now, so that consumers need not wait for a background thread to do it.
-                Ok(reply) if matches!(request, TxnRequest::EndTxn { .. } | TxnRequest::EndTxnInEpoch { .. }) => {
+                Ok(reply) if request.ends_transaction() => {
                     self.advance(context);
                     self.runtime.schedule_context(context);
                     return Ok(reply);
@@ -117,12 +117,7 @@ impl TransactionCoordinator {
                 }
                 // A verification writes nothing, so a replaced coordinator could confirm a transaction that has ended,
                 // or a producer that is fenced.
-                Ok(reply)
-                    if matches!(
-                        request,
-                        TxnRequest::VerifyPartitions { .. } | TxnRequest::AddPartitions { partitions: [], .. }
-                    ) =>
-                {
+                Ok(reply) if request.only_verifies() => {
                     self.runtime.confirm_leadership(context, received_at).await?;
                     return Ok(reply);
                 }

@@ -44,6 +44,14 @@ impl TxnRequest<'_> {
         matches!(self, Self::InitProducerId { expected: None, .. })
     }
 
+    pub(super) const fn ends_transaction(self) -> bool {
+        matches!(self, Self::EndTxn { .. } | Self::EndTxnInEpoch { .. })
+    }
+
+    pub(super) const fn only_verifies(self) -> bool {
+        matches!(self, Self::VerifyPartitions { .. } | Self::AddPartitions { partitions: [], .. })
+    }
+
     /// Fails if the request names a partition that is not in `topics`.
     pub(crate) fn check_partitions(self, topics: &Topics) -> Result<()> {
         let Self::AddPartitions { partitions, .. } = self else { return Ok(()) };

@@ -18,7 +18,7 @@ use super::{Action, Command, EXPIRY_INTERVAL, Event, ID_EXPIRATION, MAX_TRANSACT
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, OtherError, Result};
 use crate::log::state_machine::ProducerIdentity;
-use crate::record::control::TransactionResult;
+use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::types::{ProducerEpoch, ProducerId, Timestamp, TopicPartition};
 
 type CommandResult = Result<(Vec<Event>, Reply)>;
@@ -64,39 +64,27 @@ fn init_producer_id(
         return Ok(reply_with_identity(id, metadata, BumpReason::Unknown));
     };
     let metadata = &transaction.metadata;
-    match metadata.state {
-        TransactionState::Prepared(_) => Err(Error::Other(OtherError::ConcurrentTransactions)),
-        TransactionState::Ongoing => {
-            let bump_reason = match expected {
-                None => BumpReason::Takeover,
-                Some(expected) if expected == identity(metadata) => BumpReason::OwnerRequest(expected.epoch),
-                Some(expected) => return Err(fenced_error(metadata, expected)),
-            };
-            let next = prepare_end(metadata, now, TransactionResult::Aborted, None);
-            let event = update_event(id, next, Some(bump_reason));
-            Ok((vec![event], Reply::Aborting))
-        }
-        TransactionState::Empty | TransactionState::Complete(_) => {
-            let bump_reason = match expected {
-                None => BumpReason::Takeover,
-                Some(expected) if expected == identity(metadata) => BumpReason::OwnerRequest(expected.epoch),
-                Some(expected) if caused_last_bump(transaction, expected) => {
-                    // The producer caused the last epoch bump but never learned the new epoch, so return the current
-                    // producer id and epoch. The exception is the maximum epoch, which is never given to a producer.
-                    // In that case, the producer gets a new producer id below.
-                    if !metadata.is_epoch_reserved() {
-                        return Ok((Vec::new(), Reply::Identity(identity(metadata))));
-                    }
-                    BumpReason::OwnerRequest(expected.epoch)
-                }
-                Some(expected) => return Err(fenced_error(metadata, expected)),
-            };
-            let Some(next) = next_producer_metadata(metadata, now, new_producer_id) else {
-                return Ok(NEEDS_PRODUCER_ID);
-            };
-            Ok(reply_with_identity(id, TransactionMetadata { timeout_ms, ..next }, bump_reason))
-        }
+    if matches!(metadata.state, TransactionState::Prepared(_)) {
+        return Err(Error::Other(OtherError::ConcurrentTransactions));
     }
+    let is_ongoing = metadata.state == TransactionState::Ongoing;
+    let bump_reason = match expected {
+        None => BumpReason::Takeover,
+        Some(expected) if expected == identity(metadata) => BumpReason::OwnerRequest(expected.epoch),
+        Some(expected) if is_ongoing || !caused_last_bump(transaction, expected) => {
+            return Err(fenced_error(metadata, expected));
+        }
+        // The producer caused the last bump, but never learned the new epoch. It gets that epoch now, or a new producer
+        // id if the epoch is reserved.
+        Some(expected) if metadata.is_epoch_reserved() => BumpReason::OwnerRequest(expected.epoch),
+        Some(_) => return Ok((Vec::new(), Reply::Identity(identity(metadata)))),
+    };
+    if is_ongoing {
+        let next = prepare_end(metadata, now, TransactionResult::Aborted, None);
+        return Ok((vec![update_event(id, next, Some(bump_reason))], Reply::Aborting));
+    }
+    let Some(next) = next_producer_metadata(metadata, now, new_producer_id) else { return Ok(NEEDS_PRODUCER_ID) };
+    Ok(reply_with_identity(id, TransactionMetadata { timeout_ms, ..next }, bump_reason))
 }
 
 /// Returns `true` if the current epoch resulted from this producer's last request or from the timeout of its
@@ -150,20 +138,15 @@ fn add_partitions(
     if partitions.iter().all(|partition| is_ongoing && metadata.contains(partition)) {
         return Ok((Vec::new(), Reply::Done));
     }
-    let mut merged = if is_ongoing { metadata.partitions.clone() } else { PartitionsByTopic::new() };
-    for TopicPartition { topic, partition } in partitions {
-        merged.entry(topic.clone()).or_default().insert(*partition);
-    }
-    let started_at = if is_ongoing { metadata.started_at } else { Some(now.wall) };
-    let next = TransactionMetadata {
-        state: TransactionState::Ongoing,
-        partitions: merged,
-        started_at,
-        ..prepare_update(metadata, now)
-    };
+    let mut next = prepare_update(metadata, now);
     if !is_ongoing {
-        let deadline = now.monotonic.after(next.timeout());
-        shard.deadlines.insert(id.clone(), deadline);
+        next.state = TransactionState::Ongoing;
+        next.partitions = PartitionsByTopic::new();
+        next.started_at = Some(now.wall);
+        shard.deadlines.insert(id.clone(), now.monotonic.after(next.timeout()));
+    }
+    for TopicPartition { topic, partition } in partitions {
+        next.partitions.entry(topic.clone()).or_default().insert(*partition);
     }
     Ok((vec![update_event(id, next, None)], Reply::Done))
 }
@@ -426,7 +409,7 @@ fn write_markers_action(id: &str, metadata: &TransactionMetadata) -> Option<Acti
         producer: identity(metadata),
         outcome,
         partitions: metadata.topic_partitions().collect(),
-        is_epoch_bumped: metadata.bumps_epoch(),
+        version: if metadata.bumps_epoch() { TransactionVersion::V2 } else { TransactionVersion::V1 },
     })
 }
 

@@ -45,7 +45,7 @@ use crate::error::Result;
 use crate::log::state_machine::{
     CoordinatorRecord, CoordinatorShard, Decision, EventContext, ProducerIdentity, StateMachine,
 };
-use crate::record::control::TransactionResult;
+use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::types::{ProducerId, TopicPartition};
 
 pub(crate) use decide::{validate_id, validate_timeout};
@@ -141,8 +141,7 @@ pub(crate) enum Action {
         producer: ProducerIdentity,
         outcome: TransactionResult,
         partitions: Vec<TopicPartition>,
-        /// Whether the marker's epoch is above that of the records (transaction version 2 and later).
-        is_epoch_bumped: bool,
+        version: TransactionVersion,
     },
     /// Submit [`Command::AbortTimedOut`].
     AbortTimedOut { id: String, producer: ProducerIdentity },

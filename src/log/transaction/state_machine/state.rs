@@ -219,22 +219,30 @@ impl TransactionMetadata {
         producer: ProducerIdentity,
         partition: &TopicPartition,
     ) -> Option<TransactionResult> {
-        let is_tracked = self.producer_id == producer.id && self.contains(partition);
+        if self.is_tracking(producer) && self.contains(partition) {
+            return None;
+        }
         match self.state {
-            TransactionState::Ongoing if is_tracked && self.producer_epoch == producer.epoch => None,
-            TransactionState::Prepared(_) if is_tracked && self.is_successor_of(producer) => None,
-            // Before transaction version 2, markers have the same epoch as the records.
-            TransactionState::Prepared(_)
-                if is_tracked && !self.bumps_epoch() && self.producer_epoch == producer.epoch =>
-            {
-                None
-            }
             // This is the transaction that completed last, and the partition has lost its marker.
             TransactionState::Complete(outcome) if self.bumps_epoch() && self.is_successor_of(producer) => {
                 Some(outcome)
             }
             // The result is no longer known.
             _ => Some(TransactionResult::Aborted),
+        }
+    }
+
+    /// Returns `true` if the ongoing or prepared transaction is the one whose records `producer` wrote.
+    fn is_tracking(&self, producer: ProducerIdentity) -> bool {
+        if self.producer_id != producer.id {
+            return false;
+        }
+        let has_same_epoch = self.producer_epoch == producer.epoch;
+        match self.state {
+            TransactionState::Ongoing => has_same_epoch,
+            // Before transaction version 2, markers have the same epoch as the records.
+            TransactionState::Prepared(_) => self.is_successor_of(producer) || (has_same_epoch && !self.bumps_epoch()),
+            TransactionState::Empty | TransactionState::Complete(_) => false,
         }
     }
 

@@ -201,8 +201,8 @@ impl Model {
         }
         let action = actions[self.random_below(actions.len() as u64)].clone();
         let command = match action {
-            Action::WriteMarkers { id, producer, outcome, is_epoch_bumped, .. } => {
-                assert!(is_epoch_bumped);
+            Action::WriteMarkers { id, producer, outcome, version, .. } => {
+                assert_eq!(version, crate::record::control::TransactionVersion::V2);
                 let history = self.histories.get_mut(id.as_str()).unwrap();
                 let previous = history.markers.insert(producer, outcome);
                 assert!(previous.is_none_or(|previous| previous == outcome), "conflicting markers for one transaction");
