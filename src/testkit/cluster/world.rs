@@ -125,8 +125,8 @@ impl World {
             return self.run(blocked_node, deadline, condition);
         }
         let mut nodes = Vec::new();
-        for (&id, node) in self.running.lock().iter() {
-            if !node.is_paused && Some(id) != blocked_node {
+        for node in self.running.lock().values() {
+            if node.can_run(blocked_node) {
                 nodes.push((node.clone(), node.next_tick().unwrap_or(NEVER)));
             }
         }
@@ -178,7 +178,7 @@ impl World {
     /// Returns the next time at which a frame arrives or a node has work.
     fn next_event(&self, blocked_node: Option<NodeId>) -> Option<MonotonicTime> {
         let running = self.running.lock();
-        let nodes = running.iter().filter(|(id, node)| !node.is_paused && Some(**id) != blocked_node);
+        let nodes = running.iter().filter(|(_, node)| node.can_run(blocked_node));
         let ids = nodes.clone().map(|(id, _)| *id).chain(blocked_node);
         let arrivals = ids.filter_map(|id| self.network.lock().next_arrival(id));
         nodes.filter_map(|(_, node)| node.next_tick()).chain(arrivals).min()
@@ -187,7 +187,7 @@ impl World {
     /// Returns the id and log of each running node that is not paused, other than `except`.
     pub fn runnable(&self, except: Option<NodeId>) -> Vec<(NodeId, Log)> {
         let running = self.running.lock();
-        let runnable = running.iter().filter(|(id, node)| !node.is_paused && Some(**id) != except);
+        let runnable = running.iter().filter(|(_, node)| node.can_run(except));
         runnable.map(|(id, node)| (*id, node.log.clone())).collect()
     }
 }
@@ -206,6 +206,10 @@ struct RunningNode {
 }
 
 impl RunningNode {
+    fn can_run(&self, blocked_node: Option<NodeId>) -> bool {
+        !self.is_paused && Some(self.process.id) != blocked_node
+    }
+
     fn next_tick(&self) -> Option<MonotonicTime> {
         Some(MonotonicTime(self.log.next_tick()?.0.saturating_sub(self.process.skew.monotonic().0)))
     }
@@ -250,10 +254,11 @@ impl Transport for Process {
         let mut received = receive();
         if received.is_none() && !timeout.is_zero() {
             self.world.run_due_nodes(Some(self.id), self.world.clock.monotonic().after(timeout), &mut || {
-                self.is_dead() || {
-                    received = receive();
-                    received.is_some()
+                if self.is_dead() {
+                    return true;
                 }
+                received = receive();
+                received.is_some()
             });
         }
         received

@@ -111,11 +111,7 @@ fn vocabulary(path: &str) -> &'static [&'static str] {
     }
 }
 
-fn generate_body(request: &MessageType, version: i16, seed: u8, is_plausible: bool) -> Vec<u8> {
-    let mut sampler = Sampler::new(seed.into(), version, request.format.is_flexible(version));
-    if is_plausible {
-        sampler.set_vocabulary(vocabulary);
-    }
+fn generate_body(request: &MessageType, version: i16, mut sampler: Sampler) -> Vec<u8> {
     let mut message = (request.new)();
     message.randomize(&mut sampler);
     request.format.encode(&*message, version).body.concat()
@@ -131,9 +127,13 @@ fn request_frame(key: i16, version: i16, size: u8, input: &mut &[u8]) -> Vec<u8>
         _ => usize::from(size),
     };
     let body = match (request, size, take_up_to(input, input_size)) {
-        (Some(request), RANDOM_BODY, &[seed]) => generate_body(request, version, seed, /* is plausible */ false),
+        (Some(request), RANDOM_BODY, &[seed]) => {
+            generate_body(request, version, Sampler::new(seed.into(), version, is_flexible))
+        }
         (Some(request), PLAUSIBLE_BODY, &[seed, position, bits]) => {
-            let mut body = generate_body(request, version, seed, /* is plausible */ true);
+            let mut sampler = Sampler::new(seed.into(), version, is_flexible);
+            sampler.set_vocabulary(vocabulary);
+            let mut body = generate_body(request, version, sampler);
             if let Some(position) = usize::from(position).checked_rem(body.len()) {
                 body[position] ^= bits;
             }
@@ -155,9 +155,7 @@ pub fn generate_request(key: i16, version: i16, values: Box<dyn FieldValues>) ->
     let is_flexible = request.format.is_flexible(version);
     let mut sampler = Sampler::new(0, version, is_flexible);
     sampler.source = Some(values);
-    let mut message = (request.new)();
-    message.randomize(&mut sampler);
-    with_header(key, version, is_flexible, &request.format.encode(&*message, version).body.concat())
+    with_header(key, version, is_flexible, &generate_body(request, version, sampler))
 }
 
 fn with_header(key: i16, version: i16, is_flexible: bool, body: &[u8]) -> Vec<u8> {
