@@ -115,12 +115,9 @@ pub(crate) struct MemberStateMachine {
     lost: PartitionSet,
     /// The deadline for the next heartbeat, if `expedite_heartbeat` was called while a heartbeat was in flight.
     expedited_deadline: Option<MonotonicTime>,
-    /// Reading must stop at this time unless a response renews the lease.
-    lease_expiry: Option<MonotonicTime>,
-    /// Reading must stop at this time while a revocation is pending.
-    revocation_lease_expiry: Option<MonotonicTime>,
+    lease: Option<Lease>,
     /// The member leaves and rejoins if a revocation is still pending when `clock.elapsed()` reaches this. Unlike
-    /// `revocation_lease_expiry`, this deadline excludes time during which the process was suspended.
+    /// the lease, this deadline excludes time during which the process was suspended.
     revocation_deadline: Option<Duration>,
     /// An unsent leave request, for the current or a previous member id.
     pending_leave: Option<HeartbeatRequest>,
@@ -154,6 +151,29 @@ struct InFlightHeartbeat {
     reported: PartitionSet,
 }
 
+/// The time at which reading must stop, unless another response arrives.
+#[derive(Clone, Copy, Debug)]
+enum Lease {
+    UntilSessionTimeout(MonotonicTime),
+    /// A pending revocation times out before the session does.
+    UntilRevocationTimeout(MonotonicTime),
+}
+
+impl Lease {
+    fn granted_by(response: &HeartbeatResponse, sent_at: MonotonicTime) -> Self {
+        let session_end = sent_at.after(response.session_timeout);
+        match response.revocation_timeout.map(|remaining| sent_at.after(remaining)) {
+            Some(revocation_end) if revocation_end < session_end => Self::UntilRevocationTimeout(revocation_end),
+            _ => Self::UntilSessionTimeout(session_end),
+        }
+    }
+
+    fn is_valid(self, now: MonotonicTime) -> bool {
+        let (Self::UntilSessionTimeout(end) | Self::UntilRevocationTimeout(end)) = self;
+        now < end
+    }
+}
+
 impl MemberStateMachine {
     /// Creates a member that joins immediately. Call this on the consumer's first poll, because it starts the poll
     /// timer.
@@ -177,8 +197,7 @@ impl MemberStateMachine {
             has_pending_changes: false,
             lost: PartitionSet::default(),
             expedited_deadline: None,
-            lease_expiry: None,
-            revocation_lease_expiry: None,
+            lease: None,
             revocation_deadline: None,
             pending_leave: None,
             heartbeat_interval: INITIAL_HEARTBEAT_INTERVAL,
@@ -337,15 +356,13 @@ impl MemberStateMachine {
         if member_id != self.id || !matches!(self.state, State::Joined(_)) {
             return self.last_problem;
         }
-        let session_problem = MembershipProblem::SessionTimeout { timeout: self.session_timeout };
-        let revocation_problem = MembershipProblem::RebalanceTimeout { timeout: self.config.details.rebalance_timeout };
-        let session_expired_at = self.lease_expiry.filter(|expiry| *expiry <= now);
-        let revocation_expired_at = self.revocation_lease_expiry.filter(|expiry| *expiry <= now);
-        match (session_expired_at, revocation_expired_at) {
-            (Some(session), Some(revocation)) if revocation < session => revocation_problem,
-            (Some(_), _) => session_problem,
-            (None, Some(_)) => revocation_problem,
-            (None, None) => MembershipProblem::Removed,
+        let expired_lease = self.lease.filter(|lease| !lease.is_valid(now));
+        match expired_lease {
+            Some(Lease::UntilSessionTimeout(_)) => MembershipProblem::SessionTimeout { timeout: self.session_timeout },
+            Some(Lease::UntilRevocationTimeout(_)) => {
+                MembershipProblem::RebalanceTimeout { timeout: self.config.details.rebalance_timeout }
+            }
+            None => MembershipProblem::Removed,
         }
     }
 
@@ -453,9 +470,8 @@ impl MemberStateMachine {
         self.last_incarnation = Some(response.incarnation);
         self.heartbeat_interval = response.heartbeat_interval;
         self.session_timeout = response.session_timeout;
-        self.lease_expiry = Some(sent_at.after(response.session_timeout));
+        self.lease = Some(Lease::granted_by(&response, sent_at));
         self.clock.step(now);
-        self.revocation_lease_expiry = response.revocation_timeout.map(|remaining| sent_at.after(remaining));
         self.revocation_deadline = response.revocation_timeout.map(|remaining| self.clock.elapsed() + remaining);
         self.offered = response.assignment.unwrap_or_else(|| reported.clone());
         self.has_pending_changes = self.owned != self.offered;
@@ -482,10 +498,7 @@ impl MemberStateMachine {
 
     /// Returns `true` if the coordinator cannot have reassigned the owned partitions.
     fn has_valid_lease(&self, now: MonotonicTime) -> bool {
-        let is_joined = matches!(self.state, State::Joined(_));
-        let has_session = self.lease_expiry.is_some_and(|expiry| now < expiry);
-        let is_revocation_late = self.revocation_lease_expiry.is_some_and(|expiry| expiry <= now);
-        is_joined && has_session && !is_revocation_late
+        matches!(self.state, State::Joined(_)) && self.lease.is_some_and(|lease| lease.is_valid(now))
     }
 
     /// Queues a leave request if the coordinator may know the current id.
@@ -500,8 +513,7 @@ impl MemberStateMachine {
         self.lost = self.lost.union(&owned);
         self.offered = PartitionSet::default();
         self.has_pending_changes = false;
-        self.lease_expiry = None;
-        self.revocation_lease_expiry = None;
+        self.lease = None;
         self.revocation_deadline = None;
         self.in_flight = None;
         self.last_incarnation = None;
