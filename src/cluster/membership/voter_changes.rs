@@ -78,31 +78,50 @@ pub(super) async fn handle(
     if !is_removal && is_down && is_voter {
         return Ok(ChangeVotersResponse { is_complete: true, quorum });
     }
-    let change = if is_removal {
+    let goal = if is_removal {
         check_remaining_voters(connection, &quorum, node_id).await?;
-        VoterChange::Remove(node_id)
+        Goal::Removed(node_id)
     } else {
-        VoterChange::Add(invite(connection, image, node_id).await?)
+        let key = invite(connection, image, node_id).await?;
+        if only_if_member { Goal::VoterUnlessRemoved(key) } else { Goal::Voter(key) }
     };
-    let is_complete = |quorum: &QuorumState| {
-        if !is_member(quorum, node_id) {
-            // With `only_if_member`, a node that has been removed meanwhile must not be added again.
-            return is_removal || only_if_member;
-        }
-        match change {
-            VoterChange::Add(key) => {
-                quorum.voters.iter().any(|voter| voter.node_id == node_id && has_directory(voter, key.directory_id))
-            }
-            VoterChange::Remove(_) => false,
-        }
-    };
+    let is_complete = |quorum: &QuorumState| goal.is_reached(quorum);
     if !is_complete(&host.leadership()?) {
-        host.change_voters(change).await?;
+        host.change_voters(goal.change()).await?;
         let deadline = connection.executor().now().after(connection.config().election_timeout / 5);
         connection.executor().timeout_at(deadline, host.leadership_until(is_complete)).await;
     }
     let quorum = host.leadership()?;
     Ok(ChangeVotersResponse { is_complete: is_complete(&quorum), quorum })
+}
+
+/// The state in which a request wants a node to end up.
+#[derive(Clone, Copy)]
+enum Goal {
+    Voter(ReplicaKey),
+    /// A member replaces its lost identity. If it has been removed meanwhile, it must not be added again.
+    VoterUnlessRemoved(ReplicaKey),
+    Removed(NodeId),
+}
+
+impl Goal {
+    const fn change(self) -> VoterChange {
+        match self {
+            Self::Voter(key) | Self::VoterUnlessRemoved(key) => VoterChange::Add(key),
+            Self::Removed(node_id) => VoterChange::Remove(node_id),
+        }
+    }
+
+    fn is_reached(self, quorum: &QuorumState) -> bool {
+        let is_voter = |key: ReplicaKey| {
+            quorum.voters.iter().any(|voter| voter.node_id == key.node_id && has_directory(voter, key.directory_id))
+        };
+        match self {
+            Self::Voter(key) => is_voter(key),
+            Self::VoterUnlessRemoved(key) => is_voter(key) || !is_member(quorum, key.node_id),
+            Self::Removed(node_id) => !is_member(quorum, node_id),
+        }
+    }
 }
 
 /// Fails unless a majority of the voters other than `removed` responds now, each with the directory id that the quorum
