@@ -66,7 +66,7 @@ impl Reporter<'_> {
                 }
                 (_, NodeStatus::Fenced) => continue,
             }
-            self.count(&metrics::CLUSTER_NODE_CHANGES, status_label(node.status), /* has occurred */ true);
+            self.count(&metrics::CLUSTER_NODE_CHANGES, status_label(node.status), 1);
         }
     }
 
@@ -126,10 +126,10 @@ impl Reporter<'_> {
         let election = || format!("became the leader of {name}-{index} in epoch {}", after.leader_epoch);
         if is_unclean {
             trace::warn(directory, || format!("{}, in an unclean election", election()));
-            self.count(&metrics::CLUSTER_ELECTIONS, "unclean", /* has occurred */ true);
+            self.count(&metrics::CLUSTER_ELECTIONS, "unclean", 1);
         } else if before.leader != after.leader {
             trace::info(directory, election);
-            self.count(&metrics::CLUSTER_ELECTIONS, "clean", /* has occurred */ true);
+            self.count(&metrics::CLUSTER_ELECTIONS, "clean", 1);
         }
         if before.isr != after.isr {
             let change =
@@ -141,8 +141,8 @@ impl Reporter<'_> {
             }
             let has_shrunk = before.isr.iter().any(|id| !after.isr.contains(id));
             let has_expanded = after.isr.iter().any(|id| !before.isr.contains(id));
-            self.count(&metrics::CLUSTER_ISR_CHANGES, "shrink", has_shrunk);
-            self.count(&metrics::CLUSTER_ISR_CHANGES, "expand", has_expanded);
+            self.count(&metrics::CLUSTER_ISR_CHANGES, "shrink", has_shrunk.into());
+            self.count(&metrics::CLUSTER_ISR_CHANGES, "expand", has_expanded.into());
         }
     }
 
@@ -180,9 +180,8 @@ impl Reporter<'_> {
         metrics::CLUSTER_METADATA_VERSION.set(&[&self.node_label], metrics::to_f64(image.version()));
     }
 
-    /// Adds 1 to the counter if `has_occurred`, and 0 otherwise.
-    fn count(&self, metric: &Metric, label: &str, has_occurred: bool) {
-        metric.increment(&[&self.node_label, label], has_occurred.into());
+    fn count(&self, metric: &Metric, label: &str, events: u64) {
+        metric.increment(&[&self.node_label, label], events);
     }
 }
 

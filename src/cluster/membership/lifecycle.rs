@@ -17,7 +17,9 @@ use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::state_machine::{DiskVerdict, PreviousRun, Registration};
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::race;
-use crate::protocol::{BrokerHeartbeatRequest, BrokerRegistrationRequest, FindControllerRequest, Listener};
+use crate::protocol::{
+    BrokerHeartbeatRequest, BrokerHeartbeatResponse, BrokerRegistrationRequest, FindControllerRequest, Listener,
+};
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
@@ -191,8 +193,7 @@ impl Lifecycle {
             was_reachable = result.is_ok();
             // The controller must learn at once that the disk has failed or recovered.
             let disk_changed = self.disk.changed().until_true(|| self.wants_fence() != wanted_fence);
-            let is_fenced = matches!(result, Ok(true));
-            if is_fenced {
+            if result.is_ok_and(|response| response.is_fenced) {
                 // Send the next heartbeat as soon as the node has applied more metadata, so that the controller can
                 // unfence it sooner.
                 let metadata_applied =
@@ -221,8 +222,8 @@ impl Lifecycle {
         let _ = self.connection.call(&request, MonotonicTime(u64::MAX)).await;
     }
 
-    /// Sends one heartbeat. Returns `true` if the controller reports that the node is fenced.
-    async fn heartbeat(&self, node_epoch: NodeEpoch, deadline: MonotonicTime) -> Result<bool> {
+    /// Sends one heartbeat, and adopts the controller's verdict on the disk.
+    async fn heartbeat(&self, node_epoch: NodeEpoch, deadline: MonotonicTime) -> Result<BrokerHeartbeatResponse> {
         let request = BrokerHeartbeatRequest {
             broker_id: self.registration.id,
             broker_epoch: node_epoch,
@@ -233,9 +234,9 @@ impl Lifecycle {
             refusing_nodes: self.connection.refusing_nodes(),
             disk_speed: self.disk.speed() as i8,
         };
-        let response = self.connection.call(&request, deadline).await?;
-        check_error_field(response.error)?;
+        let mut response = self.connection.call(&request, deadline).await?;
+        check_error_field(response.error.take())?;
         self.disk.set_verdict(DiskVerdict::from_code(response.disk_verdict));
-        Ok(response.is_fenced)
+        Ok(response)
     }
 }
