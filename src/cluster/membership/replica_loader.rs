@@ -96,14 +96,24 @@ impl ReplicaLoader {
         if self.state.is_newly_recovered() {
             self.log_manager
                 .set_aside_unless(image, &|partition| partition.is_recovered() && self.is_assigned(partition))?;
-        } else if self.state.log_id.is_some() {
-            let are_copies_removed = self.remove_earlier_copies(image);
-            if !are_copies_removed {
-                self.has_stale_position = true;
-                return Ok(());
-            }
+            return self.store_position(image, voters);
         }
-        let result = self.state.update(self.log_manager.log_dir(), |state| {
+        if self.state.log_id.is_none() {
+            return self.store_position(image, voters);
+        }
+        let are_copies_removed = self.remove_earlier_copies(image);
+        if !are_copies_removed {
+            self.has_stale_position = true;
+            return Ok(());
+        }
+        let result = self.store_position(image, voters);
+        self.has_stale_position = result.is_err();
+        self.report_if_failed("record the metadata version", result);
+        Ok(())
+    }
+
+    fn store_position(&mut self, image: &MetadataImage, voters: Vec<NodeId>) -> Result<()> {
+        self.state.update(self.log_manager.log_dir(), |state| {
             if state.log_id.is_none() {
                 state.log_id = image.log_id();
             }
@@ -111,13 +121,7 @@ impl ReplicaLoader {
             state.voters = voters;
             state.addresses = registered_addresses(image);
             state.nodes = image.nodes().map(|node| node.registration.id).collect();
-        });
-        if self.state.log_id.is_none() || self.state.is_newly_recovered() {
-            return result;
-        }
-        self.has_stale_position = result.is_err();
-        self.report_if_failed("record the metadata version", result);
-        Ok(())
+        })
     }
 
     /// Returns the metadata version in `node.taffrail`.
@@ -436,9 +440,12 @@ impl ReplicaLoader {
 
     /// Checks a replica that was just opened for lost data, and adds it to `withheld`.
     fn withhold_opened(&mut self, request: &PartitionToOpen<'_>, opened: Partition) -> Result<()> {
-        let is_incomplete = self.check_for_loss(request, &opened)?;
+        self.record_lost_tail(request, &opened)?;
+        self.truncate_for_refetch(request, &opened)?;
+        opened.repair_remaining_ranges();
+        opened.stage_checkpoints()?;
         // A replica that is already withheld was offline, so the controller must learn that it is back.
-        let needs_report = is_incomplete || self.withheld.contains_key(&request.id());
+        let needs_report = self.state.incomplete.contains(&request.id()) || self.withheld.contains_key(&request.id());
         self.withheld.insert(request.id(), Withheld { opened: Some(opened), needs_report });
         Ok(())
     }
@@ -447,9 +454,8 @@ impl ReplicaLoader {
         self.withheld.entry(id).or_insert(Withheld { opened: None, needs_report: true });
     }
 
-    /// Returns `true` if a replica that was just opened may lack committed records. Also records a new loss in
-    /// `node.taffrail`, and truncates or discards the parts of the log that must be fetched again.
-    fn check_for_loss(&mut self, request: &PartitionToOpen<'_>, partition: &Partition) -> Result<bool> {
+    /// Lists a replica that was just opened as incomplete in `node.taffrail`, if it may lack committed records.
+    fn record_lost_tail(&mut self, request: &PartitionToOpen<'_>, partition: &Partition) -> Result<()> {
         let report = partition.recovery();
         // Only damage to the end of the log counts as a loss, because it can hide that records are missing. Corruption
         // elsewhere in the log is repaired in place.
@@ -461,8 +467,13 @@ impl ReplicaLoader {
                 state.incomplete.insert(request.id());
             })?;
         }
-        let is_incomplete = self.state.incomplete.contains(&request.id());
+        Ok(())
+    }
 
+    /// Truncates or discards the parts of a log that was just opened that must be fetched again.
+    fn truncate_for_refetch(&self, request: &PartitionToOpen<'_>, partition: &Partition) -> Result<()> {
+        let report = partition.recovery();
+        let is_incomplete = self.state.incomplete.contains(&request.id());
         let can_fetch_again = self.has_complete_replica(request);
         let is_replicated = request.metadata.replication_factor() > 1;
         if partition.is_discarding_log() || (partition.has_lost_compacted_tail() && can_fetch_again) {
@@ -480,9 +491,7 @@ impl ReplicaLoader {
                 partition.truncate_fully_and_start_at(Offset::ZERO)?;
             }
         }
-        partition.repair_remaining_ranges();
-        partition.stage_checkpoints()?;
-        Ok(is_incomplete)
+        Ok(())
     }
 
     /// Returns `true` if another replica has all committed records.
