@@ -11,7 +11,7 @@
 use std::io;
 use std::sync::Arc;
 
-use super::membership::NodeState;
+use super::membership::{ClusterDirectory, NodeState};
 use crate::clock::Clock;
 use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, LogDirProblem, OtherError, Result};
@@ -22,11 +22,9 @@ use crate::log::metadata::metadata_log::MetadataLog;
 use crate::log::metadata::quorum_controller::QuorumController;
 use crate::log::metadata::state_machine::{Command, MetadataImage};
 use crate::log::node::Node;
-use crate::log::runtime::environment::mix_seed;
 use crate::log::startup::NodeOptions;
 use crate::partition::OffsetCheckpoints;
 use crate::types::NodeId;
-use crate::util::random::Random;
 use crate::util::{sync, trace};
 
 /// Implements [`Log::convert_to_cluster`](crate::Log::convert_to_cluster).
@@ -35,10 +33,7 @@ pub(crate) fn convert_to_cluster(options: NodeOptions, node_id: NodeId, cluster:
     let storage = Arc::clone(&options.storage);
     let clock = Arc::clone(&options.clock);
     let directory = options.directory.clone();
-    // Two logs must get different ids even if the application fixes the seed.
-    let node_seed = Random::seeded(mix_seed(options.seed, node_id.0.into())).below(u64::MAX);
-    let wall_time = clock.wall().0.cast_unsigned();
-    let mut random = Random::seeded(mix_seed(node_seed, wall_time));
+    let mut random = ClusterDirectory::id_generator(node_id, &*clock, options.seed);
     let log_id = MetadataLogId(random.uuid());
     let directory_id = DirectoryId(random.uuid());
 

@@ -180,10 +180,7 @@ impl ClusterDirectory {
 
     /// Checks that the directory belongs to `node_id`, or assigns it to that node if it is unused.
     fn claim(log_dir: &LogDir, node_id: NodeId, config: &ClusterConfig, clock: &dyn Clock, seed: u64) -> Result<Self> {
-        // The generated ids must be unique even if the application uses a fixed seed. The node id distinguishes nodes,
-        // and the time distinguishes this directory from one that it replaces.
-        let seed = Random::seeded(mix_seed(seed, node_id.0.into())).below(u64::MAX);
-        let mut random = Random::seeded(mix_seed(seed, clock.wall().0.cast_unsigned()));
+        let mut random = Self::id_generator(node_id, clock, seed);
         let state = NodeState::read_or_create(log_dir, DirectoryId(random.uuid()))?;
         if state.recovery.as_ref().is_some_and(|recovery| recovery.is_unfinished) {
             return Err(log_dir.error(LogDirProblem::UnfinishedRecovery));
@@ -191,22 +188,23 @@ impl ClusterDirectory {
         if is_superseded(log_dir)? {
             return Err(log_dir.error(LogDirProblem::Superseded));
         }
-        let is_claimed = match log_dir.read_meta_properties()? {
+        match log_dir.read_meta_properties()? {
             Some(meta) if meta.node_id != node_id => {
                 return Err(log_dir.error(LogDirProblem::WrongNodeId { found: meta.node_id, expected: node_id }));
             }
-            Some(meta) => match &meta.cluster_id {
-                Some(cluster_id) => *cluster_id == config.id,
-                None => true,
-            },
-            None => false,
-        };
-        if !is_claimed {
+            Some(meta) if meta.cluster_id.as_ref().is_none_or(|id| *id == config.id) => {}
             // The file is missing or names another cluster. In the second case the directory is unused, because startup
             // has already rejected a used directory of another cluster.
-            log_dir.write_meta_properties(&config.id, node_id, state.directory_id)?;
+            _ => log_dir.write_meta_properties(&config.id, node_id, state.directory_id)?,
         }
         Ok(Self { state, clean_node_epoch: None, random })
+    }
+
+    /// Returns a source of ids that are unique even if the application uses a fixed seed. The node id distinguishes
+    /// nodes, and the time distinguishes a directory from one that it replaces.
+    pub(crate) fn id_generator(node_id: NodeId, clock: &dyn Clock, seed: u64) -> Random {
+        let node_seed = Random::seeded(mix_seed(seed, node_id.0.into())).below(u64::MAX);
+        Random::seeded(mix_seed(node_seed, clock.wall().0.cast_unsigned()))
     }
 
     /// Returns `true` if the directory was never formatted and has never joined a cluster.
