@@ -238,13 +238,14 @@ impl ClusterRecovery {
                         plan.incomplete_replicas.push(name.clone());
                     }
                 }
-                let mut readable = partition.state.replicas.clone();
-                readable.retain(|node| *node != plan.node || log_end_offset.is_some());
-                let mut intact = readable.clone();
-                intact.retain(|node| *node != plan.node || !plan.incomplete_replicas.contains(&name));
+                let local = match log_end_offset {
+                    None => LocalReplica::Unreadable,
+                    Some(_) if plan.incomplete_replicas.contains(&name) => LocalReplica::Incomplete,
+                    Some(_) => LocalReplica::Intact,
+                };
                 plan.partitions.push(PartitionRecovery {
                     partition: name,
-                    data: surviving_data(former.partition(topic.id, index), &readable, &intact),
+                    data: surviving_data(former.partition(topic.id, index), partition, plan.node, local),
                     log_end_offset,
                     replicas: partition.state.replicas.clone(),
                     former_replication_factor: topic.replication_factor(),
@@ -273,11 +274,28 @@ fn open_directory(options: &NodeOptions) -> Result<(StoredLog, LogDir)> {
     Ok((stored, log_dir))
 }
 
-fn surviving_data(former: Option<&PartitionImage>, readable: &[NodeId], intact: &[NodeId]) -> SurvivingData {
+/// The condition of the new voter's own replica.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LocalReplica {
+    Intact,
+    Incomplete,
+    Unreadable,
+}
+
+/// Assumes that the replicas of the other survivors are intact, because `voter` cannot inspect them.
+fn surviving_data(
+    former: Option<&PartitionImage>,
+    recovered: &PartitionImage,
+    voter: NodeId,
+    local: LocalReplica,
+) -> SurvivingData {
     let Some(former) = former else { return SurvivingData::NoReplica };
-    if intact.iter().any(|node| former.is_trusted(*node)) {
+    let is_intact = |node: NodeId| node != voter || local == LocalReplica::Intact;
+    let is_readable = |node: NodeId| node != voter || local != LocalReplica::Unreadable;
+    let replicas = &recovered.state.replicas;
+    if replicas.iter().any(|&node| is_intact(node) && former.is_trusted(node)) {
         SurvivingData::InSync
-    } else if readable.iter().any(|node| former.state.replicas.contains(node)) {
+    } else if replicas.iter().any(|&node| is_readable(node) && former.state.replicas.contains(&node)) {
         SurvivingData::OutOfSync
     } else {
         SurvivingData::NoReplica

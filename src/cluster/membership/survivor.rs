@@ -53,30 +53,9 @@ impl Survivor {
                 earlier_log_ids: state.recovery.as_ref().map(Recovery::superseded_log_ids).unwrap_or_default(),
             },
         };
-        if cluster_id == recovery.former_cluster_id && state.recovery.is_some() && !state.is_newly_recovered() {
-            let reason =
-                format!("this node was already recovered into {cluster_id:?}, and has joined it; just start it");
-            return Err(Error::InvalidConfig { setting: "cluster_id", reason });
-        }
-        let was_left_earlier = state.recovery.as_ref().is_some_and(|earlier| earlier.former_cluster_id == cluster_id);
-        if cluster_id == recovery.former_cluster_id || was_left_earlier {
-            let reason = format!("must differ from {cluster_id:?}, because the new id shuts out the lost nodes");
-            return Err(Error::InvalidConfig { setting: "cluster_id", reason });
-        }
+        check_cluster_id(cluster_id, &recovery, &state)?;
         let node_id = meta.node_id;
-        let has_repeats = (0..survivors.len()).any(|index| survivors[..index].contains(&survivors[index]));
-        if has_repeats || !survivors.contains(&node_id) {
-            let reason = format!("must list each node once, including node {node_id}, which owns this directory");
-            return Err(Error::InvalidConfig { setting: "survivors", reason });
-        }
-        if survivors.first() == Some(&node_id) && is_superseded(&log_dir)? {
-            let reason = format!(
-                "node {node_id} has learned that its cluster was already recovered, so this could create a second \
-                 one; to continue anyway, delete {}",
-                log_dir.path(SUPERSEDED_FILE).display()
-            );
-            return Err(Error::InvalidConfig { setting: "survivors", reason });
-        }
+        check_survivors(survivors, node_id, &log_dir)?;
         let log_id = derive_log_id(recovery.former_log_id, cluster_id, survivors);
         Ok(Self {
             log_dir,
@@ -168,6 +147,38 @@ impl Survivor {
         log_dir.restore_clean_shutdown_file(was_clean);
         Ok(())
     }
+}
+
+/// Rejects the id of the cluster that `recovery` leaves, and of the one that the previous recovery has left.
+fn check_cluster_id(cluster_id: &str, recovery: &Recovery, state: &NodeState) -> Result<()> {
+    let leaves_it = |recovery: &Recovery| recovery.former_cluster_id == cluster_id;
+    if !leaves_it(recovery) && !state.recovery.as_ref().is_some_and(leaves_it) {
+        return Ok(());
+    }
+    let has_joined_recovered_cluster = state.recovery.is_some() && !state.is_newly_recovered();
+    let reason = if leaves_it(recovery) && has_joined_recovered_cluster {
+        format!("this node was already recovered into {cluster_id:?}, and has joined it; just start it")
+    } else {
+        format!("must differ from {cluster_id:?}, because the new id shuts out the lost nodes")
+    };
+    Err(Error::InvalidConfig { setting: "cluster_id", reason })
+}
+
+fn check_survivors(survivors: &[NodeId], node_id: NodeId, log_dir: &LogDir) -> Result<()> {
+    let has_repeats = (0..survivors.len()).any(|index| survivors[..index].contains(&survivors[index]));
+    if has_repeats || !survivors.contains(&node_id) {
+        let reason = format!("must list each node once, including node {node_id}, which owns this directory");
+        return Err(Error::InvalidConfig { setting: "survivors", reason });
+    }
+    if survivors.first() == Some(&node_id) && is_superseded(log_dir)? {
+        let reason = format!(
+            "node {node_id} has learned that its cluster was already recovered, so this could create a second \
+             one; to continue anyway, delete {}",
+            log_dir.path(SUPERSEDED_FILE).display()
+        );
+        return Err(Error::InvalidConfig { setting: "survivors", reason });
+    }
+    Ok(())
 }
 
 /// Returns a new id on which the survivors agree without communicating, provided that they got the same arguments.
