@@ -516,11 +516,11 @@ impl ClusterReplica {
         if let Some(cause) = state.log.writes.lost_files().cloned() {
             self.fail(state, &cause);
         }
-        if state.log.writes.start_probe(now) {
+        if state.log.writes.next_probe().is_some_and(|time| time <= now) {
+            state.log.writes.start_probe();
             self.controller.write_probes.push(self.id);
         }
-        // A replica "stands aside" if it is unwritable or slow, and the ISR is large enough without it.
-        if !state.log.writes.stands_aside() {
+        if !state.log.writes.stays_out_of_isr() {
             state.reported_unwritable_in = None;
             return;
         }
@@ -545,8 +545,8 @@ impl ClusterReplica {
     /// Tests whether the write that failed would succeed now. Blocks on the disk.
     pub(crate) fn probe_writes(&self) {
         let Some(bytes) = self.state.lock().log.writes.probe_bytes() else { return };
-        let has_succeeded = self.partition.probe_write(bytes).is_ok();
-        self.state.lock().log.writes.finish_probe(self.partition.path(), has_succeeded, self.executor.now());
+        let result = self.partition.probe_write(bytes);
+        self.state.lock().log.writes.finish_probe(self.partition.path(), &result, self.executor.now());
         self.wake();
     }
 
@@ -1010,9 +1010,7 @@ impl State {
     fn assign(&mut self, assignment: &Assignment, now: MonotonicTime) {
         self.store_assignment(assignment);
         let Assignment { node_id, state, min_isr, reassignment, active_nodes, .. } = assignment;
-        let other_members = state.isr.iter().filter(|member| *member != node_id).count();
-        self.log.writes.set_dispensable(other_members >= *min_isr as usize);
-        self.log.writes.set_disk_slow(assignment.is_disk_slow);
+        self.log.writes.set_assignment(assignment);
         let partition = &self.log.partition;
         match &mut self.role {
             Role::Leader(leader) => leader.set_assignment(assignment),

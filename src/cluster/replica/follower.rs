@@ -11,8 +11,6 @@
 //!
 //! - The latest leader epoch in which a replica has caught up is its *rank* when an election compares logs. If that
 //!   epoch cannot be derived from the leader epochs of its records, the replica stores it in a `CatchUpPoint`.
-//! - A replica *stands aside* if its writes fail and the ISR is large enough without it. It keeps fetching, but asks to
-//!   stay out of the ISR.
 //! - The *tombstone horizon* is the offset below which compaction may have removed tombstones and transaction markers.
 
 use std::sync::Arc;
@@ -50,7 +48,7 @@ pub(super) struct Follower {
     fetcher: Arc<WorkQueue>,
     /// `None` forces another fetch even if nothing has changed.
     reported: Option<Report>,
-    /// Whether the leader's high watermark may wait for this replica, because it has fetched without standing aside.
+    /// Whether the leader's high watermark may wait for this replica, because it has offered to be in the ISR.
     may_be_awaited: bool,
     /// The log start offset to adopt as soon as the local high watermark allows it.
     target_log_start: Offset,
@@ -84,7 +82,7 @@ impl Report {
     fn is_current(&self, log: &ReplicatedLog, offsets: &LogState) -> bool {
         self.position == view(offsets).fetch_position()
             && self.synced_offset == log.intact_offset()
-            && self.stays_out_of_isr == log.writes.stands_aside()
+            && self.stays_out_of_isr == log.writes.stays_out_of_isr()
             && self.tier_fault == announced_fault(&log.partition)
     }
 }
@@ -225,7 +223,7 @@ impl Follower {
         log.partition.request_flush();
         let synced_offset = log.intact_offset();
         let caught_up_epoch = log.partition.caught_up_epoch(&offsets, position.durable_offset);
-        let stays_out_of_isr = log.writes.stands_aside();
+        let stays_out_of_isr = log.writes.stays_out_of_isr();
         if !stays_out_of_isr {
             self.may_be_awaited = true;
         }

@@ -199,7 +199,7 @@ impl FollowerWriter {
         // response until the follower has reached it.
         let Some(point) = response.required else { return Ok(NextFetch::Immediately) };
         let offsets = partition.log_state();
-        if offsets.durable < point.offset || log.stands_aside {
+        if offsets.durable < point.offset || log.stays_out_of_isr {
             return Ok(NextFetch::Immediately);
         }
         if partition.caught_up_epoch(&offsets, offsets.durable) < Some(point.epoch) {

@@ -39,7 +39,7 @@ impl ReplicatedLog {
             partition: self.partition.clone(),
             last_truncation: self.last_truncation.clone(),
             accepted_loss_epoch: self.accepted_loss_epoch,
-            stands_aside: self.writes.stands_aside(),
+            stays_out_of_isr: self.writes.stays_out_of_isr(),
             leader_log_start: None,
             tier: self.tier.clone(),
         }
@@ -52,7 +52,7 @@ pub(super) struct DetachedLog {
     pub(super) partition: Partition,
     pub(super) last_truncation: Option<Truncation>,
     pub(super) accepted_loss_epoch: Option<LeaderEpoch>,
-    pub(super) stands_aside: bool,
+    pub(super) stays_out_of_isr: bool,
     /// The log start offset to adopt, if the write has learned one.
     pub(super) leader_log_start: Option<Offset>,
     pub(super) tier: TierAccess,

@@ -1,6 +1,6 @@
 //! Tracks whether a replica can store records.
 //!
-//! After a failed write, the replica *stands aside*, provided that the other replicas meet the minimum ISR size. It
+//! After a failed write, the replica stays out of the ISR if the other replicas meet the minimum ISR size. It
 //! asks the controller to remove it from the ISR, and to elect another leader if it is the leader. The replica keeps
 //! fetching, because a follower frees space by adopting the leader's log start offset. Its fetches tell the leader not
 //! to add it back to the ISR. A replica on a disk that the controller has declared slow does the same.
@@ -10,9 +10,10 @@
 
 use std::path::Path;
 
+use super::assignment::Assignment;
 use crate::clock::MonotonicTime;
 use crate::cluster::rejoin_backoff::{PROBE_INTERVAL, RejoinBackoff};
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::util::trace;
 
 #[derive(Debug, Default)]
@@ -35,16 +36,14 @@ struct Failure {
 }
 
 impl WriteHealth {
-    pub(super) const fn stands_aside(&self) -> bool {
+    pub(super) const fn stays_out_of_isr(&self) -> bool {
         (self.failure.is_some() || self.is_disk_slow) && self.is_dispensable
     }
 
-    pub(super) const fn set_disk_slow(&mut self, is_disk_slow: bool) {
-        self.is_disk_slow = is_disk_slow;
-    }
-
-    pub(super) const fn set_dispensable(&mut self, is_dispensable: bool) {
-        self.is_dispensable = is_dispensable;
+    pub(super) fn set_assignment(&mut self, assignment: &Assignment) {
+        let other_members = assignment.state.isr.iter().filter(|member| **member != assignment.node_id).count();
+        self.is_dispensable = other_members >= assignment.min_isr as usize;
+        self.is_disk_slow = assignment.is_disk_slow;
     }
 
     /// Records that the replica in the directory `path` failed to write `bytes` of records.
@@ -76,14 +75,11 @@ impl WriteHealth {
         self.failure.as_ref()?.next_probe
     }
 
-    /// Returns `true` if a probe is due. The caller must then report its result to [`Self::finish_probe`].
-    pub(super) fn start_probe(&mut self, now: MonotonicTime) -> bool {
-        let Some(failure) = &mut self.failure else { return false };
-        let is_due = failure.next_probe.is_some_and(|time| time <= now);
-        if is_due {
+    /// Records that a probe was queued. No other is due until [`Self::finish_probe`] has its result.
+    pub(super) const fn start_probe(&mut self) {
+        if let Some(failure) = &mut self.failure {
             failure.next_probe = None;
         }
-        is_due
     }
 
     /// Returns the size of the probe, or `None` if none is needed.
@@ -91,8 +87,8 @@ impl WriteHealth {
         self.failure.as_ref().map(|failure| failure.missing_bytes)
     }
 
-    pub(super) fn finish_probe(&mut self, path: &Path, has_succeeded: bool, now: MonotonicTime) {
-        if has_succeeded {
+    pub(super) fn finish_probe(&mut self, path: &Path, result: &Result<()>, now: MonotonicTime) {
+        if result.is_ok() {
             trace::info(path, || "the replica accepts writes again");
             self.failure = None;
             self.backoff.on_recovery(now);
