@@ -32,7 +32,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::assignment::{Assignment, RoleChange};
-use super::follower::{Follower, NeedsWorker};
+use super::follower::{FetchPlan, Follower, NeedsWorker};
 use super::leader::{LeaderReplica, SessionLink};
 use super::memory_budget::MemoryBudget;
 use super::replica_io::ReplicaIo;
@@ -830,9 +830,11 @@ impl ClusterReplica {
             follower.next_fetch(log, fetcher, self.executor.now())
         });
         match next {
-            Some(Ok(Some(fetch))) => FetchStep::Fetch(fetch),
-            Some(Ok(None)) | None => FetchStep::Forget,
-            Some(Err(NeedsWorker)) => FetchStep::Truncate(self.io.writes.submit(self.job(Self::write_queued_change))),
+            Some(FetchPlan::Fetch(fetch)) => FetchStep::Fetch(fetch),
+            Some(FetchPlan::Forget) | None => FetchStep::Forget,
+            Some(FetchPlan::Truncate) => {
+                FetchStep::Truncate(self.io.writes.submit(self.job(Self::write_queued_change)))
+            }
         }
     }
 

@@ -95,6 +95,14 @@ enum QueuedChange {
     Rewind(Offset),
 }
 
+pub(super) enum FetchPlan {
+    Fetch(PartitionFetch),
+    /// The partition must not be in the fetch session.
+    Forget,
+    /// A truncation was queued, which a worker must perform first.
+    Truncate,
+}
+
 /// A change was queued, so the caller must have a worker perform it.
 pub(super) struct NeedsWorker;
 
@@ -195,30 +203,30 @@ impl Follower {
         }
     }
 
-    /// Returns the fetch that `fetcher` should send, or `None` if the partition must not be in its session.
+    /// Decides what `fetcher` should do with the partition in its next request.
     pub(super) fn next_fetch(
         &mut self,
         log: &mut ReplicatedLog,
         fetcher: &Arc<WorkQueue>,
         now: MonotonicTime,
-    ) -> std::result::Result<Option<PartitionFetch>, NeedsWorker> {
+    ) -> FetchPlan {
         self.resume_after_download();
         if self.retry_at.is_some() || !Arc::ptr_eq(&self.fetcher, fetcher) {
-            return Ok(None);
+            return FetchPlan::Forget;
         }
         self.reported = None;
         if self.is_writing() {
-            return Ok(None);
+            return FetchPlan::Forget;
         }
         let offsets = log.partition.log_state();
         let position = log.replication.fetch_position(&view(&offsets));
         if position.offset < offsets.log_end {
             self.queued = Some(QueuedChange::Rewind(position.offset));
-            return Err(NeedsWorker);
+            return FetchPlan::Truncate;
         }
         if position.offset != offsets.log_end || position.durable_offset > offsets.durable {
             self.on_error(log, &POSITION_VIOLATION, now);
-            return Ok(None);
+            return FetchPlan::Forget;
         }
         log.partition.request_flush();
         let synced_offset = log.intact_offset();
@@ -230,7 +238,7 @@ impl Follower {
         let tier_fault = announced_fault(&log.partition);
         self.reported =
             Some(Report { position: view(&offsets).fetch_position(), synced_offset, stays_out_of_isr, tier_fault });
-        Ok(Some(PartitionFetch {
+        FetchPlan::Fetch(PartitionFetch {
             leader_epoch: self.epoch,
             position,
             log_start: offsets.log_start,
@@ -239,7 +247,7 @@ impl Follower {
             max_bytes: MAX_FETCH_BYTES,
             stays_out_of_isr,
             tier_fault,
-        }))
+        })
     }
 
     fn resume_after_download(&mut self) {

@@ -12,7 +12,7 @@ use super::replicated_log::{DetachedLog, Divergence, PartitionResponse, keep_rec
 use super::tier::LeaderTier;
 use super::tier_follower::TierFollower;
 #[cfg(feature = "tiering")]
-use super::tier_follower::{Restart, endangers_last_copy};
+use super::tier_follower::{Restart, TierStep};
 use super::work_queue::WorkQueue;
 use crate::cluster::replication::{FetchDecision, FollowerAction};
 use crate::error::{Error, OtherError, Result};
@@ -270,27 +270,22 @@ impl FollowerWriter {
         };
         let summary = &response.summary;
         self.tier.follow_evidence(&log.partition, leader);
-        match action {
-            FollowerAction::Restart { .. } if endangers_last_copy(&log.partition, leader, summary.log_start_offset) => {
-                return Ok(Some(NextFetch::AfterBackoff));
-            }
-            // An ordinary restart would move the log start offset, and delete history if this replica were elected.
-            FollowerAction::Restart { offset } if leader.log_start < offset && offset <= summary.log_end_offset => {
-                let has_evicted = leader.log_start < summary.log_start_offset;
-                if offset < log.partition.log_end_offset() || !has_evicted {
-                    self.start_over(log, response, offset, leader)?;
-                    return Ok(Some(NextFetch::AfterBackoff));
-                }
-            }
-            FollowerAction::Append { .. } if self.tier.prefers_restart(log, leader) => {}
-            _ => {
+        let step = self.tier.plan(log, action, leader, summary);
+        match step {
+            TierStep::ApplyAction => {
                 self.tier.cancel_restart();
                 return Ok(None);
             }
+            TierStep::Wait => return Ok(Some(NextFetch::AfterBackoff)),
+            TierStep::StartOver { matching_end } => {
+                self.start_over(log, response, matching_end, leader)?;
+                return Ok(Some(NextFetch::AfterBackoff));
+            }
+            TierStep::MustRestart | TierStep::MayRestart => {}
         }
         match self.tier.prepare_restart(log, &self.fetcher, self.epoch, leader, summary)? {
             Restart::Requested => Ok(Some(NextFetch::AfterDownload)),
-            Restart::NotReady if matches!(action, FollowerAction::Append { .. }) => Ok(None),
+            Restart::NotReady if step == TierStep::MayRestart => Ok(None),
             Restart::NotReady => Ok(Some(NextFetch::AfterBackoff)),
             Restart::Ready(point) => self.restart_from_tier(log, response, &point, leader).map(Some),
         }

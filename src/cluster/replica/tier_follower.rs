@@ -9,7 +9,7 @@ use super::replicated_log::DetachedLog;
 use super::tier::LeaderTier;
 use super::tier_announcements::receive_fault;
 use super::work_queue::WorkQueue;
-use crate::cluster::replication::FetchResponse;
+use crate::cluster::replication::{FetchResponse, FollowerAction};
 use crate::error::Result;
 use crate::log::runtime::executor::Task;
 use crate::log::tier::restart;
@@ -36,6 +36,20 @@ struct Download {
     prefix: PartitionPrefix,
     task: Task<RestartPoint>,
     point: Option<RestartPoint>,
+}
+
+/// What the follower of a tiered partition does with an action of the replication protocol.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum TierStep {
+    ApplyAction,
+    /// Keeps the log, because a restart could lose the last copy of some records.
+    Wait,
+    /// Continues with an empty log at the leader's log start offset.
+    StartOver {
+        matching_end: Offset,
+    },
+    MustRestart,
+    MayRestart,
 }
 
 /// The result of [`TierFollower::prepare_restart`].
@@ -68,8 +82,33 @@ impl TierFollower {
         }
     }
 
+    pub(super) fn plan(
+        &self,
+        log: &DetachedLog,
+        action: FollowerAction,
+        leader: LeaderTier,
+        summary: &FetchResponse,
+    ) -> TierStep {
+        match action {
+            FollowerAction::Restart { .. } if endangers_last_copy(&log.partition, leader, summary.log_start_offset) => {
+                TierStep::Wait
+            }
+            // An ordinary restart would move the log start offset, and delete history if this replica were elected.
+            FollowerAction::Restart { offset } if leader.log_start < offset && offset <= summary.log_end_offset => {
+                let has_evicted = leader.log_start < summary.log_start_offset;
+                if offset < log.partition.log_end_offset() || !has_evicted {
+                    TierStep::StartOver { matching_end: offset }
+                } else {
+                    TierStep::MustRestart
+                }
+            }
+            FollowerAction::Append { .. } if self.prefers_restart(log, leader) => TierStep::MayRestart,
+            _ => TierStep::ApplyAction,
+        }
+    }
+
     /// Returns `true` if the follower should restart although the leader can still serve it.
-    pub(super) fn prefers_restart(&self, log: &DetachedLog, leader: LeaderTier) -> bool {
+    fn prefers_restart(&self, log: &DetachedLog, leader: LeaderTier) -> bool {
         let offsets = log.partition.log_state();
         if leader.tiered_offset <= offsets.log_end
             || log.tier.gate.is_none()
@@ -141,7 +180,7 @@ impl Download {
 
 /// Returns `true` if a restart would drop or skip records that are on a disk, and that the bucket may lack. Skipped
 /// ones would be lost with the leader's replica, for example at the end of a move.
-pub(super) fn endangers_last_copy(partition: &Partition, leader: LeaderTier, leader_local_start: Offset) -> bool {
+fn endangers_last_copy(partition: &Partition, leader: LeaderTier, leader_local_start: Offset) -> bool {
     let has_evicted = leader.log_start < leader_local_start;
     let drops_records = leader.log_start.max(partition.local_log_start_offset()) < partition.log_end_offset();
     let skips_records = leader_local_start < leader.tiered_offset;
