@@ -15,16 +15,18 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::messages::{decode_fetch, encode_response, next_session_epoch, require};
+use super::messages::{decode_fetch, encode_response, require};
 use super::pending_responses::{OFFSET_UPDATE_DELAY, PendingResponses};
 use super::registry::Registry;
 use crate::clock::MonotonicTime;
 use crate::cluster::replica::{ClusterReplica, PartitionFetch, PartitionResponse, SessionLink, WorkQueue};
 use crate::cluster::replication::FetchDecision;
+use crate::cluster::rpc::consumer_sessions::next_epoch;
 use crate::cluster::rpc::session_reads::{FinishedRead, KeptReads, SessionReads};
 use crate::error::{Error, OtherError, Result};
 use crate::ids::{NodeEpoch, PartitionId};
 use crate::log::runtime::executor::{Executor, race, yield_now};
+use crate::log::runtime::next_deadline::earlier;
 use crate::log::runtime::throttle::Throttle;
 use crate::partition::RawFetch;
 use crate::protocol::{FetchRequest, FetchResponse, FetchableTopicResponse, group_by_topic};
@@ -388,17 +390,14 @@ impl Session {
 
     fn end_fetch(&self, epoch: i32, now: MonotonicTime) {
         let mut progress = self.progress.lock();
-        progress.next_epoch = Some(next_session_epoch(epoch));
+        progress.next_epoch = Some(next_epoch(epoch));
         progress.responded_at = Some(now);
     }
 
     fn postpone(&self, id: PartitionId, until: MonotonicTime) {
         self.throttled.push(id);
         let mut progress = self.progress.lock();
-        progress.resume_at = match progress.resume_at {
-            Some(resume_at) => Some(resume_at.min(until)),
-            None => Some(until),
-        };
+        progress.resume_at = earlier(progress.resume_at, Some(until));
     }
 
     fn resume_throttled(&self, now: MonotonicTime) {

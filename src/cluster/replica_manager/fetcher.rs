@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use super::fetch_sessions::MAX_RESPONSE_BYTES;
-use super::messages::{decode_response, encode_fetch, next_session_epoch};
+use super::messages::{decode_response, encode_fetch};
 use super::partition_map::PartitionMap;
 use super::registry::Registry;
 use crate::cluster::replica::{FetchStep, PartitionFetch, WorkQueue};
+use crate::cluster::rpc::consumer_sessions::next_epoch;
 use crate::cluster::rpc::router::Router;
 use crate::config::ClusterConfig;
 use crate::error::Result;
@@ -77,7 +78,7 @@ impl ReplicaFetcher {
             }
             let response = self.send(request).await?;
             session.id = response.session_id;
-            session.epoch = next_session_epoch(session.epoch);
+            session.epoch = next_epoch(session.epoch);
             for topic in response.responses {
                 for data in topic.partitions {
                     let id = PartitionId::new(topic.topic_id, data.partition_index);

@@ -11,11 +11,6 @@ use crate::partition::CatchUpPoint;
 use crate::protocol::{EpochEndOffset, FetchPartition, FetchPartitionData};
 use crate::types::Offset;
 
-/// Returns the epoch of a session's next request. It wraps around to 1, because 0 creates a session.
-pub(super) fn next_session_epoch(epoch: i32) -> i32 {
-    epoch.checked_add(1).unwrap_or(1)
-}
-
 pub(super) fn encode_fetch(partition: u32, fetch: &PartitionFetch) -> FetchPartition {
     let has_evicted = fetch.log_start < fetch.position.log_start_offset;
     FetchPartition {

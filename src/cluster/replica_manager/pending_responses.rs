@@ -45,10 +45,17 @@ impl PendingResponses {
 
     /// Adds the response for a partition, in place of any earlier one.
     pub(super) fn insert(&mut self, id: PartitionId, response: Result<PartitionResponse>, now: MonotonicTime) {
-        self.are_urgent |= response.as_ref().map_or(true, PartitionResponse::changes_position);
-        // Commits wait for a follower that has yet to reach the required catch-up point.
-        let can_wait = response.as_ref().is_ok_and(|update| !update.changes_position() && update.required.is_none());
-        let due_at = if can_wait { now.after(OFFSET_UPDATE_DELAY) } else { now };
+        let due_at = match &response {
+            Ok(update) if !update.changes_position() => match update.required {
+                // Commits wait for a follower that has yet to reach the required catch-up point.
+                Some(_) => now,
+                None => now.after(OFFSET_UPDATE_DELAY),
+            },
+            Ok(_) | Err(_) => {
+                self.are_urgent = true;
+                now
+            }
+        };
         if let Some(pending) = self.by_partition.get_mut(&id) {
             *pending.response = response;
             pending.due_at = pending.due_at.min(due_at);
@@ -61,7 +68,8 @@ impl PendingResponses {
         self.by_partition.remove(&id);
     }
 
-    /// Takes the responses to send, ordered by partition. Only urgent ones leave recent offset updates behind.
+    /// Takes the responses to send, ordered by partition. If they [are urgent](Self::are_urgent), the offset updates
+    /// that are not due stay behind. Otherwise the fetch has already waited for them.
     pub(super) fn take(&mut self, now: MonotonicTime) -> Vec<(PartitionId, Result<PartitionResponse>)> {
         let are_urgent = mem::take(&mut self.are_urgent);
         let due = self.by_partition.iter().filter(|(_, pending)| !are_urgent || pending.due_at <= now);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::fetch::Fetch;
+use super::fetch::{Fetch, FetchDecision};
 use crate::clock::MonotonicTime;
 use crate::types::Offset;
 use crate::util::mutants;
@@ -70,9 +70,8 @@ impl FollowerProgress {
         }
     }
 
-    /// Records a fetch, unless it was sent before the follower's latest known restart. `is_prefix` is whether the
-    /// follower's log is a prefix of the leader's.
-    pub(super) fn record_fetch(&mut self, fetch: &Fetch, is_prefix: bool, log_end: Offset, now: MonotonicTime) {
+    /// Records a fetch, unless it was sent before the follower's latest known restart.
+    pub(super) fn record_fetch(&mut self, fetch: &Fetch, decision: FetchDecision, log_end: Offset, now: MonotonicTime) {
         if fetch.node_epoch < self.node_epoch {
             return;
         }
@@ -84,7 +83,8 @@ impl FollowerProgress {
             self.lag = Some(Lag::new(log_end, now));
         }
         self.node_epoch = fetch.node_epoch;
-        self.durable_offset = if is_prefix { Some(durable_offset) } else { None };
+        // A fetch is served only if the follower's log is a prefix of the leader's.
+        self.durable_offset = if decision == FetchDecision::Serve { Some(durable_offset) } else { None };
     }
 
     /// Updates the deadline after a fetch or an append.

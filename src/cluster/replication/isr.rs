@@ -91,9 +91,7 @@ impl Replication for IsrReplication {
         if let Role::Leader(leader) = &mut self.role
             && let Some(follower) = leader.followers.iter_mut().find(|follower| follower.id == fetch.follower)
         {
-            // A fetch is served only if the follower's log is a prefix of the leader's.
-            let is_prefix = decision == FetchDecision::Serve;
-            follower.progress.record_fetch(fetch, is_prefix, log.log_end_offset, now);
+            follower.progress.record_fetch(fetch, decision, log.log_end_offset, now);
         }
         decision
     }
