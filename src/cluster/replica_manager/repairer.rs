@@ -50,6 +50,24 @@ pub(super) struct Repairer {
 /// The range at which the repair of each segment has stopped, by base offset.
 type Stalled = SortedMap<Offset, WantedRange>;
 
+enum SegmentOutcome {
+    /// The segment no longer needs a repair.
+    Intact,
+    StalledAt(WantedRange),
+}
+
+/// One replica's answer to the request for a range.
+enum Answer {
+    Has {
+        patch: Patch,
+        is_intact: bool,
+    },
+    /// The replica lacks the range up to this offset, and may have the rest.
+    LacksUpTo(Offset),
+    InvalidPatch,
+    Unavailable,
+}
+
 /// The result of asking the other replicas for a range.
 enum Search {
     Found(Patch),
@@ -103,8 +121,8 @@ impl Repairer {
         for base in segments {
             let stalled_at = previous.remove(&base);
             match self.repair_segment(replica, base, stalled_at).await {
-                Ok(None) => should_replay = true,
-                Ok(Some(wanted)) => {
+                Ok(SegmentOutcome::Intact) => should_replay = true,
+                Ok(SegmentOutcome::StalledAt(wanted)) => {
                     stalled.insert(base, wanted);
                 }
                 Err(error) => {
@@ -122,25 +140,26 @@ impl Repairer {
         stalled
     }
 
-    /// Returns the range at which the repair stopped, or `None` if the segment no longer needs a repair.
     async fn repair_segment(
         &mut self,
         replica: &ClusterReplica,
         base: Offset,
         stalled_at: Option<WantedRange>,
-    ) -> Result<Option<WantedRange>> {
+    ) -> Result<SegmentOutcome> {
         let partition = replica.partition().clone();
         let topic = &replica.partition().name().topic;
         // If the previous round stalled, first check that the missing range is available now. Otherwise, the segment
         // would be copied again only to stop at the same place.
         if let Some(wanted) = stalled_at
             && wanted.is_still_wanted(&partition)
-            && matches!(self.search(replica, base, &wanted).await, Search::NotFound)
         {
-            return Ok(Some(wanted));
+            let search = self.search(replica, base, &wanted).await;
+            if matches!(search, Search::NotFound) {
+                return Ok(SegmentOutcome::StalledAt(wanted));
+            }
         }
         let started = self.executor.run_blocking(move || SegmentRepair::start(&partition, base)).await?;
-        let Some(mut repair) = started else { return Ok(None) };
+        let Some(mut repair) = started else { return Ok(SegmentOutcome::Intact) };
         let mut next_patch: Option<Patch> = None;
         let mut restored_bytes = 0;
         loop {
@@ -166,7 +185,7 @@ impl Repairer {
                     Search::NotFound => {
                         // This removes the unfinished copy.
                         self.executor.run_blocking(move || drop(repair)).await;
-                        return Ok(Some(wanted));
+                        return Ok(SegmentOutcome::StalledAt(wanted));
                     }
                 },
                 RepairStep::Complete => break,
@@ -182,7 +201,7 @@ impl Repairer {
         });
         metrics::REPAIRED_SEGMENTS.increment(&[topic], 1);
         metrics::REPAIRED_BYTES.increment(&[topic], restored_bytes);
-        Ok(None)
+        Ok(SegmentOutcome::Intact)
     }
 
     /// Asks each other replica (a *source*) in turn for the `wanted` range of the segment at `base`. The range counts
@@ -197,17 +216,11 @@ impl Repairer {
     ///   records has responded.
     async fn search(&mut self, replica: &ClusterReplica, base: Offset, wanted: &WantedRange) -> Search {
         let Some(sources) = replica.repair_sources() else { return Search::NotFound };
-        let PartitionId { topic_id, index: partition } = replica.id();
-        let start_offset = wanted.offsets.start;
-        let end_offset = wanted.offsets.end;
-        let request =
-            RepairFetchRequest { topic_id, partition, leader_epoch: wanted.leader_epoch, start_offset, end_offset };
         let log = replica.partition().clone();
         let is_compacted = self.executor.run_blocking(move || log.config().cleanup_policy.compacts()).await;
 
-        // Whether every source so far has responded that it lacks `start_offset..lost_end`.
-        let mut is_lost = true;
-        let mut lost_end = end_offset;
+        // Every source so far lacks the range up to this offset. `None` once a source may have the start of it.
+        let mut lost_end = Some(wanted.offsets.end);
         let mut last_resort = None;
         // Whether a replica that has all committed records has failed to respond.
         let mut awaits_electable = false;
@@ -215,41 +228,21 @@ impl Repairer {
             if node == self.node_id {
                 continue;
             }
-            if !is_active || self.unreachable.contains(&node) {
-                is_lost = false;
-                awaits_electable |= replica.is_electable(node);
-                continue;
-            }
-            let deadline = self.executor.now().after(self.request_timeout);
-            match self.router.call(node, &request, deadline).await {
-                Ok(RepairFetchResponse { records, next_offset, is_intact }) => {
-                    match Patch::new(wanted, records, next_offset) {
-                        Some(patch) if !is_compacted => return Search::Found(patch),
-                        Some(_) if is_intact && replica.is_electable(node) => {
-                            replica.copy_log_again();
-                            return Search::NotFound;
-                        }
-                        // Wait for a leader election, which may show that this source has all committed records.
-                        Some(_) if is_intact && !replica.has_leader() => return Search::NotFound,
-                        Some(patch) => {
-                            last_resort.get_or_insert(patch);
-                        }
-                        None => is_lost = false,
-                    }
+            let answer = if is_active { self.ask(node, replica.id(), wanted).await } else { Answer::Unavailable };
+            match answer {
+                Answer::Has { patch, .. } if !is_compacted => return Search::Found(patch),
+                Answer::Has { is_intact: true, .. } if replica.is_electable(node) => {
+                    replica.copy_log_again();
+                    return Search::NotFound;
                 }
-                // In the next two cases, the source lacks the start of the range but may have the rest.
-                Err(Error::Corrupt { offsets, .. }) => lost_end = lost_end.min(offsets.end).max(start_offset.plus(1)),
-                Err(Error::OffsetOutOfRange { log_start_offset, .. }) if log_start_offset > start_offset => {
-                    lost_end = lost_end.min(log_start_offset);
-                }
-                // The source has none of the range.
-                Err(Error::OffsetOutOfRange { .. }) => {}
-                Err(error) => {
-                    is_lost = false;
+                // Wait for a leader election, which may show that this source has all committed records.
+                Answer::Has { is_intact: true, .. } if !replica.has_leader() => return Search::NotFound,
+                Answer::Has { patch, .. } => last_resort = last_resort.or(Some(patch)),
+                Answer::LacksUpTo(end) => lost_end = lost_end.map(|previous| previous.min(end)),
+                Answer::InvalidPatch => lost_end = None,
+                Answer::Unavailable => {
+                    lost_end = None;
                     awaits_electable |= replica.is_electable(node);
-                    if is_unreachable(&error) {
-                        self.unreachable.insert(node);
-                    }
                 }
             }
         }
@@ -259,11 +252,40 @@ impl Repairer {
         if let Some(patch) = last_resort {
             return if awaits_electable { Search::NotFound } else { Search::Found(patch) };
         }
+        let Some(lost_end) = lost_end else { return Search::NotFound };
         // A truncation during the search may have removed the range. The rest of its segment can then be repaired.
-        if !is_lost || !wanted.is_still_wanted(replica.partition()) {
+        if !wanted.is_still_wanted(replica.partition()) {
             return Search::NotFound;
         }
-        report_loss(replica.partition(), base, start_offset..lost_end)
+        report_loss(replica.partition(), base, wanted.offsets.start..lost_end)
+    }
+
+    async fn ask(&mut self, node: NodeId, id: PartitionId, wanted: &WantedRange) -> Answer {
+        if self.unreachable.contains(&node) {
+            return Answer::Unavailable;
+        }
+        let PartitionId { topic_id, index: partition } = id;
+        let Range { start: start_offset, end: end_offset } = wanted.offsets;
+        let request =
+            RepairFetchRequest { topic_id, partition, leader_epoch: wanted.leader_epoch, start_offset, end_offset };
+        let deadline = self.executor.now().after(self.request_timeout);
+        match self.router.call(node, &request, deadline).await {
+            Ok(response) => match Patch::new(wanted, response.records, response.next_offset) {
+                Some(patch) => Answer::Has { patch, is_intact: response.is_intact },
+                None => Answer::InvalidPatch,
+            },
+            Err(Error::Corrupt { offsets, .. }) => Answer::LacksUpTo(offsets.end.max(start_offset.plus(1))),
+            Err(Error::OffsetOutOfRange { log_start_offset, .. }) if log_start_offset > start_offset => {
+                Answer::LacksUpTo(log_start_offset)
+            }
+            Err(Error::OffsetOutOfRange { .. }) => Answer::LacksUpTo(end_offset),
+            Err(error) => {
+                if is_unreachable(&error) {
+                    self.unreachable.insert(node);
+                }
+                Answer::Unavailable
+            }
+        }
     }
 
     /// Starts to download what the other replicas could not supply, unless that was tried recently.
