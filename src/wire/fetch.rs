@@ -16,7 +16,7 @@ use super::context::quotas::{Quota, QuotaType};
 use super::outcome::Outcome;
 use super::pool::{FREE_BYTES, Reservation};
 use super::security::Operation;
-use crate::cluster::rpc::consumer_sessions::{FetchSession, ReportedOffsets, SessionError, SessionTopic};
+use crate::cluster::rpc::consumer_sessions::{FetchSession, ReportedOffsets, SessionError, SessionTopic, TopicKey};
 use crate::error::{Error, Result};
 use crate::log::manager::local_topics::Topic;
 use crate::partition::{Partition, RawFetch, ReadOptions};
@@ -35,8 +35,8 @@ const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
 
 pub(super) async fn fetch(context: RequestContext, mut request: FetchRequest) -> Outcome {
     let sessions = &context.session.fetch_sessions;
-    let uses_topic_ids = context.version >= FIRST_VERSION_WITH_TOPIC_IDS;
-    let mut session = match sessions.begin(context.principal().as_bytes(), uses_topic_ids, &mut request) {
+    let topic_key = if context.version >= FIRST_VERSION_WITH_TOPIC_IDS { TopicKey::Id } else { TopicKey::Name };
+    let mut session = match sessions.begin(context.principal().as_bytes(), topic_key, &mut request) {
         Ok(session) => session,
         Err(error) => {
             let response = FetchResponse { error: Some(session_error(error)), ..FetchResponse::default() };

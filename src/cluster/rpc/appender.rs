@@ -206,20 +206,19 @@ impl LeaderAppender {
             immediate_results.push(self.append_or_defer(replica, batch, options, limits, &mut unverified));
             limits.pause().await;
         }
-        // Each `Ok(None)` stands for a deferred batch, and is replaced with the next deferred result.
         let mut deferred_results = self.verify_and_append(unverified, version, limits).await.into_iter();
         immediate_results
             .into_iter()
             .filter_map(|result| match result {
-                Ok(Some(attempt)) => Some(Ok(attempt)),
-                Ok(None) => deferred_results.next(),
+                Ok(BatchOutcome::Appended(attempt)) => Some(Ok(attempt)),
+                Ok(BatchOutcome::Deferred) => deferred_results.next(),
                 Err(error) => Some(Err(error)),
             })
             .collect()
     }
 
     /// Appends one batch of a Kafka client's request. If the batch starts a transaction in its partition, adds it to
-    /// `unverified` instead and returns `None`.
+    /// `unverified` instead.
     fn append_or_defer(
         &self,
         replica: Arc<Replica>,
@@ -227,18 +226,18 @@ impl LeaderAppender {
         options: AppendOptions,
         limits: &impl AppendLimits,
         unverified: &mut Vec<UnverifiedBatch>,
-    ) -> Result<Option<Attempt>> {
+    ) -> Result<BatchOutcome> {
         let header = check_encoded(&replica, &batch, &options)?;
         limits.admit(&replica, &batch, &options)?;
         let Some(start) = TransactionStart::of(replica.partition(), &header) else {
             let attempt = self.append_untrusted(&replica, &batch, &options)?;
-            return Ok(Some(attempt));
+            return Ok(BatchOutcome::Appended(attempt));
         };
         if unverified.first().is_some_and(|first| first.start.producer != start.producer) {
             return Err(Error::invalid_record("the batches of a request must have the same producer"));
         }
         unverified.push(UnverifiedBatch { replica, batch, start, options });
-        Ok(None)
+        Ok(BatchOutcome::Deferred)
     }
 
     /// Confirms with the coordinator that the batches of one producer are part of its transaction, and appends them.
@@ -271,6 +270,12 @@ impl LeaderAppender {
         }
         results
     }
+}
+
+enum BatchOutcome {
+    Appended(Attempt),
+    /// The batch has become an [`UnverifiedBatch`].
+    Deferred,
 }
 
 /// A batch that waits for the coordinator, because it starts a transaction in its partition.

@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::task::Waker;
 
-use super::consumer_sessions::{ConsumerRead, FetchSession, SessionCache};
+use super::consumer_sessions::{ConsumerRead, FetchSession, SessionCache, TopicKey};
 use super::session_reads::{FinishedRead, SessionReads};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, OtherError, Result};
@@ -59,7 +59,7 @@ impl FetchService {
     pub(crate) async fn fetch(&self, client: NodeId, mut request: FetchRequest) -> Result<FetchResponse> {
         let deadline = self.executor.now().after(request.max_wait);
         let owner = client.0.to_be_bytes();
-        let Ok(mut session) = self.sessions.begin(&owner, /* uses_topic_ids */ true, &mut request) else {
+        let Ok(mut session) = self.sessions.begin(&owner, TopicKey::Id, &mut request) else {
             return Err(Error::Other(OtherError::InvalidFetchSession));
         };
         let mut reads = session.reads.resume((request.max_bytes as usize).clamp(1, MAX_FETCH_BYTES));

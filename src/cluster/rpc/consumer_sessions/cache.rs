@@ -45,6 +45,13 @@ pub(crate) fn next_epoch(epoch: i32) -> i32 {
     epoch.checked_add(1).unwrap_or(1)
 }
 
+/// How the requests of a session identify topics.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TopicKey {
+    Id,
+    Name,
+}
+
 /// The reason for rejecting an incremental request. The consumer must send a full one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SessionError {
@@ -72,7 +79,7 @@ struct State {
 struct Entry {
     /// Identifies the client that opened the session.
     owner: Vec<u8>,
-    uses_topic_ids: bool,
+    topic_key: TopicKey,
     next_epoch: i32,
     last_used: MonotonicTime,
     /// The session's share of [`MAX_PARTITIONS`].
@@ -112,7 +119,7 @@ impl SessionCache {
     pub(crate) fn begin(
         &self,
         owner: &[u8],
-        uses_topic_ids: bool,
+        topic_key: TopicKey,
         request: &mut FetchRequest,
     ) -> Result<FetchSession, SessionError> {
         let now = self.executor.now();
@@ -126,13 +133,11 @@ impl SessionCache {
             if is_owner {
                 state.remove(request.session_id);
             }
-            let mut id = None;
-            if request.session_epoch == INITIAL_EPOCH {
-                id = state.open(owner, uses_topic_ids, added, now);
-            }
+            let id =
+                if request.session_epoch == INITIAL_EPOCH { state.open(owner, topic_key, added, now) } else { None };
             FetchSession::new(id, &self.executor, &self.topics)
         } else if is_owner {
-            state.resume(request, uses_topic_ids, added, now)?
+            state.resume(request, topic_key, added, now)?
         } else {
             return Err(SessionError::NotFound);
         };
@@ -161,7 +166,7 @@ impl SessionCache {
 
 impl State {
     /// Returns the id of a new entry, or `None` if there is no room for it.
-    fn open(&mut self, owner: &[u8], uses_topic_ids: bool, size: usize, now: MonotonicTime) -> Option<i32> {
+    fn open(&mut self, owner: &[u8], topic_key: TopicKey, size: usize, now: MonotonicTime) -> Option<i32> {
         while self.entries.len() >= MAX_SESSIONS || self.total_size + size > MAX_PARTITIONS {
             let evicted = self.find_excess(owner, size)?;
             self.remove(evicted);
@@ -170,7 +175,7 @@ impl State {
         while id == NO_SESSION || self.entries.contains_key(&id) {
             id = i32::try_from(self.random.below(1 << 31)).unwrap_or(NO_SESSION);
         }
-        let entry = Entry { owner: owner.to_vec(), uses_topic_ids, next_epoch: 1, last_used: now, size, session: None };
+        let entry = Entry { owner: owner.to_vec(), topic_key, next_epoch: 1, last_used: now, size, session: None };
         self.entries.insert(id, entry);
         self.total_size += size;
         Some(id)
@@ -197,7 +202,7 @@ impl State {
     fn resume(
         &mut self,
         request: &FetchRequest,
-        uses_topic_ids: bool,
+        topic_key: TopicKey,
         added: usize,
         now: MonotonicTime,
     ) -> Result<FetchSession, SessionError> {
@@ -205,7 +210,7 @@ impl State {
         if entry.next_epoch != request.session_epoch {
             return Err(SessionError::InvalidEpoch);
         }
-        if entry.uses_topic_ids != uses_topic_ids {
+        if entry.topic_key != topic_key {
             return Err(SessionError::TopicIdMismatch);
         }
         if self.total_size + added > MAX_PARTITIONS {

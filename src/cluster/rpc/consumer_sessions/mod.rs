@@ -9,5 +9,5 @@ mod session;
 #[cfg(all(test, not(loom)))]
 mod tests;
 
-pub(crate) use cache::{FINAL_EPOCH, INITIAL_EPOCH, NO_SESSION, SessionCache, SessionError, next_epoch};
+pub(crate) use cache::{FINAL_EPOCH, INITIAL_EPOCH, NO_SESSION, SessionCache, SessionError, TopicKey, next_epoch};
 pub(crate) use session::{ConsumerRead, FetchSession, ReportedOffsets, SessionTopic};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::cache::{MAX_IDLE_TIME, MAX_PARTITIONS, MAX_SESSIONS, MAX_UNCONFIRMED_IDLE_TIME, SessionError};
+use super::cache::{MAX_IDLE_TIME, MAX_PARTITIONS, MAX_SESSIONS, MAX_UNCONFIRMED_IDLE_TIME, SessionError, TopicKey};
 use super::{FINAL_EPOCH, INITIAL_EPOCH, NO_SESSION, SessionCache, next_epoch};
 use crate::clock::ManualClock;
 use crate::config::TopicConfig;
@@ -31,7 +31,7 @@ impl Fixture {
 
     /// Returns the session id of the response, and the slots that were ready.
     fn fetch(&self, mut request: FetchRequest) -> Result<(i32, Vec<usize>), SessionError> {
-        let mut session = self.cache.begin(OWNER, false, &mut request)?;
+        let mut session = self.cache.begin(OWNER, TopicKey::Name, &mut request)?;
         let ready = session.take_ready();
         Ok((self.cache.finish(session), ready))
     }
@@ -88,10 +88,10 @@ fn repeated_reordered_and_foreign_requests_leave_the_session_intact() {
     for epoch in [1, 3, -2] {
         assert_eq!(fixture.fetch(request(id, epoch, [0])), Err(SessionError::InvalidEpoch));
     }
-    let begin = |owner, uses_ids, epoch| fixture.cache.begin(owner, uses_ids, &mut request(id, epoch, [0])).err();
-    assert_eq!(begin(OWNER, true, 2), Some(SessionError::TopicIdMismatch));
-    assert_eq!(begin(b"other", false, 2), Some(SessionError::NotFound));
-    assert_eq!(begin(b"other", false, FINAL_EPOCH), None);
+    let begin = |owner, key, epoch| fixture.cache.begin(owner, key, &mut request(id, epoch, [0])).err();
+    assert_eq!(begin(OWNER, TopicKey::Id, 2), Some(SessionError::TopicIdMismatch));
+    assert_eq!(begin(b"other", TopicKey::Name, 2), Some(SessionError::NotFound));
+    assert_eq!(begin(b"other", TopicKey::Name, FINAL_EPOCH), None);
     assert_eq!(fixture.fetch(request(id, 2, [])), Ok((id, vec![])));
     assert_eq!(next_epoch(i32::MAX), 1);
 }
@@ -101,7 +101,7 @@ fn full_request_closes_a_session_whose_request_still_waits() {
     let fixture = Fixture::new(1);
     for epoch in [INITIAL_EPOCH, FINAL_EPOCH] {
         let id = fixture.open(1);
-        let waiting = fixture.cache.begin(OWNER, false, &mut request(id, 1, [])).unwrap();
+        let waiting = fixture.cache.begin(OWNER, TopicKey::Name, &mut request(id, 1, [])).unwrap();
         assert_eq!(fixture.fetch(request(id, 2, [])), Err(SessionError::InvalidEpoch));
         let (new_id, _) = fixture.fetch(request(id, epoch, [0])).unwrap();
         assert_eq!(new_id == NO_SESSION, epoch == FINAL_EPOCH);
