@@ -44,6 +44,12 @@ enum State {
     Attached(Arc<mio::Waker>),
 }
 
+pub(super) enum ParkOutcome {
+    Parked,
+    /// The task was woken while the client ran, so the client must take another step.
+    AlreadyWoken(Box<Client>),
+}
+
 impl Task {
     pub(super) const fn new(token: Token, socket: Socket, queues: Arc<Queues>) -> Self {
         Self { token, socket, queues, state: Mutex::new(State::Running) }
@@ -58,16 +64,16 @@ impl Task {
         queue.push(name, Job { task: Arc::clone(self), client });
     }
 
-    /// Keeps the client until the task is woken. Returns it if that has already happened.
-    pub(super) fn park(&self, client: Box<Client>) -> Option<Box<Client>> {
+    /// Keeps the client until the task is woken.
+    pub(super) fn park(&self, client: Box<Client>) -> ParkOutcome {
         let deadline = Instant::now().checked_add(client.timeout());
         let mut state = self.state.lock();
         if matches!(*state, State::Woken) {
             *state = State::Running;
-            return Some(client);
+            return ParkOutcome::AlreadyWoken(client);
         }
         *state = State::Parked { client, deadline };
-        None
+        ParkOutcome::Parked
     }
 
     /// Passes later wake-ups to `waker`. The client must take a step before it waits for them.

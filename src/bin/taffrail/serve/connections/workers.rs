@@ -15,7 +15,7 @@ use super::capacity::Capacity;
 use super::client::{BUSY_INTERVAL, Client, Identity, Load, Step};
 use super::dispatcher::Dispatcher;
 use super::poller::Poller;
-use super::task::{Job, Task};
+use super::task::{Job, ParkOutcome, Task};
 use crate::Result;
 use crate::serve::logging;
 
@@ -41,81 +41,85 @@ struct Workers {
 }
 
 impl Workers {
+    /// Runs a client until it is queued again, parked or disconnected.
     fn run(&self, Job { task, mut client }: Job) {
         let waker = Waker::from(Arc::clone(&task));
         let context = &mut Context::from_waker(&waker);
-        let result = loop {
-            let step = match client.identity() {
+        loop {
+            let last_step = match client.identity() {
                 Identity::Unauthenticated { .. } => take_step(&mut client, Load::Normal, context),
-                Identity::User(_) => self.serve(&task, &mut client, context),
+                Identity::User(_) => self.serve_user(&task, &mut client, context),
             };
-            match step {
+            client = match last_step {
                 Ok(Step::Continue) => return task.schedule(client),
-                Ok(Step::Wait) => {}
-                Ok(Step::Close) => break Ok(()),
-                Err(error) => break Err(error),
-            }
-            let Some(woken) = task.park(client) else { return };
-            client = woken;
-            if matches!(client.identity(), Identity::Unauthenticated { .. }) || self.has_backlog() {
+                Ok(Step::Wait) => match task.park(client) {
+                    ParkOutcome::Parked => return,
+                    ParkOutcome::AlreadyWoken(client) => client,
+                },
+                Ok(Step::Close) => return self.disconnect(&task, client, Ok(())),
+                Err(error) => return self.disconnect(&task, client, Err(error)),
+            };
+            let may_keep_worker = matches!(client.identity(), Identity::User(_)) && self.load() == Load::Normal;
+            if !may_keep_worker {
                 return task.schedule(client);
             }
-        };
-        logging::connection_ended(client.peer(), result);
-        // Free the connection's slot before the client learns that it should connect again.
-        drop(client);
-        self.dispatcher.remove(&task);
-    }
-
-    fn has_backlog(&self) -> bool {
-        self.dispatcher.queues.requests.has_backlog()
+        }
     }
 
     /// Takes steps for as long as the client may keep this worker, and returns the last one.
-    fn serve(&self, task: &Task, client: &mut Client, context: &mut Context<'_>) -> Result<Step> {
-        let step = self.advance(client, context)?;
-        if !self.should_wait(client, step) {
-            return Ok(step);
-        }
-        let Some(mut poller) = self.free_pollers.lock().pop() else { return Ok(step) };
-        let result = self.serve_busy(task, client, context, &mut poller);
-        let detached = poller.detach(task, &self.dispatcher.registry);
-        self.free_pollers.lock().push(poller);
-        let step = result?;
-        detached?;
-        Ok(step)
+    fn serve_user(&self, task: &Task, client: &mut Client, context: &mut Context<'_>) -> Result<Step> {
+        let mut borrowed_poller = None;
+        let last_step = self.take_steps(task, client, context, &mut borrowed_poller);
+        let returned = match borrowed_poller {
+            Some(poller) => self.return_poller(task, poller),
+            None => Ok(()),
+        };
+        let last_step = last_step?;
+        returned?;
+        Ok(last_step)
     }
 
-    fn serve_busy(
+    fn take_steps(
         &self,
         task: &Task,
         client: &mut Client,
         context: &mut Context<'_>,
-        poller: &mut Poller,
+        borrowed_poller: &mut Option<Poller>,
     ) -> Result<Step> {
-        poller.attach(task, &self.dispatcher.registry)?;
         loop {
-            let step = self.advance(client, context)?;
-            if !self.should_wait(client, step) {
-                return Ok(step);
+            let step = take_step(client, self.load(), context)?;
+            match (step, self.load()) {
+                (Step::Continue, Load::Normal) => continue,
+                (Step::Wait, Load::Normal) if client.is_busy() => {}
+                _ => return Ok(step),
             }
-            poller.wait(task, BUSY_INTERVAL)?;
-        }
-    }
-
-    /// Takes steps until the client makes no more progress, or others need the worker.
-    fn advance(&self, client: &mut Client, context: &mut Context<'_>) -> Result<Step> {
-        loop {
-            let load = if self.has_backlog() { Load::Backlog } else { Load::Normal };
-            let step = take_step(client, load, context)?;
-            if step != Step::Continue || self.has_backlog() {
-                return Ok(step);
+            // The next request should arrive soon, so wait for it on this thread.
+            if let Some(poller) = borrowed_poller {
+                poller.wait(task, BUSY_INTERVAL)?;
+            } else {
+                *borrowed_poller = self.free_pollers.lock().pop();
+                let Some(poller) = borrowed_poller else { return Ok(Step::Wait) };
+                // The client may have been woken before this call, so it takes another step before it waits.
+                poller.attach(task, &self.dispatcher.registry)?;
             }
         }
     }
 
-    fn should_wait(&self, client: &Client, step: Step) -> bool {
-        step == Step::Wait && client.is_busy() && !self.has_backlog()
+    fn return_poller(&self, task: &Task, poller: Poller) -> io::Result<()> {
+        let result = poller.detach(task, &self.dispatcher.registry);
+        self.free_pollers.lock().push(poller);
+        result
+    }
+
+    fn disconnect(&self, task: &Task, client: Box<Client>, result: Result<()>) {
+        logging::connection_ended(client.peer(), result);
+        // Free the connection's slot before the client learns that it should connect again.
+        drop(client);
+        self.dispatcher.remove(task);
+    }
+
+    fn load(&self) -> Load {
+        if self.dispatcher.queues.requests.has_backlog() { Load::Backlog } else { Load::Normal }
     }
 }
 
