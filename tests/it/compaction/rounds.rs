@@ -218,3 +218,25 @@ fn repeated_checks_for_compaction_work_do_no_io() {
     assert_eq!(storage.operation_count(), before);
     assert_eq!(clock.wall(), Timestamp(1000));
 }
+
+/// Closing and truncating wait for the current step, so a few small batches must not make it arbitrarily long.
+#[test]
+#[cfg(feature = "zstd")]
+fn highly_compressed_batches_use_up_the_budget_of_both_passes() {
+    const BATCHES: usize = 8;
+    const BUDGET_BYTES: u64 = 32 << 10;
+    let (partition, ..) = new_partition(config());
+    let value = "0".repeat(1 << 20);
+    for key in 0..BATCHES {
+        let mut batch = taffrail::BatchBuilder::new().compression(taffrail::Compression::Zstd);
+        push(&mut batch, (Some(&key.to_string()), Some(&value), 1));
+        append(&partition, &mut batch);
+        partition.roll().unwrap();
+    }
+    assert!(partition.stats().bytes < BUDGET_BYTES / 4);
+    let mut steps = 0;
+    while let CompactionStatus::InProgress { .. } = partition.compact(BUDGET_BYTES).unwrap() {
+        steps += 1;
+    }
+    assert_eq!(steps, 2 * BATCHES, "each pass should stop after each batch");
+}
