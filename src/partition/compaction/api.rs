@@ -11,7 +11,8 @@ use crate::error::{Error, Result};
 use crate::partition::Partition;
 
 impl Partition {
-    /// Runs compaction for roughly `budget_bytes` of reads and writes.
+    /// Runs compaction for roughly `budget_bytes` of reads and writes. A read counts as at least a sixteenth of its
+    /// decompressed size.
     ///
     /// One run of compaction, called a *round*, can span several calls. This call continues the round in progress, or
     /// starts one if `min.cleanable.dirty.ratio` or `max.compaction.lag.ms` is exceeded. Concurrent calls are

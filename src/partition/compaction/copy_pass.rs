@@ -19,6 +19,7 @@ use super::grouping::{GroupCandidate, first_group_len};
 use super::live_counts::LiveRecordCounts;
 use super::offset_map::OffsetMap;
 use super::plan::CompactionPlan;
+use super::read_cost;
 use super::record_filter::{BatchRetention, IfEmpty, RecordFilter, TransactionTracker};
 use super::report::CompactionReport;
 use super::segment_writer::CleanedSegmentWriter;
@@ -135,7 +136,7 @@ impl CopyPass {
         }
         let bounds = plan.read_bounds(next_base);
         let batches = source.read_batches_at(group.position, io_buffer_size, group.next_offset, bounds)?;
-        let mut bytes = skipped_bytes + batches.size_bytes() as u64;
+        let mut bytes = skipped_bytes + read_cost(&batches);
         if batches.is_empty() {
             // Fail if the segment has lost unsynced records. In the output, they would look like compacted ones.
             source.check_complete(source.base_offset(), &bounds)?;
@@ -150,7 +151,7 @@ impl CopyPass {
     }
 
     /// Skips batches that can be deleted without reading their records, and returns their size. Skipped bytes count as
-    /// read, so that throttling depends only on the size of the log.
+    /// read, so that a step that only skips is bounded and throttled too.
     fn skip_obsolete_batches(
         &mut self,
         plan: &CompactionPlan,

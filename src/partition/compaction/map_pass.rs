@@ -6,6 +6,7 @@
 use super::live_counts::LiveRecordCounts;
 use super::offset_map::{KeyHash, OffsetMap, PutResult};
 use super::plan::CompactionPlan;
+use super::read_cost;
 use crate::config::CleanerConfig;
 use crate::error::Result;
 use crate::record::batches::Batch;
@@ -118,7 +119,7 @@ impl MapPass {
             }
         }
         self.position += batches.size_bytes() as u64;
-        Ok(MapStatus::InProgress { bytes: batches.size_bytes() as u64 })
+        Ok(MapStatus::InProgress { bytes: read_cost(&batches) })
     }
 
     /// Adds a batch's keys to the map. Returns `false` if they did not all fit.

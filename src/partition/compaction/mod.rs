@@ -53,6 +53,7 @@ use super::write::writer::Writer;
 use crate::clock::{ClockReading, MonotonicTime, WallBounds};
 use crate::config::CleanerConfig;
 use crate::error::{Error, OtherError, Result};
+use crate::record::batches::Batches;
 use crate::types::Offset;
 use crate::util::random::Random;
 use crate::util::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -73,6 +74,8 @@ pub(super) use segment_writer::CleanedSegmentWriter;
 const MAX_INTERRUPTIONS: usize = 16;
 /// I/O budget per step for `compact_all`, `force_step` and `compact_unmanaged`.
 const STEP_BYTES: u64 = 8 << 20;
+/// The most bytes that compaction decompresses for each byte of its budget. Ordinary records compress less than this.
+const MAX_DECOMPRESSION_RATIO: usize = 16;
 /// The partition becomes uncleanable after this many retriable failures in a row.
 const MAX_CONSECUTIVE_FAILURES: u32 = 10;
 
@@ -724,6 +727,12 @@ impl Cleaner {
         }
         *failure = Some(CleanerFailure { error: error.clone(), attempts, is_permanent });
     }
+}
+
+/// Returns the bytes that reading `batches` takes from the budget. Their stored size alone does not bound the work,
+/// because a batch of 2 KiB can hold 60 MiB of records.
+fn read_cost(batches: &Batches) -> u64 {
+    batches.size_bytes().max(batches.decompressed_bytes() / MAX_DECOMPRESSION_RATIO) as u64
 }
 
 /// Returns the affected file if `error` was caused by a full disk or an exceeded quota.

@@ -98,7 +98,7 @@ pub enum CompactionStatus {
     /// The budget is used up. The next call continues the round.
     #[non_exhaustive]
     InProgress {
-        /// Number of bytes read and written by this call.
+        /// Number of bytes read and written by this call, as counted for the budget.
         bytes: u64,
     },
     /// The round has ended.
