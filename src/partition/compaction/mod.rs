@@ -83,6 +83,9 @@ const MAX_CONSECUTIVE_FAILURES: u32 = 10;
 pub(super) struct Cleaner {
     /// The cleaner lock, held for the duration of each compaction step.
     state: Mutex<CleanerState>,
+    /// Held while waiting for `state`. Mutexes are unfair, so a thread that runs one step after another could otherwise
+    /// take `state` again before a waiter has woken up, until the round ends.
+    turnstile: Mutex<()>,
     /// The most recent failure. It has its own lock, so that it can be read during a step.
     failure: Mutex<Option<CleanerFailure>>,
     /// Whether the last round ran out of disk space.
@@ -252,6 +255,7 @@ impl Cleaner {
     ) -> Self {
         Self {
             state: Mutex::new(CleanerState::new(config)),
+            turnstile: Mutex::new(()),
             failure: Mutex::new(None),
             is_disk_full: AtomicBool::new(false),
             early_removal_count: AtomicU64::new(0),
@@ -270,8 +274,9 @@ impl Cleaner {
         }
     }
 
-    /// Waits for the current step, and blocks compaction until the guard is dropped.
+    /// Waits for the current step, and keeps other threads from compacting until the guard is dropped.
     pub(super) fn pause(&self) -> MutexGuard<'_, CleanerState> {
+        let _turnstile = self.turnstile.lock();
         self.state.lock()
     }
 
@@ -294,7 +299,7 @@ impl Cleaner {
         }
         let mut total = self.empty_report();
         // A round that is already running may not cover segments sealed since it started.
-        let previous_round = self.state.lock().last_started_round;
+        let previous_round = self.pause().last_started_round;
         let mut interruptions = 0;
         loop {
             let report = match self.compact_with(now, STEP_BYTES, RoundTrigger::ForceAfter(previous_round))? {
@@ -359,7 +364,7 @@ impl Cleaner {
         if !self.can_compact() {
             return None;
         }
-        let mut state = self.state.lock();
+        let mut state = self.pause();
         // Load the view first. If a segment rolls before the selection, the view's active segment counts as sealed.
         let view = self.published.view();
         // An error is recorded as a compaction failure.
@@ -474,7 +479,7 @@ impl Cleaner {
     /// Compacts under the cleaner lock, with `trigger` deciding whether to start a round.
     fn compact_with(&self, now: ClockReading, budget_bytes: u64, trigger: RoundTrigger) -> Result<CompactionStatus> {
         self.health.check_writable()?;
-        let mut state = self.state.lock();
+        let mut state = self.pause();
         self.health.check_writable()?;
         if let Some(failure) = self.failure.lock().as_ref()
             && failure.is_permanent
@@ -741,5 +746,29 @@ fn disk_full_path(error: &Error) -> Option<PathBuf> {
     match error {
         Error::Io { source, path, .. } if disk_full_kinds.contains(&source.kind()) => Some(path.clone()),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use crate::Partition;
+    use crate::error::Error;
+    use crate::storage::MemoryStorage;
+
+    #[test]
+    fn waiting_close_runs_before_the_next_step() {
+        let partition = Partition::builder("data/t-0").storage(MemoryStorage::new(1).shared()).open().unwrap();
+        let cleaner = &partition.inner.cleaner;
+        thread::scope(|scope| {
+            let current_step = cleaner.pause();
+            scope.spawn(|| partition.clone().close().unwrap());
+            while cleaner.turnstile.try_lock().is_some() {
+                thread::yield_now();
+            }
+            drop(current_step);
+            assert!(matches!(partition.compact(1), Err(Error::Closed { .. })));
+        });
     }
 }
