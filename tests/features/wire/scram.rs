@@ -232,6 +232,63 @@ fn log_in(server: &Server) -> Client {
     client
 }
 
+/// Returns whether the connection survives `ApiVersions`, which needs no permission.
+fn is_served(client: &mut Client) -> bool {
+    client.send(&Request::new(18, 0));
+    client.receive().is_ok()
+}
+
+fn users_with_new_password() -> Users {
+    let mut users = Users::new();
+    users.set_password("user", "new").unwrap();
+    users
+}
+
+#[test]
+fn new_password_of_a_configured_user_ends_its_connections() {
+    let broker = broker();
+    let mut plain = broker.connect();
+    plain.call(&Request::new(17, 1).string("PLAIN"));
+    plain.call(&Request::new(36, 0).bytes(b"\0user\0pencil"));
+    let mut clients = [plain, log_in(&broker.server)];
+    broker.server.set_users(USERS.parse().unwrap());
+    assert_eq!(clients.each_mut().map(is_served), [true, true]);
+
+    broker.server.set_users(users_with_new_password());
+    for client in &mut clients {
+        client.send(&produce_request(None, -1, "orders", &batch("a")));
+        assert!(matches!(client.receive(), Err(Disconnect::Unauthenticated)));
+    }
+    assert_eq!(broker.log_end_offset(), 0);
+}
+
+#[test]
+fn removing_a_user_spares_only_the_logins_of_the_authenticator() {
+    let broker = Broker::with(|server| server.authenticator(|_: &str, _: &str| true).users(USERS.parse().unwrap()));
+    let mut plain = connect(&broker.server);
+    plain.authenticate(Plain, "user", "other").unwrap();
+    let mut scram = log_in(&broker.server);
+    broker.server.set_users(Users::new());
+    plain.status().unwrap();
+    assert!(!is_served(&mut scram));
+}
+
+#[test]
+fn stored_user_stays_connected_until_it_is_hidden_or_deleted() {
+    let broker = Broker::new();
+    let server = Server::builder(&broker.log).users(Users::new()).build().unwrap();
+    assert_eq!(alter(&mut broker.connect(), &upsert("user", 1, &[4096])), 0);
+    let [mut hidden, mut deleted] = [(); 2].map(|()| log_in(&server));
+    assert_eq!(alter(&mut broker.connect(), &upsert("user", 1, &[5000])), 0);
+    assert_eq!(produce(&mut hidden, "orders", &batch("a")), Ok(0));
+
+    server.set_users(users_with_new_password());
+    assert!(!is_served(&mut hidden));
+    server.set_users(Users::new());
+    assert_eq!(alter(&mut broker.connect(), &delete("user", 1)), 0);
+    assert!(!is_served(&mut deleted));
+}
+
 #[test]
 fn stored_users_are_replicated() {
     let cluster = Cluster::start(1);
