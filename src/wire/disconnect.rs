@@ -10,7 +10,8 @@ pub enum Disconnect {
     /// The client sent a malformed or oversized request, or one that the server does not support.
     #[error("invalid request: {0}")]
     InvalidRequest(String),
-    /// The client's credentials were wrong, it sent a request before authenticating, or its user was removed.
+    /// The client's credentials were wrong, it sent a request before authenticating, or its user was removed or
+    /// [replaced](super::Server::set_users).
     #[error("the client did not authenticate")]
     Unauthenticated,
     /// A produce request with `acks=0` failed. Such a request has no response, so closing the connection is the only

@@ -78,8 +78,8 @@ impl Server {
 
     /// Replaces the [`users`](ServerBuilder::users) of this server and its clones.
     ///
-    /// The connections of a removed user end at their next request, unless the server has an [`Authenticator`]. A new
-    /// password applies only to later logins.
+    /// The connections of a user who was removed or changed end at their next request, unless an [`Authenticator`]
+    /// checked their password. [`Users::set_password`] changes a user even if the password is the same.
     pub fn set_users(&self, users: Users) {
         *self.config.users.write() = Some(Arc::new(users));
     }

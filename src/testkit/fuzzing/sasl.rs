@@ -43,7 +43,7 @@ pub fn sasl(bytes: &[u8]) -> bool {
     let client = ScramClient::new(hash, USER);
     let client_first = attacker.forward(0, client.first_message().as_bytes());
     let (user, response) = server.authenticate(&accounts, &client_first);
-    assert_eq!(user, None);
+    assert!(user.is_none());
     let server_first = attacker.forward(1, &response.auth_bytes);
     let Some(proof) = client.prove(PASSWORD, &server_first) else {
         assert!(attacker.has_changed);

@@ -35,6 +35,7 @@ use super::header::{RequestHeader, read_client_id};
 use super::outcome::Outcome;
 use super::pool::{FREE_BYTES, Pool, Reservation};
 use super::sasl::SaslState;
+use super::sasl::accounts::Login;
 use crate::clock::MonotonicTime;
 use crate::log::runtime::executor::BoxFuture;
 use crate::protocol::{
@@ -96,6 +97,7 @@ pub struct Connection {
     session: ProcessLocal<Arc<Session>>,
     slot: ProcessLocal<Slot>,
     sasl: SaslState,
+    login: Option<Login>,
     input: ProcessLocal<InputBuffer>,
     in_flight: ProcessLocal<VecDeque<InFlight>>,
     unsent: ProcessLocal<Unsent>,
@@ -120,6 +122,7 @@ impl Connection {
             shared: Arc::clone(shared),
             slot: ProcessLocal::new(slot),
             sasl: SaslState::new(&session.accounts()),
+            login: None,
             input: ProcessLocal::new(InputBuffer::new(&shared.input_memory)),
             in_flight: ProcessLocal::new(VecDeque::new()),
             unsent: ProcessLocal::new(Unsent::default()),
@@ -423,6 +426,9 @@ impl Connection {
 
     /// Parses a request. Handles `ApiVersions` and SASL requests at once, and creates the handler's future for others.
     fn start(&mut self, mut frame: Bytes) -> Result<InFlight, Disconnect> {
+        if self.sasl == SaslState::Complete && !self.session.accounts().admits(self.login.as_ref()) {
+            return Err(Disconnect::Unauthenticated);
+        }
         self.establish()?;
         // After version 0 of the SASL handshake, the credentials and their response have no headers.
         if matches!(self.sasl, SaslState::ExpectToken { is_bare: true, .. }) {
@@ -452,7 +458,7 @@ impl Connection {
         let client_id_bytes = client_id.len();
         let state = match &api.handler {
             Some(handler) => {
-                if self.sasl != SaslState::Complete || self.session.accounts().is_removed(&self.session.principal) {
+                if self.sasl != SaslState::Complete {
                     return Err(Disconnect::Unauthenticated);
                 }
                 let context = RequestContext::new(Arc::clone(&self.session), version, client_id);
@@ -476,9 +482,10 @@ impl Connection {
     }
 
     fn authenticate(&mut self, token: &[u8]) -> <SaslAuthenticateRequest as Request>::Response {
-        let (user, response) = self.sasl.authenticate(&self.session.accounts(), token);
-        if let Some(user) = user {
-            self.set_principal(user);
+        let (login, response) = self.sasl.authenticate(&self.session.accounts(), token);
+        if let Some(login) = login {
+            self.set_principal(login.user.clone());
+            self.login = Some(login);
         }
         response
     }

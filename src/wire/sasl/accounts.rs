@@ -28,13 +28,24 @@ impl Accounts<'_> {
         }
     }
 
-    /// Checks a password that was sent with PLAIN.
-    pub(super) fn check_password(&self, user: &str, password: &str) -> bool {
+    /// Checks a password that was sent with PLAIN. Returns `None` if it is wrong.
+    pub(super) fn check_password(&self, user: &str, password: &str) -> Option<Login> {
         if let Some(authenticator) = self.authenticator {
-            return authenticator.authenticate(user, password);
+            let is_correct = authenticator.authenticate(user, password);
+            return is_correct.then(|| Login { user: user.to_owned(), source: Source::Authenticator });
         }
         let mut credentials = ScramHash::ALL.into_iter().filter_map(|hash| self.credential_or_mock(user, hash));
-        credentials.any(|credential| credential.matches_password(password))
+        let is_correct = credentials.any(|credential| credential.matches_password(password));
+        is_correct.then(|| self.login_of(user))
+    }
+
+    /// Returns the login of a client that has matched one of the user's [credentials](Self::credentials).
+    pub(super) fn login_of(&self, user: &str) -> Login {
+        let source = match self.configured_credentials(user) {
+            Some(credentials) => Source::Configured(credentials.to_vec()),
+            None => Source::Stored,
+        };
+        Login { user: user.to_owned(), source }
     }
 
     /// Returns the credential for a login, or `None` if SCRAM is disabled. An unknown user gets a mock one, and so fails
@@ -45,11 +56,18 @@ impl Accounts<'_> {
         Some(real.unwrap_or(mock))
     }
 
-    /// Returns whether a user who has logged in no longer exists. That cannot be known with an authenticator.
-    pub(crate) fn is_removed(&self, user: &str) -> bool {
-        let (Some(users), None) = (&self.users, self.authenticator) else { return false };
-        let is_stored = |hash| self.image.settings().get(setting_name(hash), user).is_some();
-        users.get(user).is_none() && !ScramHash::ALL.into_iter().any(is_stored)
+    /// Returns whether a client may still send requests after `login`, or without having logged in.
+    pub(crate) fn admits(&self, login: Option<&Login>) -> bool {
+        let Some(Login { user, source }) = login else { return self.mechanisms().is_empty() };
+        let configured = self.configured_credentials(user);
+        match source {
+            Source::Authenticator => true,
+            Source::Configured(credentials) => configured == Some(credentials.as_slice()),
+            Source::Stored => {
+                let is_stored = |hash| self.image.settings().get(setting_name(hash), user).is_some();
+                configured.is_none() && ScramHash::ALL.into_iter().any(is_stored)
+            }
+        }
     }
 
     /// Returns a user's credentials. A configured user hides one with the same name in the metadata.
@@ -73,6 +91,22 @@ impl Accounts<'_> {
         }
         names
     }
+}
+
+/// A successful authentication.
+pub(crate) struct Login {
+    pub(crate) user: String,
+    source: Source,
+}
+
+/// What a login was checked against.
+enum Source {
+    /// It cannot be asked again without the password, so the login stays valid.
+    Authenticator,
+    /// The user's entry in [`Users`]. The login is valid while that is unchanged.
+    Configured(Vec<Credential>),
+    /// A user in the metadata. As in Kafka, the login outlasts a change of the password.
+    Stored,
 }
 
 /// Returns the setting in which the metadata stores a user's credential.

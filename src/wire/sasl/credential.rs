@@ -13,7 +13,7 @@ const DEFAULT_ITERATIONS: u32 = 4096;
 pub(crate) const ITERATIONS: RangeInclusive<u32> = DEFAULT_ITERATIONS..=16_384;
 
 /// A user's salted keys for one SCRAM mechanism. They are secret, so this type does not implement `Debug`.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Credential {
     pub(crate) hash: ScramHash,
     pub(crate) iterations: u32,

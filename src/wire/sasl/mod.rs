@@ -8,7 +8,7 @@ pub(crate) mod users;
 
 use std::mem;
 
-use self::accounts::Accounts;
+use self::accounts::{Accounts, Login};
 use self::mechanism::SaslMechanism;
 use self::scram::ScramServer;
 use super::codes;
@@ -56,12 +56,12 @@ impl SaslState {
         SaslHandshakeResponse { error: None, mechanisms }
     }
 
-    /// Handles the client's next token. Returns the user name if that completes the authentication.
+    /// Handles the client's next token. Returns the login if that completes the authentication.
     pub(crate) fn authenticate(
         &mut self,
         accounts: &Accounts<'_>,
         token: &[u8],
-    ) -> (Option<String>, SaslAuthenticateResponse) {
+    ) -> (Option<Login>, SaslAuthenticateResponse) {
         let mut response = SaslAuthenticateResponse::default();
         let Self::ExpectToken { step, .. } = self else {
             if *self != Self::Complete {
@@ -76,10 +76,10 @@ impl SaslState {
                 response.auth_bytes = reply.into();
                 (None, response)
             }
-            Some(Progress::Authenticated { user, reply }) => {
+            Some(Progress::Authenticated { login, reply }) => {
                 *self = Self::Complete;
                 response.auth_bytes = reply.into();
-                (Some(user), response)
+                (Some(login), response)
             }
             None => {
                 *self = Self::Failed;
@@ -101,7 +101,7 @@ pub(crate) enum Step {
 /// The result of a valid token.
 enum Progress {
     Challenge { next: Step, reply: String },
-    Authenticated { user: String, reply: String },
+    Authenticated { login: Login, reply: String },
 }
 
 impl Step {
@@ -118,7 +118,7 @@ impl Step {
             Self::ScramProof(scram) => {
                 let credential = accounts.credential_or_mock(&scram.user, scram.hash)?;
                 let reply = scram.verify(&credential, token)?;
-                Some(Progress::Authenticated { user: scram.user.clone(), reply })
+                Some(Progress::Authenticated { login: accounts.login_of(&scram.user), reply })
             }
         }
     }
@@ -130,8 +130,9 @@ fn evaluate_plain(accounts: &Accounts<'_>, token: &str) -> Option<Progress> {
     let (user, password) = rest.split_once('\0')?;
     let is_valid = !user.is_empty() && !password.is_empty() && !password.contains('\0');
     let is_own_identity = identity.is_empty() || identity == user;
-    if !is_valid || !is_own_identity || !accounts.check_password(user, password) {
+    if !is_valid || !is_own_identity {
         return None;
     }
-    Some(Progress::Authenticated { user: user.to_owned(), reply: String::new() })
+    let login = accounts.check_password(user, password)?;
+    Some(Progress::Authenticated { login, reply: String::new() })
 }
