@@ -1,6 +1,7 @@
 //! Tests of the Kafka protocol adapter. `.ci/run interop` tests it with real clients.
 
 mod administration;
+mod audit;
 mod bad_input;
 pub(crate) mod client;
 mod connections;
