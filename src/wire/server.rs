@@ -20,7 +20,7 @@ use crate::error::{Error, Result};
 use crate::log::handle::Log;
 use crate::log::node::Node;
 use crate::partition::DecompressionSlots;
-use crate::util::sync::{Mutex, RwLock};
+use crate::util::sync::RwLock;
 
 /// The number of requests that may copy or search the log's state at once.
 const SCAN_PERMITS: usize = 9;
@@ -54,7 +54,7 @@ impl Server {
             authenticator: None,
             users: RwLock::new(None),
             authorizer: None,
-            audit_limits: Mutex::default(),
+            audit_limits: Arc::default(),
             max_state_bytes: 128 << 20,
             max_request_bytes: 100 << 20,
             max_buffered_bytes: 256 << 20,

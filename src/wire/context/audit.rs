@@ -5,11 +5,13 @@
 
 use std::fmt::{self, Display};
 use std::mem;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::RequestContext;
 use crate::clock::MonotonicTime;
 use crate::util::collections::SortedMap;
+use crate::util::sync::Mutex;
 use crate::util::trace;
 use crate::wire::security::{Operation, Resource};
 
@@ -76,22 +78,51 @@ fn log(context: &RequestContext, kind: Kind, action: &dyn Display, outcome: &str
     let mut limits = context.config().audit_limits.lock();
     let previous_counts = limits.end_interval_if_due(now);
     let count = limits.count(context.principal(), kind);
+    let interval_end = limits.interval_end;
     drop(limits);
 
-    for ((user, kind), count) in previous_counts {
-        if count > kind.limit() {
-            let user = user.as_deref().map_or("other users".to_owned(), describe_user);
-            kind.emit(&format!("{user}: omitted {} of {count} {kind}", count - kind.limit()));
-        }
-    }
+    log_omitted(previous_counts);
     let event = if count <= kind.limit() {
         format!("{}: {}", shorten(&action.to_string()), shorten(outcome))
     } else if count == kind.limit() + 1 {
+        schedule_summary(context, interval_end);
         format!("omitting further {kind} for up to {INTERVAL:?}")
     } else {
         return;
     };
     kind.emit(&format!("{} at {}: {event}", describe_user(context.principal()), context.client_host()));
+}
+
+fn log_omitted(counts: Counts) {
+    for ((user, kind), count) in counts {
+        if count > kind.limit() {
+            let user = user.as_deref().map_or("other users".to_owned(), describe_user);
+            kind.emit(&format!("{user}: omitted {} of {count} {kind}", count - kind.limit()));
+        }
+    }
+}
+
+/// Logs the numbers of omitted events at `interval_end`, or when the log is closed, even if no other event follows.
+fn schedule_summary(context: &RequestContext, interval_end: MonotonicTime) {
+    let summary = PendingSummary { limits: Arc::clone(&context.config().audit_limits), interval_end };
+    let executor = Arc::clone(context.executor());
+    context.executor().spawn_detached(Box::pin(async move {
+        executor.sleep_until(interval_end).await;
+        drop(summary);
+    }));
+}
+
+/// Ends an interval when it is dropped, unless that has already ended. Closing the log drops all tasks.
+struct PendingSummary {
+    limits: Arc<Mutex<AuditLimits>>,
+    interval_end: MonotonicTime,
+}
+
+impl Drop for PendingSummary {
+    fn drop(&mut self) {
+        let counts = self.limits.lock().end_interval_if_due(self.interval_end);
+        log_omitted(counts);
+    }
 }
 
 fn describe_user(name: &str) -> String {

@@ -48,7 +48,7 @@ pub(super) struct ServerConfig {
     pub(super) authenticator: Option<Box<dyn Authenticator>>,
     pub(super) users: RwLock<Option<Arc<Users>>>,
     pub(super) authorizer: Option<Box<dyn Authorizer>>,
-    pub(super) audit_limits: Mutex<AuditLimits>,
+    pub(super) audit_limits: Arc<Mutex<AuditLimits>>,
     pub(super) max_state_bytes: usize,
     pub(super) max_request_bytes: usize,
     pub(super) max_buffered_bytes: usize,
