@@ -82,6 +82,25 @@ fn isolated_transaction_coordinator_responds_after_five_seconds() {
 }
 
 #[test]
+fn wait_for_a_new_internal_topic_ends_after_five_seconds() {
+    let cluster =
+        TestCluster::builder(3).customize(|id, log| log.advertised_address(format!("node-{id}"), 9092)).start();
+    let node = IsolatedNode { server: Server::builder(&cluster.log(1)).build().unwrap(), cluster };
+    node.cluster.isolate(1);
+    let find = |key_type| Request::new(10, 1).string("g").i8(key_type);
+    let add_offsets = Request::new(25, 0).string("id").i64(0).i16(0).string("g");
+    for request in [find(0), find(1), add_offsets] {
+        assert_eq!(node.call_within(5, &request).skip(4).i16(), COORDINATOR_NOT_AVAILABLE);
+    }
+    let find_several = Request::flexible(10, 4).i8(0).count(3).compact("a").compact("b").compact("c").end(1);
+    let describe_group = Request::new(15, 0).i32(1).string("g");
+    let init_producer = Request::new(22, 0).string("id").i32(1000);
+    for request in [find_several, describe_group, init_producer] {
+        node.call_within(5, &request);
+    }
+}
+
+#[test]
 fn administration_ends_at_the_timeout_of_the_request() {
     let node = IsolatedNode::leader_of("orders");
     for request in [
