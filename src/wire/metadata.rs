@@ -252,11 +252,11 @@ async fn coordinator_of<'a>(
     let partition = match key_type {
         GROUP_KEY => {
             context.authorize(Operation::Describe, Resource::Group(key))?;
-            context.node().group_partition(key, context.deadline()).await
+            context.node().group_partition(key, context.coordinator_deadline()).await
         }
         TRANSACTION_KEY => {
             context.authorize(Operation::Describe, Resource::TransactionalId(key))?;
-            context.node().txn_client().state_partition(key, context.deadline()).await
+            context.node().txn_client().state_partition(key, context.coordinator_deadline()).await
         }
         _ => return Err(codes::INVALID_REQUEST),
     };

@@ -158,6 +158,11 @@ impl RequestContext {
         self.time_limit.deadline
     }
 
+    /// Returns the end of a wait for the creation of a coordinator's topic. All keys of a request share it.
+    pub(super) fn coordinator_deadline(&self) -> MonotonicTime {
+        self.started_at.after(CLIENT_TIMEOUT)
+    }
+
     /// Returns the end of a wait for the followers, for which the client has chosen `timeout`.
     pub(super) fn replication_deadline(&self, timeout: Duration) -> MonotonicTime {
         self.started_at.after(timeout.min(MAX_TIMEOUT))

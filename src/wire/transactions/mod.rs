@@ -165,7 +165,7 @@ pub(super) async fn add_offsets(context: RequestContext, request: AddOffsetsToTx
 async fn add_group_partition(context: &RequestContext, request: &AddOffsetsToTxnRequest) -> Result<()> {
     authorize(context, &request.transactional_id)?;
     context.authorize(Operation::Read, Resource::Group(&request.group_id))?;
-    let partition = context.node().group_partition(&request.group_id, context.deadline()).await;
+    let partition = context.node().group_partition(&request.group_id, context.coordinator_deadline()).await;
     let (topic, index) = partition.map_err(|_| codes::COORDINATOR_NOT_AVAILABLE)?;
     let producer = ProducerIdentity { id: request.producer_id, epoch: request.producer_epoch };
     let partitions = [(topic.id, TopicPartition::from((&*topic.name, index)))];
