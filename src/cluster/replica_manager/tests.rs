@@ -223,6 +223,35 @@ fn stale_and_future_leader_epochs_fail_only_their_partitions() {
     assert!(matches!(results, [None, None, Some(Ok(()))]));
 }
 
+#[cfg(feature = "tiering")]
+#[test]
+fn leader_inspects_a_fault_once_while_a_follower_keeps_announcing_it() {
+    use crate::config::{BucketAccess, PartitionTiering, TopicTiering};
+    use crate::partition::Fault;
+    use crate::types::TierId;
+
+    let node = Fixture::new();
+    let partition = node.replicas[0].partition();
+    let id = TierId([1; 16]);
+    let settings = TopicTiering { is_enabled: true, ..TopicTiering::DEFAULT };
+    let mut config = partition.config();
+    config.tier = Some(PartitionTiering { id, access: BucketAccess::Owner, settings });
+    partition.apply_config(config).unwrap();
+    let announce = |session_epoch, tier_fault| {
+        let mut request = request(session_epoch, &[(0, 0)]);
+        request.topics[0].partitions[0].tier_fault = tier_fault;
+        node.fetch(request);
+        partition.faults().first()
+    };
+
+    let fault = Fault::Object(Offset::ZERO);
+    assert_eq!(announce(0, Some(Offset::ZERO)), Some(fault));
+    partition.update_faults(id, |faults| faults.dismiss(fault));
+    assert_eq!(announce(1, Some(Offset::ZERO)), None);
+    assert_eq!(announce(2, None), None);
+    assert_eq!(announce(3, Some(Offset::ZERO)), Some(fault));
+}
+
 #[test]
 fn invalid_fetches_change_nothing() {
     let node = Fixture::new();
