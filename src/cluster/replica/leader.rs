@@ -415,8 +415,8 @@ impl LeaderReplica {
             follower.fetch_offset = Offset::ZERO;
         }
         follower.log_start = fetch.log_start;
-        let previous_fault = follower.entry.as_ref().and_then(|entry| entry.fetch.tier_fault);
-        receive_fault(&log.partition, previous_fault, fetch.tier_fault);
+        receive_fault(&log.partition, follower.tier_fault, fetch.tier_fault);
+        follower.tier_fault = fetch.tier_fault;
         follower.entry =
             Some(SessionEntry { session: Arc::clone(session), fetch, decision: Some(decision), announced: None });
         session.changed.push(log.id);
@@ -523,6 +523,8 @@ struct RemoteReplica {
     log_start: Offset,
     /// The offset below which the follower has synced all records, or zero if its log does not match the leader's.
     replicated_offset: Offset,
+    /// The fault in the bucket that the follower announced in its latest fetch.
+    tier_fault: Option<Offset>,
     /// The value of [`Self::confirmed_at`] when the partition last left a session.
     last_confirmed_at: Option<MonotonicTime>,
     entry: Option<SessionEntry>,
