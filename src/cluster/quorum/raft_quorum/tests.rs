@@ -274,6 +274,29 @@ fn voter_changes_happen_one_at_a_time() {
 }
 
 #[test]
+fn sole_voter_stops_only_for_a_committed_voter_change() {
+    for (is_committed, expected) in [(true, Role::Stopped), (false, Role::Leader)] {
+        let mut cluster = Cluster::default();
+        cluster.start(key(1, 1), &[1], single_node_log());
+        cluster.run_for_millis(10);
+
+        // Node 2 has one more entry, which makes it a voter. It knows only its snapshot to be committed.
+        let mut log = cluster.hosts[&1].log.clone();
+        let previous = log.last_entry_id().unwrap();
+        let mut voter_set = log.voter_set().unwrap().clone();
+        voter_set.voters.push(key(2, 1));
+        let change =
+            Entry { index: log.end_index(), epoch: previous.epoch, payload: Bytes::new(), voter_set: Some(voter_set) };
+        let last_committed = if is_committed { change.id() } else { previous };
+        log.apply(RaftRecord::Entry(change)).unwrap();
+        log.apply(log.snapshot_marker(last_committed)).unwrap();
+        cluster.start(key(2, 1), &[], log);
+        cluster.run_for_millis(500);
+        assert_eq!(cluster.status(1).role, expected);
+    }
+}
+
+#[test]
 fn follower_that_lost_acknowledged_entries_catches_up() {
     let mut cluster = Cluster::of_three(0);
     let old_log = cluster.hosts[&2].log.clone();
