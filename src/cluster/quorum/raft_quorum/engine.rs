@@ -129,7 +129,7 @@ impl Engine {
             last_index: log_end.index,
             committed_term: committed.term,
             committed_index: committed.index,
-            voter_set_index: self.voter_set_position(),
+            voter_set_index: self.voter_set_raft_index(),
             voters: self.voter_set.voters.clone(),
         }
     }
@@ -137,17 +137,20 @@ impl Engine {
     /// Returns `true` if the other member was restored from an old copy of its directory, made when that member was the
     /// only voter. Entries that it has committed on its own since then are not part of this quorum's log.
     pub(super) fn is_outdated_sole_voter(&self, other: &VoterState) -> bool {
-        other.voters.len() == 1 && other.voter_set_index <= self.voter_set_position()
+        other.voters.len() == 1 && other.voter_set_index <= self.voter_set_raft_index()
     }
 
     /// Returns `true` if another member has a later change of the voters, which this node's log lacks.
     pub(super) fn lacks_voter_change(&self, other: &VoterState) -> bool {
-        other.voter_set_index > self.voter_set_position() && other.voters != self.voter_set.voters
+        other.voter_set_index > self.voter_set_raft_index() && other.voters != self.voter_set.voters
     }
 
-    /// Returns the offset of the latest voter set, or the start of the log if that set came from a snapshot.
-    fn voter_set_position(&self) -> u64 {
-        self.voter_set_index.unwrap_or(self.log().start_index()).0
+    /// Returns the Raft index of the latest voter set, or of the snapshot's last entry if the set came from there.
+    fn voter_set_raft_index(&self) -> u64 {
+        match self.voter_set_index {
+            Some(offset) => offset.0 + 1,
+            None => self.log().start_index().0,
+        }
     }
 
     /// Fails if another member's term is too far ahead to be genuine.

@@ -102,7 +102,7 @@ stored_struct! {
         /// The term and the Raft index of the last entry that is known to be committed.
         pub(super) committed_term: u64,
         pub(super) committed_index: u64,
-        /// The index of the entry with the latest voters, or the start of the log if they come from a snapshot.
+        /// The Raft index of the entry with the latest voters, or of the snapshot's last entry if they come from there.
         pub(super) voter_set_index: u64,
         /// The latest voters in the log.
         pub(super) voters: Vec<ReplicaKey>,
