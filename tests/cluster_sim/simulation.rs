@@ -146,19 +146,26 @@ fn start(plan: Plan, model: &SharedModel) -> World {
     }
     // The first use of each coordinator creates its topic.
     let log = cluster.log(0);
-    log.transactional_producer("setup").open().unwrap();
-    log.consumer("setup")
-        .assign([(EVENTS, 0)])
-        .open()
-        .unwrap()
-        .commit_offsets([((EVENTS, 0), taffrail::Offset::ZERO)])
-        .unwrap();
+    retry_setup(|| log.transactional_producer("setup").open().map(drop));
+    retry_setup(|| {
+        let mut consumer = log.consumer("setup").assign([(EVENTS, 0)]).open()?;
+        consumer.commit_offsets([((EVENTS, 0), taffrail::Offset::ZERO)])
+    });
     for topic in INTERNAL_TOPICS {
         let config = plan.with_small_segments(log.describe_topic(topic).unwrap().config);
         // Segments must be large enough for a coordinator's largest batch, so internal topics roll by age instead.
         log.set_topic_config(topic, config.segment_bytes(16_000).max_segment_age(Some(millis(300)))).unwrap();
     }
     World { plan, model: model.clone(), faults_end: cluster.now().after(plan.duration), cluster }
+}
+
+/// Makes up to five attempts at `call`, because the workers' injected delays alone can exceed the API timeout.
+fn retry_setup(call: impl Fn() -> taffrail::Result<()>) {
+    for _ in 0..4 {
+        let Err(error) = call() else { return };
+        assert_eq!(error.kind(), taffrail::ErrorKind::Retriable, "{error}");
+    }
+    call().unwrap();
 }
 
 fn create_actors(world: &World, group: &SharedGroup) -> Vec<Mutex<Scheduled>> {
