@@ -388,10 +388,7 @@ impl ClusterReplica {
 
     /// Syncs a new leader epoch to disk, and leads in it. The write gate must be closed.
     fn begin_epoch(&self, assignment: &Assignment) {
-        let epoch = assignment.state.leader_epoch;
-        let is_only_replica = assignment.state.replicas.len() == 1;
-        let result =
-            LeaderReplica::begin_epoch(&self.partition, epoch, assignment.accepted_loss_epoch, is_only_replica);
+        let result = LeaderReplica::begin_epoch(&self.partition, assignment);
         let mut state = self.state.lock();
         match result {
             Ok(leader) => state.set_role(Role::Leader(Box::new(leader))),

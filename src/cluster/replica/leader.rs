@@ -46,10 +46,8 @@ pub(super) struct LeaderReplica {
     epoch_start_offset: Offset,
     /// The latest epoch in which this replica had caught up when it began to lead.
     caught_up_epoch: Option<LeaderEpoch>,
-    /// Set while the disk is too full to store `caught_up_epoch`: the time of the next attempt. Nothing is committed
-    /// until an attempt succeeds.
-    retry_catch_up_at: Option<MonotonicTime>,
-    catch_up_attempt: Option<Job<Result<()>>>,
+    /// Set while the disk is too full to store `caught_up_epoch`. Nothing is committed until a retry succeeds.
+    catch_up_retry: Option<CatchUpRetry>,
     /// The latest high watermark passed to the partition, which publishes it once the records below it are durable.
     high_watermark: Offset,
     /// Every assigned replica has synced the records below this offset.
@@ -69,21 +67,17 @@ pub(super) struct LeaderReplica {
 }
 
 impl LeaderReplica {
-    /// Starts `epoch` in the partition. Blocks on the disk. `accepted_loss_epoch` is the epoch of the latest unclean
-    /// election or acknowledged data loss. If `is_only_replica` is set, no election will compare this log with another,
-    /// so it needs no catch-up point.
-    pub(super) fn begin_epoch(
-        partition: &Partition,
-        epoch: LeaderEpoch,
-        accepted_loss_epoch: Option<LeaderEpoch>,
-        is_only_replica: bool,
-    ) -> Result<Self> {
+    /// Starts the leader epoch of `assignment` in the partition. Blocks on the disk.
+    pub(super) fn begin_epoch(partition: &Partition, assignment: &Assignment) -> Result<Self> {
+        let epoch = assignment.state.leader_epoch;
         let start = partition.become_leader(epoch)?;
         let log = partition.log_state();
         let caught_up_epoch = partition.caught_up_epoch(&log, start);
         let has_uncommitted_records = log.high_watermark < start;
-        let predates_accepted_loss = caught_up_epoch < accepted_loss_epoch;
+        let predates_accepted_loss = caught_up_epoch < assignment.accepted_loss_epoch;
         let changes_what_is_committed = has_uncommitted_records || predates_accepted_loss;
+        // No election compares the log of the only replica with another.
+        let is_only_replica = assignment.state.replicas.len() == 1;
         if is_only_replica || !changes_what_is_committed {
             return Ok(Self::new(start, caught_up_epoch));
         }
@@ -96,7 +90,7 @@ impl LeaderReplica {
         let mut leader = Self::new(start, Some(epoch));
         let is_stored = skip_if_disk_full(partition.record_catch_up(CatchUpPoint { epoch, offset: start }))?;
         if !is_stored {
-            leader.retry_catch_up_at = Some(MonotonicTime::default());
+            leader.catch_up_retry = Some(CatchUpRetry { due_at: MonotonicTime::default(), job: None });
         }
         Ok(leader)
     }
@@ -104,24 +98,24 @@ impl LeaderReplica {
     /// Tries again to store the catch-up point for which [`Self::begin_epoch`] found no disk space, if a retry is due.
     /// The retry stays due until its job has finished, so the replica keeps polling.
     pub(super) fn retry_catch_up(&mut self, log: &mut ReplicatedLog, writes: &Arc<JobQueue>, now: MonotonicTime) {
-        let Some(retry_at) = self.retry_catch_up_at else { return };
-        if now < retry_at {
+        let point = CatchUpPoint { epoch: self.epoch(), offset: self.epoch_start_offset };
+        let Some(retry) = &mut self.catch_up_retry else { return };
+        if now < retry.due_at {
             return;
         }
-        let point = CatchUpPoint { epoch: self.epoch(), offset: self.epoch_start_offset };
         let partition = log.partition.clone();
-        let attempt = match self.catch_up_attempt.take() {
-            Some(attempt) => attempt,
+        let job = match retry.job.take() {
+            Some(job) => job,
             None => writes.submit_or_run(move || partition.record_catch_up_as_leader(point)),
         };
-        match attempt.try_take() {
-            None => self.catch_up_attempt = Some(attempt),
-            Some(Ok(())) => self.retry_catch_up_at = None,
+        match job.try_take() {
+            None => retry.job = Some(job),
+            Some(Ok(())) => self.catch_up_retry = None,
             // This state is about to be replaced.
             Some(Err(Error::NotLeader { .. })) => {}
             Some(Err(error)) => {
                 log.writes.on_failure(log.partition.path(), /* bytes */ 0, &error, now);
-                self.retry_catch_up_at = Some(now.after(CATCH_UP_RETRY_INTERVAL));
+                retry.due_at = now.after(CATCH_UP_RETRY_INTERVAL);
             }
         }
     }
@@ -132,8 +126,7 @@ impl LeaderReplica {
             min_isr: 1,
             epoch_start_offset,
             caught_up_epoch,
-            retry_catch_up_at: None,
-            catch_up_attempt: None,
+            catch_up_retry: None,
             high_watermark: Offset::ZERO,
             fully_replicated_offset: Offset::ZERO,
             followers: SortedMap::new(),
@@ -199,7 +192,7 @@ impl LeaderReplica {
     /// Returns `false` until the catch-up point is stored, and while a replica outside the ISR awaits its removal from
     /// the candidates.
     fn may_commit(&self) -> bool {
-        self.retry_catch_up_at.is_none() && self.pending_removal != Some(PendingRemoval::Candidates)
+        self.catch_up_retry.is_none() && self.pending_removal != Some(PendingRemoval::Candidates)
     }
 
     /// Returns the offset of a follower's latest valid fetch, or `None` if `node` is not a follower.
@@ -303,36 +296,37 @@ impl LeaderReplica {
             offsets.durable = offsets.high_watermark;
         }
         let output = log.replication.poll(&view(&offsets), now);
-        let violation = self.find_violation(&output, &offsets);
-        if self.violation.is_none()
-            && let Some(violation) = violation
-        {
-            trace::warn(log.partition.path(), || &violation);
-        }
-        self.violation = violation;
-        if violation.is_none() && self.may_commit() && output.high_watermark > self.high_watermark {
-            self.high_watermark = output.high_watermark;
-            log.partition.update_high_watermark(output.high_watermark);
-            offsets.high_watermark = log.partition.high_watermark();
-        }
-        let rejected = match output.isr_change {
-            Some(change) if violation.is_none() => self.queue_isr_change(change, log.id, isr_changes),
-            Some(invalid) => Some(invalid),
-            None => None,
+        let rejected_change = if let Some(violation) = self.find_violation(&output, &offsets) {
+            if self.violation.is_none() {
+                trace::warn(log.partition.path(), || &violation);
+            }
+            self.violation = Some(violation);
+            output.isr_change
+        } else {
+            self.violation = None;
+            if self.may_commit() && output.high_watermark > self.high_watermark {
+                self.high_watermark = output.high_watermark;
+                log.partition.update_high_watermark(output.high_watermark);
+                offsets.high_watermark = log.partition.high_watermark();
+            }
+            match output.isr_change {
+                Some(change) => self.replace_isr_change(change, log.id, isr_changes),
+                None => None,
+            }
         };
         self.update_fully_replicated_offset(&log.partition, offsets.high_watermark);
         self.wake_outdated_sessions(log, &offsets);
-        if let Some(rejected) = rejected {
+        if let Some(rejected) = rejected_change {
             // The outcome changes the protocol's state, so ask to be polled again at once.
             log.replication.on_isr_outcome(&rejected, IsrOutcome::Rejected, now);
             return Some(now);
         }
-        earlier(output.deadline, self.retry_catch_up_at)
+        earlier(output.deadline, self.catch_up_retry.as_ref().map(|retry| retry.due_at))
     }
 
     /// Queues `change` for the controller. Returns the previous change if that was never sent, and so counts as
     /// rejected.
-    fn queue_isr_change(&mut self, change: IsrChange, id: PartitionId, isr_changes: &WorkQueue) -> Option<IsrChange> {
+    fn replace_isr_change(&mut self, change: IsrChange, id: PartitionId, isr_changes: &WorkQueue) -> Option<IsrChange> {
         for &(node, _node_epoch) in &change.isr {
             self.proposed_members.insert(node);
         }
@@ -417,8 +411,8 @@ impl LeaderReplica {
         follower.log_start = fetch.log_start;
         receive_fault(&log.partition, follower.tier_fault, fetch.tier_fault);
         follower.tier_fault = fetch.tier_fault;
-        follower.entry =
-            Some(SessionEntry { session: Arc::clone(session), fetch, decision: Some(decision), announced: None });
+        let state = FetchState::Open { decision, announced: None };
+        follower.entry = Some(SessionEntry { session: Arc::clone(session), fetch, state });
         session.changed.push(log.id);
         Ok(())
     }
@@ -445,17 +439,18 @@ impl LeaderReplica {
         if !entry.needs_response(offsets.log_end, announcement) {
             return None;
         }
+        let FetchState::Open { decision, announced } = &mut entry.state else { return None };
         // The leader may have evicted the records since the fetch arrived. It does not download them for a follower.
         if announcement.tier.is_some() && entry.fetch.position.offset < offsets.local_log_start {
-            entry.decision = Some(FetchDecision::OutOfRange);
+            *decision = FetchDecision::OutOfRange;
         }
         let summary = FetchResponse {
-            decision: entry.decision?,
+            decision: *decision,
             log_start_offset: offsets.local_log_start,
             log_end_offset: offsets.log_end,
             high_watermark: offsets.high_watermark,
         };
-        entry.announced = Some(announcement);
+        *announced = Some(announcement);
         let response = PartitionResponse {
             summary,
             fully_replicated_offset: self.fully_replicated_offset,
@@ -470,7 +465,7 @@ impl LeaderReplica {
     /// Marks the follower's fetch as served. The follower receives nothing more until it reports a new position.
     pub(super) fn complete_fetch(&mut self, follower: NodeId) {
         if let Some(entry) = self.followers.get_mut(&follower).and_then(|follower| follower.entry.as_mut()) {
-            entry.decision = None;
+            entry.state = FetchState::Served;
         }
     }
 
@@ -493,6 +488,14 @@ impl LeaderReplica {
             tier: LeaderTier::of(partition, offsets),
         }
     }
+}
+
+/// The next attempt to store the leader's [`CatchUpPoint`].
+#[derive(Debug)]
+struct CatchUpRetry {
+    due_at: MonotonicTime,
+    /// Set once the attempt has started.
+    job: Option<Job<Result<()>>>,
 }
 
 /// The part of a fetch session that its partitions share.
@@ -553,18 +556,25 @@ struct Announcement {
 struct SessionEntry {
     session: Arc<SessionLink>,
     fetch: PartitionFetch,
-    /// `None` while waiting for the follower's next position.
-    decision: Option<FetchDecision>,
-    /// The offsets in the latest response to `fetch`, if there was one.
-    announced: Option<Announcement>,
+    state: FetchState,
+}
+
+#[derive(Debug)]
+enum FetchState {
+    /// The follower is still at the position of its fetch.
+    Open {
+        decision: FetchDecision,
+        /// The offsets in the latest response to the fetch, if there was one.
+        announced: Option<Announcement>,
+    },
+    /// A response has changed the follower's position, and it has not reported the new one yet.
+    Served,
 }
 
 impl SessionEntry {
     fn needs_response(&self, log_end: Offset, announcement: Announcement) -> bool {
-        if self.decision.is_none() {
-            return false;
-        }
+        let FetchState::Open { announced, .. } = self.state else { return false };
         let has_new_records = self.fetch.position.offset < log_end;
-        has_new_records || self.announced != Some(announcement)
+        has_new_records || announced != Some(announcement)
     }
 }
