@@ -94,6 +94,22 @@ pub(crate) enum FetchStep {
     Truncate(Job<()>),
 }
 
+/// The result of [`ClusterReplica::start_role_change`].
+#[derive(PartialEq, Eq)]
+pub(crate) enum RoleChangeOutcome {
+    Applied,
+    /// The caller must arrange a call to [`ClusterReplica::finish_role_change`].
+    NeedsFinish,
+    /// The change has replaced a pending one, for which that call is already arranged.
+    ReplacedPending,
+}
+
+/// A replica from which a repair may copy batches.
+pub(crate) struct RepairSource {
+    pub(crate) node: NodeId,
+    pub(crate) is_active: bool,
+}
+
 /// The replicas that need a request to the controller, a repair or a probe.
 #[derive(Debug, Default)]
 pub(crate) struct ControllerQueues {
@@ -253,14 +269,7 @@ impl ClusterReplica {
         let mut guard = self.state.lock();
         let state = &mut *guard;
         let now = self.executor.now();
-        if !self.partition.is_writable()
-            && let Some(cause) = self.partition.poison_cause()
-        {
-            if !matches!(state.role, Role::Failed) {
-                state.log.writes.on_failure(self.partition.path(), /* bytes */ 0, &cause, now);
-            }
-            self.fail(state, &cause);
-        }
+        self.fail_if_poisoned(state, now);
         self.request_repair(state);
         self.handle_failed_writes(state, now);
         let role_deadline = self.poll_role(state, now);
@@ -271,17 +280,7 @@ impl ClusterReplica {
         };
         let next_probe = state.log.writes.next_probe();
 
-        let log = self.partition.log_state();
-        let low_watermark = match &state.role {
-            Role::Leader(leader) => leader.low_watermark(log.log_start),
-            _ => log.log_start,
-        };
-        let offsets = WatchedOffsets {
-            log_start: log.log_start,
-            low_watermark,
-            high_watermark: log.high_watermark,
-            last_stable: log.last_stable,
-        };
+        let offsets = state.watched_offsets();
         let has_changed = state.notified != offsets;
         state.notified = offsets;
         drop(guard);
@@ -325,17 +324,20 @@ impl ClusterReplica {
     }
 
     /// Applies a change within the current role and epoch, and keeps any other as pending. Never waits for the disk.
-    /// Returns `true` if the caller must arrange a call to [`Self::finish_role_change`].
-    pub(crate) fn start_role_change(&self, change: RoleChange) -> bool {
+    pub(crate) fn start_role_change(&self, change: RoleChange) -> RoleChangeOutcome {
         let mut state = self.state.lock();
         if state.pending_change.is_some() || !state.has_role_for(&change.assignment) {
             let replaced = state.pending_change.replace(Arc::new(change));
-            return replaced.is_none();
+            return if replaced.is_some() {
+                RoleChangeOutcome::ReplacedPending
+            } else {
+                RoleChangeOutcome::NeedsFinish
+            };
         }
         self.assign(&mut state, &change.assignment);
         drop(state);
         self.publish_role();
-        false
+        RoleChangeOutcome::Applied
     }
 
     /// Applies the pending change, and any that replaces it meanwhile. Blocks on the disk.
@@ -433,6 +435,17 @@ impl ClusterReplica {
 
     // Failures
 
+    fn fail_if_poisoned(&self, state: &mut State, now: MonotonicTime) {
+        if !self.partition.is_writable()
+            && let Some(cause) = self.partition.poison_cause()
+        {
+            if !matches!(state.role, Role::Failed) {
+                state.log.writes.on_failure(self.partition.path(), /* bytes */ 0, &cause, now);
+            }
+            self.fail(state, &cause);
+        }
+    }
+
     fn fail(&self, state: &mut State, cause: &Error) {
         if !matches!(state.role, Role::Failed) {
             trace::warn(self.partition.path(), || format!("taking the replica offline to recover it: {cause}"));
@@ -471,12 +484,9 @@ impl ClusterReplica {
         drop(self.write_gate.write());
         if let Err(error) = self.partition.recover() {
             if error.is_not_found() {
-                self.state.lock().log.writes.on_failure(
-                    self.partition.path(),
-                    /* bytes */ 0,
-                    &error,
-                    self.executor.now(),
-                );
+                let mut state = self.state.lock();
+                state.log.writes.on_failure(self.partition.path(), /* bytes */ 0, &error, self.executor.now());
+                drop(state);
                 // Another report causes new metadata, with which the node replaces this replica.
                 self.controller.failures.push(self.id);
             }
@@ -567,9 +577,9 @@ impl ClusterReplica {
         }
     }
 
-    /// Returns the partition's replicas, in-sync ones first, and whether their nodes are active. Returns `None` if this
-    /// replica has failed or has no assignment, in which case a repair has to wait.
-    pub(crate) fn repair_sources(&self) -> Option<Vec<(NodeId, bool)>> {
+    /// Returns the partition's replicas, in-sync ones first. Returns `None` if this replica has failed or has no
+    /// assignment, in which case a repair has to wait.
+    pub(crate) fn repair_sources(&self) -> Option<Vec<RepairSource>> {
         let state = self.state.lock();
         if matches!(state.role, Role::Failed) {
             return None;
@@ -579,7 +589,7 @@ impl ClusterReplica {
         sort_by_key(&mut nodes, |node| !assignment.state.isr.contains(node));
         let mut sources = Vec::with_capacity(nodes.len());
         for node in nodes {
-            sources.push((node, assignment.active_nodes.contains(node)));
+            sources.push(RepairSource { node, is_active: assignment.active_nodes.contains(node) });
         }
         Some(sources)
     }
@@ -910,9 +920,9 @@ impl ClusterReplica {
         }
         Some(output)
     }
-}
 
-impl ClusterReplica {
+    // Tiered storage
+
     pub(crate) fn connect_tier(&self, gate: Option<Arc<CatalogGate>>) {
         self.state.lock().log.tier.gate = gate;
     }
@@ -977,6 +987,20 @@ impl ClusterReplica {
 }
 
 impl State {
+    fn watched_offsets(&self) -> WatchedOffsets {
+        let log = self.log.partition.log_state();
+        let low_watermark = match &self.role {
+            Role::Leader(leader) => leader.low_watermark(log.log_start),
+            _ => log.log_start,
+        };
+        WatchedOffsets {
+            log_start: log.log_start,
+            low_watermark,
+            high_watermark: log.high_watermark,
+            last_stable: log.last_stable,
+        }
+    }
+
     /// Returns `true` if `assignment` needs neither another role nor another epoch.
     fn has_role_for(&self, assignment: &Assignment) -> bool {
         let epoch = assignment.state.leader_epoch;

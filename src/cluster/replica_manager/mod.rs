@@ -29,7 +29,8 @@ use std::time::Duration;
 
 use super::disk_monitor::DiskMonitor;
 use super::replica::{
-    Assignment, ClusterReplica, ControllerQueues, MAX_CACHED_BYTES, MemoryBudget, RoleChange, WorkQueue,
+    Assignment, ClusterReplica, ControllerQueues, MAX_CACHED_BYTES, MemoryBudget, RoleChange, RoleChangeOutcome,
+    WorkQueue,
 };
 use super::rpc::router::Router;
 use crate::cluster::replication::{ActiveNodes, IsrReplication, Replication, ReplicationContext};
@@ -236,8 +237,8 @@ impl ReplicaManager {
                 Some(leader) if leader != self.env.node_id() => Some(self.fetcher(leader)),
                 _ => None,
             };
-            let must_finish = replica.start_role_change(RoleChange { assignment, fetcher });
-            if must_finish {
+            let outcome = replica.start_role_change(RoleChange { assignment, fetcher });
+            if outcome == RoleChangeOutcome::NeedsFinish {
                 changing.push(replica);
             }
         }

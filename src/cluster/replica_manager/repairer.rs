@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::registry::Registry;
-use crate::cluster::replica::{ClusterReplica, ControllerQueues};
+use crate::cluster::replica::{ClusterReplica, ControllerQueues, RepairSource};
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, OtherError, Result};
 use crate::ids::PartitionId;
@@ -224,7 +224,7 @@ impl Repairer {
         let mut last_resort = None;
         // Whether a replica that has all committed records has failed to respond.
         let mut awaits_electable = false;
-        for (node, is_active) in sources {
+        for RepairSource { node, is_active } in sources {
             if node == self.node_id {
                 continue;
             }
