@@ -175,19 +175,24 @@ impl Member {
         require(to.node_id == self.local.node_id, "the message is addressed to another node")?;
         let mut is_for_other_directory = to != self.local;
         mutants::inject!(CLUSTER_WIPED_VOTER_VOTES, is_for_other_directory = false);
-        match Body::decode(body)? {
+        let body = Body::decode(body)?;
+        // Ignore messages for this node's previous directory id, which peers send until the voter set is updated. The
+        // sender of a discovery request does not know any directory id yet.
+        if is_for_other_directory && !matches!(body, Body::DiscoveryRequest(_)) {
+            return Ok(());
+        }
+        let precedes_quorum = matches!(body, Body::DiscoveryRequest(_) | Body::DiscoveryResponse { .. });
+        require(
+            precedes_quorum || self.can_follow(header.quorum_id),
+            "the sender's metadata log was created separately from this node's; check that each node has the right \
+             directory",
+        )?;
+        match body {
             Body::DiscoveryRequest(request) => self.on_discovery_request(from, request)?,
-            // Ignore messages for this node's previous directory id. Peers send them until the voter set is updated.
-            _ if is_for_other_directory => {}
             Body::DiscoveryResponse { round } => {
                 if let Some(discovery) = &mut self.discovery {
                     discovery.on_response(from, round);
                 }
-            }
-            _ if !self.can_follow(header.quorum_id) => {
-                return Err("the sender's metadata log was created separately from this node's; check that \
-                            each node has the right directory"
-                    .to_owned());
             }
             Body::Raft(message) => self.step_raft(header, message.into_message()?)?,
             Body::Removed { term, index } => self.engine.on_removed(term, index),
@@ -270,22 +275,16 @@ impl Member {
 
     /// Passes a Raft message to the engine, unless that is unsafe because one of the two nodes may be an old copy.
     fn step_raft(&mut self, header: Header, message: Message) -> Result<(), String> {
+        let kind = message.msg_type;
+        let is_from_candidate = matches!(kind, MessageType::MsgRequestPreVote | MessageType::MsgRequestVote);
+        let is_from_leader =
+            matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot);
         // The only voter must not follow a rival before it knows whose log is outdated. `on_rival_state` decides that.
-        let is_from_candidate_or_leader = matches!(
-            message.msg_type,
-            MessageType::MsgRequestPreVote
-                | MessageType::MsgRequestVote
-                | MessageType::MsgAppend
-                | MessageType::MsgHeartbeat
-                | MessageType::MsgSnapshot
-        );
-        if self.has_led_alone && is_from_candidate_or_leader {
+        if self.has_led_alone && (is_from_candidate || is_from_leader) {
             self.send(header.from, &Body::StateRequest { round: self.vote_guard.round() });
             return Ok(());
         }
         self.offered_quorum_id = Some(header.quorum_id);
-        let is_from_candidate =
-            matches!(message.msg_type, MessageType::MsgRequestPreVote | MessageType::MsgRequestVote);
         // The vote guard must also ask the voters that this node's log does not list. A candidate may be such a voter.
         // During discovery, the log lists no voters at all, so any sender may be one.
         if is_from_candidate || self.discovery.is_some() {
@@ -294,7 +293,6 @@ impl Member {
         if self.must_abstain(&message) {
             return Ok(());
         }
-        let kind = message.msg_type;
         let has_lost_entries = self.engine.has_lost_entries(&message);
         self.engine.step(header.from, message)?;
         self.current_header = Some(header);
