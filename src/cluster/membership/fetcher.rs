@@ -119,10 +119,9 @@ impl MetadataFetcher {
             return Err(Error::Other(OtherError::NotController { node: controller }));
         }
         if is_rolled_back {
-            let has_restarted_search = locator.search_other_voters(&quorum);
-            if has_restarted_search {
-                // The responding node runs on an old copy of its directory, from when it was the only voter. The
-                // locator now looks for the real controller among the other voters.
+            if locator.has_confirmed_voters_outside(&quorum) {
+                // The responding node runs on an old copy of its directory, from when it was the only voter.
+                locator.restart_search();
                 return Err(Error::Other(OtherError::NotController { node: controller }));
             }
         } else {

@@ -25,7 +25,7 @@ use crate::log::metadata::quorum::MAX_VOTERS;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{BoxFuture, Executor, join_all, race};
 use crate::protocol::{FindControllerRequest, QuorumReplica, QuorumState};
-use crate::types::{LeaderEpoch, NodeId};
+use crate::types::{LeaderEpoch, NodeId, Offset};
 use crate::util::collections::SortedSet;
 use crate::util::sync::{Mutex, Notify};
 use crate::util::{metrics, trace};
@@ -53,6 +53,25 @@ struct LocatorState {
     last_contact: MonotonicTime,
     /// The voters of the latest controller that was known to have all the metadata that this node has seen.
     confirmed_voters: Vec<NodeId>,
+}
+
+impl LocatorState {
+    /// Returns `true` if `reported` comes from an active controller that this node should follow.
+    fn accepts_controller(&self, reported: &QuorumState, now: MonotonicTime, session_timeout: Duration) -> bool {
+        // After a session timeout without a controller, also accept one with a lower epoch. That can mean that the
+        // metadata log was replaced, which this node can detect only by fetching from that controller.
+        let has_search_timed_out = !self.quorum.is_active && now.since(self.last_contact) > session_timeout;
+        reported.is_active && (progress(reported) >= progress(&self.quorum) || has_search_timed_out)
+    }
+
+    /// Returns `true` if `reported` shows a better place to look for the controller.
+    fn accepts_hint(&self, reported: &QuorumState) -> bool {
+        if self.quorum.is_active {
+            reported.epoch > self.quorum.epoch
+        } else {
+            progress(reported) > progress(&self.quorum)
+        }
+    }
 }
 
 /// The parts of a [`QuorumState`] whose changes wake the waiters.
@@ -182,22 +201,10 @@ impl ControllerLocator {
         }
         let now = self.env.clock().monotonic();
         self.update(|state| {
-            let reported_progress = (quorum.epoch, quorum.high_watermark);
-            let known_progress = (state.quorum.epoch, state.quorum.high_watermark);
-            // After a session timeout without a controller, also accept a controller with a lower epoch. A lower epoch
-            // can mean that the metadata log was replaced, which this node can detect only by fetching from that
-            // controller.
-            let accepts_lower_epoch =
-                !state.quorum.is_active && now.since(state.last_contact) > self.config.session_timeout;
-            if quorum.is_active && (reported_progress >= known_progress || accepts_lower_epoch) {
+            if state.accepts_controller(&quorum, now, self.config.session_timeout) {
                 state.quorum = quorum;
                 state.last_contact = now;
-                return;
-            }
-            // A description from another node can at least show where to look for the controller.
-            let has_later_epoch = quorum.epoch > state.quorum.epoch;
-            let helps_search = !state.quorum.is_active && reported_progress > known_progress;
-            if has_later_epoch || helps_search {
+            } else if state.accepts_hint(&quorum) {
                 state.quorum = quorum;
             }
         });
@@ -214,15 +221,14 @@ impl ControllerLocator {
         }
     }
 
-    /// Handles a controller that lacks metadata that this node has seen. Returns `true` if some confirmed voters are
-    /// not part of its `quorum`. They may still have that metadata, so the search starts over with them.
-    pub(super) fn search_other_voters(&self, quorum: &QuorumState) -> bool {
-        let confirmed_voters = self.state.lock().confirmed_voters.clone();
-        if includes_voters(quorum, &confirmed_voters) {
-            return false;
-        }
-        self.update(|state| state.quorum = quorum_of(&confirmed_voters));
-        true
+    /// Returns `true` if some confirmed voters are not part of `quorum`. They may have metadata that it lacks.
+    pub(super) fn has_confirmed_voters_outside(&self, quorum: &QuorumState) -> bool {
+        !includes_voters(quorum, &self.state.lock().confirmed_voters)
+    }
+
+    /// Forgets the controller, and searches for it among the confirmed voters.
+    pub(super) fn restart_search(&self) {
+        self.update(|state| state.quorum = quorum_of(&state.confirmed_voters));
     }
 
     /// Records the result of an election that this node has seen as a member of the quorum.
@@ -448,6 +454,11 @@ fn quorum_of(voters: &[NodeId]) -> QuorumState {
         voters: voters.iter().map(|&node_id| QuorumReplica { node_id, ..Default::default() }).collect(),
         ..Default::default()
     }
+}
+
+/// Returns the key that orders descriptions of a quorum from older to newer.
+const fn progress(quorum: &QuorumState) -> (LeaderEpoch, Offset) {
+    (quorum.epoch, quorum.high_watermark)
 }
 
 fn includes_voters(quorum: &QuorumState, nodes: &[NodeId]) -> bool {
