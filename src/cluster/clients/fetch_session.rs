@@ -50,8 +50,7 @@ pub(super) struct SessionHandler {
     /// The partitions that the next incremental request must list.
     unsent: SortedSet<PartitionId>,
     totals: Totals,
-    /// Whether the node is expected to have a result already, so that the next request is not a long poll.
-    has_backlog: bool,
+    next_mode: FetchMode,
     in_flight: Option<InFlightFetch>,
 }
 
@@ -68,11 +67,23 @@ impl HandledPartition {
     fn is_up_to_date(&self) -> bool {
         matches!(self.demand, Demand::Fetch { query, .. } if self.sent == Some(query))
     }
+
+    /// Returns the index in the assignment, if the partition still waits for the result of the query that was sent.
+    fn index_if_waiting(&self) -> Option<usize> {
+        if self.is_up_to_date() { self.index } else { None }
+    }
 }
 
 struct InFlightFetch {
     task: Task<Result<SessionResponse>>,
-    is_long_poll: bool,
+    mode: FetchMode,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FetchMode {
+    /// The node is expected to have a result already, and responds at once.
+    Immediate,
+    LongPoll,
 }
 
 /// The result of the query that an assigned partition needs.
@@ -92,7 +103,7 @@ impl SessionHandler {
             partitions: SortedMap::new(),
             unsent: SortedSet::new(),
             totals: Totals::default(),
-            has_backlog: false,
+            next_mode: FetchMode::LongPoll,
             in_flight: None,
         }
     }
@@ -116,7 +127,7 @@ impl SessionHandler {
         match demand {
             // The partition needs an immediate result, so list it even if its query is unchanged.
             Demand::Fetch { can_long_poll: false, .. } => {
-                self.has_backlog = true;
+                self.next_mode = FetchMode::Immediate;
                 self.unsent.insert(id);
             }
             Demand::Fetch { .. } if !partition.is_up_to_date() => {
@@ -161,7 +172,7 @@ impl SessionHandler {
     /// Returns `true` if it is time to call [`Self::send`].
     pub(super) fn needs_request(&self) -> bool {
         if let Some(fetch) = &self.in_flight {
-            let delays_a_partition = fetch.is_long_poll && !self.unsent.is_empty();
+            let delays_a_partition = fetch.mode == FetchMode::LongPoll && !self.unsent.is_empty();
             if !delays_a_partition {
                 return false;
             }
@@ -169,7 +180,10 @@ impl SessionHandler {
         if self.totals.fetchable == 0 {
             return false;
         }
-        if self.has_backlog { self.totals.buffered_bytes < MAX_FETCH_BYTES } else { self.totals.buffered == 0 }
+        match self.next_mode {
+            FetchMode::Immediate => self.totals.buffered_bytes < MAX_FETCH_BYTES,
+            FetchMode::LongPoll => self.totals.buffered == 0,
+        }
     }
 
     /// Starts a request in place of any that is in flight. A long poll waits for `max_wait` at a time.
@@ -186,14 +200,13 @@ impl SessionHandler {
         let mut request = fetch_request(&self.take_unsent(), isolation);
         request.session_id = self.session_id;
         request.session_epoch = self.next_epoch;
-        let is_long_poll = !self.has_backlog;
-        self.has_backlog = false;
-        if is_long_poll {
+        let mode = mem::replace(&mut self.next_mode, FetchMode::LongPoll);
+        if mode == FetchMode::LongPoll {
             request.max_wait = max_wait;
         }
         let has_follower = self.totals.from_follower > 0;
         let task = self.client.executor.spawn(Arc::clone(&self.client).fetch(self.node, request, has_follower));
-        self.in_flight = Some(InFlightFetch { task, is_long_poll });
+        self.in_flight = Some(InFlightFetch { task, mode });
     }
 
     /// Returns the queries for the next request, and records them as sent.
@@ -229,12 +242,8 @@ impl SessionHandler {
             Err(error) => {
                 self.needs_full_request = true;
                 // The error becomes the result of every partition that was waiting for this request.
-                for partition in self.partitions.values() {
-                    if partition.is_up_to_date()
-                        && let Some(index) = partition.index
-                    {
-                        received.push(ReceivedFetch { index, result: Err(error.clone()) });
-                    }
+                for index in self.partitions.values().filter_map(HandledPartition::index_if_waiting) {
+                    received.push(ReceivedFetch { index, result: Err(error.clone()) });
                 }
             }
         }
@@ -256,20 +265,20 @@ impl SessionHandler {
                     continue;
                 };
                 let Some(query) = partition.sent else { continue };
-                let is_usable = partition.is_up_to_date();
+                let waiting_index = partition.index_if_waiting();
                 let result = fetch_result(data);
                 if needs_consumer_action(&query, &result) {
                     // The node does not read this partition again until a request lists it.
                     partition.sent = None;
                 }
-                if is_usable && let Some(index) = partition.index {
+                if let Some(index) = waiting_index {
                     received.push(ReceivedFetch { index, result });
                 }
             }
         }
         // A response that reached the size limit has probably left out records.
         if response_bytes >= MAX_FETCH_BYTES {
-            self.has_backlog = true;
+            self.next_mode = FetchMode::Immediate;
         }
     }
 }
