@@ -33,7 +33,25 @@ pub(crate) struct SessionReads<K, Q> {
     /// The number of bytes that the response can still take. Its last batch may exceed that.
     room: usize,
     /// `room`, minus the results that have not been taken.
-    budget: Arc<AtomicUsize>,
+    budget: Arc<ReadBudget>,
+}
+
+/// The number of bytes that the workers may still read.
+#[derive(Default)]
+struct ReadBudget(AtomicUsize);
+
+impl ReadBudget {
+    fn remaining(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    fn spend(&self, bytes: usize) {
+        self.0.update(Ordering::Relaxed, Ordering::Relaxed, |remaining| remaining.saturating_sub(bytes));
+    }
+
+    fn reset(&self, bytes: usize) {
+        self.0.store(bytes, Ordering::Relaxed);
+    }
 }
 
 struct Read<K, Q> {
@@ -78,7 +96,7 @@ impl<K: Copy + Ord + Send + Sync + 'static, Q: Send + Sync + 'static> SessionRea
         let fetched = read(available)?;
         let size = fetched.records.len();
         self.room = self.room.saturating_sub(size);
-        self.budget.update(Ordering::Relaxed, Ordering::Relaxed, |bytes| bytes.saturating_sub(size));
+        self.budget.spend(size);
         Some(fetched)
     }
 
@@ -92,12 +110,12 @@ impl<K: Copy + Ord + Send + Sync + 'static, Q: Send + Sync + 'static> SessionRea
     ) {
         let budget = Arc::clone(&self.budget);
         let job = queue.submit_skippable(move || {
-            let max_bytes = budget.load(Ordering::Relaxed);
+            let max_bytes = budget.remaining();
             if max_bytes == 0 {
                 return None;
             }
             let result = read(max_bytes)?;
-            budget.update(Ordering::Relaxed, Ordering::Relaxed, |bytes| bytes.saturating_sub(size(&result)));
+            budget.spend(size(&result));
             Some(result)
         });
         self.keys.insert(key);
@@ -122,7 +140,7 @@ impl<K: Copy + Ord + Send + Sync + 'static, Q: Send + Sync + 'static> SessionRea
             self.keys.remove(&key);
             finished.push(FinishedRead { key, query, result });
         }
-        self.budget.store(self.room, Ordering::Relaxed);
+        self.budget.reset(self.room);
         finished
     }
 
@@ -151,7 +169,7 @@ impl<K: Copy + Ord + Send + Sync + 'static, Q: Send + Sync + 'static> SessionRea
     /// that their partitions need a read.
     pub(crate) fn keep(self, executor: &Arc<Executor>) -> KeptReads<K, Q> {
         if self.reads.is_empty() {
-            return KeptReads(None);
+            return KeptReads::Empty;
         }
         let reads = Arc::new(Mutex::new(self));
         let expiring = Arc::clone(&reads);
@@ -160,30 +178,25 @@ impl<K: Copy + Ord + Send + Sync + 'static, Q: Send + Sync + 'static> SessionRea
             timers.sleep(RETENTION).await;
             *expiring.lock() = Self::default();
         });
-        KeptReads(Some(ExpiringReads { reads, _expiry: expiry }))
+        KeptReads::Expiring { reads, _expiry: expiry }
     }
 }
 
 /// The reads of a session between requests.
-pub(crate) struct KeptReads<K, Q>(Option<ExpiringReads<K, Q>>);
-
-struct ExpiringReads<K, Q> {
-    reads: Arc<Mutex<SessionReads<K, Q>>>,
-    _expiry: Task<()>,
-}
-
-impl<K, Q> Default for KeptReads<K, Q> {
-    fn default() -> Self {
-        Self(None)
-    }
+#[derive(Default)]
+pub(crate) enum KeptReads<K, Q> {
+    #[default]
+    Empty,
+    /// The task drops the reads after [`RETENTION`].
+    Expiring { reads: Arc<Mutex<SessionReads<K, Q>>>, _expiry: Task<()> },
 }
 
 impl<K, Q> KeptReads<K, Q> {
     /// Takes the reads, for a response of `max_bytes`. Call [`SessionReads::take_finished`] before starting more.
     pub(crate) fn resume(&mut self, max_bytes: usize) -> SessionReads<K, Q> {
-        let mut reads = match self.0.take() {
-            Some(kept) => mem::take(&mut *kept.reads.lock()),
-            None => SessionReads::default(),
+        let mut reads = match mem::take(self) {
+            Self::Expiring { reads, .. } => mem::take(&mut *reads.lock()),
+            Self::Empty => SessionReads::default(),
         };
         reads.max_bytes = max_bytes;
         reads.room = max_bytes;
