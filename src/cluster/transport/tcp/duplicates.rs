@@ -50,6 +50,7 @@ impl DuplicateDetector {
 
 /// The outcome if two processes connect with the same id, and neither is known to be foreign.
 pub(super) enum Conflict {
+    /// Both count as the same node of this cluster, so the second must give up unless the first disconnects.
     Duplicate,
     /// The processes may belong to different clusters, so the second must wait, but not give up.
     Undecided,
@@ -58,20 +59,24 @@ pub(super) enum Conflict {
 }
 
 impl Conflict {
+    /// Compares the cluster identities of this node, the connected process (`first`) and the new one (`second`).
     pub(super) fn of(
         own: Option<&ClusterIdentity>,
         first: Option<&ClusterIdentity>,
         second: Option<&ClusterIdentity>,
     ) -> Self {
         let [own, first, second] = [own, first, second].map(Known::of);
-        if first.max(second) > own {
-            Self::Undecided
-        } else if second > first {
-            Self::SecondIsMember
-        } else if second == Known::Nothing && own > Known::Nothing {
-            Self::Undecided
-        } else {
-            Self::Duplicate
+        let can_check_both = own >= first && own >= second;
+        if !can_check_both {
+            return Self::Undecided;
+        }
+        if second > first {
+            return Self::SecondIsMember;
+        }
+        match (own, second) {
+            // This node has joined a cluster, and the second process may be about to join another.
+            (Known::ClusterId | Known::LogId, Known::Nothing) => Self::Undecided,
+            _ => Self::Duplicate,
         }
     }
 }
