@@ -212,10 +212,12 @@ enum Work {
 
 /// What a thread does next.
 enum Step {
-    Run(Arc<dyn SerialJobs>, MonotonicTime),
+    Run(Arc<dyn SerialJobs>),
     PollTasks,
     ReceiveFrames,
+    /// Sleeps for at most [`WATCH_INTERVAL`]. One idle thread at a time does this.
     Watch,
+    /// Sleeps until it is woken, or for [`MAX_IDLE_TIME`].
     Sleep,
 }
 
@@ -315,27 +317,28 @@ impl Pool {
 
     /// Decides what the thread with `signal` does next, and records that in `state`.
     fn next_step(&self, state: &mut State, role: Role, signal: &Arc<Signal>, now: MonotonicTime) -> Step {
-        let may_work = match role {
-            Role::Idle => state.network_unattended_since.is_none() && self.needs_another_worker(state, now),
-            Role::Worker => self.active_jobs(state, now) == 0 || self.has_room(state, now),
-            Role::Network => self.active_jobs(state, now) == 0 && (state.is_watched || state.arriving > 0),
-        };
-        if may_work && let Some((work, _)) = state.ready.pop_front() {
-            if matches!(role, Role::Network) {
-                state.network_unattended_since = Some(now);
+        let needs_network_thread = state.network_unattended_since.is_some();
+        match role {
+            Role::Idle if !self.needs_another_worker(state, now) => state.begin_wait(signal, now),
+            Role::Idle if needs_network_thread => state.begin_receiving(),
+            Role::Idle | Role::Worker => {
+                let may_work = self.active_jobs(state, now) == 0 || self.has_room(state, now);
+                let next = if may_work { state.ready.pop_front() } else { None };
+                match next {
+                    Some((work, _)) => state.begin_work(work, now),
+                    None if needs_network_thread => state.begin_receiving(),
+                    None => state.begin_wait(signal, now),
+                }
             }
-            return state.begin_work(work, now);
+            Role::Network => {
+                let can_be_replaced = state.is_watched || state.arriving > 0;
+                let may_work = self.active_jobs(state, now) == 0 && can_be_replaced;
+                let next = if may_work { state.ready.pop_front() } else { None };
+                let Some((work, _)) = next else { return state.begin_receiving() };
+                state.network_unattended_since = Some(now);
+                state.begin_work(work, now)
+            }
         }
-        let attends_network = match role {
-            Role::Idle => state.network_unattended_since.is_some() && self.needs_another_worker(state, now),
-            Role::Worker => state.network_unattended_since.is_some(),
-            Role::Network => true,
-        };
-        if attends_network {
-            state.network_unattended_since = None;
-            return Step::ReceiveFrames;
-        }
-        state.begin_wait(signal, now)
     }
 
     fn run_thread(self: &Arc<Self>, host: &dyn WorkerHost) {
@@ -359,7 +362,7 @@ impl Pool {
             }
 
             match step {
-                Step::Run(queue, start) => state = self.run_job(executor, queue, start),
+                Step::Run(queue) => state = self.run_job(executor, queue, now),
                 Step::PollTasks => {
                     executor.call_then_poll_tasks(|| ());
                     state = self.state.lock();
@@ -428,12 +431,18 @@ impl State {
     fn begin_work(&mut self, work: Work, now: MonotonicTime) -> Step {
         self.running.push(now);
         match work {
-            Work::NextJob(queue) => Step::Run(queue, now),
+            Work::NextJob(queue) => Step::Run(queue),
             Work::PollTasks => {
                 self.is_poll_queued = false;
                 Step::PollTasks
             }
         }
+    }
+
+    /// Makes the calling thread the network thread.
+    const fn begin_receiving(&mut self) -> Step {
+        self.network_unattended_since = None;
+        Step::ReceiveFrames
     }
 
     /// Makes the thread with `signal` idle. A busy pool stays watched, so that a new job need not wake a thread.
