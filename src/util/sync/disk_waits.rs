@@ -2,7 +2,7 @@
 //! acquires a mutex that is held during such a call elsewhere.
 //!
 //! As in Linux's lockdep, the wait need not happen to be found. A single-threaded test is therefore enough. Only debug
-//! builds with the feature `testkit` have this module, and it records nothing outside [`find_disk_waits`].
+//! builds with the feature `internals` have this module, and it records nothing outside [`find_disk_waits`].
 
 use std::any::type_name;
 use std::backtrace::Backtrace;
