@@ -115,6 +115,14 @@ pub(super) struct FetchBound {
     pub(super) end: Offset,
 }
 
+/// Where a partition's position is, relative to the end of a [`FetchBound`].
+enum BoundProgress {
+    NeedsFetch,
+    /// The position is at or after the end, but the log may have been truncated below it.
+    NeedsValidation(usize, Position),
+    Reached,
+}
+
 /// Result of one fetch attempt.
 pub(super) enum FetchOutcome {
     Records(ConsumerRecords),
@@ -263,11 +271,8 @@ impl Fetcher {
     pub(super) fn start_position(&self, index: usize, start: StartOffset) -> Result<FetchPosition> {
         let position = start.position();
         let FetchPosition::AwaitingLookup(spec) = position else { return Ok(position) };
-        if self.prefetcher.is_some() {
-            return Ok(FetchPosition::AwaitingLookup(spec));
-        }
-        if RemoteLookups::is_needed(&self.assignment.states()[index], spec) {
-            return Ok(FetchPosition::AwaitingLookup(spec));
+        if self.prefetcher.is_some() || RemoteLookups::is_needed(&self.assignment.states()[index], spec) {
+            return Ok(position);
         }
         match self.look_up(&[index], spec) {
             Ok(positions) => Ok(FetchPosition::At(positions[0])),
@@ -358,15 +363,8 @@ impl Fetcher {
     fn select_existing(&mut self, selector: PartitionSelector<'_>) -> Result<Vec<usize>> {
         self.refresh_metadata()?;
         let states = self.assignment.states();
-        let mut deleted = Vec::new();
-        let mut existing = Vec::new();
-        for index in self.select(selector)? {
-            if states[index].is_deleted() {
-                deleted.push(index);
-            } else {
-                existing.push(index);
-            }
-        }
+        let (deleted, existing): (Vec<usize>, Vec<usize>) =
+            self.select(selector)?.into_iter().partition(|&index| states[index].is_deleted());
         if existing.is_empty()
             && selector != PartitionSelector::All
             && let Some(&index) = deleted.first()
@@ -450,34 +448,41 @@ impl Fetcher {
 
     /// Returns whether the position is known to be valid, and at or after the end of `bound`.
     pub(super) fn has_reached(&self, bound: &FetchBound) -> Result<bool> {
-        let Some((index, position)) = self.position_at_end(bound)? else { return Ok(false) };
-        Ok(position_validation::is_known_valid(&self.assignment.states()[index], position))
+        Ok(matches!(self.progress(bound)?, BoundProgress::Reached))
     }
 
-    /// Returns the partition's index and position, if that is at or after the end of `bound`.
-    fn position_at_end(&self, bound: &FetchBound) -> Result<Option<(usize, Position)>> {
+    fn progress(&self, bound: &FetchBound) -> Result<BoundProgress> {
         let index = self.index_of(&bound.partition.topic, bound.partition.partition)?;
         let state = &self.assignment.states()[index];
-        match state.fetch_position {
-            // The next fetch must report a deletion.
-            _ if state.is_deleted() => Ok(None),
-            FetchPosition::At(position) if position.offset >= bound.end => Ok(Some((index, position))),
-            _ => Ok(None),
+        let FetchPosition::At(position) = state.fetch_position else { return Ok(BoundProgress::NeedsFetch) };
+        // Only a fetch reports a deletion.
+        if position.offset < bound.end || state.is_deleted() {
+            Ok(BoundProgress::NeedsFetch)
+        } else if position_validation::is_known_valid(state, position) {
+            Ok(BoundProgress::Reached)
+        } else {
+            Ok(BoundProgress::NeedsValidation(index, position))
         }
     }
 
     /// Like [`Self::fetch`], but only validates a position at the end of `bound`, and then returns empty records.
     pub(super) fn fetch_to(&mut self, bound: &FetchBound) -> Result<FetchOutcome> {
         self.refresh_metadata()?;
-        if self.has_reached(bound)? {
-            return Ok(FetchOutcome::Records(ConsumerRecords::default()));
-        }
-        let Some((index, position)) = self.position_at_end(bound)? else {
-            return match self.fetch()? {
-                FetchOutcome::Idle if self.position_at_end(bound)?.is_some() => Ok(FetchOutcome::Retry),
+        match self.progress(bound)? {
+            BoundProgress::NeedsFetch => match self.fetch()? {
+                // Even an idle fetch can move the position to the end.
+                FetchOutcome::Idle => match self.progress(bound)? {
+                    BoundProgress::NeedsFetch => Ok(FetchOutcome::Idle),
+                    BoundProgress::NeedsValidation(..) | BoundProgress::Reached => Ok(FetchOutcome::Retry),
+                },
                 outcome => Ok(outcome),
-            };
-        };
+            },
+            BoundProgress::NeedsValidation(index, position) => self.validate_position(index, position, bound),
+            BoundProgress::Reached => Ok(FetchOutcome::Records(ConsumerRecords::default())),
+        }
+    }
+
+    fn validate_position(&mut self, index: usize, position: Position, bound: &FetchBound) -> Result<FetchOutcome> {
         let waker = signal_waker(self.signal());
         match self.validator.poll(&self.node, self.assignment.state_mut(index), position, &waker) {
             Poll::Pending => Ok(FetchOutcome::Idle),
@@ -514,17 +519,12 @@ impl Fetcher {
             self.remote_lookups.poll(&self.node, &mut self.assignment, self.options.isolation, self.waker.signal());
         }
         let outcome = self.fetch_next();
-        if let Some(prefetcher) = &mut self.prefetcher {
-            prefetcher.send(&self.assignment);
-            if matches!(outcome, Ok(FetchOutcome::Idle)) {
-                // Check once more for responses before the poll goes to sleep.
-                let has_new_results = prefetcher.receive(&mut self.assignment);
-                if has_new_results {
-                    return Ok(FetchOutcome::Retry);
-                }
-            }
-        }
-        outcome
+        let Some(prefetcher) = &mut self.prefetcher else { return outcome };
+        prefetcher.send(&self.assignment);
+        let Ok(FetchOutcome::Idle) = outcome else { return outcome };
+        // Check once more for responses before the poll goes to sleep.
+        let has_new_results = prefetcher.receive(&mut self.assignment);
+        Ok(if has_new_results { FetchOutcome::Retry } else { FetchOutcome::Idle })
     }
 
     /// Tries the ready partitions in round-robin order, and records where the next fetch starts.
@@ -618,14 +618,8 @@ impl Fetcher {
         }
         match self.read(index) {
             Ok(None) => Ok(FetchOutcome::Idle),
-            Ok(Some(fetched)) => {
-                let is_empty = fetched.next_offset() == fetched.fetch_offset();
-                if is_empty {
-                    Ok(self.handle_empty_fetch(index, fetched))
-                } else {
-                    Ok(self.handle_nonempty_fetch(index, fetched))
-                }
-            }
+            Ok(Some(empty)) if empty.next_offset() == empty.fetch_offset() => Ok(self.handle_empty_fetch(index, empty)),
+            Ok(Some(fetched)) => Ok(self.handle_nonempty_fetch(index, fetched)),
             Err(error) => self.handle_fetch_error(index, error),
         }
     }
