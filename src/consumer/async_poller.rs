@@ -64,6 +64,23 @@ enum State {
     Failed(Error),
 }
 
+impl State {
+    /// Returns the fetched records if `poll_record` has already returned some of them.
+    fn partly_returned(&self) -> Option<&Unread> {
+        let Self::Fetched(unread) = self else { return None };
+        if unread.last_returned.is_some() { Some(unread) } else { None }
+    }
+
+    /// Takes the result of the latest poll, which must have finished.
+    fn take_result(&mut self) -> Result<Option<Box<Unread>>> {
+        match std::mem::take(self) {
+            Self::Fetched(unread) => Ok(Some(unread)),
+            Self::Failed(error) => Err(error),
+            Self::Idle | Self::Polling(_) => Ok(None),
+        }
+    }
+}
+
 impl<C: BlockingClient> AsyncPoller<C> {
     pub(super) async fn open(node: Arc<Node>, open: impl FnOnce() -> Result<C> + Send + 'static) -> Result<Self> {
         let thread = ClientThread::open(node.scheduler(), "taffrail-poll", open).await?;
@@ -73,8 +90,8 @@ impl<C: BlockingClient> AsyncPoller<C> {
 
     /// Returns the records of one poll.
     pub(super) async fn poll(&mut self) -> Result<ConsumerRecords> {
-        if matches!(&self.state, State::Fetched(unread) if unread.last_returned.is_some()) {
-            // `poll_record` has already returned some of these records, so rewind and fetch only the others.
+        if self.state.partly_returned().is_some() {
+            // Rewind, and fetch only the other records.
             self.start_poll();
         }
         let unread = poll_fn(|context| self.poll_unread(context)).await?;
@@ -91,23 +108,20 @@ impl<C: BlockingClient> AsyncPoller<C> {
             };
             // This also rewinds to any unread records, which may be outside the bound.
             let has_reached = self.call(check).await?;
-            if matches!(self.state, State::Idle) {
-                if has_reached {
-                    return Ok(None);
-                }
-                let bound = bound.clone();
-                self.start_poll_with(move |client| {
-                    poll_waiter::poll_to(client.fetcher(), &bound, Duration::MAX).map(Option::unwrap_or_default)
-                });
-                // If this future is dropped, the bounded poll must not keep later ones from reading other partitions.
-                let _interrupt = WakeOnDrop(self.waker.clone());
-                poll_fn(|context| self.poll_reply(context)).await;
+            // Only the error of an earlier poll can be left.
+            self.state.take_result()?;
+            if has_reached {
+                return Ok(None);
             }
-            match std::mem::take(&mut self.state) {
-                State::Fetched(unread) => return Ok(Some(unread.records)),
-                State::Failed(error) => return Err(error),
-                state => self.state = state,
-            }
+            let bound = bound.clone();
+            self.start_poll_with(move |client| {
+                poll_waiter::poll_to(client.fetcher(), &bound, Duration::MAX).map(Option::unwrap_or_default)
+            });
+            // If this future is dropped, the bounded poll must not keep later ones from reading other partitions.
+            let _interrupt = WakeOnDrop(self.waker.clone());
+            poll_fn(|context| self.poll_reply(context)).await;
+            let Some(unread) = self.state.take_result()? else { continue };
+            return Ok(Some(unread.records));
         }
     }
 
@@ -115,8 +129,7 @@ impl<C: BlockingClient> AsyncPoller<C> {
     pub(super) fn poll_record(&mut self, context: &mut Context<'_>) -> Poll<Result<ConsumerRecord>> {
         // A consumer must keep polling while the application works through the records. See `MAX_UNREAD_AGE`.
         if C::HAS_GROUP
-            && let State::Fetched(unread) = &self.state
-            && unread.last_returned.is_some()
+            && let Some(unread) = self.state.partly_returned()
             && self.node.clock().monotonic().since(unread.fetched_at) >= MAX_UNREAD_AGE
         {
             self.start_poll();
@@ -186,11 +199,11 @@ impl<C: BlockingClient> AsyncPoller<C> {
     fn poll_unread(&mut self, context: &mut Context<'_>) -> Poll<Result<Box<Unread>>> {
         loop {
             ready!(self.poll_reply(context));
-            match std::mem::take(&mut self.state) {
-                State::Fetched(unread) if unread.has_valid_lease() => return Poll::Ready(Ok(unread)),
-                State::Failed(error) => return Poll::Ready(Err(error)),
-                // There are no records, or their partition may have been reassigned. Poll again.
-                state => self.state = state,
+            match self.state.take_result()? {
+                Some(unread) if unread.has_valid_lease() => return Poll::Ready(Ok(unread)),
+                // The partition may have been reassigned. Put the records back, so that the next poll rewinds to them.
+                Some(unread) => self.state = State::Fetched(unread),
+                None => {}
             }
             self.start_poll();
         }
