@@ -79,6 +79,15 @@ pub enum Region<'a> {
     Legacy,
 }
 
+/// What the following batch says about a batch's base offset, which the checksum does not cover.
+#[derive(PartialEq, Eq)]
+enum Successor {
+    Confirms,
+    /// It goes back to a lower offset.
+    Contradicts,
+    Missing,
+}
+
 impl<'a> FileScan<'a> {
     /// Starts a scan of the segment whose base offset is `base`, up to the current length of `file`. Of `bounds`, only
     /// `next_base_offset`, `leader_epochs` and `contiguous` apply.
@@ -159,18 +168,17 @@ impl<'a> FileScan<'a> {
         let header = match self.verify()? {
             Ok(header) => header,
             Err(reason) => {
-                let mut second_look = self.without_buffer();
+                let mut rescan = self.without_buffer();
                 let region = self.skip_invalid_region(reason)?;
-                // A writer may have been filling preallocated space while this batch was read. If the scan has found a
-                // later batch, the writer has finished this one in the meantime, so read it again.
-                if !self.is_at_end()
-                    && let Ok(header) = second_look.verify()?
-                {
-                    *self = second_look;
-                    header
-                } else {
-                    return Ok(Some((start..self.remaining.start, region)));
+                let invalid = (start..self.position(), region);
+                if self.is_at_end() {
+                    return Ok(Some(invalid));
                 }
+                // A writer may have been filling preallocated space while this batch was read. The scan has found a
+                // later batch, so the writer has finished this one in the meantime. Read it again.
+                let Ok(header) = rescan.verify()? else { return Ok(Some(invalid)) };
+                *self = rescan;
+                header
             }
         };
         self.advance(&header);
@@ -378,14 +386,9 @@ impl<'a> FileScan<'a> {
             Err(reason) => return Ok(Err(reason)),
         };
         let mut validator = self.validator;
-        // Accept an overflowing offset by validating the batch against its own base offset. Do not do so if the next
-        // batch goes back to a lower offset, which indicates that this base offset is corrupt.
-        if self.allows_overflow {
-            let successor = self.successor_base_offset(&header)?;
-            let goes_back = successor.is_some_and(|next| next < header.next_offset());
-            if !goes_back {
-                validator.base_offset = header.base_offset();
-            }
+        // Accept an overflowing offset by validating the batch against its own base offset.
+        if self.allows_overflow && self.successor(&header)? != Successor::Contradicts {
+            validator.base_offset = header.base_offset();
         }
         let header = match self.cursor.verify_with_lookahead(position, &validator, self.expected)? {
             Ok(header) => header,
@@ -394,13 +397,9 @@ impl<'a> FileScan<'a> {
         if self.is_longer_than_declared(&header)? {
             return Ok(Err(Corruption::Header { field: "batchLength", value: header.size().cast_signed() - 12 }));
         }
-        if self.skips_synced_offset(&header) {
-            let successor = self.successor_base_offset(&header)?;
-            let is_confirmed = successor.is_some_and(|next| next >= header.next_offset());
-            if !is_confirmed {
-                let found = header.base_offset().to_i64();
-                return Ok(Err(Corruption::UnexpectedBaseOffset { found, expected: self.expected.offset }));
-            }
+        if self.skips_synced_offset(&header) && self.successor(&header)? != Successor::Confirms {
+            let found = header.base_offset().to_i64();
+            return Ok(Err(Corruption::UnexpectedBaseOffset { found, expected: self.expected.offset }));
         }
         Ok(Ok(header))
     }
@@ -418,10 +417,13 @@ impl<'a> FileScan<'a> {
         }
     }
 
-    /// Given the `header` of the batch at the current position, returns the base offset of the batch after it.
-    fn successor_base_offset(&mut self, header: &BatchHeader) -> io::Result<Option<Offset>> {
-        let successor = self.cursor.parse_header(self.remaining.start + header.size())?;
-        Ok(successor.ok().map(|successor| successor.base_offset()))
+    /// Compares the `header` of the batch at the current position with that of the batch after it.
+    fn successor(&mut self, header: &BatchHeader) -> io::Result<Successor> {
+        match self.cursor.parse_header(self.remaining.start + header.size())? {
+            Ok(next) if next.base_offset() >= header.next_offset() => Ok(Successor::Confirms),
+            Ok(_) => Ok(Successor::Contradicts),
+            Err(_) => Ok(Successor::Missing),
+        }
     }
 
     /// Returns whether the next batch follows a gap in the offsets, and `synced_offset` lies inside that gap or inside
