@@ -167,27 +167,34 @@ impl BatchCollector<'_> {
         self.fill(HEADER_BYTES as u64)?;
         let header = self.parse_header()?;
         self.check_index_entry(&header)?;
-        let is_skipped = header.last_offset() < self.request.from;
-        if is_skipped {
+        if header.last_offset() < self.request.from {
             self.skipped_position = Some(self.position);
+            self.advance(&header);
+            if self.is_next_offset_confirmed() {
+                let (bytes, next) = skip_consecutive_batches(self.buffered(), self.expected.offset, self.request.from);
+                self.position += bytes as u64;
+                self.expected.offset = next;
+            }
         } else {
             self.check_gap(Some(header.base_offset()))?;
             self.add_batch(header)?;
-        }
-        self.expected = self.request.validator.expected_after(&header);
-        self.position += header.size();
-        let is_next_offset_confirmed = self.expected.exact && self.indexed_offset.is_none();
-        if !is_next_offset_confirmed {
-            return Ok(());
-        }
-        if is_skipped {
-            let (bytes, offset) = skip_consecutive_batches(self.buffered(), self.expected.offset, self.request.from);
-            self.position += bytes as u64;
-            self.expected.offset = offset;
-        } else if self.request.decoding == Decoding::Records && !self.is_full() {
-            self.add_consecutive_batches();
+            self.advance(&header);
+            if self.is_next_offset_confirmed() && self.request.decoding == Decoding::Records && !self.is_full() {
+                self.add_consecutive_batches();
+            }
         }
         Ok(())
+    }
+
+    #[inline]
+    fn advance(&mut self, header: &BatchHeader) {
+        self.expected = self.request.validator.expected_after(header);
+        self.position += header.size();
+    }
+
+    #[inline]
+    fn is_next_offset_confirmed(&self) -> bool {
+        self.expected.exact && self.indexed_offset.is_none()
     }
 
     /// Checks that the requested offset was not skipped by mistake. `found` is the base offset of the first batch that
@@ -435,6 +442,7 @@ pub(super) fn read_batches_strict(
     if bytes.is_empty() && position < log.size() {
         return Err(corruption_error_at(log, position, min_offset, Corruption::Missing));
     }
+    let chunk_end = position + bytes.len() as u64;
     let mut batches = Batches::new(bytes.clone());
     let mut expected = ExpectedOffset::at_least(min_offset);
     loop {
@@ -450,17 +458,12 @@ pub(super) fn read_batches_strict(
         let corrupt_error = |reason| corruption_error_at(log, batch_position, expected.offset, reason);
         let header = match BatchHeader::parse(rest) {
             Ok(header) => header,
-            Err(reason) => {
-                let is_truncated = matches!(reason, Corruption::Truncated { .. });
-                let chunk_end = batch_position + rest.len() as u64;
-                if is_truncated && chunk_end < log.size() && !batches.is_empty() {
-                    // The chunk ends in the middle of a header.
-                    return Ok(batches);
-                }
-                return Err(corrupt_error(reason));
-            }
+            // The chunk ends in the middle of a header.
+            Err(Corruption::Truncated { .. }) if chunk_end < log.size() && !batches.is_empty() => return Ok(batches),
+            Err(reason) => return Err(corrupt_error(reason)),
         };
-        if header.size() > rest.len() as u64 && batch_position + header.size() <= log.size() {
+        let batch_end = batch_position + header.size();
+        if chunk_end < batch_end && batch_end <= log.size() {
             // The chunk ends in the middle of a batch. If that is the first batch, read again with its full size.
             if batches.is_empty() {
                 return read_batches_strict(log, batch_position, header.size(), expected.offset, bounds);
