@@ -84,6 +84,28 @@ struct Member {
     is_waiting: bool,
 }
 
+/// The sender of a join.
+#[derive(PartialEq, Eq)]
+enum Joiner {
+    /// A new member without an id.
+    New,
+    /// A new member with the id that its first join returned.
+    Pending,
+    /// A static member that has restarted, and gets a new id.
+    Restarted(String),
+    Current(String),
+}
+
+impl Joiner {
+    /// Returns the id of the member that the join updates or replaces.
+    const fn previous_id(&self) -> Option<&String> {
+        match self {
+            Self::New | Self::Pending => None,
+            Self::Restarted(id) | Self::Current(id) => Some(id),
+        }
+    }
+}
+
 /// The work that the coordinator must do after the group has changed.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Effects {
@@ -218,8 +240,7 @@ impl ClassicGroup {
         member.is_some_and(|member| member.is_waiting && member.ticket == ticket.number)
     }
 
-    /// Handles a join that may grow the group by at most `free_bytes`. The sender is a new member, a static member that
-    /// has restarted, or a current member that joins again.
+    /// Handles a join that may grow the group by at most `free_bytes`.
     pub(super) fn join(
         &mut self,
         request: JoinRequest,
@@ -227,62 +248,54 @@ impl ClassicGroup {
         free_bytes: usize,
         now: Duration,
     ) -> Result<ClassicReply> {
-        let previous_id = self.check_join(&request, config)?;
+        let joiner = self.check_join(&request, config)?;
+        let previous_id = joiner.previous_id();
         let mut member = Member { session_deadline: now + request.session_timeout, ..Member::joining(&request) };
         let JoinRequest { name, new_member_id, protocol_type, .. } = request;
-        let is_first_join = name.member_id.is_empty();
-        let member_id = if is_first_join { new_member_id } else { name.member_id };
-        let mut has_same_protocols = false;
-        let mut previous_size = 0;
-        if let Some(previous_id) = &previous_id
-            && let Some(previous) = self.members.get(previous_id)
-        {
+        let member_id = if name.member_id.is_empty() { new_member_id } else { name.member_id };
+        let previous = previous_id.and_then(|id| self.members.get_key_value(id));
+        if let Some((_, previous)) = previous {
             member.instance_id.clone_from(&previous.instance_id);
             member.assignment = previous.assignment.clone();
             member.sync_deadline = previous.sync_deadline;
-            has_same_protocols = previous.protocols == member.protocols;
-            previous_size = previous.size(previous_id);
         }
+        let previous_size = previous.map_or(0, |(id, previous)| previous.size(id));
         self.check_growth(member.size(&member_id), previous_size, free_bytes)?;
         // A new dynamic member only receives its id, and must join again with it (KIP-394).
-        if is_first_join && member.instance_id.is_none() && request.requires_member_id {
+        if joiner == Joiner::New && member.instance_id.is_none() && request.requires_member_id {
             self.pending.insert(member_id.clone(), member.session_deadline);
             return Ok(ClassicReply::MemberIdRequired(member_id));
         }
 
         let name = MemberName { member_id: member_id.clone(), instance_id: member.instance_id.clone() };
-        let was_leader = previous_id.is_some() && self.leader == previous_id;
+        let has_same_protocols = previous.is_some_and(|(_, previous)| previous.protocols == member.protocols);
+        let was_leader = previous_id.is_some() && self.leader.as_ref() == previous_id;
         if was_leader {
             self.leader = Some(member_id.clone());
         }
-        self.insert_member(&member_id, member, previous_id.as_ref());
+        self.insert_member(&member_id, member, previous_id);
         self.protocol_type = protocol_type;
-        match previous_id {
-            // The member is new.
-            None => self.delay_initial_rebalance(config, now),
-            // A static member has restarted, and has a new member id.
-            Some(previous_id) if is_first_join => {
-                let keeps_assignment = self.phase == Phase::Stable && self.select_protocol() == self.protocol;
-                if keeps_assignment {
-                    self.effects.needs_write = true;
-                    let response = if was_leader {
-                        self.restarted_leader_response(&member_id, previous_id, request.can_skip_assignment)
-                    } else {
-                        self.join_response(&member_id)
-                    };
-                    return Ok(ClassicReply::Joined(response));
-                }
-                self.effects.renamed = Some(name.clone());
+        match joiner {
+            Joiner::New | Joiner::Pending => self.delay_initial_rebalance(config, now),
+            // The member keeps its assignment.
+            Joiner::Restarted(old_id) if self.phase == Phase::Stable && self.select_protocol() == self.protocol => {
+                self.effects.needs_write = true;
+                let response = if was_leader {
+                    self.restarted_leader_response(&member_id, old_id, request.can_skip_assignment)
+                } else {
+                    self.join_response(&member_id)
+                };
+                return Ok(ClassicReply::Joined(response));
             }
-            // A current member joins again. If it only missed its response, no rebalance is needed.
-            Some(_) => {
-                let missed_response = match self.phase {
+            Joiner::Restarted(_) => self.effects.renamed = Some(name.clone()),
+            Joiner::Current(_) => {
+                let only_missed_response = match self.phase {
                     Phase::Completing => has_same_protocols,
                     // In a stable group, the leader rejoins in order to start a rebalance.
                     Phase::Stable => has_same_protocols && !was_leader,
                     Phase::Empty | Phase::Preparing { .. } => false,
                 };
-                if missed_response {
+                if only_missed_response {
                     return Ok(ClassicReply::Joined(self.join_response(&member_id)));
                 }
             }
@@ -332,20 +345,20 @@ impl ClassicGroup {
         self.phase = Phase::Preparing { earliest_end: Some(now + config.initial_rebalance_delay), deadline };
     }
 
-    /// Validates a join, and returns the id of the member that it updates or replaces.
-    fn check_join(&self, request: &JoinRequest, config: &GroupConfig) -> Result<Option<String>> {
+    /// Validates a join, and identifies its sender.
+    fn check_join(&self, request: &JoinRequest, config: &GroupConfig) -> Result<Joiner> {
         let JoinRequest { name, protocols, session_timeout, .. } = request;
         if !(MIN_SESSION_TIMEOUT..=MAX_SESSION_TIMEOUT).contains(session_timeout) {
             return Err(Error::Other(OtherError::InvalidSessionTimeout { timeout: *session_timeout }));
         }
-        let is_pending = name.instance_id.is_none() && self.pending.contains_key(&name.member_id);
-        let previous_id = match self.find(name) {
-            Ok(member_id) => Some(member_id),
-            Err(_) if is_pending || name.member_id.is_empty() => None,
+        let joiner = match self.find(name) {
+            Ok(id) if name.member_id.is_empty() => Joiner::Restarted(id.clone()),
+            Ok(id) => Joiner::Current(id.clone()),
+            Err(_) if name.member_id.is_empty() => Joiner::New,
+            Err(_) if name.instance_id.is_none() && self.pending.contains_key(&name.member_id) => Joiner::Pending,
             Err(problem) => return Err(self.name_error(name, problem)),
         };
-        let grows_group = previous_id.is_none() && !is_pending;
-        if grows_group && self.members.len() + self.pending.len() >= config.max_members {
+        if joiner == Joiner::New && self.members.len() + self.pending.len() >= config.max_members {
             return Err(Error::Other(OtherError::GroupMaxSizeReached {
                 group: self.id.clone(),
                 limit: config.max_members,
@@ -358,11 +371,11 @@ impl ClassicGroup {
             return Err(self.protocol_error("its members have another protocol type"));
         }
         let has_common_protocol =
-            protocols.iter().any(|protocol| self.is_supported_by_others(&protocol.name, previous_id));
+            protocols.iter().any(|protocol| self.is_supported_by_others(&protocol.name, joiner.previous_id()));
         if !has_common_protocol {
             return Err(self.protocol_error("none of the member's protocols is supported by all other members"));
         }
-        Ok(previous_id.cloned())
+        Ok(joiner)
     }
 
     /// Returns whether all members except `excluded_id` support `protocol`.
