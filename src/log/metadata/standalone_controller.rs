@@ -116,14 +116,14 @@ impl StandaloneController {
         AdminGuard { controller: self, reconciled: self.admin_lock.lock() }
     }
 
-    /// Reconciles, and returns the first error that must prevent startup. Three kinds of failure do not: a failed
-    /// deletion, a full disk while creating a topic that has no records yet, and any failure of a topic that `start`
-    /// has marked as unavailable. The first two are retried later.
+    /// Reconciles, and returns the first error that must prevent startup.
     fn reconcile_at_startup(&self) -> Result<()> {
         let image = self.metadata.image();
         let failures = self.lock()?.reconcile();
         for (topic, error) in failures {
+            // A failed deletion is retried later.
             let Some(metadata) = image.topic(&topic) else { continue };
+            // Requests for an unavailable topic already fail.
             if self.log_manager.topics().check_available(&topic).is_err() {
                 continue;
             }
@@ -150,20 +150,18 @@ impl StandaloneController {
     ) -> Result<()> {
         let properties_id = meta.and_then(|meta| meta.cluster_id.clone());
         let metadata_id = self.metadata.image().cluster_id().map(str::to_owned);
-        let cluster_id =
-            metadata_id.clone().or(properties_id).or(configured_id).unwrap_or_else(|| self.new_cluster_id());
-        if metadata_id.is_none() {
-            self.call(Command::Format { cluster_id: cluster_id.clone() })?;
-        }
+        let cluster_id = if let Some(id) = metadata_id {
+            id
+        } else {
+            let id = properties_id.or(configured_id).unwrap_or_else(|| self.env.new_topic_id().to_string());
+            self.call(Command::Format { cluster_id: id.clone() })?;
+            id
+        };
         if meta.is_none() {
             let directory_id = DirectoryId(self.env.new_uuid());
             self.log_manager.log_dir().write_meta_properties(&cluster_id, node_id, directory_id)?;
         }
         Ok(())
-    }
-
-    fn new_cluster_id(&self) -> String {
-        self.env.new_topic_id().to_string()
     }
 
     /// Adds partitions found on disk to the metadata, as a new topic or as part of an existing one. A new topic retains
@@ -204,6 +202,15 @@ impl StandaloneController {
         let reply = controller.call(self.env.now(), command);
         self.metadata.publish(controller.image());
         reply
+    }
+
+    /// Waits for the removals in progress, or else evicts uploaded segments. Returns whether that freed any space.
+    fn free_space(&self, disk_full: &Error) -> bool {
+        let has_removed_files = self.log_manager.removals().wait_for_all();
+        if has_removed_files {
+            return true;
+        }
+        self.log_manager.reclaimer().evictor().free_space(/* bytes */ 0, disk_full)
     }
 
     /// Removes the partitions of deleted topics, and records each completed removal in the metadata.
@@ -279,15 +286,9 @@ impl AdminGuard<'_> {
         let mut failures = self.controller.remove_deleted_topics();
         let image = metadata.image();
         log_manager.apply_image(&image, &mut failures);
-        if failures.values().any(Error::is_disk_full) {
-            let has_removed_files = log_manager.removals().wait_for_all();
-            if has_removed_files {
-                return self.reconcile();
-            }
-        }
         if let Some(error) = failures.values().find(|error| error.is_disk_full()) {
-            let has_evicted = log_manager.reclaimer().evictor().free_space(/* bytes */ 0, error);
-            if has_evicted {
+            let has_freed_space = self.controller.free_space(error);
+            if has_freed_space {
                 return self.reconcile();
             }
         }
