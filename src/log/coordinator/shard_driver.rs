@@ -322,7 +322,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
                 let result = self.ensure_loaded(now, &mut writes);
                 // In a cluster, an unloaded shard is routine. The task that loads it reports its own failures.
                 if let Err(error) = result
-                    && matches!(self.source, ShardSource::Standalone(_))
+                    && self.is_standalone()
                 {
                     self.errors.report("load coordinator state", &error);
                 }
@@ -346,14 +346,21 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     ///
     /// If the loaded records are not committed yet, adds a pending write for them to `writes`.
     fn ensure_loaded(&mut self, now: ClockReading, writes: &mut Vec<PendingWrite>) -> Result<()> {
-        let ShardSource::Standalone(replica) = &self.source else {
-            self.unload_if_unavailable();
-            if !self.is_loaded() {
-                return Err(self.unavailable_error());
+        match &self.source {
+            ShardSource::Standalone(replica) => {
+                let write = self.load_standalone(now, Arc::clone(replica))?;
+                writes.extend(write);
+                Ok(())
             }
-            return Ok(());
-        };
-        let replica = Arc::clone(replica);
+            ShardSource::Cluster { .. } => {
+                self.unload_if_unavailable();
+                if self.is_loaded() { Ok(()) } else { Err(self.unavailable_error()) }
+            }
+        }
+    }
+
+    /// Loads the shard unless it is loaded and up to date. Returns the pending write of [`Self::activate`], if any.
+    fn load_standalone(&mut self, now: ClockReading, replica: Arc<Replica>) -> Result<Option<PendingWrite>> {
         let partition = replica.partition();
         if partition.is_poisoned() {
             self.fail(&self.unavailable_error());
@@ -362,15 +369,12 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         if self.active.as_ref().is_some_and(ActiveShard::is_outdated) {
             self.fail(&self.unavailable_error());
         }
-        if self.active.is_some() {
-            return Ok(());
+        if self.is_loaded() {
+            return Ok(None);
         }
         let loaded = load_shard(partition)?;
         let epoch = partition.leader_epoch();
-        if let Some(write) = self.activate(now, replica, epoch, loaded) {
-            writes.push(write);
-        }
-        Ok(())
+        Ok(self.activate(now, replica, epoch, loaded))
     }
 
     /// Starts to use a shard that was loaded from `replica` in `epoch`. No reply is released until the loaded records
@@ -520,26 +524,30 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
 impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
     /// Starts the next append unless one is running. Returns the outcome of an append that has finished.
     fn next_outcome(&mut self, now: ClockReading, clock: &dyn Clock) -> Result<Option<AppendOutcome>> {
-        if self.running_append.is_none() {
-            let Some(append) = self.next_append(now, clock)? else { return Ok(None) };
-            let epoch = self.epoch;
-            let partition = self.replica.partition().clone();
-            let Some(queue) = self.replica.write_queue() else { return Ok(Some(append.run(&partition, epoch))) };
-            let outcome = Arc::new(Completion::new());
-            let sender = Arc::clone(&outcome);
-            let changed = self.replica.changed().clone();
-            let job = queue.submit_or_run(move || {
-                sender.complete(append.run(&partition, epoch));
-                changed.notify();
-            });
-            self.running_append = Some(RunningAppend { _job: job, outcome });
+        if self.running_append.is_some() {
+            return Ok(self.take_worker_outcome());
         }
-        let Some(running) = &self.running_append else { return Ok(None) };
-        let outcome = running.outcome.try_take();
-        if outcome.is_some() {
-            self.running_append = None;
-        }
-        Ok(outcome)
+        let Some(append) = self.next_append(now, clock)? else { return Ok(None) };
+        let epoch = self.epoch;
+        let partition = self.replica.partition().clone();
+        // Without a partition worker, the append runs on this thread.
+        let Some(queue) = self.replica.write_queue() else { return Ok(Some(append.run(&partition, epoch))) };
+        let outcome = Arc::new(Completion::new());
+        let sender = Arc::clone(&outcome);
+        let changed = self.replica.changed().clone();
+        let job = queue.submit_or_run(move || {
+            sender.complete(append.run(&partition, epoch));
+            changed.notify();
+        });
+        self.running_append = Some(RunningAppend { _job: job, outcome });
+        Ok(self.take_worker_outcome())
+    }
+
+    /// Returns the outcome of the running append once it has finished.
+    fn take_worker_outcome(&mut self) -> Option<AppendOutcome> {
+        let outcome = self.running_append.as_ref()?.outcome.try_take()?;
+        self.running_append = None;
+        Some(outcome)
     }
 
     /// Submits queued commands up to the next marker. Returns that marker if all earlier writes are committed, and
