@@ -4,6 +4,7 @@
 //! delay only the large requests of the same user. A buffer grows as the bytes of a frame arrive, and not merely
 //! because a client has announced a size.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -22,14 +23,8 @@ const PREFIX_BYTES: usize = 4;
 const TLS_HANDSHAKE: [u8; 2] = [22, 3];
 
 /// The bytes that a connection has received but not yet handled.
-///
-/// The buffer alternates between two fields, one of which is always empty. It is in `writable` while bytes are
-/// received. Taking a frame moves it to `shared`, so that the frame can refer to it without a copy.
 pub(super) struct InputBuffer {
-    /// The buffer, while bytes can be added to it.
-    writable: BytesMut,
-    /// The buffer, from the time that a frame is taken until more space is requested.
-    shared: Bytes,
+    buffer: Buffer,
     /// The position of the first byte that has not been taken as part of a frame.
     start: usize,
     /// The position after the last received byte.
@@ -41,9 +36,9 @@ pub(super) struct InputBuffer {
 
 impl InputBuffer {
     pub(super) fn new(pool: &Arc<Pool>) -> Self {
-        let writable = BytesMut::zeroed(INITIAL_BYTES);
+        let buffer = Buffer::Writable(BytesMut::zeroed(INITIAL_BYTES));
         let reservation = Reservation::empty(pool);
-        Self { writable, shared: Bytes::new(), start: 0, end: 0, subscription: None, reservation }
+        Self { buffer, start: 0, end: 0, subscription: None, reservation }
     }
 
     /// Returns the next frame without its size, or `None` if it is incomplete.
@@ -62,34 +57,27 @@ impl InputBuffer {
     /// Removes the frame of `size` bytes that [`Self::peek_frame`] has returned. The frame shares the buffer, which is
     /// reused if the frame is dropped before the next call to [`Self::poll_space`].
     pub(super) fn take_frame(&mut self, size: usize) -> Bytes {
-        if self.shared.is_empty() {
-            self.shared = std::mem::take(&mut self.writable).freeze();
-        }
         self.start += PREFIX_BYTES + size;
-        self.shared.slice(self.start - size..self.start)
+        self.buffer.share(self.start - size..self.start)
     }
 
     pub(super) const fn is_empty(&self) -> bool {
         self.start == self.end
     }
 
-    const fn uses_pool(&self) -> bool {
-        !self.reservation.is_empty()
-    }
-
     /// Returns `true` if the buffer holds part of a frame that needs memory from the pool.
     pub(super) fn has_large_frame(&self) -> bool {
-        self.subscription.is_some() || (self.uses_pool() && self.start < self.end)
+        let waits_for_pool = self.subscription.is_some();
+        let uses_pool = !self.reservation.is_empty();
+        waits_for_pool || (uses_pool && !self.is_empty())
     }
 
     /// Makes [`Self::space`] non-empty, or returns `Pending` until the pool has enough memory. Call this only after
     /// `peek_frame` has returned `Ok(None)`.
     pub(super) fn poll_space(&mut self, user: &str, context: &Context<'_>) -> Poll<()> {
         let needed = self.next_frame_bytes();
-        if !self.shared.is_empty() {
-            self.writable = std::mem::take(&mut self.shared).into();
-        }
-        if self.start == self.end || self.start + needed > self.capacity() {
+        self.buffer.make_writable();
+        if self.is_empty() || self.start + needed > self.capacity() {
             self.move_unread_to_front();
         }
 
@@ -113,11 +101,12 @@ impl InputBuffer {
 
     /// Returns the space for more bytes, after [`Self::poll_space`] has provided it.
     pub(super) fn space(&mut self) -> &mut [u8] {
-        &mut self.writable[self.end..]
+        &mut self.buffer.make_writable()[self.end..]
     }
 
     pub(super) fn advance(&mut self, count: usize) {
-        assert!(count <= self.writable.len().saturating_sub(self.end), "the count exceeds the input buffer");
+        let space = if let Buffer::Writable(bytes) = &self.buffer { bytes.len() - self.end } else { 0 };
+        assert!(count <= space, "the count exceeds the input buffer");
         self.end += count;
     }
 
@@ -130,7 +119,7 @@ impl InputBuffer {
     }
 
     fn move_unread_to_front(&mut self) {
-        self.writable.copy_within(self.start..self.end, 0);
+        self.buffer.make_writable().copy_within(self.start..self.end, 0);
         self.end -= self.start;
         self.start = 0;
     }
@@ -156,16 +145,47 @@ impl InputBuffer {
 
     fn reallocate(&mut self, capacity: usize) {
         let mut buffer = BytesMut::zeroed(capacity);
-        buffer[..self.end].copy_from_slice(&self.writable[..self.end]);
-        self.writable = buffer;
+        buffer[..self.end].copy_from_slice(&self.buffer.bytes()[..self.end]);
+        self.buffer = Buffer::Writable(buffer);
     }
 
     fn capacity(&self) -> usize {
-        self.writable.len() + self.shared.len()
+        self.buffer.bytes().len()
     }
 
     fn unread(&self) -> &[u8] {
-        let buffer: &[u8] = if self.shared.is_empty() { &self.writable } else { &self.shared };
-        &buffer[self.start..self.end]
+        &self.buffer.bytes()[self.start..self.end]
+    }
+}
+
+enum Buffer {
+    Writable(BytesMut),
+    /// Frames can refer to it without a copy.
+    Shared(Bytes),
+}
+
+impl Buffer {
+    fn bytes(&self) -> &[u8] {
+        match self {
+            Self::Writable(bytes) => bytes,
+            Self::Shared(bytes) => bytes,
+        }
+    }
+
+    fn share(&mut self, range: Range<usize>) -> Bytes {
+        if let Self::Writable(bytes) = self {
+            *self = Self::Shared(std::mem::take(bytes).freeze());
+        }
+        let Self::Shared(bytes) = self else { unreachable!("the buffer was just frozen") };
+        bytes.slice(range)
+    }
+
+    /// Copies the buffer only if a frame still refers to it.
+    fn make_writable(&mut self) -> &mut [u8] {
+        if let Self::Shared(bytes) = self {
+            *self = Self::Writable(std::mem::take(bytes).into());
+        }
+        let Self::Writable(bytes) = self else { unreachable!("the buffer was just made writable") };
+        bytes
     }
 }
