@@ -32,7 +32,7 @@ use crate::wire::security::{Operation, Resource};
 const MAX_PIPELINED_BYTES: usize = 32 << 10;
 const MAX_PIPELINED_BACKLOG: usize = 1000;
 /// A fetch of up to this many offsets does not need a scan permit.
-const MAX_PROMPT_PARTITIONS: usize = 256;
+const MAX_PARTITIONS_WITHOUT_PERMIT: usize = 256;
 
 /// The offsets of a commit, after the checks that concern single partitions.
 #[derive(Default)]
@@ -79,13 +79,13 @@ impl Commit {
         commit
     }
 
-    /// Fails all offsets unless the user has room for them.
-    fn reserve(&mut self, context: &RequestContext, group: &str, is_transactional: bool) {
+    /// Fails all offsets unless the user has room for them. Only a transactional commit has a `producer`.
+    fn reserve(&mut self, context: &RequestContext, group: &str, producer: Option<ProducerIdentity>) {
         // Check the size first, because it bounds the work under the coordinator's lock.
         let mut result = check_offsets(group, &self.offsets);
         if result.is_ok() {
             result = reserve_growth(context, Item::Offsets, group, |shard| {
-                shard.commit_growth(group, &self.offsets, is_transactional)
+                shard.commit_growth(group, &self.offsets, producer.is_some())
             });
         }
         if let Err(error) = result {
@@ -123,7 +123,7 @@ pub(in crate::wire) async fn offset_commit(context: RequestContext, request: Off
     let OffsetCommitRequest { group_id: group, member_id, group_instance_id: instance_id, topics, .. } = request;
     let access = check_commit(&context, &group, request.retention_time);
     let mut commit = Commit::check(&context, &access, topics);
-    commit.reserve(&context, &group, /* is transactional */ false);
+    commit.reserve(&context, &group, /* producer */ None);
     let Commit { offsets, topic_ids, mut results } = commit;
     let coordinator = context.node().groups().local_coordinator().for_clients();
     let sizes = offsets.iter().map(|(partition, offset)| group.len() + partition.topic.len() + offset.metadata.len());
@@ -167,23 +167,19 @@ pub(in crate::wire) async fn txn_offset_commit(
     request: TxnOffsetCommitRequest,
 ) -> TxnOffsetCommitResponse {
     let TxnOffsetCommitRequest { transactional_id, group_id: group, member_id, generation_id, topics, .. } = request;
+    let producer = ProducerIdentity { id: request.producer_id, epoch: request.producer_epoch };
     let access = check_transactional_commit(&context, &transactional_id, &group);
     let topics = topics.into_iter().map(Into::into).collect();
     let mut commit = Commit::check(&context, &access, topics);
-    commit.reserve(&context, &group, /* is transactional */ true);
+    commit.reserve(&context, &group, Some(producer));
     let Commit { offsets, topic_ids, mut results } = commit;
     if !offsets.is_empty() {
         let generation_id = generation_id.and_then(non_negative);
         // A request with a member id but no generation is from a member that has lost its generation. Pass on its
         // identity, so that the coordinator fences it.
         let is_member = generation_id.is_some() || !member_id.is_empty();
-        let member = if is_member {
-            let epoch = Epoch(generation_id.unwrap_or_default());
-            Some(MemberIdentity { member_id, instance_id: request.group_instance_id, epoch })
-        } else {
-            None
-        };
-        let producer = ProducerIdentity { id: request.producer_id, epoch: request.producer_epoch };
+        let epoch = Epoch(generation_id.unwrap_or_default());
+        let member = is_member.then_some(MemberIdentity { member_id, instance_id: request.group_instance_id, epoch });
         let command = Command::CommitOffsets { group: group.clone(), member, offsets, producer: Some(producer) };
         let verify = || verify_transaction(&context, &transactional_id, producer, &group);
         let coordinator = context.node().groups().local_coordinator().for_clients();
@@ -222,12 +218,24 @@ async fn verify_transaction(context: &RequestContext, id: &str, producer: Produc
 }
 
 pub(in crate::wire) async fn offset_fetch(context: RequestContext, request: OffsetFetchRequest) -> OffsetFetchResponse {
-    let OffsetFetchRequest { group_id, topics, mut groups, require_stable } = request;
-    let is_batch = context.version >= 8;
-    if !is_batch {
-        groups = vec![OffsetFetchRequestGroup { group_id, topics, ..OffsetFetchRequestGroup::default() }];
+    let OffsetFetchRequest { group_id, topics, groups, require_stable } = request;
+    if context.version >= 8 {
+        let groups = fetch_groups(&context, groups, require_stable).await;
+        return OffsetFetchResponse { groups, ..OffsetFetchResponse::default() };
     }
-    let mut response = OffsetFetchResponse::default();
+    // Older versions have the fields of a single group at the top level.
+    let group = OffsetFetchRequestGroup { group_id, topics, ..OffsetFetchRequestGroup::default() };
+    let fetched = fetch_groups(&context, vec![group], require_stable).await.remove(0);
+    OffsetFetchResponse { topics: fetched.topics, error: fetched.error, ..OffsetFetchResponse::default() }
+}
+
+/// Returns one response for each distinct group.
+async fn fetch_groups(
+    context: &RequestContext,
+    groups: Vec<OffsetFetchRequestGroup>,
+    require_stable: bool,
+) -> Vec<OffsetFetchResponseGroup> {
+    let mut responses = Vec::new();
     let mut seen = SortedSet::new();
     let mut requested_partitions = 0;
     for group in groups {
@@ -238,23 +246,18 @@ pub(in crate::wire) async fn offset_fetch(context: RequestContext, request: Offs
         for topic in group.topics.iter().flatten() {
             requested_partitions += topic.partition_indexes.len();
         }
-        if group.topics.is_none() || requested_partitions > MAX_PROMPT_PARTITIONS {
+        if group.topics.is_none() || requested_partitions > MAX_PARTITIONS_WITHOUT_PERMIT {
             // After a timeout, the fetch below fails too, with the error fields of this version.
             let _ = context.acquire_scan_permit().await;
         }
         let fetched = if requested_partitions > MAX_ENTRIES {
             failed_group(group.group_id, codes::INVALID_REQUEST)
         } else {
-            fetch_group(&context, group, require_stable).await
+            fetch_group(context, group, require_stable).await
         };
-        if is_batch {
-            response.groups.push(fetched);
-        } else {
-            response.topics = fetched.topics;
-            response.error = fetched.error;
-        }
+        responses.push(fetched);
     }
-    response
+    responses
 }
 
 /// Handles one group of `OffsetFetch`.
