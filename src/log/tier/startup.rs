@@ -20,67 +20,74 @@ use crate::tiering::format::{Catalog, PartitionPrefix};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Runs until it has opened the node's barrier.
+/// Runs until it has opened the node's startup barrier.
 pub(super) async fn run(controller: ControllerLink) {
     let gate = &controller.gate;
     let executor = gate.remote.executor();
-    let mut comparison = Comparison { controller: &controller, remaining_time: STARTUP_TIME };
+    let mut remaining_time = STARTUP_TIME;
     let mut backoff = StoreBackoff::default();
-    // The uploaders and the catalog's writer meet the same errors, and report them.
-    while comparison.attempt().await.is_err() {
+    loop {
+        let result = wait_for_comparisons(&controller, &mut remaining_time).await;
+        if result.is_ok() {
+            break;
+        }
+        // The uploaders and the catalog's writer meet the same error, and report it.
         let delay = backoff.next_delay(gate.remote.env().next_seed());
         executor.timeout_at(executor.now().after(delay), gate.startup.progress.wait()).await;
     }
     gate.set_startup_outcome(Ok(()));
 }
 
-struct Comparison<'a> {
-    controller: &'a ControllerLink,
-    /// Only the time in which the store responds counts.
-    remaining_time: Duration,
+/// Whether every manifest has been compared with this log.
+#[derive(PartialEq, Eq)]
+enum Comparisons {
+    Complete,
+    Pending,
 }
 
-impl Comparison<'_> {
-    async fn attempt(&mut self) -> Result<()> {
-        let gate = &self.controller.gate;
-        let executor = gate.remote.executor();
-        let image = self.controller.latest_image().await?;
-        if image.bucket().is_none() || !image.may_write_to_bucket() {
-            return Ok(());
-        }
-        loop {
-            gate.remote.check_no_conflict()?;
-            let Some(catalog) = gate.catalog(MAX_AGE).await? else { return Ok(()) };
-            let started = executor.now();
-            let outcome = executor.timeout_at(started.after(STARTUP_TIME), self.is_complete(&catalog)).await;
-            let is_complete = outcome.unwrap_or(Ok(false))?;
-            if is_complete || self.remaining_time.is_zero() {
-                let latest = self.controller.latest_image().await?;
-                gate.check_not_ahead(&catalog, &latest)?;
-                return gate.remote.check_no_conflict();
-            }
-            executor.timeout_at(executor.now().after(POLL_INTERVAL), gate.startup.progress.wait()).await;
-            self.remaining_time = self.remaining_time.saturating_sub(executor.now().since(started));
-        }
+/// Waits until the comparisons are complete or `remaining_time` is used up, and fails if there is a conflict. Only the
+/// time in which the store responds counts.
+async fn wait_for_comparisons(controller: &ControllerLink, remaining_time: &mut Duration) -> Result<()> {
+    let gate = &controller.gate;
+    let executor = gate.remote.executor();
+    let image = controller.latest_image().await?;
+    if image.bucket().is_none() || !image.may_write_to_bucket() {
+        return Ok(());
     }
+    let catalog = loop {
+        gate.remote.check_no_conflict()?;
+        let Some(catalog) = gate.catalog(MAX_AGE).await? else { return Ok(()) };
+        let started = executor.now();
+        let outcome = executor.timeout_at(started.after(STARTUP_TIME), check_comparisons(controller, &catalog)).await;
+        let comparisons = outcome.unwrap_or(Ok(Comparisons::Pending))?;
+        if comparisons == Comparisons::Complete || remaining_time.is_zero() {
+            break catalog;
+        }
+        executor.timeout_at(executor.now().after(POLL_INTERVAL), gate.startup.progress.wait()).await;
+        *remaining_time = remaining_time.saturating_sub(executor.now().since(started));
+    };
+    let latest = controller.latest_image().await?;
+    gate.check_not_ahead(&catalog, &latest)?;
+    gate.remote.check_no_conflict()
+}
 
-    async fn is_complete(&self, catalog: &Catalog) -> Result<bool> {
-        let gate = &self.controller.gate;
-        let image = gate.metadata.image();
-        let mut is_complete = gate.have_leaders_compared(&listed_partitions(catalog, &image)).await;
-        // A deleted topic has no leaders.
-        for &tier in image.retired_tiers() {
-            match check_last_writer(&gate.remote, tier).await {
-                Ok(()) => {}
-                Err(error) if is_fault(&error) => {
-                    gate.set_startup_outcome(Err(error.clone()));
-                    return Err(error);
-                }
-                Err(_) => is_complete = false,
+/// Asks the leaders for their progress. A deleted topic has no leaders, so this node checks it itself.
+async fn check_comparisons(controller: &ControllerLink, catalog: &Catalog) -> Result<Comparisons> {
+    let gate = &controller.gate;
+    let image = gate.metadata.image();
+    let are_leaders_done = gate.have_leaders_compared(&listed_partitions(catalog, &image)).await;
+    let mut comparisons = if are_leaders_done { Comparisons::Complete } else { Comparisons::Pending };
+    for &tier in image.retired_tiers() {
+        match check_last_writer(&gate.remote, tier).await {
+            Ok(()) => {}
+            Err(error) if is_fault(&error) => {
+                gate.set_startup_outcome(Err(error.clone()));
+                return Err(error);
             }
+            Err(_) => comparisons = Comparisons::Pending,
         }
-        Ok(is_complete)
     }
+    Ok(comparisons)
 }
 
 /// Returns the partitions that can have a manifest.
