@@ -53,8 +53,8 @@ impl<'a> Rewrite<'a> {
     fn plan(partition: &'a Partition, copy: &UploadedCopy, damaged: Offset) -> Result<Option<Self>> {
         let view = partition.inner.published.view();
         let is_compacted = partition.inner.settings.is_compacted();
-        let first = if is_compacted { Offset::ZERO } else { damaged };
-        let last = if is_compacted { Offset(copy.offsets.end.0 - 1) } else { damaged };
+        let (first, last) =
+            if is_compacted { (Offset::ZERO, Offset(copy.offsets.end.0 - 1)) } else { (damaged, damaged) };
         let Some(last_segment) = view.segments.get(view.segment_index(last)) else { return Ok(None) };
         let writer = seal_segment(partition, last_segment.base_offset())?;
         let local = LocalCopy::new(partition);
@@ -95,14 +95,7 @@ impl<'a> Rewrite<'a> {
 
     fn copy_batches(&mut self, copy: &mut UploadedCopy) -> Result<()> {
         let mut offset = self.offsets.start;
-        // The log can start in the middle of a batch.
-        let log_start = offset.max(copy.offsets.start);
-        if offset <= self.local_start
-            && copy.offsets.contains(&log_start)
-            && let Some((first, _)) = copy.read(log_start)?.batches.iter().flatten().next()
-        {
-            self.offsets.start = offset.min(first.base_offset());
-        }
+        self.offsets.start = self.output_base_offset(copy)?;
         self.create_output()?;
         while offset < self.offsets.end {
             let piece = self.read(copy, offset)?;
@@ -113,6 +106,17 @@ impl<'a> Rewrite<'a> {
             offset = piece.end;
         }
         Ok(())
+    }
+
+    /// Returns the start of the first new segment. If the log starts in the middle of a batch, that batch is included.
+    fn output_base_offset(&self, copy: &mut UploadedCopy) -> Result<Offset> {
+        let start = self.offsets.start;
+        let log_start = start.max(copy.offsets.start);
+        if start > self.local_start || !copy.offsets.contains(&log_start) {
+            return Ok(start);
+        }
+        let batches = copy.read(log_start)?.batches.unwrap_or_default();
+        Ok(batches.first().map_or(start, |(header, _)| start.min(header.base_offset())))
     }
 
     fn create_output(&self) -> Result<()> {
@@ -126,18 +130,21 @@ impl<'a> Rewrite<'a> {
         Ok(())
     }
 
+    /// Reads the uploaded copy, or else the local one up to the offset at which the uploaded one resumes.
     fn read(&self, copy: &mut UploadedCopy, offset: Offset) -> Result<Piece> {
-        let mut end = self.offsets.end;
-        if offset < copy.offsets.start {
-            end = end.min(copy.offsets.start);
+        let end = self.offsets.end;
+        let local_end = if offset < copy.offsets.start {
+            end.min(copy.offsets.start)
         } else if offset < copy.offsets.end {
             let uploaded = copy.read(offset)?.up_to(end);
             if uploaded.batches.is_ok() {
                 return Ok(uploaded);
             }
-            end = uploaded.end;
-        }
-        Ok(self.local.read(offset)?.up_to(end))
+            uploaded.end
+        } else {
+            end
+        };
+        Ok(self.local.read(offset)?.up_to(local_end))
     }
 
     fn write(&mut self, offset: Offset, batches: &[(BatchHeader, Bytes)]) -> Result<()> {
@@ -185,10 +192,10 @@ impl<'a> Rewrite<'a> {
         }
         self.keep_corrupt_files()?;
         // After a crash, the findings must cover both the old segments and the new ones.
-        let remaining = self.mark_lost(&segments);
+        let lost_ranges = self.mark_lost(&segments);
         inner.dir.corruption.with_state(|state| {
             state.findings.require_replay(start);
-            add_ranges(&mut state.findings, &remaining);
+            add_ranges(&mut state.findings, &lost_ranges);
         });
         inner.dir.save_findings()?;
         let starts_earlier = self.originals.first().is_none_or(|first| start < first.base_offset());
@@ -208,7 +215,7 @@ impl<'a> Rewrite<'a> {
 
         inner.dir.corruption.with_state(|state| {
             state.unrepairable.retain(|base, _| !self.offsets.contains(base));
-            self.replace_findings(&mut state.findings, &remaining);
+            self.replace_findings(&mut state.findings, &lost_ranges);
         });
         inner.dir.corruption.advance_version();
         inner.dir.forget_suspected(&self.offsets);
@@ -253,9 +260,9 @@ impl<'a> Rewrite<'a> {
         ranges
     }
 
-    fn replace_findings(&self, findings: &mut Findings, remaining: &[CorruptRange]) {
+    fn replace_findings(&self, findings: &mut Findings, lost_ranges: &[CorruptRange]) {
         findings.ranges.retain(|range| range.segment().is_none_or(|base| !self.offsets.contains(&base)));
-        add_ranges(findings, remaining);
+        add_ranges(findings, lost_ranges);
         let Some(tail) = findings.lost_offsets.take() else { return };
         let mut ranges = findings.ranges.iter().map(|range| &range.offsets);
         if let Some(first) = ranges.find(|offsets| tail.start < offsets.end && offsets.start < tail.end) {
