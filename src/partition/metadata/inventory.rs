@@ -101,7 +101,7 @@ pub(crate) fn inventory_for_copy(
     log_start: Offset,
     synced_offset: Offset,
 ) -> (&'static str, Vec<u8>) {
-    let inventory = Inventory::new(segments, synced_offset).completed(log_start);
+    let inventory = Inventory::new(segments, log_start, synced_offset, NewerSegments::Contiguous);
     (FILE_NAME, inventory.encode(|size| size).concat())
 }
 
@@ -144,17 +144,22 @@ impl Inventory {
 
     /// Returns whether the inventory has a size for the segment at `base`, and that size is below `len` bytes.
     pub(crate) fn has_grown(&self, base: Offset, len: u64) -> bool {
-        self.listed_size(base).is_some_and(|size| size < len)
+        match self.listed_size(base) {
+            ListedSegment::ANY_SIZE => false,
+            size => size < len,
+        }
     }
 
     /// Returns whether the inventory has a size for the segment at `base`, and that size is not `len` bytes.
     pub(crate) fn has_other_size(&self, base: Offset, len: u64) -> bool {
-        self.listed_size(base).is_some_and(|size| size != ListedSegment::MERGING_SIZE && size != len)
+        match self.listed_size(base) {
+            ListedSegment::ANY_SIZE | ListedSegment::MERGING_SIZE => false,
+            size => size != len,
+        }
     }
 
-    fn listed_size(&self, base: Offset) -> Option<u64> {
-        let size = self.segments[self.index_of(base)?].size;
-        if size == ListedSegment::ANY_SIZE { None } else { Some(size) }
+    fn listed_size(&self, base: Offset) -> u64 {
+        self.index_of(base).map_or(ListedSegment::ANY_SIZE, |index| self.segments[index].size)
     }
 
     fn set_size(&mut self, base: Offset, size: u64) {
@@ -208,18 +213,12 @@ impl Inventory {
         incomplete
     }
 
-    /// Returns a retracted inventory, which expects neither a log start offset nor anything of newer segments.
-    fn new(segments: Vec<(Offset, u64)>, synced_offset: Offset) -> Self {
+    fn new(segments: Vec<(Offset, u64)>, log_start: Offset, synced: Offset, newer_segments: NewerSegments) -> Self {
         let mut segments: Vec<_> = segments.into_iter().map(|(base, size)| ListedSegment { base, size }).collect();
         if let Some(active) = segments.last_mut() {
             active.size = ListedSegment::ANY_SIZE;
         }
-        Self { synced_offset: Some(synced_offset), segments, ..Self::default() }
-    }
-
-    /// Adds the expectations that a retracted inventory lacks.
-    fn completed(self, log_start: Offset) -> Self {
-        Self { log_start, newer_segments: NewerSegments::Contiguous, ..self }
+        Self { synced_offset: Some(synced), segments, log_start, newer_segments, ..Self::default() }
     }
 
     fn decode_segments(bytes: &[u8]) -> std::result::Result<Self, String> {
@@ -300,7 +299,7 @@ impl InventoryWriter {
     ) {
         let mut synced_offset = self.synced_offset.lock();
         *synced_offset = synced.max(*synced_offset);
-        let inventory = self.new_inventory(segments, *synced_offset).completed(log_start);
+        let inventory = self.with_boot(Inventory::new(segments, log_start, *synced_offset, NewerSegments::Contiguous));
         if stored == Some(&inventory) {
             return;
         }
@@ -320,7 +319,7 @@ impl InventoryWriter {
         replaced: &[Arc<SegmentReader>],
         synced: Offset,
     ) -> Result<()> {
-        let mut inventory = self.new_inventory(segments, synced);
+        let mut inventory = self.retracted(segments, synced);
         for segment in replaced {
             inventory.set_size(segment.base_offset(), ListedSegment::ANY_SIZE);
         }
@@ -330,7 +329,7 @@ impl InventoryWriter {
     /// Like [`Self::retract`], for a recovery that has found the log to end at `end`. The file keeps the boot id of
     /// `stored`, because its synced offset stays outdated until the recovery is complete.
     pub(crate) fn retract_lost(&self, stored: &Inventory, segments: Vec<(Offset, u64)>, end: Offset) -> Result<()> {
-        let inventory = self.new_inventory(segments, stored.synced_offset().min(end));
+        let inventory = self.retracted(segments, stored.synced_offset().min(end));
         self.replace_durably(&Inventory { boot_id: stored.boot_id.clone(), ..inventory })
     }
 
@@ -407,9 +406,14 @@ impl InventoryWriter {
         sync_directory(&*self.storage, &self.directory)
     }
 
-    fn new_inventory(&self, segments: Vec<(Offset, u64)>, synced_offset: Offset) -> Inventory {
+    /// Returns an inventory that expects neither a log start offset nor anything of newer segments.
+    fn retracted(&self, segments: Vec<(Offset, u64)>, synced: Offset) -> Inventory {
+        self.with_boot(Inventory::new(segments, Offset::ZERO, synced, NewerSegments::MayHaveGaps))
+    }
+
+    fn with_boot(&self, inventory: Inventory) -> Inventory {
         let boot_start = *self.boot_start.lock();
-        Inventory { boot_id: boot_id(&*self.storage), boot_start, ..Inventory::new(segments, synced_offset) }
+        Inventory { boot_id: boot_id(&*self.storage), boot_start, ..inventory }
     }
 
     fn write(&self, inventory: &Inventory) -> io::Result<Arc<dyn StorageFile>> {
