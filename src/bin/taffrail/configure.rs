@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use serde_json::json;
 use taffrail::clock::{Clock as _, SystemClock};
-use taffrail::partition::{PartitionStatus, ReadOnlyPartition};
+use taffrail::partition::{DeletedSegment, PartitionStatus, ReadOnlyPartition};
 use taffrail::tools::ReadOnlyLog;
 use taffrail::{Offset, Timestamp, TopicConfig};
 
@@ -49,26 +49,17 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     if new.get_partitions() != old.get_partitions() || new.get_replication_factor() != old.get_replication_factor() {
         return Err("this command cannot change the partition count or the replication factor".into());
     }
-    let (deletions, mut freed_bytes) = estimate_retention(&log, topic, &new)?;
+    let (deletions, estimated_bytes) = estimate_retention(&log, topic, &new)?;
     deletion::warn_about_unread_records(&log, &deletions);
-    let mut deleted = Vec::new();
-    if *write {
-        let paused = PausedLog::open(dir, &arguments.store)?;
-        paused.log.set_topic_config(topic, new.clone())?;
-        // Segments leave the disk only once the log has checked the store. Retention applies even if that fails.
-        let checked = paused.upload();
-        for index in 0..new.get_partitions() {
-            let partition = paused.log.partition((topic, index))?;
-            let report = partition.maintain()?;
-            deleted.extend(report.deleted_segments);
-        }
-        if let Err(error) = checked {
-            paused.log.close()?;
-            return Err(error);
-        }
-        paused.close()?;
-        freed_bytes = deleted.iter().map(|segment| segment.bytes).sum();
-    }
+    let (freed_bytes, summary) = if *write {
+        let deleted = apply(arguments, &new)?;
+        let bytes: u64 = deleted.iter().map(|segment| segment.bytes).sum();
+        (bytes, format!("deleted {} ({})", plural(deleted.len(), "segment"), ByteSize(bytes)))
+    } else {
+        let records: u64 = deletions.values().map(|offsets| offsets.end.0 - offsets.start.0).sum();
+        let size = deletion::format_local_size(&stored, estimated_bytes);
+        (estimated_bytes, format!("would delete about {} ({size})", plural(records, "record")))
+    };
     print_changes(&old, &new, out)?;
     if old.get_remote_storage() && !new.get_remote_storage() {
         deletion::print_remote_deletion(&log, &stored, *write, out)?;
@@ -79,18 +70,31 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         "new_settings": settings::to_json(&new),
         "freed_bytes": freed_bytes,
     }))?;
-    if *write {
-        out.text(format_args!("retention deleted {} ({})", plural(deleted.len(), "segment"), ByteSize(freed_bytes)))?;
-    } else {
-        let records = deletions.values().map(|offsets| offsets.end.0 - offsets.start.0).sum::<u64>();
-        out.text(format_args!(
-            "retention would delete about {} ({})",
-            plural(records, "record"),
-            deletion::format_local_size(&stored, freed_bytes)
-        ))?;
+    out.text(format_args!("retention {summary}"))?;
+    if !*write {
         note_dry_run();
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Stores the topic's new `config`, and applies its retention.
+fn apply(arguments: &Arguments, config: &TopicConfig) -> Result<Vec<DeletedSegment>> {
+    let Arguments { dir, topic, store, .. } = arguments;
+    let paused = PausedLog::open(dir, store)?;
+    paused.log.set_topic_config(topic, config.clone())?;
+    // Segments leave the disk only once the log has checked the store. Retention applies even if that fails.
+    let store_check = paused.upload();
+    let mut deleted = Vec::new();
+    for index in 0..config.get_partitions() {
+        let report = paused.log.partition((topic, index))?.maintain()?;
+        deleted.extend(report.deleted_segments);
+    }
+    if let Err(error) = store_check {
+        paused.log.close()?;
+        return Err(error);
+    }
+    paused.close()?;
+    Ok(deleted)
 }
 
 /// Returns the offsets and the bytes that the retention of `config` would delete now. The estimate ignores
@@ -113,10 +117,11 @@ fn estimate_retention(log: &ReadOnlyLog, topic: &str, config: &TopicConfig) -> R
         let mut remaining_bytes = status.size_bytes;
         let segments = partition.segments()?;
         let local_start = segments.first().map_or(status.log_start_offset, |first| first.base_offset);
-        let mut end = status.log_start_offset;
-        if end < local_start {
+        let mut new_start = status.log_start_offset;
+        let has_remote_only_records = status.log_start_offset < local_start;
+        if has_remote_only_records {
             let first_kept = first_remote_offset_kept(&mut partition, &status, config).unwrap_or(local_start);
-            end = first_kept.max(first_unexpired).clamp(end, local_start);
+            new_start = first_kept.max(first_unexpired).clamp(status.log_start_offset, local_start);
         }
         for segment in segments {
             remaining_bytes = remaining_bytes.saturating_sub(segment.bytes);
@@ -125,10 +130,10 @@ fn estimate_retention(log: &ReadOnlyLog, topic: &str, config: &TopicConfig) -> R
             if !is_expired && !is_beyond_size_limit {
                 break;
             }
-            end = end.max(segment.end_offset);
+            new_start = new_start.max(segment.end_offset);
             freed_bytes += segment.bytes;
         }
-        deletions.insert(partition.name().clone(), status.log_start_offset..end);
+        deletions.insert(partition.name().clone(), status.log_start_offset..new_start);
     }
     Ok((deletions, freed_bytes))
 }
