@@ -14,6 +14,7 @@ mod foreign_nodes;
 mod groups;
 mod isolation;
 mod lag;
+mod large_topics;
 mod leader_balance;
 mod network;
 mod pins;

@@ -1,0 +1,60 @@
+//! Topics with more replicas than a node creates at once.
+
+use std::sync::{Arc, OnceLock};
+
+use taffrail::storage::Fault;
+use taffrail::{Record, TopicConfig};
+
+use crate::support::cluster::TestCluster;
+
+const LAST_PARTITION: u32 = 259;
+
+fn large_topic() -> TopicConfig {
+    TopicConfig::new().partitions(LAST_PARTITION + 1)
+}
+
+#[test]
+fn later_topic_does_not_wait_for_a_large_one() {
+    let cluster = TestCluster::new(1);
+    cluster.pause(1);
+    cluster.create_topic("large", large_topic());
+    cluster.create_topic("small", TopicConfig::new());
+
+    let was_small_usable = Arc::new(OnceLock::new());
+    let observed = Arc::clone(&was_small_usable);
+    let log = cluster.log(1);
+    cluster.storage(1).fail_when(move |operation| {
+        if operation.path.ends_with(format!("large-{LAST_PARTITION}")) {
+            observed.get_or_init(|| log.partition(("small", 0)).is_ok());
+        }
+        None
+    });
+    cluster.resume(1);
+    cluster.run_until("the last replica exists", || cluster.log(1).partition(("large", LAST_PARTITION)).is_ok());
+    cluster.storage(1).clear_faults();
+    assert_eq!(was_small_usable.get(), Some(&true));
+}
+
+#[test]
+fn creation_returns_once_all_local_replicas_exist() {
+    let cluster = TestCluster::new(1);
+    cluster.log(1).create_topic("large", large_topic()).unwrap();
+    cluster.log(1).partition(("large", LAST_PARTITION)).unwrap();
+}
+
+#[test]
+fn unfinished_creation_continues_after_a_power_loss() {
+    let cluster = TestCluster::new(1);
+    let storage = cluster.storage(1);
+    storage.fail_when(|operation| operation.path.ends_with(format!("large-{LAST_PARTITION}")).then_some(Fault::Io));
+    cluster.log(0).create_topic("large", large_topic()).unwrap();
+    cluster.run_until("the first replica exists", || cluster.log(1).partition(("large", 0)).is_ok());
+    cluster.power_loss(1);
+    cluster.restart(1);
+
+    let producer = cluster.log(0).producer().open().unwrap();
+    for partition in [0, LAST_PARTITION] {
+        producer.send("large", Record::new("value").partition(partition)).unwrap().wait().unwrap();
+        assert_eq!(cluster.values(1, "large", partition), ["value"]);
+    }
+}
