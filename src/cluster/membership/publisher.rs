@@ -25,6 +25,8 @@ use crate::log::metadata::state_machine::{MetadataImage, ReplicaCondition, Repli
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{race, yield_now};
 use crate::protocol::{FetchMetadataRequest, QuorumState, ReportReplicasRequest, ReportedReplica};
+use crate::types::TopicId;
+use crate::util::collections::SortedSet;
 use crate::util::sync::{self, Mutex, Notify};
 
 /// The pause before a failed disk operation is repeated.
@@ -40,8 +42,10 @@ pub(super) struct MetadataPublisher {
     incarnation_id: IncarnationId,
     /// Serializes changes to the log directory with maintenance and shutdown.
     loader: Mutex<ReplicaLoader>,
-    /// The version of the latest image that was applied completely.
+    /// The version of the latest image that was applied, except for `unfinished_topics`.
     applied_version: AtomicU64,
+    /// The topics of that image for which this node has yet to create some replicas.
+    unfinished_topics: Mutex<SortedSet<TopicId>>,
     ready_version: AtomicU64,
     stored_version: AtomicU64,
     changed: Notify,
@@ -51,7 +55,8 @@ pub(super) struct MetadataPublisher {
 #[derive(Default)]
 struct Remaining {
     reports: Vec<ReplicaReport>,
-    needs_retry: bool,
+    /// `None` if the same image needs no further round.
+    next_round_in: Option<Duration>,
 }
 
 impl MetadataPublisher {
@@ -71,6 +76,7 @@ impl MetadataPublisher {
             incarnation_id,
             loader: Mutex::new(loader),
             applied_version: AtomicU64::new(0),
+            unfinished_topics: Mutex::default(),
             ready_version: AtomicU64::new(0),
             stored_version: AtomicU64::new(0),
             changed: Notify::default(),
@@ -125,6 +131,13 @@ impl MetadataPublisher {
     pub(super) async fn sync(&self, response_deadline: MonotonicTime, deadline: MonotonicTime) -> Result<()> {
         let version = self.connection.call(&FetchMetadataRequest::default(), response_deadline).await?.metadata_version;
         self.wait_for(deadline, &|image| image.version() >= version).await
+    }
+
+    /// Waits until this node has created its replicas of a topic in the applied image.
+    pub(super) async fn wait_for_replicas(&self, topic: &str, deadline: MonotonicTime) -> Result<()> {
+        let Some(id) = self.image().topic(topic).map(|topic| topic.id) else { return Ok(()) };
+        let created = self.changed.until_true(|| !self.unfinished_topics.lock().contains(&id));
+        self.connection.executor().timeout_at(deadline, created).await.ok_or(Error::TimedOut)
     }
 
     /// Runs `operation` while no image is being applied.
@@ -193,7 +206,7 @@ impl MetadataPublisher {
                 recorded = remaining.reports;
             } else {
                 // Wait for the next image. New voters also need a round, which stores them in `node.taffrail`.
-                let wait = if remaining.needs_retry { RETRY_INTERVAL } else { Duration::MAX };
+                let wait = remaining.next_round_in.unwrap_or(Duration::MAX);
                 let has_different_voters =
                     |quorum: &QuorumState| quorum.voters.iter().map(|voter| &voter.node_id).ne(&voters);
                 let voters_changed = self.connection.locator().until(&has_different_voters);
@@ -225,16 +238,22 @@ impl MetadataPublisher {
         }
         if let Err(error) = loader.record_metadata_log(image, self.connection.locator().voters()) {
             self.env.background_errors().report("apply metadata", &error);
-            return Remaining { reports: Vec::new(), needs_retry: true };
+            return Remaining { reports: Vec::new(), next_round_in: Some(RETRY_INTERVAL) };
         }
         loader.apply(&self.cache, image, self.node_epoch(image), recorded);
         let reports = loader.reports();
+        self.unfinished_topics.lock().clone_from(loader.unfinished_topics());
         self.stored_version.store(loader.stored_version(), Ordering::Release);
         self.applied_version.store(image.version(), Ordering::Release);
         if reports.is_empty() {
             self.ready_version.store(image.version(), Ordering::Release);
         }
         self.changed.notify();
-        Remaining { reports, needs_retry: loader.needs_retry() }
+        let next_round_in = if loader.unfinished_topics().is_empty() {
+            loader.needs_retry().then_some(RETRY_INTERVAL)
+        } else {
+            Some(Duration::ZERO)
+        };
+        Remaining { reports, next_round_in }
     }
 }

@@ -33,6 +33,9 @@ use crate::types::{NodeId, Offset, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::{sync, trace};
 
+/// Creating a replica takes a few milliseconds, and new leaders wait for the end of a round.
+const MAX_NEW_REPLICAS_PER_ROUND: usize = 256;
+
 /// Tracks the differences between the metadata and the replicas on this node.
 pub(super) struct ReplicaLoader {
     env: Arc<Environment>,
@@ -41,6 +44,8 @@ pub(super) struct ReplicaLoader {
     state: NodeState,
     node_epoch: Option<NodeEpoch>,
     withheld: SortedMap<PartitionId, Withheld>,
+    /// The topics with new replicas that the latest round has left for the next one.
+    unfinished_topics: SortedSet<TopicId>,
     /// Whether directories of deleted topics or removed replicas may exist.
     has_strays: bool,
     /// The deleted topics whose files were last seen being removed in the background. They are strays after that.
@@ -74,6 +79,7 @@ impl ReplicaLoader {
             state,
             node_epoch: None,
             withheld,
+            unfinished_topics: SortedSet::new(),
             has_strays: true,
             removals: SortedSet::new(),
             has_stale_config: false,
@@ -145,6 +151,10 @@ impl ReplicaLoader {
         reports
     }
 
+    pub(super) const fn unfinished_topics(&self) -> &SortedSet<TopicId> {
+        &self.unfinished_topics
+    }
+
     /// Returns `true` if applying the same image again could make progress.
     pub(super) fn needs_retry(&self) -> bool {
         let has_stale_state =
@@ -177,7 +187,13 @@ impl ReplicaLoader {
                 changed.push(topic);
             }
         }
-        self.open_assigned(&changed, &current);
+        let mut unopened = self.find_unopened(&changed, &current);
+        // A starting node must find all its losses before it is unfenced.
+        let is_first_image = previous.version() == 0;
+        if !is_first_image {
+            unopened = self.select_for_round(unopened);
+        }
+        self.open_replicas(unopened);
         let mut updated = Vec::new();
         for metadata in &changed {
             if let Some(topic) = self.update_topic(image, metadata, &current, reconfigure_all) {
@@ -202,17 +218,16 @@ impl ReplicaLoader {
         // Deleting files can be slow, so do it after publishing the new leaders to clients.
         self.close_unassigned(image);
         self.remove_strays(image);
-        let is_first_image = previous.version() == 0;
         if is_first_image {
             self.log_manager.metrics().report_recoveries();
         }
     }
 
-    /// Returns `true` if `topic` has changed since the `previous` image, or has a withheld replica.
+    /// Returns `true` if `topic` has changed since the `previous` image, or has a replica that is not in use yet.
     fn needs_update(&self, previous: &MetadataImage, topic: &TopicImage) -> bool {
         // Images share their unchanged topics, so the same address means that nothing changed.
         let is_unchanged = previous.topic_by_id(topic.id).is_some_and(|old| std::ptr::eq(old, topic));
-        if !is_unchanged {
+        if !is_unchanged || self.unfinished_topics.contains(&topic.id) {
             return true;
         }
         let mut withheld = self.withheld.range(PartitionId::new(topic.id, 0)..=PartitionId::new(topic.id, u32::MAX));
@@ -390,9 +405,20 @@ impl ReplicaLoader {
         !self.has_strays
     }
 
-    /// Opens the replicas that are assigned to this node but not open, and adds them to `withheld`.
-    fn open_assigned(&mut self, topics: &[&TopicImage], current: &Topics) {
-        let mut requests = self.find_unopened(topics, current);
+    /// Returns the offline replicas and a limited number of new ones, those of small topics first. Notes the topics of
+    /// the rest. To other nodes, a replica that waits for a later round is like one on a node with lagging metadata.
+    fn select_for_round<'a>(&mut self, unopened: Vec<PartitionToOpen<'a>>) -> Vec<PartitionToOpen<'a>> {
+        let (mut offline, mut new): (Vec<_>, Vec<_>) =
+            unopened.into_iter().partition(|request| self.withheld.contains_key(&request.id()));
+        new.sort_by_key(|request| request.metadata.partitions.len());
+        let rest = new.split_off(new.len().min(MAX_NEW_REPLICAS_PER_ROUND));
+        self.unfinished_topics = rest.iter().map(|request| request.metadata.id).collect();
+        new.append(&mut offline);
+        new
+    }
+
+    /// Opens replicas, and adds them to `withheld`.
+    fn open_replicas(&mut self, mut requests: Vec<PartitionToOpen<'_>>) {
         // Opening a replica recreates its missing files, which hides that it lost data. Persist the loss first.
         let mut suspect = SortedSet::new();
         for request in &requests {

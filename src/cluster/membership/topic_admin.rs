@@ -24,11 +24,21 @@ pub(super) struct TopicAdmin<'a> {
 impl TopicAdmin<'_> {
     /// Executes a command, and waits until this node has applied the metadata that the reply reflects.
     pub(super) async fn execute(&self, command: Command) -> Result<Reply> {
+        let growing_topic = match &command {
+            Command::CreateTopic { name, .. }
+            | Command::EnsureTopic { name, .. }
+            | Command::AddPartitions { name, .. } => Some(name.clone()),
+            _ => None,
+        };
         let reply = self.send(command).await;
         // Wait after a rejection too: after `TopicExists`, for example, this node should know the topic. Skip the wait
         // only if the controller or the network has failed.
-        if !reply.as_ref().is_err_and(is_unavailable) {
-            self.sync().await?;
+        if reply.as_ref().is_err_and(is_unavailable) {
+            return reply;
+        }
+        self.sync().await?;
+        if let Some(topic) = growing_topic {
+            self.publisher.wait_for_replicas(&topic, self.deadline).await?;
         }
         reply
     }
