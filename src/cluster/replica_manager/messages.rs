@@ -59,13 +59,12 @@ pub(super) fn encode_response(partition_index: u32, response: Result<PartitionRe
         Err(error) => return FetchPartitionData { error: Some(error), ..empty },
     };
     let PartitionResponse { summary, fully_replicated_offset, required, tombstone_horizon, .. } = response;
-    let starts = FetchPartitionData { log_start_offset: Some(summary.log_start_offset), ..empty };
-    let starts = encode_tier(starts, response.tier);
     let diverging_epoch = match summary.decision {
         FetchDecision::Diverging { epoch, end_offset } => Some(EpochEndOffset { epoch: Some(epoch), end_offset }),
         FetchDecision::Serve | FetchDecision::OutOfRange => None,
     };
-    FetchPartitionData {
+    let mut data = FetchPartitionData {
+        log_start_offset: Some(summary.log_start_offset),
         high_watermark: Some(summary.high_watermark),
         log_end_offset: Some(summary.log_end_offset),
         fully_replicated_offset: Some(fully_replicated_offset),
@@ -74,14 +73,11 @@ pub(super) fn encode_response(partition_index: u32, response: Result<PartitionRe
         is_out_of_range: summary.decision == FetchDecision::OutOfRange,
         diverging_epoch,
         records: response.records,
-        ..starts
-    }
-}
-
-/// Moves the local log start offset to its own field, so that a follower that ignores the tier never adopts it.
-fn encode_tier(mut data: FetchPartitionData, tier: Option<LeaderTier>) -> FetchPartitionData {
-    if let Some(tier) = tier {
-        data.local_log_start_offset = data.log_start_offset;
+        ..empty
+    };
+    if let Some(tier) = response.tier {
+        // The local log start offset has its own field, so that a follower that ignores the tier never adopts it.
+        data.local_log_start_offset = Some(summary.log_start_offset);
         data.log_start_offset = Some(tier.log_start);
         data.tier_id = tier.id;
         data.tiered_offset = Some(tier.tiered_offset);
@@ -91,18 +87,15 @@ fn encode_tier(mut data: FetchPartitionData, tier: Option<LeaderTier>) -> FetchP
     data
 }
 
-/// Returns `summary` with the local log start offset, and the tier.
-fn decode_tier(data: &FetchPartitionData, mut summary: FetchResponse) -> Result<(FetchResponse, Option<LeaderTier>)> {
-    let Some(tiered_offset) = data.tiered_offset else { return Ok((summary, None)) };
-    let tier = LeaderTier {
+/// Returns `None` if the partition is not tiered.
+fn decode_tier(data: &FetchPartitionData) -> Option<LeaderTier> {
+    Some(LeaderTier {
         id: data.tier_id,
-        log_start: summary.log_start_offset,
-        tiered_offset,
+        log_start: data.log_start_offset?,
+        tiered_offset: data.tiered_offset?,
         evictable_end: data.evictable_offset.unwrap_or_default(),
         fault: data.tier_fault,
-    };
-    summary.log_start_offset = require(data.local_log_start_offset, "local log start offset")?;
-    Ok((summary, Some(tier)))
+    })
 }
 
 pub(super) fn decode_response(data: FetchPartitionData) -> Result<PartitionResponse> {
@@ -116,13 +109,17 @@ pub(super) fn decode_response(data: FetchPartitionData) -> Result<PartitionRespo
         None if data.is_out_of_range => FetchDecision::OutOfRange,
         None => FetchDecision::Serve,
     };
-    let summary = FetchResponse {
+    let mut summary = FetchResponse {
         decision,
         log_start_offset: require(data.log_start_offset, "log start offset")?,
         log_end_offset: require(data.log_end_offset, "log end offset")?,
         high_watermark: require(data.high_watermark, "high watermark")?,
     };
-    let (summary, tier) = if cfg!(feature = "tiering") { decode_tier(&data, summary)? } else { (summary, None) };
+    let tier = if cfg!(feature = "tiering") { decode_tier(&data) } else { None };
+    if tier.is_some() {
+        // The replication protocol sees only the records on the leader's disk.
+        summary.log_start_offset = require(data.local_log_start_offset, "local log start offset")?;
+    }
     let fully_replicated_offset = data.fully_replicated_offset.unwrap_or_default();
     let required = match data.required_epoch {
         Some(EpochEndOffset { epoch: Some(epoch), end_offset }) => Some(CatchUpPoint { epoch, offset: end_offset }),

@@ -251,7 +251,7 @@ impl ReplicaManager {
         let (sender, finished) = mpsc::channel();
         let mut jobs = Vec::new();
         for replica in replicas {
-            // In a simulation, queued writes stand in for a stalled one.
+            // Without threads, change the role here, unless queued writes simulate a stalled disk.
             if !has_threads && !replica.io().writes.is_busy() {
                 replica.finish_role_change();
                 continue;
@@ -265,7 +265,10 @@ impl ReplicaManager {
             }));
         }
         drop(sender);
-        while has_threads && finished.recv_timeout(MAX_ROLE_CHANGE_WAIT).is_ok() {}
+        if has_threads {
+            // Ends when all jobs have dropped their senders, or none has finished within the timeout.
+            while let Ok(()) = finished.recv_timeout(MAX_ROLE_CHANGE_WAIT) {}
+        }
         for job in jobs.into_iter().filter(|job| !job.is_finished()) {
             let topics = Arc::clone(self.log_manager.topics());
             self.scheduler.executor().spawn_detached(Box::pin(async move {

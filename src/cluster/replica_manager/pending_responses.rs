@@ -45,17 +45,13 @@ impl PendingResponses {
 
     /// Adds the response for a partition, in place of any earlier one.
     pub(super) fn insert(&mut self, id: PartitionId, response: Result<PartitionResponse>, now: MonotonicTime) {
-        let due_at = match &response {
-            Ok(update) if !update.changes_position() => match update.required {
-                // Commits wait for a follower that has yet to reach the required catch-up point.
-                Some(_) => now,
-                None => now.after(OFFSET_UPDATE_DELAY),
-            },
-            Ok(_) | Err(_) => {
-                self.are_urgent = true;
-                now
-            }
-        };
+        let offset_update = response.as_ref().ok().filter(|response| !response.changes_position());
+        if offset_update.is_none() {
+            self.are_urgent = true;
+        }
+        // An update that requires the follower to catch up is never held back, because commits wait for that.
+        let can_hold_back = offset_update.is_some_and(|update| update.required.is_none());
+        let due_at = if can_hold_back { now.after(OFFSET_UPDATE_DELAY) } else { now };
         if let Some(pending) = self.by_partition.get_mut(&id) {
             *pending.response = response;
             pending.due_at = pending.due_at.min(due_at);

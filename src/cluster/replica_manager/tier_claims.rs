@@ -64,6 +64,7 @@ impl TierClaims {
         executor.run_blocking(move || replica.lead_after_claim(claim)).await;
     }
 
+    /// Returns the first offset that the election may have lost, or `None` if the replica no longer needs `claim`.
     async fn adopt_uploads(&self, replica: &Arc<ClusterReplica>, claim: TierClaim) -> Result<Option<Offset>> {
         let gate = replica.tier_access().gate(replica.partition())?;
         let prefix = PartitionPrefix { tier: claim.tier, partition: replica.partition().name().partition };
