@@ -44,7 +44,7 @@ pub(crate) struct AppendOptions {
     pub(crate) transactional_id: Option<Arc<str>>,
     pub(crate) topic_id: TopicId,
     pub(crate) leader_epoch: Option<LeaderEpoch>,
-    /// Set for the batch of an appender.
+    /// Set for a conditional append, which only the public `Appender` makes.
     pub(crate) condition: Option<AppendCondition>,
     /// Limits the wait for the transaction coordinator.
     pub(crate) deadline: MonotonicTime,
@@ -102,24 +102,6 @@ impl LeaderAppender {
         }))
     }
 
-    /// Returns the result for a batch whose append failed with `error`. An unmet condition is confirmed first.
-    fn reject(
-        &self,
-        replica: &Arc<Replica>,
-        header: &BatchHeader,
-        options: &AppendOptions,
-        error: Error,
-    ) -> Result<Attempt> {
-        let Error::LogEndOffsetMismatch { expected, actual } = error else { return Err(error) };
-        let partition = replica.partition().name().partition;
-        let query =
-            PartitionQuery { topic_id: options.topic_id, partition, leader_epoch: options.leader_epoch, spec: () };
-        let mismatch = Mismatch { replica: Arc::clone(replica), query, header: *header, expected, actual };
-        let reads = Arc::clone(&self.reads);
-        let task = self.reads.executor().spawn(async move { mismatch.resolve(&reads).await });
-        Ok(Box::pin(task))
-    }
-
     /// The job of [`Self::append`].
     fn append_now(
         &self,
@@ -142,8 +124,15 @@ impl LeaderAppender {
             return Ok(self.start_transaction(replica, batch, start, options));
         }
         match self.append_untrusted(replica, &batch, &options) {
-            // The error of a pipelined batch is never final, so it needs no confirmation.
-            Err(error) if !is_pipelined => self.reject(replica, &header, &options, error),
+            // Find out why the condition is not met. A pipelined batch skips this, because its error is never final.
+            Err(Error::LogEndOffsetMismatch { expected, actual }) if !is_pipelined => {
+                let AppendOptions { topic_id, leader_epoch, .. } = options;
+                let query = PartitionQuery { topic_id, partition: partition.name().partition, leader_epoch, spec: () };
+                let mismatch = Mismatch { replica: Arc::clone(replica), query, header, expected, actual };
+                let reads = Arc::clone(&self.reads);
+                let task = self.reads.executor().spawn(async move { mismatch.resolve(&reads).await });
+                Ok(Box::pin(task))
+            }
             result => result,
         }
     }

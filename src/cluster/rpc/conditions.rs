@@ -1,8 +1,12 @@
-//! The conditions of appenders' batches: their encoding, and the leader's response if one is not met.
+//! Conditional appends, with which an `Appender` requires its batch to start at a given offset: the encoding of the
+//! conditions, and the leader's response if one is not met.
 //!
 //! The producer state that identifies a duplicate can expire, and its snapshots keep only the last batch. The leader
-//! therefore reads what is committed in the batch's place. It acknowledges the batch itself, and reports another's as
-//! [`Error::AppendConflict`]. [`Error::LogEndOffsetMismatch`] says only that this attempt wrote nothing.
+//! therefore reads what is committed in the batch's place. It responds with:
+//!
+//! - an acknowledgement, if that is an earlier attempt of the same batch;
+//! - [`Error::AppendConflict`], if another producer wrote it;
+//! - otherwise [`Error::LogEndOffsetMismatch`], which says only that this attempt wrote nothing.
 
 use std::sync::Arc;
 
@@ -54,7 +58,8 @@ impl Mismatch {
         let Self { expected, actual, .. } = self;
         let partition = self.replica.partition().clone();
         let name = partition.name().clone();
-        if self.confirm(reads).await.is_err() {
+        let confirmation = self.confirm_log_end(reads).await;
+        if confirmation.is_err() {
             // The appender retries after this error, and knows that nothing was written.
             return Err(Error::NotLeader { partition: name });
         }
@@ -79,7 +84,7 @@ impl Mismatch {
             && stored.base_sequence() == self.header.base_sequence()
     }
 
-    async fn confirm(&self, reads: &ReadService) -> Result<()> {
+    async fn confirm_log_end(&self, reads: &ReadService) -> Result<()> {
         // The records that are in the way could still be truncated, and the appender could not read them yet.
         self.replica.committed(self.replica.partition().log_end_ticket()).await?;
         if self.expected >= self.actual {

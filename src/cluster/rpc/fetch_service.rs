@@ -100,14 +100,15 @@ impl Fetch<'_> {
                 continue;
             }
             let Some(read) = requested_read(&mut self.session, slot, &self.request) else { continue };
-            if let Some(result) = self.start_read(slot, read, now).transpose() {
+            let immediate_result = self.read_or_queue(slot, read, now).transpose();
+            if let Some(result) = immediate_result {
                 self.on_result(slot, &read.query, result);
             }
         }
     }
 
     /// Returns the result if it needs no disk access, and otherwise passes the read to a worker.
-    fn start_read(&mut self, slot: usize, read: ConsumerRead, now: MonotonicTime) -> Result<Option<RawFetch>> {
+    fn read_or_queue(&mut self, slot: usize, read: ConsumerRead, now: MonotonicTime) -> Result<Option<RawFetch>> {
         let topics = &self.service.topics;
         let FetchSpec { offset, last_epoch, max_bytes, .. } = read.query.spec;
         let options = ReadOptions::new().isolation_level(read.isolation);
@@ -148,10 +149,13 @@ impl Fetch<'_> {
         let Some(partition) = self.session.partition(slot) else { return };
         // A suspended partition is not read again until the consumer lists it with a new position.
         partition.is_suspended = needs_consumer_action(query, &result);
-        // The consumer may have asked for a result even without records. Hold back a routing error if the request can
-        // wait, because new metadata may resolve it.
-        let is_expected = partition.expects_result && (result.is_ok() || self.request.max_wait.is_zero());
-        let should_send = partition.is_suspended || is_expected;
+        let should_send = match &result {
+            _ if partition.is_suspended => true,
+            // There are no records, but the consumer may have asked for the offsets.
+            Ok(_) => partition.expects_result,
+            // Hold back a routing error if the request can wait, because new metadata may resolve it.
+            Err(_) => partition.expects_result && self.request.max_wait.is_zero(),
+        };
         if result.is_ok() {
             partition.expects_result = false;
         }

@@ -88,7 +88,7 @@ struct Entry {
     session: Option<FetchSession>,
 }
 
-/// The part of the cache that one owner has.
+/// A part of the cache, such as that of one owner.
 #[derive(Default)]
 struct Share {
     sessions: usize,
@@ -128,18 +128,16 @@ impl SessionCache {
         state.evict_idle(now);
         let is_owner = state.entries.get(&request.session_id).is_some_and(|entry| entry.owner == owner);
 
-        let is_full_request = request.session_epoch == INITIAL_EPOCH || request.session_epoch == FINAL_EPOCH;
-        let mut session = if is_full_request {
-            if is_owner {
-                state.remove(request.session_id);
+        let mut session = match request.session_epoch {
+            epoch @ (INITIAL_EPOCH | FINAL_EPOCH) => {
+                if is_owner {
+                    state.remove(request.session_id);
+                }
+                let id = if epoch == INITIAL_EPOCH { state.open(owner, topic_key, added, now) } else { None };
+                FetchSession::new(id, &self.executor, &self.topics)
             }
-            let id =
-                if request.session_epoch == INITIAL_EPOCH { state.open(owner, topic_key, added, now) } else { None };
-            FetchSession::new(id, &self.executor, &self.topics)
-        } else if is_owner {
-            state.resume(request, topic_key, added, now)?
-        } else {
-            return Err(SessionError::NotFound);
+            _ if is_owner => state.resume(request, topic_key, added, now)?,
+            _ => return Err(SessionError::NotFound),
         };
         drop(state);
         session.apply(request);
@@ -236,7 +234,7 @@ impl State {
             return;
         }
         self.next_eviction = now.after(EVICTION_INTERVAL);
-        let is_crowded = self.entries.len() > MAX_SESSIONS / 2 || self.total_size > MAX_PARTITIONS / 2;
+        let is_crowded = Share { sessions: self.entries.len(), size: self.total_size }.exceeds_half();
         let mut idle = Vec::new();
         for (&id, entry) in &self.entries {
             let is_unconfirmed = entry.next_epoch == next_epoch(INITIAL_EPOCH);

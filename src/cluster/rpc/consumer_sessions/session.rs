@@ -198,6 +198,7 @@ impl FetchSession {
 
         let ready = mem::take(&mut self.changes.state.lock().ready);
         let mut slots = Vec::with_capacity(ready.len());
+        let is_watching = self.is_watching();
         // Start at `next_slot`, and wrap around.
         for range in [self.next_slot..usize::MAX, 0..self.next_slot] {
             for &slot in ready.range(range) {
@@ -205,7 +206,7 @@ impl FetchSession {
                 if partition.is_suspended {
                     continue;
                 }
-                if self.topics_subscription.is_some() && partition.subscription.is_none() {
+                if is_watching && partition.subscription.is_none() {
                     partition.subscription = partition.subscribe(&self.topics, self.changes.waker(Some(slot)));
                 }
                 slots.push(slot);
@@ -217,7 +218,7 @@ impl FetchSession {
     /// Marks all slots as ready if the topics have changed, because any replica may have been replaced.
     fn check_topics(&mut self) {
         let version = Some(self.topics.version());
-        if self.topics_subscription.is_none() || self.topics_version == version {
+        if !self.is_watching() || self.topics_version == version {
             return;
         }
         self.topics_version = version;
@@ -288,7 +289,7 @@ impl FetchSession {
 
     /// Waits until `deadline`, or until something may have changed since the last [`Self::take_ready`].
     pub(crate) async fn wait(&mut self, deadline: MonotonicTime) {
-        if self.topics_subscription.is_none() {
+        if !self.is_watching() {
             // Changes have gone unnoticed so far, so the caller must read once more before it can wait.
             self.start_watching();
             return;
@@ -300,6 +301,10 @@ impl FetchSession {
     /// Returns a waker that ends [`Self::wait`].
     pub(crate) fn waker(&self) -> Waker {
         self.changes.waker(None)
+    }
+
+    const fn is_watching(&self) -> bool {
+        self.topics_subscription.is_some()
     }
 
     fn start_watching(&mut self) {

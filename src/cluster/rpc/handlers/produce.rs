@@ -107,6 +107,7 @@ impl ProduceHandler {
         request.wait(&self.executor, result_count + 1, MAX_RESPONSE_DELAY).await;
         request.wait(&self.executor, batch_count, MAX_STRAGGLER_WAIT).await;
         if self.continuations.is_full() {
+            // There is no room to continue the request later, so wait for all results now.
             request.wait(&self.executor, batch_count, deadline.since(self.executor.now())).await;
         }
         let mut response = request.to_response(self.node);
@@ -139,7 +140,9 @@ pub(crate) struct Continuations {
 impl Continuations {
     pub(crate) fn new(router: &Router) -> Arc<Self> {
         // An id from before a restart must not return the results of another request.
-        Arc::new(Self { next_id: AtomicU64::new(router.incarnation() / 2), requests: Mutex::default() })
+        // Starting in the lower half of the range keeps the ids from reaching `u64::MAX`, which encodes `None`.
+        let first_id = router.incarnation() / 2;
+        Arc::new(Self { next_id: AtomicU64::new(first_id), requests: Mutex::default() })
     }
 
     fn is_full(&self) -> bool {

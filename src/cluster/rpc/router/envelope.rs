@@ -18,7 +18,7 @@
 //!
 //! A rejection ends with the 16-byte ids of any metadata logs whose clusters were recovered into new ones.
 //!
-//! Version 1 continues with a `u64` session id and the fields of the [`Body`]. The callee gives each caller a
+//! Any other frame continues with a `u64` session id and the fields of the [`Body`]. The callee gives each caller a
 //! *session*, in which it remembers that caller's outstanding calls. The checksum also covers record batches, because
 //! their own CRC excludes the base offset and the leader epoch.
 
@@ -163,7 +163,7 @@ pub(super) fn response_len(response: &RawResponse) -> usize {
 #[derive(Debug)]
 pub(super) enum Decoded {
     Envelope(Envelope),
-    /// The sender has another protocol version, or is foreign.
+    /// The sender has another protocol version, or belongs to another cluster.
     Incompatible(CallId),
     /// The sender found this node's call incompatible with its own version or cluster.
     Rejection {

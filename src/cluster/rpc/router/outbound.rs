@@ -103,7 +103,8 @@ impl Outbound {
         if self.session == NO_SESSION { self.probe(id) } else { self.request(id, now) }
     }
 
-    /// Returns the time until the first probe of a call. The long polls of an idle cluster thus need only one each.
+    /// Returns the time until the first probe of a call. It is over half of the expected duration, so that a long poll
+    /// of an idle cluster ends before its second probe.
     pub(super) fn first_probe_delay(&self, request: &RawRequest) -> Duration {
         let expected = self.durations.get(&request.api_key).copied().unwrap_or_default();
         (expected * 3 / 5).clamp(MIN_PROBE_DELAY, MAX_PROBE_DELAY)
@@ -146,14 +147,12 @@ impl Outbound {
                     let duration = if call.attempt == 0 { now.since(call.started_at) } else { Duration::ZERO };
                     self.durations.insert(call.request.api_key, duration);
                 }
-                if let Some(waker) = self.finish(id, Outcome::Response(response)) {
-                    effects.wake.push(waker);
-                }
+                let waker = self.finish(id, Outcome::Response(response));
+                effects.wake.extend(waker);
             }
             Reply::Expired => {
-                if let Some(waker) = self.finish(id, Outcome::Unknown) {
-                    effects.wake.push(waker);
-                }
+                let waker = self.finish(id, Outcome::Unknown);
+                effects.wake.extend(waker);
             }
             // The peer has not received the request.
             Reply::Missing { attempt } => {
