@@ -48,7 +48,7 @@ impl DuplicateDetector {
     }
 }
 
-/// The outcome if two processes connect with the same id, and neither is known to be foreign.
+/// The outcome if two processes connect with the same id, and neither is known to belong to another cluster.
 pub(super) enum Conflict {
     /// Both count as the same node of this cluster, so the second must give up unless the first disconnects.
     Duplicate,
@@ -66,22 +66,22 @@ impl Conflict {
         second: Option<&ClusterIdentity>,
     ) -> Self {
         let [own, first, second] = [own, first, second].map(Known::of);
-        let can_check_both = own >= first && own >= second;
-        if !can_check_both {
-            return Self::Undecided;
-        }
-        if second > first {
-            return Self::SecondIsMember;
-        }
-        match (own, second) {
+        if own < first.max(second) {
+            // This node knows too little to check what the processes claim.
+            Self::Undecided
+        } else if second > first {
+            Self::SecondIsMember
+        } else if second == Known::Nothing && own != Known::Nothing {
             // This node has joined a cluster, and the second process may be about to join another.
-            (Known::ClusterId | Known::LogId, Known::Nothing) => Self::Undecided,
-            _ => Self::Duplicate,
+            Self::Undecided
+        } else {
+            Self::Duplicate
         }
     }
 }
 
-/// The part of its cluster's identity that a transport knows, and can therefore check in a peer.
+/// The part of its cluster's identity that a transport knows, and can therefore check in a peer. Each variant
+/// includes the ones before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Known {
     Nothing,

@@ -151,7 +151,7 @@ impl Shared {
             let error = match self.connect() {
                 Ok(writer) => {
                     backoff.reset();
-                    self.report(None);
+                    self.set_error(None);
                     match self.write_until_closed(writer) {
                         Ok(()) => return,
                         Err(error) => error,
@@ -160,7 +160,7 @@ impl Shared {
                 Err(error) => error,
             };
             self.discard_socket_and_queue();
-            self.report(Some(&error.to_string()));
+            self.set_error(Some(&error.to_string()));
             self.wait_before_reconnecting(backoff.next_delay(), &mut random);
         }
     }
@@ -250,6 +250,7 @@ impl Shared {
                 self.duplicates.record_rejections(since, sent_at, peer_timeout);
             }
             (RejectionKind::Foreign, Priority::Control) => {
+                // The peer belongs to another cluster. Its answers to these frames tell this node's router so.
                 let frames = self.state.lock().take_next_write();
                 // The reason for the rejection matters more than lost frames.
                 let _ = connection.write_last_frames(&frames);
@@ -289,13 +290,14 @@ impl Shared {
         self.wait_and_lock(CHECK_INTERVAL.min(keep_alive_interval), |state| !state.queue.is_empty())
     }
 
-    /// Records the state of the connection, and logs it if it has changed.
-    fn report(&self, error: Option<&str>) {
-        let has_changed = self.update(|state| {
-            let previous = std::mem::replace(&mut state.error, error.map(str::to_owned));
-            previous.as_deref() != error && !state.is_closed
-        });
-        if has_changed {
+    /// Records why the link is not connected, or `None` if it is, and logs any change.
+    fn set_error(&self, error: Option<&str>) {
+        let mut state = self.state.lock();
+        let should_log = state.error.as_deref() != error && !state.is_closed;
+        state.error = error.map(str::to_owned);
+        drop(state);
+        self.changed.notify_all();
+        if should_log {
             let Self { to, addresses, priority, .. } = self;
             trace::connection(self.settings.node, error, || {
                 format!("{priority:?} connection to node {to} at {}", addresses.join(" or "))

@@ -191,11 +191,11 @@ impl Shared {
             Ok(request) => request,
             Err(error) => return Err(self.reject(&mut connection, &error.into())),
         };
-        let Err(rejection) = self.peers.attach(&request, connection_id, socket) else {
-            return Ok((connection, request));
-        };
+        let attached = self.peers.attach(&request, connection_id, socket);
+        let Err(rejection) = attached else { return Ok((connection, request)) };
         let error = self.reject(&mut connection, &rejection);
         if rejection.kind == RejectionKind::Foreign {
+            // The router answers these frames with rejections, which tell the sender that it is in another cluster.
             let mut reader = connection.into_last_frames();
             while let Ok(frame) = reader.read() {
                 self.deliver(&request, frame);

@@ -1,6 +1,7 @@
 //! The peers, their addresses and their connections.
 //!
 //! Only the application decides which node ids may be peers. The network supplies nothing but their addresses.
+//! A *foreign* peer belongs to another cluster.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -249,7 +250,7 @@ impl Peers {
         }
         if let Some(peer) = state.peers.get_mut(&from) {
             check_cluster(state.cluster.as_ref(), request)?;
-            peer.check_same_process(state.cluster.as_ref(), request)?;
+            peer.resolve_process_conflict(state.cluster.as_ref(), request)?;
         }
         if origin.address.is_some() && self.is_allowed(state, from) {
             let addresses = Addresses { announced: origin.address.clone(), ..state.addresses(from) };
@@ -330,7 +331,7 @@ impl Peer {
 
     /// Fails if another process is connected as this peer. Two processes would otherwise keep replacing each other's
     /// connections. A process that may be foreign is disconnected instead, if the new one is not.
-    fn check_same_process(&mut self, own: Option<&ClusterIdentity>, request: &Request) -> Result<(), Rejection> {
+    fn resolve_process_conflict(&mut self, own: Option<&ClusterIdentity>, request: &Request) -> Result<(), Rejection> {
         for incoming in &mut self.incoming {
             let Ok(current) = incoming else { continue };
             if current.incarnation == request.origin.incarnation {
