@@ -56,16 +56,13 @@ impl HangingTransactions {
         loop {
             let version = self.topics.version();
             let image = self.metadata.image();
-            let latest_unclean_epochs: Vec<_> = match image.topic(STATE_TOPIC) {
-                Some(topic) => topic.partitions.iter().filter_map(|partition| partition.unclean_leader_epoch).collect(),
-                None => Vec::new(),
-            };
+            let latest_unclean_epochs = unclean_coordinator_epochs(&image);
             if latest_unclean_epochs != state_topic_unclean_epochs {
                 // A coordinator may have forgotten any transaction that is open now, so list them all again.
                 state_topic_unclean_epochs = latest_unclean_epochs;
                 suspects.clear();
             }
-            suspects = self.find_suspects(&image, !state_topic_unclean_epochs.is_empty(), suspects);
+            suspects = self.find_suspects(&image, suspects);
             if suspects.values().all(|suspects| suspects.transactions.is_empty()) {
                 self.topics.changed().until_true(|| self.topics.version() != version).await;
                 continue;
@@ -82,13 +79,13 @@ impl HangingTransactions {
 
     /// Lists the open transactions of each affected partition once per leader epoch, and drops those that have ended.
     /// A partition is affected if this node leads it, and it or `__transaction_state` has had an unclean election. So
-    /// is a sole replica, because no election reveals damage that its recovery takes for an unsynced tail.
+    /// is a sole replica, which can lose a marker without an election if recovery truncates a damaged tail.
     fn find_suspects(
         &self,
         image: &MetadataImage,
-        state_topic_had_unclean_election: bool,
         mut previous: SortedMap<PartitionId, Suspects>,
     ) -> SortedMap<PartitionId, Suspects> {
+        let state_topic_had_unclean_election = !unclean_coordinator_epochs(image).is_empty();
         let mut suspects = SortedMap::new();
         // Skip topics that were found on disk and have not been configured since (`imported`). Also skip producer ids
         // that the controller did not allocate. The application is responsible for ending those transactions.
@@ -212,4 +209,10 @@ impl HangingTransactions {
         }
         Ok(())
     }
+}
+
+/// Returns the epoch of the latest unclean election of each partition of `__transaction_state` that has had one.
+fn unclean_coordinator_epochs(image: &MetadataImage) -> Vec<LeaderEpoch> {
+    let Some(topic) = image.topic(STATE_TOPIC) else { return Vec::new() };
+    topic.partitions.iter().filter_map(|partition| partition.unclean_leader_epoch).collect()
 }

@@ -115,7 +115,8 @@ impl ClusterTransactions {
                 Err(Error::Other(OtherError::ConcurrentTransactions)) if retry_at < deadline => {
                     executor.sleep_until(retry_at).await;
                 }
-                result => return result?,
+                Err(error) => return Err(error),
+                Ok(final_result) => return final_result,
             }
         }
     }
