@@ -153,6 +153,7 @@ fn lock_directory(
     let meta = log_dir.read_meta_properties()?;
     if let Err(error) = check_meta_properties(&log_dir.directory, meta.as_ref(), cluster_id) {
         if may_be_unused && ClusterDirectory::is_unused(&log_dir)? {
+            // Forget the mistyped id, as if the directory were new.
             return Ok((log_dir, None));
         }
         return Err(error);

@@ -101,21 +101,23 @@ impl TieringConfig {
         self.object_bytes.min(DEFAULT_OBJECT_BYTES).div_ceil(16)
     }
 
-    /// Returns the number of entries in a page, which is 1,024 unless that would make a page larger than an object.
+    /// Returns the number of entries in a page of a manifest: 1,024, unless the page would be larger than an object.
     pub(crate) fn page_entries(&self) -> usize {
-        (self.object_bytes / 256).clamp(2, 1024) as usize
+        const ESTIMATED_ENTRY_BYTES: u64 = 256;
+        (self.object_bytes / ESTIMATED_ENTRY_BYTES).clamp(2, 1024) as usize
     }
 
     pub(crate) fn validate(&self) -> Result<()> {
         let limits = [
-            ("reader_threads", self.reader_threads as u64, MAX_THREADS as u64),
-            ("copier_threads", self.copier_threads as u64, MAX_THREADS as u64),
-            ("max_copy_bytes_per_second", self.max_copy_bytes_per_second.unwrap_or(1), u64::MAX),
-            ("max_fetch_bytes_per_second", self.max_fetch_bytes_per_second.unwrap_or(1), u64::MAX),
-            ("cache_bytes", self.cache_bytes, u64::MAX),
-            ("object_bytes", self.object_bytes, 1 << 30),
+            ("reader_threads", Some(self.reader_threads as u64), MAX_THREADS as u64),
+            ("copier_threads", Some(self.copier_threads as u64), MAX_THREADS as u64),
+            ("max_copy_bytes_per_second", self.max_copy_bytes_per_second, u64::MAX),
+            ("max_fetch_bytes_per_second", self.max_fetch_bytes_per_second, u64::MAX),
+            ("cache_bytes", Some(self.cache_bytes), u64::MAX),
+            ("object_bytes", Some(self.object_bytes), 1 << 30),
         ];
         for (setting, value, max) in limits {
+            let Some(value) = value else { continue };
             if !(1..=max).contains(&value) {
                 let reason = format!("must be between 1 and {max}, got {value}");
                 return Err(Error::InvalidConfig { setting, reason });

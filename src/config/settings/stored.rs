@@ -117,6 +117,7 @@ impl TopicConfig {
             self.overrides.remove(INTERNAL_SEGMENT_BYTES);
         }
         if self.has_empty_policy() && EMPTY_POLICY_KEYS.contains(&setting.key) {
+            // The empty policy would hide the new value, so replace it with the three settings that it stands for.
             for related in EMPTY_POLICY_KEYS.into_iter().filter_map(table::find) {
                 self.update_override(related);
             }
@@ -138,6 +139,7 @@ impl TopicConfig {
     pub(super) fn remove_override(&mut self, setting: &Setting) -> Result<()> {
         let removed = self.overrides.remove(setting.key);
         if removed.is_some() {
+            // Derive the fields again from the remaining values.
             self.validate_representable()?;
             *self = Self::from_stored(self.to_stored())?;
         }
