@@ -281,16 +281,15 @@ impl ConsumerBuilder {
         self.start_offset.validate()?;
         check_group_id(&self.group)?;
         let mut fetcher = Fetcher::new(Arc::clone(&self.node), self.options);
-        let settings = if self.partitions.is_empty() {
-            Some(self.member_settings()?)
-        } else {
+        let is_manual = !self.partitions.is_empty();
+        if is_manual {
             self.check_no_subscription()?;
             for (topic, partition) in &self.partitions {
                 let topic = self.node.find_topic(topic, Some(*partition))?;
                 fetcher.assignment_mut().assign_uninitialized(&topic, *partition)?;
             }
-            None
-        };
+        }
+        let settings = if is_manual { None } else { Some(self.member_settings()?) };
         if self.start_offset == StartOffset::Latest {
             // Refresh the metadata first. Otherwise, an existing partition that this node does not know yet would count
             // as new, and be read from the beginning.
@@ -301,7 +300,7 @@ impl ConsumerBuilder {
         }
         // Take the topic snapshot after the manual assignment, so that it includes those partitions.
         let mut initializer = PositionInitializer::new(self.start_offset, &self.node.local_topics().snapshot());
-        if settings.is_none() {
+        if is_manual {
             initializer.schedule_now();
         }
         let commits = CommitManager::new(self.enabled_auto_commit_interval(), fetcher.now());

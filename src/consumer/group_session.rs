@@ -95,10 +95,10 @@ impl GroupSession {
     /// Returns the identity for a transactional offset commit, or `None` if partitions are assigned manually. Where
     /// `member_identity` would fail, returns an identity with an empty member id, which the coordinator will reject.
     pub(super) fn identity_for_transaction(&self) -> Option<MemberIdentity> {
-        if let Ok(identity) = self.member_identity() {
-            return identity;
-        }
         let subscription = self.subscription.as_ref()?;
+        if let Some(identity) = subscription.identity() {
+            return Some(identity);
+        }
         let instance_id = subscription.settings.details.instance_id.clone();
         Some(MemberIdentity { member_id: String::new(), instance_id, epoch: Epoch::default() })
     }
@@ -121,8 +121,8 @@ impl GroupSession {
     pub(super) fn unknown_member_error(&self, member: String) -> Error {
         let reason = match self.membership() {
             Some(membership) => membership.diagnose(&member),
-            None if self.subscription.is_some() => MembershipProblem::NotJoined,
-            None => MembershipProblem::NotSubscribed,
+            None if self.is_manual() => MembershipProblem::NotSubscribed,
+            None => MembershipProblem::NotJoined,
         };
         Error::UnknownMemberId { group: self.group.clone(), member, reason }
     }
@@ -185,7 +185,8 @@ impl GroupSession {
                     subscription.unresolved.insert(topic_id, partition);
                     continue;
                 };
-                if let Ok(topic_partition) = fetcher.assignment_mut().assign_uninitialized(topic, partition) {
+                let result = fetcher.assignment_mut().assign_uninitialized(topic, partition);
+                if let Ok(topic_partition) = result {
                     assigned.push(topic_partition);
                 } else {
                     subscription.unresolved.insert(topic_id, partition);

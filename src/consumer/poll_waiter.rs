@@ -86,7 +86,8 @@ pub(super) fn poll_to(fetcher: &mut Fetcher, bound: &FetchBound, timeout: Durati
 /// Polls until records are available, `timeout` expires or the waker interrupts the wait.
 pub(super) fn poll(client: &mut impl Pollable, timeout: Duration) -> Result<ConsumerRecords> {
     let deadline = client.fetcher().now().after(timeout);
-    let mut waiter = PollWaiter { listener: None, driver: ClockDriver::until(deadline) };
+    let mut driver = ClockDriver::until(deadline);
+    let mut listener: Option<NodeListener> = None;
     loop {
         client.fetcher().clear_skip_limits();
         match client.poll_once()? {
@@ -105,7 +106,15 @@ pub(super) fn poll(client: &mut impl Pollable, timeout: Duration) -> Result<Cons
                     return Ok(ConsumerRecords::default());
                 }
                 let wake_at = client.next_wakeup(deadline);
-                waiter.register_or_wait(client.fetcher(), wake_at);
+                let fetcher = &*client.fetcher();
+                let scheduler = fetcher.node().scheduler();
+                let revision = fetcher.assignment().revision();
+                if listener.as_ref().is_some_and(|listener| listener.revision == revision) {
+                    scheduler.wait_with(fetcher.signal(), fetcher.next_check(wake_at), &mut driver);
+                } else {
+                    // Fetch once more before waiting, because the new listener has missed the changes so far.
+                    listener = Some(NodeListener { revision, _guard: scheduler.listen(fetcher.signal()) });
+                }
             }
         }
     }
@@ -123,31 +132,9 @@ pub(super) fn try_poll(client: &mut impl Pollable) -> Result<ConsumerRecords> {
     }
 }
 
-/// Holds the listener for the duration of one poll.
-struct PollWaiter {
-    listener: Option<NodeListener>,
-    driver: ClockDriver,
-}
-
 /// Raises the fetcher's signal on topic changes and at shutdown, until it is dropped.
 struct NodeListener {
     /// The assignment's change counter at the time of registration. The listener is stale once it advances.
     revision: u64,
     _guard: NodeListenerGuard,
-}
-
-impl PollWaiter {
-    /// Blocks until signalled or until `deadline`. If the listener is missing or stale, registers a new one and returns
-    /// immediately instead, so that the caller fetches again.
-    fn register_or_wait(&mut self, fetcher: &Fetcher, deadline: MonotonicTime) {
-        let revision = fetcher.assignment().revision();
-        let is_registered = self.listener.as_ref().is_some_and(|listener| listener.revision == revision);
-        if !is_registered {
-            let guard = fetcher.node().scheduler().listen(fetcher.signal());
-            self.listener = Some(NodeListener { revision, _guard: guard });
-            return;
-        }
-        let wake_at = fetcher.next_check(deadline);
-        fetcher.node().scheduler().wait_with(fetcher.signal(), wake_at, &mut self.driver);
-    }
 }

@@ -594,12 +594,7 @@ impl SubscriptionState {
             state.apply_metadata(topics);
         }
         self.remove_missing_partitions();
-        let mut assigned_topics = Vec::new();
-        for name in &self.assigned_topics {
-            if let Some(topic) = topics.get(name) {
-                assigned_topics.push(topic);
-            }
-        }
+        let assigned_topics: Vec<_> = self.assigned_topics.iter().filter_map(|name| topics.get(name)).collect();
         for topic in assigned_topics {
             self.assign_topic(topic);
         }

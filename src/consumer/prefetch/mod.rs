@@ -71,15 +71,14 @@ impl AssignedPartition for TopicPartitionState {
                 last_served_round: prefetch.last_served_round,
                 can_long_poll: prefetch.can_long_poll,
             }
-        } else if !self.paused
-            && let Some(buffered) = &prefetch.buffered
-        {
-            match buffered {
-                Buffered::Ready(Ok(fetched)) => Demand::Buffered { bytes: fetched.records.len() },
-                _ => Demand::Buffered { bytes: 0 },
-            }
-        } else {
+        } else if self.paused {
             Demand::Nothing
+        } else {
+            match &prefetch.buffered {
+                Some(Buffered::Ready(Ok(fetched))) => Demand::Buffered { bytes: fetched.records.len() },
+                Some(_) => Demand::Buffered { bytes: 0 },
+                None => Demand::Nothing,
+            }
         };
         Some((node, demand))
     }
