@@ -141,14 +141,7 @@ impl ProducerIdManager {
     /// Returns `true` if any local partition knows the producer.
     fn has_producer_state(&self, id: ProducerId) -> bool {
         let topics = self.topics.snapshot();
-        for topic in topics.values() {
-            for partition in topic.local_partitions() {
-                if partition.has_producer(id) {
-                    return true;
-                }
-            }
-        }
-        false
+        topics.values().any(|topic| topic.local_partitions().any(|partition| partition.has_producer(id)))
     }
 
     /// Skips past the highest producer id in any partition, which may have been copied from another log.

@@ -45,7 +45,7 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
             None => create_topic(image, name, id, config, Vec::new()),
         },
         Command::DeleteTopic { name } => delete_topic(existing_topic(image, &name)?),
-        Command::DeleteTopicById { id } => match image.topic_by_id(id) {
+        Command::DeleteTopicById { id } | Command::UnfollowTopic { id } => match image.topic_by_id(id) {
             Some(topic) => delete_topic(topic),
             None => Ok((Vec::new(), Reply::Conflict)),
         },
@@ -90,7 +90,6 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
             Ok((loss::acknowledge_loss(image, partition, epoch), Reply::Done))
         }
         Command::AttachBucket { identity } => Ok((tier_commands::attach_bucket(image, identity), Reply::Done)),
-        Command::UnfollowTopic { id } => decide(image, now, Command::DeleteTopicById { id }),
         #[cfg(feature = "tiering")]
         Command::RestoreTopic(topic) => restore_topic(image, *topic),
         Command::AssignMissingTiers { seed } => Ok((tier_commands::assign_missing_tiers(image, seed), Reply::Done)),

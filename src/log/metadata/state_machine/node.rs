@@ -90,9 +90,11 @@ impl Sessions {
     /// Shortens a session that has just started, because the node has already been unresponsive for `silence`.
     pub(super) fn shorten(&mut self, node: NodeId, silence: Duration, now: MonotonicTime) {
         let Some(session) = self.0.get_mut(&node) else { return };
+        // A running node needs time to find the new controller.
         let remaining = session.timeout.saturating_sub(silence).max(session.timeout / 3);
         session.deadline = now.after(remaining);
-        session.early_deadline = now.after(session.early_deadline.since(now).saturating_sub(silence));
+        let until_early_deadline = session.early_deadline.since(now).saturating_sub(silence);
+        session.early_deadline = now.after(until_early_deadline);
     }
 
     /// Replaces the refused connections that the sender of `heartbeat` has reported before.
@@ -133,7 +135,7 @@ impl Sessions {
     pub(super) fn end_expired(&mut self, now: MonotonicTime) {
         self.0.retain(|_, session| now < session.deadline);
         for session in self.0.values_mut() {
-            if session.next_deadline() <= now {
+            if session.liveness == Liveness::Refusing && session.early_deadline <= now {
                 session.liveness = Liveness::FencedEarly;
             }
         }

@@ -179,12 +179,10 @@ impl PartitionImage {
     /// Returns `true` if it is safe to remove the replicas outside `kept`: either `min_isr` in-sync replicas remain, or
     /// none of the removed replicas is electable.
     fn can_keep_only(&self, kept: &[NodeId], min_isr: usize) -> bool {
-        let state = &self.state;
-        let kept_in_sync = state.isr.iter().filter(|node| kept.contains(node)).count();
-        if kept_in_sync >= min_isr {
+        if self.count_in_sync(kept) >= min_isr {
             return true;
         }
-        let mut removed = state.replicas.iter().filter(|node| !kept.contains(node));
+        let mut removed = self.state.replicas.iter().filter(|node| !kept.contains(node));
         !removed.any(|node| self.is_electable(*node))
     }
 

@@ -121,19 +121,9 @@ fn place_follower(nodes: &mut [Candidate], assignment: &mut Assignment) {
         let replicas_in_rack = assignment.replicas.iter().filter(|other| nodes[**other].rack == node.rack).count();
         (replicas_in_rack, node.is_fenced, node.replica_count)
     };
-    let mut best = None;
-    for step in 0..nodes.len() {
-        let index = (assignment.search_start + step) % nodes.len();
-        if assignment.replicas.contains(&index) {
-            continue;
-        }
-        let node_rank = rank(&index);
-        match best {
-            Some((_, best_rank)) if best_rank <= node_rank => {}
-            _ => best = Some((index, node_rank)),
-        }
-    }
-    if let Some((index, _)) = best {
+    let search_order = (0..nodes.len()).map(|step| (assignment.search_start + step) % nodes.len());
+    let best = search_order.filter(|index| !assignment.replicas.contains(index)).min_by_key(rank);
+    if let Some(index) = best {
         nodes[index].replica_count += 1;
         assignment.replicas.push(index);
     }

@@ -175,8 +175,9 @@ fn update_replica_counts(image: &MetadataImage, topic: &TopicImage) -> Vec<Event
     }
 
     let wanted = wanted_min_isr(topic, factor);
-    let raises_min_isr = wanted > topic.min_insync_replicas()
-        && topic.partitions.iter().all(|partition| partition.target_replicas().len() >= wanted as usize);
+    let has_enough_replicas =
+        topic.partitions.iter().all(|partition| partition.target_replicas().len() >= wanted as usize);
+    let raises_min_isr = wanted > topic.min_insync_replicas() && has_enough_replicas;
     let min_isr = if raises_min_isr { wanted } else { topic.min_insync_replicas() };
     let config = topic.config.clone().with_replica_counts(factor, min_isr);
     let mut events = vec![Event::ConfigChanged { id: topic.id, config }];

@@ -34,8 +34,8 @@ impl MetadataImage {
             if survivors.contains(&node) {
                 image.apply_event(&Event::NodeStatusChanged { node, status: NodeStatus::Fenced });
             } else {
-                image
-                    .apply_event(&Event::NodeUnregistered { node, directory_id: registered.registration.directory_id });
+                let directory_id = registered.registration.directory_id;
+                image.apply_event(&Event::NodeUnregistered { node, directory_id });
             }
         }
         for topic in self.topics() {

@@ -75,16 +75,15 @@ pub(super) fn check_config_change(image: &MetadataImage, topic: &TopicImage, con
     if is_internal(&topic.name) && config.tiering != TopicTiering::DEFAULT {
         return reject("remote.storage.enable", "the log decides by itself how internal topics use remote storage");
     }
-    if !topic.config.tiering.is_enabled {
-        return Ok(());
+    let stays_enabled = topic.config.tiering.is_enabled && config.tiering.is_enabled;
+    let changes_compaction =
+        config.partition.cleanup_policy.compacts() != topic.config.partition.cleanup_policy.compacts();
+    // After a repair, the policy of an imported topic is only a placeholder.
+    if stays_enabled && changes_compaction && !topic.imported {
+        return reject("cleanup.policy", "compaction cannot be turned on or off while remote storage is enabled");
     }
-    if config.tiering.is_enabled {
-        let was_compacted = topic.config.partition.cleanup_policy.compacts();
-        // After a repair, the policy of an imported topic is only a placeholder.
-        if config.partition.cleanup_policy.compacts() != was_compacted && !topic.imported {
-            return reject("cleanup.policy", "compaction cannot be turned on or off while remote storage is enabled");
-        }
-    } else if image.may_write_to_bucket() && !config.tiering.deletes_on_disable {
+    let gets_disabled = topic.config.tiering.is_enabled && !config.tiering.is_enabled;
+    if gets_disabled && image.may_write_to_bucket() && !config.tiering.deletes_on_disable {
         return reject(
             "remote.storage.enable",
             "disabling it deletes the uploaded records; confirm that with remote.log.delete.on.disable=true, or only \

@@ -11,6 +11,9 @@ use crate::storage::checkpoint::MAX_CHECKPOINT_BYTES;
 
 /// The size limit of a snapshot.
 pub(crate) const MAX_SNAPSHOT_BYTES: u64 = 256 << 20;
+/// The bytes of each file that the application's topics may take.
+const SNAPSHOT_SHARE: u64 = MAX_SNAPSHOT_BYTES / 2;
+const CHECKPOINT_SHARE: u64 = MAX_CHECKPOINT_BYTES / 4 * 3;
 /// The size of a topic in a snapshot, without its name and configuration: three ids, and a few lengths and flags.
 const TOPIC_OVERHEAD_BYTES: u64 = 60;
 /// The largest size of a line of an offset checkpoint, without the topic name: two numbers and three separators.
@@ -57,11 +60,11 @@ pub(crate) fn check(image: &MetadataImage, events: &[Event]) -> Result<()> {
     }
     if added.snapshot > removed.snapshot {
         let bytes = current_usage(image).snapshot + (added.snapshot - removed.snapshot);
-        check_size("topics", bytes, MAX_SNAPSHOT_BYTES / 2, "delete topics, or shorten their settings")?;
+        check_size("topics", bytes, SNAPSHOT_SHARE, "delete topics, or shorten their settings")?;
     }
     if added.checkpoint > removed.checkpoint {
         let bytes = current_usage(image).checkpoint + (added.checkpoint - removed.checkpoint);
-        check_size("partitions", bytes, MAX_CHECKPOINT_BYTES / 4 * 3, "use fewer partitions, or shorter topic names")?;
+        check_size("partitions", bytes, CHECKPOINT_SHARE, "use fewer partitions, or shorter topic names")?;
     }
     Ok(())
 }
