@@ -323,13 +323,15 @@ impl Node {
             peers.drain();
         }
         // A background thread may be closing the log from within the work that retention would wait for.
-        let mut group_offsets =
-            if self.scheduler.is_background_thread() { None } else { self.maintenance.prepare_close() };
+        let group_offsets = if self.scheduler.is_background_thread() { None } else { self.maintenance.prepare_close() };
+        let apply_retention = || {
+            if let Some(offsets) = &group_offsets {
+                self.maintenance.finish_short_run(offsets);
+            }
+        };
         if let Some(member) = self.controller.cluster() {
             // Only leaders apply retention.
-            if let Some(offsets) = group_offsets.take() {
-                self.maintenance.finish_short_run(&offsets);
-            }
+            apply_retention();
             member.leave();
         }
         let was_open = self.env.mark_closed(reason);
@@ -338,8 +340,8 @@ impl Node {
         }
         self.scheduler.close();
         // The producers of a standalone log have only now written their last batches.
-        if let Some(offsets) = group_offsets {
-            self.maintenance.finish_short_run(&offsets);
+        if self.controller.cluster().is_none() {
+            apply_retention();
         }
         if let Some(peers) = self.peers() {
             peers.shut_down();

@@ -43,13 +43,15 @@ impl ClockDriver {
         wake_at: MonotonicTime,
         sleep: &dyn Fn(Duration) -> bool,
     ) -> bool {
-        let max_step = if clock.nodes().is_empty() { TAKEOVER_DELAY } else { CLUSTER_STEP };
+        let is_standalone = clock.nodes().is_empty();
+        let max_step = if is_standalone { TAKEOVER_DELAY } else { CLUSTER_STEP };
         // Whole milliseconds keep the wall clock in step with the monotonic one.
         let millis = wake_at.0.saturating_sub(now.0).div_ceil(1_000_000);
         let step = Duration::from_millis(millis).min(max_step);
         let real_time = step.min(self.max_sleep.saturating_sub(self.slept));
         let was_woken = sleep(real_time);
-        if clock.monotonic() != now {
+        let was_advanced_by_other_thread = clock.monotonic() != now;
+        if was_advanced_by_other_thread {
             self.slept = Duration::ZERO;
             return was_woken;
         }

@@ -620,17 +620,26 @@ impl<T> Future for JoinAll<'_, T> {
     }
 }
 
+/// Who polls the tasks that the current thread wakes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Polling {
+    ByDriver,
+    /// The thread is in [`defer_polling`].
+    Deferred {
+        needs_poll: bool,
+    },
+}
+
 thread_local! {
-    /// Set during [`defer_polling`]: whether a woken task waits for a thread to poll it.
-    static NEEDS_POLL: Cell<Option<bool>> = const { Cell::new(None) };
+    static POLLING: Cell<Polling> = const { Cell::new(Polling::ByDriver) };
 }
 
 /// Runs `work` without waking the driver for the tasks that it wakes. Also returns whether the caller must poll them.
 pub(super) fn defer_polling<T>(work: impl FnOnce() -> T) -> (T, bool) {
-    NEEDS_POLL.set(Some(false));
+    POLLING.set(Polling::Deferred { needs_poll: false });
     let output = work();
-    let needs_poll = NEEDS_POLL.take() == Some(true);
-    (output, needs_poll)
+    let polling = POLLING.replace(Polling::ByDriver);
+    (output, polling == Polling::Deferred { needs_poll: true })
 }
 
 /// The tasks that have been woken.
@@ -655,8 +664,8 @@ impl RunQueue {
         if state.has_runner {
             return;
         }
-        if NEEDS_POLL.get().is_some() {
-            NEEDS_POLL.set(Some(true));
+        if POLLING.get() != Polling::ByDriver {
+            POLLING.set(Polling::Deferred { needs_poll: true });
             return;
         }
         let was_driver_woken = std::mem::replace(&mut state.is_driver_woken, true);

@@ -21,8 +21,8 @@ const SLOW_JOB: Duration = Duration::from_millis(3);
 /// Runs jobs one at a time, in the order of their submission. A job that blocks delays no other queue.
 pub(crate) struct JobQueue {
     workers: Arc<PartitionWorkers>,
-    /// The speed to assume even if the latest job was fast.
-    best_speed: Speed,
+    /// The queue is scheduled at the speed of its latest job, but never as faster than this.
+    max_speed: Speed,
     state: Mutex<QueueState>,
 }
 
@@ -35,9 +35,9 @@ struct QueueState {
 }
 
 impl JobQueue {
-    pub(crate) fn new(workers: &Arc<PartitionWorkers>, best_speed: Speed) -> Arc<Self> {
+    pub(crate) fn new(workers: &Arc<PartitionWorkers>, max_speed: Speed) -> Arc<Self> {
         let state = Mutex::new(QueueState { jobs: VecDeque::new(), is_scheduled: false, speed: Speed::Fast });
-        Arc::new(Self { workers: Arc::clone(workers), best_speed, state })
+        Arc::new(Self { workers: Arc::clone(workers), max_speed, state })
     }
 
     /// Returns `true` if a new job would have to wait for a worker to run earlier ones.
@@ -89,7 +89,7 @@ impl JobQueue {
         let speed = state.speed;
         drop(state);
         if !was_scheduled {
-            self.workers.schedule(Arc::clone(self) as _, speed.min(self.best_speed));
+            self.workers.schedule(Arc::clone(self) as _, speed.min(self.max_speed));
         }
         speed
     }
@@ -110,7 +110,7 @@ impl SerialJobs for JobQueue {
             state.is_scheduled = false;
             return None;
         }
-        Some(state.speed.min(self.best_speed))
+        Some(state.speed.min(self.max_speed))
     }
 
     fn schedule(self: Arc<Self>, speed: Speed) {

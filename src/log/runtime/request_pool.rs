@@ -142,16 +142,16 @@ impl RequestPool {
                 pool.scheduler.executor().catch_panic(job);
             }
         });
-        let Err(error) = spawned else {
-            state.threads += 1;
+        if let Err(error) = spawned {
+            let env = self.scheduler.env();
+            state.retry_spawn_at = Some(now.after(SPAWN_RETRY_DELAY));
+            drop(state);
+            let error = Error::io("start a thread for", env.directory(), error);
+            env.background_errors().report("send a request to the object store", &error);
+            self.scheduler.wake();
             return;
-        };
-        let env = self.scheduler.env();
-        state.retry_spawn_at = Some(now.after(SPAWN_RETRY_DELAY));
-        drop(state);
-        let error = Error::io("start a thread for", env.directory(), error);
-        env.background_errors().report("send a request to the object store", &error);
-        self.scheduler.wake();
+        }
+        state.threads += 1;
     }
 
     /// Waits for a job. Returns `None` if the calling thread must exit.
@@ -180,6 +180,7 @@ impl ScheduledTask for RequestPool {
         } else if !self.scheduler.has_background_threads() {
             Some(MonotonicTime::default())
         } else if state.threads < self.regular_threads {
+            // `submit` starts the regular threads itself.
             state.retry_spawn_at
         } else {
             state.retry_spawn_at.or(self.next_spawn(&state))

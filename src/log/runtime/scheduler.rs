@@ -517,23 +517,13 @@ impl Scheduler {
     }
 
     fn coordinators(&self) -> impl Iterator<Item = Arc<dyn ScheduledTask>> {
-        self.weak_coordinators().iter().filter_map(Weak::upgrade)
+        self.node_tasks.get().into_iter().flat_map(|tasks| &tasks.coordinators).filter_map(Weak::upgrade)
     }
 
-    fn weak_coordinators(&self) -> &[Weak<dyn ScheduledTask>] {
-        match self.node_tasks.get() {
-            Some(tasks) => &tasks.coordinators,
-            None => &[],
-        }
-    }
-
-    /// Returns the coordinator, or `None` if the node has failed. A failed node's coordinators do no work, so their
-    /// expired deadlines would keep the timer thread spinning.
-    fn running_coordinator(&self, coordinator: &Weak<dyn ScheduledTask>) -> Option<Arc<dyn ScheduledTask>> {
-        if self.env.failure().is_some() {
-            return None;
-        }
-        coordinator.upgrade()
+    /// Returns the coordinators unless the node has failed. A failed node's coordinators do no work, so their expired
+    /// deadlines would keep the timer thread spinning.
+    fn running_coordinators(&self) -> impl Iterator<Item = Arc<dyn ScheduledTask>> {
+        self.coordinators().filter(|_| self.env.failure().is_none())
     }
 
     fn network(&self) -> Option<Arc<dyn NetworkPoller>> {
@@ -545,10 +535,8 @@ impl Scheduler {
         for task in &self.client_tasks.active() {
             next = earlier(next, task.deadline());
         }
-        for coordinator in self.weak_coordinators() {
-            if let Some(coordinator) = self.running_coordinator(coordinator) {
-                next = earlier(next, coordinator.deadline());
-            }
+        for coordinator in self.running_coordinators() {
+            next = earlier(next, coordinator.deadline());
         }
         earlier(next, self.executor.deadline())
     }
@@ -565,10 +553,8 @@ impl Scheduler {
         let mut any_ran = !expired.is_empty();
         // Check each coordinator's deadline just before running it, because the tasks and coordinators that ran earlier
         // may have given it work.
-        for coordinator in self.weak_coordinators() {
-            if let Some(coordinator) = self.running_coordinator(coordinator)
-                && is_expired(&coordinator)
-            {
+        for coordinator in self.running_coordinators() {
+            if is_expired(&coordinator) {
                 coordinator.run(now);
                 any_ran = true;
             }
@@ -639,7 +625,8 @@ impl Scheduler {
         }
         self.spawn("taffrail-timer", Self::timer_loop)?;
         if let Some(network) = self.network() {
-            let stop = self.new_stop_signal();
+            let stop = Arc::new(Signal::new());
+            self.threads.lock().stop_signals.push(Arc::clone(&stop));
             self.spawn("taffrail-standby", move |scheduler| scheduler.standby_loop(&*network, &stop))?;
         }
         for worker in tasks.workers.iter().filter_map(Weak::upgrade) {
@@ -657,12 +644,6 @@ impl Scheduler {
             })?;
         }
         Ok(())
-    }
-
-    fn new_stop_signal(&self) -> Arc<Signal> {
-        let signal = Arc::new(Signal::new());
-        self.threads.lock().stop_signals.push(Arc::clone(&signal));
-        signal
     }
 
     pub(crate) fn spawn(self: &Arc<Self>, name: &str, run: impl FnOnce(&Self) + Send + 'static) -> Result<()> {
