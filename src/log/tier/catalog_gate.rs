@@ -157,11 +157,8 @@ impl CatalogGate {
             return Ok(());
         }
         self.remote.conflicts.add(CATALOG_KEY, Scope::Log);
-        Err(self.remote.bucket.raise(
-            CATALOG_KEY,
-            TierProblem::Diverged,
-            "the object is newer than this log's metadata",
-        ))
+        let detail = "the object is newer than this log's metadata";
+        Err(self.remote.bucket.raise(CATALOG_KEY, TierProblem::Diverged, detail))
     }
 
     /// Returns whether the catalog describes the topics and settings that this node knows now, and every topic that
@@ -270,7 +267,8 @@ impl CatalogGate {
     /// The image must precede the request. A later one may have forgotten a retired tier that the response still lists.
     pub(super) async fn load(&self, image: &MetadataImage) -> Result<Option<Stored<Catalog>>> {
         let result = catalog_check::load(&self.remote, image).await;
-        if result.as_ref().err().is_none_or(is_fault) {
+        let has_answered = result.is_ok() || result.as_ref().is_err_and(is_fault);
+        if has_answered {
             self.first_answer.get_or_init(|| self.remote.executor().now());
         }
         let Some(stored) = result? else { return Ok(None) };

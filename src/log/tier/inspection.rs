@@ -1,4 +1,6 @@
 //! Inspects a replica's objects before an eviction and after a fault. Leaders and followers do the same.
+//!
+//! A *fault* is a sign that the manifest or an object is missing, corrupt or not this log's.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -39,6 +41,7 @@ impl Inspection {
     pub(super) async fn run(self) {
         self.resolve_faults().await;
         let Some(end) = self.partition.requested_eviction() else { return };
+        // The second future never ends. It keeps a slow check from filling the disk.
         race(self.check_before_eviction(end), self.evict_periodically()).await;
         self.evict(end).await;
         self.resolve_faults().await;

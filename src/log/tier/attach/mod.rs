@@ -39,19 +39,20 @@ pub(super) async fn attach(
     let image = controller.latest_image().await?;
     let Some(identity) = image.bucket() else { return Ok(report) };
     gate.check_may_write()?;
-    let mut is_current = false;
     if let Some(catalog) = &found.value {
         check_owner(&remote.bucket, catalog, identity)?;
-        if catalog.owner_epoch == identity.owner_epoch {
-            gate.check_not_ahead(catalog, &image)?;
-            is_current =
-                catalog.metadata_version == image.catalog_version() && find_contradiction(catalog, &image).is_none();
-        }
     }
+    let is_catalog_current = match &found.value {
+        Some(catalog) if catalog.owner_epoch == identity.owner_epoch => {
+            gate.check_not_ahead(catalog, &image)?;
+            catalog.metadata_version == image.catalog_version() && find_contradiction(catalog, &image).is_none()
+        }
+        _ => false,
+    };
     let conflicts = obsolete_conflicts(remote, partitions).await?;
 
     // Rewriting the catalog must not wait for a download of the whole history.
-    let verify = if is_current { Verify::All } else { Verify::Replaceable };
+    let verify = if is_catalog_current { Verify::All } else { Verify::Replaceable };
     let mut surveys = Vec::new();
     for led in partitions {
         let name = led.partition().name().clone();
@@ -77,7 +78,7 @@ pub(super) async fn attach(
         remote.conflicts.remove(key);
     }
     controller.save_conflicts().await?;
-    if !is_current {
+    if !is_catalog_current {
         catalog::rewrite(controller, &image, identity, found).await?;
     }
     gate.invalidate();
@@ -95,7 +96,8 @@ fn check_followers_lack(led: &LedPartition, lost: &[Range<Offset>]) -> Result<()
     let Some((start, node)) = led.replica.role().and_then(ReplicaRole::earliest_follower_start) else { return Ok(()) };
     let partition = led.partition();
     let kept = start.max(partition.log_start_offset())..partition.local_log_start_offset();
-    if lost.iter().all(|offsets| offsets.end.min(kept.end) <= offsets.start.max(kept.start)) {
+    let overlaps_kept = |offsets: &Range<Offset>| offsets.start.max(kept.start) < offsets.end.min(kept.end);
+    if !lost.iter().any(overlaps_kept) {
         return Ok(());
     }
     let name = partition.name();

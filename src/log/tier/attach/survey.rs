@@ -59,32 +59,9 @@ impl Survey {
         let tiered_offset = partition.tiered_offset().unwrap_or_default();
         let led = Arc::clone(led);
         let remote = Arc::clone(&led.remote);
-        let survey = move |partition: &Partition| {
-            let bucket = &led.remote.bucket;
-            let previous = bucket.load_even_if_corrupt::<Manifest>(&led.prefix.manifest_key())?;
-            let manifest = previous.value.clone().unwrap_or_default();
-            if writer.is_fenced_by(manifest.writer) {
-                return Err(fenced(bucket, led.prefix, writer, manifest.writer));
-            }
-            let mut local = partition.local_log_start_offset()..partition.log_end_offset();
-            let matching_end = partition.log_state().matching_end(&manifest);
-            if !led.is_leading() && matching_end < manifest.end {
-                // An unclean leader may have other records than those that were uploaded.
-                local.end = matching_end;
-            }
-            let stored = bucket.list_data_objects(led.prefix)?.into_iter().collect();
-            let is_incomplete = !led.is_leading() || partition.awaits_download() || local.end == Offset::ZERO;
-            let surveyor = Surveyor {
-                led: &led,
-                verify,
-                bucket,
-                stored,
-                uploaded: partition.log_start_offset().max(manifest.log_start)..manifest.end.max(tiered_offset),
-                is_manifest_current: previous.value.is_some() && manifest.end >= tiered_offset,
-                local_state: if is_incomplete { LocalState::Incomplete } else { LocalState::Authoritative },
-                local,
-                manifest,
-            };
+        let survey = move |_: &Partition| {
+            let previous = led.remote.bucket.load_even_if_corrupt::<Manifest>(&led.prefix.manifest_key())?;
+            let surveyor = Surveyor::new(&led, writer, previous.value.as_ref(), tiered_offset, verify)?;
             surveyor.run(writer, min_claim, previous)
         };
         remote.read_copy(partition, survey).await
@@ -110,6 +87,7 @@ struct Surveyor<'a> {
     bucket: &'a Bucket,
     /// This is empty if the manifest is unusable.
     manifest: Manifest,
+    /// Whether the manifest reaches the tiered offset. If not, unlisted objects may continue beyond its end.
     is_manifest_current: bool,
     stored: SortedSet<ObjectId>,
     /// The retained offsets that are known to have been uploaded.
@@ -126,7 +104,34 @@ enum LocalState {
     Incomplete,
 }
 
-impl Surveyor<'_> {
+impl<'a> Surveyor<'a> {
+    fn new(
+        led: &'a LedPartition,
+        writer: Writer,
+        found: Option<&Manifest>,
+        tiered_offset: Offset,
+        verify: Verify,
+    ) -> Result<Self> {
+        let partition = led.partition();
+        let bucket = &led.remote.bucket;
+        let manifest = found.cloned().unwrap_or_default();
+        if writer.is_fenced_by(manifest.writer) {
+            return Err(fenced(bucket, led.prefix, writer, manifest.writer));
+        }
+        let mut local = partition.local_log_start_offset()..partition.log_end_offset();
+        let matching_end = partition.log_state().matching_end(&manifest);
+        if !led.is_leading() && matching_end < manifest.end {
+            // An unclean leader may have other records than those that were uploaded.
+            local.end = matching_end;
+        }
+        let stored = bucket.list_data_objects(led.prefix)?.into_iter().collect();
+        let is_incomplete = !led.is_leading() || partition.awaits_download() || local.end == Offset::ZERO;
+        let local_state = if is_incomplete { LocalState::Incomplete } else { LocalState::Authoritative };
+        let uploaded = partition.log_start_offset().max(manifest.log_start)..manifest.end.max(tiered_offset);
+        let is_manifest_current = found.is_some() && manifest.end >= tiered_offset;
+        Ok(Self { led, verify, bucket, manifest, is_manifest_current, stored, uploaded, local, local_state })
+    }
+
     fn run(mut self, writer: Writer, min_claim: u64, previous: Found<Manifest>) -> Result<Option<Survey>> {
         if self.is_manifest_current {
             self.check_history(&self.manifest)?;

@@ -32,8 +32,8 @@ pub(crate) async fn wait_for_leaders(gate: &CatalogGate, command: &Command, imag
     let executor = remote.executor();
     let partitions: Vec<_> = (0..topic.config.partitions).map(|index| (topic, index)).collect();
     loop {
-        let has_started = gate.first_answer.get().is_some_and(|time| executor.now().since(*time) >= STARTUP_TIME);
-        if has_started || remote.conflicts.blocking_key().is_some() {
+        let has_waited_enough = gate.first_answer.get().is_some_and(|time| executor.now().since(*time) >= STARTUP_TIME);
+        if has_waited_enough || remote.conflicts.blocking_key().is_some() {
             return Ok(());
         }
         let is_compared = gate.have_leaders_compared(&partitions).await;
@@ -41,12 +41,13 @@ pub(crate) async fn wait_for_leaders(gate: &CatalogGate, command: &Command, imag
             return Ok(());
         }
         if gate.first_answer.get().is_none() {
-            // Any answer will do, and the catalog's writer reports the errors.
+            // Any answer will do, and sets `first_answer`. The catalog's writer reports the errors.
             executor.timeout_at(executor.now().after(STORE_TIMEOUT), gate.load(image)).await;
-        }
-        if gate.first_answer.get().is_none() {
-            let detail = format!("cannot delete the uploads of topic {} before the store has responded", topic.name);
-            return Err(remote.bucket.raise(CATALOG_KEY, TierProblem::Unavailable, detail));
+            if gate.first_answer.get().is_none() {
+                let detail =
+                    format!("cannot delete the uploads of topic {} before the store has responded", topic.name);
+                return Err(remote.bucket.raise(CATALOG_KEY, TierProblem::Unavailable, detail));
+            }
         }
         executor.sleep(POLL_INTERVAL).await;
     }

@@ -46,15 +46,17 @@ async fn write_changes(client: CatalogClient<'_>, sweeper: &Trigger) {
             if is_due { Some((image, identity)) } else { None }
         };
         let (image, identity) = controller.changed().until(next_change).await;
-        let mut result = write(client, &image, identity).await;
-        if result.is_ok() {
+        let is_first_write = written_version == 0;
+        let update = async {
+            write(client, &image, identity).await?;
             client.gate.invalidate();
-            if written_version == 0 || !image.retired_tiers().is_empty() {
+            // An earlier controller may have left tiers to sweep.
+            if is_first_write || !image.retired_tiers().is_empty() {
                 sweeper.fire();
             }
-            result = confirm(client, &image, identity).await;
-        }
-        match result {
+            confirm(client, &image, identity).await
+        };
+        match update.await {
             Ok(()) => {
                 written_version = image.catalog_version();
                 backoff = StoreBackoff::default();

@@ -51,7 +51,7 @@ pub(super) struct Entry {
     /// The number of chunks that were being prefetched when this one was, or else zero.
     pub(super) window: usize,
     /// Whether a reader has reached the end of this chunk, and has yet to ask for the next one.
-    pub(super) is_finished: bool,
+    pub(super) expects_next_read: bool,
     bytes: u64,
     reserved_until: MonotonicTime,
     last_use: u64,
@@ -152,7 +152,7 @@ impl ChunkCache {
             location: location.clone(),
             content: Content::Queued,
             window: 0,
-            is_finished: false,
+            expects_next_read: false,
             bytes,
             reserved_until: now,
             last_use: self.use_count,

@@ -166,7 +166,9 @@ impl DownloadQueue {
     pub(super) fn release(&mut self, range: &RemoteRange, mode: RemoteReadMode, now: MonotonicTime) {
         if let Some(entry) = self.cache.get(Position { log: range.log, offset: range.offsets.start }) {
             entry.release();
-            entry.is_finished |= mode != RemoteReadMode::Lookup;
+            if mode != RemoteReadMode::Lookup {
+                entry.expects_next_read = true;
+            }
         }
         self.admit_requests(now);
     }
@@ -175,17 +177,14 @@ impl DownloadQueue {
     pub(super) fn finish_locate(&mut self, position: Position, location: Option<ChunkLocation>, now: MonotonicTime) {
         self.running_jobs -= 1;
         let Some(request) = self.requests.get_mut(&position) else { return };
+        let Some(location) = location else { return self.remove_request(position) };
         let prefetch = request.prefetch.take();
-        match &location {
-            Some(location) if request.needed_by != NeededBy::PrefetchOnly => {
-                self.await_chunk(position, location.clone(), now);
-            }
-            _ => self.remove_request(position),
+        match request.needed_by {
+            NeededBy::Reader { .. } => self.await_chunk(position, location.clone(), now),
+            NeededBy::PrefetchOnly => self.remove_request(position),
         }
-        if let Some(prefetch) = prefetch
-            && location.is_some()
-        {
-            self.prefetch(position, location, prefetch, now);
+        if let Some(prefetch) = prefetch {
+            self.prefetch(position, Some(location), prefetch, now);
         }
     }
 
@@ -271,26 +270,31 @@ impl DownloadQueue {
         self.requests.clear();
     }
 
+    /// Makes a reader wait for `position`. Returns the error of an earlier attempt, if one is waiting to be delivered.
     fn record_miss(&mut self, position: Position, read: Read<'_>, now: MonotonicTime) -> Result<()> {
         let known_location = self.cache.get(position).map(|entry| entry.location.clone());
         let request = self.request(position, read.partition, now);
         let is_first_reader = request.needed_by == NeededBy::PrefetchOnly;
         request.needed_by = NeededBy::Reader { last_asked: now };
-        let reader_takes_over = read.runner == Runner::Reader && request.retry.runner == Runner::Background;
-        if reader_takes_over {
+        if read.runner == Runner::Reader && request.retry.runner == Runner::Background {
+            // This reader runs the jobs itself and cannot wait for a backoff, so the attempts start over.
             request.retry = Retry::new(now, Runner::Reader);
             request.error = None;
-        }
-        if let Some(error) = request.error.take() {
+            if let Stage::Due(_) = request.stage {
+                self.set_stage(position, Stage::Due(now));
+            }
+        } else if let Some(error) = request.error.take() {
             // Keep the backoff while the store is unavailable. After any other error, the next read starts over.
             if !request.retry.waits_after(&error) {
                 self.remove_request(position);
             }
             return Err(error);
         }
+        let Some(request) = self.requests.get(&position) else { return Ok(()) };
         match (&request.stage, known_location) {
+            // The chunk is queued or downloading already, so no job has to locate it.
             (Stage::Due(_), Some(location)) if is_first_reader => self.await_chunk(position, location, now),
-            (Stage::Due(_), _) if reader_takes_over => self.set_stage(position, Stage::Due(now)),
+            // The chunk still has no room in the cache.
             (Stage::Located(_), None) => {
                 self.stall.has_waiting_reader = true;
                 if !self.stall.is_check_pending {
@@ -430,6 +434,7 @@ impl DownloadQueue {
                 if self.awaited_chunks.is_empty() { &mut self.prefetched_chunks } else { &mut self.awaited_chunks };
             let position = *queue.front()?;
             let allowed_at = self.max_rate.map_or(now, |rate| self.throttle.empty_at(rate));
+            // A reader that runs the jobs itself cannot wait for the throttle, because a manual clock stands still.
             if allowed_at > now && !self.requests.values().any(|request| request.retry.runner == Runner::Reader) {
                 self.throttled_until = Some(allowed_at);
                 return None;
@@ -451,10 +456,10 @@ impl DownloadQueue {
     fn prefetch_if_sequential(&mut self, position: Position, read: &Read<'_>, now: MonotonicTime) {
         let Some(previous_offset) = position.offset.0.checked_sub(1) else { return };
         let Some(previous) = self.cache.get(Position { offset: Offset(previous_offset), ..position }) else { return };
-        if !previous.is_finished || Position::end_of(&previous.location) != position {
+        if !previous.expects_next_read || Position::end_of(&previous.location) != position {
             return;
         }
-        previous.is_finished = false;
+        previous.expects_next_read = false;
         let location = previous.location.next();
         let window = (previous.window + self.threads).min(self.threads * MAX_WINDOW_PER_THREAD);
         let prefetch =
@@ -471,23 +476,24 @@ impl DownloadQueue {
         now: MonotonicTime,
     ) {
         while prefetch.remaining > 0 && position.offset < prefetch.end && self.waiting_for_room.is_empty() {
-            if let Some(entry) = self.cache.get(position) {
-                entry.window = prefetch.window;
-                entry.reserve_until(now.after(PREFETCH_RESERVATION));
-                position = Position::end_of(&entry.location);
-                location = entry.location.next();
-                prefetch.remaining -= 1;
-            } else if let Some(location) = &location {
+            if self.cache.get(position).is_none() {
+                let Some(location) = &location else {
+                    let request = self.request(position, prefetch.partition.clone(), now);
+                    request.prefetch = Some(prefetch);
+                    return;
+                };
                 let is_admitted = self.cache.admit_prefetch(location, now);
                 if !is_admitted {
                     return;
                 }
                 self.prefetched_chunks.push_back(position);
-            } else {
-                let request = self.request(position, prefetch.partition.clone(), now);
-                request.prefetch = Some(prefetch);
-                return;
             }
+            let Some(entry) = self.cache.get(position) else { return };
+            entry.window = prefetch.window;
+            entry.reserve_until(now.after(PREFETCH_RESERVATION));
+            position = Position::end_of(&entry.location);
+            location = entry.location.next();
+            prefetch.remaining -= 1;
         }
     }
 

@@ -139,7 +139,10 @@ impl Restore<'_> {
     }
 
     fn check_damage(&self, damage: &Damage) -> Result<()> {
-        let (Some(first), OnDamage::Fail) = (damage.needed.first(), self.on_damage) else { return Ok(()) };
+        if self.on_damage == OnDamage::Skip {
+            return Ok(());
+        }
+        let Some(first) = damage.needed.first() else { return Ok(()) };
         let objects = damage.needed.iter().chain(&damage.others);
         let mut names: Vec<_> = objects.take(MAX_NAMED_OBJECTS).map(ToString::to_string).collect();
         let omitted = damage.needed.len() + damage.others.len() - names.len();
@@ -170,7 +173,7 @@ impl Restore<'_> {
 
         let partitions = image.topics().flat_map(|topic| (0..topic.config.partitions).map(move |index| (topic, index)));
         let (offsets, others): (Vec<_>, Vec<_>) = partitions.partition(|(topic, _)| topic.name == OFFSETS_TOPIC);
-        let offsets = try_in_parallel(scheduler, &offsets, |&(topic, index)| {
+        let group_partitions = try_in_parallel(scheduler, &offsets, |&(topic, index)| {
             self.restore_partition(target, catalog, topic, index)
         })?;
         let origins = try_in_parallel(scheduler, &others, |&(topic, index)| {
@@ -182,24 +185,23 @@ impl Restore<'_> {
         let mut restored = RestoredManifests::new();
         for ((topic, index), origin) in others.into_iter().zip(origins) {
             let name = TopicPartition::from((topic.name.as_str(), index));
-            let manifest = match &origin.point {
-                Some(point) => Arc::clone(&point.manifest),
-                None => Arc::new(Manifest { end: origin.end, ..Manifest::default() }),
-            };
-            if origin.point.is_some() {
-                let offsets = manifest.log_start..manifest.end;
+            let manifest = if let Some(point) = &origin.point {
+                let offsets = point.manifest.log_start..point.manifest.end;
                 contents.report.partitions.push(RestoredPartition { partition: name.clone(), offsets });
-            }
+                Arc::clone(&point.manifest)
+            } else {
+                Arc::new(Manifest { end: origin.end, ..Manifest::default() })
+            };
             restored.insert(name, (topic.id, manifest));
             contents.add(origin);
         }
-        let lowered = try_in_parallel(scheduler, &offsets, |(partition, _)| {
+        let lowered = try_in_parallel(scheduler, &group_partitions, |(partition, _)| {
             let lowered = groups::prepare_groups(partition, &restored, self.options.clock.wall())?;
             NewLog::close_partition(partition)?;
             Ok(lowered)
         })?;
         contents.report.lowered_offsets = lowered.concat();
-        for (_, origin) in offsets {
+        for (_, origin) in group_partitions {
             contents.add(origin);
         }
         contents.report.may_skip_input = contents.points.iter().any(|point| point.manifest.may_be_ahead_of_output);

@@ -127,11 +127,8 @@ impl Source<'_> {
                 None => (Manifest::default(), None),
             };
             if manifest.sequence < checked.sequence {
-                return Err(self.bucket.raise(
-                    &key,
-                    TierProblem::Missing,
-                    "the manifest was removed during the restore",
-                ));
+                let detail = "the manifest was removed during the restore";
+                return Err(self.bucket.raise(&key, TierProblem::Missing, detail));
             }
             if writer.is_fenced_by(manifest.writer) {
                 return Err(self.bucket.raise(&key, TierProblem::Fenced, "a later restore has taken over"));

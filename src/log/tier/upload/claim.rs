@@ -40,7 +40,8 @@ impl Claimable {
             return Err(fenced(&remote.bucket, prefix, writer, stored.value.writer));
         }
         let key = prefix.manifest_key();
-        if Some(stored.value.claim) < write_marks::get(&gate.metadata.image(), &key) {
+        let claim_of_last_loss = write_marks::get(&gate.metadata.image(), &key);
+        if claim_of_last_loss.is_some_and(|claim| stored.value.claim < claim) {
             let detail = "the manifest may list records that this log has given up since (attaching deletes them)";
             return Err(remote.bucket.raise(&key, TierProblem::Diverged, detail));
         }

@@ -76,7 +76,7 @@ impl Committer {
                 self.wait_for_work().await;
             }
             if self.has_changes() {
-                let is_urgent = self.led.changed.until_true(|| !self.led.has_committed(&self.led.requested()));
+                let is_urgent = self.led.changed.until_true(|| self.led.is_upload_requested());
                 self.led.remote.executor().timeout_at(self.next_commit, is_urgent).await;
                 self.update_draft().await;
                 self.commit().await?;
@@ -107,6 +107,7 @@ impl Committer {
     fn has_changes(&self) -> bool {
         let has_expired_records = self.expired_end() > self.draft.manifest.log_start;
         let has_uploads = self.objects.lock().is_oldest_upload_finished();
+        // Committed offsets were uploaded before the records that their groups produced, which have now followed.
         let has_obsolete_flag = self.draft.manifest.may_be_ahead_of_output && self.output.has_caught_up();
         (has_expired_records || has_uploads || has_obsolete_flag) && self.led.is_leading()
     }

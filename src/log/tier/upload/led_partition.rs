@@ -170,6 +170,11 @@ impl LedPartition {
         self.progress.lock().requested.clone()
     }
 
+    /// Returns `true` until the manifest is known to have reached the offsets of [`Self::request_upload`].
+    pub(crate) fn is_upload_requested(&self) -> bool {
+        !self.has_committed(&self.requested())
+    }
+
     /// Returns whether the manifest starts and ends no earlier than `offsets`.
     pub(crate) fn has_committed(&self, offsets: &Range<Offset>) -> bool {
         match &self.progress.lock().committed {
@@ -186,11 +191,8 @@ impl LedPartition {
     /// Returns the failure that keeps records from being committed, if there is one.
     pub(crate) fn blocking_failure(&self) -> Option<Failure> {
         let progress = self.progress.lock();
-        let (activity, failure) = progress.failures.iter().next()?;
-        match activity {
-            Activity::Expire | Activity::Sweep => None,
-            _ => Some(failure.clone()),
-        }
+        let blocking = [Activity::Claim, Activity::Commit, Activity::Upload, Activity::ReadLog];
+        blocking.iter().find_map(|activity| progress.failures.get(activity)).cloned()
     }
 
     /// Reports an error, and waits until the next attempt.

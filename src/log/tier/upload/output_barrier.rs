@@ -104,7 +104,7 @@ impl OutputWait {
         let executor = led.remote.executor();
         let interval = led.copy_settings().map(|settings| settings.upload_interval).unwrap_or_default();
         let started = executor.now();
-        // Frequent restarts or elections could keep the interval from ever passing.
+        // The first round is urgent, because frequent restarts or elections could keep the interval from ever passing.
         let is_first = self.round.is_none();
         let round = self.barrier.request_round();
         self.round = Some(round);
@@ -116,8 +116,7 @@ impl OutputWait {
         self.awaited_round = Some(round);
         // The output normally has the same interval, so starting its uploads sooner would only add requests.
         let hasten = async {
-            let is_urgent =
-                || is_first || !led.has_committed(&led.requested()) || led.partition().is_waiting_for_upload();
+            let is_urgent = || is_first || led.is_upload_requested() || led.partition().is_waiting_for_upload();
             executor.timeout_at(started.after(interval), led.changed.until_true(is_urgent)).await;
             self.barrier.make_urgent(round);
             pending::<()>().await;

@@ -41,7 +41,7 @@ pub(crate) struct CopyResources {
     pub(crate) barrier: Arc<OutputBarrier>,
     retry_pool: Arc<RequestPool>,
     /// The unused part of the allowance for overdue uploads.
-    overdue_bytes: AtomicU64,
+    free_allowance: AtomicU64,
     throttle: Mutex<Throttle>,
 }
 
@@ -54,7 +54,7 @@ impl CopyResources {
             comparison_slots: Slots::new(threads),
             barrier: Arc::default(),
             retry_pool: RequestPool::with_spare_threads(&remote.scheduler, "taffrail-retry", threads),
-            overdue_bytes: AtomicU64::new(MIN_OVERDUE_BYTES.max(threads as u64 * remote.config.object_bytes)),
+            free_allowance: AtomicU64::new(MIN_OVERDUE_BYTES.max(threads as u64 * remote.config.object_bytes)),
             throttle: Mutex::default(),
         }
     }
@@ -87,7 +87,7 @@ impl CopyResources {
         if let Some(state) = executor.timeout_at(due, &mut attempts).await {
             return state;
         }
-        let allowance = Allowance::take(&self.overdue_bytes, entry.bytes);
+        let allowance = Allowance::take(&self.free_allowance, entry.bytes);
         if allowance.is_some() {
             drop(slot);
         }

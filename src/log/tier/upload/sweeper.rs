@@ -47,7 +47,7 @@ impl Sweeper {
     }
 
     /// Waits while a fault suggests that an unlisted object could be the last copy. Retention continues meanwhile.
-    async fn wait_for_evidence(&self) {
+    async fn wait_until_permitted(&self) {
         while !self.led.partition().permits(Destruction::Sweep) {
             let count = self.led.poll_count();
             self.led.changed.until_true(|| self.led.poll_count() != count).await;
@@ -56,16 +56,18 @@ impl Sweeper {
         }
     }
 
-    /// Looks for missing objects whose records are still on the disk. The partition hears of them from the bucket.
+    /// Looks for missing objects whose records are still on the disk.
     async fn look_for_missing_objects(&self) {
         let prefix = self.led.prefix;
         let manifest = self.objects.lock().in_use().manifest;
         let offsets = self.led.partition().local_log_start_offset()..manifest.end;
-        let check = move |bucket: &Bucket| match ManifestReader::new(bucket.clone(), prefix, manifest)
-            .check_objects_exist(offsets)
-        {
-            Err(error) if is_fault(&error) => Ok(()),
-            result => result,
+        let check = move |bucket: &Bucket| {
+            let mut reader = ManifestReader::new(bucket.clone(), prefix, manifest);
+            match reader.check_objects_exist(offsets) {
+                // The bucket has reported the fault to the partition, so there is nothing to retry.
+                Err(error) if is_fault(&error) => Ok(()),
+                result => result,
+            }
         };
         self.led.retry_request(Activity::Sweep, check).await;
     }
@@ -81,7 +83,7 @@ impl Sweeper {
             after = Some(last.clone());
             // Each attempt uses the latest manifest, because retention may have deleted a page of an earlier one.
             let unused = self.led.retry(Activity::Sweep, || self.select_unused(&keys)).await;
-            self.wait_for_evidence().await;
+            self.wait_until_permitted().await;
             self.delete(unused).await;
         }
     }
