@@ -86,7 +86,8 @@ impl TransactionCoordinator {
                     let producer_id = self.producer_ids.allocate_async(deadline).await?;
                     new_producer_id = Some(producer_id);
                 }
-                // The shard has lost the records of later epochs, so no epoch of this producer id is known to be unused.
+                // The shard has assigned an epoch that was used before, so it has lost records. Remove the
+                // transactional id and submit the request again, which gives it a new producer id.
                 Ok(Reply::Identity(producer))
                     if request.is_takeover() && new_producer_id.is_none() && self.was_used(producer) =>
                 {
@@ -266,6 +267,7 @@ pub(crate) trait TransactionMode: Send + Sync {
 
 /// Returns the time until which a request may wait at the coordinator, so that its reply arrives before `deadline`.
 pub(crate) fn wait_limit(now: MonotonicTime, deadline: MonotonicTime) -> MonotonicTime {
+    // The other half of the time is left for the write and the reply.
     now.after(MAX_WAIT.min(deadline.since(now) / 2))
 }
 

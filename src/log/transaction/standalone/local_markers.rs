@@ -83,13 +83,14 @@ impl LocalMarkers {
             self.on_append_failure(partition.name().clone(), &error);
             return;
         }
-        let result = match write.state {
-            WriteState::Delegated(_) => None,
-            WriteState::Appended(ticket) => match self.marker.version {
-                TransactionVersion::V1 => partition.poll_synced(ticket),
-                TransactionVersion::V2 => partition.poll_durable(ticket),
-            },
+        let ticket = match write.state {
+            WriteState::Delegated(_) => return self.writes.push(write),
+            WriteState::Appended(ticket) => ticket,
             WriteState::Skipped => return,
+        };
+        let result = match self.marker.version {
+            TransactionVersion::V1 => partition.poll_synced(ticket),
+            TransactionVersion::V2 => partition.poll_durable(ticket),
         };
         match result {
             Some(Ok(())) => {}
