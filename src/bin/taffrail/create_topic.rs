@@ -37,11 +37,11 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let Arguments { dir, topic, partitions, .. } = arguments;
     let config = arguments.settings.apply(TopicConfig::new().partitions(*partitions))?;
     let partitions = config.get_partitions();
-    if directory::is_unused(dir) {
-        if !arguments.create_log {
-            return Err(format!("{} contains no log; check the path, or add --create-log", dir.display()).into());
-        }
-    } else {
+    let is_new_log = directory::is_unused(dir);
+    if is_new_log && !arguments.create_log {
+        return Err(format!("{} contains no log; check the path, or add --create-log", dir.display()).into());
+    }
+    if !is_new_log {
         if arguments.create_log && Log::open_read_only(dir).is_err() {
             note(format_args!("note: --create-log needs an empty directory, and {} is not empty", dir.display()));
         }

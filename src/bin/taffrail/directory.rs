@@ -178,26 +178,29 @@ impl PausedLog {
         uploaded
     }
 
-    /// Retries and timeouts need a running clock, so another thread advances it in slow motion. After an error of the
-    /// store, it runs at the normal speed, which leaves time for a few retries.
+    /// Uploads the change. Retries and timeouts need a running clock, so another thread advances it meanwhile.
     pub(crate) fn upload(&self) -> Result<()> {
         let (running, finished) = mpsc::channel::<()>();
-        let advance_clock = move || {
-            let interval = store::UPLOAD_TIMEOUT / PAUSED_UPLOAD_STEPS;
-            let mut elapsed = Duration::ZERO;
-            while elapsed <= PAUSED_UPLOAD_TIMEOUT {
-                let Err(RecvTimeoutError::Timeout) = finished.recv_timeout(interval) else { return };
-                let is_failing = self.log.background_errors().iter().any(|error| matches!(error, Error::Tier { .. }));
-                let step = if is_failing { interval } else { PAUSED_UPLOAD_TIMEOUT / PAUSED_UPLOAD_STEPS };
-                self.clock.advance(step);
-                elapsed += step;
-            }
-        };
+
         thread::scope(|scope| {
-            thread::Builder::new().spawn_scoped(scope, advance_clock)?;
+            thread::Builder::new().spawn_scoped(scope, move || self.advance_clock_until(&finished))?;
             let uploaded = store::upload(&self.log, PAUSED_UPLOAD_TIMEOUT);
             drop(running);
             uploaded
         })
+    }
+
+    /// Advances the clock so slowly that [`PAUSED_UPLOAD_TIMEOUT`] takes [`store::UPLOAD_TIMEOUT`] of real time. After
+    /// an error of the store, the clock runs at the normal speed, so the upload gives up after a few retries.
+    fn advance_clock_until(&self, finished: &mpsc::Receiver<()>) {
+        let interval = store::UPLOAD_TIMEOUT / PAUSED_UPLOAD_STEPS;
+        let mut elapsed = Duration::ZERO;
+        while elapsed <= PAUSED_UPLOAD_TIMEOUT {
+            let Err(RecvTimeoutError::Timeout) = finished.recv_timeout(interval) else { return };
+            let is_failing = self.log.background_errors().iter().any(|error| matches!(error, Error::Tier { .. }));
+            let step = if is_failing { interval } else { PAUSED_UPLOAD_TIMEOUT / PAUSED_UPLOAD_STEPS };
+            self.clock.advance(step);
+            elapsed += step;
+        }
     }
 }

@@ -78,7 +78,7 @@ impl ConnectionArguments {
             let result = client.authenticate(self.sasl_mechanism, user, self.password()?);
             result.map_err(|error| format!("cannot log in to {address} as {user}: {error}"))?;
         }
-        Ok(Connection { arguments: self, address, socket, client, is_accepted: self.user.is_some() })
+        Ok(Connection { arguments: self, address, socket, client, may_need_login: self.user.is_none() })
     }
 
     fn open_socket(&self, address: &str) -> io::Result<TcpStream> {
@@ -163,8 +163,8 @@ pub(super) struct Connection<'a> {
     /// The socket of `client`, for changing its timeout.
     socket: TcpStream,
     client: Client,
-    /// Whether the server is known to need no further authentication.
-    is_accepted: bool,
+    /// Set before the first request without `--user`. A server that requires a login disconnects on that request.
+    may_need_login: bool,
 }
 
 impl Connection<'_> {
@@ -189,13 +189,13 @@ impl Connection<'_> {
 
     /// Sends a request, and explains its error.
     pub(super) fn call<T>(&mut self, request: impl FnOnce(&mut Client) -> Result<T, AdminError>) -> Result<T> {
-        let advice = if self.is_accepted {
-            "run the command again, on another node if this one is down"
-        } else {
+        let advice = if self.may_need_login {
             "add --user if it requires a password"
+        } else {
+            "run the command again, on another node if this one is down"
         };
         let result = request(&mut self.client);
-        self.is_accepted = true;
+        self.may_need_login = false;
         result.map_err(|error| {
             let message = self.arguments.explain(&self.address, &error, advice);
             match error {

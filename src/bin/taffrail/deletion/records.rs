@@ -1,6 +1,5 @@
 //! `taffrail delete-records`: advances the log start offset of partitions.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -43,7 +42,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         return Err(format!("cannot delete records of {topic}, because its cleanup.policy is compact").into());
     }
     let mut deletions = Deletions::new();
-    let mut estimated_freed_bytes = BTreeMap::new();
+    let mut planned_rows = Vec::new();
     for mut partition in arguments.selector.open(&log)? {
         let status = partition.status()?;
         let offset = arguments.before.resolve(&mut partition)?;
@@ -52,8 +51,10 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
             let end = status.high_watermark;
             return Err(format!("offset {offset} is beyond the end of {name}, which is at offset {end}").into());
         }
-        estimated_freed_bytes.insert(name.partition, deletion::freed_bytes(&mut partition, offset)?);
-        deletions.insert(name, status.log_start_offset..offset.max(status.log_start_offset));
+        let deleted = status.log_start_offset..offset.max(status.log_start_offset);
+        let freed_bytes = deletion::freed_bytes(&mut partition, offset)?;
+        planned_rows.push(row(&name, &deleted, freed_bytes));
+        deletions.insert(name, deleted);
     }
     deletion::warn_about_unread_records(&log, &deletions);
     if arguments.write {
@@ -65,11 +66,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         result?;
         paused.close()?;
     } else {
-        let mut rows = Vec::new();
-        for (name, offsets) in &deletions {
-            rows.push(row(name, offsets, estimated_freed_bytes[&name.partition]));
-        }
-        out.rows(&rows)?;
+        out.rows(&planned_rows)?;
         note_dry_run();
     }
     Ok(ExitCode::SUCCESS)

@@ -26,6 +26,9 @@ use directory::{PartitionFiles, SegmentFile};
 
 /// The largest decompressed size of a batch. A partition's directory does not have its topic's limit.
 const MAX_DECOMPRESSED_BYTES: usize = i32::MAX as usize;
+const OFFSET_ENTRY_BYTES: usize = 8;
+const TIME_ENTRY_BYTES: usize = 12;
+const TXN_ENTRY_BYTES: usize = 34;
 
 /// Print the segments, batches and index entries of a partition
 ///
@@ -147,9 +150,9 @@ fn is_deleted(path: &Path) -> bool {
 }
 
 fn read_indexes(segment: &SegmentFile) -> Event<'static> {
-    let offset_index = OffsetIndex::from_bytes(segment.base, &read_index_file(segment, "index", 8));
-    let time_index = TimeIndex::from_bytes(segment.base, &read_index_file(segment, "timeindex", 12));
-    let txn_index = TxnIndex::from_bytes(segment.base, &read_index_file(segment, "txnindex", 34));
+    let offset_index = OffsetIndex::from_bytes(segment.base, &read_index_file(segment, "index", OFFSET_ENTRY_BYTES));
+    let time_index = TimeIndex::from_bytes(segment.base, &read_index_file(segment, "timeindex", TIME_ENTRY_BYTES));
+    let txn_index = TxnIndex::from_bytes(segment.base, &read_index_file(segment, "txnindex", TXN_ENTRY_BYTES));
     Event::Indexes {
         offsets: offset_index.map(|index| index.entries()).unwrap_or_default(),
         times: time_index.map(|index| index.entries()).unwrap_or_default(),
@@ -176,7 +179,7 @@ fn scan_segment(
     on_event: &mut OnEvent<'_>,
 ) -> Result<()> {
     let read_error = |error| io_error("read", &segment.path, error);
-    let index = OffsetIndex::from_bytes(segment.base, &read_index_file(segment, "index", 8));
+    let index = OffsetIndex::from_bytes(segment.base, &read_index_file(segment, "index", OFFSET_ENTRY_BYTES));
     let mut scan = FileScan::new(log, segment.base, &ReadBounds::default()).map_err(read_error)?;
     // Old Kafka brokers could write offsets more than 2^31 − 1 above the segment's base offset.
     scan.allow_overflow();

@@ -124,7 +124,8 @@ fn rehearse_takeover(arguments: &Arguments) -> Result<(Vec<String>, RestoreRepor
     let dir = &arguments.dir;
     if dir.exists() && !dir.join(RESTORE_MARKER_FILE).exists() {
         for entry in fs::read_dir(dir)? {
-            if !IGNORED_ENTRIES.contains(&&*entry?.file_name().to_string_lossy()) {
+            let name = entry?.file_name();
+            if !IGNORED_ENTRIES.iter().any(|ignored| name == *ignored) {
                 return Err(not_empty(dir).into());
             }
         }
@@ -162,8 +163,14 @@ fn readable_offsets(restored: &RestoredPartition, report: &RestoreReport) -> Vec
     let mut readable = vec![restored.offsets.clone()];
     let objects = report.unreadable_objects.iter().filter(|object| object.partition == restored.partition);
     for lost in objects.filter_map(|object| object.offsets.as_ref()) {
-        let split = |Range::<Offset> { start, end }| [start..end.min(lost.start), start.max(lost.end)..end];
-        readable = readable.into_iter().flat_map(split).filter(|offsets| !offsets.is_empty()).collect();
+        let mut remaining = Vec::new();
+        for Range { start, end } in readable {
+            let before_loss = start..end.min(lost.start);
+            let after_loss = start.max(lost.end)..end;
+            remaining.extend([before_loss, after_loss]);
+        }
+        remaining.retain(|offsets| !offsets.is_empty());
+        readable = remaining;
     }
     readable
 }

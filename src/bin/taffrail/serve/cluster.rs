@@ -60,12 +60,13 @@ pub(super) struct ClusterArguments {
 }
 
 impl ClusterArguments {
-    /// Returns the most replicas that a topic can have. Only a node that creates its cluster knows all other nodes.
-    pub(super) fn node_count(&self) -> usize {
-        if self.node_id.is_some() && !self.format {
-            return usize::MAX;
+    /// Returns the number of nodes, or `None` if `--peers` need not list them all because the cluster exists already.
+    pub(super) fn known_node_count(&self) -> Option<usize> {
+        match self.node_id {
+            None => Some(1),
+            Some(_) if self.format => Some(self.peers.len()),
+            Some(_) => None,
         }
-        self.peers.len().max(1)
     }
 
     /// Opens the log. In a cluster, waits until the node can serve clients or the process is interrupted.

@@ -133,7 +133,7 @@ impl Arguments {
         }
         let required_replicas = defaults.get_replication_factor().max(defaults.get_min_insync_replicas());
         if let Some(count) = required_replicas
-            && count as usize > self.cluster.node_count()
+            && self.cluster.known_node_count().is_some_and(|nodes| count as usize > nodes)
         {
             return Err(format!("new topics need {count} replicas; list at least that many nodes in --peers").into());
         }

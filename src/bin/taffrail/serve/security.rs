@@ -84,9 +84,11 @@ impl SecurityArguments {
 
     /// Returns `None` if everyone may do everything.
     pub(super) fn permissions(&self, reloader: &mut Reloader) -> Result<Option<Permissions>> {
+        if self.grants.is_none() && self.admins.is_empty() {
+            return Ok(None);
+        }
         let grants = match &self.grants {
             Some(path) => Some(reloadable_grants(path.clone(), reloader)?),
-            None if self.admins.is_empty() => return Ok(None),
             None => None,
         };
         Ok(Some(Permissions { admins: self.admins.clone(), grants }))

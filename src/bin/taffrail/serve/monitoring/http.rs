@@ -1,6 +1,5 @@
 //! The HTTP server. It has one thread, and answers one request per connection.
 
-use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -70,12 +69,17 @@ async fn accept(listener: TcpListener, status: Arc<Status>) {
         tokio::task::yield_now().await;
         connections.retain(|(_, task)| !task.is_finished());
         if connections.len() > MAX_CONNECTIONS {
-            let count_from = |host| connections.iter().filter(|(other, _)| *other == host).count();
-            let index = (0..connections.len()).min_by_key(|index| Reverse(count_from(connections[*index].0)));
-            let (_, oldest) = connections.remove(index.unwrap_or(0)).expect("there are connections");
-            oldest.abort();
+            close_oldest_of_busiest_host(&mut connections);
         }
     }
+}
+
+fn close_oldest_of_busiest_host(connections: &mut VecDeque<(IpAddr, JoinHandle<()>)>) {
+    let count_from = |host: IpAddr| connections.iter().filter(|(other, _)| *other == host).count();
+    let highest_count = connections.iter().map(|(host, _)| count_from(*host)).max().unwrap_or(0);
+    let Some(oldest) = connections.iter().position(|(host, _)| count_from(*host) == highest_count) else { return };
+    let (_, task) = connections.remove(oldest).expect("the position is in range");
+    task.abort();
 }
 
 async fn serve(socket: TcpStream, status: Arc<Status>) {
