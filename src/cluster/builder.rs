@@ -106,7 +106,7 @@ impl LogBuilder {
         F: Fn(&QuorumContext<'_>) -> std::result::Result<Box<dyn MetadataQuorum>, String> + Send + Sync + 'static,
     {
         let mut settings = self.take_cluster_settings();
-        settings.quorum = QuorumProtocol(Some(Arc::new(factory)));
+        settings.quorum = QuorumProtocol { multi_voter: Some(Arc::new(factory)) };
         self.opener = Some(settings);
         self
     }

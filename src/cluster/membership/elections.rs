@@ -182,12 +182,7 @@ impl Elections {
         for (&(node, node_epoch), request) in &requests {
             queries.push(Box::pin(self.query(node, node_epoch, request)));
         }
-        let logs_by_node = join_all(queries).await;
-        let mut logs = Vec::new();
-        for mut node_logs in logs_by_node {
-            logs.append(&mut node_logs);
-        }
-        logs
+        join_all(queries).await.into_iter().flatten().collect()
     }
 
     /// Asks one node about its logs. Gives up when the node is fenced or restarts, or after a timeout.

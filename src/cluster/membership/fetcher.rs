@@ -118,13 +118,12 @@ impl MetadataFetcher {
             locator.mark_unavailable(controller);
             return Err(Error::Other(OtherError::NotController { node: controller }));
         }
-        if is_rolled_back {
-            if locator.has_confirmed_voters_outside(&quorum) {
-                // The responding node runs on an old copy of its directory, from when it was the only voter.
-                locator.restart_search();
-                return Err(Error::Other(OtherError::NotController { node: controller }));
-            }
-        } else {
+        if is_rolled_back && locator.has_confirmed_voters_outside(&quorum) {
+            // The responding node runs on an old copy of its directory, from when it was the only voter.
+            locator.restart_search();
+            return Err(Error::Other(OtherError::NotController { node: controller }));
+        }
+        if !is_rolled_back {
             locator.confirm(&quorum);
         }
         locator.observe(controller, quorum);

@@ -96,8 +96,7 @@ impl Lifecycle {
             self.connection.locator().until_safe_to_register().await;
             let sent_at = executor.now();
             match self.send_registration(&request).await {
-                Ok(Some(node_epoch)) => return Ok(node_epoch),
-                Ok(None) => return Err(invalid_response("the node epoch is missing")),
+                Ok(node_epoch) => return node_epoch.ok_or_else(|| invalid_response("the node epoch is missing")),
                 // If the directory is new or an old copy, the controller may still have a session for the previous
                 // process with this node id. Retry for two session timeouts, so that the old session can expire.
                 Err(error @ Error::Other(OtherError::DuplicateNodeId { .. })) => {

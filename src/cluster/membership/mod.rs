@@ -53,7 +53,7 @@ use self::locator::ControllerLocator;
 use self::publisher::MetadataPublisher;
 use self::quorum_host::QuorumHost;
 use self::replica_loader::ReplicaLoader;
-use self::succession::Succession;
+use self::succession::Retirement;
 use self::topic_admin::TopicAdmin;
 use self::voter_storage::{LocalVoter, VoterStorage};
 use super::disk_monitor::DiskMonitor;
@@ -149,7 +149,6 @@ impl ClusterMember {
         let MemberOptions { node_id: id, config, rack, client_only, client_address, .. } = options;
         let executor = scheduler.executor();
         let state = directory.state.clone();
-        // No topic is involved: `new_topic_id` only serves as a source of 16 random bytes.
         let incarnation_id = IncarnationId(env.new_uuid());
         let registration = Registration {
             id,
@@ -187,7 +186,10 @@ impl ClusterMember {
             feed: Arc::clone(&feed),
             applied: state.applied,
         };
-        let succession = Succession::new(context, Arc::clone(&connection), Arc::clone(&feed), &state);
+        if let Some(recovery) = &state.recovery {
+            router.set_former_log_ids(recovery.superseded_log_ids());
+        }
+        let retirement = Retirement::new(context, Arc::clone(&connection));
         let replica_loader = ReplicaLoader::new(Arc::clone(env), Arc::clone(log_manager), Arc::clone(replicas), state);
         let publisher = Arc::new(MetadataPublisher::new(
             Arc::clone(env),
@@ -222,7 +224,8 @@ impl ClusterMember {
             service,
             disk: Arc::clone(disk),
         });
-        let membership = executor.spawn_control(Arc::clone(&member).run(fetcher, directory, succession));
+        let membership =
+            executor.spawn_control(Arc::clone(&member).run(fetcher, directory, retirement, Arc::clone(router)));
         executor.spawn(Arc::clone(&member).resign_on_failure(membership)).detach();
         if let Some(interval) = env.cluster().and_then(|config| config.leader_balance_interval) {
             let topics = Arc::clone(log_manager.topics());
@@ -232,7 +235,13 @@ impl ClusterMember {
     }
 
     /// Runs registration, heartbeats and metadata updates. Marks the node as failed if the cluster rejects it.
-    async fn run(self: Arc<Self>, fetcher: MetadataFetcher, directory: ClusterDirectory, succession: Succession) {
+    async fn run(
+        self: Arc<Self>,
+        fetcher: MetadataFetcher,
+        directory: ClusterDirectory,
+        retirement: Retirement,
+        router: Arc<Router>,
+    ) {
         let executor = self.scheduler.executor();
         let _locator_task = executor.spawn_control(Arc::clone(&self.connection).track_controller());
         // Like the fetcher and the lifecycle, this future completes only with an error that excludes the node from the
@@ -252,9 +261,17 @@ impl ClusterMember {
             pending().await
         };
         let lifecycle = self.lifecycle.run(directory.state.log_id, directory.previous_run());
-        let error = race(race(succession.run(), fetcher.run()), race(lifecycle, publish)).await;
-        if succession.must_retire() {
-            succession.retire().await;
+        let feed = Arc::clone(&fetcher.feed);
+        let notify_lost_nodes = async {
+            if directory.state.recovery.is_some() {
+                succession::notify_lost_nodes(&self.connection, &router, &feed).await;
+            }
+            pending().await
+        };
+        let superseded = race(retirement.until_required(), notify_lost_nodes);
+        let error = race(race(superseded, fetcher.run()), race(lifecycle, publish)).await;
+        if retirement.is_required() {
+            retirement.retire().await;
         }
         trace::error(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
         self.env.fail(error);
@@ -428,27 +445,9 @@ impl ClusterMember {
         self.publisher.wait_for(deadline, &is_ready).await
     }
 
-    /// Passes the default API deadline to `call`, and blocks until the returned future completes.
-    pub(crate) fn block_on<T, F: Future<Output = Result<T>>>(
-        &self,
-        call: impl FnOnce(MonotonicTime) -> F,
-    ) -> Result<T> {
-        self.env.check_open()?;
-        self.scheduler.block_on(call(self.env.api_deadline()))?
-    }
-
     /// Elects a leader for an offline partition. Returns `false` if no unclean election was needed, because the
     /// partition already had a leader or got one in a clean election.
-    pub(crate) fn elect_unclean_leader(&self, partition: PartitionId) -> Result<bool> {
-        self.block_on(|deadline| self.elections.elect(partition, deadline))
-    }
-
-    /// Like [`Self::elect_unclean_leader`], but does not block the thread.
-    pub(crate) async fn elect_unclean_leader_async(
-        &self,
-        partition: PartitionId,
-        deadline: MonotonicTime,
-    ) -> Result<bool> {
+    pub(crate) async fn elect_unclean_leader(&self, partition: PartitionId, deadline: MonotonicTime) -> Result<bool> {
         self.elections.elect(partition, deadline).await
     }
 
@@ -477,7 +476,8 @@ impl Membership for ClusterMember {
     }
 
     fn execute_blocking(&self, command: Command) -> Result<Reply> {
-        self.block_on(|deadline| self.execute(command, deadline))
+        self.env.check_open()?;
+        self.scheduler.block_on(self.execute(command, self.env.api_deadline()))?
     }
 
     fn sync_metadata(&self, deadline: MonotonicTime) -> BoxFuture<'_, Result<()>> {

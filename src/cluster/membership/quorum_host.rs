@@ -292,7 +292,9 @@ impl QuorumHost {
                 return Some(output);
             }
             let would_election_help = self.is_replaceable_leader() && !self.disk.is_another_disk_stalling();
-            if self.disk.has_failed() || self.disk.is_slow() || (would_election_help && repeat_at >= give_up_at) {
+            let is_disk_unhealthy = self.disk.has_failed() || self.disk.is_slow();
+            if is_disk_unhealthy || (would_election_help && repeat_at >= give_up_at) {
+                // Stop repeating the messages. The other voters notice after one election timeout.
                 return executor.timeout_at(repeat_at.after(timeout), round).await;
             }
             let messages = self.state.lock().latest_messages.clone();

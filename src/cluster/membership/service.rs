@@ -95,6 +95,7 @@ impl ControllerService {
         let image = self.feed.image();
         log_manager.check_store_for_command(&command, &image)?;
         let Some(tier) = log_manager.tier() else { return Ok(command) };
+        // Fail early unless this node is the active controller.
         self.host.leadership()?;
         wait_for_leaders(tier.gate(), &command, &image).await?;
         Ok(widen_conflicts(tier.gate(), command))

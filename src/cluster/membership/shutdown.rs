@@ -31,7 +31,10 @@ pub(super) async fn hand_over(
 
     // This node is still running, so it counts towards the majority even after it has announced its shutdown.
     let majority_lost = async {
-        let lacks_majority = || !has_majority(&service.image(), &voters, Some(node_id));
+        let lacks_majority = || {
+            let image = service.image();
+            !is_majority(&voters, |id| id == node_id || !is_shutting_down(&image, id))
+        };
         service.metadata_changed().until_true(lacks_majority).await;
         Err(Error::Other(OtherError::QuorumUnavailable))
     };
@@ -42,7 +45,7 @@ pub(super) async fn hand_over(
         return Ok(());
     }
     // If no successor can be elected, only give the other nodes time to fetch the new partition leaders.
-    if voters.len() == 1 || !has_majority(&service.image(), &voters, None) {
+    if voters.len() == 1 || !majority_stays(&service.image(), &voters) {
         service.wait_for_observers(deadline).await;
         return Ok(());
     }
@@ -56,10 +59,14 @@ pub(super) async fn hand_over(
     Ok(())
 }
 
-/// Returns `true` if a majority of `voters` has not announced a shutdown. The node `running` counts towards that
-/// majority even if it has announced one.
-fn has_majority(image: &MetadataImage, voters: &[NodeId], running: Option<NodeId>) -> bool {
-    let has_announced_shutdown = |id| image.node(id).is_some_and(|node| node.status == NodeStatus::ShutDown);
-    let remaining = voters.iter().filter(|&&id| Some(id) == running || !has_announced_shutdown(id));
-    remaining.count() > voters.len() / 2
+fn majority_stays(image: &MetadataImage, voters: &[NodeId]) -> bool {
+    is_majority(voters, |id| !is_shutting_down(image, id))
+}
+
+fn is_shutting_down(image: &MetadataImage, id: NodeId) -> bool {
+    image.node(id).is_some_and(|node| node.status == NodeStatus::ShutDown)
+}
+
+fn is_majority(voters: &[NodeId], counts: impl Fn(NodeId) -> bool) -> bool {
+    voters.iter().filter(|id| counts(**id)).count() > voters.len() / 2
 }

@@ -3,18 +3,15 @@
 //! A survivor names its former metadata logs whenever it rejects a frame, and also sends such rejections to the lost
 //! nodes unasked. A node that follows one of those logs marks its directory, stops, and tells the rest of its cluster.
 
-use std::future::pending;
 use std::sync::Arc;
 
 use super::MemberContext;
 use super::connection::ControllerConnection;
-use super::node_state::NodeState;
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, LogDirProblem, Result};
 use crate::log::manager::log_dir::LogDir;
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::feed::MetadataFeed;
-use crate::log::runtime::executor::race;
 use crate::storage::checkpoint::write_atomically;
 use crate::storage::directory::file_exists;
 use crate::util::trace;
@@ -22,52 +19,37 @@ use crate::util::trace;
 /// Keeps a node of a superseded cluster from starting. It is empty, so that it fits on a full disk.
 pub(super) const SUPERSEDED_FILE: &str = "superseded.taffrail";
 
-/// This node's part in stopping a superseded cluster, as a survivor or as a lost node.
-pub(super) struct Succession {
-    connection: Arc<ControllerConnection>,
-    router: Arc<Router>,
-    feed: Arc<MetadataFeed>,
-    log_manager: Arc<LogManager>,
-    is_survivor: bool,
+/// Runs on a survivor, and never returns. The lost nodes may have no reason to call it, for example if it was no voter.
+pub(super) async fn notify_lost_nodes(connection: &ControllerConnection, router: &Router, feed: &MetadataFeed) {
+    loop {
+        for &node in feed.image().unregistered_nodes().keys() {
+            router.announce_superseded(node);
+        }
+        connection.executor().sleep(connection.config().heartbeat_interval).await;
+    }
 }
 
-impl Succession {
-    pub(super) fn new(
-        context: &MemberContext<'_>,
-        connection: Arc<ControllerConnection>,
-        feed: Arc<MetadataFeed>,
-        state: &NodeState,
-    ) -> Self {
-        let router = Arc::clone(context.router);
-        let log_manager = Arc::clone(context.log_manager);
-        if let Some(recovery) = &state.recovery {
-            router.supersede(recovery.superseded_log_ids());
-        }
-        Self { connection, router, feed, log_manager, is_survivor: state.recovery.is_some() }
+/// Stops this node for good if it turns out to be a lost node.
+pub(super) struct Retirement {
+    connection: Arc<ControllerConnection>,
+    router: Arc<Router>,
+    log_manager: Arc<LogManager>,
+}
+
+impl Retirement {
+    pub(super) fn new(context: &MemberContext<'_>, connection: Arc<ControllerConnection>) -> Self {
+        Self { connection, router: Arc::clone(context.router), log_manager: Arc::clone(context.log_manager) }
     }
 
-    /// Returns only if this node's own cluster was superseded.
-    pub(super) async fn run(&self) -> Error {
-        let superseded = self.router.superseded().until_true(|| self.must_retire());
-        race(superseded, self.notify_lost_nodes()).await;
-        self.log_manager.log_dir().error(LogDirProblem::Superseded)
-    }
-
-    pub(super) fn must_retire(&self) -> bool {
+    /// Returns `true` if another node has reported that this node's cluster was superseded.
+    pub(super) fn is_required(&self) -> bool {
         self.connection.locator().log_id().is_some_and(|log_id| self.router.is_superseded(log_id))
     }
 
-    /// Never returns. The lost nodes may have no reason to call this one, for example if it was not a voter.
-    async fn notify_lost_nodes(&self) {
-        if !self.is_survivor {
-            return pending().await;
-        }
-        loop {
-            for &node in self.feed.image().unregistered_nodes().keys() {
-                self.router.announce_superseded(node);
-            }
-            self.connection.executor().sleep(self.connection.config().heartbeat_interval).await;
-        }
+    /// Waits for such a report, and returns the error with which the node stops.
+    pub(super) async fn until_required(&self) -> Error {
+        self.router.superseded_logs_changed().until_true(|| self.is_required()).await;
+        self.log_manager.log_dir().error(LogDirProblem::Superseded)
     }
 
     /// Marks the directory, and starts to tell the other nodes, which may not reach any survivor.
@@ -84,7 +66,7 @@ impl Succession {
     async fn notify_own_cluster(self) {
         let locator = self.connection.locator();
         let Some(log_id) = locator.log_id() else { return };
-        self.router.supersede(vec![log_id]);
+        self.router.set_former_log_ids(vec![log_id]);
         loop {
             for &node in &locator.known_nodes() {
                 self.router.announce_superseded(node);

@@ -35,14 +35,17 @@ const MAX_FILE_BYTES: u64 = 4096;
 /// The maximum size of a message between the members of a quorum.
 pub(super) const MAX_QUORUM_MESSAGE_BYTES: usize = 256 << 10;
 
-/// The consensus protocol of a cluster. `None` selects [`SingleNodeQuorum`].
+/// The consensus protocol of a cluster.
 #[derive(Clone)]
 #[cfg_attr(not(feature = "raft"), derive(Default))]
-pub(crate) struct QuorumProtocol(pub(crate) Option<Arc<QuorumFactory>>);
+pub(crate) struct QuorumProtocol {
+    /// Creates a quorum that supports several voters. Without it, the node uses [`SingleNodeQuorum`].
+    pub(crate) multi_voter: Option<Arc<QuorumFactory>>,
+}
 
 impl QuorumProtocol {
     pub(super) fn check_supports_several_voters(&self) -> Result<()> {
-        if self.0.is_some() {
+        if self.multi_voter.is_some() {
             return Ok(());
         }
         let reason = "several voters need the `raft` feature, or a quorum set with `LogBuilder::quorum`";
@@ -62,7 +65,9 @@ impl QuorumProtocol {
 #[cfg(feature = "raft")]
 impl Default for QuorumProtocol {
     fn default() -> Self {
-        Self(Some(Arc::new(|context| Ok(Box::new(crate::cluster::quorum::RaftQuorum::restore(context)?)))))
+        let raft: Arc<QuorumFactory> =
+            Arc::new(|context| Ok(Box::new(crate::cluster::quorum::RaftQuorum::restore(context)?)));
+        Self { multi_voter: Some(raft) }
     }
 }
 
@@ -82,6 +87,14 @@ stored_struct! {
 }
 
 impl VoterIdentity {
+    fn only_founder(key: ReplicaKey) -> Self {
+        Self { directory_id: key.directory_id, initial_voters: vec![key.node_id] }
+    }
+
+    const fn joiner(directory_id: DirectoryId) -> Self {
+        Self { directory_id, initial_voters: Vec::new() }
+    }
+
     pub(super) fn read(log_dir: &LogDir) -> Result<Option<Self>> {
         let path = log_dir.path(METADATA_DIR).join(VOTER_FILE);
         let Some(bytes) = read_framed(&*log_dir.storage, &path, VERSION, MAX_FILE_BYTES)? else { return Ok(None) };
@@ -132,18 +145,18 @@ impl VoterStorage {
     ) -> Result<Option<LocalVoter>> {
         let identity = VoterIdentity::read(log_dir)?;
         let log = MetadataLog::open(log_dir, &self.checkpoints, &self.clock)?;
+        let is_newly_formatted = identity.is_some() && !has_joined_cluster;
         // An empty log may have lost its segments and the votes in them. With the same identity, this node could then
         // vote twice in one epoch, so the log is not used.
-        if log.is_empty() && (has_joined_cluster || identity.is_none()) {
+        if log.is_empty() && !is_newly_formatted {
             return Ok(None);
         }
         if let Some(identity) = identity {
             return self.start(log, identity).map(Some);
         }
         // Without `voter.taffrail`, this node is either the only founder or has lost the file. The log shows which.
-        let identity = VoterIdentity { directory_id: log_directory_id, initial_voters: vec![self.node_id] };
-        let voter = self.start(log, identity)?;
         let founder = ReplicaKey { node_id: self.node_id, directory_id: log_directory_id };
+        let voter = self.start(log, VoterIdentity::only_founder(founder))?;
         if has_other_identity(voter.controller.raft_log(), founder) {
             let path = log_dir.path(METADATA_DIR).join(VOTER_FILE);
             let reason = "the file is missing, although this node joined the quorum with it".to_owned();
@@ -158,7 +171,7 @@ impl VoterStorage {
         self.protocol.check_supports_several_voters()?;
         self.remove_checkpoints()?;
         let log = MetadataLog::open(log_dir, &self.checkpoints, &self.clock)?;
-        let identity = VoterIdentity { directory_id: DirectoryId(self.random.uuid()), initial_voters: Vec::new() };
+        let identity = VoterIdentity::joiner(DirectoryId(self.random.uuid()));
         identity.write(log_dir)?;
         self.start(log, identity)
     }
@@ -185,7 +198,7 @@ impl VoterStorage {
                 max_message_bytes: MAX_QUORUM_MESSAGE_BYTES,
                 seed,
             };
-            let quorum = match &protocol.0 {
+            let quorum = match &protocol.multi_voter {
                 Some(factory) => factory(&context),
                 None => SingleNodeQuorum::restore(node_id, log).map(|quorum| Box::new(quorum) as _),
             };
@@ -271,17 +284,10 @@ fn is_only_voter(log: &RaftLog, local: ReplicaKey, is_only_founder: bool) -> boo
 
 /// Returns `true` if the voter sets in `log` list the node id of `key`, but never with the directory id of `key`.
 fn has_other_identity(log: &RaftLog, key: ReplicaKey) -> bool {
-    let mut voter_sets = Vec::new();
-    if let Some(initial) = log.voter_set_before(log.start_index()) {
-        voter_sets.push(initial);
-    }
-    for entry in log.entries() {
-        if let Some(changed) = &entry.voter_set {
-            voter_sets.push(changed);
-        }
-    }
+    let initial = log.voter_set_before(log.start_index());
+    let changes = log.entries().iter().filter_map(|entry| entry.voter_set.as_ref());
     let mut is_node_listed = false;
-    for voter_set in voter_sets {
+    for voter_set in initial.into_iter().chain(changes) {
         for member in voter_set.members() {
             if member == key {
                 return false;

@@ -226,11 +226,11 @@ impl Router {
     }
 
     /// Makes rejections tell the nodes that still follow one of these logs that their cluster was superseded.
-    pub(crate) fn supersede(&self, former_log_ids: Vec<MetadataLogId>) {
+    pub(crate) fn set_former_log_ids(&self, former_log_ids: Vec<MetadataLogId>) {
         *self.former_log_ids.lock() = former_log_ids;
     }
 
-    /// Sends a rejection that belongs to no call, so that `to` learns of the [superseded](Self::supersede) logs.
+    /// Sends a rejection that belongs to no call, so that `to` learns of the superseded logs.
     pub(crate) fn announce_superseded(&self, to: NodeId) {
         if to != self.env.node_id() {
             self.reject(to, CallId::default());
@@ -242,13 +242,13 @@ impl Router {
         self.transport.send(to, rejection);
     }
 
-    /// Returns `true` if another node has reported that this metadata log is [superseded](Self::supersede).
+    /// Returns `true` if another node has reported that this metadata log is [superseded](Self::set_former_log_ids).
     pub(crate) fn is_superseded(&self, log_id: MetadataLogId) -> bool {
         self.superseded_log_ids.lock().contains(&log_id)
     }
 
     /// Returns the notification that fires after each such report.
-    pub(crate) const fn superseded(&self) -> &Notify {
+    pub(crate) const fn superseded_logs_changed(&self) -> &Notify {
         &self.superseded
     }
 
