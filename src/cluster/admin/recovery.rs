@@ -228,6 +228,7 @@ impl ClusterRecovery {
             for (index, partition) in (0..).zip(&recovered.partitions) {
                 let name = TopicPartition::from((topic.name.as_str(), index));
                 let mut log_end_offset = None;
+                let mut condition = LocalReplica::Unreadable;
                 if !plan.unassigned_replicas.contains(&name)
                     && let Some(local) = local_topics.get(&topic.name)
                     && let Ok(mut replica) = stored.partition(local, index)
@@ -237,15 +238,12 @@ impl ClusterRecovery {
                     if replica.check_no_loss().is_err() && !plan.incomplete_replicas.contains(&name) {
                         plan.incomplete_replicas.push(name.clone());
                     }
+                    let is_incomplete = plan.incomplete_replicas.contains(&name);
+                    condition = if is_incomplete { LocalReplica::Incomplete } else { LocalReplica::Intact };
                 }
-                let local = match log_end_offset {
-                    None => LocalReplica::Unreadable,
-                    Some(_) if plan.incomplete_replicas.contains(&name) => LocalReplica::Incomplete,
-                    Some(_) => LocalReplica::Intact,
-                };
                 plan.partitions.push(PartitionRecovery {
                     partition: name,
-                    data: surviving_data(former.partition(topic.id, index), partition, plan.node, local),
+                    data: surviving_data(former.partition(topic.id, index), partition, plan.node, condition),
                     log_end_offset,
                     replicas: partition.state.replicas.clone(),
                     former_replication_factor: topic.replication_factor(),

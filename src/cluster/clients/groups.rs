@@ -21,7 +21,7 @@ pub(super) async fn call(router: &Router, to: NodeId, request: GroupRequest, dea
         Command::Heartbeat(heartbeat) => {
             let sequence = heartbeat.report.sequence;
             let response = router.call(to, &messages::encode_heartbeat(*heartbeat), deadline).await?;
-            return Ok(messages::decode_heartbeat_reply(sequence, response));
+            Ok(messages::decode_heartbeat_reply(sequence, response))
         }
         Command::FetchOffsets { group: group_id, partitions, require_stable } => {
             let topics = partitions.map(offset_fetch_topics);
@@ -29,13 +29,13 @@ pub(super) async fn call(router: &Router, to: NodeId, request: GroupRequest, dea
             let request = OffsetFetchRequest { groups, require_stable, ..OffsetFetchRequest::default() };
             let response = router.call(to, &request, deadline).await?;
             let group = only_group(response.groups)?;
-            return Ok(Reply::Offsets(messages::decode_committed_offsets(group.topics)?));
+            Ok(Reply::Offsets(messages::decode_committed_offsets(group.topics)?))
         }
         Command::Describe { group } => {
             let request = ConsumerGroupDescribeRequest { group_ids: vec![group], include_authorized_operations: false };
             let response = router.call(to, &request, deadline).await?;
             let group = only_group(response.groups)?;
-            return Ok(Reply::Description(Box::new(messages::decode_description(group)?)));
+            Ok(Reply::Description(Box::new(messages::decode_description(group)?)))
         }
         Command::CommitOffsets { group: group_id, member, offsets, producer } => {
             let topics = messages::encode_new_offsets(offsets, topic_ids);
@@ -68,6 +68,7 @@ pub(super) async fn call(router: &Router, to: NodeId, request: GroupRequest, dea
                 };
                 router.call(to, &request, deadline).await?;
             }
+            Ok(Reply::Done)
         }
         Command::ResetOffsets { group: group_id, offsets } => {
             let topics = messages::encode_new_offsets(offsets, topic_ids);
@@ -79,17 +80,19 @@ pub(super) async fn call(router: &Router, to: NodeId, request: GroupRequest, dea
                 ..OffsetCommitRequest::default()
             };
             router.call(to, &request, deadline).await?;
+            Ok(Reply::Done)
         }
         Command::DeleteOffsets { group: group_id, partitions } => {
             let topics = offset_delete_topics(partitions);
             router.call(to, &OffsetDeleteRequest { group_id, topics }, deadline).await?;
+            Ok(Reply::Done)
         }
         Command::DeleteGroup { group } => {
             router.call(to, &DeleteGroupsRequest { groups_names: vec![group], coordinator_epoch }, deadline).await?;
+            Ok(Reply::Done)
         }
-        _ => return Err(Error::Internal { reason: "the command is not a client request" }),
+        _ => Err(Error::Internal { reason: "the command is not a client request" }),
     }
-    Ok(Reply::Done)
 }
 
 /// Lists the groups in one partition of the offsets topic.

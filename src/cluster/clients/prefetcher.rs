@@ -206,12 +206,13 @@ impl Prefetcher for ClusterPrefetcher {
         self.rescan_if_needed(assignment);
         let has_fetched = self.receive_fetches(assignment);
 
-        let lookup_count = self.lookups.len();
+        let mut has_looked_up = false;
         self.lookups.retain(|_, lookup| {
             let is_complete = lookup.receive(assignment, &self.waker);
+            has_looked_up |= is_complete;
             !is_complete
         });
-        has_fetched || self.lookups.len() < lookup_count
+        has_fetched || has_looked_up
     }
 
     fn update(&mut self, assignment: &dyn Assignment, index: usize) {

@@ -162,7 +162,8 @@ struct Exchange {
 }
 
 impl Exchange {
-    /// Stores a response, and returns its continuation if batches are still pending.
+    /// Stores a response. If the leader has responded before all batches have finished, returns the *continuation*:
+    /// the id with which to ask for the remaining results. Until then, those batches have a timeout as their result.
     fn publish(&self, response: Result<ProduceResponse>) -> Option<u64> {
         let continuation = response.as_ref().ok().and_then(|response| response.continuation);
         *self.response.lock() = Some(response);
@@ -232,12 +233,10 @@ impl RequestBatches {
         self.count += 1;
         self.has_conditions |= data.condition.is_some();
         self.bytes += data.records.len();
-        let topic = if let Some(index) = self.topics.iter().position(|topic| topic.topic_id == topic_id) {
-            index
-        } else {
+        let topic = self.topics.iter().position(|topic| topic.topic_id == topic_id).unwrap_or(self.topics.len());
+        if topic == self.topics.len() {
             self.topics.push(TopicProduceData { topic_id, ..TopicProduceData::default() });
-            self.topics.len() - 1
-        };
+        }
         let batches = &mut self.topics[topic].partition_data;
         batches.push(data);
         Position { topic, batch: batches.len() - 1 }

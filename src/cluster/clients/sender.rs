@@ -14,7 +14,6 @@ use crate::clock::MonotonicTime;
 use crate::error::Error;
 use crate::log::produce::{BatchSender, ClosedBatch, PartitionSender};
 use crate::log::runtime::executor::{BoxFuture, LazyTimer, Task, current_waker};
-use crate::log::runtime::next_deadline::earlier;
 use crate::types::{TopicId, TopicPartition};
 use crate::util::sync::{Mutex, Notify};
 
@@ -51,7 +50,9 @@ impl PartitionSender for BackgroundSender {
         if task.is_none() {
             let run = Self::run(Arc::downgrade(&self), Arc::clone(&self.context));
             *task = Some(self.context.executor.spawn(run));
-        } else if earlier(window.deadline(), *timer_deadline) != *timer_deadline {
+        } else if let Some(next_poll) = window.deadline()
+            && timer_deadline.is_none_or(|timer| next_poll < timer)
+        {
             // The task must reset its timer.
             task_waker.wake_by_ref();
         }

@@ -8,6 +8,8 @@ use crate::log::metadata::state_machine::{DiskSpeed, DiskVerdict};
 
 /// The number of samples from which the speed is derived: 6 s.
 const WINDOW: usize = 12;
+/// The number of consecutive blocked samples that make a stall.
+const MIN_STALL_SAMPLES: usize = 2;
 /// The number of blocked samples in the window that make a disk stalling. Operations of up to 1 s cannot reach it.
 const MIN_BLOCKED_IF_STALLING: usize = 8;
 const MAX_BLOCKED_IF_RESPONSIVE: usize = 3;
@@ -42,7 +44,7 @@ impl History {
         self.samples.push_front(sample);
         self.samples.truncate(WINDOW);
         // A busy disk also has a single blocked sample now and then.
-        let is_stall = self.count(Sample::Blocked, 2) == 2;
+        let is_stall = self.is_blocked_for(MIN_STALL_SAMPLES);
         self.samples_since_stall = if is_stall { 0 } else { self.samples_since_stall.saturating_add(1) };
     }
 
@@ -51,8 +53,8 @@ impl History {
             return DiskSpeed::Slow;
         }
         let blocked = self.count(Sample::Blocked, WINDOW);
-        // However short a break between two stalls is, one sample shows it.
-        let is_blocked_now = self.count(Sample::Blocked, 2) > 0;
+        // Include the previous sample, because even the shortest break between two stalls leaves one sample unblocked.
+        let is_blocked_now = self.samples.iter().take(2).any(|sample| *sample == Sample::Blocked);
         let has_passed_tests = self.count(Sample::PassedTest, TEST_WINDOW) >= REQUIRED_TESTS;
         if is_blocked_now && blocked >= MIN_BLOCKED_IF_STALLING {
             DiskSpeed::Stalling
@@ -65,8 +67,11 @@ impl History {
 
     /// Returns `true` if the disk was declared slow, and one operation has now been blocked for 4 s.
     pub(super) fn is_slow_and_blocked(&self) -> bool {
-        let blocked = self.count(Sample::Blocked, MIN_BLOCKED_IF_STALLING);
-        self.verdict == DiskVerdict::Slow && blocked == MIN_BLOCKED_IF_STALLING
+        self.verdict == DiskVerdict::Slow && self.is_blocked_for(MIN_BLOCKED_IF_STALLING)
+    }
+
+    fn is_blocked_for(&self, samples: usize) -> bool {
+        self.count(Sample::Blocked, samples) == samples
     }
 
     /// Returns how many of the `newest` samples equal `kind`.

@@ -214,14 +214,17 @@ impl DiskMonitor {
         let executor = Arc::clone(&detector.executor);
         let mut backoff = RejoinBackoff::default();
         loop {
-            // Wait for a stall to begin.
-            while detector.next_sample().await < max_stall {}
+            let mut blocked_for = Duration::ZERO;
+            while blocked_for < max_stall {
+                blocked_for = detector.next_sample().await;
+            }
             trace::error(&self.directory, || {
                 format!("asking to be fenced because a thread has been blocked for {max_stall:?}; check the disk")
             });
             self.set(&self.is_stalled, true);
-            // Wait for the stall to end.
-            while detector.next_sample().await >= max_stall {}
+            while blocked_for >= max_stall {
+                blocked_for = detector.next_sample().await;
+            }
             let rejoin_at = backoff.on_failure(executor.now());
             while executor.now() < rejoin_at {
                 detector.next_sample().await;

@@ -182,9 +182,9 @@ impl Follower {
         if let Some(writer) = &self.writer {
             writer.tier.follow_tiered_offset(&log.partition, &offsets);
         }
-        let has_changed = !self.reported.is_some_and(|report| report.is_current(log, &offsets))
-            || self.can_advance_log_start(&offsets);
-        if has_changed && self.retry_at.is_none() {
+        let is_reported = self.reported.is_some_and(|report| report.is_current(log, &offsets));
+        let needs_fetcher = !is_reported || self.can_advance_log_start(&offsets);
+        if needs_fetcher && self.retry_at.is_none() {
             self.fetcher.push(log.id);
         }
         self.retry_at.or(self.recheck_pins_at)
@@ -325,9 +325,11 @@ impl Follower {
             self.awaiting_commit.get_or_insert(AwaitingCommit { high_watermark, since: now });
             return Some(NeedsWorker);
         }
-        let mut write = self.begin_write(log)?;
-        let result = write.run();
-        self.end_write(log, write, result, now);
+        // The response changes only offsets in memory, so it needs no worker.
+        if let Some(mut write) = self.begin_write(log) {
+            let result = write.run();
+            self.end_write(log, write, result, now);
+        }
         None
     }
 

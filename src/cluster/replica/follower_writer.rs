@@ -156,7 +156,7 @@ impl FollowerWriter {
             }
             FollowerAction::Restart { offset } if offset <= summary.log_end_offset => {
                 let Removal::Allowed = self.prepare_removal(log, offset)? else { return Ok(NextFetch::AfterBackoff) };
-                keep_rank(partition, offset)?;
+                keep_caught_up_epoch(partition, offset)?;
                 partition.restart_at_leader_start(offset)?;
                 partition.raise_tombstone_horizon(response.tombstone_horizon)?;
                 log.record_truncation(before, partition.log_end_offset(), self.epoch);
@@ -180,9 +180,14 @@ impl FollowerWriter {
     /// Stores the tombstone horizon, the records and the catch-up point of a response.
     fn store(&self, log: &DetachedLog, response: &PartitionResponse) -> Result<NextFetch> {
         let partition = &log.partition;
-        let was_log_discarded = adopt_tombstone_horizon(partition, response.tombstone_horizon)?;
-        if was_log_discarded {
-            return Ok(NextFetch::Immediately);
+        let horizon = response.tombstone_horizon;
+        if horizon > partition.tombstone_horizon() {
+            let end = partition.log_end_offset();
+            if Offset::ZERO < end && end < horizon {
+                discard_outdated_log(partition, end, horizon)?;
+                return Ok(NextFetch::Immediately);
+            }
+            partition.raise_tombstone_horizon(horizon)?;
         }
         if !response.records.is_empty() {
             match partition.append_from_leader(&response.records, self.epoch) {
@@ -301,7 +306,7 @@ impl FollowerWriter {
     ) -> Result<()> {
         let before = log.partition.log_state();
         let Removal::Allowed = self.prepare_removal(log, matching_end)? else { return Ok(()) };
-        keep_rank(&log.partition, matching_end)?;
+        keep_caught_up_epoch(&log.partition, matching_end)?;
         log.partition.restart_at_leader_start(leader.log_start)?;
         log.record_truncation(&before, matching_end, self.epoch);
         log.partition.raise_tombstone_horizon(response.tombstone_horizon)
@@ -318,7 +323,7 @@ impl FollowerWriter {
         let before = log.partition.log_state();
         let matching_end = before.matching_end(&point.manifest);
         let Removal::Allowed = self.prepare_removal(log, matching_end)? else { return Ok(NextFetch::AfterBackoff) };
-        keep_rank(&log.partition, matching_end)?;
+        keep_caught_up_epoch(&log.partition, matching_end)?;
         log.partition.restart_from_tier(point)?;
         log.record_truncation(&before, matching_end, self.epoch);
         log.partition.raise_tombstone_horizon(response.tombstone_horizon)?;
@@ -333,7 +338,7 @@ fn truncate(partition: &Partition, offset: Offset) -> Result<()> {
     let rank = partition.caught_up_epoch(&offsets, offsets.log_end);
     let removes_all_epochs = offset <= offsets.local_log_start;
     if removes_all_epochs || partition.caught_up_epoch(&offsets, offset) < rank {
-        keep_rank(partition, offset)?;
+        keep_caught_up_epoch(partition, offset)?;
     }
     // A truncation below the local log moves the log start offset, which must not pass the uploaded records.
     let offset = if offset < offsets.local_log_start { offset.min(offsets.log_start) } else { offset };
@@ -344,7 +349,7 @@ fn truncate(partition: &Partition, offset: Offset) -> Result<()> {
 /// Stores the epoch in which the replica has caught up, before the records from `offset` on are removed. A leader never
 /// makes a follower remove records that are needed to be caught up, so the shorter log keeps the same rank in an
 /// election.
-fn keep_rank(partition: &Partition, offset: Offset) -> Result<()> {
+fn keep_caught_up_epoch(partition: &Partition, offset: Offset) -> Result<()> {
     let offsets = partition.log_state();
     let Some(epoch) = partition.caught_up_epoch(&offsets, offsets.log_end) else { return Ok(()) };
     partition.record_catch_up(CatchUpPoint { epoch, offset: offset.min(offsets.log_end) })
@@ -360,23 +365,15 @@ fn remove_unreadable_tail(partition: &Partition, start: Offset) -> Result<()> {
     }
 }
 
-/// Adopts the leader's tombstone horizon. Returns `true` if the log had to be discarded, so that it is copied again.
+/// Discards a log that ends below the leader's tombstone horizon, so that it is copied again, and adopts the horizon.
 ///
 /// The leader raises the horizon only to an offset up to which every replica has synced its log. A log that ends
 /// earlier has therefore lost data, for example because it was restored from an old copy. It cannot be kept, because it
 /// may have records whose tombstones or transaction markers the leader no longer has.
-fn adopt_tombstone_horizon(partition: &Partition, horizon: Offset) -> Result<bool> {
-    if horizon <= partition.tombstone_horizon() {
-        return Ok(false);
-    }
-    let end = partition.log_end_offset();
-    let must_discard = Offset::ZERO < end && end < horizon;
-    if must_discard {
-        trace::warn(partition.path(), || {
-            format!("copying the log again, because the leader may have removed tombstones at offsets {end}..{horizon}")
-        });
-        partition.discard_log()?;
-    }
-    partition.raise_tombstone_horizon(horizon)?;
-    Ok(must_discard)
+fn discard_outdated_log(partition: &Partition, end: Offset, horizon: Offset) -> Result<()> {
+    trace::warn(partition.path(), || {
+        format!("copying the log again, because the leader may have removed tombstones at offsets {end}..{horizon}")
+    });
+    partition.discard_log()?;
+    partition.raise_tombstone_horizon(horizon)
 }

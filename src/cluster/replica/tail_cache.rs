@@ -60,7 +60,8 @@ impl TailCache {
         self.previous_high_watermark = high_watermark;
         // All caches expire at the same times, so that they share a wake-up of the timer thread.
         let period_nanos = MonotonicTime(0).after(EXPIRY_PERIOD).0;
-        self.expires_at = Some(MonotonicTime(now.0 - now.0 % period_nanos).after(2 * EXPIRY_PERIOD));
+        let period_start = MonotonicTime(now.0 - now.0 % period_nanos);
+        self.expires_at = Some(period_start.after(2 * EXPIRY_PERIOD));
     }
 
     /// Empties the cache if it has expired. Otherwise returns the time at which it will.

@@ -101,7 +101,7 @@ impl FetchSessions {
         let session = self.find_or_create(from, node_epoch, &request)?;
         let previous_response = session.begin_fetch(request.session_epoch)?;
         let mut reads = session.reads.lock().resume(request.max_bytes.clamp(1, MAX_RESPONSE_BYTES) as usize);
-        let mut responses = mem::take(&mut *session.offset_updates.lock());
+        let mut responses = mem::take(&mut *session.held_back_responses.lock());
         self.update_partitions(&session.link, &request, fetches, &mut reads, &mut responses);
         // The follower built this request after it received the previous response, and removed any partition that it
         // had stopped following. It therefore still followed the remaining partitions when that response was sent.
@@ -117,7 +117,7 @@ impl FetchSessions {
         *session.reads.lock() = reads.keep(&self.executor);
         let now = self.executor.now();
         let due = responses.take(now);
-        *session.offset_updates.lock() = responses;
+        *session.held_back_responses.lock() = responses;
         session.end_fetch(request.session_epoch, now);
 
         let partitions = due.into_iter().map(|(id, response)| (id.topic_id, encode_response(id.index, response)));
@@ -162,7 +162,7 @@ impl FetchSessions {
             interrupted: Notify::default(),
             throttled: WorkQueue::default(),
             reads: Mutex::default(),
-            offset_updates: Mutex::default(),
+            held_back_responses: Mutex::default(),
         });
         let replaced = state.sessions.insert(from, Arc::clone(&session));
         if let Some(replaced) = replaced {
@@ -228,11 +228,7 @@ impl FetchSessions {
                 deadline = deadline.min(now.after(OFFSET_UPDATE_DELAY));
             }
             let interrupted = session.interrupted.until_true(is_interrupted);
-            let resume_at = session.progress.lock().resume_at;
-            let wake_at = match resume_at {
-                Some(resume_at) => resume_at.min(deadline),
-                None => deadline,
-            };
+            let wake_at = session.progress.lock().resume_at.unwrap_or(deadline).min(deadline);
             let has_work = race(session.link.changed.ready(), reads.wait_for_any());
             self.executor.timeout_at(wake_at, race(has_work, interrupted)).await;
         }
@@ -361,7 +357,7 @@ struct Session {
     throttled: WorkQueue,
     reads: Mutex<KeptReads<PartitionId, Draft>>,
     /// The responses that the previous fetch has held back.
-    offset_updates: Mutex<PendingResponses>,
+    held_back_responses: Mutex<PendingResponses>,
 }
 
 #[derive(Default)]

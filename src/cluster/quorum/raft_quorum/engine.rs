@@ -15,7 +15,8 @@ use raft::{ProgressState, RawNode, SnapshotStatus, StateRole};
 use super::message::{VoterState, require};
 use super::outbox::{Announcement, Outbox};
 use super::storage::{
-    LogStore, decode_voter_set, encode_voter_set, to_entry, to_entry_id, to_epoch, to_node_id, to_raft_id, to_term,
+    LogStore, PLACEHOLDER_ID, decode_voter_set, encode_voter_set, to_entry, to_entry_id, to_epoch, to_node_id,
+    to_raft_id, to_term,
 };
 use super::vote_guard::LogEnd;
 use crate::ids::QuorumId;
@@ -500,8 +501,8 @@ impl Engine {
         let mut voters = to_raft_ids(&self.voter_set.voters);
         let learners = to_raft_ids(&self.voter_set.learners);
         if voters.is_empty() {
-            // The `raft` crate requires at least one voter, so add a placeholder. Real members have odd Raft ids.
-            voters.insert(2);
+            // The `raft` crate requires at least one voter.
+            voters.insert(PLACEHOLDER_ID);
         }
         let known = self.node.raft.prs().iter().map(|(id, _)| *id);
         let removed: SortedSet<_> = known.filter(|id| !voters.contains(id) && !learners.contains(id)).collect();

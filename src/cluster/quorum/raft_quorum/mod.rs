@@ -128,10 +128,7 @@ impl MetadataQuorum for RaftQuorum {
     }
 
     fn propose(&mut self, epoch: LeaderEpoch, batch: Bytes) -> Result<Offset, NotLeader> {
-        match self.run(|member| member.propose(epoch, batch)) {
-            Some(result) => result,
-            None => Err(self.no_leader()),
-        }
+        self.run(|member| member.propose(epoch, batch)).ok_or_else(|| self.no_leader())?
     }
 
     fn resign(&mut self, epoch: LeaderEpoch, successor: Option<NodeId>) {
@@ -139,10 +136,7 @@ impl MetadataQuorum for RaftQuorum {
     }
 
     fn change_voters(&mut self, epoch: LeaderEpoch, change: VoterChange) -> Result<(), VoterChangeError> {
-        match self.run(|member| member.change_voters(epoch, change)) {
-            Some(result) => result,
-            None => Err(self.no_leader().into()),
-        }
+        self.run(|member| member.change_voters(epoch, change)).ok_or_else(|| self.no_leader())?
     }
 
     fn on_snapshot_created(&mut self, last_included: EntryId, snapshot: Bytes) {

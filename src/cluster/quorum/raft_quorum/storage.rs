@@ -13,6 +13,8 @@ use crate::util::mutants;
 
 /// An upper bound for the size of an entry's term and lengths in a message.
 pub(super) const ENTRY_OVERHEAD_BYTES: usize = 16;
+/// Matches no member, because their Raft ids are odd.
+pub(super) const PLACEHOLDER_ID: u64 = 2;
 
 /// A copy of the log, including unsynced writes. It is kept in memory because the `raft` crate panics on read errors.
 pub(super) struct LogStore {
@@ -26,10 +28,9 @@ impl raft::Storage for LogStore {
         let mut state = RaftState::default();
         state.hard_state.term = to_term(stored.epoch);
         // A Raft id is made from a node id and a directory id (see `to_raft_id`), but the stored vote has only the node
-        // id. Use an even number as a placeholder. Real members have odd ids, so no candidate matches the placeholder,
-        // and this node grants no further vote in the stored term.
+        // id. No candidate matches the placeholder, so this node grants no further vote in the stored term.
         state.hard_state.vote = match stored.vote {
-            Some(node) => (u64::from(node.0) << 32) | 2,
+            Some(node) => (u64::from(node.0) << 32) | PLACEHOLDER_ID,
             None => raft::INVALID_ID,
         };
         // The commit index is not stored, so only the entries in the snapshot are known to be committed.
