@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::local_topics::{LocalTopics, Topics};
 use crate::error::Error;
 use crate::log::runtime::environment::Environment;
-use crate::partition::{DiskFullHandler, QuotaUsage};
-use crate::types::Timestamp;
+use crate::partition::{DiskFullHandler, Partition, QuotaUsage};
+use crate::types::{Offset, Timestamp};
 use crate::util::collections::SortedMap;
 use crate::util::sort::sort_by_key;
 use crate::util::sync::Mutex;
@@ -28,23 +28,20 @@ pub(crate) struct Evictor {
     pass_lock: Mutex<()>,
 }
 
-#[derive(Clone, Copy)]
-enum Trigger {
-    Maintenance,
-    /// The disk or the quota is full. `write_bytes` is the size of the write that waits for space, if any.
-    NoSpace {
-        write_bytes: u64,
-    },
+/// How to free a number of bytes.
+struct Plan<'t> {
+    /// The partitions with the oldest uploaded segments, each with the offset below which to evict.
+    evictions: Vec<(&'t Partition, Offset)>,
+    /// The partitions to ask for an upload. Empty if the evictions free enough.
+    uploads: Vec<&'t Partition>,
 }
 
-/// The space that a pass must free.
-enum Shortage {
-    Quota {
-        bytes: u64,
-        timing: Timing,
-    },
-    /// The disk is full, by an unknown amount.
-    Disk,
+impl Plan<'_> {
+    fn request_uploads(&self) {
+        for partition in &self.uploads {
+            partition.request_upload();
+        }
+    }
 }
 
 impl Evictor {
@@ -54,51 +51,114 @@ impl Evictor {
 
     /// Keeps a quarter of the quota free, so that appends can continue during uploads.
     pub(super) fn maintain(&self, now: Timestamp) {
-        self.run_pass(Trigger::Maintenance, now);
+        self.run_pass(|| {
+            let is_over_quota = self.quota.as_ref().is_some_and(|usage| usage.shortfall(0) > 0);
+            match self.quota_shortfall(0) {
+                0 => false,
+                bytes if is_over_quota => self.evict_now(bytes, now),
+                bytes => {
+                    self.evict_later(bytes, now);
+                    false
+                }
+            }
+        });
     }
 
     pub(super) fn maintain_full_disk(&self, now: Timestamp) {
-        self.run_pass(Trigger::NoSpace { write_bytes: 0 }, now);
+        self.run_pass(|| self.make_room(0, now));
     }
 
-    fn shortage(&self, trigger: Trigger) -> Option<Shortage> {
-        if let Some(usage) = &self.quota {
-            let headroom = usage.quota().max_bytes / 4;
-            let (wanted_bytes, timing) = match trigger {
-                Trigger::NoSpace { write_bytes } => (write_bytes.max(headroom), Timing::AtOnce),
-                Trigger::Maintenance if usage.shortfall(0) > 0 => (headroom, Timing::AtOnce),
-                Trigger::Maintenance => (headroom, Timing::AfterInspection),
-            };
-            let bytes = usage.shortfall(wanted_bytes);
-            if bytes > 0 {
-                return Some(Shortage::Quota { bytes, timing });
-            }
-        }
-        match trigger {
-            Trigger::Maintenance => None,
-            Trigger::NoSpace { .. } => Some(Shortage::Disk),
-        }
-    }
-
-    /// Returns whether this or a concurrent pass has evicted a segment.
-    fn run_pass(&self, trigger: Trigger, now: Timestamp) -> bool {
+    /// Calls `evict`, unless a concurrent pass evicts a segment first. Returns whether either has evicted one.
+    fn run_pass(&self, evict: impl FnOnce() -> bool) -> bool {
         let evictions_before = self.evictions.load(Ordering::Relaxed);
         let _guard = self.pass_lock.lock();
         if self.evictions.load(Ordering::Relaxed) > evictions_before {
             return true;
         }
-        let Some(shortage) = self.shortage(trigger) else { return false };
-        let (bytes, timing) = match shortage {
-            Shortage::Quota { bytes, timing } => (bytes, timing),
-            Shortage::Disk => (FULL_DISK_BYTES, Timing::AtOnce),
-        };
-        let has_evicted = evict_oldest(&self.env, &self.topics.snapshot(), bytes, timing, now);
+        let has_evicted = evict();
         if has_evicted {
             self.evictions.fetch_add(1, Ordering::Relaxed);
-        } else if matches!(shortage, Shortage::Disk) {
+        }
+        has_evicted
+    }
+
+    /// Returns the bytes to free so that a write fits in the quota, and at least a quarter of the quota is unused.
+    fn quota_shortfall(&self, write_bytes: u64) -> u64 {
+        let Some(usage) = &self.quota else { return 0 };
+        usage.shortfall(write_bytes.max(usage.quota().max_bytes / 4))
+    }
+
+    /// Evicts because the quota or the disk is full. Returns whether it has evicted a segment.
+    fn make_room(&self, write_bytes: u64, now: Timestamp) -> bool {
+        let shortfall = self.quota_shortfall(write_bytes);
+        if shortfall > 0 {
+            return self.evict_now(shortfall, now);
+        }
+        // It is the disk that is full, by an unknown amount.
+        let has_evicted = self.evict_now(FULL_DISK_BYTES, now);
+        if !has_evicted {
             self.roll_active_segments();
         }
         has_evicted
+    }
+
+    /// Evicts without checking that the uploaded objects still exist. Returns whether it has evicted a segment.
+    fn evict_now(&self, bytes: u64, now: Timestamp) -> bool {
+        let topics = self.topics.snapshot();
+        let plan = self.plan(&topics, bytes, now);
+        let mut has_evicted = false;
+        for &(partition, end) in &plan.evictions {
+            let previous_start = partition.local_log_start_offset();
+            if let Err(error) = partition.evict(end) {
+                self.report(&error);
+            }
+            has_evicted |= partition.local_log_start_offset() > previous_start;
+        }
+        plan.request_uploads();
+        has_evicted
+    }
+
+    /// Asks for segments to be evicted after a check that their uploaded objects still exist.
+    fn evict_later(&self, bytes: u64, now: Timestamp) {
+        let topics = self.topics.snapshot();
+        let plan = self.plan(&topics, bytes, now);
+        for &(partition, end) in &plan.evictions {
+            partition.request_eviction(end);
+        }
+        plan.request_uploads();
+    }
+
+    /// Selects the oldest uploaded segments of the whole log that add up to `bytes`.
+    fn plan<'t>(&self, topics: &'t Topics, mut bytes: u64, now: Timestamp) -> Plan<'t> {
+        let mut partitions: Vec<_> = topics.values().flat_map(|topic| topic.local_partitions()).collect();
+        partitions.retain(|partition| partition.tiering().is_some());
+        let mut candidates = Vec::new();
+        for (index, partition) in partitions.iter().enumerate() {
+            match partition.eviction_candidates(now) {
+                Ok(segments) => candidates.extend(segments.into_iter().map(|(time, segment)| (time, index, segment))),
+                Err(error) => self.report(&error),
+            }
+        }
+        // The sort is stable, so the segments of each partition stay in order.
+        sort_by_key(&mut candidates, |(time, ..)| *time);
+        let mut end_by_partition = SortedMap::new();
+        for (_, index, segment) in candidates {
+            if bytes == 0 {
+                break;
+            }
+            bytes = bytes.saturating_sub(segment.bytes);
+            end_by_partition.insert(index, segment.end_offset);
+        }
+        Plan {
+            evictions: end_by_partition.into_iter().map(|(index, end)| (partitions[index], end)).collect(),
+            uploads: if bytes > 0 { partitions } else { Vec::new() },
+        }
+    }
+
+    fn report(&self, error: &Error) {
+        if !matches!(error, Error::Closed { .. }) {
+            self.env.background_errors().report("remove uploaded segments from the disk", error);
+        }
     }
 
     /// Only whole segments are evicted. While small appends still fit, an active one is never completely uploaded.
@@ -118,61 +178,7 @@ impl DiskFullHandler for Evictor {
         if self.env.cluster().is_some() {
             return false;
         }
-        self.run_pass(Trigger::NoSpace { write_bytes: bytes }, self.env.now().wall)
+        let now = self.env.now().wall;
+        self.run_pass(|| self.make_room(bytes, now))
     }
-}
-
-/// Whether to check first that the uploaded objects still exist. A known fault prevents the eviction either way.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Timing {
-    AtOnce,
-    AfterInspection,
-}
-
-/// Evicts the oldest uploaded segments of the whole log to free `bytes`. If there are too few, asks for uploads.
-/// Returns whether it has evicted any.
-fn evict_oldest(env: &Environment, topics: &Topics, mut bytes: u64, timing: Timing, now: Timestamp) -> bool {
-    let report = |error: Error| {
-        if !matches!(error, Error::Closed { .. }) {
-            env.background_errors().report("remove uploaded segments from the disk", &error);
-        }
-    };
-    let mut partitions: Vec<_> = topics.values().flat_map(|topic| topic.local_partitions()).collect();
-    partitions.retain(|partition| partition.tiering().is_some());
-    let mut candidates = Vec::new();
-    for (index, partition) in partitions.iter().enumerate() {
-        match partition.eviction_candidates(now) {
-            Ok(segments) => candidates.extend(segments.into_iter().map(|(time, segment)| (time, index, segment))),
-            Err(error) => report(error),
-        }
-    }
-    // The sort is stable, so the segments of each partition stay in order.
-    sort_by_key(&mut candidates, |(time, ..)| *time);
-    let mut end_by_partition = SortedMap::new();
-    for (_, index, segment) in candidates {
-        if bytes == 0 {
-            break;
-        }
-        bytes = bytes.saturating_sub(segment.bytes);
-        end_by_partition.insert(index, segment.end_offset);
-    }
-    let mut has_evicted = false;
-    for (index, end) in end_by_partition {
-        let partition = partitions[index];
-        if timing == Timing::AfterInspection {
-            partition.request_eviction(end);
-            continue;
-        }
-        let previous_start = partition.local_log_start_offset();
-        if let Err(error) = partition.evict(end) {
-            report(error);
-        }
-        has_evicted |= partition.local_log_start_offset() > previous_start;
-    }
-    if bytes > 0 {
-        for partition in partitions {
-            partition.request_upload();
-        }
-    }
-    has_evicted
 }
