@@ -1,6 +1,7 @@
 //! Replays the journal that an unclean shutdown left in a log directory.
 //!
-//! After a power loss, the journal can hold records that the segments lack.
+//! After a power loss, the journal can hold records that the segments lack. A *stamp* is a file in a partition's
+//! directory which shows that the partition needs the journal.
 
 use std::path::Path;
 
@@ -25,7 +26,9 @@ pub(crate) fn replay_journal(
 ) -> Result<()> {
     let storage = &*log_dir.storage;
     let directory = &log_dir.directory;
-    let Some(LogStamps { stamps, without_stamp, error }) = LogStamps::find(storage, directory)? else { return Ok(()) };
+    let Some(LogStamps { stamps, without_stamp, error: search_error }) = LogStamps::find(storage, directory)? else {
+        return Ok(());
+    };
     let contents = JournalContents::read(storage, directory, &stamps)?;
     for_each(scheduler, &stamps, |stamp| {
         let replay = |storage: &dyn Storage| contents.replay(storage, stamp, &|_| None);
@@ -39,7 +42,7 @@ pub(crate) fn replay_journal(
         result
     })?;
     // The search for stamps was incomplete, so another partition may still need the journal.
-    if let Some(error) = error {
+    if let Some(error) = search_error {
         return Err(error);
     }
     // The previous process may have removed a stamp without syncing its directory. If a power loss brought that stamp

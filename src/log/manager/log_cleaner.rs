@@ -96,7 +96,6 @@ impl LogCleaner {
 
     /// Rolls each partition of an internal topic that has enough new records for a compaction to halve it.
     fn roll_internal_partitions(&self, topics: &Topics, now: ClockReading) {
-        self.internal_bytes.store(0, Ordering::Relaxed);
         let min_bytes = internal_roll_bytes(topics);
         let internal_topics = topics.values().filter(|topic| is_internal(&topic.name));
         for partition in internal_topics.flat_map(|topic| topic.local_partitions()) {
@@ -152,6 +151,7 @@ impl Worker for LogCleaner {
 
     fn next_run(&self) -> MonotonicTime {
         if self.is_backoff_interrupted() {
+            // Any time in the past makes the cleaner run at once.
             return self.started_at;
         }
         match *self.next_run.lock() {
@@ -173,10 +173,13 @@ impl Worker for LogCleaner {
         let topics = self.topics.snapshot();
         let previous = in_progress.take();
         let resumed = previous.and_then(|id| find_partition(&topics, id));
-        if resumed.is_none() {
+        let selected = if resumed.is_some() {
+            resumed
+        } else {
+            self.internal_bytes.store(0, Ordering::Relaxed);
             self.roll_internal_partitions(&topics, now);
-        }
-        let selected = resumed.or_else(|| dirtiest_partition(&topics, now));
+            dirtiest_partition(&topics, now)
+        };
         let Some(SelectedPartition { topic, index, partition }) = selected else {
             let end = now.monotonic.after(self.backoff(now.monotonic));
             *self.next_run.lock() = NextRun::AfterBackoff { end, max_internal_bytes: internal_roll_bytes(&topics) };

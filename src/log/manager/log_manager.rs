@@ -296,7 +296,7 @@ impl LogManager {
         }
         let current = self.topics.snapshot();
         let opened = self.open_missing_partitions(image, &current, failures);
-        let topics = build_topics(image, &current, opened, failures, &|topic| self.partition_config(topic));
+        let topics = build_topics(self, image, &current, opened, failures);
         let is_changed = topics.len() != current.len()
             || topics.values().zip(current.values()).any(|(new, old)| !Arc::ptr_eq(new, old));
         if is_changed {
@@ -836,11 +836,11 @@ impl PartitionToOpen<'_> {
 /// Applies configuration changes and returns the topics to publish. A topic that failed keeps its previous version, if
 /// it has one.
 fn build_topics(
+    manager: &LogManager,
     image: &MetadataImage,
     current: &Topics,
     mut opened: SortedMap<String, Vec<Partition>>,
     failures: &mut TopicErrors,
-    partition_config: &dyn Fn(&TopicImage) -> PartitionConfig,
 ) -> Topics {
     let mut topics = Topics::new();
     for metadata in image.topics() {
@@ -856,7 +856,7 @@ fn build_topics(
         }
         let mut routes = Vec::new();
         if let Some(existing) = existing {
-            if let Err(error) = reconfigure_partitions(existing, metadata, partition_config) {
+            if let Err(error) = reconfigure_partitions(existing, &manager.partition_config(metadata)) {
                 failures.insert(name.clone(), error);
                 topics.insert(Arc::clone(&existing.name), Arc::clone(existing));
                 continue;
@@ -877,16 +877,12 @@ fn published_topic<'t>(topics: &'t Topics, metadata: &TopicImage) -> Option<&'t 
     topics.get(metadata.name.as_str()).filter(|topic| topic.id == metadata.id)
 }
 
-/// Applies the configuration in `metadata` to the open partitions of `topic`, and returns the first error.
-fn reconfigure_partitions(
-    topic: &Topic,
-    metadata: &TopicImage,
-    partition_config: &dyn Fn(&TopicImage) -> PartitionConfig,
-) -> Result<()> {
+/// Applies `config` to the open partitions of `topic`, and returns the first error.
+fn reconfigure_partitions(topic: &Topic, config: &PartitionConfig) -> Result<()> {
     let mut result = Ok(());
     // Update every partition even if one fails, because the new retention settings are already committed.
     for partition in topic.local_partitions() {
-        let applied = partition.apply_config(partition_config(metadata));
+        let applied = partition.apply_config(config.clone());
         keep_first_error(&mut result, applied);
     }
     result

@@ -40,12 +40,10 @@ impl NewLog {
     ) -> Result<Self> {
         let not_empty = Error::InvalidLogDir { path: directory.to_owned(), reason: not_empty };
         // Check before locking too, to avoid creating a lock file in a directory that is rejected.
-        if leftover_partitions(&**storage, directory, marker_file)?.is_none() {
-            return Err(not_empty);
-        }
+        leftover_partitions(&**storage, directory, marker_file, &not_empty)?;
         check_no_links(&**storage, directory)?;
         let dir = LogDir::lock_for_replacement(Arc::clone(storage), directory)?;
-        let leftovers = leftover_partitions(&**storage, directory, marker_file)?.ok_or(not_empty)?;
+        let leftovers = leftover_partitions(&**storage, directory, marker_file, &not_empty)?;
         let marker = dir.path(marker_file);
         let created = storage.open(&marker, 0).or_else(|_| storage.create(&marker, 0));
         created.and_then(|file| file.sync()).map_err(|error| Error::io("create", marker, error))?;
@@ -119,25 +117,30 @@ impl NewLog {
     }
 }
 
-/// Returns the partition directories that an unfinished attempt left, or `None` if `directory` has other data.
-fn leftover_partitions(storage: &dyn Storage, directory: &Path, marker_file: &str) -> Result<Option<Vec<String>>> {
+/// Returns the partition directories that an unfinished attempt left, or `not_empty` if there is other data.
+fn leftover_partitions(
+    storage: &dyn Storage,
+    directory: &Path,
+    marker_file: &str,
+    not_empty: &Error,
+) -> Result<Vec<String>> {
     let mut entries = list_or_create(storage, directory)?;
     entries.retain(|entry| ![LOCK_FILE_NAME, "lost+found", ".snapshot"].contains(&entry.name.as_str()));
     let has_marker = entries.iter().any(|entry| entry.name == marker_file);
     if !entries.is_empty() && !has_marker {
-        return Ok(None);
+        return Err(not_empty.clone());
     }
     let names: Vec<_> = entries.into_iter().filter(|entry| entry.is_directory).map(|entry| entry.name).collect();
     for name in &names {
         if TopicPartition::from_directory_name(name).is_err() {
-            return Ok(None);
+            return Err(not_empty.clone());
         }
         let files = list(storage, &directory.join(name))?;
         if files.iter().any(|entry| entry.is_directory) {
-            return Ok(None);
+            return Err(not_empty.clone());
         }
     }
-    Ok(Some(names))
+    Ok(names)
 }
 
 fn remove_leftovers(dir: &LogDir, partitions: &[String]) -> Result<()> {

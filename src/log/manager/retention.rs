@@ -52,6 +52,7 @@ impl RetentionManager {
     /// and enforces the disk quota.
     pub(crate) fn maintain_partitions(&self, now: ClockReading, reclaimer: &SpaceReclaimer) {
         let scheduled = self.age_checks.lock().start_pass(now.monotonic);
+        // If space may be short, expired records do not wait for the schedule.
         let may_need_space = reclaimer.is_disk_full() || reclaimer.quota().is_some();
         let age_limit = if may_need_space { AgeLimit::Apply } else { scheduled };
         let topics = self.topics.snapshot();

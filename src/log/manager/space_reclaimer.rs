@@ -81,7 +81,6 @@ type RolledPartitions = SortedMap<TopicPartition, u64>;
 enum Trigger {
     Maintenance,
     FailedAppend,
-    MaintenanceAfterFailedAppend,
 }
 
 /// Selects the partitions of a pass.
@@ -145,12 +144,16 @@ impl SpaceReclaimer {
     pub(crate) fn maintain(&self, now: ClockReading) -> u64 {
         let _guard = self.pass_lock.lock();
         let has_failed_append = self.has_failed_append.swap(false, Ordering::Relaxed);
-        let (trigger, scope) = if has_failed_append {
-            (Trigger::MaintenanceAfterFailedAppend, Scope::All)
+        let min_dirty_bytes = if !has_failed_append {
+            self.min_dirty_bytes(Trigger::Maintenance)
+        } else if self.quota.is_some() {
+            // Any amount of space is worth a pass.
+            Some(1)
         } else {
-            (Trigger::Maintenance, Scope::Worthwhile)
+            self.min_dirty_bytes(Trigger::FailedAppend)
         };
-        let Some(min_dirty_bytes) = self.min_dirty_bytes(trigger) else { return 0 };
+        let Some(min_dirty_bytes) = min_dirty_bytes else { return 0 };
+        let scope = if has_failed_append { Scope::All } else { Scope::Worthwhile };
         let rolled = self.run_pass(now, scope, min_dirty_bytes);
         self.excess_after_compaction(now, &rolled)
     }
@@ -180,11 +183,7 @@ impl SpaceReclaimer {
 
     /// Returns the dirty bytes that start a pass, or `None` if there is enough space.
     fn min_dirty_bytes(&self, trigger: Trigger) -> Option<u64> {
-        if trigger == Trigger::MaintenanceAfterFailedAppend && self.quota.is_some() {
-            // Any amount of space is worth a pass.
-            return Some(1);
-        }
-        let has_failed_append = trigger != Trigger::Maintenance;
+        let has_failed_append = trigger == Trigger::FailedAppend;
         let mut limits = Vec::new();
         if has_failed_append || !self.reserve.is_complete() {
             limits.push(MIN_DIRTY_BYTES);
