@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::alert_tracker::AlertTracker;
-use super::collector::{CommittedOffsets, LagTarget, TimestampCache, fetch_holds, fetch_offsets};
+use super::collector::{LagTarget, TimestampCache, fetch_holds, fetch_offsets};
 use super::compute::{LagInputs, RetentionHeadroom, compute_partition_lag};
 use super::gauges::LagGauges;
 use super::hot_partition::HotPartitionDetector;
@@ -21,6 +21,7 @@ use super::{LagAlert, PartitionLag, Rate};
 use crate::clock::ClockReading;
 use crate::log::fetch::partition_client::RetryPolicy;
 use crate::log::fetch::read_service::{LeaderStats, PartitionQuery};
+use crate::log::group::state_machine::OffsetAndMetadata;
 use crate::log::manager::local_topics::{Topic, Topics};
 use crate::log::manager::retention_loss::{RetentionLoss, RetentionLossQueue};
 use crate::log::metadata::state_machine::is_internal;
@@ -28,6 +29,8 @@ use crate::log::node::Node;
 use crate::types::{Offset, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::{metrics, sync};
+
+type OffsetsByPartition = SortedMap<TopicPartition, OffsetAndMetadata>;
 
 /// State carried from one check to the next.
 #[derive(Debug, Default)]
@@ -54,7 +57,7 @@ pub(super) struct CheckCache {
 
 /// One group's committed offsets.
 struct GroupOffsets {
-    committed: CommittedOffsets,
+    committed: OffsetsByPartition,
     /// One for each offset that its partition's leader could locate.
     inputs: Vec<LagInputs>,
     /// Computed from `inputs` by [`LagCheck::sample`].
@@ -91,7 +94,7 @@ async fn monitored_groups(node: &Node, settings: &MonitorSettings) -> Option<Sor
 }
 
 /// Fetches the committed offsets of each group, omitting the groups that are unavailable.
-async fn fetch_committed(node: &Node, groups: &SortedSet<String>) -> SortedMap<String, CommittedOffsets> {
+async fn fetch_committed(node: &Node, groups: &SortedSet<String>) -> SortedMap<String, OffsetsByPartition> {
     let mut committed = SortedMap::new();
     for (group, offsets) in fetch_offsets(node, groups).await {
         let offsets = offsets.into_iter().map(|(partition, commit)| (partition, commit.value)).collect();
@@ -101,7 +104,7 @@ async fn fetch_committed(node: &Node, groups: &SortedSet<String>) -> SortedMap<S
 }
 
 /// Returns the groups and partitions for which to compute lag: one target per committed offset whose partition exists.
-fn lag_targets<'a>(topics: &'a Topics, committed: &'a SortedMap<String, CommittedOffsets>) -> Vec<LagTarget<'a>> {
+fn lag_targets<'a>(topics: &'a Topics, committed: &'a SortedMap<String, OffsetsByPartition>) -> Vec<LagTarget<'a>> {
     let mut targets = Vec::new();
     for (group, offsets) in committed {
         for (partition, commit) in offsets {
@@ -203,7 +206,6 @@ impl LagCheck {
                 offsets.results.push(compute_partition_lag(inputs, throughput, self.now.wall));
             }
         }
-        self.rates.clear();
         for topic in user_topics(&self.topics) {
             let mut rates = Vec::new();
             for index in 0..topic.partition_count() {

@@ -8,7 +8,7 @@ use super::compute::{LagInputs, RetentionLimits, resume_offset};
 use crate::error::{Error, OtherError, Result};
 use crate::log::fetch::partition_client::RetryPolicy;
 use crate::log::fetch::read_service::{LeaderStats, LocateSpec, PartitionQuery};
-use crate::log::group::state_machine::OffsetAndMetadata;
+use crate::log::group::state_machine::{CommittedOffsets, OffsetAndMetadata};
 use crate::log::manager::local_topics::{Topic, Topics};
 use crate::log::manager::retention_holds::HeldGroupOffsets;
 use crate::log::node::Node;
@@ -25,8 +25,6 @@ pub(super) struct CachedTimestamp {
     resume_offset: Offset,
     timestamp: Timestamp,
 }
-
-pub(super) type CommittedOffsets = SortedMap<TopicPartition, OffsetAndMetadata>;
 
 /// A group and a partition for which to compute lag.
 pub(super) struct LagTarget<'a> {
@@ -69,7 +67,7 @@ impl<'a> LagTarget<'a> {
             Some(cached) if cached.resume_offset == position => Some(cached.timestamp),
             _ => response.next_timestamp,
         };
-        let limits = self.retention_limits(holds, position);
+        let limits = RetentionLimits::new(&self.topic.config, self.group, self.is_held(holds, position));
         LagInputs { partition: self.partition.clone(), committed, location, next_timestamp, limits }
     }
 
@@ -83,11 +81,6 @@ impl<'a> LagTarget<'a> {
 
     fn cache_key(&self) -> (String, TopicId, u32) {
         (self.group.to_owned(), self.topic.id, self.partition.partition)
-    }
-
-    /// Returns the retention limits that apply at `position`.
-    fn retention_limits(&self, holds: &HeldGroupOffsets, position: Offset) -> RetentionLimits {
-        RetentionLimits::new(&self.topic.config, self.group, self.is_held(holds, position))
     }
 
     /// Returns `true` if a hold protects the record at `position`, because a group listed in the hold has not consumed
@@ -133,10 +126,7 @@ pub(super) async fn fetch_holds(node: &Node, targets: &[LagTarget<'_>]) -> HeldG
 }
 
 /// Fetches the committed offsets of several groups at once, omitting the groups that are unavailable.
-pub(super) async fn fetch_offsets(
-    node: &Node,
-    groups: &SortedSet<String>,
-) -> Vec<(String, crate::log::group::state_machine::CommittedOffsets)> {
+pub(super) async fn fetch_offsets(node: &Node, groups: &SortedSet<String>) -> Vec<(String, CommittedOffsets)> {
     let deadline = node.partitions().deadline(RetryPolicy::BestEffort);
     let mut fetches: Vec<BoxFuture<'_, _>> = Vec::new();
     for group in groups {

@@ -320,11 +320,9 @@ impl ScheduledTask for MonitorTask {
         if was_running {
             return;
         }
-        let mut pending_check = self.pending_check.lock().take();
+        let unfinished = self.pending_check.lock().take();
         if self.node.check_open().is_ok() {
-            if pending_check.is_none() {
-                pending_check = self.start_check(now.monotonic);
-            }
+            let pending_check = if unfinished.is_some() { unfinished } else { self.start_check(now.monotonic) };
             if let Some(pending_check) = pending_check {
                 self.poll_check(pending_check, now.monotonic);
             }

@@ -31,12 +31,6 @@ impl Throughput {
     }
 }
 
-/// The committed offset samples of one group.
-#[derive(Debug, Default)]
-struct GroupSamples {
-    series: SortedMap<TopicPartition, Series>,
-}
-
 /// The samples of all partitions and groups within the sliding window.
 #[derive(Debug)]
 pub(crate) struct RateSampler {
@@ -44,7 +38,8 @@ pub(crate) struct RateSampler {
     produced: SortedMap<TopicPartition, Series>,
     /// In a cluster, the leader epoch in which each partition was sampled.
     leader_epochs: SortedMap<TopicPartition, LeaderEpoch>,
-    consumed: SortedMap<String, GroupSamples>,
+    /// The samples of committed offsets, by group id.
+    consumed: SortedMap<String, SortedMap<TopicPartition, Series>>,
 }
 
 impl RateSampler {
@@ -58,7 +53,7 @@ impl RateSampler {
         if previous_epoch != Some(epoch) {
             self.produced.remove(partition);
             for consumed in self.consumed.values_mut() {
-                consumed.series.remove(partition);
+                consumed.remove(partition);
             }
         }
     }
@@ -82,7 +77,7 @@ impl RateSampler {
         let consumed_bytes = to_signed(appended.bytes).saturating_sub(to_signed(lag_bytes));
         let sample = Sample { time, records: committed.0, bytes: consumed_bytes };
         let consumed = self.consumed.entry(group.to_owned()).or_default();
-        consumed.series.entry(partition.clone()).or_default().push(sample, self.window);
+        consumed.entry(partition.clone()).or_default().push(sample, self.window);
     }
 
     pub(super) fn produce_rate(&self, partition: &TopicPartition, now: MonotonicTime) -> Option<Rate> {
@@ -91,7 +86,7 @@ impl RateSampler {
 
     fn consume_rate(&self, group: &str, partition: &TopicPartition, now: MonotonicTime) -> Option<Rate> {
         let consumed = self.consumed.get(group)?;
-        consumed.series.get(partition)?.rate(now, self.window)
+        consumed.get(partition)?.rate(now, self.window)
     }
 
     pub(super) fn total_produce_rate(&self, now: MonotonicTime) -> Option<Rate> {
@@ -114,9 +109,9 @@ impl RateSampler {
         self.produced.retain(|_, series| series.is_fresh(now, window));
         self.leader_epochs.retain(|partition, _| self.produced.contains_key(partition));
         for consumed in self.consumed.values_mut() {
-            consumed.series.retain(|_, series| series.is_fresh(now, window));
+            consumed.retain(|_, series| series.is_fresh(now, window));
         }
-        self.consumed.retain(|_, consumed| !consumed.series.is_empty());
+        self.consumed.retain(|_, consumed| !consumed.is_empty());
     }
 }
 

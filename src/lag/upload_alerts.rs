@@ -44,20 +44,20 @@ impl UploadAlerts {
         for (partition, leader) in leaders {
             let Some(tier) = tier_of(partition) else { continue };
             let Some(stats) = leader.stats.tier else { continue };
-            let known = self.states.entry(partition.clone()).or_default();
+            let upload = self.states.entry(partition.clone()).or_default();
 
-            let uploads = tier.access == BucketAccess::Owner && !tier.settings.is_copy_disabled;
-            let is_late = uploads && stats.upload_lag > tier.settings.upload_interval.saturating_add(window);
-            if is_late && !known.is_lag_reported {
+            let should_upload = tier.access == BucketAccess::Owner && !tier.settings.is_copy_disabled;
+            let is_late = should_upload && stats.upload_lag > tier.settings.upload_interval.saturating_add(window);
+            if is_late && !upload.is_lag_reported {
                 alerts.push(LagAlert::UploadLag { partition: partition.clone(), stats });
             }
-            known.is_lag_reported = is_late;
+            upload.is_lag_reported = is_late;
 
             let Some(error) = &leader.upload_error else {
-                known.failure = None;
+                upload.failure = None;
                 continue;
             };
-            let failure = known.failure.get_or_insert(Failure::Since(now));
+            let failure = upload.failure.get_or_insert(Failure::Since(now));
             let Failure::Since(since) = *failure else { continue };
             let is_lasting = error.kind() != ErrorKind::Retriable || now.since(since) >= window;
             if is_lasting {
