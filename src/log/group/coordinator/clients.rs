@@ -98,10 +98,13 @@ impl ClientRequests<'_> {
             let (epoch, seen_markers) = {
                 let context = context.lock();
                 let driver = &context.inner.driver;
-                if !driver.is_standalone() && !driver.is_loaded() {
+                let epoch = if driver.is_standalone() {
+                    None
+                } else if driver.is_loaded() {
+                    Some(driver.coordinator_epoch())
+                } else {
                     return Err(driver.unavailable_error());
-                }
-                let epoch = if driver.is_standalone() { None } else { Some(driver.coordinator_epoch()) };
+                };
                 (epoch, context.markers.count())
             };
             verify().await?;

@@ -141,9 +141,8 @@ impl GroupContext {
         // the coordinator again for as long as the cache is stale.
         let topics = metadata.topics();
         let Some(load_count) = self.inner.driver.load_count() else { return topics };
-        if metadata.metadata.image().bucket().is_some()
-            && let Some(shard) = self.inner.driver.shard_mut()
-        {
+        let is_tiered = metadata.metadata.image().bucket().is_some();
+        if is_tiered && let Some(shard) = self.inner.driver.shard_mut() {
             shard.store_topic_ids();
         }
         match &self.applied_metadata {
@@ -163,7 +162,7 @@ impl GroupContext {
         if !self.inner.driver.is_standalone()
             && let Some(shard) = self.inner.driver.shard_mut()
         {
-            shard.use_topic_ids();
+            shard.store_and_check_topic_ids();
         }
         self.inner.submit_detached(now, Command::Configure(metadata.config));
     }

@@ -259,15 +259,14 @@ impl GroupCoordinator {
         let now = self.env.now();
         let mut context = context.lock();
         let topics = context.ensure_ready(&self.shard_metadata, now);
-        let validation = request.check_conditions(&context, &topics);
-        if validation.is_ok() {
-            context.inner.step(now, Input::Command(request.command, Arc::clone(&responder)));
-        }
-        let deadline = self.unlock_and_notify(context, now);
-        if let Err(error) = validation {
+        if let Err(error) = request.check_conditions(&context, &topics) {
+            // Loading the shard may have given it work.
+            let deadline = self.unlock_and_notify(context, now);
             self.runtime.schedule(deadline);
             return Err(error);
         }
+        context.inner.step(now, Input::Command(request.command, Arc::clone(&responder)));
+        let deadline = self.unlock_and_notify(context, now);
         Ok((responder, deadline))
     }
 

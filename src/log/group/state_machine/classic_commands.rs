@@ -102,7 +102,13 @@ pub(super) fn describe(state: &GroupCoordinatorShard, group: String, classic: &C
     let is_consumer = protocol_type == CONSUMER_PROTOCOL_TYPE;
     let mut snapshots = Vec::with_capacity(members.len());
     for member in members {
-        snapshots.push(describe_member(state, member, generation, is_consumer));
+        // Only the subscription and assignment of a consumer can be parsed.
+        let topics = if is_consumer { member.subscribed_topics().unwrap_or_default() } else { SortedSet::new() };
+        let assigned = match &state.transient.resolver {
+            Some(resolver) if is_consumer => member.assigned_partitions(resolver.topics()).unwrap_or_default(),
+            _ => PartitionSet::default(),
+        };
+        snapshots.push(describe_member(member, generation, topics, assigned));
     }
     GroupSnapshot {
         group,
@@ -115,18 +121,12 @@ pub(super) fn describe(state: &GroupCoordinatorShard, group: String, classic: &C
     }
 }
 
-/// Describes a member. Its subscription and assignment can be parsed only if it is a consumer.
 fn describe_member(
-    state: &GroupCoordinatorShard,
     member: ClassicMemberRecord,
     generation: Epoch,
-    is_consumer: bool,
+    topics: SortedSet<String>,
+    assigned: PartitionSet,
 ) -> MemberDescription {
-    let topics = if is_consumer { member.subscribed_topics().unwrap_or_default() } else { SortedSet::new() };
-    let assigned = match &state.transient.resolver {
-        Some(resolver) if is_consumer => member.assigned_partitions(resolver.topics()).unwrap_or_default(),
-        _ => PartitionSet::default(),
-    };
     let details = MemberDetails {
         instance_id: member.instance_id,
         client_id: member.client_id,

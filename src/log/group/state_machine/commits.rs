@@ -30,7 +30,10 @@ pub(super) fn commit(
     check_group_id(group)?;
     match state.transient.classic.get_mut(group) {
         Some(classic) => classic.check_commit(member, is_transactional, state.transient.clock.elapsed())?,
-        None => check_committer(group, state.group(group), member)?,
+        None => match member {
+            Some(member) => check_member_epoch(group, state.group(group), member)?,
+            None => check_non_member_commit(group, state.group(group))?,
+        },
     }
     check_offsets(group, &offsets)?;
     Ok((commit_events(state, now, group, offsets), Reply::Done))
@@ -82,7 +85,7 @@ pub(super) fn check_fetcher(state: &GroupCoordinatorShard, group: &str, member: 
     if let Some(entry) = state.group(group)
         && !entry.consumer_group.has_no_records()
     {
-        check_committer(group, Some(entry), Some(member))?;
+        check_member_epoch(group, Some(entry), member)?;
     }
     Ok((Vec::new(), Reply::Done))
 }
@@ -156,19 +159,20 @@ fn commit_events(
     events
 }
 
-/// Checks that the committer is a member at its current epoch. A commit without a member identity is accepted only if
-/// the group has no members.
-fn check_committer(group: &str, entry: Option<&GroupEntry>, identity: Option<&MemberIdentity>) -> Result<()> {
-    let Some(identity) = identity else {
-        if entry.is_some_and(|entry| entry.consumer_group.has_members()) {
-            return Err(Error::UnknownMemberId {
-                group: group.to_owned(),
-                member: String::new(),
-                reason: MembershipProblem::NotSubscribed,
-            });
-        }
-        return Ok(());
-    };
+/// A commit without a member identity is accepted only if the group has no members.
+fn check_non_member_commit(group: &str, entry: Option<&GroupEntry>) -> Result<()> {
+    if entry.is_some_and(|entry| entry.consumer_group.has_members()) {
+        return Err(Error::UnknownMemberId {
+            group: group.to_owned(),
+            member: String::new(),
+            reason: MembershipProblem::NotSubscribed,
+        });
+    }
+    Ok(())
+}
+
+/// Checks that `identity` is that of a member at its current epoch.
+fn check_member_epoch(group: &str, entry: Option<&GroupEntry>, identity: &MemberIdentity) -> Result<()> {
     let MemberIdentity { member_id, instance_id, epoch } = identity;
     let Some(entry) = entry else { return Err(unknown_member_error(group, member_id)) };
     mutants::inject!(FENCED_MEMBER_COMMITS, return Ok(()));

@@ -86,25 +86,24 @@ fn expire_group(
         Some(classic) => classic.state(),
         None => consumer_group.state(),
     };
-    if offsets.has_pending() || !matches!(state, GroupState::Empty | GroupState::Stable) {
+    if offsets.has_pending() {
         return Vec::new();
     }
-    // Pattern subscriptions cannot be resolved without topic metadata.
-    if state == GroupState::Stable && resolver.is_none() {
-        return Vec::new();
-    }
+    let empty_since = match state {
+        GroupState::Empty => {
+            let classic_timestamp = group.classic.as_ref().and_then(|record| record.timestamp);
+            consumer_group.epoch_timestamp().max(classic_timestamp)
+        }
+        GroupState::Stable if resolver.is_some() => None,
+        // The group is rebalancing, or its patterns cannot be resolved because there is no topic metadata yet.
+        _ => return Vec::new(),
+    };
     let subscribed = match classic {
         Some(classic) => classic.subscribed_topics(),
         None => Some(consumer_group.subscribed_topics(resolver)),
     };
     // If the subscriptions are unknown, every topic counts as subscribed.
     let Some(subscribed) = subscribed else { return Vec::new() };
-    let empty_since = if state == GroupState::Empty {
-        let classic_timestamp = group.classic.as_ref().and_then(|record| record.timestamp);
-        consumer_group.epoch_timestamp().max(classic_timestamp)
-    } else {
-        None
-    };
     let mut events = Vec::new();
     for (partition, committed) in offsets.iter() {
         if !subscribed.contains(&partition.topic) && check.is_expired(committed, empty_since) {

@@ -12,7 +12,7 @@ use super::state::GroupCoordinatorShard;
 use super::{OffsetAndMetadata, client_heartbeat};
 use crate::types::{TopicId, TopicPartition};
 
-/// The number of times that a name or an offset's metadata counts.
+/// The assumed number of copies of each string, in the state, in records and in responses.
 const COPIES: usize = 4;
 const OFFSET_BYTES: usize = 128;
 const MEMBER_BYTES: usize = 1024;
@@ -86,15 +86,16 @@ impl GroupCoordinatorShard {
         let freed = stored.map_or(0, |stored| member_bytes(group, member_id, stored));
         let growth = member_bytes(group, member_id, &details).saturating_sub(freed);
 
-        // The heartbeat may assign the partitions of all members.
+        // The heartbeat may compute a new target assignment, which adds every subscribed partition that has no owner.
         let assigned = consumer_group.members().map(|(_, member)| member.target().count()).sum();
-        let others: Vec<_> = consumer_group.members().filter_map(|(_, member)| member.details.clone()).collect();
+        let members: Vec<_> = consumer_group.members().filter_map(|(_, member)| member.details.clone()).collect();
         let Some(resolver) = &mut self.transient.resolver else { return growth };
         let mut topics = resolver.resolve(&details.subscription);
-        for other in others {
-            topics.extend(resolver.resolve(&other.subscription));
+        for member in members {
+            topics.extend(resolver.resolve(&member.subscription));
         }
-        growth + ENTRY_BYTES * resolver.partitions(&topics).count().saturating_sub(assigned)
+        let unassigned = resolver.partitions(&topics).count().saturating_sub(assigned);
+        growth + ENTRY_BYTES * unassigned
     }
 }
 

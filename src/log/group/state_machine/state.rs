@@ -256,7 +256,7 @@ impl GroupCoordinatorShard {
 
     /// Makes the coordinator store the topic id with each new offset, and ignore offsets whose topic id is outdated.
     /// Must be called before the first command.
-    pub(crate) const fn use_topic_ids(&mut self) {
+    pub(crate) const fn store_and_check_topic_ids(&mut self) {
         self.transient.topic_ids = TopicIds::Checked;
     }
 

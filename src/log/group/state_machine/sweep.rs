@@ -46,8 +46,7 @@ pub(super) fn update_topics(
     state.transient.deleted_topics.extend(unfinished);
     state.transient.deleted_topics.extend(deleted);
     state.transient.resolver = Some(TopicResolver::new(topics));
-    state.transient.needs_sweep = true;
-    let events = sweep(state, now.wall, MAX_RECORDS_PER_COMMAND);
+    let events = sweep(state, now.wall);
     if state.transient.needs_sweep {
         state.transient.next_tick = now.monotonic;
     }
@@ -77,8 +76,7 @@ fn newly_deleted_topics(state: &GroupCoordinatorShard, topics: &TopicsSnapshot) 
 /// Starts a sweep that removes the offsets of a deleted topic.
 pub(super) fn delete_topic_offsets(state: &mut GroupCoordinatorShard, now: ClockReading, topic: String) -> Vec<Event> {
     state.transient.deleted_topics.insert(topic);
-    state.transient.needs_sweep = true;
-    sweep(state, now.wall, MAX_RECORDS_PER_COMMAND)
+    sweep(state, now.wall)
 }
 
 /// Removes expired members. If there are none, continues an unfinished sweep.
@@ -87,7 +85,7 @@ pub(super) fn tick(state: &mut GroupCoordinatorShard, now: ClockReading) -> Vec<
     // The sweep must see the groups without the removed members. The removals are not applied yet, so if there are any,
     // the sweep waits for the next tick.
     if state.transient.needs_sweep && events.is_empty() {
-        events = sweep(state, now.wall, MAX_RECORDS_PER_COMMAND);
+        events = sweep(state, now.wall);
     }
     let remaining = MAX_RECORDS_PER_COMMAND.saturating_sub(events.len());
     events.extend(classic_commands::tick(state, now.wall, remaining));
@@ -162,8 +160,8 @@ fn removal_events(mut staged: StagedGroup, member_ids: &[String]) -> Vec<Event> 
 }
 
 /// Bumps the epoch of groups with an outdated target assignment and removes the offsets of deleted topics. Offsets are
-/// removed even if no topic metadata has arrived yet. Returns at most `limit` events.
-fn sweep(state: &mut GroupCoordinatorShard, timestamp: Timestamp, limit: usize) -> Vec<Event> {
+/// removed even if no topic metadata has arrived yet. Sets `needs_sweep` to whether work is left.
+fn sweep(state: &mut GroupCoordinatorShard, timestamp: Timestamp) -> Vec<Event> {
     // Take the resolver out, because it updates its cache while the loop borrows `state`.
     let mut resolver = state.transient.resolver.take();
     let mut events = Vec::new();
@@ -182,14 +180,14 @@ fn sweep(state: &mut GroupCoordinatorShard, timestamp: Timestamp, limit: usize) 
                 events.push(offset_tombstone(name, partition));
             }
         }
-        if events.len() > limit {
+        if events.len() > MAX_RECORDS_PER_COMMAND {
             break;
         }
     }
     state.transient.resolver = resolver;
     // The next sweep regenerates any events dropped here.
-    state.transient.needs_sweep = events.len() > limit;
-    events.truncate(limit);
+    state.transient.needs_sweep = events.len() > MAX_RECORDS_PER_COMMAND;
+    events.truncate(MAX_RECORDS_PER_COMMAND);
     if !state.transient.needs_sweep {
         state.transient.deleted_topics.clear();
     }

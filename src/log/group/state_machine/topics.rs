@@ -69,32 +69,32 @@ impl TopicResolver {
     pub(super) fn resolve(&mut self, subscription: &Subscription) -> SortedSet<TopicId> {
         let named = subscription.topics.iter().filter_map(|name| self.topics.0.get(name));
         let mut topic_ids: SortedSet<_> = named.map(|topic| topic.id).collect();
-        if let PatternScope::Authorized(matched) = &subscription.pattern_scope {
-            topic_ids.extend(matched.iter().filter(|id| self.names_by_id.contains_key(*id)));
-        } else if let Some(pattern) = &subscription.pattern {
-            if !self.pattern_cache.contains_key(pattern) {
-                if self.pattern_cache.len() >= MAX_CACHED_PATTERNS {
-                    self.pattern_cache.clear();
-                }
-                let matched = self.match_pattern(pattern);
-                self.pattern_cache.insert(pattern.clone(), matched);
+        match (&subscription.pattern_scope, &subscription.pattern) {
+            (PatternScope::Authorized(matched), _) => {
+                topic_ids.extend(matched.iter().filter(|id| self.names_by_id.contains_key(*id)));
             }
-            if let Some(matched) = self.pattern_cache.get(pattern) {
-                topic_ids.extend(matched.iter().filter(|id| self.is_application_topic(**id)));
-            }
+            (PatternScope::NonInternal, Some(pattern)) => topic_ids.extend(self.cached_matches(pattern).iter()),
+            (PatternScope::NonInternal, None) => {}
         }
         topic_ids
     }
 
-    fn is_application_topic(&self, id: TopicId) -> bool {
-        self.topic(id).is_some_and(|topic| !topic.is_internal)
+    fn cached_matches(&mut self, pattern: &str) -> &SortedSet<TopicId> {
+        if !self.pattern_cache.contains_key(pattern) {
+            if self.pattern_cache.len() >= MAX_CACHED_PATTERNS {
+                self.pattern_cache.clear();
+            }
+            let matched = self.match_pattern(pattern);
+            self.pattern_cache.insert(pattern.to_owned(), matched);
+        }
+        &self.pattern_cache[pattern]
     }
 
     fn match_pattern(&self, pattern: &str) -> SortedSet<TopicId> {
         let Ok(regex) = compile_pattern(pattern) else { return SortedSet::new() };
         let mut matching = SortedSet::new();
         for (name, topic) in &self.topics.0 {
-            if regex.is_match(name) {
+            if !topic.is_internal && regex.is_match(name) {
                 matching.insert(topic.id);
             }
         }
@@ -116,7 +116,8 @@ impl TopicResolver {
 
 /// Compiles `pattern`, anchored so that it must match an entire topic name.
 pub(super) fn compile_pattern(pattern: &str) -> Result<Regex> {
-    compile_pattern_within(pattern, 2 << 20)
+    const MAX_COMPILED_BYTES: usize = 2 << 20;
+    compile_pattern_within(pattern, MAX_COMPILED_BYTES)
 }
 
 /// Like [`compile_pattern`], with a limit on the compiled size.
