@@ -140,17 +140,12 @@ impl<'a> LeaderCall<'a> {
     /// Returns a timeout error once the deadline passes or a remote leader is replaced. A change of a local leader is
     /// ignored, because the attempt itself fails if the replica loses its leadership.
     async fn wait_until_abandoned(&self, leader: &Leader) -> Error {
-        let is_replaced = |current: Option<Leader>| match current {
-            Some(current) => current.node != leader.node,
-            None => true,
-        };
-        let replaced = async {
-            match leader.replica {
-                Some(_) => pending().await,
-                None => self.wait_for(is_replaced).await,
-            }
-        };
-        self.executor.timeout_at(self.deadline, replaced).await;
+        if leader.replica.is_some() {
+            self.executor.timeout_at(self.deadline, pending::<()>()).await;
+        } else {
+            let replaced = self.wait_for(|current| current.map(|current| current.node) != Some(leader.node));
+            self.executor.timeout_at(self.deadline, replaced).await;
+        }
         Error::Other(OtherError::RequestTimedOut { node: leader.node })
     }
 

@@ -173,15 +173,17 @@ pub(crate) fn reset_offsets(
     let ranges = target.allowed_ranges(node, &selected, &topic_ids)?;
     let mut new_offsets = Vec::new();
     for (partition, (start, end)) in selected.into_iter().zip(ranges) {
-        let current_offset = || match current_offsets.get(&partition) {
-            Some(offset) => Ok(*offset),
-            None => Err(Error::Other(OtherError::NoCommittedOffset {
-                group: name.to_owned(),
-                partition: partition.clone(),
-            })),
+        let wanted = match target {
+            OffsetResetTarget::Earliest | OffsetResetTarget::Latest | OffsetResetTarget::Time(_) => end,
+            OffsetResetTarget::Offset(offset) => offset,
+            OffsetResetTarget::Shift(delta) => {
+                let Some(current) = current_offsets.get(&partition) else {
+                    return Err(Error::Other(OtherError::NoCommittedOffset { group: name.to_owned(), partition }));
+                };
+                Offset(current.0.saturating_add_signed(delta))
+            }
         };
-        let offset = target.resolve(start, end, current_offset)?;
-        new_offsets.push((partition, offset));
+        new_offsets.push((partition, wanted.clamp(start, end)));
     }
     let mut commits = Vec::with_capacity(new_offsets.len());
     for (partition, offset) in &new_offsets {
@@ -250,19 +252,6 @@ impl OffsetResetTarget {
             ranges.push((start, end.max(start)));
         }
         Ok(ranges)
-    }
-
-    /// Returns the offset that this target refers to, given its allowed range.
-    fn resolve(self, start: Offset, end: Offset, current_offset: impl FnOnce() -> Result<Offset>) -> Result<Offset> {
-        match self {
-            Self::Earliest | Self::Latest | Self::Time(_) => Ok(end),
-            Self::Shift(delta) => {
-                let current = current_offset()?;
-                let shifted = Offset(current.0.saturating_add_signed(delta));
-                Ok(shifted.clamp(start, end))
-            }
-            Self::Offset(offset) => Ok(offset.clamp(start, end)),
-        }
     }
 }
 

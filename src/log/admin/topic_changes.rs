@@ -63,17 +63,17 @@ impl Admin<'_> {
             failures.extend(guard.finish_deletion(topic));
             self.groups.delete_offsets_for_topic(topic)?;
         }
-        if current_count < total
-            && let Err(conflict) = self.log_dir.check_paths_available(topic, current_count..total)
-        {
+        if total <= current_count {
+            return Ok(());
+        }
+        if let Err(conflict) = self.log_dir.check_paths_available(topic, current_count..total) {
             // A directory may be left over from a failed deletion. If so, that failure is the more useful error.
             let deletion_error = failures.remove(topic);
             return Err(deletion_error.unwrap_or(conflict));
         }
         // Check the disk space first, because a committed partition count cannot be reduced. If the topic has records
         // and its new partitions cannot be created, the log would fail to open.
-        let adds_partitions = matches!(command, Command::AddPartitions { .. });
-        let grows_existing_topic = adds_partitions && current_count > 0 && current_count < total;
+        let grows_existing_topic = current_count > 0 && matches!(command, Command::AddPartitions { .. });
         if grows_existing_topic && total <= MAX_PARTITIONS {
             self.log_dir.check_space_for_partitions(total - current_count)?;
         }

@@ -45,21 +45,25 @@ pub(crate) struct LeaderStats {
 
 impl LeaderStats {
     pub(super) fn read(partition: &Partition, locate: Option<LocateSpec>) -> Result<Self> {
-        let Some(LocateSpec { offset, last_epoch, cached_offset }) = locate else {
-            return Ok(Self {
+        match locate {
+            Some(spec) => Self::locate(partition, spec),
+            None => Ok(Self {
                 stats: partition.stats(),
                 appended: partition.append_totals(),
                 compaction_error: partition.compaction_error(),
                 upload_error: partition.upload_error(),
                 awaits_manifest: partition.awaits_manifest(),
                 ..Self::default()
-            });
-        };
+            }),
+        }
+    }
+
+    fn locate(partition: &Partition, LocateSpec { offset, last_epoch, cached_offset }: LocateSpec) -> Result<Self> {
         let location = partition.locate(offset, last_epoch)?;
         // The group resumes at its committed offset, unless truncation or retention has removed that offset.
         let resume_offset = location.truncated_at.unwrap_or(offset).max(location.log_start_offset);
         if resume_offset < partition.local_log_start_offset() {
-            // Use the estimate, because a download would take space in the cache from the consumers.
+            // The record is only in the object store. Estimate its timestamp, to leave the download cache to consumers.
             return Ok(Self { location, next_timestamp: location.segment_max_timestamp, ..Self::default() });
         }
         let has_unread_records = resume_offset < location.last_stable_offset;
