@@ -128,6 +128,14 @@ struct NextRecord {
     timestamp: Option<Timestamp>,
 }
 
+/// The records from an offset to the log end. For a remote offset, its object counts as its segment.
+struct UnreadRecords {
+    first: NextRecord,
+    segment_bytes: u64,
+    segment_max_timestamp: Option<Timestamp>,
+    bytes_after_segment: u64,
+}
+
 impl ReadOnlyPartition {
     pub(crate) fn new(source: PartitionSource, max_decompressed_bytes: usize) -> Self {
         Self { source, max_decompressed_bytes, tail: Tail::default(), appended_bytes: 0, cursor: Cursor::default() }
@@ -298,28 +306,36 @@ impl ReadOnlyPartition {
         self.with_tail(|this, files, tail| {
             let truncated_at = epoch.and_then(|epoch| divergent_offset(&files.epochs, tail.log_end, offset, epoch));
             let offset = truncated_at.unwrap_or(offset).max(files.log_start()).min(tail.last_stable);
-            let index = files.segment_index(offset);
-            let next = this.next_record(files, tail, offset.max(files.local_log_start))?;
+            let unread = this.unread_from(files, tail, offset)?;
             let first_unstable = this.next_record(files, tail, tail.last_stable)?;
-            let bytes_after_segment = bytes_from_segment(files, tail, index + 1);
             let location = OffsetLocation {
                 log_start_offset: files.log_start(),
                 last_stable_offset: tail.last_stable,
                 high_watermark: tail.high_watermark,
                 log_end_offset: tail.log_end,
                 truncated_at,
-                lag_bytes: next.bytes_to_log_end.saturating_sub(first_unstable.bytes_to_log_end),
-                bytes_after_segment,
-                segment_bytes: bytes_from_segment(files, tail, index) - bytes_after_segment,
-                segment_max_timestamp: max_timestamp(files, tail, index)?.max(next.timestamp),
+                lag_bytes: unread.first.bytes_to_log_end.saturating_sub(first_unstable.bytes_to_log_end),
+                bytes_after_segment: unread.bytes_after_segment,
+                segment_bytes: unread.segment_bytes,
+                segment_max_timestamp: unread.segment_max_timestamp,
             };
-            #[cfg(feature = "tiering")]
-            if let Some(remote) = files.remote_at(offset) {
-                let mut location = location;
-                let timestamp = this.locate_remote(remote, files, tail, offset, &mut location)?;
-                return Ok((location, timestamp.or(next.timestamp)));
-            }
-            Ok((location, next.timestamp))
+            Ok((location, unread.first.timestamp))
+        })
+    }
+
+    fn unread_from(&self, files: &PartitionFiles, tail: &Tail, offset: Offset) -> Result<UnreadRecords> {
+        #[cfg(feature = "tiering")]
+        if let Some(remote) = files.remote_at(offset) {
+            return self.unread_from_remote(remote, files, tail, offset);
+        }
+        let index = files.segment_index(offset);
+        let first = self.next_record(files, tail, offset)?;
+        let bytes_after_segment = bytes_from_segment(files, tail, index + 1);
+        Ok(UnreadRecords {
+            first,
+            segment_bytes: bytes_from_segment(files, tail, index) - bytes_after_segment,
+            segment_max_timestamp: max_timestamp(files, tail, index)?.max(first.timestamp),
+            bytes_after_segment,
         })
     }
 

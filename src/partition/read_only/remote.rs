@@ -8,6 +8,8 @@ use std::ops::{ControlFlow, Range};
 use std::path::Path;
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::Visitor;
 use crate::error::{Error, Result, TierProblem};
 use crate::partition::read::raw_fetch::AbortedRange;
@@ -80,6 +82,8 @@ pub(super) struct RemoteLocation {
     pub(super) bytes_in_object: u64,
     /// The size of the later objects.
     pub(super) bytes_after_object: u64,
+    /// The end of the last object.
+    pub(super) tiered_offset: Offset,
 }
 
 /// The size and the CRC-32C of consecutive batches.
@@ -141,6 +145,18 @@ impl RemoteRecords {
         Ok(())
     }
 
+    /// Returns the first batch that ends after `offset`, unless that batch is local.
+    pub(super) fn first_batch_from(&self, mut offset: Offset) -> Result<Option<Bytes>> {
+        while offset < self.offsets.end {
+            let chunk = self.chunk_at(offset)?;
+            match chunk.batches_from(offset).first() {
+                Some((header, bytes)) if header.base_offset() < self.offsets.end => return Ok(Some(bytes.clone())),
+                _ => offset = chunk.offsets.end,
+            }
+        }
+        Ok(None)
+    }
+
     pub(crate) fn chunk_at(&self, offset: Offset) -> Result<Arc<VerifiedChunk>> {
         self.with_reader(offset, |reader| reader.chunk_at(offset))
     }
@@ -194,8 +210,7 @@ impl RemoteRecords {
         })
     }
 
-    /// Locates `offset`, and returns the tiered offset up to which the sizes count.
-    pub(super) fn locate(&self, offset: Offset) -> Result<(RemoteLocation, Offset)> {
+    pub(super) fn locate(&self, offset: Offset) -> Result<RemoteLocation> {
         self.with_reader(offset, |reader| {
             let (object, chunk) = reader.locate(offset)?;
             let mut bytes_in_object = object.bytes - chunk.bytes.end;
@@ -203,7 +218,7 @@ impl RemoteRecords {
                 bytes_in_object += header.size();
             }
             let bytes_after_object = reader.bytes_after(&object)?;
-            Ok((RemoteLocation { object, bytes_in_object, bytes_after_object }, reader.manifest.end))
+            Ok(RemoteLocation { object, bytes_in_object, bytes_after_object, tiered_offset: reader.manifest.end })
         })
     }
 
@@ -223,6 +238,7 @@ impl RemoteRecords {
         };
         let mut result = read(&mut reader);
         if let Err(Error::Tier { problem: TierProblem::Missing | TierProblem::Corrupt, .. }) = result {
+            // The cached manifest may list an object that has been replaced since.
             reader = self.new_reader(offset)?;
             result = read(&mut reader);
         }

@@ -337,10 +337,12 @@ impl PartitionSource {
         expected: &ExpectedLog,
         epochs: &[(LeaderEpoch, Offset)],
     ) -> Result<Option<Offset>> {
-        match files.last_mut() {
-            Some((active_base, active_size)) if *active_base > expected.holes_possible_from => *active_size = 0,
-            _ => return Ok(None),
+        let Some((active_base, active_size)) = files.last_mut() else { return Ok(None) };
+        if *active_base <= expected.holes_possible_from {
+            return Ok(None);
         }
+        // The search ignores the active segment, so its growth must not invalidate the cached result.
+        *active_size = 0;
         if let Some(last) = self.log.torn_segments.lock().get(&self.name)
             && last.files == files
             && last.expected == *expected

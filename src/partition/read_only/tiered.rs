@@ -1,15 +1,14 @@
 //! The operations of a [`ReadOnlyPartition`] below the local log start offset.
 
-use std::ops::{ControlFlow, Range};
+use std::ops::Range;
 
 use super::files::{BatchLocation, PartitionFiles};
 use super::remote::RemoteRecords;
 use super::tail::Tail;
-use super::{CollectedBatches, ReadOnlyPartition, Visitor, bytes_from_segment};
+use super::{CollectedBatches, NextRecord, ReadOnlyPartition, UnreadRecords, Visitor};
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
-use crate::partition::read::offset_location::OffsetLocation;
 use crate::types::{Offset, Timestamp};
 
 /// How a partition is divided between the disk and the object store. Returned by [`ReadOnlyPartition::tier_status`].
@@ -66,34 +65,34 @@ impl ReadOnlyPartition {
         Ok(None)
     }
 
-    /// Changes `location` from the local log start offset to the remote `offset`, whose object counts as its segment.
-    /// Returns the timestamp of the next record, unless that is local.
-    pub(super) fn locate_remote(
+    /// Measures the records from `offset`, which is only in the object store, to the log end.
+    pub(super) fn unread_from_remote(
         &self,
         remote: &RemoteRecords,
         files: &PartitionFiles,
         tail: &Tail,
         offset: Offset,
-        location: &mut OffsetLocation,
-    ) -> Result<Option<Timestamp>> {
-        let (found, tiered_offset) = remote.locate(offset)?;
-        let not_uploaded = self.next_record(files, tail, tiered_offset.max(files.local_log_start))?.bytes_to_log_end;
-        let unstable = bytes_from_segment(files, tail, 0).saturating_sub(location.lag_bytes);
-        location.segment_bytes = found.object.bytes;
-        location.segment_max_timestamp = Some(found.object.max_timestamp);
-        location.bytes_after_segment = found.bytes_after_object.saturating_add(not_uploaded);
-        location.lag_bytes =
-            location.bytes_after_segment.saturating_add(found.bytes_in_object).saturating_sub(unstable);
+    ) -> Result<UnreadRecords> {
+        let first_local = self.next_record(files, tail, files.local_log_start)?;
+        let found = remote.locate(offset)?;
+        let first_not_uploaded = self.next_record(files, tail, found.tiered_offset.max(files.local_log_start))?;
+        let bytes_after_segment = found.bytes_after_object.saturating_add(first_not_uploaded.bytes_to_log_end);
 
-        let mut next_timestamp = None;
-        remote.scan(offset..remote.offsets.end, &mut |_, bytes| {
-            // A batch that cannot be decoded still counts towards the lag.
-            if let Ok(Some((_, timestamp))) = self.find_record(bytes, offset, None) {
-                next_timestamp = timestamp;
-            }
-            Ok(ControlFlow::Break(()))
-        })?;
-        Ok(next_timestamp)
+        // A batch that cannot be decoded still counts towards the lag, so that error is ignored.
+        let timestamp = if let Some(batch) = remote.first_batch_from(offset)?
+            && let Ok(Some((_, Some(timestamp)))) = self.find_record(&batch, offset, None)
+        {
+            Some(timestamp)
+        } else {
+            first_local.timestamp
+        };
+        let bytes_to_log_end = bytes_after_segment.saturating_add(found.bytes_in_object);
+        Ok(UnreadRecords {
+            first: NextRecord { bytes_to_log_end, timestamp },
+            segment_bytes: found.object.bytes,
+            segment_max_timestamp: Some(found.object.max_timestamp),
+            bytes_after_segment,
+        })
     }
 }
 
