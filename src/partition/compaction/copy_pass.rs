@@ -125,9 +125,9 @@ impl CopyPass {
         }
         let Some(mut group) = self.group.take() else { return Ok(CopyStatus::Complete) };
         if !group.sources.contains(&group.index) {
-            return group.finish(plan);
+            return group.finish(plan).map(CopyStatus::GroupReady);
         }
-        let Some(source) = plan.sources.get(group.index) else { return group.finish(plan) };
+        let source = &plan.sources[group.index];
         let next_base = plan.end_offsets.get(group.index).copied();
         let skipped_bytes = self.skip_obsolete_batches(plan, &mut group, source, io_buffer_size)?;
         if skipped_bytes >= io_buffer_size {
@@ -182,7 +182,7 @@ impl CopyPass {
     /// Returns the end offset of the current group, or zero between groups.
     pub(super) fn group_end_offset(&self, plan: &CompactionPlan) -> Offset {
         let Some(group) = &self.group else { return Offset::ZERO };
-        plan.end_offsets.get(group.sources.end - 1).copied().unwrap_or(Offset::ZERO)
+        plan.end_offsets[group.sources.end - 1]
     }
 
     /// Starts the next group, or returns `None` if no sources remain.
@@ -378,16 +378,15 @@ impl SegmentGroup {
     }
 
     /// Seals and syncs the output.
-    fn finish(self, plan: &CompactionPlan) -> Result<CopyStatus<'_>> {
-        let Some(source) = plan.sources.get(self.last_non_empty) else { return Ok(CopyStatus::Complete) };
-        Ok(CopyStatus::GroupReady(CleanedGroup {
-            old: plan.sources.get(self.sources.clone()).unwrap_or_default(),
-            new: self.output.finish(source)?,
-            end: plan.end_offsets.get(self.sources.end - 1).copied().unwrap_or(plan.selection.first_uncleanable),
+    fn finish(self, plan: &CompactionPlan) -> Result<CleanedGroup<'_>> {
+        Ok(CleanedGroup {
+            old: &plan.sources[self.sources.clone()],
+            new: self.output.finish(&plan.sources[self.last_non_empty])?,
+            end: plan.end_offsets[self.sources.end - 1],
             removed_markers: self.removed_markers,
             records_kept: self.records_kept,
             records_dropped: self.records_dropped,
-        }))
+        })
     }
 }
 

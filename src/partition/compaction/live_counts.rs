@@ -10,7 +10,6 @@
 //! [`MAX_BATCHES`] are tracked. If the offset map fills up in the middle of a tracked batch, the remaining records
 //! always count as live.
 
-use crate::record::batches::Batch;
 use crate::record::header::{BatchHeader, HEADER_BYTES, crc32c};
 use crate::types::Offset;
 
@@ -40,14 +39,9 @@ pub(super) enum BatchLiveness {
 
 impl LiveRecordCounts {
     /// Starts tracking a batch, unless the limit is reached. Batches must be added in offset order.
-    pub(super) fn track(&mut self, batch: &Batch<'_>) {
-        self.push(batch.header(), batch.bytes());
-    }
-
-    /// Adds a batch with all its records live. Returns `false` if `MAX_BATCHES` are already tracked.
-    fn push(&mut self, header: &BatchHeader, bytes: &[u8]) -> bool {
+    pub(super) fn track(&mut self, header: &BatchHeader, bytes: &[u8]) {
         if self.0.len() >= MAX_BATCHES {
-            return false;
+            return;
         }
         self.0.push(TrackedBatch {
             base: header.base_offset(),
@@ -55,7 +49,6 @@ impl LiveRecordCounts {
             header_checksum: header_checksum(bytes),
             live_records: header.record_count(),
         });
-        true
     }
 
     /// Marks the record at `offset` as superseded by a later one with the same key.
@@ -107,7 +100,10 @@ mod tests {
 
     fn counts_for(batches: &[(BatchHeader, Vec<u8>)]) -> LiveRecordCounts {
         let mut counts = LiveRecordCounts::default();
-        assert!(batches.iter().all(|(header, bytes)| counts.push(header, bytes)));
+        for (header, bytes) in batches {
+            counts.track(header, bytes);
+        }
+        assert_eq!(counts.0.len(), batches.len());
         counts
     }
 
@@ -150,6 +146,9 @@ mod tests {
     fn tracked_batches_are_bounded() {
         let (header, bytes) = batch(1, 1);
         let mut counts = LiveRecordCounts::default();
-        assert_eq!((0..100_000).take_while(|_| counts.push(&header, &bytes)).count(), MAX_BATCHES);
+        for _ in 0..100_000 {
+            counts.track(&header, &bytes);
+        }
+        assert_eq!(counts.0.len(), MAX_BATCHES);
     }
 }

@@ -113,8 +113,10 @@ impl MapPass {
             return Ok(MapStatus::InProgress { bytes: 0 });
         }
         for batch in &batches {
-            let all_keys_fit = self.map_batch(&batch, plan);
-            if !all_keys_fit {
+            let first_unmapped = self.map_batch(&batch, plan);
+            self.next_offset = batch.header().next_offset();
+            self.end = self.end.max(first_unmapped.unwrap_or(self.next_offset));
+            if first_unmapped.is_some() {
                 return Ok(MapStatus::Full);
             }
         }
@@ -122,28 +124,22 @@ impl MapPass {
         Ok(MapStatus::InProgress { bytes: read_cost(&batches) })
     }
 
-    /// Adds a batch's keys to the map. Returns `false` if they did not all fit.
-    fn map_batch(&mut self, batch: &Batch<'_>, plan: &CompactionPlan) -> bool {
+    /// Adds a batch's keys to the map. Returns the offset of the first record that did not fit, if any.
+    fn map_batch(&mut self, batch: &Batch<'_>, plan: &CompactionPlan) -> Option<Offset> {
         let header = batch.header();
-        self.next_offset = header.next_offset();
-        let needs_mapping =
-            !header.is_control() && header.last_offset() >= self.end && !plan.aborted.contains_batch(header);
-        if needs_mapping {
-            self.collect_keys(batch, plan.selection.first_dirty);
-            self.map.prefetch(self.batch_keys.iter().map(|(key, _)| *key));
-            for (key, offset) in &self.batch_keys {
-                match self.map.put(*key, *offset) {
-                    PutResult::Inserted => {}
-                    PutResult::Superseded(superseded) => self.live_counts.mark_superseded(superseded),
-                    PutResult::Full => {
-                        self.end = self.end.max(*offset);
-                        return false;
-                    }
-                }
+        if header.is_control() || header.last_offset() < self.end || plan.aborted.contains_batch(header) {
+            return None;
+        }
+        self.collect_keys(batch, plan.selection.first_dirty);
+        self.map.prefetch(self.batch_keys.iter().map(|(key, _)| *key));
+        for (key, offset) in &self.batch_keys {
+            match self.map.put(*key, *offset) {
+                PutResult::Inserted => {}
+                PutResult::Superseded(superseded) => self.live_counts.mark_superseded(superseded),
+                PutResult::Full => return Some(*offset),
             }
         }
-        self.end = self.end.max(header.next_offset());
-        true
+        None
     }
 
     /// Fills `batch_keys` with the keys of the batch's dirty records. Also adds the batch to `live_counts`, if all its
@@ -161,7 +157,7 @@ impl MapPass {
             }
         }
         if is_trackable {
-            self.live_counts.track(batch);
+            self.live_counts.track(batch.header(), batch.bytes());
         }
     }
 }
