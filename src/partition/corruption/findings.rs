@@ -111,10 +111,11 @@ impl Findings {
             }
             comparable.push(known);
         }
-        if let Some(last) = comparable.get_mut(MAX_RANGES_PER_SEGMENT - 1) {
+        if comparable.len() >= MAX_RANGES_PER_SEGMENT {
             // The segment has reached its limit, so widen an existing range instead.
-            last.offsets.start = last.offsets.start.min(range.offsets.start);
-            last.offsets.end = last.offsets.end.max(range.offsets.end);
+            let widened = &mut comparable[MAX_RANGES_PER_SEGMENT - 1].offsets;
+            widened.start = widened.start.min(range.offsets.start);
+            widened.end = widened.end.max(range.offsets.end);
         } else {
             self.ranges.push(range);
         }
@@ -152,10 +153,7 @@ impl Findings {
 
     /// Records that the producer state and the transaction indexes must be rebuilt, starting at or before `offset`.
     pub(crate) fn require_replay(&mut self, offset: Offset) {
-        self.replay_from = match self.replay_from {
-            Some(earlier) => Some(earlier.min(offset)),
-            None => Some(offset),
-        };
+        self.replay_from = Some(self.replay_from.unwrap_or(offset).min(offset));
     }
 
     /// Returns the bytes of the file, or `None` if there should be no file.

@@ -60,42 +60,32 @@ impl Partition {
         };
         let result = scan.run(cursor.next, max_bytes);
 
-        let mut next = IndexEntry::new(scan.end_offset(), 0);
-        let mut error = None;
-        match result {
-            Ok(Outcome::Finished) => {}
-            Ok(Outcome::Paused(entry)) => next = entry,
-            problem => {
+        let next_segment = IndexEntry::new(scan.end_offset(), 0);
+        let (next, error) = match result {
+            Ok(Progress::Finished) => (next_segment, None),
+            Ok(Progress::Paused(entry)) => (entry, None),
+            Err(problem) => {
                 // A concurrent truncation or deletion can look like damage. The locks wait for it to be published.
                 let _removal = self.inner.lock_removals().ok()?;
                 let mut writer = self.inner.lock_writer().ok()?;
                 if !self.is_view_current(&view, offsets) {
-                    next = cursor.next;
-                } else if !segment.is_deleted() {
-                    error = self.handle_scrub_result(&mut writer, segment, problem).err();
+                    (cursor.next, None)
+                } else if segment.is_deleted() {
+                    (next_segment, None)
+                } else {
+                    (next_segment, self.handle_scrub_problem(&mut writer, segment, problem).err())
                 }
             }
-        }
+        };
         Some(ScrubStep { segment: Arc::clone(segment), bytes: scan.bytes, cursor: ScrubCursor { next, end }, error })
     }
 
-    /// Starts the repair of a replica, or returns the problem.
-    fn handle_scrub_result(
-        &self,
-        writer: &mut Writer,
-        segment: &SegmentReader,
-        result: io::Result<Outcome>,
-    ) -> Result<()> {
+    /// Starts the repair of a replica, or returns the problem as an error.
+    fn handle_scrub_problem(&self, writer: &mut Writer, segment: &SegmentReader, problem: Problem) -> Result<()> {
         let inner = &*self.inner;
-        let outcome = result.map_err(|error| Error::io("read", segment.path(), error))?;
-        if let Outcome::Corrupt(range) = &outcome
-            && !self.is_replicated()
-        {
-            inner.dir.suspect_cause_of(&range.to_error());
-        }
-        match outcome {
-            Outcome::Finished | Outcome::Paused(_) => Ok(()),
-            Outcome::Shortened(range) if self.is_replicated() => {
+        match problem {
+            Problem::Io(error) => Err(Error::io("read", segment.path(), error)),
+            Problem::Shortened(range) if self.is_replicated() => {
                 // A repair would read the segment's memory map beyond the end of the file. Poisoning makes the node
                 // reopen the replica first, and recovery then finds the missing range. Without the sync, it could take
                 // the damage for a lost write, and truncate the segments after it.
@@ -103,18 +93,23 @@ impl Partition {
                 inner.health.poison(range.to_error());
                 Ok(())
             }
-            Outcome::Corrupt(range) if self.is_replicated() => {
+            Problem::Corrupt(range) if self.is_replicated() => {
                 inner.dir.corruption.add(&range);
                 inner.published.notify();
                 inner.dir.save_findings()
             }
-            Outcome::Corrupt(range) | Outcome::Shortened(range) => {
-                // Leave the findings unchanged. Otherwise, damage to records that nobody reads would take a working
-                // partition offline.
-                let known = inner.dir.corruption.findings().ranges;
-                if known.iter().any(|known| known.path == range.path) { Ok(()) } else { Err(range.to_error()) }
+            Problem::Corrupt(range) => {
+                inner.dir.suspect_cause_of(&range.to_error());
+                self.fail_unless_known(&range)
             }
+            Problem::Shortened(range) => self.fail_unless_known(&range),
         }
+    }
+
+    /// Leaves the findings unchanged, or damage to records that nobody reads would take a working partition offline.
+    fn fail_unless_known(&self, range: &CorruptRange) -> Result<()> {
+        let known = self.inner.dir.corruption.findings().ranges;
+        if known.iter().any(|known| known.path == range.path) { Ok(()) } else { Err(range.to_error()) }
     }
 }
 
@@ -127,16 +122,20 @@ struct SegmentScan<'a> {
     bytes: u64,
 }
 
-enum Outcome {
+enum Progress {
     Finished,
     Paused(IndexEntry),
+}
+
+enum Problem {
+    Io(io::Error),
     Corrupt(CorruptRange),
     /// The file has lost its end since the segment was opened.
     Shortened(CorruptRange),
 }
 
 impl SegmentScan<'_> {
-    fn run(&mut self, from: IndexEntry, max_bytes: u64) -> io::Result<Outcome> {
+    fn run(&mut self, from: IndexEntry, max_bytes: u64) -> std::result::Result<Progress, Problem> {
         let base = self.segment.base_offset();
         let end = self.end_offset();
         // Load the size first, because the file may grow after it is opened.
@@ -144,30 +143,30 @@ impl SegmentScan<'_> {
         let file = match self.segment.open_uncached() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let reason = Corruption::Malformed { reason: "the file is missing".to_owned() };
-                return Ok(Outcome::Corrupt(self.range(0, base..end, reason)));
+                return Err(Problem::Corrupt(self.range(0, base..end, reason)));
             }
-            result => result?,
+            result => result.map_err(Problem::Io)?,
         };
-        let len = file.len()?;
+        let len = file.len().map_err(Problem::Io)?;
         if len < size {
             let reason = Corruption::Truncated { needed: size, available: len };
-            return Ok(Outcome::Shortened(self.range(len, base..end, reason)));
+            return Err(Problem::Shortened(self.range(len, base..end, reason)));
         }
         let mut scan = FileScan::with_len(&*file, size, base, &self.bounds);
         scan.set_index_source(self.segment.index_source());
         scan.set_chunk_bytes(max_bytes.min(READ_BYTES));
         if from.position > 0 && from.offset >= base {
-            let is_unchanged = scan.seek(from)?;
+            let is_unchanged = scan.seek(from).map_err(Problem::Io)?;
             if !is_unchanged {
                 // The segment was just rewritten. Starting again might never end, if it is compacted often.
-                return Ok(Outcome::Finished);
+                return Ok(Progress::Finished);
             }
         }
         while scan.next_offset() < self.bounds.up_to {
             let expected = scan.next_offset();
-            let Some((positions, region)) = scan.next_region()? else {
+            let Some((positions, region)) = scan.next_region().map_err(Problem::Io)? else {
                 if self.bounds.contiguous && self.bounds.next_base_offset.is_some() && expected < end {
-                    return Ok(Outcome::Corrupt(self.range(size, expected..end, Corruption::Missing)));
+                    return Err(Problem::Corrupt(self.range(size, expected..end, Corruption::Missing)));
                 }
                 break;
             };
@@ -184,16 +183,16 @@ impl SegmentScan<'_> {
             if let Some((reason, resume_offset)) = damage
                 && resume_offset > self.log_start
             {
-                return Ok(Outcome::Corrupt(self.range(positions.start, expected..resume_offset, reason)));
+                return Err(Problem::Corrupt(self.range(positions.start, expected..resume_offset, reason)));
             }
             if self.bytes >= max_bytes
-                && let Some(header) = scan.peek_header()?
+                && let Some(header) = scan.peek_header().map_err(Problem::Io)?
                 && header.last_offset() < self.bounds.up_to
             {
-                return Ok(Outcome::Paused(IndexEntry::new(header.last_offset(), scan.position())));
+                return Ok(Progress::Paused(IndexEntry::new(header.last_offset(), scan.position())));
             }
         }
-        Ok(Outcome::Finished)
+        Ok(Progress::Finished)
     }
 
     fn end_offset(&self) -> Offset {

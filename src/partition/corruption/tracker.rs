@@ -45,7 +45,7 @@ pub(crate) struct CorruptionState {
     pub(crate) stored: FindingsFile,
     /// The segments that no replica can repair, by base offset.
     pub(crate) unrepairable: SortedMap<Offset, Loss>,
-    /// Set while the log lacks uploaded records that reads may take for a gap.
+    /// Set until records that the disk has lost are downloaded from the object store. Reads may take them for a gap.
     pub(crate) is_incomplete: bool,
 }
 
@@ -73,6 +73,32 @@ pub(crate) enum Loss {
 }
 
 impl CorruptionState {
+    fn has_corrupt_durable_data(&self) -> bool {
+        self.findings.ranges.iter().any(|range| range.was_durable)
+    }
+
+    fn needs_repair(&self) -> bool {
+        self.has_corrupt_durable_data() || self.findings.replay_from.is_some() || self.is_incomplete
+    }
+
+    fn rejects_clients(&self, handling: CorruptionHandling) -> bool {
+        if self.is_incomplete {
+            return true;
+        }
+        let has_suspect_producer_state = self.findings.replay_from.is_some();
+        match handling {
+            CorruptionHandling::Fail => false,
+            CorruptionHandling::Report(CorruptionPolicy::Offline) => self.needs_repair(),
+            CorruptionHandling::Report(CorruptionPolicy::Tolerate) => has_suspect_producer_state,
+            // A replica rebuilds its producer state after the repair. It must not wait for one that cannot happen.
+            CorruptionHandling::Repair => has_suspect_producer_state && !self.is_beyond_repair(),
+        }
+    }
+
+    fn is_beyond_repair(&self) -> bool {
+        self.has_corrupt_durable_data() && self.findings.ranges.iter().all(|range| self.is_unrepairable(range))
+    }
+
     /// Returns whether `range` is in a segment that no replica can repair.
     pub(crate) fn is_unrepairable(&self, range: &CorruptRange) -> bool {
         range.segment().is_some_and(|base| self.unrepairable.contains_key(&base))
@@ -130,22 +156,8 @@ impl CorruptionTracker {
         let Some(state) = slot.as_deref_mut() else { return };
         state.prune_unrepairable();
 
-        let ranges = &state.findings.ranges;
-        let is_corrupt = ranges.iter().any(|range| range.was_durable);
-        let needs_replay = state.findings.replay_from.is_some();
-        // `needs_replay` means that the producer state may have been derived from corrupt data. A replica rejects
-        // clients until it has repaired the data and rebuilt that state. If all its corrupt ranges are unrepairable,
-        // that wait would never end, so the replica serves clients anyway.
-        let rejects_clients = match self.handling {
-            CorruptionHandling::Fail => false,
-            CorruptionHandling::Repair => {
-                let is_beyond_repair = is_corrupt && ranges.iter().all(|range| state.is_unrepairable(range));
-                needs_replay && !is_beyond_repair
-            }
-            CorruptionHandling::Report(policy) => needs_replay || (is_corrupt && policy == CorruptionPolicy::Offline),
-        };
-        self.needs_repair.store(is_corrupt || needs_replay || state.is_incomplete, Ordering::Release);
-        self.rejects_clients.store(rejects_clients || state.is_incomplete, Ordering::Release);
+        self.needs_repair.store(state.needs_repair(), Ordering::Release);
+        self.rejects_clients.store(state.rejects_clients(self.handling), Ordering::Release);
 
         if *state == CorruptionState::default() {
             *slot = None;

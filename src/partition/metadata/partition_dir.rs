@@ -145,9 +145,7 @@ impl PartitionFlags {
     };
     /// Conservative flags for a partition with unknown contents.
     pub(crate) const UNKNOWN: Self = Self { has_gaps: true, has_transactions: true, has_producers: true, ..Self::NONE };
-}
 
-impl PartitionFlags {
     /// Reads the file in a partition directory, or returns `None` if it is missing.
     pub(crate) fn read(storage: &dyn Storage, directory: &Path) -> Result<Option<Self>> {
         let file = FlagsFile::read(storage, directory)?;
@@ -449,15 +447,7 @@ impl PartitionDir {
     /// Loads the findings from `findings.taffrail`. If that file is itself corrupt or missing, reports that and makes
     /// recovery verify the whole log.
     pub(crate) fn load_findings(&self, is_required: bool) -> Result<()> {
-        let result = if self.fails_on_corruption() {
-            Ok(Findings::default())
-        } else {
-            match Findings::read_file(&*self.storage, &self.path) {
-                Ok(None) if is_required => Err(missing_findings_error(&self.path)),
-                result => result.map(Option::unwrap_or_default),
-            }
-        };
-        let (stored, mut findings) = match result {
+        let (stored, mut findings) = match self.read_stored_findings(is_required) {
             Ok(findings) => (FindingsFile::of(&findings), findings),
             Err(Error::CorruptFile { path, reason }) => {
                 trace::warn(&path, || format!("verifying the whole log: {reason}"));
@@ -477,6 +467,16 @@ impl PartitionDir {
             state.findings = findings;
         });
         Ok(())
+    }
+
+    fn read_stored_findings(&self, is_required: bool) -> Result<Findings> {
+        if self.fails_on_corruption() {
+            return Ok(Findings::default());
+        }
+        match Findings::read_file(&*self.storage, &self.path)? {
+            None if is_required => Err(missing_findings_error(&self.path)),
+            findings => Ok(findings.unwrap_or_default()),
+        }
     }
 
     /// Durably stores the findings if they have changed. Only recovery and the holder of the writer lock may call this.
