@@ -146,19 +146,23 @@ impl Partition {
         drop(writer);
 
         report.deleted_segments = inner.retention.apply_retention(wall.earliest, progress, age_limit)?;
-        self.update_retention_stall(deletes_by_age, wall.latest);
+        if deletes_by_age {
+            self.update_retention_stall(wall.latest);
+        } else {
+            inner.retention_stall.clear();
+        }
         report.compaction = inner.cleaner.compact_unmanaged(now);
         Ok(report)
     }
 
     /// Records whether retention by age is stalled, because the oldest records have a timestamp far in the future.
-    fn update_retention_stall(&self, deletes_by_age: bool, now: Timestamp) {
+    fn update_retention_stall(&self, now: Timestamp) {
         let inner = &*self.inner;
-        if deletes_by_age && let Some((base_offset, timestamp)) = self.oldest_remote_timestamp() {
+        if let Some((base_offset, timestamp)) = self.oldest_remote_timestamp() {
             inner.retention_stall.update_remote(&inner.dir.path, base_offset, timestamp, now);
             return;
         }
-        let oldest = if deletes_by_age { inner.published.view().segments.first().cloned() } else { None };
+        let oldest = inner.published.view().segments.first().cloned();
         inner.retention_stall.update(&inner.dir.path, oldest.as_deref(), now);
     }
 
@@ -185,17 +189,9 @@ impl Partition {
     /// Returns the errors that keep space from being freed although [`Self::maintain`] succeeds: those of compaction,
     /// and of renaming the files of deleted segments.
     pub(crate) fn cleanup_errors(&self) -> Vec<Error> {
-        let mut errors = Vec::new();
         let delete_error = self.inner.writer.lock().log.delete_error();
-        if let Some(error) = delete_error {
-            errors.push(error);
-        }
-        if self.inner.settings.is_compacted()
-            && let Some(error) = self.compaction_error()
-        {
-            errors.push(error);
-        }
-        errors
+        let compaction_error = if self.inner.settings.is_compacted() { self.compaction_error() } else { None };
+        delete_error.into_iter().chain(compaction_error).collect()
     }
 
     /// Returns the error of the last producer snapshot, if it has failed. [`Self::maintain`] retries it with the next

@@ -1,6 +1,6 @@
 //! The API for advancing the log start offset, deleting old segments and pinning records.
 
-use super::pins::RetentionPin;
+use super::pins::{PinScope, RetentionPin};
 use super::rules::{DeletedSegment, SegmentSummary};
 #[cfg(doc)]
 use crate::error::Error;
@@ -88,7 +88,7 @@ impl Partition {
     pub(crate) fn pin_new_records(&self) -> RetentionPin {
         let end = self.log_end_offset();
         let first_new = Offset(end.0.saturating_sub(self.append_totals().records));
-        self.inner.retention.pins.add(first_new)
+        self.inner.retention.pins.add(first_new, PinScope::DiskOrObjectStore)
     }
 
     /// Returns the oldest segments that could be deleted to meet the log's disk quota (unpinned and entirely below the

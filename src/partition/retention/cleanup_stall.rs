@@ -101,6 +101,10 @@ impl StallTracker {
         self.set(directory, BlockingSegment::if_in_future(base_offset, largest, now));
     }
 
+    pub(crate) fn clear(&self) {
+        *self.segment.lock() = None;
+    }
+
     fn set(&self, directory: &Path, current: Option<BlockingSegment>) {
         let previous = std::mem::replace(&mut *self.segment.lock(), current);
         let is_new = previous.map(|segment| segment.base_offset) != current.map(|segment| segment.base_offset);

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use super::pending_deletes::PendingDeletes;
-use super::pins::{PinRegistry, RetentionPin};
+use super::pins::{PinRegistry, PinScope, RetentionPin};
 use super::rules::{
     self, AgeLimit, DeletedSegment, DeletionLimits, DeletionReason, GroupHold, GroupProgress, RetentionPolicy,
     SegmentSummary,
@@ -59,9 +59,7 @@ impl PartitionRetention {
 
     /// Pins the whole log, and keeps its segments on the disk. The caller must hold the removal and writer locks.
     pub(crate) fn pin_log_start(&self) -> RetentionPin {
-        let pin = self.pins.add(self.published.view().log_start());
-        self.pins.make_local(&pin);
-        pin
+        self.pins.add(self.published.view().log_start(), PinScope::Disk)
     }
 
     /// Implements [`crate::Partition::pin`].
@@ -70,7 +68,7 @@ impl PartitionRetention {
         let _removal = self.removal_lock.lock();
         let _writer = self.writer.lock();
         self.check_offset_in_range(offset)?;
-        Ok(self.pins.add(offset))
+        Ok(self.pins.add(offset, PinScope::DiskOrObjectStore))
     }
 
     /// Implements [`crate::Partition::advance_log_start_offset`].
@@ -223,21 +221,16 @@ impl PartitionRetention {
     pub(crate) fn delete_for_quota(&self, end: Offset) -> Result<Vec<DeletedSegment>> {
         let _removal = self.removal_lock.lock();
         let writer = self.lock_writer()?;
-        if !writer.config().cleanup_policy.deletes() {
+        let is_tiered = self.dir.tier.id().is_some();
+        if is_tiered || !writer.config().cleanup_policy.deletes() {
             return Ok(Vec::new());
         }
-        if self.dir.tier.id().is_some() {
-            return Ok(Vec::new());
-        }
-        let mut reasons = Vec::new();
-        for summary in self.deletable_segments(&self.published.view(), self.published.log_end()) {
-            if summary.base_offset >= end {
-                break;
-            }
-            reasons.push(DeletionReason::Quota);
-        }
+        let count = self
+            .deletable_segments(&self.published.view(), self.published.log_end())
+            .take_while(|summary| summary.base_offset < end)
+            .count();
         let start = self.published.view().log_start();
-        self.delete_oldest_segments(writer, &reasons, start)
+        self.delete_oldest_segments(writer, &vec![DeletionReason::Quota; count], start)
     }
 
     /// Rejects an offset above the log end offset or the high watermark. An offset below the log start offset is
@@ -318,13 +311,9 @@ impl PartitionRetention {
         if start <= self.published.view().log_start() {
             return Ok(());
         }
-        let mut count = 0;
-        for summary in summaries_of(&self.published.view(), self.published.log_end()) {
-            if summary.end_offset > start {
-                break;
-            }
-            count += 1;
-        }
+        let mut count = summaries_of(&self.published.view(), self.published.log_end())
+            .take_while(|summary| summary.end_offset <= start)
+            .count();
         if count == self.published.view().segments.len() && writer.active_size() == 0 {
             count -= 1; // keep an empty active segment
         }
@@ -360,11 +349,10 @@ impl PartitionRetention {
         // If a full disk interrupted the deletion, report the segments that are gone. The next call deletes the rest.
         let has_made_progress = !deleted.is_empty() && view.log_start() >= start;
         match result {
-            Ok(()) => {}
-            Err(error) if has_made_progress && error.is_disk_full() => {}
-            Err(error) => return Err(error),
+            Ok(()) => Ok(deleted),
+            Err(error) if has_made_progress && error.is_disk_full() => Ok(deleted),
+            Err(error) => Err(error),
         }
-        Ok(deleted)
     }
 
     /// Deletes `planned`, which are the oldest segments, and advances the log start offset to at least `start`. The
@@ -427,14 +415,11 @@ impl PartitionRetention {
     /// it was the active segment and has grown since.
     fn count_unchanged(&self, planned: &[SegmentSummary]) -> usize {
         let view = self.published.view();
-        let mut count = 0;
-        while let Some(summary) = planned.get(count)
-            && let Some(segment) = view.segments.get(count)
-            && summary.bytes == segment.size()
-        {
-            count += 1;
-        }
-        count
+        planned
+            .iter()
+            .zip(view.segments.iter())
+            .take_while(|(summary, segment)| summary.bytes == segment.size())
+            .count()
     }
 
     /// Makes a deletion durable, without holding the writer lock.

@@ -30,9 +30,8 @@ impl Drop for RetentionPin {
         // In a forked child process, the lock may never be released.
         if !self.registry.is_inherited() {
             let mut table = self.registry.table.lock();
-            table.offsets.remove(&self.id);
+            table.pins.remove(&self.id);
             table.min_released = Some(self.offset.min(table.min_released.unwrap_or(Offset::MAX)));
-            table.local.retain(|id| *id != self.id);
         }
     }
 }
@@ -46,11 +45,17 @@ pub(crate) struct PinRegistry {
 #[derive(Debug, Default)]
 struct PinTable {
     next_id: u64,
-    offsets: SortedMap<u64, Offset>,
+    pins: SortedMap<u64, (Offset, PinScope)>,
     /// The lowest offset of the pins that were dropped since retention last ran.
     min_released: Option<Offset>,
-    /// The ids of the pins that also keep uploaded segments on the disk.
-    local: Vec<u64>,
+}
+
+/// Where a pin keeps the records of a tiered partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PinScope {
+    DiskOrObjectStore,
+    /// All segments stay on the disk, even if they are uploaded.
+    Disk,
 }
 
 impl PinRegistry {
@@ -58,27 +63,22 @@ impl PinRegistry {
         Self { table: Mutex::new(PinTable::default()) }
     }
 
-    pub(crate) fn add(self: &Arc<Self>, offset: Offset) -> RetentionPin {
+    pub(crate) fn add(self: &Arc<Self>, offset: Offset, scope: PinScope) -> RetentionPin {
         let mut table = self.table.lock();
         let id = table.next_id;
         table.next_id += 1;
-        table.offsets.insert(id, offset);
+        table.pins.insert(id, (offset, scope));
         RetentionPin { id, offset, registry: ProcessLocal::new(Arc::clone(self)) }
     }
 
-    /// Makes `pin` keep all segments on the disk, even if they are uploaded.
-    pub(crate) fn make_local(&self, pin: &RetentionPin) {
-        self.table.lock().local.push(pin.id);
-    }
-
     pub(crate) fn has_local_pin(&self) -> bool {
-        !self.table.lock().local.is_empty()
+        self.table.lock().pins.values().any(|(_, scope)| *scope == PinScope::Disk)
     }
 
     /// Returns a pin that replaces those that were dropped since [`Self::forget_released`].
     pub(crate) fn renew_released(self: &Arc<Self>) -> Option<RetentionPin> {
         let offset = self.table.lock().min_released?;
-        Some(self.add(offset))
+        Some(self.add(offset, PinScope::DiskOrObjectStore))
     }
 
     pub(crate) fn forget_released(&self) {
@@ -86,6 +86,6 @@ impl PinRegistry {
     }
 
     pub(crate) fn min_offset(&self) -> Option<Offset> {
-        self.table.lock().offsets.values().min().copied()
+        self.table.lock().pins.values().map(|(offset, _)| *offset).min()
     }
 }

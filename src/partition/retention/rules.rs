@@ -182,14 +182,12 @@ pub(crate) fn plan(
 ) -> Result<DeletionPlan> {
     let mut plan = DeletionPlan::new();
     let mut remaining_bytes = total_bytes;
-    let mut excess = policy.max_bytes.and_then(|retention_bytes| remaining_bytes.checked_sub(retention_bytes));
     let cutoff = policy.max_age.map(|age| age_cutoff(now, age));
     for (index, segment) in deletable(segments, limits).enumerate() {
-        // This is `None` if deleting the segment would take the log below `retention.bytes`.
-        let remaining_excess = excess.and_then(|excess| excess.checked_sub(segment.bytes));
+        // Deleting by size never takes the log below `retention.bytes`.
         let mut reason = if segment.end_offset <= limits.log_start {
             DeletionReason::BelowLogStart
-        } else if remaining_excess.is_some() {
+        } else if policy.max_bytes.is_some_and(|max_bytes| remaining_bytes >= max_bytes.saturating_add(segment.bytes)) {
             DeletionReason::Size
         } else if let Some(cutoff) = cutoff
             && max_timestamp(index)? < cutoff
@@ -207,7 +205,6 @@ pub(crate) fn plan(
             }
             reason = DeletionReason::HoldExceeded;
         }
-        excess = remaining_excess;
         remaining_bytes -= segment.bytes;
         plan.push(reason);
     }

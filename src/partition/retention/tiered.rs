@@ -175,6 +175,7 @@ impl<'a> TieredRetention<'a> {
         let max_timestamp = self.max_timestamp_after_evicting(segments.len())?;
         local.dir.tier.with_state(|state| state.max_evicted_timestamp = max_timestamp);
         self.save_tier()?;
+        // Until the flags require the tier file, its loss would make the remaining segments pass for the whole log.
         if !local.dir.tier.requires_file() {
             return Ok(());
         }
@@ -276,10 +277,7 @@ impl PartitionRetention {
 }
 
 fn end_of(segments: &[SegmentSummary]) -> Offset {
-    match segments.last() {
-        Some(last) => last.end_offset,
-        None => Offset::ZERO,
-    }
+    segments.last().map_or(Offset::ZERO, |last| last.end_offset)
 }
 
 /// Returns the time from which a segment's local age counts. As in Kafka, this is its largest timestamp, or its
