@@ -583,6 +583,7 @@ impl Partition {
     #[doc(alias = "offsetsForTimes")]
     #[doc(alias = "ListOffsets")]
     pub fn offset_for_timestamp(&self, timestamp: Timestamp) -> Result<Option<OffsetAndTimestamp>> {
+        // Search the disk first, so that a concurrent eviction hides no record. A remote match is older, and wins.
         let local = self.offset_for_timestamp_with(timestamp, IsolationLevel::ReadCommitted);
         if let Some(found) = self.wait_for_remote_search(timestamp)? {
             return Ok(Some(found));
@@ -782,25 +783,11 @@ fn check_epoch(
     position: Offset,
     epoch: Option<LeaderEpoch>,
 ) -> Result<()> {
-    match find_truncation(view, offsets, position, epoch) {
-        None => Ok(()),
-        Some((epoch, divergent_offset)) => {
-            Err(Error::LogTruncation { partition: partition.clone(), epoch, position, divergent_offset })
-        }
-    }
-}
-
-/// If the log was truncated below `position`, returns `epoch` and the offset at which the log diverges. `epoch` is the
-/// leader epoch of the record that the reader saw before `position`.
-pub(crate) fn find_truncation(
-    view: &LogSegments,
-    offsets: LogOffsets,
-    position: Offset,
-    epoch: Option<LeaderEpoch>,
-) -> Option<(LeaderEpoch, Offset)> {
-    let epoch = epoch?;
-    let diverges_at = divergent_offset(&view.epochs, offsets.log_end, position, epoch)?;
-    Some((epoch, diverges_at))
+    let Some(epoch) = epoch else { return Ok(()) };
+    let Some(divergent_offset) = divergent_offset(&view.epochs, offsets.log_end, position, epoch) else {
+        return Ok(());
+    };
+    Err(Error::LogTruncation { partition: partition.clone(), epoch, position, divergent_offset })
 }
 
 /// Fails unless the segments can serve `offset`. For a remote offset, the caller then turns to the object store.

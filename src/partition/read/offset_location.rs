@@ -3,9 +3,9 @@
 //! Byte positions come from the offset index, and totals from sampling segment sizes. Nothing here reads records, takes
 //! the writer lock or adds work to the append path.
 
-use super::fetch::find_truncation;
 use crate::error::Result;
 use crate::partition::Partition;
+use crate::partition::metadata::leader_epochs::divergent_offset;
 use crate::partition::published::LogSegments;
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 
@@ -78,14 +78,15 @@ impl Partition {
     /// Returns whether the log reaches `offset`, with a record of `last_epoch` before it if that is given.
     pub(crate) fn has_position(&self, offset: Offset, last_epoch: Option<LeaderEpoch>) -> bool {
         let (view, offsets) = self.inner.published.load();
-        offset <= offsets.log_end && find_truncation(&view, offsets, offset, last_epoch).is_none()
+        let truncated_at = last_epoch.and_then(|epoch| divergent_offset(&view.epochs, offsets.log_end, offset, epoch));
+        offset <= offsets.log_end && truncated_at.is_none()
     }
 
     /// Locates `offset`, clamped between the log start offset and the last stable offset. `epoch` is the leader epoch
     /// of the preceding record, if known.
     pub(crate) fn locate(&self, offset: Offset, epoch: Option<LeaderEpoch>) -> Result<OffsetLocation> {
         self.with_consistent_view(|view, offsets| {
-            let truncated_at = find_truncation(view, offsets, offset, epoch).map(|(_, end)| end);
+            let truncated_at = epoch.and_then(|epoch| divergent_offset(&view.epochs, offsets.log_end, offset, epoch));
             let location = OffsetLocation {
                 log_start_offset: view.log_start(),
                 last_stable_offset: offsets.last_stable,

@@ -196,11 +196,7 @@ fn record_at(fetched: &FetchData, offset: Offset) -> Option<OwnedRecord> {
 fn collect_records(fetched: &FetchData, offsets: Range<Offset>) -> RecordRun {
     let mut records = Vec::new();
     for_each_record(fetched, &offsets, |record| records.push(record));
-    let mut run = RecordRun { records, offsets, is_plain: true };
-    for batch in fetched.batches() {
-        run.is_plain &= is_plain(batch.header());
-    }
-    run
+    RecordRun { records, offsets, is_plain: fetched.batches().iter().all(|batch| is_plain(batch.header())) }
 }
 
 /// A double-ended iterator over records, returned by [`Partition::range`].
@@ -296,9 +292,7 @@ impl RecordRange<'_> {
     fn read(&self, view: &LogSegments, offsets: LogOffsets, side: Side) -> Result<Option<RecordRun>> {
         let start = self.start.unwrap_or(view.log_start());
         let end = self.end.min(offsets.log_end);
-        if start < view.log_start() {
-            check_range(self.partition.name(), view, offsets, start)?;
-        }
+        view.check_not_deleted(self.partition.name(), start, offsets.log_end)?;
         if start >= end {
             return Ok(None);
         }
@@ -306,6 +300,7 @@ impl RecordRange<'_> {
             Side::Front => start,
             Side::Back => Offset(end.0 - 1),
         };
+        // If `next` is only in the object store, this error makes `fetch` read it from there.
         check_range(self.partition.name(), view, offsets, next)?;
         let start = start.max(view.local_log_start);
         match side {
