@@ -36,7 +36,7 @@ impl AppendTicket {
 
     /// Returns whether the log was truncated or reopened, or its leader resigned, between the appends of the two
     /// tickets. If so, the outcome of either append implies nothing about the other.
-    pub(crate) fn has_different_reset_count(self, other: Self) -> bool {
+    pub(crate) fn is_independent_of(self, other: Self) -> bool {
         self.reset_count != other.reset_count || self.leadership != other.leadership
     }
 }

@@ -419,6 +419,16 @@ impl Components {
         Ok(())
     }
 
+    /// Shuts down cleanly, and saves the hints that speed up the next open.
+    fn shut_down(&self, writer: &mut Writer) -> Result<()> {
+        writer.shut_down()?;
+        timestamp_cache::save(&self.dir, &self.published.view().segments);
+        if let Err(error) = self.dir.tier.save_tiered_offset() {
+            trace::warn(&self.dir.path, || format!("failed to store the tiered offset: {error}"));
+        }
+        Ok(())
+    }
+
     /// Closes the partition. Later calls do nothing.
     fn close(&self, reason: CloseReason) -> Result<()> {
         if self.dir.storage.is_forked() {
@@ -436,15 +446,9 @@ impl Components {
         let is_discarded = reason == CloseReason::TopicDeleted && !self.flusher.needs_flush();
         let result = match self.health.check_open() {
             Ok(()) if is_discarded => writer.discard(),
-            Ok(()) => writer.shut_down(),
+            Ok(()) => self.shut_down(&mut writer),
             Err(error) => Err(error),
         };
-        if result.is_ok() && !is_discarded {
-            timestamp_cache::save(&self.dir, &self.published.view().segments);
-            if let Err(error) = self.dir.tier.save_tiered_offset() {
-                trace::warn(&self.dir.path, || format!("failed to store the tiered offset: {error}"));
-            }
-        }
         self.health.mark_closed(reason);
         writer.set_quota(None);
         // Handles to the partition may outlive its files, and must not keep their space in use.

@@ -48,10 +48,11 @@ impl Partition {
         }
         inner.health.check_readable()?;
         // The tier must not change during an eviction.
-        let _removal =
-            if config.tier.map(|tier| tier.id) == inner.dir.tier.id() { None } else { Some(inner.removal_lock.lock()) };
+        let changes_tier = config.tier.map(|tier| tier.id) != inner.dir.tier.id();
+        let _removal = if changes_tier { Some(inner.removal_lock.lock()) } else { None };
         let mut writer = inner.writer.lock();
         inner.health.check_readable()?;
+        // The other settings apply even if the tier cannot be changed, so that error is returned last.
         let tier_result = writer.set_tier(config.tier.take());
         let outcome = writer.set_config(config);
         drop(writer);

@@ -100,14 +100,16 @@ impl AtomicSettings {
     /// `Durability::Auto` behaves as `Durability::Sync`.
     #[inline]
     pub(super) fn requires_sync(&self) -> bool {
-        let flags = self.flags.load(Ordering::Acquire);
-        if flags & DURABILITY_SYNC != 0 || self.are_syncs_forced.load(Ordering::Acquire) {
-            return true;
-        }
-        flags & DURABILITY_AUTO != 0 && self.is_sole_replica.load(Ordering::Acquire)
+        let durability = match self.flags.load(Ordering::Acquire) & (DURABILITY_SYNC | DURABILITY_AUTO) {
+            DURABILITY_SYNC => Durability::Sync,
+            DURABILITY_AUTO => Durability::Auto,
+            _ => Durability::Os,
+        };
+        self.would_require_sync(durability)
     }
 
     /// Returns what [`Self::requires_sync`] would return under `durability`.
+    #[inline]
     pub(super) fn would_require_sync(&self, durability: Durability) -> bool {
         if self.are_syncs_forced.load(Ordering::Acquire) {
             return true;

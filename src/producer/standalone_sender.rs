@@ -137,7 +137,7 @@ impl StandaloneSender {
         let Some(previous) = previous else { return };
         // Forget `previous` if it has the same reset count, because `ticket` then covers it. Also forget it if `acks`
         // does not require durability.
-        if !previous.has_different_reset_count(ticket) || self.context.config.acks != Acks::All {
+        if !previous.is_independent_of(ticket) || self.context.config.acks != Acks::All {
             return;
         }
         match self.try_wait_durable(previous) {

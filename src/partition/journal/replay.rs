@@ -53,15 +53,16 @@ impl JournalContents {
         for name in FILE_NAMES {
             let path = directory.join(name);
             let file = match read_all(storage, &path, MAX_FILE_BYTES) {
+                Ok(Some(file)) => file,
+                Ok(None) => {
+                    is_incomplete = true;
+                    continue;
+                }
                 Err(Error::CorruptFile { reason: Corruption::Unreadable, .. }) => {
                     is_incomplete = true;
-                    Some(salvage(storage, &path).map_err(|error| Error::io("read", &path, error))?)
+                    salvage(storage, &path).map_err(|error| Error::io("read", &path, error))?
                 }
-                result => result?,
-            };
-            let Some(file) = file else {
-                is_incomplete = true;
-                continue;
+                Err(error) => return Err(error),
             };
             let header_bytes = file.slice(..framed::HEADER_BYTES.min(file.len()));
             let header = framed::unframe(&header_bytes, VERSION).map_err(|error| error.with_path(&path));
@@ -287,6 +288,7 @@ impl PendingReplays {
             return Ok(Vec::new());
         };
         let contents = JournalContents::read(storage, log_directory, &stamps)?;
+        // Unreadable blocks may hold entries of any stamp. A missing file is reported by `check_exists` instead.
         let is_unreadable = contents.is_incomplete && check_exists(storage, log_directory, &stamps).is_ok();
         if is_unreadable {
             return Ok(stamps);

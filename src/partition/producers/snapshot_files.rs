@@ -23,7 +23,7 @@ use std::io;
 use std::path::PathBuf;
 
 use super::snapshot_codec;
-use super::state::{ProducerState, ProducerStateEntry};
+use super::state::ProducerState;
 use crate::error::{Error, Result};
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::segment_list::SegmentList;
@@ -137,33 +137,18 @@ impl SnapshotFiles {
         let offsets: Vec<_> = self.offsets.range(..=last).copied().collect();
         let mut changed = false;
         for offset in offsets {
-            let mut ended_producers = SortedSet::new();
-            for marker in markers {
-                if marker.ends_txn_open_at(offset) {
-                    ended_producers.insert(marker.producer);
-                }
-            }
-            if ended_producers.is_empty() {
+            let ending = markers.iter().filter(|marker| marker.ends_txn_open_at(offset));
+            let ended: SortedSet<_> = ending.map(|marker| marker.producer).collect();
+            if ended.is_empty() {
                 continue;
             }
             let Some(stored) = self.read(dir, offset)? else { continue };
-            let has_ended = |id: ProducerId, entry: &ProducerStateEntry| {
-                entry.txn_first_offset.is_some() && ended_producers.contains(&id)
-            };
-            if !stored.iter().any(|(id, entry)| has_ended(id, entry)) {
-                continue;
+            if ended.iter().any(|id| stored.open_transaction_epoch(*id).is_some()) {
+                let bytes = snapshot_codec::encode(&without_transactions(&stored, &ended));
+                checkpoint::write_and_rename(&*dir.storage, &file_path(dir, offset), &bytes)?;
+                self.unsynced.remove(&offset);
+                changed = true;
             }
-            let mut producers = ProducerState::default();
-            for (id, entry) in stored.iter() {
-                let mut entry = entry.clone();
-                if has_ended(id, &entry) {
-                    entry.txn_first_offset = None;
-                }
-                producers.restore(id, entry);
-            }
-            checkpoint::write_and_rename(&*dir.storage, &file_path(dir, offset), &snapshot_codec::encode(&producers))?;
-            self.unsynced.remove(&offset);
-            changed = true;
         }
         if changed {
             dir.sync_directory()?;
@@ -273,6 +258,19 @@ impl SnapshotFiles {
         self.unchecked.remove(&offset);
         self.unsynced.remove(&offset);
     }
+}
+
+/// Returns a copy of `snapshot` in which the `ended` producers have no open transaction.
+fn without_transactions(snapshot: &ProducerState, ended: &SortedSet<ProducerId>) -> ProducerState {
+    let mut producers = ProducerState::default();
+    for (id, entry) in snapshot.iter() {
+        let mut entry = entry.clone();
+        if ended.contains(&id) {
+            entry.txn_first_offset = None;
+        }
+        producers.restore(id, entry);
+    }
+    producers
 }
 
 /// Returns whether a sealed segment starts at `offset`.

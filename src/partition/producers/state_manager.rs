@@ -131,7 +131,8 @@ impl ProducerStateManager {
     }
 
     /// Writes the transaction index entry for an abort marker ahead of the marker itself, so that a failure to write
-    /// the entry cannot leave a marker without one. Returns the entry, if one was written.
+    /// the entry cannot leave a marker without one. Returns the entry, if one was written. A marker among several
+    /// batches, as in a follower's append, is left to [`Self::apply`].
     #[inline]
     pub(crate) fn index_abort(
         &self,
@@ -139,11 +140,10 @@ impl ProducerStateManager {
         bytes: &[u8],
         headers: &[BatchHeader],
     ) -> Result<Option<AbortedTransaction>> {
-        let [header] = headers else { return Ok(None) };
-        if !header.is_control() {
-            return Ok(None);
+        match headers {
+            [header] if header.is_control() => self.index_marker(active, bytes, header),
+            _ => Ok(None),
         }
-        self.index_marker(active, bytes, header)
     }
 
     /// Returns the batches up to and including the first marker of a transaction that is open now, if there is one.

@@ -216,16 +216,9 @@ struct SwapFile<'a> {
 
 impl<'a> SwapFiles<'a> {
     fn find(entries: &'a [DirEntry]) -> Self {
-        let mut all = Vec::new();
-        let mut log_bases = Vec::new();
-        for name in file_names(entries) {
-            if let Some(base) = swap_base_offset(name) {
-                all.push(SwapFile { name, base });
-                if let Some(log_base) = SegmentFileName::parse_offset(name, ".log.swap") {
-                    log_bases.push(log_base);
-                }
-            }
-        }
+        let all =
+            file_names(entries).filter_map(|name| Some(SwapFile { name, base: swap_base_offset(name)? })).collect();
+        let log_bases = files_with_suffix(entries, ".log.swap").iter().map(|(base, _)| *base).collect();
         Self { all, log_bases }
     }
 

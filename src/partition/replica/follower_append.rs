@@ -64,23 +64,26 @@ impl Partition {
             let reset_count = self.inner.flusher.state().reset_count();
             drop(writer);
             self.inner.published.notify();
-            if let Err(error) = &result {
-                // If the append failed for lack of space, try to free some. Leave the retry to the caller, because the
-                // first batches may already have been appended.
-                self.free_space(batches.len() as u64, error);
+            match result {
+                Ok(RollOutcome::Done) => {
+                    let first_offset = headers.first().map_or(end, BatchHeader::base_offset);
+                    return Ok(AppendInfo {
+                        offsets: first_offset..end,
+                        duplicate: false,
+                        partition: self,
+                        reset_count,
+                        leadership: None,
+                        append_time: None,
+                    });
+                }
+                Ok(RollOutcome::NeedsSync) => self.inner.flusher.sync_for_roll()?,
+                Err(error) => {
+                    // If the append failed for lack of space, try to free some. Leave the retry to the caller, because
+                    // the first batches may already have been appended.
+                    self.free_space(batches.len() as u64, &error);
+                    return Err(error);
+                }
             }
-            if result? == RollOutcome::Done {
-                let first_offset = headers.first().map_or(end, BatchHeader::base_offset);
-                return Ok(AppendInfo {
-                    offsets: first_offset..end,
-                    duplicate: false,
-                    partition: self,
-                    reset_count,
-                    leadership: None,
-                    append_time: None,
-                });
-            }
-            self.inner.flusher.sync_for_roll()?;
         }
     }
 }
@@ -110,14 +113,14 @@ impl FollowerAppend<'_> {
             if roll == RollOutcome::NeedsSync {
                 return Ok(roll);
             }
-            if let Err(error) = self.write(writer, chunk) {
+            let Err(error) = self.write(writer, chunk) else { continue };
+            match writer.producers.until_transaction_end(chunk) {
                 // The end of an open transaction can still fit, because it may use the disk reserve.
-                let leading = match writer.producers.until_transaction_end(chunk) {
-                    Some(leading) if error.is_disk_full() && leading.len() < chunk.len() => leading,
-                    _ => return Err(error),
-                };
-                self.partition.health.check_open()?;
-                self.write(writer, leading)?;
+                Some(leading) if error.is_disk_full() && leading.len() < chunk.len() => {
+                    self.partition.health.check_open()?;
+                    self.write(writer, leading)?;
+                }
+                _ => return Err(error),
             }
         }
         Ok(RollOutcome::Done)
