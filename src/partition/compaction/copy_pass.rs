@@ -333,19 +333,16 @@ fn rewrite<'a>(
     match retention {
         BatchRetention::Retain => Ok(Some(batch.bytes())),
         BatchRetention::Delete => Ok(None),
-        BatchRetention::RetainEmpty => {
-            rewriter.begin(batch.header(), None);
-            rewriter.finish().map(Some)
-        }
+        BatchRetention::RetainEmpty => rewriter.begin(batch.header(), None).finish().map(Some),
         BatchRetention::Rewrite { retained, delete_horizon } => {
-            rewriter.begin(batch.header(), *delete_horizon);
+            let mut output = rewriter.begin(batch.header(), *delete_horizon);
             for (record, retain) in batch.records().zip(retained) {
                 if *retain {
-                    rewriter.push(&record)?;
+                    output.push(&record)?;
                 }
             }
-            rewriter.skip_compression_above(max_decompressed_bytes);
-            rewriter.finish().map(Some)
+            output.skip_compression_above(max_decompressed_bytes);
+            output.finish().map(Some)
         }
     }
 }

@@ -365,8 +365,7 @@ impl Partition {
         append_time: Option<Timestamp>,
     ) -> Result<AppendInfo<'_>> {
         let mut rewriter = BatchRewriter::default();
-        rewriter.begin(header, /* delete_horizon */ None);
-        let mut bytes = rewriter.finish()?.to_vec();
+        let mut bytes = rewriter.begin(header, /* delete_horizon */ None).finish()?.to_vec();
         let header = BatchHeader::parse(&bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
         self.append_bytes(check, AppendPreconditions::in_epoch(leader_epoch), &header, &mut bytes, append_time)
     }

@@ -65,12 +65,12 @@ impl BatchSplit {
         let batch = read.batches.iter().next().ok_or(NO_BATCH)?;
         let original = batch.header().base_offset()..batch.header().next_offset();
         let mut rewriter = BatchRewriter::default();
-        rewriter.begin(&batch.header().with_next_offset(end), None);
+        let mut output = rewriter.begin(&batch.header().with_next_offset(end), None);
         for record in batch.records().take_while(|record| record.offset() < end) {
-            rewriter.push(&record)?;
+            output.push(&record)?;
         }
-        rewriter.skip_compression_above(config.max_decompressed_bytes);
-        let bytes = rewriter.finish()?;
+        output.skip_compression_above(config.max_decompressed_bytes);
+        let bytes = output.finish()?;
         let header = BatchHeader::parse(bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
         let mut segment = segment_swap::create(dir, original.start, config, &[source.path()])?;
         segment.append_unchecked(bytes, &[header])?;

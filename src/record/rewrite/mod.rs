@@ -24,14 +24,19 @@ use crate::types::Timestamp;
 #[derive(Debug, Default)]
 pub(crate) struct BatchRewriter {
     encoder: BatchEncoder,
-    header: Option<BatchHeader>,
+}
+
+/// A batch that is being rewritten.
+pub(crate) struct RewrittenBatch<'a> {
+    encoder: &'a mut BatchEncoder,
+    header: BatchHeader,
     /// The largest timestamp of the records retained so far.
     max_timestamp: i64,
 }
 
 impl BatchRewriter {
     /// Starts an empty batch based on `original`. Ignores `delete_horizon` if the batch already has one.
-    pub(crate) fn begin(&mut self, original: &BatchHeader, delete_horizon: Option<Timestamp>) {
+    pub(crate) fn begin(&mut self, original: &BatchHeader, delete_horizon: Option<Timestamp>) -> RewrittenBatch<'_> {
         let mut header = *original;
         header.record_count = 0;
         match original.delete_horizon().or(delete_horizon) {
@@ -39,18 +44,19 @@ impl BatchRewriter {
             None => header.base_timestamp = -1,
         }
         self.encoder.clear();
-        self.max_timestamp = -1;
-        self.header = Some(header);
+        RewrittenBatch { encoder: &mut self.encoder, header, max_timestamp: -1 }
     }
+}
 
-    /// Retains a record of the current batch. Records must be pushed in offset order.
+impl<'a> RewrittenBatch<'a> {
+    /// Retains a record of the original batch. Records must be pushed in offset order.
     ///
     /// # Errors
     ///
     /// Returns [`Error::RecordTooLarge`] if the new timestamp deltas make the
     /// batch exceed 2^31 − 1 bytes.
     pub(crate) fn push(&mut self, record: &RecordView<'_>) -> Result<()> {
-        let Some(header) = &mut self.header else { return Ok(()) };
+        let header = &mut self.header;
         let timestamp = Timestamp::to_i64(record.timestamp());
         if header.record_count == 0 && header.delete_horizon().is_none() {
             header.base_timestamp = timestamp;
@@ -71,10 +77,8 @@ impl BatchRewriter {
     /// decompress it. A batch that was within the limit can exceed it after rewriting, if the new timestamp deltas take
     /// more bytes.
     pub(crate) fn skip_compression_above(&mut self, max_decompressed_bytes: usize) {
-        if let Some(header) = &mut self.header
-            && self.encoder.size_bytes().saturating_sub(HEADER_BYTES) > max_decompressed_bytes
-        {
-            header.set_uncompressed();
+        if self.encoder.size_bytes().saturating_sub(HEADER_BYTES) > max_decompressed_bytes {
+            self.header.set_uncompressed();
         }
     }
 
@@ -83,8 +87,8 @@ impl BatchRewriter {
     /// # Errors
     ///
     /// Returns [`OtherError::CodecDisabled`] if the codec's Cargo feature is disabled.
-    pub(crate) fn finish(&mut self) -> Result<&[u8]> {
-        let Some(mut header) = self.header.take() else { return Ok(&[]) };
+    pub(crate) fn finish(self) -> Result<&'a [u8]> {
+        let mut header = self.header;
         if header.record_count == 0 {
             header.set_empty();
         } else if header.timestamp_type() == crate::config::TimestampType::CreateTime {

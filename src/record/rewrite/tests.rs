@@ -40,11 +40,11 @@ fn rewrite(bytes: &[u8], horizon: Option<i64>, keep: impl Fn(u64) -> bool) -> Ve
     let batches = Batches::parse(Bytes::copy_from_slice(bytes), 1 << 20).unwrap();
     let batch = batches.iter().next().unwrap();
     let mut rewriter = BatchRewriter::default();
-    rewriter.begin(batch.header(), horizon.map(Timestamp));
+    let mut output = rewriter.begin(batch.header(), horizon.map(Timestamp));
     for record in batch.records().filter(|record| keep(record.offset().0)) {
-        rewriter.push(&record).unwrap();
+        output.push(&record).unwrap();
     }
-    rewriter.finish().unwrap().to_vec()
+    output.finish().unwrap().to_vec()
 }
 
 #[test]
