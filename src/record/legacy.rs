@@ -13,10 +13,12 @@ use crate::error::Corruption;
 /// Size of the offset and size fields.
 const PREFIX_BYTES: usize = 12;
 const MAGIC_POSITION: usize = 16;
-/// Combined size of the CRC, magic, attributes, key length and value length.
-const MIN_SIZE_V0: i32 = 14;
-/// Combined size of the v0 fields and the timestamp.
-const MIN_SIZE_V1: i32 = 22;
+/// Combined size of the CRC, magic and attributes.
+const HEADER_BYTES_V0: usize = 6;
+/// Combined size of the v0 header and the timestamp.
+const HEADER_BYTES_V1: usize = 14;
+/// Combined size of the key length and the value length.
+const LENGTH_FIELDS_BYTES: usize = 8;
 
 /// Validates the framing and checksum of the message at the start of `bytes`, and returns its size in bytes.
 ///
@@ -31,24 +33,22 @@ pub(crate) fn validate(bytes: &[u8]) -> Result<u64, Corruption> {
     };
     let size = i32::from_be_bytes([prefix[8], prefix[9], prefix[10], prefix[11]]);
     let stored = u32::from_be_bytes([prefix[12], prefix[13], prefix[14], prefix[15]]);
-    let min_size = match prefix[MAGIC_POSITION].cast_signed() {
-        0 => MIN_SIZE_V0,
-        1 => MIN_SIZE_V1,
+    let header_bytes = match prefix[MAGIC_POSITION].cast_signed() {
+        0 => HEADER_BYTES_V0,
+        1 => HEADER_BYTES_V1,
         other => return Err(Corruption::Magic { magic: other }),
     };
-    if size < min_size {
-        return Err(Corruption::Length { length: size });
-    }
-    let payload_size = usize::try_from(size).map_err(|_| Corruption::Length { length: size })?;
+    let payload_size = match usize::try_from(size) {
+        Ok(payload_size) if payload_size >= header_bytes + LENGTH_FIELDS_BYTES => payload_size,
+        _ => return Err(Corruption::Length { length: size }),
+    };
     let total = PREFIX_BYTES as u64 + payload_size as u64;
     let Some(message) = bytes[PREFIX_BYTES..].get(..payload_size) else { return Err(truncated(total)) };
     let computed = crc32fast::hash(&message[4..]);
     if computed != stored {
         return Err(Corruption::Checksum { stored, computed });
     }
-    // Skip to the key length. `min_size` counts the fields before it, plus 8 bytes for the key and value lengths.
-    let fields = &message[usize::try_from(min_size).unwrap_or(usize::MAX) - 8..];
-    let after_key = skip_field(fields, "key")?;
+    let after_key = skip_field(&message[header_bytes..], "key")?;
     let trailing = skip_field(after_key, "value")?;
     if !trailing.is_empty() {
         return Err(Corruption::Header { field: "size", value: i64::try_from(trailing.len()).unwrap_or(i64::MAX) });
