@@ -28,6 +28,8 @@ const MAX_SEARCH_BYTES: u64 = 64 << 20;
 /// Limits the lengths that are tried. More than one occurs only in a forged batch.
 const MAX_CHECKSUM_FITS: usize = 8;
 const MAX_DECOMPRESSED_BYTES: usize = 64 << 20;
+/// The offsets of one segment differ by at most this much.
+const MAX_OFFSET_GAP: u64 = i32::MAX.unsigned_abs() as u64;
 /// The polynomial of CRC-32C, with its bits reversed.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 
@@ -65,10 +67,12 @@ impl DamagedBatch {
     ) -> io::Result<BatchEnd> {
         let declared_end = self.declared_end();
         let unknown = BatchEnd::AtLeast(self.position + 1);
+        // Trust the lengths of the records if the length field or the checksum agrees with them.
         if let Some(end) = self.end_of_records(cursor)? {
             if end == declared_end || self.is_intact_up_to(cursor, end)? {
                 return Ok(BatchEnd::Exactly(end));
             }
+            // A successor there discredits the length field, but may itself be part of a value.
             if self.offsets_continue_at(cursor, validator, end)? {
                 return Ok(unknown);
             }
@@ -76,7 +80,8 @@ impl DamagedBatch {
         if self.is_intact_up_to(cursor, declared_end)? {
             return Ok(BatchEnd::Exactly(declared_end));
         }
-        if declared_end < self.records_start() || !self.starts_at(expected) {
+        let is_header_plausible = declared_end >= self.records_start() && self.starts_at(expected);
+        if !is_header_plausible {
             return Ok(unknown);
         }
         let fits = self.ends_matching_checksum(cursor, limit)?;
@@ -120,7 +125,7 @@ impl DamagedBatch {
     /// Returns whether other bytes in place of the `zeros` at the end of the batch would explain its checksum. Most
     /// complete batches end in a zero too.
     fn lacks_last_bytes(&self, cursor: &mut BatchCursor<'_>, zeros: Range<u64>) -> io::Result<bool> {
-        let mismatch = cursor.checksum(self.checksummed_start()..zeros.end)? ^ self.checksum();
+        let mismatch = self.checksum_mismatch(cursor, zeros.end)?;
         if mismatch == 0 {
             return Ok(false);
         }
@@ -168,7 +173,7 @@ impl DamagedBatch {
         if declared_end > cursor.end() {
             return Ok(true);
         }
-        let mismatch = cursor.checksum(self.checksummed_start()..declared_end)? ^ self.checksum();
+        let mismatch = self.checksum_mismatch(cursor, declared_end)?;
         Ok(!is_one_flipped_bit(mismatch, declared_end - self.checksummed_start()))
     }
 
@@ -177,7 +182,7 @@ impl DamagedBatch {
     fn has_later_header(&self, cursor: &mut BatchCursor<'_>, expected: Offset, written_end: u64) -> io::Result<bool> {
         let max_size = cursor.end() - self.records_start();
         let written = cursor.read_bytes(self.position, written_end - self.position)?;
-        let later_offsets = expected.plus(1)..expected.plus(i32::MAX.unsigned_abs().into());
+        let later_offsets = expected.plus(1)..expected.plus(MAX_OFFSET_GAP);
         let mut headers = written.windows(HEADER_BYTES).skip(HEADER_BYTES).flat_map(BatchHeader::parse);
         Ok(headers.any(|header| later_offsets.contains(&header.base_offset()) && header.size() <= max_size))
     }
@@ -226,6 +231,11 @@ impl DamagedBatch {
         Ok(!matches!(parsed, Err(Error::InvalidBatch { .. })))
     }
 
+    /// Returns the bits in which the stored checksum differs from that of the bytes up to `end`.
+    fn checksum_mismatch(&self, cursor: &mut BatchCursor<'_>, end: u64) -> io::Result<u32> {
+        Ok(cursor.checksum(self.checksummed_start()..end)? ^ self.checksum())
+    }
+
     /// Returns the ends up to byte `limit` at which the checksum fits. Stops at unreadable bytes.
     fn ends_matching_checksum(&self, cursor: &mut BatchCursor<'_>, limit: u64) -> io::Result<Vec<u64>> {
         let table: Vec<u32> = (0..256).map(|byte| (0..8).fold(byte, |crc, _| shift(crc))).collect();
@@ -263,7 +273,7 @@ impl DamagedBatch {
     }
 
     fn starts_at(&self, expected: ExpectedOffset) -> bool {
-        let max_gap = if expected.exact { 0 } else { i32::MAX.unsigned_abs().into() };
+        let max_gap = if expected.exact { 0 } else { MAX_OFFSET_GAP };
         (expected.offset..=expected.offset.plus(max_gap)).contains(&self.base_offset())
     }
 

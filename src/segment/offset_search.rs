@@ -93,7 +93,8 @@ impl OffsetSearch<'_> {
     #[cold]
     fn read_slow(&self, request: &ReadRequest<'_>, bounds: &ReadBounds<'_>) -> Result<SegmentBatches> {
         let Some(location) = self.locate(request.from, bounds, request.decoding)? else {
-            let next_offset = bounds.next_base_offset.unwrap_or(request.from).min(bounds.up_to).max(request.from);
+            let segment_end = bounds.next_base_offset.unwrap_or(request.from);
+            let next_offset = segment_end.min(bounds.up_to).max(request.from);
             return Ok(SegmentBatches { next_offset, end_of_segment: true, ..SegmentBatches::default() });
         };
         let expected = ExpectedOffset::exactly(location.header.base_offset());
@@ -128,6 +129,9 @@ impl OffsetSearch<'_> {
         scan.move_to(position, expected);
         // The position and reason of the first corruption since the last valid batch.
         let mut corruption: Option<(u64, Corruption)> = None;
+        let corrupt_until = |(start, reason): (u64, Corruption), resume_offset: Offset| {
+            self.log.corrupt_or_legacy_error(&mut self.log.header_cursor(end), start, from..resume_offset, reason)
+        };
         while !scan.is_at_end() {
             let position = scan.position();
             let validated = self.validate_batch(&mut scan, from, bounds.log_end_offset, decoding);
@@ -137,12 +141,10 @@ impl OffsetSearch<'_> {
                     scan.advance(&header);
                 }
                 Ok(header) => {
-                    if let Some((start, reason)) = corruption
+                    if let Some(corruption) = corruption
                         && header.base_offset() > from
                     {
-                        let unreadable = from..header.base_offset();
-                        let mut cursor = self.log.header_cursor(end);
-                        return Err(self.log.corrupt_or_legacy_error(&mut cursor, start, unreadable, reason));
+                        return Err(corrupt_until(corruption, header.base_offset()));
                     }
                     return Ok(Some(BatchLocation { position, header }));
                 }
@@ -156,9 +158,8 @@ impl OffsetSearch<'_> {
             }
         }
         let resume_offset = bounds.next_base_offset.unwrap_or(bounds.up_to).max(from.plus(1));
-        if let Some((start, reason)) = corruption {
-            let mut cursor = self.log.header_cursor(end);
-            return Err(self.log.corrupt_or_legacy_error(&mut cursor, start, from..resume_offset, reason));
+        if let Some(corruption) = corruption {
+            return Err(corrupt_until(corruption, resume_offset));
         }
         if bounds.contiguous
             && let Some(next) = bounds.next_base_offset
@@ -218,21 +219,22 @@ impl OffsetSearch<'_> {
             Ok(header) => header,
             Err(reason) => return Ok(Err(reason)),
         };
-        if header.last_offset() >= from {
-            if header.next_offset() > log_end_offset {
-                let found = header.base_offset().to_i64();
-                return Ok(Err(Corruption::UnexpectedBaseOffset { found, expected: scan.next_offset() }));
-            }
-            if decoding == Decoding::ChecksumOnly {
-                return Ok(Ok(header));
-            }
-            let bytes = Bytes::copy_from_slice(scan.peek_bytes(header.size())?);
-            let result = Batches::new(bytes).push(0, header, self.log.max_decompressed_bytes());
-            if let Err(BatchError::Corrupt(reason)) = result {
-                return Ok(Err(reason));
-            }
+        if header.last_offset() < from {
+            return Ok(Ok(header));
         }
-        Ok(Ok(header))
+        if header.next_offset() > log_end_offset {
+            let found = header.base_offset().to_i64();
+            return Ok(Err(Corruption::UnexpectedBaseOffset { found, expected: scan.next_offset() }));
+        }
+        if decoding == Decoding::ChecksumOnly {
+            return Ok(Ok(header));
+        }
+        let bytes = Bytes::copy_from_slice(scan.peek_bytes(header.size())?);
+        match Batches::new(bytes).push(0, header, self.log.max_decompressed_bytes()) {
+            Err(BatchError::Corrupt(reason)) => Ok(Err(reason)),
+            // A batch that cannot be decompressed is not corrupt. The read reports that error.
+            _ => Ok(Ok(header)),
+        }
     }
 }
 

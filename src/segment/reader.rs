@@ -10,6 +10,7 @@ use super::bounds::{Decoding, ReadBounds, SegmentBatches};
 use super::index::cache::{IndexCache, LoadedIndexes};
 use super::index::offset_index::OffsetIndex;
 use super::index::source::IndexSource;
+use super::index::sparse_index::relative_offset;
 use super::index::time_index::TimeIndex;
 use super::index::txn_index::{AbortedTransaction, TxnIndex};
 use super::index::txn_index_cache::TxnIndexCache;
@@ -150,7 +151,9 @@ impl SegmentReader {
         let mut parts = vec![(base, 0)];
         while let Some(header) = scan.peek_unvalidated_header().map_err(|e| self.log.read_error(e))? {
             let is_in_order = scan.next_offset() <= header.base_offset() && header.next_offset() <= end;
-            if !is_in_order || i32::try_from(header.last_offset().0 - base.0).is_err() {
+            let fits_in_part = is_in_order && relative_offset(header.last_offset(), base).is_some();
+            if !fits_in_part {
+                // The offsets of a corrupt batch prove nothing.
                 let bytes = scan.peek_bytes(header.size()).map_err(|e| self.log.read_error(e))?;
                 if verify_checksum(bytes, &header).is_err() {
                     break;

@@ -31,21 +31,15 @@ impl SegmentRecords {
         Self { reader, next_offset, buffered: VecDeque::new() }
     }
 
-    fn fill_buffer(&mut self, from: Offset) -> Result<()> {
+    /// Buffers the records of one read. Returns the offset of the next read, or `None` at the end of the segment.
+    fn fill_buffer(&mut self, from: Offset) -> Result<Option<Offset>> {
         let read = self.reader.read(from, READ_BYTES, &ReadBounds::default())?;
         for batch in &read.batches {
             if !batch.header().is_control() {
-                for record in batch.owned_records() {
-                    if record.offset() >= from {
-                        self.buffered.push_back(record);
-                    }
-                }
+                self.buffered.extend(batch.owned_records().filter(|record| record.offset() >= from));
             }
         }
-        if !read.end_of_segment && !read.batches.is_empty() {
-            self.next_offset = Some(read.next_offset);
-        }
-        Ok(())
+        if read.end_of_segment || read.batches.is_empty() { Ok(None) } else { Ok(Some(read.next_offset)) }
     }
 }
 
@@ -55,8 +49,9 @@ impl Iterator for SegmentRecords {
     fn next(&mut self) -> Option<Self::Item> {
         while self.buffered.is_empty() {
             let from = self.next_offset.take()?;
-            if let Err(error) = self.fill_buffer(from) {
-                return Some(Err(error));
+            match self.fill_buffer(from) {
+                Ok(next_offset) => self.next_offset = next_offset,
+                Err(error) => return Some(Err(error)),
             }
         }
         self.buffered.pop_front().map(Ok)

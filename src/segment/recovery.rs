@@ -212,7 +212,8 @@ pub(super) fn recover_log(
     }
     report.max_timestamp = indexes.max_timestamp();
     let (offset_index, time_index) = indexes.finish();
-    Ok(RecoveryOutput { report, indexes: spill_indexes(offset_index, time_index), aborted })
+    let (offset_index, time_index) = spill_indexes(offset_index, time_index);
+    Ok(RecoveryOutput { report, indexes: LoadedIndexes::new(offset_index, time_index), aborted })
 }
 
 struct RecoveryScan<'a> {

@@ -187,22 +187,24 @@ impl<'a> BatchCursor<'a> {
         validator: &BatchValidator<'_>,
         expected: ExpectedOffset,
     ) -> io::Result<Result<BatchHeader, Corruption>> {
-        let first = self.verify_batch(entry.position, validator, expected)?;
-        let mut current = first.clone();
+        let first = match self.verify_batch(entry.position, validator, expected)? {
+            Ok(header) => header,
+            Err(reason) => return Ok(Err(reason)),
+        };
+        let mut last = first;
         let mut position = entry.position;
-        while let Ok(header) = current
-            && header.last_offset() < entry.offset
-        {
-            position += header.size();
-            current = self.read_header(position, validator, validator.expected_after(&header))?;
+        while last.last_offset() < entry.offset {
+            position += last.size();
+            last = match self.read_header(position, validator, validator.expected_after(&last))? {
+                Ok(header) => header,
+                Err(reason) => return Ok(Err(reason)),
+            };
         }
-        Ok(match current {
-            Ok(last) if last.last_offset() == entry.offset => first,
-            Ok(last) => {
-                Err(Corruption::UnexpectedBaseOffset { found: last.base_offset().to_i64(), expected: entry.offset })
-            }
-            Err(reason) => Err(reason),
-        })
+        if last.last_offset() > entry.offset {
+            let found = last.base_offset().to_i64();
+            return Ok(Err(Corruption::UnexpectedBaseOffset { found, expected: entry.offset }));
+        }
+        Ok(Ok(first))
     }
 
     /// Computes the CRC-32C of `range` in chunks.
@@ -328,18 +330,19 @@ pub(super) fn compare_with_successors(
     };
     let offsets_in_second = second.next_offset().0 - second.base_offset().0;
     let expected_third = header.next_offset().plus(offsets_in_second);
-    if third < expected_third || (validator.contiguous && third != expected_third) {
+    if validator.contiguous {
+        return Ok(if third == expected_third { BaseOffsetCheck::Valid } else { BaseOffsetCheck::Corrupt });
+    }
+    if third < expected_third {
         return Ok(BaseOffsetCheck::Corrupt);
     }
     // In a log with gaps, the third batch does not show which of the two is corrupt. Blame the batch for which a single
     // flipped bit in its base offset explains the conflict.
-    if validator.contiguous || !fits_after_bit_flip(header, expected.offset..second.base_offset()) {
-        Ok(BaseOffsetCheck::Valid)
-    } else if fits_after_bit_flip(&second, header.next_offset()..third) {
-        Ok(BaseOffsetCheck::Ambiguous)
-    } else {
-        Ok(BaseOffsetCheck::Corrupt)
+    if !fits_after_bit_flip(header, expected.offset..second.base_offset()) {
+        return Ok(BaseOffsetCheck::Valid);
     }
+    let may_be_second = fits_after_bit_flip(&second, header.next_offset()..third);
+    Ok(if may_be_second { BaseOffsetCheck::Ambiguous } else { BaseOffsetCheck::Corrupt })
 }
 
 /// Returns whether flipping one bit of its base offset would move a batch entirely into `offsets`.

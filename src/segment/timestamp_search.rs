@@ -33,10 +33,14 @@ impl TimestampSearch<'_> {
         let from = from.max(self.log.base_offset);
         let mut next_offset = self.search_start_offset(timestamp, &validator)?.max(from);
         while next_offset < bounds.up_to {
-            let Some(candidate) = self.next_candidate_offset(timestamp, next_offset, &validator)? else { break };
-            next_offset = candidate;
+            let candidate = match self.find_candidate(timestamp, next_offset, &validator)? {
+                HeaderSearch::Found(header) => header.base_offset().max(next_offset),
+                // Read batch by batch, which reports the corruption.
+                HeaderSearch::InvalidHeader => next_offset,
+                HeaderSearch::NotFound => break,
+            };
             let search = OffsetSearch { log: self.log, indexes: self.indexes };
-            let fetched = search.read(next_offset, 1, bounds, Decoding::Records)?;
+            let fetched = search.read(candidate, /* max_bytes: one batch */ 1, bounds, Decoding::Records)?;
             for batch in &fetched.batches {
                 for record in batch.records() {
                     if let Some(record_timestamp) = record.timestamp()
@@ -77,22 +81,17 @@ impl TimestampSearch<'_> {
         }
     }
 
-    /// Returns the first offset at or after `from` in a batch whose max timestamp is at least `timestamp`. Returns
-    /// `from` if the scan reaches an invalid header.
-    fn next_candidate_offset(
+    /// Finds the first batch that ends at or after `from`, and whose max timestamp is at least `timestamp`.
+    fn find_candidate(
         &self,
         timestamp: Timestamp,
         from: Offset,
         validator: &BatchValidator<'_>,
-    ) -> Result<Option<Offset>> {
+    ) -> Result<HeaderSearch> {
         let position = self.indexes.lookup(self.log, validator, from)?.position;
         let is_candidate = |header: &BatchHeader| {
             header.last_offset() >= from && header.max_timestamp().is_some_and(|max| max >= timestamp)
         };
-        Ok(match self.log.find_header(position, validator, is_candidate)? {
-            HeaderSearch::Found(header) => Some(header.base_offset().max(from)),
-            HeaderSearch::InvalidHeader => Some(from),
-            HeaderSearch::NotFound => None,
-        })
+        self.log.find_header(position, validator, is_candidate)
     }
 }

@@ -101,8 +101,8 @@ impl<'a> BatchValidator<'a> {
         let Some(epochs) = self.leader_epochs else { return Ok(()) };
         // The batch belongs to the last epoch that starts at or before its base offset.
         let started_epochs = epochs.partition_point(|(_, start)| *start <= header.base_offset());
+        // If there is none, take the first. It starts at the log start offset, which can be inside or after the batch.
         let Some(&(expected, start)) = epochs.get(started_epochs.saturating_sub(1)) else { return Ok(()) };
-        // The first epoch starts at the log start offset, which can be inside or after the batch.
         if start > header.last_offset() {
             return Ok(());
         }

@@ -477,23 +477,18 @@ impl Segment {
         max_age: Option<Duration>,
         now: Timestamp,
     ) -> Option<RollReason> {
-        // If this fails, decide as if the indexes were empty. The append prepares again and reports the error.
-        let prepared = self.prepare_for_append();
-        let mut segment = SegmentState {
+        // If this fails, there are no active indexes. The append prepares again and reports the error.
+        let _ = self.prepare_for_append();
+        let created = self.created(now);
+        let indexes = self.active_indexes.as_ref();
+        let segment = SegmentState {
             base_offset: self.base_offset(),
             size: self.size(),
-            first_timestamp: None,
-            offset_entries: 0,
-            time_entries: 0,
-            created: self.created(now),
+            first_timestamp: self.first_timestamp(),
+            created,
+            offset_entries: indexes.map_or(0, |indexes| indexes.offset_index.len()),
+            time_entries: indexes.map_or(0, |indexes| indexes.time_index.len()),
         };
-        if prepared.is_ok()
-            && let Some(indexes) = &self.active_indexes
-        {
-            segment.first_timestamp = indexes.first_timestamp;
-            segment.offset_entries = indexes.offset_index.len();
-            segment.time_entries = indexes.time_index.len();
-        }
         roll::roll_reason(&segment, params, &self.config, max_age, now)
     }
 
@@ -653,7 +648,7 @@ impl Segment {
         reader.log.files.mark_txn_index_dirty();
         let retained = txn_index.truncated(end_offset);
         let entries_removed = retained.len() < txn_index.len();
-        reader.txn_cache.replace(Some(Arc::new(retained)));
+        reader.txn_cache.replace(Arc::new(retained));
         self.reader = Arc::new(reader);
         self.file_len = file_len;
         self.active_indexes = None;

@@ -96,7 +96,8 @@ impl ActiveIndexes {
     /// Adds the final time index entry, and moves the indexes from memory to disk.
     pub(crate) fn seal(self, cache: &IndexCache) {
         self.indexer.append_time_entry(&self.time_index);
-        let mut indexes = spill_indexes(self.offset_index, self.time_index);
+        let (offset_index, time_index) = spill_indexes(self.offset_index, self.time_index);
+        let mut indexes = LoadedIndexes::new(offset_index, time_index);
         if self.has_seen_all_batches
             && let Some(entry) = self.indexer.max_time_entry
         {
@@ -107,12 +108,9 @@ impl ActiveIndexes {
 
     /// Moves the current entries from memory to disk. Appending can continue.
     pub(crate) fn release_memory(&mut self, cache: &IndexCache) {
-        let indexes = spill_indexes(Arc::clone(&self.offset_index), Arc::clone(&self.time_index));
-        cache.replace(indexes.clone(), IndexState::Active);
-        if let (Some(offset_index), Some(time_index)) = (indexes.offset_index, indexes.time_index) {
-            self.offset_index = offset_index;
-            self.time_index = time_index;
-        }
+        (self.offset_index, self.time_index) =
+            spill_indexes(Arc::clone(&self.offset_index), Arc::clone(&self.time_index));
+        self.publish(cache);
     }
 }
 

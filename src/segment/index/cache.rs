@@ -88,16 +88,19 @@ impl IndexCache {
         if let Some(offset_index) = self.indexes.load().offset_index_from(from) {
             return Ok(Arc::clone(offset_index));
         }
-        let loaded = self.load_or_build(log, validator, |indexes| {
-            if indexes.offset_index_from(from).is_none() {
-                indexes.offset_index = load_offset_index(log, from)?;
-            }
-            Ok(indexes.offset_index.is_some())
-        })?;
-        match &loaded.offset_index {
-            Some(offset_index) => Ok(Arc::clone(offset_index)),
-            None => Ok(Arc::new(OffsetIndex::new(log.base_offset))),
+        let mut state = self.state.lock();
+        let mut indexes = LoadedIndexes::clone(&self.indexes.load());
+        // Another thread may have loaded the index meanwhile.
+        if let Some(offset_index) = indexes.offset_index_from(from) {
+            return Ok(Arc::clone(offset_index));
         }
+        let Ok(Some(offset_index)) = load_offset_index(log, from) else {
+            let (offset_index, _) = self.rebuild(log, validator, &mut state)?;
+            return Ok(offset_index);
+        };
+        indexes.offset_index = Some(Arc::clone(&offset_index));
+        self.indexes.store(sync::Arc::new(indexes));
+        Ok(offset_index)
     }
 
     /// Returns the offset index entry from which to scan for `offset`.
@@ -127,16 +130,19 @@ impl IndexCache {
             return Ok(Arc::clone(time_index));
         }
         let offset_index = self.offset_index_from(log, validator, Offset::MAX)?;
-        let loaded = self.load_or_build(log, validator, |indexes| {
-            if indexes.time_index_from(from).is_none() {
-                indexes.time_index = load_time_index(log, &offset_index, from)?;
-            }
-            Ok(indexes.time_index.is_some())
-        })?;
-        match &loaded.time_index {
-            Some(time_index) => Ok(Arc::clone(time_index)),
-            None => Ok(Arc::new(TimeIndex::new(log.base_offset))),
+        let mut state = self.state.lock();
+        let mut indexes = LoadedIndexes::clone(&self.indexes.load());
+        // Another thread may have loaded the index meanwhile.
+        if let Some(time_index) = indexes.time_index_from(from) {
+            return Ok(Arc::clone(time_index));
         }
+        let Ok(Some(time_index)) = load_time_index(log, &offset_index, from) else {
+            let (_, time_index) = self.rebuild(log, validator, &mut state)?;
+            return Ok(time_index);
+        };
+        indexes.time_index = Some(Arc::clone(&time_index));
+        self.indexes.store(sync::Arc::new(indexes));
+        Ok(time_index)
     }
 
     pub(crate) fn loaded_offset_index(&self) -> Option<Arc<OffsetIndex>> {
@@ -147,23 +153,23 @@ impl IndexCache {
         self.indexes.load().sealed_timestamp
     }
 
-    /// Lets `load` add an index to the loaded ones, and publishes the result. If `load` fails, or returns `false` for a
-    /// missing or invalid index file, rebuilds both indexes instead.
-    fn load_or_build(
+    /// Builds both indexes from the log, writes them to disk if possible, and publishes them.
+    fn rebuild(
         &self,
         log: &LogFile,
         validator: &BatchValidator<'_>,
-        load: impl Fn(&mut LoadedIndexes) -> io::Result<bool>,
-    ) -> Result<sync::Arc<LoadedIndexes>> {
-        let mut state = self.state.lock();
-        let mut indexes = LoadedIndexes::clone(&self.indexes.load());
-        let is_loaded = load(&mut indexes).unwrap_or(false);
-        if !is_loaded {
-            indexes = build_indexes(log, validator)?;
-            *state = IndexState::Rebuilt;
-        }
-        self.indexes.store(sync::Arc::new(indexes));
-        Ok(self.indexes.load())
+        state: &mut IndexState,
+    ) -> Result<(Arc<OffsetIndex>, Arc<TimeIndex>)> {
+        let (builder, readability) = index_log(log, validator).map_err(|e| log.read_error(e))?;
+        let (offset_index, time_index) = builder.finish();
+        let (offset_index, time_index) = match readability {
+            Readability::Complete => spill_indexes(offset_index, time_index),
+            // Keep the files, which may describe batches that become readable again.
+            Readability::Partial => (offset_index, time_index),
+        };
+        self.indexes.store(sync::Arc::new(LoadedIndexes::new(Arc::clone(&offset_index), Arc::clone(&time_index))));
+        *state = IndexState::Rebuilt;
+        Ok((offset_index, time_index))
     }
 
     /// Rebuilds the indexes after an entry turned out to be wrong. Does nothing and returns `false` if they have
@@ -173,9 +179,7 @@ impl IndexCache {
         if *state != IndexState::Stored {
             return Ok(false);
         }
-        let indexes = build_indexes(log, validator)?;
-        self.indexes.store(sync::Arc::new(indexes));
-        *state = IndexState::Rebuilt;
+        self.rebuild(log, validator, &mut state)?;
         Ok(true)
     }
 
@@ -207,24 +211,16 @@ fn load_time_index(log: &LogFile, offset_index: &OffsetIndex, from: Timestamp) -
     Ok(Some(Arc::new(index)))
 }
 
-/// Builds both indexes from the log, and writes them to disk if possible.
-fn build_indexes(log: &LogFile, validator: &BatchValidator<'_>) -> Result<LoadedIndexes> {
-    let (builder, readability) = index_log(log, validator).map_err(|e| log.read_error(e))?;
-    let (offset_index, time_index) = builder.finish();
-    Ok(match readability {
-        Readability::Complete => spill_indexes(offset_index, time_index),
-        // Keep the files, which may describe batches that become readable again.
-        Readability::Partial => LoadedIndexes::new(offset_index, time_index),
-    })
-}
-
 /// Writes the indexes to disk and releases their memory. An index that cannot be written stays in memory.
-pub(crate) fn spill_indexes(mut offset_index: Arc<OffsetIndex>, mut time_index: Arc<TimeIndex>) -> LoadedIndexes {
+pub(crate) fn spill_indexes(
+    mut offset_index: Arc<OffsetIndex>,
+    mut time_index: Arc<TimeIndex>,
+) -> (Arc<OffsetIndex>, Arc<TimeIndex>) {
     if let Some(spilled) = offset_index.0.spill() {
         offset_index = Arc::new(OffsetIndex(spilled));
     }
     if let Some(spilled) = time_index.0.spill() {
         time_index = Arc::new(TimeIndex(spilled));
     }
-    LoadedIndexes::new(offset_index, time_index)
+    (offset_index, time_index)
 }

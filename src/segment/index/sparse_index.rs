@@ -70,20 +70,22 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
             return Ok(None);
         }
         let Ok(count) = usize::try_from(len / E::BYTES as u64) else { return Ok(None) };
-        let mut index = Self { base_offset, table: IndexTable::from_file(files, E::KIND, count), first_checked: None };
+        let table = IndexTable::<E, WORDS>::from_file(files, E::KIND, count);
         // Start one entry before the warm end, so that each warm entry is compared with its predecessor.
         let skipped = count.saturating_sub(WARM_BYTES / E::BYTES + 1);
         if skipped > 0 {
-            let bytes = index.table.read_bytes(skipped, count - skipped)?;
+            let bytes = table.read_bytes(skipped, count - skipped)?;
             let Ok(mut entries) = parse_entries::<E>(&bytes) else { return Ok(None) };
-            index.first_checked = entries.nth(1);
-            if index.is_checked_from(min_key) {
-                return Ok(Some(index));
+            let first_warm = entries.nth(1);
+            if first_warm.is_none_or(|entry| entry.key(base_offset) <= min_key) {
+                return Ok(Some(Self { base_offset, table, first_checked: first_warm }));
             }
-            index.first_checked = None;
         }
-        let bytes = index.table.read_bytes(0, count)?;
-        if parse_entries::<E>(&bytes).is_ok() { Ok(Some(index)) } else { Ok(None) }
+        let bytes = table.read_bytes(0, count)?;
+        if parse_entries::<E>(&bytes).is_err() {
+            return Ok(None);
+        }
+        Ok(Some(Self { base_offset, table, first_checked: None }))
     }
 
     /// Returns whether searches for `min_key` and larger keys read only entries that are known to be in order.

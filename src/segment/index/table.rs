@@ -1,7 +1,7 @@
 //! Storage for sorted, fixed-size index entries. Older entries are in a file and newer ones in memory.
 //!
 //! ```text
-//!  entries   0 ........ on_disk ........ written ........ len
+//!  entries   0 ....... file_only ....... written ........ len
 //!            file only  |  file and memory  |  memory only
 //! ```
 //!
@@ -44,7 +44,7 @@ pub(super) const WARM_BYTES: usize = 8192;
 pub(crate) struct IndexTable<E, const WORDS: usize> {
     file: Option<(Arc<SegmentFiles>, FileKind)>,
     /// The number of leading entries that are only in the file.
-    on_disk: usize,
+    file_only: usize,
     memory: AppendOnlyVec<WORDS>,
     /// The number of entries written to the file, including those that are also in memory.
     written: AtomicUsize,
@@ -54,25 +54,25 @@ pub(crate) struct IndexTable<E, const WORDS: usize> {
 impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
     /// Creates an empty table, which is memory-only if `file` is `None`.
     pub(crate) fn new(file: Option<(Arc<SegmentFiles>, FileKind)>) -> Self {
-        Self { file, on_disk: 0, memory: AppendOnlyVec::new(), written: AtomicUsize::new(0), entry: PhantomData }
+        Self { file, file_only: 0, memory: AppendOnlyVec::new(), written: AtomicUsize::new(0), entry: PhantomData }
     }
 
     /// Creates a table over the first `count` entries of an existing file.
     pub(crate) fn from_file(files: &Arc<SegmentFiles>, kind: FileKind, count: usize) -> Self {
-        Self { on_disk: count, written: AtomicUsize::new(count), ..Self::new(Some((Arc::clone(files), kind))) }
+        Self { file_only: count, written: AtomicUsize::new(count), ..Self::new(Some((Arc::clone(files), kind))) }
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.on_disk + self.memory.len()
+        self.file_only + self.memory.len()
     }
 
     /// Returns the entry at `index`, or `None` if it is out of bounds or cannot be read.
     pub(crate) fn get(&self, index: usize) -> Option<E> {
-        if index < self.on_disk {
+        if index < self.file_only {
             let entries = self.read(index, 1).ok()?;
             entries.first().copied()
         } else {
-            self.get_in_memory(index - self.on_disk)
+            self.get_in_memory(index - self.file_only)
         }
     }
 
@@ -95,17 +95,17 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
     pub(crate) fn find_last(&self, predicate: impl Fn(&E) -> bool) -> io::Result<Option<E>> {
         match self.memory.find_last(|words| predicate(&Self::decode_words(words))) {
             Some(words) => Ok(Some(Self::decode_words(words))),
-            None => self.find_last_on_disk(predicate),
+            None => self.find_last_in_file(predicate),
         }
     }
 
-    fn find_last_on_disk(&self, predicate: impl Fn(&E) -> bool) -> io::Result<Option<E>> {
+    fn find_last_in_file(&self, predicate: impl Fn(&E) -> bool) -> io::Result<Option<E>> {
         let warm_entries = WARM_BYTES / E::BYTES;
         let mut low = 0;
-        let mut high = self.on_disk;
+        let mut high = self.file_only;
         while high - low > warm_entries {
             // The first step decides between the warm end and the rest.
-            let middle = if high == self.on_disk { high - warm_entries } else { usize::midpoint(low, high) };
+            let middle = if high == self.file_only { high - warm_entries } else { usize::midpoint(low, high) };
             let entry = E::parse(&self.read_bytes(middle, 1)?);
             if predicate(&entry) {
                 low = middle;
@@ -122,7 +122,7 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
 
     /// Returns all entries. The file-only entries are omitted if they cannot be read.
     pub(crate) fn entries(&self) -> Vec<E> {
-        let mut entries = self.read(0, self.on_disk).unwrap_or_default();
+        let mut entries = self.read(0, self.file_only).unwrap_or_default();
         for index in 0..self.memory.len() {
             if let Some(entry) = self.get_in_memory(index) {
                 entries.push(entry);
@@ -184,7 +184,7 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
         let file = files.open_or_create_index(*kind)?;
         if count > 0 {
             let mut bytes = Vec::with_capacity(count * E::BYTES);
-            let first = from.saturating_sub(self.on_disk);
+            let first = from.saturating_sub(self.file_only);
             for index in first..first + count {
                 if let Some(entry) = self.get_in_memory(index) {
                     entry.write(&mut bytes);
@@ -214,10 +214,10 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
     /// ignored, since later writes overwrite any stale entries.
     pub(crate) fn truncated(&self, count: usize) -> Self {
         let count = count.min(self.len());
-        let on_disk = self.on_disk.min(count);
+        let file_only = self.file_only.min(count);
         let written = self.written.load(Ordering::Relaxed).min(count);
-        let table = Self { on_disk, written: AtomicUsize::new(written), ..Self::new(self.file.clone()) };
-        for index in 0..count - on_disk {
+        let table = Self { file_only, written: AtomicUsize::new(written), ..Self::new(self.file.clone()) };
+        for index in 0..count - file_only {
             if let Some(words) = self.memory.get(index) {
                 table.memory.push(words);
             }

@@ -60,13 +60,17 @@ impl TxnIndexCache {
             return Ok(Arc::clone(index));
         }
         let index = Arc::new(load_txn_index(log)?);
-        self.replace(Some(Arc::clone(&index)));
+        self.replace(Arc::clone(&index));
         Ok(index)
     }
 
-    /// Replaces the transaction index. With `None`, it is reloaded on next use.
-    pub(crate) fn replace(&self, index: Option<Arc<TxnIndex>>) {
-        self.loaded.store(sync::Arc::new(LoadedTxnIndex { index, snapshot: Mutex::default() }));
+    pub(crate) fn replace(&self, index: Arc<TxnIndex>) {
+        self.loaded.store(sync::Arc::new(LoadedTxnIndex { index: Some(index), snapshot: Mutex::default() }));
+    }
+
+    /// Drops the index from memory. It is reloaded on next use.
+    pub(crate) fn unload(&self) {
+        self.loaded.store(sync::Arc::new(LoadedTxnIndex::default()));
     }
 }
 

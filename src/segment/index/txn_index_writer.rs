@@ -14,8 +14,9 @@ use crate::storage::rewriter::Rewriter;
 /// Keeps the `.txnindex` file consistent with the index in memory.
 #[derive(Debug, Default)]
 pub(crate) struct TxnIndexWriter {
-    /// Set if the file may have stale bytes after its last entry.
-    is_torn: bool,
+    /// Set if the file may have stale bytes after its last entry. It is set before each write or truncation, and
+    /// stays set if that fails.
+    may_have_stale_tail: bool,
 }
 
 impl TxnIndexWriter {
@@ -36,12 +37,12 @@ impl TxnIndexWriter {
 
     fn write_entry(&mut self, log: &LogFile, position: u64, aborted: &AbortedTransaction) -> io::Result<()> {
         let file = log.files.open_or_create_index(FileKind::TxnIndex)?;
-        if self.is_torn {
+        if self.may_have_stale_tail {
             file.truncate(position)?;
         }
-        self.is_torn = true;
+        self.may_have_stale_tail = true;
         file.write(position, &[IoSlice::new(&aborted.to_bytes())])?;
-        self.is_torn = false;
+        self.may_have_stale_tail = false;
         Ok(())
     }
 
@@ -71,8 +72,8 @@ impl TxnIndexWriter {
             }
         }
         replace_entries(&log.files, length, &bytes)?;
-        cache.replace(Some(Arc::new(index)));
-        self.is_torn = false;
+        cache.replace(Arc::new(index));
+        self.may_have_stale_tail = false;
         Ok(())
     }
 
@@ -80,24 +81,24 @@ impl TxnIndexWriter {
     pub(crate) fn remove_last(&mut self, log: &LogFile, cache: &TxnIndexCache) -> Result<()> {
         let index = cache.get(log)?;
         let Some(last) = index.last() else { return Ok(()) };
-        cache.replace(Some(Arc::new(index.truncated(last.last_offset))));
+        cache.replace(Arc::new(index.truncated(last.last_offset)));
         self.trim_file(log, cache)
     }
 
     /// Truncates the file to the entries in memory, after a failed write or after removing entries.
     pub(crate) fn trim_file(&mut self, log: &LogFile, cache: &TxnIndexCache) -> Result<()> {
-        self.is_torn = true;
+        self.may_have_stale_tail = true;
         let length = (cache.get(log)?.len() * ENTRY_BYTES) as u64;
         let files = &log.files;
         truncate_if_longer(files, length).map_err(|error| files.io_error("truncate", FileKind::TxnIndex, error))?;
-        self.is_torn = false;
+        self.may_have_stale_tail = false;
         Ok(())
     }
 
     /// Drops the index from memory, provided that it can be reloaded from the file.
     pub(crate) fn release_memory(&self, cache: &TxnIndexCache) {
-        if !self.is_torn {
-            cache.replace(None);
+        if !self.may_have_stale_tail {
+            cache.unload();
         }
     }
 }
@@ -122,7 +123,8 @@ fn replace_entries(files: &SegmentFiles, length: u64, bytes: &[u8]) -> Result<()
         Some(file) => file,
     };
     // A full disk may not give back the space of entries that are truncated and written again.
-    let stored = file.read(length..length + bytes.len() as u64 + 1);
+    let end = length + bytes.len() as u64;
+    let stored = file.read(length..end + 1); // the extra byte reveals a longer file
     let is_unchanged = stored.is_ok_and(|stored| stored == bytes);
     if !is_unchanged {
         file.truncate(length).map_err(write_error)?;

@@ -412,7 +412,7 @@ fn concurrent_reader_does_not_restore_replaced_txn_index() {
         while Arc::strong_count(&index) == idle_references && !copying.is_finished() {
             std::hint::spin_loop();
         }
-        reader.txn_cache.replace(Some(Arc::new(index.truncated(Offset(2)))));
+        reader.txn_cache.replace(Arc::new(index.truncated(Offset(2))));
     });
     assert_eq!(reader.aborted_transactions().unwrap().len(), 1);
 }
