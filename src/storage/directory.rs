@@ -34,19 +34,21 @@ pub(crate) fn list(storage: &dyn Storage, directory: &Path) -> Result<Vec<DirEnt
     storage.list(directory).map_err(|error| Error::io("list", directory, error))
 }
 
+fn list_if_exists(storage: &dyn Storage, directory: &Path) -> Result<Option<Vec<DirEntry>>> {
+    match storage.list(directory) {
+        Ok(entries) => Ok(Some(entries)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(Error::io("list", directory, error)),
+    }
+}
+
 /// Lists a partition's directory. A missing one counts as empty, unless it is a link, whose target may come back.
 pub(crate) fn list_partition(storage: &dyn Storage, directory: &Path) -> Result<Vec<DirEntry>> {
-    match storage.list(directory) {
-        Ok(entries) => return Ok(entries),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(Error::io("list", directory, error)),
+    if let Some(entries) = list_if_exists(storage, directory)? {
+        return Ok(entries);
     }
     let Some(parent) = parent_of(directory) else { return Ok(Vec::new()) };
-    let siblings = match storage.list(parent) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(Error::io("list", parent, error)),
-    };
+    let siblings = list_if_exists(storage, parent)?.unwrap_or_default();
     // A link without a target is listed as a file.
     if siblings.iter().any(|entry| !entry.is_directory && directory.ends_with(&entry.name)) {
         return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::DanglingLink });
@@ -169,10 +171,8 @@ fn read_lock_owner(storage: &dyn Storage, path: &Path) -> Option<u32> {
 /// Lists a directory, durably creating it and its ancestors if missing. Never lists an ancestor, which may hold
 /// thousands of partitions.
 pub(crate) fn list_or_create(storage: &dyn Storage, directory: &Path) -> Result<Vec<DirEntry>> {
-    match storage.list(directory) {
-        Ok(entries) => return Ok(entries),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(Error::io("list", directory, error)),
+    if let Some(entries) = list_if_exists(storage, directory)? {
+        return Ok(entries);
     }
     create_with_parents(storage, directory)?;
     list(storage, directory)
@@ -180,13 +180,11 @@ pub(crate) fn list_or_create(storage: &dyn Storage, directory: &Path) -> Result<
 
 /// Lists a directory, creating it if missing. The parent must exist and is not synced.
 pub(crate) fn list_or_create_unsynced(storage: &dyn Storage, directory: &Path) -> Result<Vec<DirEntry>> {
-    match storage.list(directory) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            storage.create_directory(directory).map_err(|error| Error::io("create", directory, error))?;
-            Ok(Vec::new())
-        }
-        result => result.map_err(|error| Error::io("list", directory, error)),
+    if let Some(entries) = list_if_exists(storage, directory)? {
+        return Ok(entries);
     }
+    storage.create_directory(directory).map_err(|error| Error::io("create", directory, error))?;
+    Ok(Vec::new())
 }
 
 /// Creates a directory and any missing ancestors, making each durable before creating the next.

@@ -12,21 +12,26 @@ use crate::clock::{MonotonicTime, coarse_monotonic};
 
 const CHUNK_PAGES: usize = 256;
 
-/// The time of a query in nanoseconds. Its lowest bits instead hold how many pages at the chunk's start were resident.
+/// The result of a query, packed into one word so that it can be stored atomically.
+///
+/// The low [`Self::COUNT_BITS`] hold the number of resident pages at the chunk's start, and the other bits the time.
 #[derive(Clone, Copy)]
 struct QueryResult(u64);
 
 impl QueryResult {
-    const COUNT_MASK: u64 = 2 * CHUNK_PAGES as u64 - 1;
+    /// Enough for a count from 0 to `CHUNK_PAGES` inclusive.
+    const COUNT_BITS: u32 = CHUNK_PAGES.ilog2() + 1;
+    const TIME_MASK: u64 = u64::MAX << Self::COUNT_BITS;
 
     const fn new(now: MonotonicTime, resident_pages: usize) -> Self {
-        Self((now.0 & !Self::COUNT_MASK) | resident_pages as u64)
+        Self((now.0 & Self::TIME_MASK) | resident_pages as u64)
     }
 
     /// Returns whether the result is still current, and found the chunk's first `pages` resident.
     const fn covers(self, pages: usize, now: MonotonicTime) -> bool {
-        let is_current = self.0 & !Self::COUNT_MASK == now.0 & !Self::COUNT_MASK;
-        is_current && self.0 & Self::COUNT_MASK >= pages as u64
+        let time = self.0 & Self::TIME_MASK;
+        let resident_pages = self.0 & !Self::TIME_MASK;
+        time == (now.0 & Self::TIME_MASK) && resident_pages >= pages as u64
     }
 }
 
@@ -64,6 +69,7 @@ impl Residency {
             // A reader at the end of the file has no use for the earlier pages, and comes back after every append.
             let skipped = if pages.end == file_pages { needed.start } else { 0 };
             let Ok(()) = query(first_page + skipped, &mut states[skipped..page_count]) else { return false };
+            // Only a result that begins at the chunk's start can be stored as a count.
             if skipped == 0 {
                 let result = QueryResult::new(now, leading_resident(&states));
                 self.results[chunk].store(result.0, Ordering::Relaxed);

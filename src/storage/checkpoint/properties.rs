@@ -56,19 +56,20 @@ pub(crate) fn write(
 /// Like [`read`], but verifies the checksum if there is one, and returns `None` if the file is corrupt. This is for a
 /// caller that can recreate the file.
 pub(crate) fn read_if_intact(storage: &dyn Storage, path: &Path) -> Result<Option<MetaProperties>> {
-    let contents = match read_all(storage, path, MAX_FILE_BYTES) {
+    let bytes = match read_all(storage, path, MAX_FILE_BYTES) {
+        Ok(Some(bytes)) => bytes,
+        Ok(None) => return Ok(None),
         Err(error @ Error::CorruptFile { .. }) => {
             trace::warn(path, || format!("ignoring the file: {error}"));
-            None
+            return Ok(None);
         }
-        result => result?,
+        Err(error) => return Err(error),
     };
-    let Some(bytes) = contents else { return Ok(None) };
-    let is_intact = is_checksum_valid(&bytes);
-    match parse(&bytes) {
-        Ok(properties) if is_intact => Ok(Some(properties)),
-        Err(error @ super::ParseError::UnsupportedVersion { .. }) if is_intact => Err(error.with_path(path)),
-        _ => {
+    let parsed = if is_checksum_valid(&bytes) { parse(&bytes) } else { Err(malformed("checksum mismatch")) };
+    match parsed {
+        Ok(properties) => Ok(Some(properties)),
+        Err(error @ super::ParseError::UnsupportedVersion { .. }) => Err(error.with_path(path)),
+        Err(super::ParseError::Malformed(_)) => {
             trace::warn(path, || "ignoring the corrupt file");
             Ok(None)
         }

@@ -64,6 +64,8 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 /// Ahead of unsynced appends, the file is extended with zeros in steps. A step is a power of two between these sizes.
 const MIN_PREALLOCATION_BYTES: u64 = 16 << 10;
 const MAX_PREALLOCATION_BYTES: u64 = 256 << 10;
+/// Within those limits, a step has room for this many appends of the current size.
+const APPENDS_PER_FOLIO: u64 = 32;
 
 /// For larger appends, a map saves little over a system call.
 const MAX_MAPPED_APPEND_BYTES: u64 = 16 << 10;
@@ -527,22 +529,19 @@ impl FileHandle {
     }
 
     /// Prevents new loans on the bytes that are about to be overwritten. If a reader may already hold those bytes and
-    /// the write would change them, switches to a copy of the file. Returns the stable end to restore after the write.
+    /// the write would change them, switches to a copy of the file. The caller must restore the stable end.
     #[cold]
-    fn prepare_overwrite(&self, writer: &mut Writer, position: u64, slices: &[IoSlice<'_>]) -> io::Result<u64> {
+    fn prepare_overwrite(&self, writer: &mut Writer, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()> {
         writer.append_map = None;
         let length = writer.extent.length();
         let stable_end = writer.extent.stable_end();
         let metadata = file_info(writer.file())?;
         let is_reclaimed = self.try_reclaim_from(writer, &metadata, position);
-        if is_reclaimed {
-            return Ok(stable_end);
-        }
-        if !contents_match(writer.file(), position, stable_end, slices)? {
+        if !is_reclaimed && !contents_match(writer.file(), position, stable_end, slices)? {
             let mut location = self.location.lock();
             self.switch_to_copy(writer, &mut location, length, position)?;
         }
-        Ok(stable_end)
+        Ok(())
     }
 
     /// Durably replaces the file with a copy of its first `len` bytes. Existing loans keep the old inode alive.
@@ -619,24 +618,25 @@ impl StorageFile for FileHandle {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "write position is past the end of the file"));
         }
         self.check_path_if_due(&writer)?;
-        let mut stable_end = 0;
-        if position < writer.extent.stable_end() {
-            stable_end = self.prepare_overwrite(&mut writer, position, slices)?;
+        let previous_stable_end = writer.extent.stable_end();
+        if position < previous_stable_end {
+            self.prepare_overwrite(&mut writer, position, slices)?;
         }
-        let result = writer.write(position, slices);
-        if let Ok(end) = result {
-            writer.extent.advance_stable_end(end.max(stable_end));
-        } else {
-            writer.extent.advance_stable_end(stable_end);
-            Self::refresh_length(&writer);
+        match writer.write(position, slices) {
+            Ok(end) => {
+                writer.extent.advance_stable_end(end.max(previous_stable_end));
+                self.mark_dirty();
+                Ok(())
+            }
+            Err(error) => {
+                writer.extent.advance_stable_end(previous_stable_end);
+                Self::refresh_length(&writer);
+                self.mark_dirty();
+                // If the file is read-only, report that instead of the operating system's error.
+                self.check_writable()?;
+                Err(error)
+            }
         }
-        self.mark_dirty();
-        if let Err(error) = result {
-            // If the file is read-only, report that instead of the operating system's error.
-            self.check_writable()?;
-            return Err(error);
-        }
-        Ok(())
     }
 
     /// Unlike `write`, this leaves the file clean, so the pool can close it without a sync. It also avoids calling
@@ -689,7 +689,8 @@ impl StorageFile for FileHandle {
             return None;
         }
         // A write call visits every block of its folio, so small writes are faster in a smaller folio.
-        let folio_bytes = (32 * bytes).next_power_of_two().clamp(MIN_PREALLOCATION_BYTES, MAX_PREALLOCATION_BYTES);
+        let folio_bytes =
+            (APPENDS_PER_FOLIO * bytes).next_power_of_two().clamp(MIN_PREALLOCATION_BYTES, MAX_PREALLOCATION_BYTES);
         let alignment = if is_mapped { MAX_PREALLOCATION_BYTES } else { folio_bytes };
         let target_len = range.end.checked_next_multiple_of(alignment)?.min(self.capacity);
 

@@ -64,7 +64,7 @@ impl DirectoryLock {
         let location = resolver.resolve(path)?;
         let descriptor = Arc::new(location.open_directory()?);
         let id = file_info(&descriptor)?.id;
-        let mut directory = Lock::on_directory(descriptor, LockMode::Exclusive)?;
+        let lock = Lock::on_directory(descriptor, LockMode::Exclusive)?;
 
         let parent = location.parent().id()?;
         let actual_parent = location.join("..");
@@ -76,9 +76,8 @@ impl DirectoryLock {
         }
         let is_stored_elsewhere = is_linked || id.device != parent.device;
         let slot = pool.reserve_for_lock();
-        if slot.is_none() && !is_stored_elsewhere {
-            directory = None;
-        }
+        let keeps_lock = slot.is_some() || is_stored_elsewhere;
+        let directory = lock.filter(|_| keeps_lock);
         let registration = Registration::new(resolver, &resolver.absolute(path), LockedDirectory::Subdirectory(id));
         Ok(Self { _registration: Some(registration), _file: None, _directory: directory, _slot: slot })
     }

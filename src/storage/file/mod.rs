@@ -253,6 +253,14 @@ impl FileStorage {
         }
     }
 
+    fn open_reader(&self, path: &Path, methods: AccessMethods) -> io::Result<Arc<dyn StorageFile>> {
+        self.pool.evict_if_full();
+        let location = self.resolver.resolve(path)?;
+        let file = retry_with_eviction(&self.pool, || location.open_read_only())?;
+        let opened = OpenedFile { metadata: file_info(&file)?, file, is_writable: false };
+        Ok(FileHandle::new(&self.pool, &self.resolver, path, opened, /* capacity */ 0, methods))
+    }
+
     fn new_handle(&self, path: &Path, capacity: u64, opened: OpenedFile) -> Arc<dyn StorageFile> {
         let methods = self.access_methods(&opened);
         FileHandle::new(&self.pool, &self.resolver, path, opened, capacity, methods)
@@ -268,21 +276,12 @@ impl Storage for FileStorage {
     }
 
     fn open_read_only(&self, path: &Path) -> io::Result<Arc<dyn StorageFile>> {
-        self.pool.evict_if_full();
-        let location = self.resolver.resolve(path)?;
-        let file = retry_with_eviction(&self.pool, || location.open_read_only())?;
-        let opened = OpenedFile { metadata: file_info(&file)?, file, is_writable: false };
-        Ok(FileHandle::new(&self.pool, &self.resolver, path, opened, 0, AccessMethods::default()))
+        self.open_reader(path, AccessMethods::default())
     }
 
     #[cfg(target_os = "linux")]
     fn open_uncached(&self, path: &Path) -> io::Result<Arc<dyn StorageFile>> {
-        self.pool.evict_if_full();
-        let location = self.resolver.resolve(path)?;
-        let file = retry_with_eviction(&self.pool, || location.open_read_only())?;
-        let opened = OpenedFile { metadata: file_info(&file)?, file, is_writable: false };
-        let methods = AccessMethods { reads_directly: true, ..AccessMethods::default() };
-        Ok(FileHandle::new(&self.pool, &self.resolver, path, opened, 0, methods))
+        self.open_reader(path, AccessMethods { reads_directly: true, ..AccessMethods::default() })
     }
 
     fn create(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {

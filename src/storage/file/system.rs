@@ -73,7 +73,7 @@ impl FileSystem {
             is_local: is_local_type(f_type),
             overwrites_in_place: matches!(f_type, EXT4 | TMPFS | XFS),
             has_large_folios: f_type == EXT4 && ext4_has_large_folios(&release),
-            frees_whole_extents: f_type & 0xffff_ffff == BTRFS,
+            frees_whole_extents: magic_number(f_type) == BTRFS,
         }
     }
 }
@@ -100,8 +100,12 @@ fn ext4_has_large_folios(release: &str) -> bool {
 }
 
 /// The width and sign of `f_type` depend on the target, but a magic number always has 32 bits.
+const fn magic_number(f_type: i128) -> i128 {
+    f_type & 0xffff_ffff
+}
+
 fn is_local_type(f_type: i128) -> bool {
-    LOCAL_FILE_SYSTEMS.contains(&(f_type & 0xffff_ffff))
+    LOCAL_FILE_SYSTEMS.contains(&magic_number(f_type))
 }
 
 #[cfg(test)]

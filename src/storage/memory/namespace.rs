@@ -33,8 +33,8 @@ pub(super) enum NamespaceChange {
 struct UnsyncedChange {
     sequence: u64,
     change: NamespaceChange,
-    /// The parent directory of each of the change's paths, or `None` once it has been synced.
-    pending_directories: [Option<String>; 2],
+    /// The parent directories of the change's paths that have not been synced since.
+    pending_directories: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -60,12 +60,7 @@ impl Namespace {
     /// Applies a change and records it as unsynced.
     pub(super) fn apply(&mut self, sequence: u64, change: NamespaceChange) {
         self.current.apply(&change);
-        let pending_directories = match &change {
-            NamespaceChange::Add { path, .. } | NamespaceChange::Remove { path } => {
-                [Some(parent(path).to_owned()), None]
-            }
-            NamespaceChange::Rename { from, to, .. } => [Some(parent(from).to_owned()), Some(parent(to).to_owned())],
-        };
+        let pending_directories = change.paths().into_iter().map(|path| parent(path).to_owned()).collect();
         self.unsynced.push(UnsyncedChange { sequence, change, pending_directories });
     }
 
@@ -81,16 +76,12 @@ impl Namespace {
     pub(super) fn sync(&mut self, directory: &str) {
         // Visit the newest change first. `required_paths` collects the paths of the changes that become durable, so
         // that the earlier changes to those paths are selected too.
-        let mut required_paths = Vec::new();
+        let mut required_paths: Vec<&str> = Vec::new();
         let mut persisted = Vec::new();
         for (index, unsynced) in self.unsynced.iter_mut().enumerate().rev() {
-            for pending in &mut unsynced.pending_directories {
-                if matches!(pending, Some(pending) if pending == directory) {
-                    *pending = None;
-                }
-            }
-            if matches!(unsynced.pending_directories, [None, None]) || unsynced.change.touches(&required_paths) {
-                unsynced.change.add_paths_to(&mut required_paths);
+            unsynced.pending_directories.retain(|pending| pending != directory);
+            if unsynced.pending_directories.is_empty() || unsynced.change.touches(&required_paths) {
+                required_paths.extend(unsynced.change.paths());
                 persisted.push(index);
             }
         }
@@ -115,8 +106,7 @@ impl Namespace {
         let mut lost: Vec<&NamespaceChange> = Vec::new();
         for unsynced in &self.unsynced {
             let survives = outcomes.survives(unsynced.sequence);
-            let mut paths = Vec::new();
-            unsynced.change.add_paths_to(&mut paths);
+            let paths = unsynced.change.paths();
             let depends_on_lost_change = lost.iter().any(|earlier| earlier.touches(&paths));
             if survives && !depends_on_lost_change {
                 surviving.apply(&unsynced.change);
@@ -148,13 +138,10 @@ impl Node {
 }
 
 impl NamespaceChange {
-    fn add_paths_to<'a>(&'a self, paths: &mut Vec<&'a str>) {
+    fn paths(&self) -> Vec<&str> {
         match self {
-            Self::Add { path, .. } | Self::Remove { path } => paths.push(path),
-            Self::Rename { from, to, .. } => {
-                paths.push(from);
-                paths.push(to);
-            }
+            Self::Add { path, .. } | Self::Remove { path } => vec![path.as_ref()],
+            Self::Rename { from, to, .. } => vec![from.as_ref(), to.as_ref()],
         }
     }
 

@@ -61,6 +61,7 @@ impl SimulatedMachine {
         self.begin_operation(&PendingOperation::new(OperationKind::RemoveDirectory, path))?;
         self.check_directory(path)?;
         if self.has_windows_rules {
+            // Listing deletes the pending removals that a crash has left behind.
             pending_removals::list(self, Path::new(path))?;
         }
         if !self.namespace.current().list(path).is_empty() {
@@ -137,7 +138,7 @@ impl SimulatedMachine {
             (LockMode::Shared, Some(LockState::Shared(holders))) => LockState::Shared(holders + 1),
             _ => return Err(path_error(io::ErrorKind::WouldBlock, "is already locked", path)),
         };
-        if matches!(state, LockState::Exclusive) {
+        if mode == LockMode::Exclusive {
             let inode = match self.lookup_file(path) {
                 Ok(inode) => inode,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => self.create_lock_file(path)?,
@@ -229,7 +230,7 @@ impl SimulatedMachine {
 /// Operations on open files.
 impl SimulatedMachine {
     pub(super) fn write(&mut self, handle: u64, position: u64, bytes: Bytes) -> io::Result<()> {
-        let Handle { inode, path, .. } = self.handle(handle)?;
+        let Handle { inode, path, .. } = self.use_handle(handle)?;
         let end = position.saturating_add(to_u64(bytes.len()));
         let operation = PendingOperation::new(OperationKind::Write, &path).with_range(position..end);
         let decision = self.evaluate_faults(&operation)?;
@@ -240,7 +241,7 @@ impl SimulatedMachine {
     }
 
     pub(super) fn extend(&mut self, handle: u64, len: u64) -> io::Result<()> {
-        let Handle { inode, path, .. } = self.handle(handle)?;
+        let Handle { inode, path, .. } = self.use_handle(handle)?;
         let current_len = self.inode_len(inode);
         let zeros = current_len..len.max(current_len);
         let operation = PendingOperation::new(OperationKind::Extend, &path).with_range(zeros.clone());
@@ -329,20 +330,20 @@ impl SimulatedMachine {
     /// Returns a snapshot of the whole file, which the caller reads after unlocking the machine. `range` is used only
     /// for fault rules and for the recorded history of operations.
     pub(super) fn read(&mut self, handle: u64, range: Range<u64>) -> io::Result<Content> {
-        let Handle { inode, path, .. } = self.handle(handle)?;
+        let Handle { inode, path, .. } = self.use_handle(handle)?;
         self.begin_operation(&PendingOperation::new(OperationKind::Read, &path).with_range(range))?;
         Ok(self.inode_content(inode))
     }
 
     /// Like [`Self::read`], but bypasses the cache.
     pub(super) fn read_uncached(&mut self, handle: u64, range: Range<u64>) -> io::Result<Content> {
-        let Handle { inode, path, .. } = self.handle(handle)?;
+        let Handle { inode, path, .. } = self.use_handle(handle)?;
         self.begin_operation(&PendingOperation::new(OperationKind::Read, &path).with_range(range))?;
         Ok(self.inode(inode).map(Inode::uncached_content).unwrap_or_default())
     }
 
     pub(super) fn truncate(&mut self, handle: u64, len: u64) -> io::Result<()> {
-        let Handle { inode, path, .. } = self.handle(handle)?;
+        let Handle { inode, path, .. } = self.use_handle(handle)?;
         let current_len = self.inode_len(inode);
         let removed = len.min(current_len)..current_len;
         self.begin_operation(&PendingOperation::new(OperationKind::Truncate, &path).with_range(removed))?;
@@ -358,7 +359,7 @@ impl SimulatedMachine {
     }
 
     pub(super) fn unshare(&mut self, handle: u64) -> io::Result<()> {
-        let Handle { inode, path, .. } = self.handle(handle)?;
+        let Handle { inode, path, .. } = self.use_handle(handle)?;
         let current_len = self.inode_len(inode);
         if self.has_other_link(inode, &path) {
             let operation = PendingOperation::new(OperationKind::Truncate, &path).with_range(current_len..current_len);
@@ -392,7 +393,7 @@ impl SimulatedMachine {
     }
 
     pub(super) fn rename_handle(&mut self, handle: u64, to: &str) -> io::Result<()> {
-        let Handle { inode, path: from, .. } = self.handle(handle)?;
+        let Handle { inode, path: from, .. } = self.use_handle(handle)?;
         self.begin_operation(&PendingOperation::new(OperationKind::Rename, &from).with_destination(to))?;
         if parent(&from) != parent(to) {
             return Err(path_error(io::ErrorKind::InvalidInput, "is in another directory", to));
@@ -404,7 +405,7 @@ impl SimulatedMachine {
     }
 
     pub(super) fn sync(&mut self, handle: u64) -> io::Result<()> {
-        let Handle { inode, path, .. } = self.handle(handle)?;
+        let Handle { inode, path, .. } = self.use_handle(handle)?;
         match self.evaluate_faults(&PendingOperation::new(OperationKind::Sync, &path))? {
             FaultDecision::Proceed => {
                 self.inode_mut(inode).sync();
@@ -420,13 +421,13 @@ impl SimulatedMachine {
     }
 
     pub(super) fn len(&mut self, handle: u64) -> io::Result<u64> {
-        let Handle { inode, path, .. } = self.handle(handle)?;
+        let Handle { inode, path, .. } = self.use_handle(handle)?;
         self.begin_operation(&PendingOperation::new(OperationKind::Length, &path))?;
         Ok(self.inode_len(inode))
     }
 
     /// Looks up a handle, and reopens it if it was released.
-    fn handle(&mut self, handle: u64) -> io::Result<Handle> {
+    fn use_handle(&mut self, handle: u64) -> io::Result<Handle> {
         let handle =
             self.handles.get_mut(&handle).ok_or_else(|| io::Error::other("the handle belongs to another storage"))?;
         if handle.state == HandleState::Released {

@@ -45,10 +45,12 @@ impl Lock {
         let exclusive = format!("{prefix}-exclusive");
         let shared = format!("{prefix}-shared");
         let own_name = if mode == LockMode::Exclusive { &exclusive } else { &shared };
+        // No event is named just `prefix`, but a sandbox denies access to every name.
+        let is_sandboxed = || event_exists(&prefix);
         let (event, existed) = match win32::create_event(own_name) {
             Ok((event, existed)) => (Some(event), existed),
-            // Access is also denied to the event of another user. In a sandbox, it is denied for every name.
-            Err(_) if event_exists(own_name) && !event_exists(&prefix) => (None, true),
+            // The event belongs to another user.
+            Err(_) if event_exists(own_name) && !is_sandboxed() => (None, true),
             Err(_) => return Ok(None),
         };
         let has_conflict = match mode {
@@ -70,6 +72,7 @@ impl Drop for Lock {
     }
 }
 
+/// An event to which access is denied counts as existing.
 fn event_exists(name: &str) -> bool {
     match win32::open_event(name) {
         Ok(_) => true,
