@@ -64,10 +64,15 @@ impl Network {
     pub fn send(&mut self, from: NodeId, to: NodeId, frame: Frame, now: MonotonicTime) {
         self.frames_sent += 1;
         self.bytes_sent += frame.len();
-        if self.blocked.contains(&(from, to)) || self.random.below(100) < self.faults.drop_percent {
+        if self.blocked.contains(&(from, to)) {
             return;
         }
-        if self.random.below(100) < self.faults.duplicate_percent {
+        let is_dropped = self.random.below(100) < self.faults.drop_percent;
+        if is_dropped {
+            return;
+        }
+        let is_duplicated = self.random.below(100) < self.faults.duplicate_percent;
+        if is_duplicated {
             self.enqueue(from, to, frame.to_bytes().into(), now, 20 * self.faults.max_delay_ms);
         }
         self.enqueue(from, to, frame, now, self.faults.max_delay_ms);

@@ -250,18 +250,18 @@ impl Transport for Process {
             self.skew.advance(timeout.max(Duration::from_secs(1)));
             return None;
         }
-        let receive = || self.world.network.lock().receive(self.id, self.world.clock.monotonic());
-        let mut received = receive();
-        if received.is_none() && !timeout.is_zero() {
-            self.world.run_due_nodes(Some(self.id), self.world.clock.monotonic().after(timeout), &mut || {
-                if self.is_dead() {
-                    return true;
-                }
-                received = receive();
-                received.is_some()
-            });
+        let has_frame = || {
+            let arrival = self.world.network.lock().next_arrival(self.id);
+            arrival.is_some_and(|arrival| arrival <= self.world.clock.monotonic())
+        };
+        if !timeout.is_zero() && !has_frame() {
+            let deadline = self.world.clock.monotonic().after(timeout);
+            self.world.run_due_nodes(Some(self.id), deadline, &mut || self.is_dead() || has_frame());
+            if self.is_dead() {
+                return None;
+            }
         }
-        received
+        self.world.network.lock().receive(self.id, self.world.clock.monotonic())
     }
 
     fn is_refusing(&self, node: NodeId) -> bool {

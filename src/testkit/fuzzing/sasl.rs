@@ -27,7 +27,9 @@ pub fn sasl(bytes: &[u8]) -> bool {
     let Some((&[mechanism, target, position, length], replacement)) = bytes.split_first_chunk() else { return false };
     let mechanisms = [SaslMechanism::Plain, SaslMechanism::ScramSha256, SaslMechanism::ScramSha512];
     let mechanism = mechanisms[usize::from(mechanism) % mechanisms.len()];
-    let mut attacker = Attacker { target: target % 4, position, length, replacement, has_changed: false };
+    let steps = [Step::ClientFirst, Step::ServerFirst, Step::ClientFinal, Step::ServerFinal];
+    let target = steps[usize::from(target) % steps.len()];
+    let mut attacker = Attacker { target, position, length, replacement, has_changed: false };
     let accounts =
         Accounts { authenticator: None, users: Some(USERS.clone().into()), image: Arc::new(MetadataImage::default()) };
     let mut server = SaslState::new(&accounts);
@@ -35,32 +37,41 @@ pub fn sasl(bytes: &[u8]) -> bool {
 
     let Some(hash) = mechanism.scram_hash() else {
         let credentials = format!("\0{USER}\0{PASSWORD}");
-        let token = attacker.forward(0, credentials.as_bytes());
+        let token = attacker.forward(Step::ClientFirst, credentials.as_bytes());
         let (user, _) = server.authenticate(&accounts, &token);
         assert!(user.is_none() || token.ends_with(credentials.as_bytes()));
         return user.is_some();
     };
     let client = ScramClient::new(hash, USER);
-    let client_first = attacker.forward(0, client.first_message().as_bytes());
+    let client_first = attacker.forward(Step::ClientFirst, client.first_message().as_bytes());
     let (user, response) = server.authenticate(&accounts, &client_first);
     assert!(user.is_none());
-    let server_first = attacker.forward(1, &response.auth_bytes);
+    let server_first = attacker.forward(Step::ServerFirst, &response.auth_bytes);
     let Some(proof) = client.prove(PASSWORD, &server_first) else {
         assert!(attacker.has_changed);
         return false;
     };
-    let client_final = attacker.forward(2, proof.message.as_bytes());
+    let client_final = attacker.forward(Step::ClientFinal, proof.message.as_bytes());
     let (user, response) = server.authenticate(&accounts, &client_final);
     assert_eq!(user.is_none(), attacker.has_changed);
-    let server_final = attacker.forward(3, &response.auth_bytes);
+    let server_final = attacker.forward(Step::ServerFinal, &response.auth_bytes);
     let is_verified = proof.verify(&server_final);
     assert_ne!(is_verified, attacker.has_changed);
     is_verified
 }
 
+/// The messages of SCRAM. PLAIN has only the first.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Step {
+    ClientFirst,
+    ServerFirst,
+    ClientFinal,
+    ServerFinal,
+}
+
 struct Attacker<'a> {
-    /// The index of the message to change.
-    target: u8,
+    /// The message to change.
+    target: Step,
     position: u8,
     length: u8,
     replacement: &'a [u8],
@@ -68,8 +79,8 @@ struct Attacker<'a> {
 }
 
 impl Attacker<'_> {
-    fn forward(&mut self, index: u8, message: &[u8]) -> Vec<u8> {
-        if index != self.target {
+    fn forward(&mut self, step: Step, message: &[u8]) -> Vec<u8> {
+        if step != self.target {
             return message.to_vec();
         }
         let start = message.len().min(self.position.into());

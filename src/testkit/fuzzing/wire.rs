@@ -74,16 +74,17 @@ pub fn wire(bytes: &[u8]) -> WireReport {
         let mut result = exchange(&mut connection, &frame);
         // Let a delayed response arrive or time out, or abandon it.
         nodes.run_until(&mut || {
-            if matches!(result, Ok(None)) {
+            if matches!(result, Ok(Poll::Pending)) {
                 result = exchange(&mut connection, &[]);
             }
-            !matches!(result, Ok(None))
+            !matches!(result, Ok(Poll::Pending))
         });
         match result {
-            Ok(Some(response)) if !is_raw && !response.is_empty() => {
+            Ok(Poll::Ready(response)) if !is_raw && !response.is_empty() => {
                 let body = check_response(key, version, response);
                 // The response to an operator starts with an optional failure, whose prefix is 1 if it is present.
-                if key < operator::FIRST_KEY || !body.starts_with(&[1]) {
+                let is_failure = key >= operator::FIRST_KEY && body.starts_with(&[1]);
+                if !is_failure {
                     report.answered_keys.push(key);
                 }
             }
@@ -166,8 +167,8 @@ fn with_header(key: i16, version: i16, is_flexible: bool, body: &[u8]) -> Vec<u8
     [&size.to_be_bytes()[..], &frame].concat()
 }
 
-/// Sends `input` and returns all output, or `None` if the first response is delayed.
-fn exchange(connection: &mut Connection, mut input: &[u8]) -> Result<Option<Bytes>, Disconnect> {
+/// Sends `input` and returns all output, or `Pending` if the first response is delayed.
+fn exchange(connection: &mut Connection, mut input: &[u8]) -> Result<Poll<Bytes>, Disconnect> {
     let context = &mut Context::from_waker(Waker::noop());
     let mut received = Vec::new();
     loop {
@@ -178,10 +179,10 @@ fn exchange(connection: &mut Connection, mut input: &[u8]) -> Result<Option<Byte
         }
         match connection.poll_output(context)? {
             Poll::Ready(Some(mut output)) => output.write_to(&mut received).expect("a vector accepts all writes"),
-            Poll::Ready(None) if input.is_empty() => return Ok(Some(received.into())),
+            Poll::Ready(None) if input.is_empty() => return Ok(Poll::Ready(received.into())),
             Poll::Ready(None) => {}
-            Poll::Pending if received.is_empty() => return Ok(None),
-            Poll::Pending => return Ok(Some(received.into())),
+            Poll::Pending if received.is_empty() => return Ok(Poll::Pending),
+            Poll::Pending => return Ok(Poll::Ready(received.into())),
         }
     }
 }

@@ -98,16 +98,19 @@ impl History {
     pub(super) fn check_commit(&mut self, entry: &Entry, log: &RaftLog) -> Result<(), String> {
         if entry.index == self.end() {
             let is_synced = has_majority(log, entry.index, &|voter| self.synced_entries.contains(&(entry.id(), voter)));
-            self.check(is_synced, "1: a majority must sync an entry before it is committed")?;
+            self.check_unless_forged(is_synced, "1: a majority must sync an entry before it is committed")?;
             let is_proposed = match self.proposals.get(&entry.id()) {
                 Some(proposal) => proposal == entry,
                 // The entries that the quorum creates itself have no payload.
                 None => entry.payload.is_empty(),
             };
-            self.check(is_proposed, "7: a proposal must be committed unchanged, and only at its own index")?;
+            self.check_unless_forged(
+                is_proposed,
+                "7: a proposal must be committed unchanged, and only at its own index",
+            )?;
             self.push(entry);
         }
-        self.check(
+        self.check_unless_forged(
             self.snapshot(entry.index).ends_with(&checksum(entry)),
             "2: a committed entry is identical on every node",
         )
@@ -120,7 +123,7 @@ impl History {
         snapshot: &[u8],
     ) -> Result<(), String> {
         let expected = self.voter_sets.range(..=index).next_back().map(|(_, voter_set)| voter_set);
-        self.check(
+        self.check_unless_forged(
             snapshot == self.snapshot(index) && voter_set == expected,
             "2: a snapshot must match the committed entries",
         )
@@ -128,7 +131,7 @@ impl History {
 
     pub(super) fn check_leader(&mut self, epoch: LeaderEpoch, leader: NodeId) -> Result<(), String> {
         let first = *self.leaders.entry(epoch).or_insert(leader);
-        self.check(first == leader, "3: an epoch has at most one leader")
+        self.check_unless_forged(first == leader, "3: an epoch has at most one leader")
     }
 
     /// Checks a node's announcement of its own leadership. `committed` is the index after the last entry that the node
@@ -141,7 +144,7 @@ impl History {
         committed: Offset,
     ) -> Result<(), String> {
         let is_new = self.led_epochs.insert(epoch);
-        self.check(is_new, "3: an epoch is never led twice")?;
+        self.check_unless_forged(is_new, "3: an epoch is never led twice")?;
         if log.hard_state().epoch > epoch {
             // The node entered a later epoch while this announcement waited for a sync. Skip the remaining checks,
             // because a later leader may have changed the log.
@@ -149,14 +152,20 @@ impl History {
         }
         let has_voted = |voter| self.synced_votes.contains(&Vote { epoch, candidate: leader, voter });
         let is_elected = has_majority(log, log.start_index(), &has_voted);
-        self.check(is_elected, "1 and 8: a majority of the recorded directories must sync their votes for a leader")?;
+        self.check_unless_forged(
+            is_elected,
+            "1 and 8: a majority of the recorded directories must sync their votes for a leader",
+        )?;
         if let Some(first_uncommitted) = log.entry(committed) {
-            self.check(first_uncommitted.epoch == epoch, "4: leadership is announced after every earlier commit")?;
+            self.check_unless_forged(
+                first_uncommitted.epoch == epoch,
+                "4: leadership is announced after every earlier commit",
+            )?;
         }
         Ok(())
     }
 
-    fn check(&self, condition: bool, rule: &str) -> Result<(), String> {
+    fn check_unless_forged(&self, condition: bool, rule: &str) -> Result<(), String> {
         check(condition || self.has_forged_messages, rule)
     }
 }

@@ -139,10 +139,7 @@ impl<'a> Simulation<'a> {
             history: History::default(),
             random,
         };
-        let mut result = simulation.start();
-        if result.is_ok() {
-            result = scenario(&mut simulation);
-        }
+        let result = simulation.start().and_then(|()| scenario(&mut simulation));
         if let Err(rule) = result {
             let statuses: Vec<_> = simulation.hosts.iter().map(|host| format!("{:?}", host.quorum.status())).collect();
             panic!("seed {seed}, step {}: {rule}; quorum statuses:\n{}", simulation.step, statuses.join("\n"));
@@ -155,7 +152,8 @@ impl<'a> Simulation<'a> {
         let choice = self.random_below(2 * NODES);
         let former_single_node = self.initial_voters.get(choice).copied();
         for node_id in (0..).map(NodeId).take(NODES) {
-            let mut disk = self.new_disk(node_id, /* may format */ true);
+            let voters = if self.initial_voters.contains(&node_id) { self.initial_voters.clone() } else { Vec::new() };
+            let mut disk = Disk::new(self.new_key(node_id), voters);
             if former_single_node == Some(node_id) {
                 self.write_single_node_log(&mut disk);
             }
@@ -182,12 +180,8 @@ impl<'a> Simulation<'a> {
         Host::start(disk, self.factory, seed)
     }
 
-    /// Creates an empty disk. If `may_format` is set and the node is an initial voter, the disk is formatted as one.
-    fn new_disk(&mut self, node_id: NodeId, may_format: bool) -> Disk {
-        let is_formatted = may_format && self.initial_voters.contains(&node_id);
-        let key = ReplicaKey { node_id, directory_id: DirectoryId(self.random.uuid()) };
-        let initial_voters = if is_formatted { self.initial_voters.clone() } else { Vec::new() };
-        Disk::new(key, initial_voters)
+    fn new_key(&mut self, node_id: NodeId) -> ReplicaKey {
+        ReplicaKey { node_id, directory_id: DirectoryId(self.random.uuid()) }
     }
 
     fn random_below(&mut self, bound: usize) -> usize {
@@ -395,10 +389,11 @@ impl<'a> Simulation<'a> {
         }
         // Never reformat the initial voter with the highest id. If all initial voters were reformatted, they would form
         // a second quorum.
-        let may_format = node + 1 < self.initial_voters.len();
+        let is_reformatted = node + 1 < self.initial_voters.len();
+        let voters = if is_reformatted { self.initial_voters.clone() } else { Vec::new() };
         let node_id = self.hosts[node].disk.key.node_id;
         self.hosts[node].check_running()?;
-        let disk = self.new_disk(node_id, may_format);
+        let disk = Disk::new(self.new_key(node_id), voters);
         self.hosts[node] = self.start_host(disk)?;
         Ok(())
     }
