@@ -52,7 +52,7 @@ pub(crate) struct IndexVerifier {
     offsets: VecDeque<IndexEntry>,
     times: VecDeque<TimeIndexEntry>,
     aborted: VecDeque<AbortedTransaction>,
-    /// Whether a transaction index entry without an abort marker is accepted, as the result of an earlier repair.
+    /// Whether a transaction index entry may lack its abort marker. A repair can drop a marker and keep its entry.
     accepts_lost_markers: bool,
     last_offset_entry: Option<IndexEntry>,
     max_timestamp: Option<Timestamp>,
@@ -69,36 +69,42 @@ impl IndexVerifier {
     pub(crate) fn read(storage: &dyn Storage, log: &Path, base: Offset, state: &StoredState) -> Result<Self> {
         let may_be_torn = base < state.boot_start;
         let mut verifier = Self::default();
-        for kind in [IndexKind::Offset, IndexKind::Time, IndexKind::Transaction] {
-            if may_be_torn && kind != IndexKind::Transaction {
-                continue;
-            }
-            let parsed = match read_all(storage, &log.with_extension(kind.extension()), MAX_INDEX_BYTES) {
-                // A kill has interrupted a write. The log rebuilds such an index when it needs it, like a missing one.
-                Ok(Some(bytes)) if kind != IndexKind::Transaction && bytes.len() % kind.entry_bytes() != 0 => Ok(()),
-                Ok(Some(bytes)) => verifier.parse(kind, base, &bytes),
-                Ok(None) => Ok(()),
-                Err(Error::CorruptFile { reason, .. }) => Err(reason),
-                Err(error) => return Err(error),
-            };
-            if let Err(reason) = parsed {
-                verifier.report(kind, reason.to_string());
-            }
+        if !may_be_torn {
+            verifier.read_index(storage, log, base, IndexKind::Offset)?;
+            verifier.read_index(storage, log, base, IndexKind::Time)?;
         }
-        match state.txn_checksums.check(base, verifier.aborted.make_contiguous()) {
-            ChecksumStatus::Match => verifier.accepts_lost_markers = true,
-            ChecksumStatus::Mismatch if may_be_torn => {}
-            ChecksumStatus::Mismatch => {
-                verifier.report(IndexKind::Transaction, "the entries do not match their checksum".to_owned());
-            }
-            ChecksumStatus::NotRecorded => {
-                // A repair that has given up a marker leaves a gap, and a crash can lose the checksum that confirms it.
-                let may_have_lost_checksum = may_be_torn || (!state.is_clean && !state.is_imported);
-                verifier.accepts_lost_markers = may_have_lost_checksum && state.expected.has_had_gaps;
-            }
-        }
+        verifier.read_index(storage, log, base, IndexKind::Transaction)?;
         verifier.last_offset_entry = verifier.offsets.back().copied();
+
+        let checksum = state.txn_checksums.check(base, verifier.aborted.make_contiguous());
+        if checksum == ChecksumStatus::Mismatch && !may_be_torn {
+            verifier.report(IndexKind::Transaction, "the entries do not match their checksum".to_owned());
+        }
+        let has_crashed = !state.is_clean && !state.is_imported;
+        let may_have_lost_checksum = may_be_torn || has_crashed;
+        verifier.accepts_lost_markers = match checksum {
+            // The log wrote exactly these entries, so a missing marker is not the index's fault.
+            ChecksumStatus::Match => true,
+            ChecksumStatus::Mismatch => false,
+            // Without a checksum, the only trace of such a repair is the gap that it leaves.
+            ChecksumStatus::NotRecorded => may_have_lost_checksum && state.expected.has_had_gaps,
+        };
         Ok(verifier)
+    }
+
+    fn read_index(&mut self, storage: &dyn Storage, log: &Path, base: Offset, kind: IndexKind) -> Result<()> {
+        let parsed = match read_all(storage, &log.with_extension(kind.extension()), MAX_INDEX_BYTES) {
+            // A kill has interrupted a write. The log rebuilds such an index when it needs it, like a missing one.
+            Ok(Some(bytes)) if kind != IndexKind::Transaction && bytes.len() % kind.entry_bytes() != 0 => Ok(()),
+            Ok(Some(bytes)) => self.parse(kind, base, &bytes),
+            Ok(None) => Ok(()),
+            Err(Error::CorruptFile { reason, .. }) => Err(reason),
+            Err(error) => return Err(error),
+        };
+        if let Err(reason) = parsed {
+            self.report(kind, reason.to_string());
+        }
+        Ok(())
     }
 
     fn parse(&mut self, kind: IndexKind, base: Offset, bytes: &[u8]) -> std::result::Result<(), Corruption> {
@@ -155,7 +161,8 @@ impl IndexVerifier {
                 if unindexed_txn_start.is_some_and(|first| entry.first_offset <= first) {
                     unindexed_txn_start = None;
                 }
-            } else if entry.last_offset >= header.base_offset() {
+            } else if entry.last_offset >= header.base_offset() && !self.accepts_lost_markers {
+                // Only an entry within this batch is wrong. An earlier one is in a gap, where its marker may have been.
                 self.report_txn_entry(entry);
             }
         }
@@ -178,6 +185,7 @@ impl IndexVerifier {
         }
         if let Some(entry) = self.aborted.pop_back()
             && entry.last_offset >= end
+            && !self.accepts_lost_markers
         {
             self.report_txn_entry(entry);
         }
@@ -194,12 +202,9 @@ impl IndexVerifier {
     }
 
     fn report_txn_entry(&mut self, entry: AbortedTransaction) {
-        if !self.accepts_lost_markers {
-            self.report(
-                IndexKind::Transaction,
-                format!("no abort marker at offset {} for producer {}", entry.last_offset, entry.producer_id.0),
-            );
-        }
+        let description =
+            format!("no abort marker at offset {} for producer {}", entry.last_offset, entry.producer_id.0);
+        self.report(IndexKind::Transaction, description);
     }
 
     fn report(&mut self, kind: IndexKind, description: String) {

@@ -68,7 +68,12 @@ pub(crate) fn repair_partition(
     verified.tier.download_missing(&partition)?;
     let findings = partition.inner.dir.corruption.findings();
     let mut discarded: Vec<_> = findings.ranges.into_iter().map(|range| range.offsets).collect();
-    discarded.extend(findings.lost_offsets.filter(|lost| discarded.iter().all(|other| other.end != lost.end)));
+    // The lost end of the log may already be listed as a corrupt range.
+    if let Some(lost) = findings.lost_offsets
+        && discarded.iter().all(|other| other.end != lost.end)
+    {
+        discarded.push(lost);
+    }
     discarded.retain(|offsets| !offsets.is_empty());
     partition.acknowledge_corruption()?;
     for segment in partition.inner.published.view().segments.iter() {
