@@ -55,11 +55,7 @@ fn has_different_epoch(view: &LogSegments, log_end: Offset, manifest: &Manifest,
 }
 
 fn uploaded_epoch(manifest: &Manifest, offset: Offset) -> Option<LeaderEpoch> {
-    if offset >= manifest.end {
-        return None;
-    }
-    let count = manifest.epochs.partition_point(|(_, start)| *start <= offset);
-    manifest.epochs[..count].last().map(|(epoch, _)| *epoch)
+    if offset < manifest.end { epoch_at(&manifest.epochs, offset) } else { None }
 }
 
 /// Returns `true` if both values are known, and differ.
@@ -84,10 +80,7 @@ impl LogState {
             return end;
         }
         for &(_, start) in self.epochs().iter().chain(&manifest.epochs) {
-            if let Some(local) = epoch_at(self.epochs(), start)
-                && let Some(uploaded) = epoch_at(&manifest.epochs, start)
-                && local != uploaded
-            {
+            if are_different(epoch_at(self.epochs(), start), epoch_at(&manifest.epochs, start)) {
                 end = end.min(start);
             }
         }

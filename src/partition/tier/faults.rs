@@ -6,7 +6,7 @@
 use crate::types::Offset;
 use crate::util::collections::SortedSet;
 
-/// The part of the bucket that is missing, corrupt, outdated or another log's.
+/// The part of the bucket that is missing, corrupt, outdated or another log's. Objects sort before the manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fault {
     /// The page or data object that covers this offset.
@@ -19,6 +19,7 @@ pub(crate) enum Fault {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Faults {
     confirmed: Option<Fault>,
+    /// This replica's own requests have failed on these.
     seen: SortedSet<Fault>,
     /// Other replicas have seen these. Passing them on unconfirmed would let them circulate forever.
     reported: SortedSet<Fault>,
@@ -40,13 +41,13 @@ impl Faults {
 
     /// Returns the fault that the other replicas should hear about.
     pub(crate) fn announced(&self) -> Option<Fault> {
-        self.confirmed.into_iter().chain(self.seen.first().copied()).min()
+        [self.confirmed, self.seen.first().copied()].into_iter().flatten().min()
     }
 
     /// Returns the first offset of a damaged object. Only this must survive a restart, because a leader reads the
     /// catalog and the manifest before it permits anything.
     pub(crate) fn damaged_offset(&self) -> Option<Offset> {
-        match self.announced().into_iter().chain(self.reported.first().copied()).min()? {
+        match [self.announced(), self.reported.first().copied()].into_iter().flatten().min()? {
             Fault::Object(offset) => Some(offset),
             Fault::Manifest => None,
         }

@@ -17,29 +17,28 @@ pub(crate) fn load_tier(dir: &PartitionDir, config: Option<PartitionTiering>) ->
     if config.is_none() && !dir.tier.was_tiered() {
         return Ok(());
     }
-    let stored = match FlagsFile::read(&*dir.storage, &dir.path) {
+    let if_missing = match FlagsFile::read(&*dir.storage, &dir.path) {
         Ok(Some(file)) if !file.requires_tier_file => IfFileMissing::NewTier,
         Ok(_) | Err(Error::CorruptFile { .. }) => IfFileMissing::Lost,
         Err(error) => return Err(error),
     };
-    dir.tier.load(config, stored);
+    dir.tier.load(config, if_missing);
     Ok(())
 }
 
-/// If a standalone log has lost its end after a crash, the number of records is unknown. Counts one more offset as
-/// lost, so that the loss is still reported after the others have been downloaded.
-///
-/// A replica that ends below its tiered offset tells the controller, so that it leads only after adopting the uploads.
+/// Reports a possible loss of synced records if the recovered log of a tiered partition ends too early.
 pub(crate) fn expect_unknown_loss(dir: &PartitionDir, state: &mut RecoveryState, cause: RecoveryCause) {
     let Some(tier) = dir.tier.state() else { return };
     let end = state.end.max(state.log_start);
-    let is_replica = dir.is_replica();
-    if is_replica && end < tier.tiered_offset {
-        state.report.possible_loss = PossibleLoss::Synced;
-    }
-    let is_standalone_owner = !is_replica && tier.config.access == BucketAccess::Owner;
-    let has_lost_end = end < state.expected.end;
-    if has_lost_end && cause != RecoveryCause::CleanShutdown && is_standalone_owner {
+    let has_lost_end_in_crash = end < state.expected.end && cause != RecoveryCause::CleanShutdown;
+    if dir.is_replica() {
+        // The controller learns of this, so that the replica leads only after adopting the uploads.
+        if end < tier.tiered_offset {
+            state.report.possible_loss = PossibleLoss::Synced;
+        }
+    } else if has_lost_end_in_crash && tier.config.access == BucketAccess::Owner {
+        // The number of lost records is unknown. Count one more offset as lost, so that the loss is still reported
+        // after the others have been downloaded.
         state.expected.end = state.expected.end.max(state.expected.known_end.plus(1));
         state.report.possible_loss = PossibleLoss::Synced;
     }

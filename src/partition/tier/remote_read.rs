@@ -305,10 +305,7 @@ impl Partition {
         if self.inner.settings.is_compacted()
             && let Some(manifest) = self.manifest()
         {
-            log.first_entry = match manifest.pages.first() {
-                Some(page) => Some(page.id),
-                None => manifest.objects.first().map(|object| object.id),
-            };
+            log.first_entry = manifest.first_entry_id();
         }
         Ok(Some(RemoteRange { log, offsets: offset..view.local_log_start }))
     }

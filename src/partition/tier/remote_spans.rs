@@ -37,6 +37,7 @@ pub(crate) fn remote_spans(tier: &TierState, view: &LogSegments, log_end: Offset
         && let Some(first) = entries.first()
         && page.objects.last().is_some_and(|object| object.end == first.end)
     {
+        // The first page has been downloaded, so its objects can take its place.
         entries.splice(..1, page.listed(manifest.log_start).iter().map(of_object));
     }
     entries.extend(manifest.objects.iter().map(of_object));

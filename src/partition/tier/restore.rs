@@ -17,8 +17,7 @@ use crate::types::{LeaderEpoch, Offset};
 /// What the bucket has at an offset.
 enum Download {
     Chunk(Arc<VerifiedChunk>, Arc<ObjectIndex>),
-    /// The next attempt should be at the offset.
-    Unreadable(UnreadableObject, Offset),
+    Unreadable { object: UnreadableObject, end: Offset },
 }
 
 impl Partition {
@@ -42,7 +41,7 @@ impl Partition {
         while offset < manifest.end {
             let (chunk, index) = match self.download_at(&mut reader, offset)? {
                 Download::Chunk(chunk, index) => (chunk, index),
-                Download::Unreadable(object, end) => {
+                Download::Unreadable { object, end } => {
                     unreadable.push(object);
                     offset = end;
                     continue;
@@ -52,7 +51,8 @@ impl Partition {
             for (_, batch) in chunk.batches_from(offset) {
                 batches.extend_from_slice(batch);
             }
-            let _unsynced = self.append_from_leader(&batches, LeaderEpoch(i32::MAX))?;
+            let any_epoch = LeaderEpoch(i32::MAX);
+            let _unsynced = self.append_from_leader(&batches, any_epoch)?;
             offset = chunk.offsets.end;
             copied_end = offset;
             aborted.clone_from(&index.aborted);
@@ -73,7 +73,7 @@ impl Partition {
         let prefix = reader.prefix;
         let unreadable = |error, key, end| {
             let object = UnreadableObject::from_error(error, self.name(), key, Some(offset..end))?;
-            Ok(Download::Unreadable(object, end))
+            Ok(Download::Unreadable { object, end })
         };
         let object = match reader.object_at(offset) {
             Ok(object) => object,
@@ -150,7 +150,7 @@ impl Partition {
         while offset < reader.manifest.end && !commits.is_empty() {
             let (chunk, index) = match self.download_at(reader, offset)? {
                 Download::Chunk(chunk, index) => (chunk, index),
-                Download::Unreadable(_, end) => {
+                Download::Unreadable { end, .. } => {
                     offset = end;
                     continue;
                 }

@@ -74,6 +74,7 @@ impl Partition {
             bytes = bytes.saturating_add(scale(summary.bytes, unread_count, count));
             if summary.base_offset <= offset {
                 let newest = span.max_timestamp;
+                // The previous span is fully read, so `timestamp` is still its largest one.
                 let oldest = timestamp.unwrap_or(newest).min(newest);
                 let later_millis = scale(newest.0.abs_diff(oldest.0), unread_count.saturating_sub(1), count);
                 timestamp = Some(Timestamp(newest.0.saturating_sub_unsigned(later_millis)));

@@ -37,15 +37,8 @@ pub(crate) struct Upload {
 #[derive(Debug, Default)]
 pub(crate) struct UploadReader {
     position: Option<Position>,
-    limit: ReadLimit,
-}
-
-#[derive(Clone, Copy, Debug, Default)]
-enum ReadLimit {
-    #[default]
-    LastStable,
-    /// The end of an earlier upload, or the first open transaction if that is lower.
-    UploadedEnd(Offset),
+    /// If set, reads stop here or at the first open transaction, instead of at the last stable offset.
+    uploaded_end: Option<Offset>,
 }
 
 /// An offset in one version of a partition's log, and the producer state there.
@@ -62,7 +55,7 @@ impl UploadReader {
     /// Returns a reader of the batches below `end`. They were uploaded before, and so are committed even if the high
     /// watermark has yet to reach them.
     pub(crate) const fn ending_at(end: Offset) -> Self {
-        Self { position: None, limit: ReadLimit::UploadedEnd(end) }
+        Self { position: None, uploaded_end: Some(end) }
     }
 
     /// Reads and verifies the stable batches from `start` on, across segments, until they reach the size of an object.
@@ -79,7 +72,7 @@ impl UploadReader {
         inner.dir.check_online()?;
         let mut writer = inner.lock_writer()?;
         let (view, mut offsets) = inner.published.load();
-        if let ReadLimit::UploadedEnd(end) = self.limit {
+        if let Some(end) = self.uploaded_end {
             let producers = inner.producers.lock();
             let open_transactions = producers.iter().filter_map(|(_, producer)| producer.txn_first_offset);
             offsets.last_stable = open_transactions.fold(end.min(offsets.log_end), Offset::min);

@@ -101,6 +101,14 @@ impl Manifest {
         bytes
     }
 
+    /// Returns the id of the oldest page, or else of the oldest object.
+    pub(crate) fn first_entry_id(&self) -> Option<ObjectId> {
+        match self.pages.first() {
+            Some(page) => Some(page.id),
+            None => self.objects.first().map(|object| object.id),
+        }
+    }
+
     /// Returns the largest timestamp in all listed objects.
     pub(crate) fn max_timestamp(&self) -> Option<Timestamp> {
         let pages = self.pages.iter().map(|page| page.max_timestamp);

@@ -66,7 +66,10 @@ impl Partition {
         while let Some(damaged) = self.inner.dir.first_damage_outside(&searched) {
             if copy.covers_any(&damaged)? {
                 let result = Rewrite::run(self, &mut copy, damaged.start);
-                self.replay_unless_replicated()?;
+                // Even a failed rewrite may have replaced segments.
+                if !self.is_replicated() {
+                    self.replay_after_repair()?;
+                }
                 result?;
             }
             searched.push(damaged);
@@ -188,10 +191,6 @@ impl Partition {
             }
         }
         Ok(())
-    }
-
-    fn replay_unless_replicated(&self) -> Result<()> {
-        if self.is_replicated() { Ok(()) } else { self.replay_after_repair() }
     }
 
     /// Ends the uploaded transactions whose markers were lost before their upload.

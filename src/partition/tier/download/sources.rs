@@ -113,8 +113,11 @@ impl LocalCopy {
             let mut offset = segment.base_offset().max(offsets.start);
             while offset < self.segment_end(segment.base_offset()).min(offsets.end) {
                 let piece = self.read(offset)?;
-                let mut headers = piece.batches.iter().flatten().map(|(header, _)| *header);
-                last = headers.rfind(|header| header.next_offset() <= offsets.end).or(last);
+                for (header, _) in piece.batches.iter().flatten() {
+                    if header.next_offset() <= offsets.end {
+                        last = Some(*header);
+                    }
+                }
                 offset = piece.end;
             }
             if last.is_some() {
@@ -193,7 +196,9 @@ impl UploadedCopy {
     /// Returns whether a part of `damaged` can be downloaded, or has been deleted.
     pub(super) fn covers_any(&mut self, damaged: &Range<Offset>) -> Result<bool> {
         let mut offset = damaged.start;
-        while offset < damaged.end.max(damaged.start.plus(1)).min(self.offsets.end) {
+        // For an empty range, check the offset at which it starts.
+        let end = damaged.end.max(damaged.start.plus(1));
+        while offset < end.min(self.offsets.end) {
             if offset < self.offsets.start {
                 return Ok(true);
             }
@@ -235,13 +240,10 @@ impl UploadedCopy {
 
     /// Fails if retention or a replacement may have removed the object at `offset` since the manifest was read.
     fn check_still_listed(&self, offset: Offset) -> Result<()> {
-        let first_id = |manifest: &Manifest| {
-            let first_page = manifest.pages.first().map(|page| page.id);
-            first_page.or(manifest.objects.first().map(|object| object.id))
-        };
         let stored = confirm_damage(|| self.bucket.manifest(self.reader.prefix))?;
         let current = stored.map(|stored| stored.value).unwrap_or_default();
-        let is_listed = current.log_start <= offset && first_id(&current) == first_id(&self.reader.manifest);
+        let is_listed =
+            current.log_start <= offset && current.first_entry_id() == self.reader.manifest.first_entry_id();
         if is_listed { Ok(()) } else { Err(Error::LogChanged { offset }) }
     }
 
