@@ -51,7 +51,7 @@ struct BatchEntry {
     start: usize,
     /// The records to read instead of the stored ones: the decompressed records of a compressed batch, or this batch's
     /// part of the records after a split by [`Batches::move_records`].
-    decompressed: Option<Bytes>,
+    detached_records: Option<Bytes>,
 }
 
 impl Batches {
@@ -94,7 +94,7 @@ impl Batches {
         Ok(Self {
             size_bytes: batch.len(),
             decompressed_bytes: decompressed.as_ref().map_or(0, Bytes::len),
-            entries: vec![BatchEntry { header, start: 0, decompressed }],
+            entries: vec![BatchEntry { header, start: 0, detached_records: decompressed }],
             bytes,
         })
     }
@@ -114,7 +114,7 @@ impl Batches {
             validate_payload(&header, &batch[HEADER_BYTES..], max_decompressed_bytes, /* capacity */ 0)?;
         self.size_bytes += batch.len();
         self.decompressed_bytes += decompressed.as_ref().map_or(0, Bytes::len);
-        self.entries.push(BatchEntry { header, start, decompressed });
+        self.entries.push(BatchEntry { header, start, detached_records: decompressed });
         Ok(())
     }
 
@@ -126,7 +126,7 @@ impl Batches {
         }
         let Ok(batch) = batch_slice(&self.bytes, start, &header) else { return false };
         // Storing the header before the checks saves a copy of it.
-        let entry = self.entries.push_mut(BatchEntry { header, start, decompressed: None });
+        let entry = self.entries.push_mut(BatchEntry { header, start, detached_records: None });
         let is_valid = crc32c(&batch[CRC_DATA_START..]) == header.checksum
             && decode::validate(&entry.header, &batch[HEADER_BYTES..]).is_ok();
         if is_valid {
@@ -142,7 +142,7 @@ impl Batches {
         let batch = batch_slice(&self.bytes, start, &header)?;
         verify_checksum(batch, &header)?;
         self.size_bytes += batch.len();
-        self.entries.push(BatchEntry { header, start, decompressed: None });
+        self.entries.push(BatchEntry { header, start, detached_records: None });
         Ok(())
     }
 
@@ -160,8 +160,8 @@ impl Batches {
         target: &mut Self,
     ) -> Option<(usize, Offset)> {
         let entry = self.entries.get_mut(index)?;
-        let encoded = if let Some(decompressed) = entry.decompressed.take() {
-            decompressed
+        let encoded = if let Some(records) = entry.detached_records.take() {
+            records
         } else {
             let batch = Batch { bytes: &self.bytes, entry };
             let stored_records = batch.bytes().get(HEADER_BYTES..)?;
@@ -183,9 +183,9 @@ impl Batches {
 
         // The new batch gets the records before `split`, and this batch keeps the rest.
         let header = BatchHeader { record_count: entry.header.record_count - remaining, ..entry.header };
-        target.entries.push(BatchEntry { header, start: entry.start, decompressed: Some(encoded.slice(..split)) });
+        target.entries.push(BatchEntry { header, start: entry.start, detached_records: Some(encoded.slice(..split)) });
         entry.header.record_count = remaining;
-        entry.decompressed = Some(encoded.slice(split..));
+        entry.detached_records = Some(encoded.slice(split..));
         last_moved_offset.map(|offset| (moved_count, offset))
     }
 
@@ -328,16 +328,16 @@ impl<'a> Batch<'a> {
     /// Returns the encoded records, without compression.
     #[inline]
     pub(super) fn record_bytes(&self) -> &'a [u8] {
-        match &self.entry.decompressed {
-            Some(decompressed) => decompressed,
+        match &self.entry.detached_records {
+            Some(records) => records,
             None => self.bytes().get(HEADER_BYTES..).unwrap_or_default(),
         }
     }
 
     /// Returns the same records as [`records`](Self::records) in owned handles, without copying them.
     pub fn owned_records(&self) -> OwnedRecords {
-        let records = match &self.entry.decompressed {
-            Some(decompressed) => decompressed.clone(),
+        let records = match &self.entry.detached_records {
+            Some(records) => records.clone(),
             None => self.bytes.slice_ref(self.bytes().get(HEADER_BYTES..).unwrap_or_default()),
         };
         OwnedRecords::new(&self.entry.header, records)
@@ -347,8 +347,8 @@ impl<'a> Batch<'a> {
     /// because no state is kept between records.
     #[inline]
     pub(crate) fn for_each_owned_record(&self, offsets: &Range<Offset>, mut visit: impl FnMut(OwnedRecord)) {
-        let (buffer, end) = match &self.entry.decompressed {
-            Some(decompressed) => (decompressed, decompressed.len()),
+        let (buffer, end) = match &self.entry.detached_records {
+            Some(records) => (records, records.len()),
             None => (self.bytes, self.entry.start + self.bytes().len()),
         };
         let mut records = self.records();

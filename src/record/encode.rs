@@ -18,7 +18,9 @@ use std::fmt;
 use crate::error::{Error, Result};
 use crate::record::compression::Compressor;
 use crate::record::decode::Header;
-use crate::record::header::{BatchHeader, CRC_DATA_START, HEADER_BYTES, LOG_OVERHEAD, MAX_BATCH_BYTES, crc32c};
+use crate::record::header::{
+    BatchHeader, CRC_DATA_START, CRC_POSITION, HEADER_BYTES, LOG_OVERHEAD, MAX_BATCH_BYTES, crc32c,
+};
 use crate::record::{BatchError, varint};
 use crate::types::{Compression, LeaderEpoch, Offset};
 
@@ -277,7 +279,7 @@ pub(super) fn write_header(batch: &mut [u8], mut header: BatchHeader) -> BatchHe
         header.write(header_bytes);
     }
     header.checksum = crc32c(&batch[CRC_DATA_START..]);
-    batch[17..CRC_DATA_START].copy_from_slice(&header.checksum.to_be_bytes());
+    batch[CRC_POSITION..CRC_DATA_START].copy_from_slice(&header.checksum.to_be_bytes());
     header
 }
 

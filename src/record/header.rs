@@ -31,6 +31,10 @@ use crate::types::{Compression, LeaderEpoch, Offset, ProducerEpoch, ProducerId, 
 pub const HEADER_BYTES: usize = 61;
 /// Size of the base offset and length fields, which `length` does not count.
 pub(super) const LOG_OVERHEAD: usize = 12;
+/// The version of the batch format.
+const MAGIC: u8 = 2;
+const MAGIC_POSITION: usize = 16;
+pub(super) const CRC_POSITION: usize = 17;
 /// Position of the first byte covered by the checksum.
 pub(crate) const CRC_DATA_START: usize = 21;
 /// The `length` of a batch without records.
@@ -41,6 +45,7 @@ const MIN_LEGACY_LENGTH: i32 = 14;
 pub(super) const MAX_BATCH_BYTES: u64 = i32::MAX.unsigned_abs() as u64;
 
 const CODEC_MASK: i16 = 0b111;
+const MAX_CODEC_ID: i16 = Compression::Zstd.attribute();
 const LOG_APPEND_TIME: i16 = 1 << 3;
 const TRANSACTIONAL: i16 = 1 << 4;
 const CONTROL: i16 = 1 << 5;
@@ -120,8 +125,7 @@ impl BatchHeader {
     pub(crate) fn parse_if_valid(bytes: &[u8]) -> Option<Self> {
         let header = bytes.first_chunk::<HEADER_BYTES>()?;
         let parsed = Self::read_fields(header);
-        // Byte 16 is the magic byte.
-        let is_framed = header[16] == 2 && parsed.length.cast_signed() >= MIN_LENGTH;
+        let is_framed = header[MAGIC_POSITION] == MAGIC && parsed.length.cast_signed() >= MIN_LENGTH;
         if is_framed && parsed.is_valid() { Some(parsed) } else { None }
     }
 
@@ -335,7 +339,7 @@ impl BatchHeader {
         let Some(last_offset) = self.base_offset.checked_add(self.last_offset_delta as u64) else { return false };
         let offsets_valid = self.last_offset_delta <= i32::MAX.cast_unsigned() && last_offset <= Offset::MAX.0;
         let count_valid = self.record_count as u64 <= self.last_offset_delta as u64 + 1;
-        let codec_valid = self.attributes & CODEC_MASK <= 4;
+        let codec_valid = self.attributes & CODEC_MASK <= MAX_CODEC_ID;
         offsets_valid && count_valid && codec_valid && self.has_valid_producer_fields()
     }
 
@@ -361,7 +365,7 @@ impl BatchHeader {
             Corruption::Header { field: "lastOffsetDelta", value: last_delta }
         } else if count < 0 || count > last_delta + 1 {
             Corruption::Header { field: "recordCount", value: count }
-        } else if self.attributes & CODEC_MASK > 4 {
+        } else if self.attributes & CODEC_MASK > MAX_CODEC_ID {
             Corruption::Header { field: "attributes", value: i64::from(self.attributes) }
         } else if self.producer_id < 0 {
             Corruption::Header { field: "producerId", value: self.producer_id }
@@ -377,7 +381,7 @@ impl BatchHeader {
         out[0..8].copy_from_slice(&self.base_offset.to_be_bytes());
         out[8..12].copy_from_slice(&self.length.to_be_bytes());
         out[12..16].copy_from_slice(&self.leader_epoch.to_be_bytes());
-        out[16] = 2;
+        out[MAGIC_POSITION] = MAGIC;
         out[17..21].copy_from_slice(&self.checksum.to_be_bytes());
         out[21..23].copy_from_slice(&self.attributes.to_be_bytes());
         out[23..27].copy_from_slice(&self.last_offset_delta.to_be_bytes());
@@ -442,11 +446,11 @@ fn check_framing(bytes: &[u8]) -> Result<(), Corruption> {
         return Err(Corruption::Truncated { needed: HEADER_BYTES as u64, available: bytes.len() as u64 });
     };
     let length = i32::from_be_bytes([prefix[8], prefix[9], prefix[10], prefix[11]]);
-    let magic = prefix[16].cast_signed();
+    let magic = prefix[MAGIC_POSITION].cast_signed();
     if length < MIN_LEGACY_LENGTH {
         return Err(Corruption::Length { length });
     }
-    if magic != 2 {
+    if magic != MAGIC.cast_signed() {
         return Err(Corruption::Magic { magic });
     }
     if length < MIN_LENGTH { Err(Corruption::Length { length }) } else { Ok(()) }
@@ -495,8 +499,8 @@ pub(crate) fn skip_consecutive_batches(bytes: &[u8], mut offset: Offset, target:
         let last_offset_delta = u32::from_be_bytes(read_field(header, 23));
         let size = LOG_OVERHEAD.saturating_add(length as usize);
         let end = offset.0.saturating_add(u64::from(last_offset_delta) + 1);
-        // Byte 16 is the magic byte.
-        let is_plausible = header.starts_with(&offset.0.to_be_bytes()) && header[16] == 2 && size >= HEADER_BYTES;
+        let is_plausible =
+            header.starts_with(&offset.0.to_be_bytes()) && header[MAGIC_POSITION] == MAGIC && size >= HEADER_BYTES;
         let Some(next) = rest.get(size..) else { break };
         let can_skip = is_plausible && end <= target.0 && next.starts_with(&end.to_be_bytes());
         if !can_skip {
@@ -546,7 +550,7 @@ pub(crate) fn set_max_timestamp(batch: &mut [u8], header: &mut BatchHeader, time
     header.max_timestamp = Timestamp::to_i64(time);
     header.write(header_bytes);
     header.checksum = crc32c(&batch[CRC_DATA_START..]);
-    batch[17..CRC_DATA_START].copy_from_slice(&header.checksum.to_be_bytes());
+    batch[CRC_POSITION..CRC_DATA_START].copy_from_slice(&header.checksum.to_be_bytes());
 }
 
 #[cfg(test)]

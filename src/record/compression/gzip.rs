@@ -42,6 +42,7 @@ fn deflate_all(deflate: &mut Compress, input: &[u8], out: &mut Vec<u8>, start: u
     let mut read = 0;
     let mut written = 0;
     loop {
+        // The size is only a guess. If it is too small, the next iteration adds more.
         let space = ensure_space(out, start + written, input.len() / 2 + 64);
         let total_in_before = deflate.total_in();
         let total_out_before = deflate.total_out();
