@@ -149,10 +149,8 @@ impl RecordAccumulator {
         self.context.run_blocking(move || {
             accumulator.is_reclaim_queued.swap(false, Ordering::AcqRel);
             let pool = &accumulator.context.buffer_pool;
-            let reclaimed = accumulator.reclaim_until(|| {
-                let available = pool.limit() - pool.used();
-                if available >= bytes { Some(available) } else { None }
-            });
+            let has_room = || pool.limit() - pool.used() >= bytes;
+            let reclaimed = accumulator.reclaim_until(|| has_room().then_some(()));
             if reclaimed.is_some() {
                 pool.notify();
             }

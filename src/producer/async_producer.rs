@@ -89,7 +89,7 @@ impl AsyncProducer {
     /// The record is accepted by the poll that returns `Ok`. If the future is dropped earlier, the record is not sent.
     pub async fn send(&self, topic: &str, record: Record<'_>) -> Result<DeliveryFuture> {
         let context = &self.producer.context;
-        let mut has_latest_metadata = !context.node.controller().can_metadata_lag();
+        let mut metadata_may_lag = context.node.controller().can_metadata_lag();
         let mut memory_deadline = None;
         let mut reservation = None;
         loop {
@@ -99,10 +99,10 @@ impl AsyncProducer {
                 Err(error) => error,
             };
             match &error {
-                _ if error.is_missing_metadata() && !has_latest_metadata => {
+                _ if error.is_missing_metadata() && metadata_may_lag => {
                     let metadata_sync = context.node.sync_metadata_async();
                     context.node.scheduler().run_for_client(metadata_sync).await??;
-                    has_latest_metadata = true;
+                    metadata_may_lag = false;
                 }
                 Error::BufferExhausted { .. } => {
                     let BufferFullPolicy::Block(timeout) = context.config.buffer_full_policy else { return Err(error) };

@@ -159,16 +159,11 @@ impl TopicRoute {
         mutants::inject!(REORDERED_BATCHES if context.txn_manager.is_none(), previous = None);
 
         let config = topic.config.partition_config();
-        let limits = match previous {
-            Some(previous) => previous.limits.clone(),
-            None => BatchLimits::new(&config),
+        let (limits, mut queues) = match previous {
+            Some(previous) => (previous.limits.clone(), previous.queues.clone()),
+            None => (BatchLimits::new(&config), Vec::new()),
         };
         limits.update(&config);
-
-        let mut queues = match previous {
-            Some(previous) => previous.queues.clone(),
-            None => Vec::new(),
-        };
         let new_partitions = partition_count(&queues)..topic.partition_count();
         queues.extend(new_partitions.map(|index| accumulator.new_queue(&topic, index, &limits)));
 

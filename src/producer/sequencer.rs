@@ -57,21 +57,24 @@ impl Sequencer {
         append: impl Fn(&mut BatchBuilder) -> Result<AppendInfo<'p>>,
     ) -> Result<AppendInfo<'p>> {
         let base_sequence = self.assign_sequence(builder);
-        let appended = match append(builder) {
+        match append(builder) {
+            Ok(appended) if appended.duplicate => {
+                self.next_sequence = base_sequence;
+                Err(Error::InvalidRecord { reason: UNEXPECTED_DUPLICATE })
+            }
+            Ok(appended) => Ok(appended),
             Err(error) if is_producer_state_mismatch(&error) => {
                 let new_producer_id = node.producer_ids().allocate()?;
                 *self = Self::new(new_producer_id, node, leader)?;
-                return self.append(node, leader, builder, append);
+                self.append(node, leader, builder, append)
             }
-            Ok(appended) if appended.duplicate => Err(Error::InvalidRecord { reason: UNEXPECTED_DUPLICATE }),
-            other => other,
-        };
-        if let Err(error) = &appended
-            && leaves_log_unchanged(error)
-        {
-            self.next_sequence = base_sequence;
+            // The batch may have been written, so its sequence is not reused.
+            Err(error @ Error::Poisoned { .. }) => Err(error),
+            Err(error) => {
+                self.next_sequence = base_sequence;
+                Err(error)
+            }
         }
-        appended
     }
 
     /// Sets and returns the batch's base sequence. The counter advances immediately, because an append that panics may
@@ -92,9 +95,4 @@ fn is_producer_state_mismatch(error: &Error) -> bool {
         error,
         Error::OutOfOrderSequence { .. } | Error::ProducerFenced { .. } | Error::InvalidTransactionState { .. }
     )
-}
-
-/// Returns `true` if the error guarantees that nothing was written.
-fn leaves_log_unchanged(error: &Error) -> bool {
-    !matches!(error, Error::Poisoned { .. })
 }

@@ -313,11 +313,11 @@ impl TransactionalProducer {
             Error::TransactionAbortable { cause } => is_fenced_or_aborted(cause),
             other => is_fenced_or_aborted(other),
         };
-        let mut error = cause;
-        if has_txn_ended && let Err(actual_reason) = self.verify_identity() {
-            error = actual_reason;
+        if !has_txn_ended {
+            return self.on_commit_rejected(cause);
         }
-        self.on_commit_rejected(error)
+        let coordinator_error = self.verify_identity().err();
+        self.on_commit_rejected(coordinator_error.unwrap_or(cause))
     }
 
     /// Updates the session for the reason why a commit failed, and returns the error to report.
