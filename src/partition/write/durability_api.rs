@@ -66,15 +66,15 @@ impl Partition {
         let segment_bytes = self.inner.lock_writer()?.config().effective_segment_bytes();
         let bytes = bytes.min(segment_bytes.into());
         for _ in 0..bytes.div_ceil(STEP_BYTES) {
-            let has_grown = self.inner.lock_writer()?.grow_preallocation(bytes, STEP_BYTES);
-            match has_grown {
-                Ok(true) => self.inner.flusher.sync_own_files().map_err(Error::during_flush)?,
-                Ok(false) => break,
-                Err(error) => {
-                    self.free_preallocation()?;
-                    return Err(error);
-                }
+            let result = self.inner.lock_writer()?.grow_preallocation(bytes, STEP_BYTES);
+            if result.is_err() {
+                self.free_preallocation()?;
             }
+            let has_grown = result?;
+            if !has_grown {
+                break;
+            }
+            self.inner.flusher.sync_own_files().map_err(Error::during_flush)?;
         }
         Ok(())
     }

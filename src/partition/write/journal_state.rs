@@ -67,7 +67,8 @@ impl JournalState {
             stamp.id
         } else {
             let stamp = journal.new_stamp(&dir.path);
-            if dir.storage.create(&stamp.path(), 0).is_err() {
+            let is_created = dir.storage.create(&stamp.path(), 0).is_ok();
+            if !is_created {
                 return Ok(None);
             }
             dir.sync_directory()?;

@@ -44,8 +44,8 @@ pub(crate) struct LocalLog {
     delete_error: Option<Error>,
     /// Whether a failed creation or deletion may have left a `.log` file that is not in the view.
     may_have_stray_segments: bool,
-    /// Makes the `.<n>.deleted` file names unique.
-    delete_sequence: u64,
+    /// Counts the renames of segments. It is the `n` that makes the `.<n>.deleted` file names unique.
+    rename_count: u64,
     /// The number of bytes appended since the partition was opened, or since [`Self::restart_preallocation`].
     appended_bytes: u64,
     /// The log end offset that maintenance last saw.
@@ -70,11 +70,11 @@ pub(crate) struct LocalLogFiles {
     pub(crate) saved_tails: SavedTails,
 }
 
-/// A value that changes whenever a segment is created or deleted.
+/// A value that changes whenever a segment is created or renamed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct DirectoryVersion {
     active_base: Offset,
-    delete_sequence: u64,
+    rename_count: u64,
 }
 
 impl LocalLog {
@@ -85,7 +85,7 @@ impl LocalLog {
             failed_deletes: Vec::new(),
             delete_error: None,
             may_have_stray_segments: false,
-            delete_sequence: 0,
+            rename_count: 0,
             appended_bytes: 0,
             last_seen_end: handles.published.log_end(),
             idle_since: now,
@@ -207,7 +207,7 @@ impl LocalLog {
         self.files.directory_dirty = true;
         // Change the result of `unsynced_directory_version`. A directory sync that is in progress may not cover the
         // rename, so it must not clear `directory_dirty`.
-        self.delete_sequence += 1;
+        self.rename_count += 1;
         Ok(())
     }
 
@@ -345,7 +345,7 @@ impl LocalLog {
         if !self.files.directory_dirty {
             return None;
         }
-        Some(DirectoryVersion { active_base: self.files.active.base_offset(), delete_sequence: self.delete_sequence })
+        Some(DirectoryVersion { active_base: self.files.active.base_offset(), rename_count: self.rename_count })
     }
 
     pub(crate) fn mark_directory_synced(&mut self) {
@@ -383,11 +383,11 @@ impl LocalLog {
         let start = self.published.view().segments.first().map_or(Offset::ZERO, |segment| segment.base_offset());
         self.delete_error = None;
         for segment in std::mem::take(&mut self.failed_deletes) {
-            self.delete_sequence += 1;
+            self.rename_count += 1;
             if segment.base_offset() >= start {
                 continue;
             }
-            match segment.mark_deleted(self.delete_sequence) {
+            match segment.mark_deleted(self.rename_count) {
                 Ok(()) => self.files.directory_dirty = true,
                 Err(error) => {
                     self.delete_error = Some(error);
@@ -412,12 +412,12 @@ impl LocalLog {
         let mut result = Ok(());
         for segment in deleted {
             self.pending_deletes.add(segment, now);
-            self.delete_sequence += 1;
+            self.rename_count += 1;
             let base = segment.base_offset();
             trace::debug(&self.dir.path, || format!("deleting segment at offset {base}"));
             // The tails of quarantined segments precede the whole log.
             self.files.saved_tails.expire(&self.dir, |other| other == base || Some(other) < first_base);
-            if let Err(error) = segment.mark_deleted(self.delete_sequence) {
+            if let Err(error) = segment.mark_deleted(self.rename_count) {
                 self.may_have_stray_segments = true;
                 if result.is_ok() {
                     result = Err(error);

@@ -77,11 +77,10 @@ impl QuotaShare {
     pub(crate) fn try_add(&mut self, bytes: u64) -> io::Result<()> {
         let max_bytes = self.usage.quota.max_bytes;
         let may_exceed = self.is_exempt || !self.usage.rejects_excess.load(Ordering::Relaxed);
-        let add = |used: u64| {
-            let total = used + bytes;
-            if may_exceed || total <= max_bytes { Some(total) } else { None }
-        };
-        if let Err(used) = self.usage.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add) {
+        let limit = if may_exceed { u64::MAX } else { max_bytes };
+        let add = |used: u64| if used + bytes <= limit { Some(used + bytes) } else { None };
+        let update = self.usage.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        if let Err(used) = update {
             let message = format!(
                 "the log holds {used} bytes, and {bytes} more would exceed its disk quota of {max_bytes} bytes; \
                  delete records or raise the quota"

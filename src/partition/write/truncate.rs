@@ -232,20 +232,22 @@ impl<'w> Truncation<'w> {
         Ok(())
     }
 
-    /// Fails if `mode` does not allow the log to end at `new_end`.
+    /// Stops the high watermark from advancing, and fails if `mode` does not allow the log to end at `new_end`.
     fn check_allowed(&self, new_end: Offset, mode: TruncateMode) -> Result<()> {
         let writer = &*self.writer;
         // Invalidate any sync in progress. It could otherwise advance the high watermark after this check, and
         // acknowledge records that are about to be removed.
         writer.flush.group_commit().invalidate_in_flight(writer.published.log_end().0);
         let high_watermark = writer.published.high_watermark();
-        if new_end < high_watermark && mode == TruncateMode::UncommittedOnly {
-            return Err(Error::Other(OtherError::BelowHighWatermark { requested: new_end, high_watermark }));
+        if new_end >= high_watermark {
+            return Ok(());
         }
-        if new_end < high_watermark {
-            check_may_remove_uploaded(&writer.dir)?;
+        match mode {
+            TruncateMode::UncommittedOnly => {
+                Err(Error::Other(OtherError::BelowHighWatermark { requested: new_end, high_watermark }))
+            }
+            TruncateMode::Force => check_may_remove_uploaded(&writer.dir),
         }
-        Ok(())
     }
 
     /// Truncates the log to `new_end`, which must be a batch or segment boundary, or inside the batch of `split`.

@@ -153,8 +153,12 @@ impl Writer {
         // A poisoned partition cannot sync records that are already visible, so it keeps its old durability.
         let has_visible_unsynced = self.published.high_watermark() > self.flush.synced_offset();
         let needs_flush = requires_sync && (enables_sync || has_visible_unsynced);
-        let health = self.health.check_open();
-        if needs_flush && health.is_err() {
+        let outcome = if needs_flush {
+            self.health.check_open().map(|()| ConfigOutcome::NeedsFlush)
+        } else {
+            Ok(ConfigOutcome::Applied)
+        };
+        if outcome.is_err() {
             config.durability = self.config.durability;
         }
         self.log.set_config(&config);
@@ -167,11 +171,7 @@ impl Writer {
             self.flush.scheduler.cancel();
             self.high_watermark.mark_durable(self.published.log_end());
         }
-        if !needs_flush {
-            return Ok(ConfigOutcome::Applied);
-        }
-        health?;
-        Ok(ConfigOutcome::NeedsFlush)
+        outcome
     }
 
     /// Starts or stops counting the partition's size towards the log's disk quota.
