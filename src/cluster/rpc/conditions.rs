@@ -21,13 +21,13 @@ use crate::record::header::BatchHeader;
 use crate::types::{IsolationLevel, Offset};
 use crate::util::mutants;
 
-const FENCE: i8 = 0;
+const TAKEOVER: i8 = 0;
 const AT: i8 = 1;
 const AFTER_OWN_BATCH: i8 = 2;
 
 pub(crate) const fn encode_condition(condition: AppendCondition) -> ProduceCondition {
     let (kind, last_epoch) = match condition {
-        AppendCondition::Fence => (FENCE, None),
+        AppendCondition::Takeover => (TAKEOVER, None),
         AppendCondition::At { last_epoch, .. } => (AT, last_epoch),
         AppendCondition::AfterOwnBatch { .. } => (AFTER_OWN_BATCH, None),
     };
@@ -36,7 +36,7 @@ pub(crate) const fn encode_condition(condition: AppendCondition) -> ProduceCondi
 
 pub(super) fn decode_condition(condition: &ProduceCondition) -> Result<AppendCondition> {
     match (condition.kind, condition.offset) {
-        (FENCE, None) => Ok(AppendCondition::Fence),
+        (TAKEOVER, None) => Ok(AppendCondition::Takeover),
         (AT, Some(offset)) => Ok(AppendCondition::At { offset, last_epoch: condition.last_epoch }),
         (AFTER_OWN_BATCH, Some(offset)) => Ok(AppendCondition::AfterOwnBatch { offset }),
         _ => Err(Error::invalid_record("the leader does not know the condition of the batch")),

@@ -57,7 +57,7 @@ fn append_batch(
     base_offset: Offset,
 ) -> Result<AppendTicket> {
     let expected = AppendPreconditions::in_epoch(Some(epoch));
-    let appended = partition.append_sealed(builder, AppendOrigin::Coordinator, expected)?;
+    let appended = partition.seal_and_append(builder, AppendOrigin::Coordinator, expected)?;
     // If another writer appended to the partition, the offsets that the shard has recorded are wrong.
     if appended.offsets.start != base_offset {
         return Err(Error::LogEndOffsetMismatch { expected: base_offset, actual: appended.offsets.start });

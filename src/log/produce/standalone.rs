@@ -43,7 +43,7 @@ impl StandaloneLeader {
     /// Appends the batch of an appender.
     pub(crate) fn append_if(&self, condition: AppendCondition, batch: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
         let preconditions = AppendPreconditions { condition: Some(condition), ..AppendPreconditions::default() };
-        match self.0.append_sealed(batch, AppendOrigin::VerifiedClient, preconditions) {
+        match self.0.seal_and_append(batch, AppendOrigin::VerifiedClient, preconditions) {
             Err(Error::LogEndOffsetMismatch { expected, actual }) => {
                 // Commit the records that are in the way, so that the application can read them.
                 self.0.wait_durable(self.0.log_end_ticket())?;

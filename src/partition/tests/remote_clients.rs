@@ -65,7 +65,8 @@ fn batch_appended_locally_can_be_sent_to_another_leader() {
         let mut batch = idempotent_batch(0);
         batch.push(&Record::new("v").timestamp(Timestamp(NOW.0 + 5))).unwrap();
         for is_retry in [false, true] {
-            let first = local.append_sealed(&mut batch, AppendOrigin::Client, AppendPreconditions::default()).unwrap();
+            let first =
+                local.seal_and_append(&mut batch, AppendOrigin::Client, AppendPreconditions::default()).unwrap();
             let (second, _) = remote
                 .append_encoded(
                     batch.encode().unwrap(),

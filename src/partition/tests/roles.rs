@@ -23,7 +23,7 @@ fn follower_rejects_appends_and_deletions() {
     for result in [
         partition.append(&mut batch(1)).map(drop),
         partition.append(&mut idempotent_batch(0)).map(drop),
-        partition.append_sealed(&mut batch(1), AppendOrigin::Coordinator, AppendPreconditions::default()).map(drop),
+        partition.seal_and_append(&mut batch(1), AppendOrigin::Coordinator, AppendPreconditions::default()).map(drop),
         partition
             .append_encoded(
                 &encoded_at(batch(1), 0, 0),
@@ -91,7 +91,7 @@ fn append_in_another_epoch_is_rejected() {
     partition.become_leader(LeaderEpoch(3)).unwrap();
     for epoch in [2, 3, 4] {
         let expected = AppendPreconditions::in_epoch(Some(LeaderEpoch(epoch)));
-        let result = partition.append_sealed(&mut batch, AppendOrigin::Coordinator, expected);
+        let result = partition.seal_and_append(&mut batch, AppendOrigin::Coordinator, expected);
         assert_eq!(matches!(result, Err(Error::NotLeader { .. })), epoch != 3);
     }
     assert_eq!(log_start_and_end(&partition), (0, 1));
@@ -154,7 +154,7 @@ fn verification_guard_does_not_outlive_leadership() {
     partition.become_follower();
     partition.become_leader(LeaderEpoch(2)).unwrap();
     let result =
-        partition.append_sealed(&mut transactional(0), AppendOrigin::VerifiedClient, AppendPreconditions::default());
+        partition.seal_and_append(&mut transactional(0), AppendOrigin::VerifiedClient, AppendPreconditions::default());
     assert!(matches!(result, Err(Error::TransactionAborted)));
 }
 

@@ -50,11 +50,12 @@ pub struct AppendInfo<'p> {
 /// The conditions of a leader append that are checked under the writer lock.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct AppendPreconditions {
-    /// The required log end offset, if any.
+    /// The log end offset that [`Partition::append_at`] requires. A producer's retry is exempt from it.
     pub(crate) log_end: Option<Offset>,
     /// The epoch in which this replica must be the leader. Ignored unless the partition is replicated.
     pub(crate) leader_epoch: Option<LeaderEpoch>,
-    /// Set for the batch of an appender.
+    /// Set by an `Appender`, the producer that writes only while nobody else does. Unlike `log_end`, this also checks
+    /// the preceding batch, and the offset of a retry's original.
     pub(crate) condition: Option<AppendCondition>,
 }
 
@@ -146,22 +147,12 @@ impl Partition {
         self.append_builder(AppendOrigin::Client, Some(expected_end), batch)
     }
 
-    /// Appends like [`Partition::append`], but leaves the records in the builder so that they can be sent again.
-    pub(crate) fn append_sealed(
-        &self,
-        batch: &mut BatchBuilder,
-        origin: AppendOrigin,
-        expected: AppendPreconditions,
-    ) -> Result<AppendInfo<'_>> {
-        self.seal_and_append(origin, expected, batch)
-    }
-
     /// Appends one encoded batch from an untrusted client. If its records were written, also returns it as it is stored.
     ///
     /// # Errors
     ///
     /// Returns [`Error::InvalidBatch`] if it is corrupt, or [`Error::InvalidRecord`] if it is not a batch that a client
-    /// may send. Otherwise fails like [`Self::append_sealed`].
+    /// may send. Otherwise fails like [`Self::seal_and_append`].
     pub(crate) fn append_encoded(
         &self,
         batch: &[u8],
@@ -174,9 +165,12 @@ impl Partition {
         inner.health.check_writable()?;
         let validator = LogValidator { settings: &inner.settings, clock: &*inner.clock, slots };
         let ValidatedBatch { header, mut bytes, append_time } = validator.validate(batch, recompression)?;
+        if expected.condition == Some(AppendCondition::Takeover) {
+            return Ok((self.append_without_records(origin, expected.leader_epoch, &header, append_time)?, None));
+        }
         let appended = self.append_bytes(ProducerCheck::Batch(origin), expected, &header, &mut bytes, append_time)?;
-        let is_written = !appended.duplicate && expected.condition != Some(AppendCondition::Fence);
-        Ok((appended, is_written.then_some(bytes)))
+        let stored = if appended.duplicate { None } else { Some(bytes) };
+        Ok((appended, stored))
     }
 
     /// Appends a batch and clears the builder.
@@ -188,26 +182,30 @@ impl Partition {
     ) -> Result<AppendInfo<'_>> {
         let expected = AppendPreconditions { log_end: expected_end, leader_epoch: None, condition: None };
         // Unwrapping the result would copy it, which is measurable in a small append.
-        let result = self.seal_and_append(origin, expected, batch);
+        let result = self.seal_and_append(batch, origin, expected);
         if result.is_ok() {
             batch.clear();
         }
         result
     }
 
+    /// Appends like [`Partition::append`], but leaves the records in the builder so that they can be sent again.
     #[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
     #[inline(always)]
-    fn seal_and_append(
+    pub(crate) fn seal_and_append(
         &self,
+        batch: &mut BatchBuilder,
         origin: AppendOrigin,
         expected: AppendPreconditions,
-        batch: &mut BatchBuilder,
     ) -> Result<AppendInfo<'_>> {
         let inner = &*self.inner;
         inner.health.check_writable()?;
         let append_time = inner.settings.validate_client_batch(batch, &*inner.clock)?;
         let header = *batch.seal(append_time)?;
         inner.settings.check_decompressed_size(&header, batch.size_bytes())?;
+        if expected.condition == Some(AppendCondition::Takeover) {
+            return self.append_without_records(origin, expected.leader_epoch, &header, append_time);
+        }
         self.append_bytes(ProducerCheck::Batch(origin), expected, &header, batch.sealed_bytes_mut(), append_time)
     }
 
@@ -224,9 +222,6 @@ impl Partition {
         bytes: &mut [u8],
         append_time: Option<Timestamp>,
     ) -> Result<AppendInfo<'_>> {
-        if expected.condition == Some(AppendCondition::Fence) {
-            return self.append_fence(check, expected.leader_epoch, header, append_time);
-        }
         let inner = &*self.inner;
         inner.settings.check_batch_size(header)?;
         let mut retries = 0;
@@ -247,27 +242,19 @@ impl Partition {
             }
             inner.published.notify_observer();
 
+            let info = |offsets, append_time| AppendInfo {
+                offsets,
+                duplicate,
+                partition: self,
+                reset_count,
+                leadership,
+                append_time,
+            };
             match outcome {
-                Ok(AppendOutcome::Written(offsets)) => {
-                    return Ok(AppendInfo {
-                        offsets,
-                        duplicate,
-                        partition: self,
-                        reset_count,
-                        leadership,
-                        append_time,
-                    });
-                }
-                Ok(AppendOutcome::Duplicate(DuplicateBatch { offsets, timestamp })) => {
-                    let append_time = if append_time.is_some() { timestamp } else { None };
-                    return Ok(AppendInfo {
-                        offsets,
-                        duplicate,
-                        partition: self,
-                        reset_count,
-                        leadership,
-                        append_time,
-                    });
+                Ok(AppendOutcome::Written(offsets)) => return Ok(info(offsets, append_time)),
+                Ok(AppendOutcome::Duplicate(original)) => {
+                    let original_time = if append_time.is_some() { original.timestamp } else { None };
+                    return Ok(info(original.offsets, original_time));
                 }
                 Ok(AppendOutcome::RollNeedsSync) => inner.flusher.sync_for_roll()?,
                 Err(error) => {
@@ -301,7 +288,7 @@ impl Partition {
         // 1. Check the producer's epoch and sequence, and an appender's condition.
         let original = match expected.condition {
             None => writer.producers.check(check, header)?,
-            Some(condition) => self.check_condition(condition, header, writer.producers.check(check, header))?,
+            Some(condition) => self.check_conditional_batch(writer, check, condition, header)?,
         };
         if let Some(original) = original {
             return Ok(AppendOutcome::Duplicate(original));
@@ -357,9 +344,9 @@ impl Partition {
 
     /// Appends a batch that has the offsets and sequence numbers of `header` but no records, as if it were compacted.
     #[cold]
-    fn append_fence(
+    fn append_without_records(
         &self,
-        check: ProducerCheck<'_>,
+        origin: AppendOrigin,
         leader_epoch: Option<LeaderEpoch>,
         header: &BatchHeader,
         append_time: Option<Timestamp>,
@@ -367,7 +354,8 @@ impl Partition {
         let mut rewriter = BatchRewriter::default();
         let mut bytes = rewriter.begin(header, /* delete_horizon */ None).finish()?.to_vec();
         let header = BatchHeader::parse(&bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
-        self.append_bytes(check, AppendPreconditions::in_epoch(leader_epoch), &header, &mut bytes, append_time)
+        let expected = AppendPreconditions::in_epoch(leader_epoch);
+        self.append_bytes(ProducerCheck::Batch(origin), expected, &header, &mut bytes, append_time)
     }
 
     /// Asks the log to free space if an append of `bytes` failed for lack of it. Returns `true` if a retry may succeed.
@@ -396,15 +384,16 @@ impl Partition {
         if writer.active_size() == 0 {
             return Ok(());
         }
-        let mut result = Roll::new(&mut writer, inner.published.log_end()).run();
+        let mut attempt = Roll::new(&mut writer, inner.published.log_end()).run();
         drop(writer);
-        while matches!(result, Ok(RollOutcome::NeedsSync)) {
+        while matches!(attempt, Ok(RollOutcome::NeedsSync)) {
             inner.flusher.sync_for_roll()?;
-            result =
+            attempt =
                 inner.lock_writer().and_then(|mut writer| Roll::new(&mut writer, inner.published.log_end()).resume());
         }
+        // Even a failed roll may have made records durable, so wake the readers before returning its error.
         inner.published.notify();
-        result?;
+        attempt?;
         if inner.settings.requires_sync() {
             inner.flusher.sync_sealed()?;
         }

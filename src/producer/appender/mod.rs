@@ -35,7 +35,7 @@ impl AppenderBuilder {
     pub(crate) fn new(node: Arc<Node>, partition: TopicPartition) -> Self {
         // Every batch is sent at once, so none needs a timer.
         let producer = ProducerBuilder::new(node).linger(Duration::MAX);
-        Self { producer, partition, start: AppendCondition::Fence }
+        Self { producer, partition, start: AppendCondition::Takeover }
     }
 
     /// Makes the first batch succeed only if the partition ends at `position`. Opening the appender then writes
@@ -88,10 +88,10 @@ impl AppenderBuilder {
         let topic_id = producer.metadata.route(&partition.topic)?.topic_id();
 
         let mut appender = Appender { producer, partition, topic_id, next: start };
-        if start == AppendCondition::Fence {
+        if start == AppendCondition::Takeover {
             // The leader removes this record. Its key makes it valid in a compacted topic.
-            let fence = appender.append(&[Record::tombstone("")])?.wait()?;
-            appender.next = AppendCondition::AfterOwnBatch { offset: fence.offset.plus(1) };
+            let takeover = appender.append(&[Record::tombstone("")])?.wait()?;
+            appender.next = AppendCondition::AfterOwnBatch { offset: takeover.offset.plus(1) };
         }
         Ok(appender)
     }

@@ -455,7 +455,7 @@ fn load_skips_and_reports_corrupt_records() {
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new(b"no position").key(b"\0\x01\0\x01g\0\x06orders\0\0\0\x09")).unwrap();
     let corrupt_offset = partition
-        .append_sealed(&mut batch, AppendOrigin::Coordinator, AppendPreconditions::default())
+        .seal_and_append(&mut batch, AppendOrigin::Coordinator, AppendPreconditions::default())
         .unwrap()
         .offsets
         .start;
