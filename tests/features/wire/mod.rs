@@ -6,6 +6,7 @@ mod bad_input;
 pub(crate) mod client;
 mod connections;
 mod deadlines;
+mod decompression;
 mod failing_disks;
 mod fetch_sessions;
 mod fuzzing;

@@ -11,14 +11,16 @@ use taffrail::record::BatchBuilder;
 use taffrail::testkit::fuzzing::generate_request;
 
 use super::values::{BOMB, INTERNAL_TOPICS, NUMBERS, Values, batch};
-use super::{create_topic, leader, log_in};
-use crate::cli::serve::{call, connect};
-use crate::support::WATCHDOG;
+use super::{create_topic, leader, log_in, lookup_request};
+use crate::cli::serve::{call, connect, receive};
+use crate::support::{WATCHDOG, wait_until};
 use crate::wire::client::Request;
-use crate::wire::{fetch_request, produce_request};
+use crate::wire::{fetch_request, produce_request, produce_result};
 
 /// The number of connections that stay open, with a partial request or unread responses.
 const MAX_ABANDONED: usize = 40;
+/// The number of connections that send a request at once. A decompressed [`BOMB`] for each exceeds the bound on memory.
+const PARALLEL_CONNECTIONS: usize = 28;
 /// `Fetch`, `JoinGroup` and `SyncGroup`, which wait for as long as the client chooses.
 const WAITING_KEYS: [i16; 3] = [1, 11, 14];
 /// The values of the settings that are not numbers.
@@ -130,10 +132,38 @@ impl<'a> Attacker<'a> {
     fn use_topic(&mut self, socket: &mut TcpStream) {
         let timestamp = self.rng.choice(NUMBERS).unwrap().max(0);
         let records = if self.rng.u8(..20) == 0 { BOMB.clone() } else { batch(BatchBuilder::new(), timestamp) };
-        call(socket, &produce_request(None, -1, "tuned", &records));
-        call(socket, &fetch_request("tuned", 0, 0));
-        call(socket, &Request::new(2, 1).i32(-1).partition("tuned", 0).i64(timestamp));
+        for request in record_requests("tuned", &records, timestamp) {
+            call(socket, &request);
+        }
     }
+
+    /// Stores a decompression bomb, and sends each request that handles records on many connections at once.
+    pub(super) fn use_bombs_in_parallel(&self) {
+        let mut socket = log_in(&self.addresses[0], "mallory");
+        create_topic(&mut socket, "bombs");
+        let address = &self.addresses[leader(&mut socket, "bombs")];
+        let mut sockets: Vec<_> = (0..PARALLEL_CONNECTIONS).map(|_| log_in(address, "mallory")).collect();
+        let produce = produce_request(None, -1, "bombs", &BOMB);
+        wait_until("the bomb is stored", || produce_result(call(&mut sockets[0], &produce)).is_ok());
+        for request in record_requests("bombs", &BOMB, 0) {
+            for socket in &mut sockets {
+                socket.write_all(&request.frame()).unwrap();
+            }
+            for socket in &mut sockets {
+                receive(socket);
+            }
+        }
+    }
+}
+
+/// Returns requests that write `records`, read the topic, and look up `timestamp` and the largest timestamp.
+fn record_requests(topic: &str, records: &[u8], timestamp: i64) -> [Request; 4] {
+    [
+        produce_request(None, -1, topic, records),
+        fetch_request(topic, 0, 0),
+        lookup_request(topic, timestamp),
+        lookup_request(topic, -3),
+    ]
 }
 
 /// Checks that the server responds or closes the connection.

@@ -8,7 +8,7 @@ mod values;
 use std::fs::{self, File};
 use std::net::TcpStream;
 use std::thread;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use taffrail::record::BatchBuilder;
 
@@ -60,12 +60,14 @@ fn run(node_count: usize, seed: u64, length: Length) {
     thread::scope(|scope| {
         let attack = scope.spawn(|| {
             let mut attacker = Attacker::new(&servers.addresses, seed, length);
+            attacker.use_bombs_in_parallel();
             attacker.change_every_setting();
             attacker.send_every_request();
         });
         while !attack.is_finished() {
             let started = Instant::now();
             bystander.produce_and_commit(count);
+            bystander.look_up_timestamp();
             bystander.check_active_nodes(node_count);
             count += 1;
             slowest = slowest.max(started.elapsed());
@@ -174,12 +176,15 @@ impl Bystander {
     }
 
     fn produce_and_commit(&mut self, offset: i64) {
-        let now = UNIX_EPOCH.elapsed().unwrap().as_millis().try_into().unwrap();
-        let produce = produce_request(None, -1, "orders", &values::batch(BatchBuilder::new(), now));
+        let produce = produce_request(None, -1, "orders", &values::batch(BatchBuilder::new(), values::now()));
         assert_eq!(produce_result(call(&mut self.leader, &produce)), Ok(offset));
         let group = Request::new(8, 2).string("billing").i32(-1).string("").i64(-1);
         let commit = group.partition("orders", 0).i64(offset).string("");
         assert_eq!(call(&mut self.coordinator, &commit).partition().i16(), 0, "a commit failed");
+    }
+
+    fn look_up_timestamp(&mut self) {
+        assert_eq!(call(&mut self.leader, &lookup_request("orders", 0)).partition().i16(), 0, "a lookup failed");
     }
 
     fn check_active_nodes(&mut self, expected: usize) {
@@ -201,6 +206,10 @@ fn create_topic(socket: &mut TcpStream, name: &str) -> i16 {
     let mut response = call(socket, &request);
     response.skip(8).string();
     response.i16()
+}
+
+fn lookup_request(topic: &str, timestamp: i64) -> Request {
+    Request::new(2, 1).i32(-1).partition(topic, 0).i64(timestamp)
 }
 
 fn active_nodes(socket: &mut TcpStream) -> usize {

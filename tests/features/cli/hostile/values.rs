@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
+use std::time::UNIX_EPOCH;
 
 use fastrand::Rng;
 use taffrail::record::BatchBuilder;
@@ -19,7 +20,7 @@ const ARRAY_BYTES: usize = 6 << 20;
 /// A small batch that decompresses to 60 MiB.
 pub(super) static BOMB: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let mut builder = BatchBuilder::new().compression(Compression::Zstd);
-    builder.push(&Record::new(&vec![0; 60 << 20]).key("k")).unwrap();
+    builder.push(&Record::new(&vec![0; 60 << 20]).key("k").timestamp(Timestamp(now()))).unwrap();
     builder.encode().unwrap().to_vec()
 });
 
@@ -119,6 +120,10 @@ impl FieldValues for Values {
         }
         field.ends_with("_id") || field.ends_with("_epoch") || field == "server_assignor"
     }
+}
+
+pub(super) fn now() -> i64 {
+    UNIX_EPOCH.elapsed().unwrap().as_millis().try_into().unwrap()
 }
 
 pub(super) fn batch(mut builder: BatchBuilder, timestamp: i64) -> Vec<u8> {
