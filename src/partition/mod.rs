@@ -116,7 +116,7 @@ pub(crate) use self::{
     replica::history::CatchUpPoint,
 };
 
-pub(crate) use self::write::decompression_slots::DecompressionSlots;
+pub(crate) use self::write::decompression_slots::{DecompressionSlots, LARGE_SLOTS, SMALL_SLOTS};
 #[cfg(feature = "log")]
 pub(crate) use self::{
     compaction::{CompactionBacklog, DirtyRatio, EarlyRemoval},

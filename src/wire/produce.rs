@@ -30,11 +30,13 @@ use crate::error::{Error, OtherError, Result};
 use crate::log::manager::local_topics::Topic;
 use crate::log::metadata::state_machine::is_internal;
 use crate::log::replica::Replica;
+use crate::partition::DecompressionSlots;
 use crate::protocol::{
     BatchIndexAndErrorMessage, PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceData,
     TopicProduceResponse, decode_acks,
 };
 use crate::record::batches::Batches;
+use crate::record::compression::SMALL_BATCH_BYTES;
 use crate::record::control::TransactionVersion;
 use crate::record::header::BatchHeader;
 use crate::record::rewrite::recompression::Recompression;
@@ -122,6 +124,21 @@ impl AppendLimits for RequestContext {
             self.reserve_state(Item::Segments(options.topic_id, index), SEGMENT_BYTES)?;
         }
         Ok(())
+    }
+
+    async fn decompress<T: Send>(
+        &self,
+        max_bytes: usize,
+        decode: impl Fn(usize) -> Result<T> + Send + Sync,
+    ) -> Result<T> {
+        let small_slot = self.acquire_small_slot().await?;
+        let result = decode(max_bytes.min(SMALL_BATCH_BYTES));
+        drop(small_slot);
+        if !DecompressionSlots::needs_large_slot(max_bytes, &result) {
+            return result;
+        }
+        let _large_slot = self.acquire_large_slot().await?;
+        decode(max_bytes.min(self.config().max_decompressed_bytes()))
     }
 
     fn pause(&self) -> impl Future<Output = ()> + Send {

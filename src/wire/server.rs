@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::connection::{Connection, Shared};
+use super::context::decompression::DecompressionPools;
 use super::context::quotas::QuotaUsage;
 use super::context::user_state::UserState;
 use super::context::{ANONYMOUS, ServerConfig, Session};
@@ -19,7 +20,6 @@ use crate::config::TopicConfig;
 use crate::error::{Error, Result};
 use crate::log::handle::Log;
 use crate::log::node::Node;
-use crate::partition::DecompressionSlots;
 use crate::util::sync::RwLock;
 
 /// The number of requests that may copy or search the log's state at once.
@@ -36,6 +36,7 @@ pub struct Server {
     fetch_sessions: Arc<SessionCache>,
     record_memory: Arc<Pool>,
     scan_permits: Arc<Pool>,
+    decompression: Arc<DecompressionPools>,
     quota_usage: Arc<QuotaUsage>,
     user_state: Arc<UserState>,
     shared: Arc<Shared>,
@@ -100,6 +101,7 @@ impl Server {
             appender: self.appender.clone(),
             record_memory: Arc::clone(&self.record_memory),
             scan_permits: Arc::clone(&self.scan_permits),
+            decompression: Arc::clone(&self.decompression),
             quota_usage: Arc::clone(&self.quota_usage),
             user_state: Arc::clone(&self.user_state),
             throttled_until: Arc::default(),
@@ -245,20 +247,16 @@ impl ServerBuilder {
         }
         config.topic_defaults.validate()?;
         config.topic_defaults = config.topic_defaults.to_defaults()?;
-        // The slots limit the number of batches that are decompressed at once. The server gets its own instead of
-        // sharing the node's. The node validates the batches of its peers on its executor, which must not block on a
-        // slot that a Kafka client holds.
-        let decompression_slots = Arc::new(DecompressionSlots::new(config.max_decompressed_bytes()));
         let executor = Arc::clone(node.scheduler().executor());
         let fetch_sessions = Arc::new(SessionCache::new(node.env(), &executor, node.log_manager().topics()));
-        let appender =
-            LeaderAppender::new(Arc::clone(node.reads()), Arc::clone(node.txn_client()), decompression_slots);
+        let appender = LeaderAppender::new(Arc::clone(node.reads()), Arc::clone(node.txn_client()), Arc::default());
         Ok(Server {
             node,
             appender,
             fetch_sessions,
             record_memory: Pool::new(config.max_buffered_bytes),
             scan_permits: Pool::new(SCAN_PERMITS),
+            decompression: Arc::default(),
             quota_usage: Arc::default(),
             user_state: Arc::new(UserState::new(config.max_state_bytes)),
             shared: Arc::new(Shared::new(&config)),

@@ -66,13 +66,20 @@ pub(crate) trait AppendLimits: Sync {
     /// Fails if the batch must not be appended.
     fn admit(&self, replica: &Replica, batch: &[u8], options: &AppendOptions) -> Result<()>;
 
+    /// Like [`DecompressionSlots::run`], but waits for a slot in the share of the request's user.
+    fn decompress<T: Send>(
+        &self,
+        max_bytes: usize,
+        decode: impl Fn(usize) -> Result<T> + Send + Sync,
+    ) -> impl Future<Output = Result<T>> + Send;
+
     /// Completes when the request may continue after an append.
     fn pause(&self) -> impl Future<Output = ()> + Send;
 }
 
 impl LeaderAppender {
     /// Creates an appender. `decompression_slots` limits how many batches are decompressed at once, across all
-    /// appenders that share it.
+    /// appenders that share it. [`Self::append_request`] uses its [`AppendLimits`] instead.
     pub(crate) const fn new(
         reads: Arc<ReadService>,
         transactions: Arc<TransactionClient>,
@@ -145,10 +152,7 @@ impl LeaderAppender {
             options.recompression,
             &self.decompression_slots,
         )?;
-        if let (Some(leader), Some(stored)) = (replica.cluster(), stored) {
-            leader.cache_batch(appended.ticket(), stored.into());
-        }
-        Ok(acknowledge(replica, &appended, options.acks))
+        Ok(finish_append(replica, &appended, stored, options.acks))
     }
 
     /// Adds the partition to the transaction at the coordinator, then appends the batch (KIP-890).
@@ -192,7 +196,7 @@ impl LeaderAppender {
         let mut unverified = Vec::new();
         let mut immediate_results = Vec::with_capacity(batches.len());
         for (replica, batch, options) in batches {
-            immediate_results.push(self.append_or_defer(replica, batch, options, limits, &mut unverified));
+            immediate_results.push(Self::append_or_defer(replica, batch, options, limits, &mut unverified).await);
             limits.pause().await;
         }
         let mut deferred_results = self.verify_and_append(unverified, version, limits).await.into_iter();
@@ -208,8 +212,7 @@ impl LeaderAppender {
 
     /// Appends one batch of a Kafka client's request. If the batch starts a transaction in its partition, adds it to
     /// `unverified` instead.
-    fn append_or_defer(
-        &self,
+    async fn append_or_defer(
         replica: Arc<Replica>,
         batch: Bytes,
         options: AppendOptions,
@@ -219,7 +222,7 @@ impl LeaderAppender {
         let header = check_encoded(&replica, &batch, &options)?;
         limits.admit(&replica, &batch, &options)?;
         let Some(start) = TransactionStart::of(replica.partition(), &header) else {
-            let attempt = self.append_untrusted(&replica, &batch, &options)?;
+            let attempt = append_within(limits, &replica, &batch, &options).await?;
             return Ok(BatchOutcome::Appended(attempt));
         };
         if unverified.first().is_some_and(|first| first.start.producer != start.producer) {
@@ -246,13 +249,9 @@ impl LeaderAppender {
         let verified = self.transactions.verify_for_append(id, producer, &partitions, version, options.deadline).await;
         let mut results = Vec::with_capacity(batches.len());
         for batch in &batches {
-            let admitted = match &verified {
-                Ok(_guard) => limits.admit(&batch.replica, &batch.batch, &batch.options),
+            let result = match &verified {
+                Ok(_guard) => batch.append_within(limits, version).await,
                 Err(error) => Err(error.clone()),
-            };
-            let result = match admitted {
-                Ok(()) => batch.append(self, version),
-                Err(error) => Err(error),
             };
             results.push(result);
             limits.pause().await;
@@ -278,7 +277,19 @@ struct UnverifiedBatch {
 impl UnverifiedBatch {
     /// Appends the batch after the coordinator has confirmed its transaction.
     fn append(&self, appender: &LeaderAppender, version: TransactionVersion) -> Result<Attempt> {
-        let Self { replica, batch, start: TransactionStart { producer, sequence }, options } = self;
+        self.check(version)?;
+        appender.append_untrusted(&self.replica, &self.batch, &self.options).map_err(retry_if_guard_cleared)
+    }
+
+    /// Like [`Self::append`], for the batch of a Kafka client.
+    async fn append_within(&self, limits: &impl AppendLimits, version: TransactionVersion) -> Result<Attempt> {
+        limits.admit(&self.replica, &self.batch, &self.options)?;
+        self.check(version)?;
+        append_within(limits, &self.replica, &self.batch, &self.options).await.map_err(retry_if_guard_cleared)
+    }
+
+    fn check(&self, version: TransactionVersion) -> Result<()> {
+        let Self { replica, start: TransactionStart { producer, sequence }, options, .. } = self;
         replica.check_leader(options.leader_epoch)?;
         check_replicas(replica, options.acks)?;
         if version != TransactionVersion::V1 && *sequence != Sequence(0) {
@@ -290,14 +301,44 @@ impl UnverifiedBatch {
                 found: *sequence,
             });
         }
-        match appender.append_untrusted(replica, batch, options) {
-            // The verification guard was cleared, either by a transaction marker or when an abandoned attempt dropped
-            // its own guard for the same producer. Return a retriable error, so that the next attempt asks the
-            // coordinator whether the transaction has ended.
-            Err(Error::TransactionAborted) => Err(Error::Other(OtherError::ConcurrentTransactions)),
-            result => result,
-        }
+        Ok(())
     }
+}
+
+fn retry_if_guard_cleared(error: Error) -> Error {
+    match error {
+        // The verification guard was cleared, either by a transaction marker or when an abandoned attempt dropped its
+        // own guard for the same producer. Return a retriable error, so that the next attempt asks the coordinator
+        // whether the transaction has ended.
+        Error::TransactionAborted => Error::Other(OtherError::ConcurrentTransactions),
+        error => error,
+    }
+}
+
+/// Like [`LeaderAppender::append_untrusted`], for the batch of a Kafka client.
+async fn append_within(
+    limits: &impl AppendLimits,
+    replica: &Arc<Replica>,
+    batch: &[u8],
+    options: &AppendOptions,
+) -> Result<Attempt> {
+    let partition = replica.partition();
+    let validator = partition.validator()?;
+    let max_bytes = validator.max_decompressed_bytes();
+    let needs_slot = validator.needs_slot(batch, options.recompression)?;
+    let decode = |limit| validator.validate_within(limit, batch, options.recompression);
+    let checked = if needs_slot { limits.decompress(max_bytes, decode).await? } else { decode(max_bytes)? };
+    let (appended, stored) =
+        partition.append_validated(checked, AppendOrigin::VerifiedClient, options.preconditions())?;
+    Ok(finish_append(replica, &appended, stored, options.acks))
+}
+
+/// Keeps the `stored` batch for the followers, and returns the future for its acknowledgement.
+fn finish_append(replica: &Arc<Replica>, appended: &AppendInfo<'_>, stored: Option<Vec<u8>>, acks: Acks) -> Attempt {
+    if let (Some(leader), Some(stored)) = (replica.cluster(), stored) {
+        leader.cache_batch(appended.ticket(), stored.into());
+    }
+    acknowledge(replica, appended, acks)
 }
 
 /// Passes the append of a batch of `bytes` to the partition's worker.

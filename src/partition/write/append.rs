@@ -161,10 +161,25 @@ impl Partition {
         recompression: Option<Recompression>,
         slots: &DecompressionSlots,
     ) -> Result<(AppendInfo<'_>, Option<Vec<u8>>)> {
+        let validated = self.validator()?.validate(batch, recompression, slots)?;
+        self.append_validated(validated, origin, expected)
+    }
+
+    /// Returns the validator for the first step of [`Self::append_encoded`]. Fails if the partition is not writable.
+    pub(crate) fn validator(&self) -> Result<LogValidator<'_>> {
         let inner = &*self.inner;
         inner.health.check_writable()?;
-        let validator = LogValidator { settings: &inner.settings, clock: &*inner.clock, slots };
-        let ValidatedBatch { header, mut bytes, append_time } = validator.validate(batch, recompression)?;
+        Ok(LogValidator { settings: &inner.settings, clock: &*inner.clock })
+    }
+
+    /// The second step of [`Self::append_encoded`].
+    pub(crate) fn append_validated(
+        &self,
+        batch: ValidatedBatch,
+        origin: AppendOrigin,
+        expected: AppendPreconditions,
+    ) -> Result<(AppendInfo<'_>, Option<Vec<u8>>)> {
+        let ValidatedBatch { header, mut bytes, append_time } = batch;
         if expected.condition == Some(AppendCondition::Takeover) {
             return Ok((self.append_without_records(origin, expected.leader_epoch, &header, append_time)?, None));
         }

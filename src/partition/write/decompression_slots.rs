@@ -1,42 +1,26 @@
 //! Bounds the memory for decompressing the batches of untrusted clients.
 
 use crate::error::{Error, Result};
+use crate::record::compression::SMALL_BATCH_BYTES;
 use crate::util::sync::{Mutex, MutexGuard};
 
-/// The largest decompressed size of a small batch. Kafka's clients stay below it with their default settings.
-const SMALL_BATCH_BYTES: usize = 2 << 20;
-const SMALL_SLOTS: usize = 32;
-const LARGE_SLOTS: usize = 4;
+pub(crate) const SMALL_SLOTS: usize = 32;
+pub(crate) const LARGE_SLOTS: usize = 4;
 
 /// Limits the number of batches that are decompressed at once.
 ///
 /// A batch starts in a slot for small batches. If it turns out to be larger, it leaves that slot and starts again in
 /// one for large batches. Decompression bombs therefore queue among themselves, and not ahead of ordinary batches.
+#[derive(Default)]
 pub(crate) struct DecompressionSlots {
     small: [Mutex<()>; SMALL_SLOTS],
     large: [Mutex<()>; LARGE_SLOTS],
-    /// The largest decompressed size of a large batch, whatever its partition allows.
-    ceiling: usize,
-}
-
-impl Default for DecompressionSlots {
-    fn default() -> Self {
-        Self::new(usize::MAX)
-    }
 }
 
 impl DecompressionSlots {
-    pub(crate) fn new(ceiling: usize) -> Self {
-        Self { small: Default::default(), large: Default::default(), ceiling }
-    }
-
-    /// Returns the initial size of the buffer for a batch that may decompress to `limit` bytes.
-    ///
-    /// A large batch gets a buffer so large that the allocator maps it separately, and unmaps it when it is freed. Only
-    /// the pages that are written use memory. Smaller buffers, up to 32 MiB with glibc, would stay in the heap of each
-    /// thread that has received a decompression bomb.
-    pub(crate) fn buffer_capacity(limit: usize) -> usize {
-        if limit > SMALL_BATCH_BYTES { limit.clamp(33 << 20, 64 << 20) } else { 0 }
+    /// Returns `true` if a batch that may decompress to `max_bytes` must start again after `result` in a small slot.
+    pub(crate) const fn needs_large_slot<T>(max_bytes: usize, result: &Result<T>) -> bool {
+        max_bytes > SMALL_BATCH_BYTES && matches!(result, Err(Error::DecompressedSizeExceeded { .. }))
     }
 
     /// Calls `decode` once or twice, with a limit on the decompressed size of at most `max_bytes`. Blocks while no slot
@@ -44,14 +28,12 @@ impl DecompressionSlots {
     pub(crate) fn run<T>(&self, hash: usize, max_bytes: usize, decode: impl Fn(usize) -> Result<T>) -> Result<T> {
         let small_slot = acquire(&self.small, hash);
         let result = decode(max_bytes.min(SMALL_BATCH_BYTES));
-        let needs_large_slot =
-            max_bytes > SMALL_BATCH_BYTES && matches!(result, Err(Error::DecompressedSizeExceeded { .. }));
-        if !needs_large_slot {
+        if !Self::needs_large_slot(max_bytes, &result) {
             return result;
         }
         drop(small_slot);
         let _large_slot = acquire(&self.large, hash);
-        decode(max_bytes.min(self.ceiling))
+        decode(max_bytes)
     }
 }
 

@@ -10,15 +10,15 @@ use crate::clock::Clock;
 use crate::error::{Error, OtherError, Result};
 use crate::partition::settings::AtomicSettings;
 use crate::record::batches::{Batch, Batches};
+use crate::record::compression::buffer_capacity;
 use crate::record::header::{self, BatchHeader};
 use crate::record::rewrite::recompression::Recompression;
 use crate::types::{Compression, Timestamp};
 
 /// Checks client batches against the record format and a partition's settings.
 pub(crate) struct LogValidator<'a> {
-    pub(crate) settings: &'a AtomicSettings,
-    pub(crate) clock: &'a dyn Clock,
-    pub(crate) slots: &'a DecompressionSlots,
+    pub(super) settings: &'a AtomicSettings,
+    pub(super) clock: &'a dyn Clock,
 }
 
 /// A copy of a client's batch that is ready to be appended.
@@ -39,23 +39,40 @@ struct TimestampRange {
 impl LogValidator<'_> {
     /// Validates a batch, and converts it to the codec of `recompression`, if one is given. As in Kafka, the batch must
     /// be within the size limit before and after the conversion.
-    pub(crate) fn validate(&self, bytes: &[u8], recompression: Option<Recompression>) -> Result<ValidatedBatch> {
-        let header = self.parse_header(bytes)?;
-        let max_bytes = self.settings.max_decompressed_bytes();
-        if header.compression() == Compression::None && recompression.is_none() {
-            return self.validate_within(max_bytes, bytes, None);
+    pub(crate) fn validate(
+        &self,
+        bytes: &[u8],
+        recompression: Option<Recompression>,
+        slots: &DecompressionSlots,
+    ) -> Result<ValidatedBatch> {
+        let max_bytes = self.max_decompressed_bytes();
+        let validate = |limit| self.validate_within(limit, bytes, recompression);
+        if self.needs_slot(bytes, recompression)? {
+            slots.run(bytes.len(), max_bytes, validate)
+        } else {
+            validate(max_bytes)
         }
-        self.slots.run(bytes.len(), max_bytes, |limit| self.validate_within(limit, bytes, recompression))
     }
 
-    /// Implements [`Self::validate`] for records that decompress to at most `limit` bytes.
-    fn validate_within(
+    pub(crate) fn max_decompressed_bytes(&self) -> usize {
+        self.settings.max_decompressed_bytes()
+    }
+
+    /// Returns whether the validation of the batch uses a codec. Fails if its header is invalid.
+    pub(crate) fn needs_slot(&self, bytes: &[u8], recompression: Option<Recompression>) -> Result<bool> {
+        let header = self.parse_header(bytes)?;
+        Ok(header.compression() != Compression::None || recompression.is_some())
+    }
+
+    /// Implements [`Self::validate`] for records that decompress to at most `limit` bytes. The header must have
+    /// passed [`Self::needs_slot`].
+    pub(crate) fn validate_within(
         &self,
         limit: usize,
         bytes: &[u8],
         recompression: Option<Recompression>,
     ) -> Result<ValidatedBatch> {
-        let capacity = DecompressionSlots::buffer_capacity(limit);
+        let capacity = buffer_capacity(limit);
         let batches = Batches::parse_first(Bytes::copy_from_slice(bytes), limit, capacity)?;
         let batch = batches.get(0).ok_or(Error::Internal { reason: "a parsed batch is missing" })?;
         let timestamps = self.check_records(batch)?;

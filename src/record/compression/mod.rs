@@ -141,6 +141,18 @@ impl Compressor {
     }
 }
 
+/// The largest decompressed size of a small batch. Kafka's clients stay below it with their default settings.
+pub(crate) const SMALL_BATCH_BYTES: usize = 2 << 20;
+
+/// Returns the initial size of a short-lived buffer for a batch that may decompress to `limit` bytes.
+///
+/// A large batch gets a buffer so large that the allocator maps it separately, and unmaps it when it is freed. Only
+/// the pages that are written use memory. Smaller buffers, up to 32 MiB with glibc, would stay in the heap of each
+/// thread that has received a decompression bomb.
+pub(crate) fn buffer_capacity(limit: usize) -> usize {
+    if limit > SMALL_BATCH_BYTES { limit.clamp(33 << 20, 64 << 20) } else { 0 }
+}
+
 /// Decompresses `input`, failing if the output exceeds `limit` bytes. The buffer starts with at least `capacity` bytes.
 #[allow(unused_variables, reason = "`capacity` is unused when no codec is enabled")]
 pub(super) fn decompress(

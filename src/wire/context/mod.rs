@@ -1,6 +1,7 @@
 //! The server, client and request state that is passed to a handler.
 
 pub(super) mod audit;
+pub(super) mod decompression;
 mod patterns;
 pub(super) mod quotas;
 mod time_limit;
@@ -12,6 +13,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use self::audit::AuditLimits;
+use self::decompression::DecompressionPools;
 use self::patterns::CachedMatches;
 use self::quotas::{Quota, QuotaType, QuotaUsage};
 use self::time_limit::{DEFAULT_TIMEOUT, MAX_TIMEOUT, TimeLimit};
@@ -74,6 +76,7 @@ pub(super) struct Session {
     pub(super) record_memory: Arc<Pool>,
     /// See [`RequestContext::acquire_scan_permit`].
     pub(super) scan_permits: Arc<Pool>,
+    pub(super) decompression: Arc<DecompressionPools>,
     pub(super) quota_usage: Arc<QuotaUsage>,
     pub(super) user_state: Arc<UserState>,
     /// The [`MonotonicTime`] at which the connection's latest throttle ends.
@@ -194,11 +197,26 @@ impl RequestContext {
     /// Such a request can need far more memory than its size suggests. Fails only at the deadline.
     pub(super) async fn acquire_scan_permit(&self) -> Result<()> {
         if self.scan_permit.get().is_none() {
-            let permit = Reservation::wait_for(&self.session.scan_permits, self.session.user(), 1);
-            let permit = self.executor().timeout_at(self.deadline(), permit).await.ok_or(Error::TimedOut)?;
+            let permit = self.acquire_one(&self.session.scan_permits).await?;
             self.scan_permit.get_or_init(|| permit);
         }
         Ok(())
+    }
+
+    /// Waits until the user may decompress a small batch. See [`DecompressionPools`]. Fails only at the deadline.
+    pub(super) async fn acquire_small_slot(&self) -> Result<Reservation> {
+        self.acquire_one(&self.session.decompression.small).await
+    }
+
+    /// Like [`Self::acquire_small_slot`], for a batch of any size.
+    pub(super) async fn acquire_large_slot(&self) -> Result<Reservation> {
+        self.check_deadline()?;
+        self.acquire_one(&self.session.decompression.large).await
+    }
+
+    async fn acquire_one(&self, pool: &Arc<Pool>) -> Result<Reservation> {
+        let reservation = Reservation::wait_for(pool, self.session.user(), 1);
+        self.executor().timeout_at(self.deadline(), reservation).await.ok_or(Error::TimedOut)
     }
 
     /// Fails unless the user has room for `item`, and for it to grow by `growth` bytes.
