@@ -1,6 +1,10 @@
 //! Handles `ListOffsets`, `OffsetForLeaderEpoch` and `DeleteRecords`.
 
+#[cfg(feature = "tiering")]
+use std::future::poll_fn;
 use std::sync::Arc;
+#[cfg(feature = "tiering")]
+use std::task::Poll;
 
 use super::codes;
 use super::context::RequestContext;
@@ -88,26 +92,51 @@ async fn look_up(
     queries: &[PartitionQuery<i64>],
     isolation: IsolationLevel,
 ) -> Vec<Result<Option<OffsetAndTimestamp>>> {
-    // A lookup that depends on the end of the log succeeds only if the leader's end offsets are up to date.
-    let source = |timestamp| match timestamp {
+    let reads = context.node().reads();
+    let mut results = Vec::with_capacity(queries.len());
+    for query in queries {
+        let result = match query.spec {
+            MAX_TIMESTAMP => find_max_timestamp(context, *query, isolation).await,
+            _ => find_local(context, *query, isolation).await,
+        };
+        results.push(result);
+    }
+    reads.confirm_lookups(queries, &mut results, lookup_source).await;
+    #[cfg(feature = "tiering")]
+    let results = {
+        let start_search = |partition, timestamp, local: &Option<OffsetAndTimestamp>| -> Option<RemoteSearch> {
+            let search = remote_search(partition, timestamp, *local)?;
+            Some(Box::pin(poll_in_slots(context.clone(), search)))
+        };
+        reads.search_remote(queries, results, start_search, Some).await
+    };
+    results
+}
+
+const fn lookup_source(timestamp: i64) -> LookupSource {
+    match timestamp {
         EARLIEST_TIMESTAMP | EARLIEST_LOCAL_TIMESTAMP => LookupSource::Start,
         LATEST_TIMESTAMP | LATEST_TIERED_TIMESTAMP => LookupSource::End,
         _ => LookupSource::Records,
+    }
+}
+
+/// Looks up an offset on the connection's thread. The node's own work needs its few threads for scans.
+async fn find_local(
+    context: &RequestContext,
+    query: PartitionQuery<i64>,
+    isolation: IsolationLevel,
+) -> Result<Option<OffsetAndTimestamp>> {
+    context.yield_if_due().await;
+    let source = lookup_source(query.spec);
+    let _slot = match source {
+        LookupSource::Records => Some(context.acquire_large_slot().await?),
+        LookupSource::Start | LookupSource::End => None,
     };
-    // The searches can run on another thread, which continues after the request has timed out.
-    let time_limit = Arc::clone(&context.time_limit);
-    let clock = Arc::clone(context.node().clock());
-    let find = move |partition: &Partition, timestamp| {
-        time_limit.check(clock.monotonic())?;
-        find_offset(partition, timestamp, isolation)
-    };
-    let results = context.node().reads().look_up(queries, source, find).await;
-    #[cfg(feature = "tiering")]
-    let results = {
-        let start_search = |partition, timestamp, local: &_| remote_search(partition, timestamp, *local);
-        context.node().reads().search_remote(queries, results, start_search, Some).await
-    };
-    results
+    query.read(context.node().reads().topics(), |leader| {
+        source.check_available(leader)?;
+        find_offset(leader.partition(), query.spec, isolation)
+    })
 }
 
 fn find_offset(partition: &Partition, timestamp: i64, isolation: IsolationLevel) -> Result<Option<OffsetAndTimestamp>> {
@@ -117,7 +146,6 @@ fn find_offset(partition: &Partition, timestamp: i64, isolation: IsolationLevel)
         EARLIEST_LOCAL_TIMESTAMP => state.local_log_start,
         LATEST_TIMESTAMP if isolation == IsolationLevel::ReadCommitted => state.last_stable.max(state.log_start),
         LATEST_TIMESTAMP => state.high_watermark.max(state.log_start),
-        MAX_TIMESTAMP => return find_max_timestamp(partition, isolation),
         LATEST_TIERED_TIMESTAMP => match partition.tiered_offset() {
             Some(end) if end > state.log_start => Offset(end.0 - 1),
             _ => return Ok(None),
@@ -130,15 +158,20 @@ fn find_offset(partition: &Partition, timestamp: i64, isolation: IsolationLevel)
 }
 
 /// Finds the first visible record with the largest timestamp in the segments.
-fn find_max_timestamp(partition: &Partition, isolation: IsolationLevel) -> Result<Option<OffsetAndTimestamp>> {
+async fn find_max_timestamp(
+    context: &RequestContext,
+    query: PartitionQuery<i64>,
+    isolation: IsolationLevel,
+) -> Result<Option<OffsetAndTimestamp>> {
     let mut search = MaxTimestampSearch::at_least(Timestamp(0));
     while let Some(target) = search.next_target() {
-        search.record(target, partition.offset_for_timestamp_with(target, isolation)?);
+        let found = find_local(context, PartitionQuery { spec: target.0, ..query }, isolation).await?;
+        search.record(target, found);
     }
     Ok(search.best)
 }
 
-/// Starts the search for a remote record that takes precedence over `local`, the result of [`find_offset`].
+/// Starts the search for a remote record that takes precedence over `local`, the result from the segments.
 #[cfg(feature = "tiering")]
 fn remote_search(partition: Partition, timestamp: i64, local: Option<OffsetAndTimestamp>) -> Option<RemoteSearch> {
     match timestamp {
@@ -148,6 +181,22 @@ fn remote_search(partition: Partition, timestamp: i64, local: Option<OffsetAndTi
         }
         0.. => Some(Box::pin(async move { partition.search_remote(Timestamp(timestamp)).await })),
         _ => None,
+    }
+}
+
+/// Holds a decompression slot during each poll of `search`, but not while it waits for a download.
+#[cfg(feature = "tiering")]
+async fn poll_in_slots(context: RequestContext, mut search: RemoteSearch) -> Result<Option<OffsetAndTimestamp>> {
+    loop {
+        let mut slot = Some(context.acquire_large_slot().await?);
+        let step = poll_fn(|task| {
+            // Without a slot, this is the poll after a wake-up.
+            let Some(_slot) = slot.take() else { return Poll::Ready(None) };
+            search.as_mut().poll(task).map(Some)
+        });
+        if let Some(result) = step.await {
+            return result;
+        }
     }
 }
 

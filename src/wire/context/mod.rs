@@ -118,7 +118,7 @@ pub(super) struct RequestContext {
     pub(super) version: i16,
     pub(super) client_id: String,
     pub(super) started_at: MonotonicTime,
-    pub(super) time_limit: Arc<TimeLimit>,
+    time_limit: Arc<TimeLimit>,
     scan_permit: Arc<OnceLock<Reservation>>,
 }
 

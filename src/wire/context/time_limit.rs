@@ -15,7 +15,7 @@ pub(super) const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 const TIME_SLICE: Duration = Duration::from_millis(10);
 
 /// The deadline of a request, and the end of its current time slice.
-pub(in crate::wire) struct TimeLimit {
+pub(super) struct TimeLimit {
     pub(super) deadline: MonotonicTime,
     slice_end: AtomicU64,
 }
@@ -25,7 +25,7 @@ impl TimeLimit {
         Self { deadline: started_at.after(timeout), slice_end: AtomicU64::new(started_at.after(TIME_SLICE).0) }
     }
 
-    pub(in crate::wire) fn check(&self, now: MonotonicTime) -> Result<()> {
+    pub(super) fn check(&self, now: MonotonicTime) -> Result<()> {
         if now < self.deadline { Ok(()) } else { Err(Error::TimedOut) }
     }
 

@@ -96,6 +96,17 @@ pub(crate) enum LookupSource {
     Records,
 }
 
+impl LookupSource {
+    /// Fails if the result depends on the end of the log, and the high watermark of `leader` may be out of date.
+    pub(crate) fn check_available(self, leader: &Replica) -> Result<()> {
+        if self == Self::Start {
+            return Ok(());
+        }
+        mutants::inject!(CLUSTER_LATEST_GOES_BACKWARDS, return Ok(()));
+        leader.check_offsets_available()
+    }
+}
+
 /// The position to fetch from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FetchSpec {
@@ -151,33 +162,14 @@ impl ReadService {
         queries: &[PartitionQuery<OffsetSpec>],
         isolation: IsolationLevel,
     ) -> Vec<Result<Offset>> {
-        let find = move |partition: &Partition, spec| find_offset(partition, spec, isolation);
         let source = |spec| match spec {
             OffsetSpec::Earliest | OffsetSpec::PendingUpload | OffsetSpec::StartUpload => LookupSource::Start,
             OffsetSpec::Latest => LookupSource::End,
             OffsetSpec::Time(_) => LookupSource::Records,
         };
-        let results = self.look_up(queries, source, find).await;
-        #[cfg(feature = "tiering")]
-        let results = self.search_remote_offsets(queries, results).await;
-        results
-    }
-
-    /// Calls `find` with the local leader of each query. A query that depends on the end of the log fails unless the
-    /// leader's high watermark is known to be up to date.
-    pub(crate) async fn look_up<T: Copy + Send + Sync + 'static, R: Send + 'static>(
-        &self,
-        queries: &[PartitionQuery<T>],
-        source: fn(T) -> LookupSource,
-        find: impl Fn(&Partition, T) -> Result<R> + Send + 'static,
-    ) -> Vec<Result<R>> {
-        let depends_on_end = move |spec| source(spec) != LookupSource::Start;
-        let look_up = move |replica: &Replica, spec| {
-            if depends_on_end(spec) {
-                mutants::inject!(CLUSTER_LATEST_GOES_BACKWARDS, return find(replica.partition(), spec));
-                replica.check_offsets_available()?;
-            }
-            find(replica.partition(), spec)
+        let look_up = move |replica: &Replica, spec: OffsetSpec| {
+            source(spec).check_available(replica)?;
+            find_offset(replica.partition(), spec, isolation)
         };
         let mut results = if queries.iter().any(|query| source(query.spec) == LookupSource::Records) {
             self.read_each(queries, look_up).await
@@ -185,9 +177,21 @@ impl ReadService {
             // These offsets are in memory, so they need not wait for the searches of other clients.
             queries.iter().map(|query| query.read(&self.topics, |replica| look_up(replica, query.spec))).collect()
         };
-        mutants::inject!(CLUSTER_LATEST_FROM_STALE_LEADER, return results);
-        self.confirm(queries, &mut results, |spec, _| depends_on_end(*spec)).await;
+        self.confirm_lookups(queries, &mut results, source).await;
+        #[cfg(feature = "tiering")]
+        let results = self.search_remote_offsets(queries, results).await;
         results
+    }
+
+    /// Replaces each result that depends on the end of the log with an error, unless this node was still the leader.
+    pub(crate) async fn confirm_lookups<T: Copy + Sync, R: Send>(
+        &self,
+        queries: &[PartitionQuery<T>],
+        results: &mut [Result<R>],
+        source: fn(T) -> LookupSource,
+    ) {
+        mutants::inject!(CLUSTER_LATEST_FROM_STALE_LEADER, return);
+        self.confirm(queries, results, |spec, _| source(*spec) != LookupSource::Start).await;
     }
 
     /// Fails unless the local leader's high watermark covers everything that was committed before this call.

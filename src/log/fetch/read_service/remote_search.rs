@@ -10,13 +10,13 @@ use crate::types::Offset;
 pub(crate) type RemoteSearch = BoxFuture<'static, Result<Option<OffsetAndTimestamp>>>;
 
 impl ReadService {
-    /// Replaces each result of [`Self::look_up`] for which a search finds a remote record. `start_search` returns
+    /// Replaces each result of a local lookup for which a search finds a remote record. `start_search` returns
     /// `None` if a query needs none. The searches run concurrently, and occupy no thread while they wait.
     pub(crate) async fn search_remote<T: Copy + Sync, R: Send>(
         &self,
         queries: &[PartitionQuery<T>],
         mut results: Vec<Result<R>>,
-        start_search: fn(Partition, T, &R) -> Option<RemoteSearch>,
+        start_search: impl Fn(Partition, T, &R) -> Option<RemoteSearch> + Send,
         to_result: fn(OffsetAndTimestamp) -> R,
     ) -> Vec<Result<R>> {
         let mut searches = Vec::new();
