@@ -108,10 +108,35 @@ impl Batches {
         header: BatchHeader,
         max_decompressed_bytes: usize,
     ) -> std::result::Result<(), BatchError> {
+        self.push_with_capacity(start, header, max_decompressed_bytes, /* capacity */ 0)
+    }
+
+    /// Like [`push`](Self::push), but the memory of a large batch returns to the operating system when it is dropped.
+    pub(crate) fn push_short_lived(
+        &mut self,
+        start: usize,
+        header: BatchHeader,
+        limit: usize,
+    ) -> std::result::Result<(), BatchError> {
+        match self.push(start, header, limit.min(compression::SMALL_BATCH_BYTES)) {
+            Err(BatchError::DecompressedSizeExceeded { .. }) if limit > compression::SMALL_BATCH_BYTES => {
+                self.push_with_capacity(start, header, limit, compression::buffer_capacity(limit))
+            }
+            result => result,
+        }
+    }
+
+    #[inline]
+    fn push_with_capacity(
+        &mut self,
+        start: usize,
+        header: BatchHeader,
+        max_decompressed_bytes: usize,
+        capacity: usize,
+    ) -> std::result::Result<(), BatchError> {
         let batch = batch_slice(&self.bytes, start, &header)?;
         verify_checksum(batch, &header)?;
-        let decompressed =
-            validate_payload(&header, &batch[HEADER_BYTES..], max_decompressed_bytes, /* capacity */ 0)?;
+        let decompressed = validate_payload(&header, &batch[HEADER_BYTES..], max_decompressed_bytes, capacity)?;
         self.size_bytes += batch.len();
         self.decompressed_bytes += decompressed.as_ref().map_or(0, Bytes::len);
         self.entries.push(BatchEntry { header, start, detached_records: decompressed });

@@ -230,7 +230,7 @@ impl OffsetSearch<'_> {
             return Ok(Ok(header));
         }
         let bytes = Bytes::copy_from_slice(scan.peek_bytes(header.size())?);
-        match Batches::new(bytes).push(0, header, self.log.max_decompressed_bytes()) {
+        match Batches::new(bytes).push_short_lived(0, header, self.log.max_decompressed_bytes()) {
             Err(BatchError::Corrupt(reason)) => Ok(Err(reason)),
             // A batch that cannot be decompressed is not corrupt. The read reports that error.
             _ => Ok(Ok(header)),

@@ -366,6 +366,10 @@ impl BatchCollector<'_> {
             Decoding::Records => {
                 self.batches.push(start, header, self.log.max_decompressed_bytes()).map_err(StopReason::Rejected)?;
             }
+            Decoding::ShortLivedRecords => {
+                let limit = self.log.max_decompressed_bytes();
+                self.batches.push_short_lived(start, header, limit).map_err(StopReason::Rejected)?;
+            }
             Decoding::ChecksumOnly => self.batches.push_undecoded(start, header)?,
         }
         self.next_offset = header.next_offset();

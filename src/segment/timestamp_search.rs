@@ -40,7 +40,8 @@ impl TimestampSearch<'_> {
                 HeaderSearch::NotFound => break,
             };
             let search = OffsetSearch { log: self.log, indexes: self.indexes };
-            let fetched = search.read(candidate, /* max_bytes: one batch */ 1, bounds, Decoding::Records)?;
+            let fetched =
+                search.read(candidate, /* max_bytes: one batch */ 1, bounds, Decoding::ShortLivedRecords)?;
             for batch in &fetched.batches {
                 for record in batch.records() {
                     if let Some(record_timestamp) = record.timestamp()

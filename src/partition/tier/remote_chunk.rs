@@ -119,7 +119,7 @@ impl RemoteChunk {
         {
             if header.max_timestamp() >= Some(target) {
                 let mut batches = Batches::new(self.bytes.clone());
-                if let Err(error) = batches.push(position, header, max_decompressed_bytes) {
+                if let Err(error) = batches.push_short_lived(position, header, max_decompressed_bytes) {
                     return Err(error.into_error(|reason| self.corrupt_batch(header.base_offset(), reason)));
                 }
                 for record in batches.iter().flat_map(|batch| batch.records()) {
