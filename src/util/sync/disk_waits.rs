@@ -14,8 +14,19 @@ use std::time::Duration;
 
 use crate::util::collections::SortedMap;
 
-/// The type that a mutex guards. Unrelated mutexes share small types, so for those it is the file that locks it.
-type LockClass = &'static str;
+/// The mutexes that count as one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum LockClass {
+    GuardedType(&'static str),
+    /// Used for small types, which unrelated mutexes share.
+    LockingFile(&'static str),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Cause {
+    Mutex(LockClass),
+    DiskCall,
+}
 
 thread_local! {
     static IS_RECORDING: Cell<bool> = const { Cell::new(false) };
@@ -27,10 +38,10 @@ struct Recording {
     thread: Thread,
     held_during_disk_calls: SortedMap<LockClass, Backtrace>,
     /// The first backtrace of each kind of wait.
-    waits: SortedMap<&'static str, Backtrace>,
+    waits: SortedMap<Cause, Backtrace>,
 }
 
-/// The thread that would run the current code if the node had background threads.
+/// The thread that would run the current code in production.
 #[derive(Default)]
 struct Thread {
     is_shared: bool,
@@ -38,7 +49,7 @@ struct Thread {
 }
 
 impl Recording {
-    fn on_wait(&mut self, cause: &'static str) {
+    fn on_wait(&mut self, cause: Cause) {
         // Waiting for a mutex that is held during a disk call is as slow as the call.
         for &class in &self.thread.held {
             self.held_during_disk_calls.entry(class).or_insert_with(Backtrace::force_capture);
@@ -53,17 +64,20 @@ fn record<T>(change: impl FnOnce(&mut Recording) -> T) -> Option<T> {
     if IS_RECORDING.get() { Some(RECORDING.with_borrow_mut(change)) } else { None }
 }
 
-/// Describes the waits that `workload` can cause on nodes without background threads. Runs it twice, because the first
-/// run shows which mutexes are held during disk calls.
+/// Describes the waits that `workload` could cause in production. It must run its nodes on the calling thread, which
+/// stands in for their background threads. It runs twice: the first run shows which mutexes are held during disk calls.
 pub fn find_disk_waits(workload: impl Fn()) -> Vec<String> {
     IS_RECORDING.set(true);
     workload();
     workload();
     IS_RECORDING.set(false);
     let Recording { waits, held_during_disk_calls, .. } = RECORDING.take();
-    let describe = |(cause, wait): (LockClass, Backtrace)| match held_during_disk_calls.get(&cause) {
-        Some(call) => format!("a wait for {cause}:\n{wait}which is held here:\n{call}"),
-        None => format!("a wait for {cause}:\n{wait}"),
+    let describe = |(cause, wait): (Cause, Backtrace)| match cause {
+        Cause::DiskCall => format!("a wait for the disk:\n{wait}"),
+        Cause::Mutex(class) => {
+            let (LockClass::GuardedType(name) | LockClass::LockingFile(name)) = class;
+            format!("a wait for {name}:\n{wait}which is held here:\n{}", held_during_disk_calls[&class])
+        }
     };
     waits.into_iter().map(describe).collect()
 }
@@ -73,7 +87,7 @@ pub(crate) fn forbid<T>(work: impl FnOnce() -> T) -> T {
     run_as(Thread { is_shared: true, held: Vec::new() }, work)
 }
 
-/// Runs work that has a thread to itself if the node has background threads.
+/// Runs work that has a thread to itself in production.
 pub(crate) fn allow<T>(work: impl FnOnce() -> T) -> T {
     run_as(Thread::default(), work)
 }
@@ -88,7 +102,7 @@ fn run_as<T>(thread: Thread, work: impl FnOnce() -> T) -> T {
 }
 
 pub(crate) fn on_disk_call() {
-    record(|recording| recording.on_wait("the disk"));
+    record(|recording| recording.on_wait(Cause::DiskCall));
 }
 
 #[derive(Debug, Default)]
@@ -111,7 +125,11 @@ impl<T> Mutex<T> {
 
     #[track_caller]
     fn class() -> LockClass {
-        if size_of::<T>() <= 16 { Location::caller().file() } else { type_name::<T>() }
+        if size_of::<T>() <= 16 {
+            LockClass::LockingFile(Location::caller().file())
+        } else {
+            LockClass::GuardedType(type_name::<T>())
+        }
     }
 }
 
@@ -146,7 +164,7 @@ impl Held {
     fn after_wait(class: LockClass) -> Option<Self> {
         let can_wait_for_disk = record(|recording| recording.held_during_disk_calls.contains_key(&class))?;
         if can_wait_for_disk {
-            record(|recording| recording.on_wait(class));
+            record(|recording| recording.on_wait(Cause::Mutex(class)));
         }
         Self::new(class)
     }
