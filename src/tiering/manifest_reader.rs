@@ -130,7 +130,9 @@ impl ManifestReader {
         while offset < offsets.end.min(self.manifest.end) {
             let object = self.object_at(offset)?;
             let key = self.prefix.data_key(object.id);
-            if keys.last() < Some(&key) {
+            let is_beyond_listing = keys.last() < Some(&key);
+            if is_beyond_listing {
+                // A listing starts after the given key, so pass one that sorts just before this one.
                 keys = self.bucket.list(&self.prefix.to_string(), key.strip_suffix("data"))?;
             }
             if keys.binary_search(&key).is_err() {

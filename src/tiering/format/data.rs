@@ -58,17 +58,19 @@ impl ScannedObject {
     /// Returns `None` unless `bytes` are the intact object `id`.
     pub(crate) fn parse(prefix: PartitionPrefix, id: ObjectId, bytes: &Bytes, now: Timestamp) -> Option<Self> {
         // The index and the snapshot each have a header of this size, which starts with four magic bytes.
-        let frame = ProducerSnapshot(Vec::new()).encode(&prefix.data_key(id));
+        let empty_frame = ProducerSnapshot(Vec::new()).encode(&prefix.data_key(id));
+        let frame_header_len = empty_frame.len();
+        let magic = &empty_frame[..4];
         let mut headers = Vec::new();
         let mut trailer = &bytes[..];
-        while !trailer.starts_with(&frame[..4]) {
+        while !trailer.starts_with(magic) {
             let header = BatchHeader::parse(trailer).ok()?;
             trailer = trailer.get(usize::try_from(header.size()).ok()?..)?;
             headers.push(header);
         }
-        let mut reader = FieldReader::new(trailer.get(frame.len()..)?);
+        let mut reader = FieldReader::new(trailer.get(frame_header_len..)?);
         let index = ObjectIndex::read(&mut reader).ok()?;
-        let producers = ProducerSnapshot(reader.remaining().get(frame.len()..)?.to_vec());
+        let producers = ProducerSnapshot(reader.remaining().get(frame_header_len..)?.to_vec());
         for chunk in &index.chunks {
             let range = usize::try_from(chunk.bytes.start).ok()?..usize::try_from(chunk.bytes.end).ok()?;
             if crc_fast::crc32_iscsi(bytes.get(range)?) != chunk.checksum {

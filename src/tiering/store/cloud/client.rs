@@ -64,7 +64,7 @@ impl Client {
         Ok(bytes.into())
     }
 
-    /// Repeats a throttled write. The log's own retry would start with the earlier write that has caused the rejection.
+    /// Repeats a throttled write. The log would repeat its whole sequence of writes, and be throttled again.
     pub(super) async fn put(
         self,
         key: String,
@@ -90,15 +90,15 @@ impl Client {
         let timeouts = 1 + payload.content_length() / UPLOAD_BYTES_PER_TIMEOUT;
         let limit = self.timeout.saturating_mul(u32::try_from(timeouts).unwrap_or(u32::MAX));
         let result = timeout(limit, self.store.put_opts(&path, payload, mode.into())).await?;
-        match (result.map_err(Failure::from), condition) {
-            (Ok(written), _) => {
+        match result.map_err(Failure::from) {
+            Ok(written) => {
                 Ok(PutOutcome::Written(encode_version(written.e_tag.as_deref(), written.version.as_deref())))
             }
-            (Err(Failure::Conflict), PutCondition::IfAbsent)
-            | (Err(Failure::Conflict | Failure::NoObject), PutCondition::IfVersion(_)) => {
+            Err(Failure::Conflict) if *condition != PutCondition::Always => Ok(PutOutcome::ConditionFailed),
+            Err(Failure::NoObject) if matches!(condition, PutCondition::IfVersion(_)) => {
                 Ok(PutOutcome::ConditionFailed)
             }
-            (Err(failure), _) => Err(failure),
+            Err(failure) => Err(failure),
         }
     }
 
