@@ -108,6 +108,7 @@ impl PartitionCopy {
             self.segments.retain(|base, copy| {
                 let is_local = wanted.binary_search_by_key(base, |segment| segment.base_offset).is_ok();
                 let is_evicted = self.omitted.start < copy.end_offset && copy.end_offset <= self.omitted.end;
+                // Keeping the copy of an evicted segment saves its download.
                 is_local || (is_evicted && !staging.options.local_only)
             });
             if !staging.options.local_only {
@@ -272,8 +273,7 @@ impl PartitionCopy {
             // If the link cannot be created, the segment is copied instead.
             is_linked = dir.storage.link(path, &dir.staged_path(copy.staged)).is_ok();
         }
-        let last_batch =
-            IndexEntry { offset: Offset(copy.end_offset.0.saturating_sub(1)), position: copy.last_batch_position };
+        let last_batch = IndexEntry { offset: copy.end_offset.saturating_sub(1), position: copy.last_batch_position };
         let (from, hint) = match self.next_comparison {
             // Equal bytes can still be corrupt, for example in a hard link, so the compared batches are verified too.
             Comparison::WholeSegment => (base, None),

@@ -30,12 +30,10 @@ impl RemoteCopy<'_, '_> {
     pub(super) fn run(mut self) -> Result<Offset> {
         let Range { mut start, end } = self.remote.offsets;
         self.remove_outdated()?;
-        loop {
-            match self.fill_gaps(start..end) {
-                Ok(()) => break,
-                Err(Error::LogChanged { offset: log_start }) => start = log_start.min(end),
-                Err(error) => return Err(error),
-            }
+        while let Err(error) = self.fill_gaps(start..end) {
+            let Error::LogChanged { offset: new_log_start } = error else { return Err(error) };
+            // Retention has deleted the next records from the store.
+            start = new_log_start.min(end);
         }
         let first_local = self.first_local_base();
         self.segments.retain(|base, copy| *base >= first_local || copy.end_offset > start);

@@ -84,22 +84,23 @@ impl<'a> Staging<'a> {
     }
 
     pub(super) fn flush(&mut self) -> Result<()> {
-        if self.failure.is_none() && !self.buffer.is_empty() {
-            let Destination { file_number, position } = self.destination;
-            let written = self.dir.modify(&self.dir.staged_path(file_number), &|file| {
-                // The staged file may be a hard link to a segment of the log, which must not be changed.
-                file.unshare()?;
-                file.write(position, &[IoSlice::new(&self.buffer)])
-            });
-            self.failure = written.err();
-            self.progress.copied_bytes += self.buffer.len() as u64;
-            self.buffer.clear();
-            self.notify();
+        if let Some(error) = &self.failure {
+            return Err(error.clone());
         }
-        match &self.failure {
-            Some(error) => Err(error.clone()),
-            None => Ok(()),
+        if self.buffer.is_empty() {
+            return Ok(());
         }
+        let Destination { file_number, position } = self.destination;
+        let written = self.dir.modify(&self.dir.staged_path(file_number), &|file| {
+            // The staged file may be a hard link to a segment of the log, which must not be changed.
+            file.unshare()?;
+            file.write(position, &[IoSlice::new(&self.buffer)])
+        });
+        self.failure = written.clone().err();
+        self.progress.copied_bytes += self.buffer.len() as u64;
+        self.buffer.clear();
+        self.notify();
+        written
     }
 
     /// Calls the progress callback. Repeated passes over the partitions do not reset the reported `partitions_done`.

@@ -30,8 +30,7 @@ use crate::util::collections::SortedMap;
 /// The state of all groups and transactional ids.
 #[derive(Default)]
 pub(super) struct Coordinators {
-    /// The partitions of the offsets topic.
-    groups: Vec<OffsetsPartition>,
+    offsets_partitions: Vec<OffsetsPartition>,
     transactions: SortedMap<String, TransactionMetadata>,
     /// Maps the current and the previous producer id of each transactional id to that transactional id.
     ids: SortedMap<ProducerId, String>,
@@ -50,7 +49,7 @@ impl Coordinators {
         for source in partitions {
             if topic.name == OFFSETS_TOPIC {
                 let (loaded, open_transactions) = replay(topic, source)?;
-                self.groups.push(OffsetsPartition { name: source.name.clone(), loaded, open_transactions });
+                self.offsets_partitions.push(OffsetsPartition { name: source.name.clone(), loaded, open_transactions });
                 continue;
             }
             let (loaded, _) = replay::<TransactionCoordinatorShard>(topic, source)?;
@@ -106,7 +105,7 @@ impl Coordinators {
     ///
     /// `exported` returns a topic if it is being exported. Offsets of other topics are omitted. The id of each group
     /// that has an exported offset is added to `groups`.
-    pub(super) fn offset_records<'a>(
+    pub(super) fn take_offset_records<'a>(
         &mut self,
         count: u32,
         exported: &dyn Fn(&str) -> Option<&'a TopicImage>,
@@ -115,7 +114,7 @@ impl Coordinators {
         groups: &mut Vec<String>,
     ) -> Result<Vec<Vec<CoordinatorRecord>>> {
         let mut partitions = vec![Vec::new(); count as usize];
-        for OffsetsPartition { name, loaded, open_transactions } in std::mem::take(&mut self.groups) {
+        for OffsetsPartition { name, loaded, open_transactions } in std::mem::take(&mut self.offsets_partitions) {
             let LoadedShard { mut shard, end_offset, .. } = loaded;
             for producer in open_transactions {
                 shard.end_transaction(end_offset, producer, self.transaction_result(producer, &name));

@@ -348,7 +348,7 @@ impl<'a> Export<'a> {
             let records = if topic.name == STATE_TOPIC {
                 coordinators.transaction_records(count, now, &mut maxima)
             } else {
-                coordinators.offset_records(count, &exported, now, &mut maxima, &mut report.groups)?
+                coordinators.take_offset_records(count, &exported, now, &mut maxima, &mut report.groups)?
             };
             state_topics.push((topic, records));
         }

@@ -53,10 +53,9 @@ impl<'a> Target<'a> {
         // An older Kafka version can have both files. `SNAPSHOT_FILE` then lists only the voters, so the legacy file is
         // used.
         for path in [directory.join(KAFKA_METADATA_DIR).join(SNAPSHOT_FILE), directory.join(LEGACY_SNAPSHOT_FILE)] {
-            if !file_exists(storage, &path)? {
-                continue;
-            }
-            if let Some(found) = Snapshot::read(storage, &path)? {
+            if file_exists(storage, &path)?
+                && let Some(found) = Snapshot::read(storage, &path)?
+            {
                 snapshot = Some(found);
             }
         }
@@ -94,6 +93,7 @@ impl<'a> Target<'a> {
         let path = self.directory.join(name.to_string());
         let is_taken = self.storage.list(&path).is_ok();
         if is_taken {
+            // This fails if the name differs only in case from that of another partition.
             DirectoryNames::read(self.storage, self.directory)?.insert(&name.to_string())?;
         }
         self.storage.create_directory(&path).map_err(|error| Error::io("create", &path, error))?;
@@ -171,9 +171,7 @@ impl Snapshot {
             if batch.control() == Some(ControlRecord::SnapshotFooter) {
                 snapshot.footer = batch.bytes().to_vec();
             } else if !has_reached_earlier_export {
-                if !is_control {
-                    has_metadata = true;
-                }
+                has_metadata |= !is_control;
                 snapshot.batches.extend_from_slice(batch.bytes());
                 snapshot.next_offset = batch.header().next_offset();
             }

@@ -67,9 +67,11 @@ impl BrokerMetadata {
         let first = segments.iter().rposition(|(base, _)| *base <= replay.next_offset).unwrap_or(0);
         for (index, (base, path)) in segments.iter().enumerate().skip(first) {
             replay.check_no_gap(path, *base)?;
-            let is_last = index + 1 == segments.len();
-            let may_be_torn = is_last && !was_clean;
-            replay.read_segment(storage, path, *base, may_be_torn)?;
+            let is_complete = for_each_batch(storage, path, *base, &mut |batch| replay.apply_log_batch(path, batch))?;
+            let may_be_torn = index + 1 == segments.len() && !was_clean;
+            if !is_complete && !may_be_torn {
+                return Err(corrupt(path, "the last batch is incomplete"));
+            }
         }
         // Discard the changes of a metadata transaction that has not ended.
         Ok(replay.before_transaction.unwrap_or(replay.metadata))
@@ -118,14 +120,11 @@ impl Replay {
         if has_footer && is_complete { Ok(()) } else { Err(corrupt(path, "the metadata snapshot is incomplete")) }
     }
 
-    fn read_segment(&mut self, storage: &dyn Storage, path: &Path, base: Offset, may_be_torn: bool) -> Result<()> {
-        let is_complete = for_each_batch(storage, path, base, &mut |batch| {
-            self.check_no_gap(path, batch.header().base_offset())?;
-            self.apply_batch(path, batch)?;
-            self.next_offset = self.next_offset.max(batch.header().next_offset());
-            Ok(())
-        })?;
-        if may_be_torn || is_complete { Ok(()) } else { Err(corrupt(path, "the last batch is incomplete")) }
+    fn apply_log_batch(&mut self, path: &Path, batch: &Batch<'_>) -> Result<()> {
+        self.check_no_gap(path, batch.header().base_offset())?;
+        self.apply_batch(path, batch)?;
+        self.next_offset = self.next_offset.max(batch.header().next_offset());
+        Ok(())
     }
 
     fn check_no_gap(&self, path: &Path, offset: Offset) -> Result<()> {

@@ -83,7 +83,7 @@ impl RecoveredMetadata {
         for path in &verified.segments {
             records.read_segment(storage, path, offsets.end).map_err(|error| Error::io("read", path, error))?;
         }
-        let mut log = records.load_log();
+        let log = records.load_log();
         let mut recovered = Self { record_count: offsets.end.0, ..Self::default() };
         let expected_snapshot = log.as_ref().ok().and_then(RaftLog::snapshot);
         recovered.read_snapshot(storage, verified, SNAPSHOT_FILE)?;
@@ -93,9 +93,8 @@ impl RecoveredMetadata {
         }
 
         let expected_records = offsets.end.0.saturating_sub(offsets.start.0);
-        if records.unreadable == UnreadableBytes::BeforeValidBatch || (records.values.len() as u64) < expected_records {
-            log = Err("records are missing".to_owned());
-        }
+        let has_lost_records =
+            records.unreadable == UnreadableBytes::BeforeValidBatch || (records.values.len() as u64) < expected_records;
         let replayed = match records.entries() {
             Ok(entries) => recovered.replay(entries.values()),
             Err(reason) => Err(reason),
@@ -109,12 +108,13 @@ impl RecoveredMetadata {
         if records.last_entry_end < offsets.end {
             recovered.mark_outdated();
         }
-        recovered.check_complete(log, verified);
+        let log = if has_lost_records { Err("records are missing".to_owned()) } else { log };
+        recovered.keep_or_report(log, verified);
         Ok(recovered)
     }
 
     /// Keeps `log` if it is complete, and otherwise makes sure that `verified` has a `Metadata` problem.
-    fn check_complete(&mut self, log: std::result::Result<RaftLog, String>, verified: &mut VerifiedPartition) {
+    fn keep_or_report(&mut self, log: std::result::Result<RaftLog, String>, verified: &mut VerifiedPartition) {
         // In this partition, damaged records are damaged metadata.
         for problem in verified.problems.iter_mut().filter(|problem| problem.kind == ProblemKind::Records) {
             problem.kind = ProblemKind::Metadata;

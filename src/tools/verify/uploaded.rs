@@ -21,6 +21,7 @@ impl UploadedRecords {
     /// Gives each damaged, tiered partition either the bucket, or a problem that prevents its repair.
     pub(super) fn prepare_repair(&self, mut verified: VerifiedDirectory, layout: Layout) -> Result<VerifiedDirectory> {
         let image = verified.metadata.as_ref().map(|(_, metadata)| &metadata.image);
+        // A cluster node repairs its records from other replicas, and a log that only reads the bucket has no uploads.
         let only_reads_bucket = image.is_some_and(|image| !image.may_write_to_bucket());
         if layout == Layout::ClusterNode || only_reads_bucket {
             return Ok(verified);
@@ -84,7 +85,8 @@ fn has_never_uploaded(bucket: &Bucket, prefix: PartitionPrefix, partition: &Veri
 }
 
 fn may_have_lost_uploads(partition: &VerifiedPartition) -> bool {
-    // Only closing brings the stored tiered offset up to date. A file that replaces a lost one has the local start.
+    // The stored tiered offset is reliable only after a clean shutdown, and only above the local log start offset, to
+    // which it is reset if its file is lost. Otherwise, any record may have been uploaded.
     let uploaded_end = match partition.tier.file {
         Some(file) if partition.is_clean && file.tiered_offset > partition.tier.local_log_start => file.tiered_offset,
         _ => Offset::MAX,
