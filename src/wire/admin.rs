@@ -111,7 +111,7 @@ fn reserve_growth(context: &RequestContext, topic: &str, command: &Command) -> R
     let image = context.node().metadata().image();
     let current = image.topic(topic).map(|topic| &topic.config);
     let current_bytes = current.map_or(0, topic_bytes);
-    let is_creation = matches!(command, Command::CreateTopic { .. });
+    let creates_existing_topic = current.is_some() && matches!(command, Command::CreateTopic { .. });
     let bytes = match command {
         // Even a topic that exists counts, because it may be deleted before the command runs.
         Command::CreateTopic { config, .. } => topic_bytes(config),
@@ -127,13 +127,12 @@ fn reserve_growth(context: &RequestContext, topic: &str, command: &Command) -> R
     }
     let change = Item::TopicChange { id: context.node().env().next_seed(), bytes };
     for item in [Item::Topic(topic.to_owned()), change.clone()] {
-        if let Err(error) = context.reserve_state(item, /* growth */ 0) {
-            // Clients that create a topic unless it exists expect that error to take precedence.
-            if is_creation && current.is_some() {
-                validate(context, command.clone())?;
-            }
-            return Err(error);
+        let reserved = context.reserve_state(item, /* growth */ 0);
+        if reserved.is_err() && creates_existing_topic {
+            // Clients that create a topic unless it exists expect `TOPIC_ALREADY_EXISTS` rather than the limit's error.
+            validate(context, command.clone())?;
         }
+        reserved?;
     }
     Ok(Some(change))
 }

@@ -33,7 +33,7 @@ pub(super) async fn metadata(context: RequestContext, request: MetadataRequest) 
         }
         _ => visible_topics(&context).into_iter().map(Ok).collect(),
     };
-    let brokers = brokers(&context, /* includes fenced */ false);
+    let brokers = active_brokers(&context);
     let mut topics = Vec::with_capacity(found.len());
     for result in found {
         let topic = match result {
@@ -206,7 +206,7 @@ pub(super) async fn describe_cluster(
     if request.endpoint_type != response.endpoint_type {
         return DescribeClusterResponse { error: Some(codes::MISMATCHED_ENDPOINT_TYPE), ..response };
     }
-    let brokers = brokers(&context, request.include_fenced_brokers);
+    let brokers = if request.include_fenced_brokers { all_brokers(&context) } else { active_brokers(&context) };
     DescribeClusterResponse {
         cluster_id: cluster_id(&context),
         controller_id: Some(controller(&context, &brokers)),
@@ -222,7 +222,7 @@ pub(super) async fn find_coordinator(
     request: FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
     let keys = if context.version < 4 { vec![request.key] } else { request.coordinator_keys };
-    let brokers = brokers(&context, /* includes fenced */ false);
+    let brokers = active_brokers(&context);
     let mut coordinators = Vec::new();
     for key in keys {
         let coordinator = match coordinator_of(&context, request.key_type, &key, &brokers).await {
@@ -266,8 +266,12 @@ async fn coordinator_of<'a>(
     brokers.iter().find(|broker| broker.broker_id == leader).ok_or(codes::COORDINATOR_NOT_AVAILABLE)
 }
 
+fn active_brokers(context: &RequestContext) -> Vec<DescribeClusterBroker> {
+    all_brokers(context).into_iter().filter(|broker| !broker.is_fenced).collect()
+}
+
 /// Returns the nodes that have an advertised address.
-fn brokers(context: &RequestContext, includes_fenced: bool) -> Vec<DescribeClusterBroker> {
+fn all_brokers(context: &RequestContext) -> Vec<DescribeClusterBroker> {
     let env = context.node().env();
     if env.cluster().is_none() {
         let host = context.config().host.clone();
@@ -277,17 +281,13 @@ fn brokers(context: &RequestContext, includes_fenced: bool) -> Vec<DescribeClust
     let image = context.node().metadata().image();
     let mut brokers = Vec::new();
     for node in image.nodes() {
-        let is_fenced = !node.is_active();
-        if is_fenced && !includes_fenced {
-            continue;
-        }
         let Some((host, port)) = node.registration.client_address.clone() else { continue };
         brokers.push(DescribeClusterBroker {
             broker_id: node.registration.id,
             host,
             port: port.into(),
             rack: node.registration.rack.clone(),
-            is_fenced,
+            is_fenced: !node.is_active(),
         });
     }
     brokers

@@ -49,12 +49,13 @@ pub(in crate::wire) async fn alter(
         let checked = check_directory(&context, &directory.path);
         for wanted in directory.topics {
             let topic = context.node().local_topics().get(&wanted.name);
+            let has_replica = |index| topic.as_ref().is_ok_and(|topic| topic.replica(index).is_ok());
             let mut partitions = Vec::with_capacity(wanted.partitions.len());
             for partition_index in wanted.partitions {
-                let error = match (&checked, &topic) {
-                    (Err(error), _) => Some(error.clone()),
-                    (Ok(()), Ok(topic)) if topic.replica(partition_index).is_ok() => None,
-                    _ => Some(codes::REPLICA_NOT_AVAILABLE),
+                let error = match &checked {
+                    Err(error) => Some(error.clone()),
+                    Ok(()) if has_replica(partition_index) => None,
+                    Ok(()) => Some(codes::REPLICA_NOT_AVAILABLE),
                 };
                 partitions.push(PartitionError { partition_index, error });
             }

@@ -133,11 +133,11 @@ async fn alter_resource(
 ) -> Result<()> {
     if resource.resource_type != TOPIC {
         context.authorize(Operation::AlterConfigs, Resource::Cluster)?;
-        if resource.resource_type == BROKER {
-            admin::reject_duplicate(duplicates, &(BROKER, &resource.resource_name))?;
-            return throttles::alter(context, resource, other_settings, validate_only).await;
+        if resource.resource_type != BROKER {
+            return Err(Error::invalid_request("only the settings of topics and brokers can be changed"));
         }
-        return Err(Error::invalid_request("only the settings of topics and brokers can be changed"));
+        admin::reject_duplicate(duplicates, &(BROKER, &resource.resource_name))?;
+        return throttles::alter(context, resource, other_settings, validate_only).await;
     }
     let name = &resource.resource_name;
     // The controller reports a conflict if the topic's config no longer has the fingerprint of `current`. This node's

@@ -21,18 +21,14 @@ pub(super) fn describe(context: &RequestContext, node: &str) -> Vec<DescribedCon
     let image = context.node().metadata().image();
     let mut entries = Vec::new();
     for name in NAMES {
-        for entity in [node, DEFAULT_NODE] {
-            let Some(value) = image.settings().get(name, entity) else { continue };
-            let config_source =
-                if entity == DEFAULT_NODE { DYNAMIC_DEFAULT_BROKER_CONFIG } else { DYNAMIC_BROKER_CONFIG };
-            entries.push(DescribedConfig {
-                name: name.0.to_owned(),
-                value: Some(value.to_owned()),
-                config_source,
-                ..DescribedConfig::default()
-            });
-            break;
-        }
+        let (value, config_source) = match (image.settings().get(name, node), image.settings().get(name, DEFAULT_NODE))
+        {
+            (Some(own), _) if node != DEFAULT_NODE => (own, DYNAMIC_BROKER_CONFIG),
+            (_, Some(default)) => (default, DYNAMIC_DEFAULT_BROKER_CONFIG),
+            (_, None) => continue,
+        };
+        let value = Some(value.to_owned());
+        entries.push(DescribedConfig { name: name.0.to_owned(), value, config_source, ..DescribedConfig::default() });
     }
     entries
 }

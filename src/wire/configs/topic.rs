@@ -154,10 +154,12 @@ pub(super) fn describe_setting(context: &RequestContext, config: &TopicConfig, s
         built_in = default_min_isr(replica_count(context, config)).to_string();
         value = value.or((setting.format)(config));
     }
-    let config_source = match &value {
-        _ if config.overrides().contains_key(setting.key) => DYNAMIC_TOPIC_CONFIG,
-        Some(value) if *value != built_in => STATIC_BROKER_CONFIG,
-        _ => DEFAULT_CONFIG,
+    let config_source = if config.overrides().contains_key(setting.key) {
+        DYNAMIC_TOPIC_CONFIG
+    } else if value.as_ref().is_some_and(|value| *value != built_in) {
+        STATIC_BROKER_CONFIG
+    } else {
+        DEFAULT_CONFIG
     };
     DescribedConfig {
         name: setting.key.to_owned(),

@@ -126,10 +126,11 @@ impl Drop for Slot {
     fn drop(&mut self) {
         let mut state = self.slots.state.lock();
         let waker = state.remove_pending(&self.host, self.id);
-        if waker.is_some() || self.is_established() {
-            state.open_count -= 1;
-        } else {
+        let was_evicted = waker.is_none() && !self.is_established();
+        if was_evicted {
             state.evicted_count -= 1;
+        } else {
+            state.open_count -= 1;
         }
         self.share.release();
         // Dropping the waker runs the application's code.

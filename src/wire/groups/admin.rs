@@ -96,29 +96,34 @@ pub(in crate::wire) async fn describe_groups(
 async fn describe_classic(context: &RequestContext, group: &str) -> Result<DescribedClassicGroup> {
     check_group(context, Operation::Describe, group)?;
     let reply = execute_classic(context, group, ClassicRequest::Describe).await?;
-    let ClassicReply::Description(state, record) = reply else {
+    let ClassicReply::Description(state, mut record) = reply else {
         return Err(codes::UNKNOWN_SERVER_ERROR);
     };
     // During a rebalance, the protocol and the assignments are outdated.
-    let is_stable = state == GroupState::Stable;
-    let protocol_data = if is_stable { record.protocol.unwrap_or_default() } else { String::new() };
+    if state != GroupState::Stable {
+        record.protocol = None;
+        for member in &mut record.members {
+            member.metadata = Bytes::new();
+            member.assignment = Bytes::new();
+        }
+    }
     Ok(DescribedClassicGroup {
         group_state: state.to_string(),
         protocol_type: record.protocol_type,
-        protocol_data,
-        members: record.members.into_iter().map(|member| describe_classic_member(member, is_stable)).collect(),
+        protocol_data: record.protocol.unwrap_or_default(),
+        members: record.members.into_iter().map(describe_classic_member).collect(),
         ..DescribedClassicGroup::default()
     })
 }
 
-fn describe_classic_member(member: ClassicMemberRecord, is_stable: bool) -> DescribedClassicMember {
+fn describe_classic_member(member: ClassicMemberRecord) -> DescribedClassicMember {
     DescribedClassicMember {
         member_id: member.member_id,
         group_instance_id: member.instance_id,
         client_id: member.client_id,
         client_host: member.client_host,
-        member_metadata: if is_stable { member.metadata } else { Bytes::new() },
-        member_assignment: if is_stable { member.assignment } else { Bytes::new() },
+        member_metadata: member.metadata,
+        member_assignment: member.assignment,
     }
 }
 
