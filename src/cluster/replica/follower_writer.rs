@@ -12,7 +12,7 @@ use super::replicated_log::{DetachedLog, Divergence, PartitionResponse, keep_rec
 use super::tier::LeaderTier;
 use super::tier_follower::TierFollower;
 #[cfg(feature = "tiering")]
-use super::tier_follower::{Restart, TierStep};
+use super::tier_follower::{RestartPointStatus, TierStep};
 use super::work_queue::WorkQueue;
 use crate::cluster::replication::{FetchDecision, FollowerAction};
 use crate::error::{Error, OtherError, Result};
@@ -274,7 +274,7 @@ impl FollowerWriter {
             return Ok(None);
         };
         let summary = &response.summary;
-        self.tier.follow_evidence(&log.partition, leader);
+        self.tier.follow_bucket_state(&log.partition, leader);
         let step = self.tier.plan(log, action, leader, summary);
         match step {
             TierStep::ApplyAction => {
@@ -282,22 +282,22 @@ impl FollowerWriter {
                 return Ok(None);
             }
             TierStep::Wait => return Ok(Some(NextFetch::AfterBackoff)),
-            TierStep::StartOver { matching_end } => {
-                self.start_over(log, response, matching_end, leader)?;
+            TierStep::ResetToLogStart { matching_end } => {
+                self.reset_to_log_start(log, response, matching_end, leader)?;
                 return Ok(Some(NextFetch::AfterBackoff));
             }
-            TierStep::MustRestart | TierStep::MayRestart => {}
+            TierStep::MustRestartFromTier | TierStep::MayRestartFromTier => {}
         }
         match self.tier.prepare_restart(log, &self.fetcher, self.epoch, leader, summary)? {
-            Restart::Requested => Ok(Some(NextFetch::AfterDownload)),
-            Restart::NotReady if step == TierStep::MayRestart => Ok(None),
-            Restart::NotReady => Ok(Some(NextFetch::AfterBackoff)),
-            Restart::Ready(point) => self.restart_from_tier(log, response, &point, leader).map(Some),
+            RestartPointStatus::Requested => Ok(Some(NextFetch::AfterDownload)),
+            RestartPointStatus::NotReady if step == TierStep::MayRestartFromTier => Ok(None),
+            RestartPointStatus::NotReady => Ok(Some(NextFetch::AfterBackoff)),
+            RestartPointStatus::Ready(point) => self.restart_from_tier(log, response, &point, leader).map(Some),
         }
     }
 
     /// Continues with an empty log at the leader's log start offset, unless records from `matching_end` on must stay.
-    fn start_over(
+    fn reset_to_log_start(
         &mut self,
         log: &mut DetachedLog,
         response: &PartitionResponse,

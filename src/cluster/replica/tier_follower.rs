@@ -23,7 +23,7 @@ use crate::types::{LeaderEpoch, Offset};
 pub(super) struct TierFollower {
     /// The tier in the latest response, if that showed the log to be a prefix of the leader's.
     matching_leader: Option<LeaderTier>,
-    /// The fault in the latest response.
+    /// Identifies the missing or invalid object, if any, that the leader reported in its latest response.
     leader_fault: Option<Offset>,
     download: Option<Box<Download>>,
     /// A restart leaves the log empty, and the tier may have grown meanwhile. That is no reason for another one.
@@ -45,15 +45,17 @@ pub(super) enum TierStep {
     /// Keeps the log, because a restart could lose the last copy of some records.
     Wait,
     /// Continues with an empty log at the leader's log start offset.
-    StartOver {
+    ResetToLogStart {
         matching_end: Offset,
     },
-    MustRestart,
-    MayRestart,
+    /// Continues at the end of the uploaded records, because the leader has evicted some that this log lacks.
+    MustRestartFromTier,
+    /// Like `MustRestartFromTier`, but only to save time. Copies from the leader while the restart point is not ready.
+    MayRestartFromTier,
 }
 
 /// The result of [`TierFollower::prepare_restart`].
-pub(super) enum Restart {
+pub(super) enum RestartPointStatus {
     /// A download has just begun. It wakes the fetcher when it ends.
     Requested,
     NotReady,
@@ -65,8 +67,9 @@ impl TierFollower {
         self.matching_leader = leader;
     }
 
-    /// Adopts what the leader knows about the bucket. This holds whether or not the two logs match.
-    pub(super) fn follow_evidence(&mut self, partition: &Partition, leader: LeaderTier) {
+    /// Adopts the offset below which the leader permits evictions, and its report of a missing or invalid object. Both
+    /// describe the bucket, so they hold whether or not the two logs match.
+    pub(super) fn follow_bucket_state(&mut self, partition: &Partition, leader: LeaderTier) {
         partition.follow_confirmed_end(leader.id, leader.evictable_end);
         receive_fault(partition, self.leader_fault, leader.fault);
         self.leader_fault = leader.fault;
@@ -90,19 +93,19 @@ impl TierFollower {
         summary: &FetchResponse,
     ) -> TierStep {
         match action {
-            FollowerAction::Restart { .. } if endangers_last_copy(&log.partition, leader, summary.log_start_offset) => {
-                TierStep::Wait
-            }
+            FollowerAction::Restart { .. } if endangers_last_copy(&log.partition, leader, summary) => TierStep::Wait,
             // An ordinary restart would move the log start offset, and delete history if this replica were elected.
             FollowerAction::Restart { offset } if leader.log_start < offset && offset <= summary.log_end_offset => {
-                let has_evicted = leader.log_start < summary.log_start_offset;
-                if offset < log.partition.log_end_offset() || !has_evicted {
-                    TierStep::StartOver { matching_end: offset }
+                // The tier only fills a gap between this log and the leader's local one. A divergent log is emptied
+                // first, and the next fetch shows whether that leaves a gap.
+                let has_diverged = offset < log.partition.log_end_offset();
+                if has_diverged || !has_evicted(leader, summary) {
+                    TierStep::ResetToLogStart { matching_end: offset }
                 } else {
-                    TierStep::MustRestart
+                    TierStep::MustRestartFromTier
                 }
             }
-            FollowerAction::Append { .. } if self.prefers_restart(log, leader) => TierStep::MayRestart,
+            FollowerAction::Append { .. } if self.prefers_restart(log, leader) => TierStep::MayRestartFromTier,
             _ => TierStep::ApplyAction,
         }
     }
@@ -140,26 +143,30 @@ impl TierFollower {
         epoch: LeaderEpoch,
         leader: LeaderTier,
         summary: &FetchResponse,
-    ) -> Result<Restart> {
+    ) -> Result<RestartPointStatus> {
         let Some(prefix) = shared_prefix(log, leader) else {
             self.download = None;
-            return Ok(Restart::NotReady);
+            return Ok(RestartPointStatus::NotReady);
         };
         let download = match &mut self.download {
             Some(download) if download.prefix == prefix => download,
             _ => {
                 self.download = Some(Box::new(Download::start(log, fetcher, prefix)?));
-                return Ok(Restart::Requested);
+                return Ok(RestartPointStatus::Requested);
             }
         };
-        let Some(point) = download.point.take() else { return Ok(Restart::NotReady) };
+        let Some(point) = download.point.take() else { return Ok(RestartPointStatus::NotReady) };
         self.download = None;
         self.has_downloaded = true;
 
         let end = point.manifest.end;
         let is_leader_stale = point.manifest.writer.leader_epoch > epoch || end > summary.log_end_offset;
         let is_manifest_stale = end < summary.log_start_offset || end < log.partition.log_end_offset();
-        if is_leader_stale || is_manifest_stale { Ok(Restart::NotReady) } else { Ok(Restart::Ready(point)) }
+        if is_leader_stale || is_manifest_stale {
+            Ok(RestartPointStatus::NotReady)
+        } else {
+            Ok(RestartPointStatus::Ready(point))
+        }
     }
 }
 
@@ -178,13 +185,19 @@ impl Download {
     }
 }
 
+/// Returns `true` if the leader's oldest records are only in the bucket.
+fn has_evicted(leader: LeaderTier, summary: &FetchResponse) -> bool {
+    let leader_local_start = summary.log_start_offset;
+    leader.log_start < leader_local_start
+}
+
 /// Returns `true` if a restart would drop or skip records that are on a disk, and that the bucket may lack. Skipped
 /// ones would be lost with the leader's replica, for example at the end of a move.
-fn endangers_last_copy(partition: &Partition, leader: LeaderTier, leader_local_start: Offset) -> bool {
-    let has_evicted = leader.log_start < leader_local_start;
+fn endangers_last_copy(partition: &Partition, leader: LeaderTier, summary: &FetchResponse) -> bool {
+    let leader_local_start = summary.log_start_offset;
     let drops_records = leader.log_start.max(partition.local_log_start_offset()) < partition.log_end_offset();
     let skips_records = leader_local_start < leader.tiered_offset;
-    has_evicted && (drops_records || skips_records) && !may_rely_on_bucket(partition, leader)
+    has_evicted(leader, summary) && (drops_records || skips_records) && !may_rely_on_bucket(partition, leader)
 }
 
 fn may_rely_on_bucket(partition: &Partition, leader: LeaderTier) -> bool {
