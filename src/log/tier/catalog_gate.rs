@@ -8,7 +8,7 @@ use super::catalog_check;
 use super::remote::Remote;
 use super::shared_request::SharedRequest;
 use super::trust::conflicts::Scope;
-use super::trust::startup_barrier::StartupBarrier;
+use super::trust::startup_barrier::{BarrierState, StartupBarrier};
 use super::trust::write_marks;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result, TierProblem};
@@ -108,15 +108,19 @@ impl CatalogGate {
     pub(super) async fn wait_until_writable(&self) -> Result<()> {
         self.startup.progress.fire();
         let outcome = || match self.remote.check_no_conflict() {
-            Ok(()) => self.startup.outcome(),
+            Ok(()) => match self.startup.state() {
+                BarrierState::Comparing => None,
+                BarrierState::Failed(error) => Some(Err(error)),
+                BarrierState::Open => Some(Ok(())),
+            },
             Err(error) => Some(Err(error)),
         };
         self.changed().until(outcome).await?;
         self.probe().await
     }
 
-    pub(super) fn set_startup_outcome(&self, outcome: Result<()>) {
-        self.startup.set_outcome(outcome);
+    pub(super) fn set_startup_state(&self, state: BarrierState) {
+        self.startup.set_state(state);
         self.changed().notify();
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::catalog::{ControllerLink, check_last_writer};
 use super::catalog_gate::{Leaders, MAX_AGE, lists};
-use super::trust::startup_barrier::STARTUP_TIME;
+use super::trust::startup_barrier::{BarrierState, COMPARISON_BUDGET};
 use crate::error::{Error, Result};
 use crate::log::fetch::partition_client::{PartitionClient, RetryPolicy};
 use crate::log::fetch::read_service::PartitionQuery;
@@ -19,12 +19,14 @@ use crate::tiering::bucket::{StoreBackoff, is_fault};
 use crate::tiering::format::{Catalog, PartitionPrefix};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Limits one call of [`query_comparisons`]. It does not shrink with the budget, so the last call can still finish.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs until it has opened the node's startup barrier.
 pub(super) async fn run(controller: ControllerLink) {
     let gate = &controller.gate;
     let executor = gate.remote.executor();
-    let mut remaining_time = STARTUP_TIME;
+    let mut remaining_time = COMPARISON_BUDGET;
     let mut backoff = StoreBackoff::default();
     loop {
         let result = wait_for_comparisons(&controller, &mut remaining_time).await;
@@ -35,7 +37,7 @@ pub(super) async fn run(controller: ControllerLink) {
         let delay = backoff.next_delay(gate.remote.env().next_seed());
         executor.timeout_at(executor.now().after(delay), gate.startup.progress.wait()).await;
     }
-    gate.set_startup_outcome(Ok(()));
+    gate.set_startup_state(BarrierState::Open);
 }
 
 /// Whether every manifest has been compared with this log.
@@ -58,8 +60,15 @@ async fn wait_for_comparisons(controller: &ControllerLink, remaining_time: &mut 
         gate.remote.check_no_conflict()?;
         let Some(catalog) = gate.catalog(MAX_AGE).await? else { return Ok(()) };
         let started = executor.now();
-        let outcome = executor.timeout_at(started.after(STARTUP_TIME), check_comparisons(controller, &catalog)).await;
-        let comparisons = outcome.unwrap_or(Ok(Comparisons::Pending))?;
+        let outcome = executor.timeout_at(started.after(QUERY_TIMEOUT), query_comparisons(controller, &catalog)).await;
+        let comparisons = match outcome {
+            Some(Ok(comparisons)) => comparisons,
+            Some(Err(error)) => {
+                gate.set_startup_state(BarrierState::Failed(error.clone()));
+                return Err(error);
+            }
+            None => Comparisons::Pending,
+        };
         if comparisons == Comparisons::Complete || remaining_time.is_zero() {
             break catalog;
         }
@@ -72,7 +81,8 @@ async fn wait_for_comparisons(controller: &ControllerLink, remaining_time: &mut 
 }
 
 /// Asks the leaders for their progress. A deleted topic has no leaders, so this node checks it itself.
-async fn check_comparisons(controller: &ControllerLink, catalog: &Catalog) -> Result<Comparisons> {
+/// Fails only if the bucket contradicts the log.
+async fn query_comparisons(controller: &ControllerLink, catalog: &Catalog) -> Result<Comparisons> {
     let gate = &controller.gate;
     let image = gate.metadata.image();
     let are_leaders_done = gate.have_leaders_compared(&listed_partitions(catalog, &image)).await;
@@ -80,10 +90,7 @@ async fn check_comparisons(controller: &ControllerLink, catalog: &Catalog) -> Re
     for &tier in image.retired_tiers() {
         match check_last_writer(&gate.remote, tier).await {
             Ok(()) => {}
-            Err(error) if is_fault(&error) => {
-                gate.set_startup_outcome(Err(error.clone()));
-                return Err(error);
-            }
+            Err(error) if is_fault(&error) => return Err(error),
             Err(_) => comparisons = Comparisons::Pending,
         }
     }
@@ -104,6 +111,12 @@ fn listed_partitions<'a>(catalog: &Catalog, image: &'a MetadataImage) -> Vec<(&'
     partitions
 }
 
+/// Returns `true` if the partition has had an unclean election or an acknowledged loss. Its leader then adopts the
+/// manifest instead of comparing it. It must write to the bucket before it leads, so the barrier cannot wait for it.
+fn may_adopt_manifest(topic: &TopicImage, partition: u32) -> bool {
+    topic.accepted_loss_epoch(partition).is_some()
+}
+
 impl Leaders for Weak<dyn PartitionClient> {
     fn have_compared<'a>(&'a self, partitions: &'a [(&'a TopicImage, u32)]) -> BoxFuture<'a, bool> {
         Box::pin(async move {
@@ -113,8 +126,7 @@ impl Leaders for Weak<dyn PartitionClient> {
             let responses = leaders.stats(&queries, RetryPolicy::BestEffort).await;
             partitions.iter().zip(responses).all(|((topic, index), response)| match response {
                 Ok(leader) => !leader.awaits_manifest,
-                // An unclean leader adopts its manifest instead of comparing it, and must claim it before it leads.
-                Err(Error::NotLeader { .. }) => topic.accepted_loss_epoch(*index).is_some(),
+                Err(Error::NotLeader { .. }) => may_adopt_manifest(topic, *index),
                 Err(_) => false,
             })
         })

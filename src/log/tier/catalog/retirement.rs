@@ -9,7 +9,7 @@ use crate::error::{Result, TierProblem};
 use crate::log::metadata::state_machine::{Command, MetadataImage, TopicImage};
 use crate::log::tier::catalog_gate::CatalogGate;
 use crate::log::tier::trust::conflicts;
-use crate::log::tier::trust::startup_barrier::STARTUP_TIME;
+use crate::log::tier::trust::startup_barrier::COMPARISON_BUDGET;
 use crate::tiering::format::CATALOG_KEY;
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -32,7 +32,8 @@ pub(crate) async fn wait_for_leaders(gate: &CatalogGate, command: &Command, imag
     let executor = remote.executor();
     let partitions: Vec<_> = (0..topic.config.partitions).map(|index| (topic, index)).collect();
     loop {
-        let has_waited_enough = gate.first_answer.get().is_some_and(|time| executor.now().since(*time) >= STARTUP_TIME);
+        let has_waited_enough =
+            gate.first_answer.get().is_some_and(|time| executor.now().since(*time) >= COMPARISON_BUDGET);
         if has_waited_enough || remote.conflicts.blocking_key().is_some() {
             return Ok(());
         }

@@ -2,32 +2,42 @@
 
 use std::time::Duration;
 
-use crate::error::Result;
+use crate::error::Error;
 use crate::log::tier::trigger::Trigger;
 use crate::util::sync::Mutex;
 
-/// The time that the leaders get to be elected and to read their manifests. The other partitions must upload, and a
-/// topic must be deletable, even if some never do.
-pub(crate) const STARTUP_TIME: Duration = Duration::from_secs(20);
+/// How long a node waits in total for the leaders to be elected and to compare their logs with their manifests. Without
+/// a limit, one partition that has no leader would block all uploads, and the deletion of its topic.
+pub(crate) const COMPARISON_BUDGET: Duration = Duration::from_secs(20);
 
 /// The outcome of the comparison that follows a start. Once open, the barrier stays open.
 #[derive(Default)]
 pub(crate) struct StartupBarrier {
-    outcome: Mutex<Option<Result<()>>>,
+    state: Mutex<BarrierState>,
     /// Fires when the comparison may have made progress on this node.
     pub(crate) progress: Trigger,
 }
 
+#[derive(Clone, Default)]
+pub(crate) enum BarrierState {
+    /// Writes to the bucket wait.
+    #[default]
+    Comparing,
+    /// The bucket contradicts the log. Writes fail with this error until a later attempt opens the barrier.
+    Failed(Error),
+    Open,
+}
+
 impl StartupBarrier {
-    pub(crate) fn outcome(&self) -> Option<Result<()>> {
-        self.outcome.lock().clone()
+    pub(crate) fn state(&self) -> BarrierState {
+        self.state.lock().clone()
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        matches!(self.outcome(), Some(Ok(())))
+        matches!(self.state(), BarrierState::Open)
     }
 
-    pub(crate) fn set_outcome(&self, outcome: Result<()>) {
-        *self.outcome.lock() = Some(outcome);
+    pub(crate) fn set_state(&self, state: BarrierState) {
+        *self.state.lock() = state;
     }
 }
