@@ -25,7 +25,8 @@ use super::disconnect::Disconnect;
 use super::outcome::Outcome;
 use super::security::{Operation, Resource};
 use crate::clock::MonotonicTime;
-use crate::cluster::rpc::appender::{AppendLimits, AppendOptions, Attempt};
+use crate::cluster::rpc::appender::{AppendOptions, Attempt};
+use crate::cluster::rpc::kafka_append::{AppendLimits, append_request};
 use crate::error::{Error, OtherError, Result};
 use crate::log::manager::local_topics::Topic;
 use crate::log::metadata::state_machine::is_internal;
@@ -93,7 +94,7 @@ pub(super) async fn produce(context: RequestContext, request: ProduceRequest) ->
 
     let version =
         if context.version < FIRST_VERSION_WITH_IMPLICIT_ADD { TransactionVersion::V1 } else { TransactionVersion::V2 };
-    let mut attempts = context.session.appender.append_request(batches, version, &context).await;
+    let mut attempts = append_request(&context.session.appender, batches, version, &context).await;
     for (batch, attempt) in submitted.iter().zip(&mut attempts) {
         match attempt {
             Ok(_) => record_append(&context, batch.key, batch.records),

@@ -28,12 +28,12 @@ use crate::types::{Acks, LeaderEpoch, Sequence, TopicId};
 
 /// Validates and appends batches, verifies their transactions, and waits for the required acknowledgement.
 ///
-/// The partition's worker appends the batches of this crate's producers, in order. A Kafka client's connection appends
-/// on its own thread. A batch that starts a transaction in its partition first waits for the transaction coordinator.
+/// The partition's worker appends the batches of this crate's producers, in order. A batch that starts a transaction in
+/// its partition first waits for the transaction coordinator. For Kafka clients, see [`super::kafka_append`].
 #[derive(Clone)]
 pub(crate) struct LeaderAppender {
     reads: Arc<ReadService>,
-    transactions: Arc<TransactionClient>,
+    pub(super) transactions: Arc<TransactionClient>,
     decompression_slots: Arc<DecompressionSlots>,
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct AppendOptions {
 }
 
 impl AppendOptions {
-    const fn preconditions(&self) -> AppendPreconditions {
+    pub(super) const fn preconditions(&self) -> AppendPreconditions {
         AppendPreconditions { log_end: None, leader_epoch: self.leader_epoch, condition: self.condition }
     }
 }
@@ -61,25 +61,9 @@ impl AppendOptions {
 /// One attempt to have a batch acknowledged. After it is dropped, the batch may still be committed.
 pub(crate) type Attempt = BoxFuture<'static, Result<Acknowledgement>>;
 
-/// Limits the work of one request of a Kafka client, which can have any number of batches.
-pub(crate) trait AppendLimits: Sync {
-    /// Fails if the batch must not be appended.
-    fn admit(&self, replica: &Replica, batch: &[u8], options: &AppendOptions) -> Result<()>;
-
-    /// Like [`DecompressionSlots::run`], but waits for a slot in the share of the request's user.
-    fn decompress<T: Send>(
-        &self,
-        max_bytes: usize,
-        decode: impl Fn(usize) -> Result<T> + Send + Sync,
-    ) -> impl Future<Output = Result<T>> + Send;
-
-    /// Completes when the request may continue after an append.
-    fn pause(&self) -> impl Future<Output = ()> + Send;
-}
-
 impl LeaderAppender {
     /// Creates an appender. `decompression_slots` limits how many batches are decompressed at once, across all
-    /// appenders that share it. [`Self::append_request`] uses its [`AppendLimits`] instead.
+    /// appenders that share it. The request of a Kafka client has its own limits instead.
     pub(crate) const fn new(
         reads: Arc<ReadService>,
         transactions: Arc<TransactionClient>,
@@ -176,119 +160,34 @@ impl LeaderAppender {
                 .transactions
                 .verify_for_append(id, start.producer, &partitions, version, options.deadline)
                 .await?;
+            let bytes = batch.len();
             let batch = UnverifiedBatch { replica: Arc::clone(&replica), batch, start, options };
-            let attempt = queue_append(&replica, batch.batch.len(), move || batch.append(&appender, version))?.await?;
+            let job = queue_append(&replica, bytes, move || appender.append_verified(&batch, version))?;
+            let attempt = job.await?;
             drop(guard);
             attempt.await
         });
         Box::pin(task)
     }
 
-    /// Appends the batches of a Kafka client's request, which must all have the same transactional id. Returns a result
-    /// for each, in order, once all are appended. The batches that start a transaction in their partition share one
-    /// call to the coordinator.
-    pub(crate) async fn append_request(
-        &self,
-        batches: Vec<(Arc<Replica>, Bytes, AppendOptions)>,
-        version: TransactionVersion,
-        limits: &impl AppendLimits,
-    ) -> Vec<Result<Attempt>> {
-        let mut unverified = Vec::new();
-        let mut immediate_results = Vec::with_capacity(batches.len());
-        for (replica, batch, options) in batches {
-            immediate_results.push(Self::append_or_defer(replica, batch, options, limits, &mut unverified).await);
-            limits.pause().await;
-        }
-        let mut deferred_results = self.verify_and_append(unverified, version, limits).await.into_iter();
-        immediate_results
-            .into_iter()
-            .filter_map(|result| match result {
-                Ok(BatchOutcome::Appended(attempt)) => Some(Ok(attempt)),
-                Ok(BatchOutcome::Deferred) => deferred_results.next(),
-                Err(error) => Some(Err(error)),
-            })
-            .collect()
+    /// Appends a batch after the coordinator has confirmed its transaction.
+    fn append_verified(&self, batch: &UnverifiedBatch, version: TransactionVersion) -> Result<Attempt> {
+        batch.check(version)?;
+        self.append_untrusted(&batch.replica, &batch.batch, &batch.options).map_err(retry_if_guard_cleared)
     }
-
-    /// Appends one batch of a Kafka client's request. If the batch starts a transaction in its partition, adds it to
-    /// `unverified` instead.
-    async fn append_or_defer(
-        replica: Arc<Replica>,
-        batch: Bytes,
-        options: AppendOptions,
-        limits: &impl AppendLimits,
-        unverified: &mut Vec<UnverifiedBatch>,
-    ) -> Result<BatchOutcome> {
-        let header = check_encoded(&replica, &batch, &options)?;
-        limits.admit(&replica, &batch, &options)?;
-        let Some(start) = TransactionStart::of(replica.partition(), &header) else {
-            let attempt = append_within(limits, &replica, &batch, &options).await?;
-            return Ok(BatchOutcome::Appended(attempt));
-        };
-        if unverified.first().is_some_and(|first| first.start.producer != start.producer) {
-            return Err(Error::invalid_record("the batches of a request must have the same producer"));
-        }
-        unverified.push(UnverifiedBatch { replica, batch, start, options });
-        Ok(BatchOutcome::Deferred)
-    }
-
-    /// Confirms with the coordinator that the batches of one producer are part of its transaction, and appends them.
-    async fn verify_and_append(
-        &self,
-        batches: Vec<UnverifiedBatch>,
-        version: TransactionVersion,
-        limits: &impl AppendLimits,
-    ) -> Vec<Result<Attempt>> {
-        let Some(UnverifiedBatch { start, options, .. }) = batches.first() else { return Vec::new() };
-        let producer = start.producer;
-        let id = options.transactional_id.as_deref().unwrap_or_default();
-        let mut partitions = Vec::with_capacity(batches.len());
-        for batch in &batches {
-            partitions.push((batch.options.topic_id, batch.replica.partition()));
-        }
-        let verified = self.transactions.verify_for_append(id, producer, &partitions, version, options.deadline).await;
-        let mut results = Vec::with_capacity(batches.len());
-        for batch in &batches {
-            let result = match &verified {
-                Ok(_guard) => batch.append_within(limits, version).await,
-                Err(error) => Err(error.clone()),
-            };
-            results.push(result);
-            limits.pause().await;
-        }
-        results
-    }
-}
-
-enum BatchOutcome {
-    Appended(Attempt),
-    /// The batch has become an [`UnverifiedBatch`].
-    Deferred,
 }
 
 /// A batch that waits for the coordinator, because it starts a transaction in its partition.
-struct UnverifiedBatch {
-    replica: Arc<Replica>,
-    batch: Bytes,
-    start: TransactionStart,
-    options: AppendOptions,
+pub(super) struct UnverifiedBatch {
+    pub(super) replica: Arc<Replica>,
+    pub(super) batch: Bytes,
+    pub(super) start: TransactionStart,
+    pub(super) options: AppendOptions,
 }
 
 impl UnverifiedBatch {
-    /// Appends the batch after the coordinator has confirmed its transaction.
-    fn append(&self, appender: &LeaderAppender, version: TransactionVersion) -> Result<Attempt> {
-        self.check(version)?;
-        appender.append_untrusted(&self.replica, &self.batch, &self.options).map_err(retry_if_guard_cleared)
-    }
-
-    /// Like [`Self::append`], for the batch of a Kafka client.
-    async fn append_within(&self, limits: &impl AppendLimits, version: TransactionVersion) -> Result<Attempt> {
-        limits.admit(&self.replica, &self.batch, &self.options)?;
-        self.check(version)?;
-        append_within(limits, &self.replica, &self.batch, &self.options).await.map_err(retry_if_guard_cleared)
-    }
-
-    fn check(&self, version: TransactionVersion) -> Result<()> {
+    /// Checks that the replica can accept the batch, now that the coordinator has answered.
+    pub(super) fn check(&self, version: TransactionVersion) -> Result<()> {
         let Self { replica, start: TransactionStart { producer, sequence }, options, .. } = self;
         replica.check_leader(options.leader_epoch)?;
         check_replicas(replica, options.acks)?;
@@ -305,7 +204,7 @@ impl UnverifiedBatch {
     }
 }
 
-fn retry_if_guard_cleared(error: Error) -> Error {
+pub(super) fn retry_if_guard_cleared(error: Error) -> Error {
     match error {
         // The verification guard was cleared, either by a transaction marker or when an abandoned attempt dropped its
         // own guard for the same producer. Return a retriable error, so that the next attempt asks the coordinator
@@ -315,26 +214,13 @@ fn retry_if_guard_cleared(error: Error) -> Error {
     }
 }
 
-/// Like [`LeaderAppender::append_untrusted`], for the batch of a Kafka client.
-async fn append_within(
-    limits: &impl AppendLimits,
-    replica: &Arc<Replica>,
-    batch: &[u8],
-    options: &AppendOptions,
-) -> Result<Attempt> {
-    let partition = replica.partition();
-    let validator = partition.validator()?;
-    let max_bytes = validator.max_decompressed_bytes();
-    let needs_slot = validator.needs_slot(batch, options.recompression)?;
-    let decode = |limit| validator.validate_within(limit, batch, options.recompression);
-    let checked = if needs_slot { limits.decompress(max_bytes, decode).await? } else { decode(max_bytes)? };
-    let (appended, stored) =
-        partition.append_validated(checked, AppendOrigin::VerifiedClient, options.preconditions())?;
-    Ok(finish_append(replica, &appended, stored, options.acks))
-}
-
 /// Keeps the `stored` batch for the followers, and returns the future for its acknowledgement.
-fn finish_append(replica: &Arc<Replica>, appended: &AppendInfo<'_>, stored: Option<Vec<u8>>, acks: Acks) -> Attempt {
+pub(super) fn finish_append(
+    replica: &Arc<Replica>,
+    appended: &AppendInfo<'_>,
+    stored: Option<Vec<u8>>,
+    acks: Acks,
+) -> Attempt {
     if let (Some(leader), Some(stored)) = (replica.cluster(), stored) {
         leader.cache_batch(appended.ticket(), stored.into());
     }
@@ -353,7 +239,7 @@ fn queue_append(
 }
 
 /// Checks that `replica` can accept an untrusted batch, and returns the batch's header.
-fn check_encoded(replica: &Replica, batch: &[u8], options: &AppendOptions) -> Result<BatchHeader> {
+pub(super) fn check_encoded(replica: &Replica, batch: &[u8], options: &AppendOptions) -> Result<BatchHeader> {
     replica.check_leader(options.leader_epoch)?;
     check_replicas(replica, options.acks)?;
     let header = BatchHeader::parse(batch).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
@@ -385,15 +271,15 @@ fn acknowledge(replica: &Arc<Replica>, appended: &AppendInfo<'_>, acks: Acks) ->
 
 /// A transactional batch whose transaction is not open in the partition.
 #[derive(Clone, Copy)]
-struct TransactionStart {
-    producer: ProducerIdentity,
+pub(super) struct TransactionStart {
+    pub(super) producer: ProducerIdentity,
     sequence: Sequence,
 }
 
 impl TransactionStart {
     /// Returns `Some` if the batch would start a transaction in `partition`. An existing verification guard does not
     /// count as an open transaction, because the attempt that set it may still be waiting for the coordinator.
-    fn of(partition: &Partition, header: &BatchHeader) -> Option<Self> {
+    pub(super) fn of(partition: &Partition, header: &BatchHeader) -> Option<Self> {
         let id = header.producer_id()?;
         let epoch = header.producer_epoch()?;
         let sequence = header.base_sequence()?;

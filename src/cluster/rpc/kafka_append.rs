@@ -1,0 +1,139 @@
+//! Appends the batches of a Kafka client's Produce request, on the thread of its connection and within its limits.
+//!
+//! The checks and the verification of transactions are those of [`super::appender`].
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::appender::{
+    AppendOptions, Attempt, LeaderAppender, TransactionStart, UnverifiedBatch, check_encoded, finish_append,
+    retry_if_guard_cleared,
+};
+use crate::error::{Error, OtherError, Result};
+use crate::log::replica::Replica;
+use crate::partition::AppendOrigin;
+use crate::record::control::TransactionVersion;
+
+/// Limits the work of one request of a Kafka client, which can have any number of batches.
+pub(crate) trait AppendLimits: Sync {
+    /// Fails if the batch must not be appended.
+    fn admit(&self, replica: &Replica, batch: &[u8], options: &AppendOptions) -> Result<()>;
+
+    /// Like [`crate::partition::DecompressionSlots::run`], but waits for a slot in the share of the request's user.
+    fn decompress<T: Send>(
+        &self,
+        max_bytes: usize,
+        decode: impl Fn(usize) -> Result<T> + Send + Sync,
+    ) -> impl Future<Output = Result<T>> + Send;
+
+    /// Completes when the request may continue after an append.
+    fn pause(&self) -> impl Future<Output = ()> + Send;
+}
+
+/// Appends the batches of a Kafka client's request, which must all have the same transactional id. Returns a result
+/// for each, in order, once all are appended. The batches that start a transaction in their partition share one
+/// call to the coordinator.
+pub(crate) async fn append_request(
+    appender: &LeaderAppender,
+    batches: Vec<(Arc<Replica>, Bytes, AppendOptions)>,
+    version: TransactionVersion,
+    limits: &impl AppendLimits,
+) -> Vec<Result<Attempt>> {
+    let mut results = Vec::with_capacity(batches.len());
+    let mut deferred: Vec<DeferredBatch> = Vec::new();
+    for (index, (replica, batch, options)) in batches.into_iter().enumerate() {
+        let result = match admit_batch(limits, &replica, &batch, &options) {
+            Ok(Admission::Append) => validate_and_append(limits, &replica, &batch, &options).await,
+            Ok(Admission::Verify(start)) if has_other_producer(&deferred, start) => {
+                Err(Error::invalid_record("the batches of a request must have the same producer"))
+            }
+            Ok(Admission::Verify(start)) => {
+                deferred.push(DeferredBatch { index, batch: UnverifiedBatch { replica, batch, start, options } });
+                // A placeholder, which is replaced once the coordinator has answered.
+                Err(Error::Other(OtherError::ConcurrentTransactions))
+            }
+            Err(error) => Err(error),
+        };
+        results.push(result);
+        limits.pause().await;
+    }
+
+    let Some(DeferredBatch { batch: first, .. }) = deferred.first() else { return results };
+    let id = first.options.transactional_id.as_deref().unwrap_or_default();
+    let producer = first.start.producer;
+    let deadline = first.options.deadline;
+    let mut partitions = Vec::with_capacity(deferred.len());
+    for DeferredBatch { batch, .. } in &deferred {
+        partitions.push((batch.options.topic_id, batch.replica.partition()));
+    }
+    let verified = appender.transactions.verify_for_append(id, producer, &partitions, version, deadline).await;
+    for DeferredBatch { index, batch } in &deferred {
+        results[*index] = match &verified {
+            Ok(_guard) => append_deferred(limits, batch, version).await,
+            Err(error) => Err(error.clone()),
+        };
+        limits.pause().await;
+    }
+    results
+}
+
+/// The next step for a batch that is within the limits.
+#[derive(Clone, Copy)]
+enum Admission {
+    Append,
+    Verify(TransactionStart),
+}
+
+struct DeferredBatch {
+    /// The position of the batch in its request.
+    index: usize,
+    batch: UnverifiedBatch,
+}
+
+fn admit_batch(
+    limits: &impl AppendLimits,
+    replica: &Replica,
+    batch: &[u8],
+    options: &AppendOptions,
+) -> Result<Admission> {
+    let header = check_encoded(replica, batch, options)?;
+    limits.admit(replica, batch, options)?;
+    match TransactionStart::of(replica.partition(), &header) {
+        Some(start) => Ok(Admission::Verify(start)),
+        None => Ok(Admission::Append),
+    }
+}
+
+fn has_other_producer(deferred: &[DeferredBatch], start: TransactionStart) -> bool {
+    deferred.first().is_some_and(|first| first.batch.start.producer != start.producer)
+}
+
+/// Appends a batch after the coordinator has confirmed its transaction.
+async fn append_deferred(
+    limits: &impl AppendLimits,
+    deferred: &UnverifiedBatch,
+    version: TransactionVersion,
+) -> Result<Attempt> {
+    let UnverifiedBatch { replica, batch, options, .. } = deferred;
+    limits.admit(replica, batch, options)?;
+    deferred.check(version)?;
+    validate_and_append(limits, replica, batch, options).await.map_err(retry_if_guard_cleared)
+}
+
+async fn validate_and_append(
+    limits: &impl AppendLimits,
+    replica: &Arc<Replica>,
+    batch: &[u8],
+    options: &AppendOptions,
+) -> Result<Attempt> {
+    let partition = replica.partition();
+    let validator = partition.validator()?;
+    let max_bytes = validator.max_decompressed_bytes();
+    let needs_slot = validator.needs_slot(batch, options.recompression)?;
+    let decode = |limit| validator.validate_within(limit, batch, options.recompression);
+    let checked = if needs_slot { limits.decompress(max_bytes, decode).await? } else { decode(max_bytes)? };
+    let (appended, stored) =
+        partition.append_validated(checked, AppendOrigin::VerifiedClient, options.preconditions())?;
+    Ok(finish_append(replica, &appended, stored, options.acks))
+}
