@@ -80,6 +80,7 @@ impl TransactionCoordinator {
         loop {
             let context = self.mode.prepare_context(self, id)?;
             let responder = self.submit(context, id, request.to_command(id, new_producer_id), epoch)?;
+            let may_reuse_producer_id = request.is_takeover() && new_producer_id.is_none();
             match self.runtime.complete(context, &responder).await {
                 // The shard cannot allocate producer ids, so get one and submit the request again.
                 Ok(Reply::NeedsProducerId) => {
@@ -88,9 +89,7 @@ impl TransactionCoordinator {
                 }
                 // The shard has assigned an epoch that was used before, so it has lost records. Remove the
                 // transactional id and submit the request again, which gives it a new producer id.
-                Ok(Reply::Identity(producer))
-                    if request.is_takeover() && new_producer_id.is_none() && self.was_used(producer) =>
-                {
+                Ok(Reply::Identity(producer)) if may_reuse_producer_id && self.was_epoch_used(producer) => {
                     let responder = self.submit(context, id, Command::Remove { id: id.to_owned(), producer }, epoch)?;
                     self.runtime.complete(context, &responder).await?;
                 }
@@ -106,29 +105,38 @@ impl TransactionCoordinator {
                         return Err(Error::Other(OtherError::ConcurrentTransactions));
                     }
                 }
-                // Start sending the markers now, so that consumers need not wait for a background thread to do it.
-                Ok(reply) if request.ends_transaction() => {
-                    self.advance(context);
-                    self.runtime.schedule_context(context);
-                    return Ok(reply);
-                }
-                Err(error) if may_be_outdated(&error) => {
-                    self.runtime.confirm_leadership(context, received_at).await?;
-                    return Err(error);
-                }
-                // A verification writes nothing, so a replaced coordinator could confirm a transaction that has ended,
-                // or a producer that is fenced.
-                Ok(reply) if request.only_verifies() => {
-                    self.runtime.confirm_leadership(context, received_at).await?;
-                    return Ok(reply);
-                }
-                result => return result,
+                result => return self.finish_request(context, request, received_at, result).await,
             }
         }
     }
 
+    /// Does the work that must precede the reply, once `result` is final.
+    async fn finish_request(
+        self: &Arc<Self>,
+        context: &Mutex<TransactionContext>,
+        request: TxnRequest<'_>,
+        received_at: MonotonicTime,
+        result: Result<Reply>,
+    ) -> Result<Reply> {
+        if result.is_ok() && request.ends_transaction() {
+            // Start sending the markers now, so that consumers need not wait for a background thread to do it.
+            self.advance(context);
+            self.runtime.schedule_context(context);
+        }
+        let must_confirm_leadership = match &result {
+            // A verification writes nothing, so a replaced coordinator could confirm a transaction that has ended,
+            // or a producer that is fenced.
+            Ok(_) => request.only_verifies(),
+            Err(error) => may_be_outdated(error),
+        };
+        if must_confirm_leadership {
+            self.runtime.confirm_leadership(context, received_at).await?;
+        }
+        result
+    }
+
     /// Returns whether a partition on this node has seen the epoch of `producer`, or a later one.
-    fn was_used(&self, producer: ProducerIdentity) -> bool {
+    fn was_epoch_used(&self, producer: ProducerIdentity) -> bool {
         let topics = self.runtime.topics().snapshot();
         let mut partitions = topics.values().flat_map(|topic| topic.local_partitions());
         partitions
