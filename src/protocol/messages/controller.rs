@@ -146,15 +146,19 @@ structs! {
         replicas: Vec<ReportedReplica>,
     }
 
-    /// An offline replica is unusable, a corrupt one is repairing a range of its log, and an unwritable one cannot
-    /// store more records. If no flag is set, the replica is usable but may lack records at the end of its log.
+    /// The fields after `partition` encode one `ReplicaCondition`, so at most one of them is set. If none is, the
+    /// condition is `Incomplete`: the replica is usable, but may lack records at the end of its log.
     struct ReportedReplica {
         topic_id: TopicId,
         partition: u32,
+        /// The replica is unusable.
         is_offline: bool,
+        /// The replica is repairing a range of its log.
         is_corrupt: bool [tag 10001],
+        /// The replica cannot store more records.
         is_unwritable: bool [tag 10020],
-        /// If set, the replica has no problem. It leads, and confirms the removal pending in this partition epoch.
+        /// Reports no failure. The replica leads, and confirms that it is safe to remove the replicas or election
+        /// candidates whose removal is pending in this partition epoch.
         confirmed_epoch: Option<u32> [tag 10021],
     }
 
