@@ -396,7 +396,7 @@ impl LogManager {
             let stored_id = match self.read_corrected_topic_id(image, &name) {
                 Ok(id) => id,
                 Err(error @ Error::Io { .. }) => {
-                    result = Err(error);
+                    keep_first_error(&mut result, Err(error));
                     continue;
                 }
                 // The file that stores the topic id has an unsupported version, so leave the directory alone.
