@@ -134,8 +134,8 @@ fn blocked_partition_delays_no_kafka_client_of_another() {
     });
     let servers = logs.each_ref().map(|log| Server::builder(log).build().unwrap());
     logs[0].cluster().unwrap().wait_for_nodes(2, WATCHDOG).unwrap();
-    let connect =
-        |topic| Client::connect(&servers[logs[0].partition_states(topic).unwrap()[0].leader.unwrap().0 as usize]);
+    let leader = |topic| logs[0].partition_states(topic).unwrap()[0].leader.unwrap().0 as usize;
+    let connect = |topic| Client::connect(&servers[leader(topic)]);
     for topic in ["history", "live"] {
         logs[0].create_topic(topic, TopicConfig::new().replication_factor(2).retention(Retention::forever())).unwrap();
         wait_until("the leader accepts records", || produce(&mut connect(topic), topic, &batch("a")).is_ok());
@@ -144,10 +144,12 @@ fn blocked_partition_delays_no_kafka_client_of_another() {
     std::thread::scope(|scope| {
         let (_release_on_drop, released) = crossbeam_channel::unbounded::<()>();
         let blocked = Arc::new(AtomicUsize::new(0));
-        for disk in &disks {
+        // The follower may get the batch from the leader's memory. Its write blocks in that case.
+        let follower = 1 - leader("history");
+        for (node, point) in [(leader("history"), HookPoint::BeforeRead), (follower, HookPoint::BeforeWrite)] {
             let released = released.clone();
             let blocked = Arc::clone(&blocked);
-            disk.set_hook(HookPoint::BeforeRead, move |path| {
+            disks[node].set_hook(point, move |path| {
                 if path.to_string_lossy().contains("history-") {
                     blocked.fetch_add(1, Ordering::SeqCst);
                     released.recv().unwrap_err();
@@ -157,7 +159,7 @@ fn blocked_partition_delays_no_kafka_client_of_another() {
         }
         scope.spawn(|| fetch(&mut connect("history"), "history", 0));
         scope.spawn(|| produce(&mut connect("history"), "history", &batch("b")));
-        wait_until("the reads for the client and the follower block", || blocked.load(Ordering::SeqCst) >= 2);
+        wait_until("the fetch and the replication block", || blocked.load(Ordering::SeqCst) >= 2);
         assert_eq!(produce(&mut connect("live"), "live", &batch("b")), Ok(1));
         assert_eq!(fetch(&mut connect("live"), "live", 0).values, ["a", "b"]);
     });
