@@ -25,7 +25,9 @@ fn later_topic_does_not_wait_for_a_large_one() {
     let log = cluster.log(1);
     cluster.storage(1).fail_when(move |operation| {
         if operation.path.ends_with(format!("large-{LAST_PARTITION}")) {
-            observed.get_or_init(|| log.partition(("small", 0)).is_ok());
+            // For an unknown topic, `partition` would wait for this thread.
+            let is_known = log.list_topics().iter().any(|name| name == "small");
+            observed.get_or_init(|| is_known && log.partition(("small", 0)).is_ok());
         }
         None
     });
