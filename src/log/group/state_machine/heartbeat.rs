@@ -13,6 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::client_heartbeat::members_sharing_matches;
 use super::consumer_group::{ConsumerGroup, ConsumerGroupMember};
 use super::partition_set::PartitionSet;
 use super::protocol::{
@@ -274,6 +275,10 @@ fn keep_alive(
         let mut staged = StagedGroup::new(&group, Some(consumer_group), now.wall);
         if details_changed {
             let needs_rebalance = affects_target(old_details, &details);
+            for (other_id, other) in members_sharing_matches(&group, consumer_group, &member_id, &details) {
+                let subscription = details.subscription.clone();
+                stage_details(&mut staged, other_id, MemberDetails { subscription, ..other.clone() });
+            }
             stage_details(&mut staged, &member_id, details);
             if needs_rebalance {
                 staged.bump_group_epoch();

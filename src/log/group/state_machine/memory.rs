@@ -84,7 +84,8 @@ impl GroupCoordinatorShard {
             return 0;
         }
         let freed = stored.map_or(0, |stored| member_bytes(group, member_id, stored));
-        let growth = member_bytes(group, member_id, &details).saturating_sub(freed);
+        let others = client_heartbeat::members_sharing_matches(group, consumer_group, member_id, &details);
+        let growth = (1 + others.len()) * member_bytes(group, member_id, &details).saturating_sub(freed);
 
         // The heartbeat may compute a new target assignment, which adds every subscribed partition that has no owner.
         let assigned = consumer_group.members().map(|(_, member)| member.target().count()).sum();
@@ -103,7 +104,7 @@ fn offset_bytes(group: &str, partition: &TopicPartition, offset: &OffsetAndMetad
     OFFSET_BYTES + COPIES * (group.len() + partition.topic.len() + offset.metadata.len())
 }
 
-fn member_bytes(group: &str, member_id: &str, details: &MemberDetails) -> usize {
+pub(super) fn member_bytes(group: &str, member_id: &str, details: &MemberDetails) -> usize {
     let Subscription { topics, pattern, pattern_scope } = &details.subscription;
     let mut name_bytes = group.len() + member_id.len() + details.client_id.len();
     for name in [&details.instance_id, &details.rack, pattern].into_iter().flatten() {

@@ -84,7 +84,6 @@ mod decide;
 mod expire;
 mod heartbeat;
 mod member;
-#[cfg(feature = "wire")]
 mod memory;
 mod offsets;
 mod partition_set;

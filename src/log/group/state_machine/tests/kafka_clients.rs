@@ -94,3 +94,34 @@ fn the_scope_of_a_pattern_survives_a_restart() {
         assert_eq!(harness.member("client").unwrap().details.unwrap().subscription.pattern_scope, scope);
     }
 }
+
+fn pattern_heartbeat(harness: &mut Harness, member_id: &str, matches: &[&str]) -> usize {
+    let member = if harness.coordinator.group(GROUP).is_some() { harness.member(member_id) } else { None };
+    let intent =
+        member.as_ref().map_or(HeartbeatIntent::Join, |member| HeartbeatIntent::KeepAlive(member.epoch.unwrap()));
+    let request = ClientHeartbeat {
+        member_id: member_id.to_owned(),
+        topics: None,
+        pattern: Some(".*".to_owned()),
+        pattern_scope: PatternScope::Authorized(matches.iter().map(|name| id(name)).collect()),
+        owned: Some(member.map(|member| member.assigned).unwrap_or_default()),
+        ..heartbeat(intent)
+    };
+    send(harness, request).unwrap();
+    harness.member(member_id).unwrap().assigned.count()
+}
+
+#[test]
+fn newly_matching_topic_is_divided_at_once_among_those_who_may_describe_it() {
+    for (seen_by_b, expected) in [(&["orders"][..], [2, 2]), (&[], [4, 0])] {
+        let mut harness = Harness::new(&[("orders", 4)]);
+        pattern_heartbeat(&mut harness, "a", &[]);
+        pattern_heartbeat(&mut harness, "b", &[]);
+        assert_eq!(pattern_heartbeat(&mut harness, "a", &["orders"]), 2);
+        for _ in 0..3 {
+            let of_b = pattern_heartbeat(&mut harness, "b", seen_by_b);
+            let of_a = pattern_heartbeat(&mut harness, "a", &["orders"]);
+            assert_eq!([of_a, of_b], expected);
+        }
+    }
+}
