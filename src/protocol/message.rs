@@ -92,6 +92,21 @@ impl Format {
         Ok(budget - decoder.budget)
     }
 
+    /// Decodes a response to a Kafka client, which repeats any negative partition index of the request.
+    #[cfg(feature = "internals")]
+    pub(crate) fn decode_as_client(
+        &self,
+        message: &mut dyn Field,
+        version: i16,
+        body: &Bytes,
+    ) -> Result<(), DecodeError> {
+        let error_details = DetailReader { rest: &[], from: NodeId(0), depth: 0 };
+        let decoder = Decoder::new(version, self.is_flexible(version), std::slice::from_ref(body), error_details);
+        let mut decoder = decoder.for_client(usize::MAX);
+        message.read(&mut decoder)?;
+        decoder.expect_end()
+    }
+
     /// Encodes the body of a response to a Kafka client.
     pub(crate) fn encode_for_client(&self, message: &dyn Field, version: i16) -> Vec<Bytes> {
         debug_assert!(self.versions.contains(&version));

@@ -8,7 +8,6 @@ use super::take_up_to;
 use super::wire_nodes::{CLUSTER_ID, Nodes, TOPIC};
 use crate::protocol::sampler::{FieldValues, Sampler};
 use crate::protocol::{self, MessageType};
-use crate::types::NodeId;
 use crate::wire::operator::messages as operator;
 use crate::wire::{Connection, Disconnect, Server};
 
@@ -200,7 +199,7 @@ fn check_response(key: i16, version: i16, mut frame: Bytes) -> Bytes {
     let has_tagged_fields = key != API_VERSIONS && response.format.is_flexible(version);
     frame.advance(4 + usize::from(has_tagged_fields));
     let mut message = (response.new)();
-    let decoded = response.format.decode(&mut *message, version, NodeId(0), std::slice::from_ref(&frame), &[]);
+    let decoded = response.format.decode_as_client(&mut *message, version, &frame);
     assert_eq!(decoded, Ok(()), "version {version} of {}", response.name);
     frame
 }
