@@ -6,7 +6,6 @@
 
 use super::consumer_group::ConsumerGroup;
 use super::heartbeat::{self, add_member, check_ids, fenced_epoch_error, fenced_instance_error};
-use super::memory::member_bytes;
 use super::partition_set::PartitionSet;
 use super::protocol::{
     ClientHeartbeat, Epoch, HeartbeatIntent, HeartbeatRequest, MemberDetails, MemberReport, PatternScope, Subscription,
@@ -69,42 +68,6 @@ pub(super) fn complete_details(request: &ClientHeartbeat, stored: Option<&Member
         rebalance_timeout: request.rebalance_timeout.unwrap_or(stored.rebalance_timeout),
         session_timeout: None,
     }
-}
-
-/// Returns the other members that get the topics which the pattern of `member_id` has just begun to match.
-///
-/// Each Kafka client's pattern is matched at its own heartbeat. Without this, the first member to see a new topic would
-/// get all its partitions, only to give most of them up again. A member that may not describe the topic drops it at its
-/// next heartbeat, before it is assigned any of it. That is not shared, so members cannot keep undoing each other.
-pub(super) fn members_sharing_matches<'a>(
-    group_id: &str,
-    group: &'a ConsumerGroup,
-    member_id: &str,
-    new: &MemberDetails,
-) -> Vec<(&'a str, &'a MemberDetails)> {
-    /// Limits the records of one heartbeat. The members of a larger group find the topics themselves.
-    const MAX_SHARED_BYTES: usize = 512 << 10;
-
-    let Some(old) = group.member(member_id).and_then(|member| member.details.as_deref()) else { return Vec::new() };
-    if !only_adds_matches(&old.subscription, &new.subscription) {
-        return Vec::new();
-    }
-    let added_bytes = member_bytes(group_id, member_id, new).saturating_sub(member_bytes(group_id, member_id, old));
-    let mut members = Vec::new();
-    let mut bytes = 0;
-    for (id, _, details) in group.assignable_members() {
-        if id != member_id && details.subscription == old.subscription {
-            members.push((id.as_str(), &**details));
-            bytes += member_bytes(group_id, id, details) + added_bytes;
-        }
-    }
-    if bytes <= MAX_SHARED_BYTES { members } else { Vec::new() }
-}
-
-fn only_adds_matches(old: &Subscription, new: &Subscription) -> bool {
-    let PatternScope::Authorized(before) = &old.pattern_scope else { return false };
-    let PatternScope::Authorized(after) = &new.pattern_scope else { return false };
-    old.topics == new.topics && old.pattern == new.pattern && before.len() < after.len() && before.is_subset(after)
 }
 
 fn stored_details<'a>(state: &'a GroupCoordinatorShard, group: &str, member_id: &str) -> Option<&'a MemberDetails> {

@@ -13,11 +13,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::client_heartbeat::members_sharing_matches;
 use super::consumer_group::{ConsumerGroup, ConsumerGroupMember};
+use super::member_size::member_bytes;
 use super::partition_set::PartitionSet;
 use super::protocol::{
-    Epoch, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberDetails, MemberReport, ReconciliationPhase,
+    Epoch, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberDetails, MemberReport, PatternScope,
+    ReconciliationPhase, Subscription,
 };
 use super::reconcile::{CurrentAssignment, Presence};
 use super::staged_group::StagedGroup;
@@ -294,6 +295,42 @@ fn keep_alive(
     state.transient.renew_session(&group, &member_id, &report, session_timeout);
     let reply = finish_heartbeat(&mut state.transient, &group, &member_id, &update, &report);
     Ok((update.events, reply))
+}
+
+/// Returns the other members that get the topics which the pattern of `member_id` has just begun to match.
+///
+/// Each Kafka client's pattern is matched at its own heartbeat. Without this, the first member to see a new topic would
+/// get all its partitions, only to give most of them up again. A member that may not describe the topic drops it at its
+/// next heartbeat, before it is assigned any of it. That is not shared, so members cannot keep undoing each other.
+pub(super) fn members_sharing_matches<'a>(
+    group_id: &str,
+    group: &'a ConsumerGroup,
+    member_id: &str,
+    new: &MemberDetails,
+) -> Vec<(&'a str, &'a MemberDetails)> {
+    /// Limits the records of one heartbeat. The members of a larger group find the topics themselves.
+    const MAX_SHARED_BYTES: usize = 512 << 10;
+
+    let Some(old) = group.member(member_id).and_then(|member| member.details.as_deref()) else { return Vec::new() };
+    if !only_adds_matches(&old.subscription, &new.subscription) {
+        return Vec::new();
+    }
+    let added_bytes = member_bytes(group_id, member_id, new).saturating_sub(member_bytes(group_id, member_id, old));
+    let mut members = Vec::new();
+    let mut bytes = 0;
+    for (id, _, details) in group.assignable_members() {
+        if id != member_id && details.subscription == old.subscription {
+            members.push((id.as_str(), &**details));
+            bytes += member_bytes(group_id, id, details) + added_bytes;
+        }
+    }
+    if bytes <= MAX_SHARED_BYTES { members } else { Vec::new() }
+}
+
+fn only_adds_matches(old: &Subscription, new: &Subscription) -> bool {
+    let PatternScope::Authorized(before) = &old.pattern_scope else { return false };
+    let PatternScope::Authorized(after) = &new.pattern_scope else { return false };
+    old.topics == new.topics && old.pattern == new.pattern && before.len() < after.len() && before.is_subset(after)
 }
 
 /// The events of a heartbeat, and their effect on the member that sent it.

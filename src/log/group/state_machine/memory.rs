@@ -7,17 +7,14 @@ use std::time::Duration;
 
 use super::classic::{ClassicGroup, ClassicGroupRecord, ClassicRequest};
 use super::consumer_group::{ConsumerGroup, ConsumerGroupMember};
-use super::protocol::{ClientHeartbeat, HeartbeatIntent, MemberDetails, PatternScope, Subscription};
+use super::heartbeat::members_sharing_matches;
+use super::member_size::{COPIES, ENTRY_BYTES, member_bytes};
+use super::protocol::{ClientHeartbeat, HeartbeatIntent};
 use super::state::GroupCoordinatorShard;
 use super::{OffsetAndMetadata, client_heartbeat};
-use crate::types::{TopicId, TopicPartition};
+use crate::types::TopicPartition;
 
-/// The assumed number of copies of each string, in the state, in records and in responses.
-const COPIES: usize = 4;
 const OFFSET_BYTES: usize = 128;
-const MEMBER_BYTES: usize = 1024;
-/// The size of an assigned partition, or of a subscribed topic without its name.
-const ENTRY_BYTES: usize = 64;
 
 impl GroupCoordinatorShard {
     /// Returns the size of the group's committed and pending offsets, or `None` if the group does not exist.
@@ -84,7 +81,7 @@ impl GroupCoordinatorShard {
             return 0;
         }
         let freed = stored.map_or(0, |stored| member_bytes(group, member_id, stored));
-        let others = client_heartbeat::members_sharing_matches(group, consumer_group, member_id, &details);
+        let others = members_sharing_matches(group, consumer_group, member_id, &details);
         let growth = (1 + others.len()) * member_bytes(group, member_id, &details).saturating_sub(freed);
 
         // The heartbeat may compute a new target assignment, which adds every subscribed partition that has no owner.
@@ -102,19 +99,6 @@ impl GroupCoordinatorShard {
 
 fn offset_bytes(group: &str, partition: &TopicPartition, offset: &OffsetAndMetadata) -> usize {
     OFFSET_BYTES + COPIES * (group.len() + partition.topic.len() + offset.metadata.len())
-}
-
-pub(super) fn member_bytes(group: &str, member_id: &str, details: &MemberDetails) -> usize {
-    let Subscription { topics, pattern, pattern_scope } = &details.subscription;
-    let mut name_bytes = group.len() + member_id.len() + details.client_id.len();
-    for name in [&details.instance_id, &details.rack, pattern].into_iter().flatten() {
-        name_bytes += name.len();
-    }
-    let mut topic_bytes: usize = topics.iter().map(|topic| ENTRY_BYTES + topic.len()).sum();
-    if let PatternScope::Authorized(ids) = pattern_scope {
-        topic_bytes += ids.len() * size_of::<TopicId>();
-    }
-    MEMBER_BYTES + COPIES * name_bytes + topic_bytes
 }
 
 fn partition_count(member: &ConsumerGroupMember) -> usize {

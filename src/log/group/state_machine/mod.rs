@@ -84,6 +84,8 @@ mod decide;
 mod expire;
 mod heartbeat;
 mod member;
+mod member_size;
+#[cfg(feature = "wire")]
 mod memory;
 mod offsets;
 mod partition_set;
