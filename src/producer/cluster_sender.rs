@@ -1,8 +1,11 @@
 //! Passes a producer's batches for one partition of a cluster to the [`PartitionSender`] that delivers them in the
 //! background. A batch has its result once it is acknowledged, or has failed and will not be retried.
 
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
+
+use bytes::Bytes;
 
 use super::context::ProducerContext;
 use super::linger_queue::BatchId;
@@ -55,7 +58,7 @@ impl ClusterSender {
         let linger_expiry = batch.completion.id.opened_at().after(config.linger);
         let ready_at = linger_expiry.min(node.clock().monotonic());
         let deadline = ready_at.after(config.delivery_timeout);
-        Arc::clone(&self.background).send(Box::new(batch), deadline);
+        Arc::clone(&self.background).send(Box::new(SentBatch { batch, shared: None }), deadline);
         Ok(())
     }
 
@@ -136,25 +139,53 @@ impl Sender for ClusterSender {
     }
 }
 
-impl ClosedBatch for ProducerBatch {
+/// A batch that has been passed to its [`PartitionSender`].
+struct SentBatch {
+    batch: ProducerBatch,
+    /// The builder's output buffer, while a worker may read it.
+    shared: Option<Bytes>,
+}
+
+impl SentBatch {
+    /// Returns the output buffer to the builder. It is copied only if a worker still reads it.
+    fn stop_sharing(&mut self) {
+        if let Some(shared) = self.shared.take() {
+            *self.batch.buffer.builder.output_buffer() = Vec::from(shared);
+        }
+    }
+}
+
+impl ClosedBatch for SentBatch {
     fn builder(&mut self) -> &mut BatchBuilder {
-        &mut self.buffer.builder
+        self.stop_sharing();
+        &mut self.batch.buffer.builder
+    }
+
+    fn share(&mut self) -> Result<Bytes> {
+        let builder = self.builder();
+        let size = builder.encode()?.len();
+        let buffer = Bytes::from(mem::take(builder.output_buffer()));
+        let encoded = buffer.slice(..size);
+        self.shared = Some(buffer);
+        Ok(encoded)
     }
 
     fn condition(&self) -> Option<AppendCondition> {
-        self.condition
+        self.batch.condition
     }
 
-    fn complete(self: Box<Self>, result: Result<Acknowledgement>) {
-        drop(self.buffer);
+    fn complete(mut self: Box<Self>, result: Result<Acknowledgement>) {
+        self.stop_sharing();
+        let ProducerBatch { buffer, completion, .. } = self.batch;
+        drop(buffer);
         // Only the first failure is logged, because an outage fails many batches at once.
         if let Err(error) = &result
-            && !self.completion.queue.context.has_unreported_failures()
+            && !completion.queue.context.has_unreported_failures()
             && !matches!(error, Error::AppendConflict { .. } | Error::TransactionAborted)
         {
-            self.completion.queue.log_failure(error);
+            completion.queue.log_failure(error);
         }
-        self.completion.complete(result.map(|position| BatchMetadata { position, required_sync: None }));
+        completion.complete(result.map(|position| BatchMetadata { position, required_sync: None }));
     }
 }
 

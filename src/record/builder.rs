@@ -412,6 +412,11 @@ impl BatchBuilder {
         self.encoder.sealed_bytes_mut()
     }
 
+    /// Returns the buffer that starts with the sealed batch. If it is taken, it must be put back before the next call.
+    pub(crate) fn output_buffer(&mut self) -> &mut Vec<u8> {
+        self.encoder.output_buffer(self.compression)
+    }
+
     /// Returns the index of the first record with a null key.
     #[inline]
     pub(crate) fn first_null_key(&self) -> Option<u32> {

@@ -214,12 +214,13 @@ impl BatchEncoder {
     pub(super) fn sealed_bytes_mut(&mut self) -> &mut [u8] {
         let Some(header) = &self.sealed else { return &mut [] };
         let size = usize::try_from(header.size()).unwrap_or(usize::MAX);
-        let bytes = if header.compression() == Compression::None {
-            &mut self.uncompressed
-        } else {
-            &mut self.compression_buffer.compressed
-        };
-        bytes.get_mut(..size).unwrap_or_default()
+        self.output_buffer(header.compression()).get_mut(..size).unwrap_or_default()
+    }
+
+    /// Returns the buffer in which a batch with `codec` is sealed.
+    #[inline]
+    pub(super) fn output_buffer(&mut self, codec: Compression) -> &mut Vec<u8> {
+        if codec == Compression::None { &mut self.uncompressed } else { &mut self.compression_buffer.compressed }
     }
 
     /// Discards the sealed header but keeps the compressed output.

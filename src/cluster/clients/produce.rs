@@ -11,7 +11,7 @@ use crate::cluster::rpc::conditions::encode_condition;
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, OtherError, Result};
 use crate::log::leader::Leader;
-use crate::log::produce::Acknowledgement;
+use crate::log::produce::{Acknowledgement, ClosedBatch};
 use crate::log::runtime::executor::{Executor, Task, yield_now};
 use crate::partition::AppendCondition;
 use crate::protocol::{
@@ -121,9 +121,9 @@ impl ProduceClient {
         Arc::new(PendingRequest { exchange, _task: task })
     }
 
-    /// Queues a copy of a batch for its leader. Never waits for the disk or another node.
+    /// Queues a batch for its leader. Never waits for the disk or another node.
     /// The returned `Attempt` is a future for the leader's acknowledgement.
-    pub(super) fn send(&self, to: Destination<'_>, batch: &mut BatchBuilder) -> Attempt {
+    pub(super) fn send(&self, to: Destination<'_>, batch: &mut dyn ClosedBatch) -> Attempt {
         let attempt = match &to.leader.replica {
             Some(replica) => {
                 let options = AppendOptions {
@@ -135,10 +135,10 @@ impl ProduceClient {
                     deadline: self.executor.now().after(self.request_timeout),
                     recompression: None,
                 };
-                let records = batch.encode().map(Bytes::copy_from_slice);
+                let records = batch.share();
                 records.and_then(|records| self.appender.append(replica, records, to.is_pipelined, options))
             }
-            None => self.send_remote(to, batch),
+            None => self.send_remote(to, batch.builder()),
         };
         attempt.unwrap_or_else(|error| Box::pin(ready(Err(error))))
     }

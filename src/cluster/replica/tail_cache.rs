@@ -48,6 +48,11 @@ impl CachedBatch {
 
 impl TailCache {
     pub(super) fn push(&mut self, batch: CachedBatch, high_watermark: Offset, now: MonotonicTime) {
+        // A reader probably needs this batch together with the uncommitted ones before it, and it is too large to join.
+        // Freeing it now lets the next append reuse its memory.
+        if batch.bytes.len() > MAX_COPIED_BYTES && high_watermark < batch.offsets.start {
+            return;
+        }
         if self.batches.back().is_some_and(|last| last.offsets.end != batch.offsets.start) {
             self.batches.clear();
         }

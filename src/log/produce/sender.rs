@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::log::runtime::executor::BoxFuture;
@@ -41,6 +43,9 @@ pub(crate) trait PartitionSender: Send + Sync {
 /// A batch that takes no more records.
 pub(crate) trait ClosedBatch: Send {
     fn builder(&mut self) -> &mut BatchBuilder;
+
+    /// Returns the encoded batch without copying it. The result keeps the batch's whole buffer allocated.
+    fn share(&mut self) -> Result<Bytes>;
 
     /// Returns the batch's condition if it belongs to an appender.
     fn condition(&self) -> Option<AppendCondition>;

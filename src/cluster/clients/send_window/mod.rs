@@ -394,7 +394,7 @@ impl SendWindow {
                     condition: batch.records.condition(),
                     is_pipelined,
                 };
-                let attempt = self.context.client.send(destination, batch.records.builder());
+                let attempt = self.context.client.send(destination, &mut *batch.records);
                 batch.progress = Progress::InFlight { attempt, epoch: leader.epoch, is_pipelined };
                 batch.poll(cx);
             }
