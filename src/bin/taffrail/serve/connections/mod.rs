@@ -36,7 +36,7 @@ use super::tls::Tls;
 use crate::Result;
 use crate::interrupt::{CHECK_INTERVAL, Interrupt};
 
-/// The interval between checks for a failed log and for clients that have timed out.
+/// The interval between checks for a failed log, a stalled disk and clients that have timed out.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause that lets the workers close the sockets of evicted connections.
 const EVICTION_BACKOFF: Duration = Duration::from_millis(2);
@@ -57,6 +57,7 @@ impl Connections {
         let listener = mio::net::TcpListener::from_std(listener);
         let dispatcher = Dispatcher::start(capacity)?;
         workers::start(&dispatcher, capacity)?;
+        start_watchdog(server.clone(), Arc::clone(&dispatcher))?;
         Ok(Self { listener, server, tls, dispatcher, max_sockets: capacity.sockets })
     }
 
@@ -70,11 +71,6 @@ impl Connections {
             if checked_at.elapsed() >= MAINTENANCE_INTERVAL {
                 // Stop serving if a fatal error has stopped the log.
                 log.check_open()?;
-                // If this node's disk does not respond, make the clients move to other nodes.
-                if self.server.is_stalled() {
-                    self.dispatcher.disconnect_all();
-                }
-                self.dispatcher.wake_timed_out();
                 checked_at = Instant::now();
             }
             if self.dispatcher.socket_count() >= self.max_sockets {
@@ -106,4 +102,18 @@ impl Connections {
         let client = Client::new(stream, peer, connection, self.tls.as_ref())?;
         Ok(self.dispatcher.add(client)?)
     }
+}
+
+/// Starts the thread that disconnects clients. The main thread cannot do that while it closes the log.
+fn start_watchdog(server: Server, dispatcher: Arc<Dispatcher>) -> io::Result<()> {
+    let watch = move || loop {
+        thread::sleep(MAINTENANCE_INTERVAL);
+        // If this node's disk does not respond, make the clients move to other nodes.
+        if server.is_stalled() {
+            dispatcher.disconnect_all();
+        }
+        dispatcher.wake_timed_out();
+    };
+    thread::Builder::new().name("taffrail-watch".to_owned()).spawn(watch)?;
+    Ok(())
 }
