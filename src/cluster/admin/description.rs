@@ -17,6 +17,9 @@ pub struct ClusterDescription {
     pub quorum: QuorumDescription,
     /// All registered nodes, sorted by id.
     pub nodes: Vec<NodeDescription>,
+    /// The node whose disk keeps stalling while the others do not. It stays out of each ISR that is large enough
+    /// without it, until 30 s have passed without a stall.
+    pub slow_node: Option<NodeId>,
     /// The partitions that have replicas outside the ISR.
     pub under_replicated: Vec<TopicPartition>,
     /// The partitions that cannot commit records, because their ISR is smaller than `min_insync_replicas`. This
@@ -123,5 +126,6 @@ pub(crate) fn describe(node: &Node, member: &ClusterMember) -> ClusterDescriptio
         }
     }
     let quorum = QuorumDescription::new(member);
-    ClusterDescription { controller, quorum, nodes, under_replicated, under_min_isr, offline, possible_loss }
+    let slow_node = member.slow_node();
+    ClusterDescription { controller, quorum, nodes, slow_node, under_replicated, under_min_isr, offline, possible_loss }
 }

@@ -20,6 +20,7 @@ use crate::log::runtime::executor::race;
 use crate::protocol::{
     BrokerHeartbeatRequest, BrokerHeartbeatResponse, BrokerRegistrationRequest, FindControllerRequest, Listener,
 };
+use crate::types::NodeId;
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
@@ -32,6 +33,8 @@ pub(super) struct Lifecycle {
     disk: Arc<DiskMonitor>,
     registration: Registration,
     node_epoch: Mutex<Option<NodeEpoch>>,
+    /// The node whose disk was slow, according to the latest response to a heartbeat.
+    slow_node: Mutex<Option<NodeId>>,
     is_shutting_down: AtomicBool,
 }
 
@@ -52,12 +55,17 @@ impl Lifecycle {
             disk,
             registration,
             node_epoch: Mutex::new(None),
+            slow_node: Mutex::new(None),
             is_shutting_down: AtomicBool::new(false),
         }
     }
 
     pub(super) fn node_epoch(&self) -> Option<NodeEpoch> {
         *self.node_epoch.lock()
+    }
+
+    pub(super) fn slow_node(&self) -> Option<NodeId> {
+        *self.slow_node.lock()
     }
 
     /// Registers the node and sends heartbeats. Returns only if the controller rejects a registration.
@@ -236,6 +244,7 @@ impl Lifecycle {
         let mut response = self.connection.call(&request, deadline).await?;
         check_error_field(response.error.take())?;
         self.disk.set_verdict(DiskVerdict::from_code(response.disk_verdict));
+        *self.slow_node.lock() = response.slow_node;
         Ok(response)
     }
 }

@@ -304,6 +304,10 @@ impl ClusterMember {
         self.disk.must_refuse_clients()
     }
 
+    pub(crate) fn slow_node(&self) -> Option<NodeId> {
+        self.lifecycle.slow_node()
+    }
+
     pub(crate) fn readiness(&self) -> Readiness {
         if self.lifecycle.wants_fence() || self.disk.is_slow() {
             return Readiness::DiskFailed;

@@ -81,6 +81,7 @@ structs! {
         should_shut_down: bool,
         /// A `DiskVerdict`.
         disk_verdict: i8 [tag 10000],
+        slow_node: Option<NodeId> [tag 10001],
     }
 
     struct AlterPartitionRequest {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use taffrail::cluster::Readiness;
 use taffrail::testkit::LogTestExt as _;
 use taffrail::types::PartitionState;
-use taffrail::{Offset, Record, TopicConfig};
+use taffrail::{NodeId, Offset, Record, TopicConfig};
 
 use crate::support::blocked_read::BlockedRead;
 use crate::support::cluster::{TestCluster, TestClusterBuilder};
@@ -53,11 +53,13 @@ fn slow_node_is_reported_and_stays_out_until_its_stalls_have_ended() {
     for seconds in [2, 4, 12] {
         let cluster = start(TestCluster::builder(3));
         let readiness = || cluster.log(1).cluster().unwrap().readiness().unwrap();
+        let slow_node = || cluster.log(2).cluster().unwrap().describe().unwrap().slow_node;
         for _ in 0..12 / seconds {
             stall(&cluster, &[1], seconds * SECOND);
         }
         assert_isr(&cluster, &[2, 3]);
         assert_eq!(readiness(), Readiness::DiskFailed);
+        assert_eq!(slow_node(), Some(NodeId(1)));
         let before = states(&cluster, "t");
         for _ in 0..3 {
             stall(&cluster, &[1], 15 * SECOND);
@@ -67,6 +69,7 @@ fn slow_node_is_reported_and_stays_out_until_its_stalls_have_ended() {
         cluster.run_for(4 * SECOND);
         assert_isr(&cluster, &[1, 2, 3]);
         assert_eq!(readiness(), Readiness::Ready);
+        assert_eq!(slow_node(), None);
     }
 }
 

@@ -18,7 +18,7 @@ use crate::selection::Selector;
 /// Show the nodes, the unhealthy partitions, the running moves and any possible loss
 ///
 /// The exit status is 1 if there is no controller, a node is fenced, a partition is unhealthy, or records may be lost.
-/// It is also 1 if a node knows of a corrupt replica. To search for corruption, run verify.
+/// It is also 1 if a node has a slow disk, or knows of a corrupt replica. To search for corruption, run verify.
 #[derive(Debug, clap::Args)]
 pub(super) struct Arguments {
     /// List these partitions instead of the unhealthy ones
@@ -94,7 +94,8 @@ fn node_statuses(connection: &Connection<'_>, status: &ServerStatus) -> Vec<Serv
         return statuses;
     }
     for node in &cluster.nodes {
-        if node.id == status.node || !node.is_active || topology::replica_count(status, node.id) == 0 {
+        let can_respond = node.is_active && cluster.slow_node != Some(node.id);
+        if node.id == status.node || !can_respond || topology::replica_count(status, node.id) == 0 {
             continue;
         }
         match status_of(connection, status, node.id) {
@@ -126,6 +127,9 @@ fn problems(cluster: &ClusterDescription) -> Vec<String> {
     }
     for node in cluster.nodes.iter().filter(|node| !node.is_active) {
         problems.push(format!("node {} is fenced: it is down or starting, or its disk has failed", node.id));
+    }
+    if let Some(node) = cluster.slow_node {
+        problems.push(format!("the disk of node {node} keeps stalling; check the device, or replace the node"));
     }
     for (count, description) in [
         (cluster.offline.len(), "without a leader"),

@@ -115,9 +115,16 @@ impl Handler {
         let is_caught_up = heartbeat.metadata_version >= heartbeat.node_epoch.metadata_version();
         let should_shut_down = heartbeat.shutting_down;
         let reply = self.service.execute(Command::Heartbeat(heartbeat)).await?;
-        let Reply::Heartbeat { is_fenced, disk, .. } = reply else { return Err(UNEXPECTED_REPLY) };
+        let Reply::Heartbeat { is_fenced, disk, slow_node, .. } = reply else { return Err(UNEXPECTED_REPLY) };
         let disk_verdict = disk as i8;
-        Ok(BrokerHeartbeatResponse { is_caught_up, is_fenced, should_shut_down, disk_verdict, ..Default::default() })
+        Ok(BrokerHeartbeatResponse {
+            is_caught_up,
+            is_fenced,
+            should_shut_down,
+            disk_verdict,
+            slow_node,
+            ..Default::default()
+        })
     }
 
     async fn alter_partition(self, request: AlterPartitionRequest) -> Result<AlterPartitionResponse> {

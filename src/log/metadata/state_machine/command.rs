@@ -126,8 +126,8 @@ pub(crate) enum Reply {
     /// The node is registered. Images whose version is at least `node_epoch` reflect the registration.
     Registered { node_epoch: NodeEpoch },
     /// The heartbeat was accepted. Images whose version is at least `metadata_version` include any changes that the
-    /// heartbeat caused.
-    Heartbeat { is_fenced: bool, metadata_version: u64, disk: DiskVerdict },
+    /// heartbeat caused. `slow_node` is the node that the controller routes around.
+    Heartbeat { is_fenced: bool, metadata_version: u64, disk: DiskVerdict, slow_node: Option<NodeId> },
     /// The new state of each partition, in request order.
     PartitionsAltered { results: Vec<Result<PartitionState, IsrRejection>> },
     /// Images whose version is at least `metadata_version` reflect the reports.

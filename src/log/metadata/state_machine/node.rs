@@ -127,6 +127,11 @@ impl Sessions {
         self.0.get(&node).map_or(DiskSpeed::Unknown, |session| session.disk)
     }
 
+    pub(super) fn slow_node(&self) -> Option<NodeId> {
+        let (node, _) = self.0.iter().find(|(_, session)| session.disk == DiskSpeed::Slow)?;
+        Some(*node)
+    }
+
     pub(super) fn end(&mut self, node: NodeId) {
         self.0.remove(&node);
     }

@@ -198,7 +198,8 @@ pub(super) fn heartbeat(image: &mut MetadataImage, now: MonotonicTime, heartbeat
         events.push(Event::RegistrationStored { node: id });
     }
     let metadata_version = image.version_after(&events);
-    Ok((events, Reply::Heartbeat { is_fenced: status != NodeStatus::Active, metadata_version, disk }))
+    let slow_node = image.sessions.slow_node();
+    Ok((events, Reply::Heartbeat { is_fenced: status != NodeStatus::Active, metadata_version, disk, slow_node }))
 }
 
 fn status_after_heartbeat(node: &NodeImage, heartbeat: &Heartbeat) -> NodeStatus {

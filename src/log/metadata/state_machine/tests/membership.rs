@@ -13,17 +13,17 @@ fn node_is_fenced_until_it_has_caught_up() {
     // The node has caught up once its metadata version (the second argument) reaches its node epoch.
     assert_eq!(
         cluster.send_heartbeat(1, 1, /* shutting_down */ false),
-        Reply::Heartbeat { is_fenced: true, metadata_version: 2, disk: DiskVerdict::Normal }
+        Reply::Heartbeat { is_fenced: true, metadata_version: 2, disk: DiskVerdict::Normal, slow_node: None }
     );
     assert_eq!(
         cluster.send_heartbeat(1, 2, /* shutting_down */ false),
-        Reply::Heartbeat { is_fenced: false, metadata_version: 4, disk: DiskVerdict::Normal }
+        Reply::Heartbeat { is_fenced: false, metadata_version: 4, disk: DiskVerdict::Normal, slow_node: None }
     );
     // Delayed duplicates change nothing.
     assert_eq!(cluster.register(registration(1)).unwrap(), Reply::Registered { node_epoch: NodeEpoch(2) });
     assert_eq!(
         cluster.send_heartbeat(1, 1, /* shutting_down */ false),
-        Reply::Heartbeat { is_fenced: false, metadata_version: 4, disk: DiskVerdict::Normal }
+        Reply::Heartbeat { is_fenced: false, metadata_version: 4, disk: DiskVerdict::Normal, slow_node: None }
     );
 }
 
