@@ -7,7 +7,7 @@
 //! Each batch passes through these steps:
 //!
 //! 1. [`check_batch`] finds its replica. A batch that fails here gets its error in the response at once.
-//! 2. The appender writes it, and returns an [`Attempt`]: a future for its acknowledgement.
+//! 2. [`append_request`] writes it, and returns an [`Attempt`]: a future for its acknowledgement.
 //! 3. [`acknowledge`] waits for the attempt, and fills in the response.
 //!
 //! An idempotent producer sends further batches before it learns that one was rejected. The connection therefore
@@ -37,7 +37,6 @@ use crate::protocol::{
     TopicProduceResponse, decode_acks,
 };
 use crate::record::batches::Batches;
-use crate::record::compression::SMALL_BATCH_BYTES;
 use crate::record::control::TransactionVersion;
 use crate::record::header::BatchHeader;
 use crate::record::rewrite::recompression::Recompression;
@@ -62,7 +61,7 @@ struct PartitionKey<'a> {
     index: u32,
 }
 
-/// A batch that has passed the checks of this module, and goes to the appender.
+/// A batch that has passed the checks of this module, and goes to [`append_request`].
 struct SubmittedBatch<'a> {
     key: PartitionKey<'a>,
     records: &'a Bytes,
@@ -77,7 +76,7 @@ struct Target {
 /// The result of [`check_batches`]. Both lists have one entry for each partition of `response` that has no error.
 struct CheckedRequest<'a> {
     response: ProduceResponse,
-    /// The arguments for the appender.
+    /// The arguments for [`append_request`].
     batches: Vec<(Arc<Replica>, Bytes, AppendOptions)>,
     submitted: Vec<SubmittedBatch<'a>>,
 }
@@ -94,7 +93,7 @@ pub(super) async fn produce(context: RequestContext, request: ProduceRequest) ->
 
     let version =
         if context.version < FIRST_VERSION_WITH_IMPLICIT_ADD { TransactionVersion::V1 } else { TransactionVersion::V2 };
-    let mut attempts = append_request(&context.session.appender, batches, version, &context).await;
+    let mut attempts = append_request(context.node().txn_client(), batches, version, &context).await;
     for (batch, attempt) in submitted.iter().zip(&mut attempts) {
         match attempt {
             Ok(_) => record_append(&context, batch.key, batch.records),
@@ -133,11 +132,10 @@ impl AppendLimits for RequestContext {
         decode: impl Fn(usize) -> Result<T> + Send + Sync,
     ) -> Result<T> {
         let small_slot = self.acquire_small_slot().await?;
-        let result = decode(max_bytes.min(SMALL_BATCH_BYTES));
-        drop(small_slot);
-        if !DecompressionSlots::needs_large_slot(max_bytes, &result) {
+        if let Some(result) = DecompressionSlots::decode_if_small(max_bytes, &decode) {
             return result;
         }
+        drop(small_slot);
         let _large_slot = self.acquire_large_slot().await?;
         decode(max_bytes.min(self.config().max_decompressed_bytes()))
     }

@@ -14,7 +14,6 @@ use super::pool::Pool;
 use super::sasl::users::Users;
 use super::security::{Authenticator, Authorizer};
 use crate::cluster::membership::ClusterMember;
-use crate::cluster::rpc::appender::LeaderAppender;
 use crate::cluster::rpc::consumer_sessions::SessionCache;
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
@@ -32,7 +31,6 @@ const SCAN_PERMITS: usize = 9;
 pub struct Server {
     node: Arc<Node>,
     config: Arc<ServerConfig>,
-    appender: LeaderAppender,
     fetch_sessions: Arc<SessionCache>,
     record_memory: Arc<Pool>,
     scan_permits: Arc<Pool>,
@@ -98,7 +96,6 @@ impl Server {
         Session {
             node: Arc::clone(&self.node),
             config: Arc::clone(&self.config),
-            appender: self.appender.clone(),
             record_memory: Arc::clone(&self.record_memory),
             scan_permits: Arc::clone(&self.scan_permits),
             decompression: Arc::clone(&self.decompression),
@@ -249,10 +246,8 @@ impl ServerBuilder {
         config.topic_defaults = config.topic_defaults.to_defaults()?;
         let executor = Arc::clone(node.scheduler().executor());
         let fetch_sessions = Arc::new(SessionCache::new(node.env(), &executor, node.log_manager().topics()));
-        let appender = LeaderAppender::new(Arc::clone(node.reads()), Arc::clone(node.txn_client()), Arc::default());
         Ok(Server {
             node,
-            appender,
             fetch_sessions,
             record_memory: Pool::new(config.max_buffered_bytes),
             scan_permits: Pool::new(SCAN_PERMITS),

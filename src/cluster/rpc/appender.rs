@@ -33,7 +33,7 @@ use crate::types::{Acks, LeaderEpoch, Sequence, TopicId};
 #[derive(Clone)]
 pub(crate) struct LeaderAppender {
     reads: Arc<ReadService>,
-    pub(super) transactions: Arc<TransactionClient>,
+    transactions: Arc<TransactionClient>,
     decompression_slots: Arc<DecompressionSlots>,
 }
 
@@ -63,7 +63,7 @@ pub(crate) type Attempt = BoxFuture<'static, Result<Acknowledgement>>;
 
 impl LeaderAppender {
     /// Creates an appender. `decompression_slots` limits how many batches are decompressed at once, across all
-    /// appenders that share it. The request of a Kafka client has its own limits instead.
+    /// appenders that share it.
     pub(crate) const fn new(
         reads: Arc<ReadService>,
         transactions: Arc<TransactionClient>,

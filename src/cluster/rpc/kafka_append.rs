@@ -7,11 +7,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::appender::{
-    AppendOptions, Attempt, LeaderAppender, TransactionStart, UnverifiedBatch, check_encoded, finish_append,
-    retry_if_guard_cleared,
+    AppendOptions, Attempt, TransactionStart, UnverifiedBatch, check_encoded, finish_append, retry_if_guard_cleared,
 };
 use crate::error::{Error, OtherError, Result};
 use crate::log::replica::Replica;
+use crate::log::transaction::client::TransactionClient;
 use crate::partition::AppendOrigin;
 use crate::record::control::TransactionVersion;
 
@@ -35,7 +35,7 @@ pub(crate) trait AppendLimits: Sync {
 /// for each, in order, once all are appended. The batches that start a transaction in their partition share one
 /// call to the coordinator.
 pub(crate) async fn append_request(
-    appender: &LeaderAppender,
+    transactions: &TransactionClient,
     batches: Vec<(Arc<Replica>, Bytes, AppendOptions)>,
     version: TransactionVersion,
     limits: &impl AppendLimits,
@@ -67,7 +67,7 @@ pub(crate) async fn append_request(
     for DeferredBatch { batch, .. } in &deferred {
         partitions.push((batch.options.topic_id, batch.replica.partition()));
     }
-    let verified = appender.transactions.verify_for_append(id, producer, &partitions, version, deadline).await;
+    let verified = transactions.verify_for_append(id, producer, &partitions, version, deadline).await;
     for DeferredBatch { index, batch } in &deferred {
         results[*index] = match &verified {
             Ok(_guard) => append_deferred(limits, batch, version).await,

@@ -18,17 +18,20 @@ pub(crate) struct DecompressionSlots {
 }
 
 impl DecompressionSlots {
-    /// Returns `true` if a batch that may decompress to `max_bytes` must start again after `result` in a small slot.
-    pub(crate) const fn needs_large_slot<T>(max_bytes: usize, result: &Result<T>) -> bool {
-        max_bytes > SMALL_BATCH_BYTES && matches!(result, Err(Error::DecompressedSizeExceeded { .. }))
+    /// Calls `decode` within the limit of a small slot, which the caller must hold. Returns `None` if the batch, which
+    /// may decompress to `max_bytes`, must start again in a large slot.
+    pub(crate) fn decode_if_small<T>(max_bytes: usize, decode: impl Fn(usize) -> Result<T>) -> Option<Result<T>> {
+        match decode(max_bytes.min(SMALL_BATCH_BYTES)) {
+            Err(Error::DecompressedSizeExceeded { .. }) if max_bytes > SMALL_BATCH_BYTES => None,
+            result => Some(result),
+        }
     }
 
     /// Calls `decode` once or twice, with a limit on the decompressed size of at most `max_bytes`. Blocks while no slot
     /// is free. If all are taken, `hash` selects the one to wait for.
     pub(crate) fn run<T>(&self, hash: usize, max_bytes: usize, decode: impl Fn(usize) -> Result<T>) -> Result<T> {
         let small_slot = acquire(&self.small, hash);
-        let result = decode(max_bytes.min(SMALL_BATCH_BYTES));
-        if !Self::needs_large_slot(max_bytes, &result) {
+        if let Some(result) = Self::decode_if_small(max_bytes, &decode) {
             return result;
         }
         drop(small_slot);

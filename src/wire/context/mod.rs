@@ -27,7 +27,6 @@ use super::sasl::users::Users;
 use super::security::{Access, Authenticator, Authorizer, Operation, Resource};
 use crate::clock::MonotonicTime;
 use crate::cluster::membership::ClusterMember;
-use crate::cluster::rpc::appender::LeaderAppender;
 use crate::cluster::rpc::consumer_sessions::SessionCache;
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
@@ -70,7 +69,6 @@ impl ServerConfig {
 pub(super) struct Session {
     pub(super) node: Arc<Node>,
     pub(super) config: Arc<ServerConfig>,
-    pub(super) appender: LeaderAppender,
     pub(super) fetch_sessions: Arc<SessionCache>,
     /// The memory for the records in fetch responses.
     pub(super) record_memory: Arc<Pool>,
