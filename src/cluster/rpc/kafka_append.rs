@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::appender::{
     AppendOptions, Attempt, TransactionStart, UnverifiedBatch, check_encoded, finish_append, retry_if_guard_cleared,
 };
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::log::replica::Replica;
 use crate::log::transaction::client::TransactionClient;
 use crate::partition::AppendOrigin;
@@ -40,40 +40,49 @@ pub(crate) async fn append_request(
     version: TransactionVersion,
     limits: &impl AppendLimits,
 ) -> Vec<Result<Attempt>> {
-    let mut results = Vec::with_capacity(batches.len());
-    let mut deferred: Vec<DeferredBatch> = Vec::new();
-    for (index, (replica, batch, options)) in batches.into_iter().enumerate() {
-        let result = match admit_batch(limits, &replica, &batch, &options) {
-            Ok(Admission::Append) => validate_and_append(limits, &replica, &batch, &options).await,
+    let mut states = Vec::with_capacity(batches.len());
+    let mut deferred: Vec<UnverifiedBatch> = Vec::new();
+    for (replica, batch, options) in batches {
+        let state = match admit_batch(limits, &replica, &batch, &options) {
+            Ok(Admission::Append) => BatchState::Done(validate_and_append(limits, &replica, &batch, &options).await),
             Ok(Admission::Verify(start)) if has_other_producer(&deferred, start) => {
-                Err(Error::invalid_record("the batches of a request must have the same producer"))
+                BatchState::Done(Err(Error::invalid_record("the batches of a request must have the same producer")))
             }
             Ok(Admission::Verify(start)) => {
-                deferred.push(DeferredBatch { index, batch: UnverifiedBatch { replica, batch, start, options } });
-                // A placeholder, which is replaced once the coordinator has answered.
-                Err(Error::Other(OtherError::ConcurrentTransactions))
+                deferred.push(UnverifiedBatch { replica, batch, start, options });
+                BatchState::Deferred(deferred.len() - 1)
             }
-            Err(error) => Err(error),
+            Err(error) => BatchState::Done(Err(error)),
         };
-        results.push(result);
+        states.push(state);
         limits.pause().await;
     }
 
-    let Some(DeferredBatch { batch: first, .. }) = deferred.first() else { return results };
-    let id = first.options.transactional_id.as_deref().unwrap_or_default();
-    let producer = first.start.producer;
-    let deadline = first.options.deadline;
     let mut partitions = Vec::with_capacity(deferred.len());
-    for DeferredBatch { batch, .. } in &deferred {
+    for batch in &deferred {
         partitions.push((batch.options.topic_id, batch.replica.partition()));
     }
-    let verified = transactions.verify_for_append(id, producer, &partitions, version, deadline).await;
-    for DeferredBatch { index, batch } in &deferred {
-        results[*index] = match &verified {
-            Ok(_guard) => append_deferred(limits, batch, version).await,
-            Err(error) => Err(error.clone()),
-        };
-        limits.pause().await;
+    let verified = match deferred.first() {
+        Some(UnverifiedBatch { start, options, .. }) => {
+            let id = options.transactional_id.as_deref().unwrap_or_default();
+            transactions.verify_for_append(id, start.producer, &partitions, version, options.deadline).await.map(Some)
+        }
+        None => Ok(None),
+    };
+
+    let mut results = Vec::with_capacity(states.len());
+    for state in states {
+        match state {
+            BatchState::Done(result) => results.push(result),
+            BatchState::Deferred(index) => {
+                let result = match &verified {
+                    Ok(_guard) => append_deferred(limits, &deferred[index], version).await,
+                    Err(error) => Err(error.clone()),
+                };
+                results.push(result);
+                limits.pause().await;
+            }
+        }
     }
     results
 }
@@ -85,10 +94,12 @@ enum Admission {
     Verify(TransactionStart),
 }
 
-struct DeferredBatch {
-    /// The position of the batch in its request.
-    index: usize,
-    batch: UnverifiedBatch,
+/// The state of a batch before the coordinator is called.
+enum BatchState {
+    /// The batch was appended or rejected.
+    Done(Result<Attempt>),
+    /// The batch waits for the coordinator, at this index among the deferred batches.
+    Deferred(usize),
 }
 
 fn admit_batch(
@@ -105,8 +116,8 @@ fn admit_batch(
     }
 }
 
-fn has_other_producer(deferred: &[DeferredBatch], start: TransactionStart) -> bool {
-    deferred.first().is_some_and(|first| first.batch.start.producer != start.producer)
+fn has_other_producer(deferred: &[UnverifiedBatch], start: TransactionStart) -> bool {
+    deferred.first().is_some_and(|first| first.start.producer != start.producer)
 }
 
 /// Appends a batch after the coordinator has confirmed its transaction.
