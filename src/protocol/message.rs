@@ -84,9 +84,7 @@ impl Format {
         /// even the largest valid requests need far less than this.
         const MAX_ALLOCATED_BYTES: usize = 8 << 20;
         let chunks = [body];
-        let error_details = DetailReader { rest: &[], from: NodeId(0), depth: 0 };
-        let decoder = Decoder::new(version, self.is_flexible(version), &chunks, error_details);
-        let mut decoder = decoder.for_client(MAX_ALLOCATED_BYTES);
+        let mut decoder = self.client_decoder(version, &chunks, MAX_ALLOCATED_BYTES);
         let budget = decoder.budget;
         message.read(&mut decoder)?;
         Ok(budget - decoder.budget)
@@ -100,11 +98,15 @@ impl Format {
         version: i16,
         body: &Bytes,
     ) -> Result<(), DecodeError> {
-        let error_details = DetailReader { rest: &[], from: NodeId(0), depth: 0 };
-        let decoder = Decoder::new(version, self.is_flexible(version), std::slice::from_ref(body), error_details);
-        let mut decoder = decoder.for_client(usize::MAX);
+        let mut decoder = self.client_decoder(version, std::slice::from_ref(body), usize::MAX);
         message.read(&mut decoder)?;
         decoder.expect_end()
+    }
+
+    /// Returns a decoder for a message from or to a Kafka client. It allocates at most `max_bytes`.
+    fn client_decoder<'a>(&self, version: i16, body: &'a [Bytes], max_bytes: usize) -> Decoder<'a> {
+        let error_details = DetailReader { rest: &[], from: NodeId(0), depth: 0 };
+        Decoder::new(version, self.is_flexible(version), body, error_details).for_client(max_bytes)
     }
 
     /// Encodes the body of a response to a Kafka client.
