@@ -35,6 +35,8 @@ pub struct ClusterConfig {
     pub(crate) fetch_from_followers: bool,
     pub(crate) io_threads: Option<usize>,
     pub(crate) leader_balance_interval: Option<Duration>,
+    /// Replaces the replica loader's limit. Only tests set this.
+    pub(crate) max_new_replicas_per_round: Option<usize>,
 }
 
 impl ClusterConfig {
@@ -74,6 +76,7 @@ impl ClusterConfig {
             fetch_from_followers: false,
             io_threads: None,
             leader_balance_interval: Some(Duration::from_secs(300)),
+            max_new_replicas_per_round: None,
         }
     }
 

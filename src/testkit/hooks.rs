@@ -51,6 +51,12 @@ impl PartitionTestExt for Partition {
 
 #[doc(hidden)]
 impl ClusterConfig {
+    /// Replaces the limit on the replicas that a node creates in one round, so that a small topic can exceed it.
+    pub const fn max_new_replicas_per_round(mut self, count: Option<usize>) -> Self {
+        self.max_new_replicas_per_round = count;
+        self
+    }
+
     #[must_use]
     pub fn get_voters(&self) -> &[NodeId] {
         &self.voters

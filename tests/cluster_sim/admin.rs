@@ -72,7 +72,12 @@ impl Admin {
         let (event, result) = if self.topic_exists {
             ("topics deleted", process.log.delete_topic(TEMPORARY))
         } else {
-            ("topics created", process.log.create_topic(TEMPORARY, world.plan.topic_config(CLEANED)).map(drop))
+            let mut config = world.plan.topic_config(CLEANED);
+            if world.plan.max_new_replicas_per_round().is_some() {
+                // Some node gets several replicas, whatever the replication factor.
+                config = config.partitions(world.plan.data_node_count + 1);
+            }
+            ("topics created", process.log.create_topic(TEMPORARY, config).map(drop))
         };
         match world.outcome(process, format_args!("admin: {event}"), result) {
             Some(Ok(())) => world.count(event),

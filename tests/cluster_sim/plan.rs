@@ -196,12 +196,19 @@ impl Plan {
         self.has_retention(topic) || topic == WAL.0
     }
 
+    /// In some runs, returns a limit so low that a node needs several rounds to create the replicas of a topic.
+    pub(crate) fn max_new_replicas_per_round(&self) -> Option<usize> {
+        // The detection of mutants depends on the exact runs of the first 300 seeds.
+        (self.seed >= 300 && self.seed % 13 < 3).then_some(1)
+    }
+
     pub(crate) fn configure_cluster(&self, config: ClusterConfig) -> ClusterConfig {
         config
             .heartbeat_interval(self.session_timeout / 4)
             .session_timeout(self.session_timeout)
             .election_timeout(self.election_timeout)
             .metadata_snapshot_interval(self.snapshot_interval)
+            .max_new_replicas_per_round(self.max_new_replicas_per_round())
             .fetch_from_followers(self.racks > 0)
             .leader_balance_interval(self.upkeep.balances_leaders.then_some(millis(450)))
             .max_replica_lag(self.max_replica_lag)

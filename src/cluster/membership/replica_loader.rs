@@ -411,7 +411,9 @@ impl ReplicaLoader {
         let (mut offline, mut new): (Vec<_>, Vec<_>) =
             unopened.into_iter().partition(|request| self.withheld.contains_key(&request.id()));
         new.sort_by_key(|request| request.metadata.partitions.len());
-        let rest = new.split_off(new.len().min(MAX_NEW_REPLICAS_PER_ROUND));
+        let limit = self.env.cluster().and_then(|cluster| cluster.max_new_replicas_per_round);
+        let limit = limit.unwrap_or(MAX_NEW_REPLICAS_PER_ROUND);
+        let rest = new.split_off(new.len().min(limit));
         self.unfinished_topics = rest.iter().map(|request| request.metadata.id).collect();
         new.append(&mut offline);
         new
