@@ -227,9 +227,14 @@ impl TopicConfig {
     }
 
     /// Returns the durability of each partition. If `flush.ms` or `flush.messages` limits the unsynced records, the
-    /// result is `Durability::Sync`, which satisfies any such limit.
+    /// result is `Durability::Sync`.
     pub(crate) fn effective_durability(&self) -> Durability {
         if self.flush_limit_key().is_some() { Durability::Sync } else { self.partition.durability }
+    }
+
+    /// Returns `true` if Kafka would sync every append to this topic, whatever the producer's `acks`.
+    pub(crate) fn flushes_every_append(&self) -> bool {
+        self.max_unsynced_records == Some(1) || self.max_unsynced_age == Some(Duration::ZERO)
     }
 
     /// Returns the key of a setting that limits the unsynced records, if there is one.

@@ -73,6 +73,15 @@ struct Target {
     acks: Acks,
 }
 
+impl Target {
+    fn new(topic: Arc<Topic>, requested: Acks) -> Self {
+        // Only `Acks::All` waits for a sync.
+        let expects_sync = requested == Acks::Leader && topic.config.flushes_every_append();
+        let acks = if expects_sync { Acks::All } else { requested };
+        Self { topic, acks }
+    }
+}
+
 /// The result of [`check_batches`]. Both lists have one entry for each partition of `response` that has no error.
 struct CheckedRequest<'a> {
     response: ProduceResponse,
@@ -162,7 +171,7 @@ fn check_batches<'a>(
     let mut submitted = Vec::new();
     for data in &request.topic_data {
         let target = match &checked_acks {
-            Ok(acks) => find_topic(context, data).map(|topic| Target { topic, acks: *acks }),
+            Ok(acks) => find_topic(context, data).map(|topic| Target::new(topic, *acks)),
             Err(error) => Err(error.clone()),
         };
         let mut partition_responses = Vec::with_capacity(data.partition_data.len());

@@ -65,7 +65,8 @@ impl TopicConfig {
     /// A limit in `flush.ms` or `flush.messages` selects [`Durability::Sync`], and conflicts with [`Durability::Os`].
     /// Records are then synced before they become visible, and before [`Acks::All`](crate::Acks::All) acknowledges
     /// them. If no caller waits for a record, it is synced after [`flush_interval`](Self::flush_interval) or
-    /// `flush.ms`, whichever is shorter. Unlike in Kafka, [`Acks::Leader`](crate::Acks::Leader) never waits for a sync.
+    /// `flush.ms`, whichever is shorter. [`Acks::Leader`](crate::Acks::Leader) never waits for a sync, so a Kafka
+    /// client's `acks=1` acts like `acks=all` if `flush.messages` is 1 or `flush.ms` is 0.
     /// Setting either key to Kafka's default, which means no limit, does not affect the durability.
     ///
     /// # Errors

@@ -118,6 +118,21 @@ fn pipelined_requests_share_one_fsync_and_survive_power_loss() {
 }
 
 #[test]
+fn leader_acknowledgement_waits_for_the_sync_if_the_topic_flushes_every_append() {
+    for (key, value, expected_syncs) in [("flush.messages", "1", 1), ("flush.ms", "0", 1), ("flush.messages", "9", 0)] {
+        let broker = Broker::new();
+        broker.log.create_topic("flushed", TopicConfig::new().set(key, value).unwrap()).unwrap();
+        let mut client = broker.connect();
+        produce(&mut client, "flushed", &batch("first")).unwrap();
+        broker.storage.record_history();
+        assert_eq!(produce_result(client.call(&produce_request(None, 1, "flushed", &batch("next")))), Ok(1));
+        let history = broker.storage.history();
+        let syncs = history.iter().filter(|operation| operation.kind == OperationKind::Sync).count();
+        assert_eq!(syncs, expected_syncs, "{key}={value}");
+    }
+}
+
+#[test]
 fn retried_batch_is_stored_once() {
     let broker = Broker::new();
     let mut client = broker.connect();
