@@ -54,7 +54,10 @@ pub(crate) fn upload(log: &Log, timeout: Duration) -> Result<()> {
     match log.upload(timeout) {
         Ok(()) | Err(Error::Tier { problem: TierProblem::NoStore | TierProblem::NotOwner, .. }) => Ok(()),
         Err(
-            error @ Error::Tier { problem: TierProblem::Fenced | TierProblem::Diverged | TierProblem::OtherLog, .. },
+            error @ Error::Tier {
+                problem: TierProblem::Fenced | TierProblem::Diverged | TierProblem::OtherLog | TierProblem::OtherFormat,
+                ..
+            },
         ) => {
             let error = describe_error(&error);
             Err(format!("the change is saved locally, but this log cannot upload to the store: {error}").into())
