@@ -327,7 +327,7 @@ impl PartitionConfig {
         self
     }
 
-    /// Sets the maximum decompressed size of a batch's records, in bytes. Default: 64 MiB. Kafka has no
+    /// Sets the maximum decompressed size of a compressed batch's records, in bytes. Default: 64 MiB. Kafka has no
     /// limit per batch.
     ///
     /// Appending a larger batch fails with [`Error::DecompressedSizeExceeded`]. The log can still contain a larger

@@ -1,6 +1,6 @@
 //! The table of topic settings. Parsing, storage, the Kafka protocol, imports and exports all follow from its rows.
 //!
-//! Keys are Kafka's, or start with `taffrail.` if Kafka has no equivalent.
+//! Keys are Kafka's, except for `taffrail.*` and `remote.upload.interval.ms`.
 //!
 //! | Value | Format |
 //! |---|---|

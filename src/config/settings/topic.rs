@@ -33,7 +33,7 @@ pub struct ConfigDifference {
 impl TopicConfig {
     /// Returns the settings that differ from the defaults, as key-value pairs.
     ///
-    /// Keys are Kafka's, or start with `taffrail.` if Kafka has no equivalent. The partition count and replication
+    /// Keys are Kafka's, except for `taffrail.*` and `remote.upload.interval.ms`. The partition count and replication
     /// factor are not included.
     #[must_use]
     pub fn settings(&self) -> Vec<(&'static str, String)> {
