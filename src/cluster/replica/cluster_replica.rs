@@ -138,8 +138,8 @@ struct State {
     log: ReplicatedLog,
     role: Role,
     assignment: Option<Assignment>,
-    /// The latest assignment, while it waits for the disk. The replica acts on the previous one meanwhile, as it would
-    /// on a node whose metadata lags.
+    /// The latest assignment, while it waits for the disk. Replication follows the previous one meanwhile, as it would
+    /// on a node whose metadata lags, but clients are rejected.
     pending_change: Option<Arc<RoleChange>>,
     /// The offsets at the time when `poll` last woke the waiting tasks.
     notified: WatchedOffsets,
@@ -1012,6 +1012,11 @@ impl State {
         }
     }
 
+    /// Returns `true` if a pending change will end the current role or epoch.
+    fn is_role_outdated(&self) -> bool {
+        self.pending_change.as_ref().is_some_and(|change| !self.has_role_for(&change.assignment))
+    }
+
     /// Replaces the role, unless the replica has failed. A leader that steps down without having failed must call
     /// [`Partition::become_follower`] first.
     fn set_role(&mut self, role: Role) {
@@ -1096,6 +1101,10 @@ impl ReplicaRole for ClusterReplica {
     }
 
     fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<()> {
+        // Callers rely on this check to reflect all metadata that the node has applied.
+        if self.state.lock().is_role_outdated() {
+            return Err(Error::NotLeader { partition: self.partition.name().clone() });
+        }
         self.with_leader(expected, |_, _| Ok(()))
     }
 

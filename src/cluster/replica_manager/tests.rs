@@ -297,6 +297,20 @@ fn fetch_confirms_leadership_as_of_the_previous_response() {
 }
 
 #[test]
+fn former_leader_rejects_clients_while_its_role_change_waits_for_the_disk() {
+    let node = Fixture::new();
+    for (replica, leader) in node.replicas.iter().zip([Some(FOLLOWER), Some(LEADER), None]) {
+        let assignment = assignment(|state| (state.leader, state.leader_epoch) = (leader, LeaderEpoch(7)));
+        replica.cluster().unwrap().start_role_change(RoleChange { assignment, fetcher: None });
+        for epoch in [None, Some(EPOCH)] {
+            assert!(matches!(replica.check_leader(epoch), Err(Error::NotLeader { .. })));
+        }
+        replica.cluster().unwrap().finish_role_change();
+        assert_eq!(replica.check_leader(None).is_ok(), leader == Some(LEADER));
+    }
+}
+
+#[test]
 fn waiting_appends_fail_when_the_isr_is_too_small_or_the_leader_resigns() {
     let node = Fixture::new();
     let [shrunk, resigned] = [0, 1].map(|index| {
