@@ -52,14 +52,23 @@ fn contents(log: &Log) -> Vec<(String, TopicConfig, Vec<String>)> {
 
 #[test]
 fn backups_under_transactional_load_restore_to_a_consistent_state() {
-    let storage = MemoryStorage::new(1);
+    // The load follows the reads of a backup, so each backup multiplies the size of the log.
+    const MAX_BACKUPS_PER_LOG: u64 = 5;
+    let backups_per_log = counts::BACKUPS.get().min(MAX_BACKUPS_PER_LOG);
+    for index in 1..=counts::BACKUPS.get() / backups_per_log {
+        back_up_under_load(counts::first_seed() + index, backups_per_log);
+    }
+}
+
+fn back_up_under_load(seed: u64, backups: u64) {
+    let storage = MemoryStorage::new(seed);
     let log = builder(&storage, "data").open().unwrap();
     let pipeline = Arc::new(Mutex::new(Pipeline::new(&log)));
     // The load is an exactly-once pipeline. Whenever the backup is about to read a segment, a storage hook randomly
     // compacts the log, runs one step of the pipeline, or does nothing.
     let hooked = HookedStorage::new(storage.shared());
     let load = Arc::clone(&pipeline);
-    let mut random = 1_u64;
+    let mut random = seed;
     hooked.set_non_reentrant_hook(HookPoint::BeforeRead, move |path| {
         // A linear congruential generator.
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -71,7 +80,7 @@ fn backups_under_transactional_load_restore_to_a_consistent_state() {
         }
     });
     let reader = Log::builder("data").storage(hooked.shared()).open_read_only().unwrap();
-    for _ in 0..counts::BACKUPS.get() {
+    for _ in 0..backups {
         let acknowledged = pipeline.lock().unwrap().count;
         reader.backup("backup").unwrap();
         assert!(check_restored(&restore(&storage).unwrap()) >= acknowledged);
