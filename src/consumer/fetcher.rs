@@ -739,6 +739,8 @@ impl Fetcher {
         let Target::Local(replica) = route.target() else { return Ok(None) };
         match read_local(replica, state.fetch_position, self.options) {
             Err(Error::Other(OtherError::ReplicaUnderRepair { .. })) => Ok(None),
+            // The store's errors do not depend on the leadership. Ignoring one would repeat the download at once.
+            Err(error) if is_from_object_store(&error, replica) => Err(error),
             Err(error) if replica.can_lose_leadership() => {
                 // If the replica is no longer the leader, ignore the error, because new metadata will redirect the
                 // fetch. Otherwise, buffer the error like one from another node. If a stale leader could have caused
@@ -815,6 +817,14 @@ fn read_local(replica: &Replica, position: FetchPosition, options: FetchOptions)
     };
     let options = ReadOptions::new().isolation_level(options.isolation).max_bytes(options.max_bytes);
     replica.partition().try_read_with_epoch(offset, leader_epoch, options).map(Some)
+}
+
+fn is_from_object_store(error: &Error, replica: &Replica) -> bool {
+    match error {
+        Error::Tier { .. } => true,
+        Error::Corrupt { offsets, .. } => offsets.start < replica.partition().log_state().local_log_start,
+        _ => false,
+    }
 }
 
 #[cfg(all(test, not(loom)))]

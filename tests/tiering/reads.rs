@@ -12,12 +12,14 @@ use taffrail::clock::Clock as _;
 use taffrail::config::TieringConfig;
 use taffrail::error::TierProblem;
 use taffrail::record::OwnedRecord;
+use taffrail::storage::Fault;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::tiering::{
     MemoryObjectStore, Object, ObjectStore, PutCondition, PutOutcome, RestoreMode, StoreFault, StoreMethod,
 };
 use taffrail::{
-    CleanupPolicy, Compression, ConsumerRecords, Error, IsolationLevel, Log, LogBuilder, Offset, ReadOptions, Reader,
-    Record, Result, Retention, StartOffset, Timestamp, TopicConfig,
+    BatchBuilder, CleanupPolicy, Compression, ConsumerRecords, Error, IsolationLevel, Log, LogBuilder, Offset,
+    ReadOptions, Reader, Record, Result, Retention, StartOffset, Timestamp, TopicConfig,
 };
 
 use crate::fixture::{Fixture, TOPIC, append, read_all, tiered_topic};
@@ -547,4 +549,39 @@ fn readers_on_every_node_receive_remote_records_and_errors() {
             assert_eq!(cluster.isr(TOPIC, 0).len(), 2);
         }
     }
+}
+
+#[test]
+fn reader_on_a_failed_leader_receives_the_errors_of_the_store() {
+    let store = Arc::new(MemoryObjectStore::new());
+    let shared = Arc::clone(&store);
+    let cluster =
+        TestCluster::builder(1).customize(move |_, builder| builder.object_store(Arc::clone(&shared) as _)).start();
+    cluster.create_topic(TOPIC, tiered_topic());
+    let log = cluster.log(1);
+    append(&log, 0..30);
+    let partition = log.raw_partition(TOPIC, 0).unwrap();
+    let local_start = || log.partition((TOPIC, 0)).unwrap().local_log_start_offset();
+    cluster.run_until("the records are remote", || local_start() > Offset(15));
+    let mut reader = reader(&log);
+
+    // The metadata keeps naming this leader, because it cannot report its failure.
+    cluster.isolate(1);
+    let mut batch = BatchBuilder::new();
+    batch.push(&Record::new("unsynced")).unwrap();
+    let _ = partition.append(&mut batch).unwrap();
+    let storage = cluster.storage(1);
+    storage.fail_at(storage.operation_count(), Fault::Io);
+    assert!(matches!(partition.sync(), Err(Error::Poisoned { .. })));
+
+    let mut next_error = || {
+        (0..100).find_map(|_| {
+            cluster.run_for(Duration::from_millis(1));
+            reader.try_poll().err()
+        })
+    };
+    fail_with(&store, io::ErrorKind::PermissionDenied);
+    assert!(matches!(next_error(), Some(Error::Tier { problem: TierProblem::AccessDenied, .. })));
+    store.intercept(|request| (request.bytes > 0).then_some(StoreFault::ShortRead));
+    assert!(matches!(next_error(), Some(Error::Corrupt { .. })));
 }
