@@ -91,6 +91,9 @@ impl TxnIndexWriter {
         let length = (cache.get(log)?.len() * ENTRY_BYTES) as u64;
         let files = &log.files;
         truncate_if_longer(files, length).map_err(|error| files.io_error("truncate", FileKind::TxnIndex, error))?;
+        // A removed entry may be on disk, even if its write failed. Unless the next sync covers the truncation, a power
+        // loss can restore the entry, which then hides the records of a transaction that went on to commit.
+        files.mark_txn_index_dirty();
         self.may_have_stale_tail = false;
         Ok(())
     }

@@ -489,6 +489,31 @@ fn failed_abort_append_has_no_effect() {
     }
 }
 
+/// A failed write can still reach the disk, so the removal of its index entry must be synced too.
+#[test]
+fn power_loss_does_not_restore_index_entry_of_failed_abort() {
+    for seed in 0..64 {
+        let storage = MemoryStorage::new(seed);
+        let partition = open(&storage);
+        append_data(&partition, 0, 0, 0, /* transactional */ true).unwrap();
+        partition.sync().unwrap();
+        storage.fail_when(|operation| {
+            let is_index = operation.path.extension().is_some_and(|extension| extension == "txnindex");
+            (is_index && operation.kind == OperationKind::Write).then_some(Fault::ShortWrite(34))
+        });
+        append_marker(&partition, TransactionResult::Aborted, 1, 3, TransactionVersion::V2).unwrap_err();
+        storage.clear_faults();
+        append_marker(&partition, TransactionResult::Committed, 1, 3, TransactionVersion::V2).unwrap();
+        // Recovery does not scan a segment that is sealed and synced.
+        partition.roll().unwrap();
+        partition.close().unwrap();
+
+        let partition = open(&storage.crash(seed));
+        partition.advance_high_watermark(partition.log_end_offset()).unwrap();
+        assert_eq!(committed_record_offsets(&partition, 0), [0], "seed {seed}");
+    }
+}
+
 /// Closing the partition takes a producer state snapshot at an offset in the middle of the segment. A replay from that
 /// offset does not see the earlier aborts, but the rebuilt index must still list them.
 #[test]
