@@ -63,8 +63,8 @@ impl FlushState {
     }
 
     /// Records that everything below `end` was synced outside the group commit.
-    pub(crate) fn mark_synced(&self, end: Offset) {
-        self.group_commit.mark_synced(end.0);
+    pub(crate) fn mark_synced(&self, end: Offset, publish: impl FnOnce()) {
+        self.group_commit.mark_synced(end.0, publish);
     }
 
     /// Returns whether the partition flags have a change that must be persisted before a sync completes.

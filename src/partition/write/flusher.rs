@@ -284,12 +284,11 @@ impl Flusher {
         let mut writer = self.writer.lock();
         pending.complete(&mut writer);
         if pending.reset_count == self.state.reset_count() && !pending.sealed.is_empty() {
-            self.state.mark_synced(pending.end);
+            // The partition may have switched to requiring syncs since the segments were sealed.
+            self.state.mark_synced(pending.end, || self.on_synced(self.state.recovery_point()));
             if pending.end >= self.published.log_end() {
                 self.state.scheduler.cancel();
             }
-            // The partition may have switched to requiring syncs since the segments were sealed.
-            self.on_synced(self.state.recovery_point());
             drop(writer);
             self.published.notify();
         }

@@ -388,12 +388,11 @@ impl<'w> Truncation<'w> {
         }
         // A concurrent sync of another file may have poisoned the partition.
         writer.health.check_open()?;
+        let durable = if writer.settings.requires_sync() { new_end } else { writer.published.high_watermark() };
         if writer.log.unsynced_sealed().is_empty() {
             writer.log.mark_directory_synced();
-            writer.flush.mark_synced(new_end);
+            writer.flush.mark_synced(new_end, || writer.high_watermark.mark_durable(durable));
         }
-        let durable = if writer.settings.requires_sync() { new_end } else { writer.published.high_watermark() };
-        writer.high_watermark.mark_durable(durable);
         writer.high_watermark.refresh_last_stable();
         writer.record_segments();
         Ok(())

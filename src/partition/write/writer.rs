@@ -434,9 +434,8 @@ impl Writer {
 
     pub(super) fn mark_all_synced(&self) {
         let end = self.published.log_end();
-        self.flush.mark_synced(end);
+        self.flush.mark_synced(end, || self.high_watermark.mark_durable(end));
         self.flush.scheduler.cancel();
-        self.high_watermark.mark_durable(end);
     }
 
     // Syncing
@@ -736,10 +735,11 @@ impl Writer {
         }
         // A concurrent sync of another file may have poisoned the partition.
         self.health.check_open()?;
-        self.flush.mark_synced(end);
-        if self.settings.requires_sync() {
-            self.high_watermark.mark_durable(end);
-        }
+        self.flush.mark_synced(end, || {
+            if self.settings.requires_sync() {
+                self.high_watermark.mark_durable(end);
+            }
+        });
         if let Some(inventory) = &self.dir.inventory {
             inventory.record_sync(end);
         }

@@ -13,6 +13,8 @@
 //!
 //! Invariants:
 //!
+//! - A sync is published under the lock, and waiters read their results under it. No wait therefore succeeds before its
+//!   records are visible.
 //! - After a failure, every wait for a target above the synced offset returns that error until [`GroupCommit::reset`].
 //!   A waiter whose target is already synced still succeeds, even if it led the failed sync.
 //! - The synced offset does not advance after a failure, because a successful sync of one file proves nothing about the
@@ -94,9 +96,6 @@ impl GroupCommit {
         mut publish: impl FnMut(u64),
         mut lock_resets: impl FnMut() -> G,
     ) -> Result<()> {
-        if self.is_synced_without_reset(target, reset_count) {
-            return Ok(());
-        }
         let mut state = self.state.lock();
         loop {
             if let Some(result) = self.result_for(&state, target, reset_count) {
@@ -181,17 +180,7 @@ impl GroupCommit {
 
     /// Returns the result of [`Self::sync_to`] if it is known without syncing or waiting.
     pub(crate) fn try_result(&self, target: u64, reset_count: u64) -> Option<Result<()>> {
-        if self.is_synced_without_reset(target, reset_count) {
-            return Some(Ok(()));
-        }
         self.result_for(&self.state.lock(), target, reset_count)
-    }
-
-    /// Returns whether `target` is synced and no reset has happened since `reset_count`. Takes no lock.
-    fn is_synced_without_reset(&self, target: u64, reset_count: u64) -> bool {
-        // Load the synced offset before the reset count. If the reset count is then still unchanged, no reset happened
-        // before the offset was loaded.
-        self.synced_offset() >= target && self.reset_count() == reset_count
     }
 
     /// Returns the result for `target`, or `None` if it still needs a sync.
@@ -228,13 +217,9 @@ impl GroupCommit {
     }
 
     /// Records that another operation, such as a segment roll, synced all offsets below `end` in the current reset
-    /// count.
-    pub(crate) fn mark_synced(&self, end: u64) {
-        let state = self.state.lock();
-        if state.error.is_none() {
-            self.synced_offset.fetch_max(end, Ordering::AcqRel);
-            self.changed.notify_all();
-        }
+    /// count. Then calls `publish`, unless a failure is recorded.
+    pub(crate) fn mark_synced(&self, end: u64, publish: impl FnOnce()) {
+        self.publish_synced(end, self.reset_count(), publish);
     }
 
     /// Records that a sync outside [`Self::sync_to`] has covered the offsets below `end`, which was read at
@@ -355,6 +340,24 @@ mod loom_tests {
     }
 
     #[test]
+    fn loom_wait_succeeds_only_after_the_sync_is_published() {
+        loom::model(|| {
+            // The atomic is the high watermark.
+            let shared = Arc::new((GroupCommit::new(0), AtomicU64::new(0)));
+            let wait = |shared: &(GroupCommit, AtomicU64)| {
+                if shared.0.try_result(1, 0).is_none() {
+                    shared.0.sync_to(1, 0, || Ok(1), |end| shared.1.store(end, Ordering::Release), || ()).unwrap();
+                }
+                assert_eq!(shared.1.load(Ordering::Acquire), 1);
+            };
+            let other = Arc::clone(&shared);
+            let thread = loom::thread::spawn(move || wait(&other));
+            wait(&shared);
+            thread.join().unwrap();
+        });
+    }
+
+    #[test]
     fn loom_failed_sync_fails_all_waiters() {
         loom::model(|| {
             let group_commit = Arc::new(GroupCommit::new(0));
@@ -383,7 +386,7 @@ mod loom_tests {
             assert_eq!(result.is_ok(), shared.0.synced_offset() >= 2);
             thread.join().unwrap();
             let end = shared.0.synced_offset();
-            shared.0.mark_synced(9);
+            shared.0.mark_synced(9, || ());
             assert_eq!(shared.0.synced_offset(), end);
             assert!(
                 shared.0.sync_to(end, 0, || Ok(9), |_| (), || ()).is_ok(),
@@ -443,7 +446,7 @@ mod loom_tests {
             let shared = Arc::new((GroupCommit::new(0), AtomicU64::new(0)));
             let other = Arc::clone(&shared);
             let thread = loom::thread::spawn(move || {
-                other.0.mark_synced(1);
+                other.0.mark_synced(1, || ());
                 other.1.store(1, Ordering::Release);
                 other.0.fail(&Error::Forked);
             });
@@ -462,7 +465,7 @@ mod loom_tests {
             let for_leader = Arc::clone(&group_commit);
             let for_roll = Arc::clone(&group_commit);
             let thread = loom::thread::spawn(move || for_leader.sync_to(1, 0, || Ok(1), |_| (), || ()).is_ok());
-            let roll = loom::thread::spawn(move || for_roll.mark_synced(2));
+            let roll = loom::thread::spawn(move || for_roll.mark_synced(2, || ()));
             group_commit.sync_to(2, 0, || Ok(2), |_| (), || ()).unwrap();
             assert!(thread.join().unwrap());
             roll.join().unwrap();
@@ -494,7 +497,7 @@ mod tests {
         );
         assert!(matches!(result, Err(Error::TimedOut)));
         assert_eq!(group_commit.synced_offset(), 0);
-        group_commit.mark_synced(1);
+        group_commit.mark_synced(1, || ());
         assert_eq!(group_commit.synced_offset(), 0);
     }
 
@@ -503,7 +506,7 @@ mod tests {
     fn reached_target_overrides_failed_sync() {
         let group_commit = GroupCommit::new(0);
         let sync = || {
-            group_commit.mark_synced(1);
+            group_commit.mark_synced(1, || ());
             Err(Error::Forked)
         };
         assert!(group_commit.sync_to(1, 0, sync, |_| (), || ()).is_ok());
