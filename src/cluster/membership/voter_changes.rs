@@ -83,6 +83,12 @@ pub(super) async fn handle(
         Goal::Removed(node_id)
     } else {
         let key = invite(connection, image, node_id).await?;
+        // If the node has joined with a new identity meanwhile, `key` may be that of its lost log. Such a learner would
+        // never catch up, so let the caller ask again.
+        let latest = host.leadership()?;
+        if directory_ids(&latest, node_id) != directory_ids(&quorum, node_id) {
+            return Ok(ChangeVotersResponse { is_complete: false, quorum: latest });
+        }
         if only_if_member { Goal::VoterUnlessRemoved(key) } else { Goal::Voter(key) }
     };
     let is_complete = |quorum: &QuorumState| goal.is_reached(quorum);
@@ -189,6 +195,10 @@ pub(super) fn is_joining(quorum: &QuorumState, node_id: NodeId, host: &QuorumHos
 /// Returns the voter and the learner with the id `node_id`, if they exist.
 fn identities(quorum: &QuorumState, node_id: NodeId) -> impl Iterator<Item = &QuorumReplica> {
     quorum.voters.iter().chain(&quorum.learners).filter(move |member| member.node_id == node_id)
+}
+
+fn directory_ids(quorum: &QuorumState, node_id: NodeId) -> Vec<Option<DirectoryId>> {
+    identities(quorum, node_id).map(|member| member.directory_id).collect()
 }
 
 /// Returns `true` if `member` has `directory_id`, or if the quorum records no directory id for it.
