@@ -12,7 +12,7 @@ use taffrail::clock::Clock as _;
 use taffrail::config::TieringConfig;
 use taffrail::error::TierProblem;
 use taffrail::record::OwnedRecord;
-use taffrail::storage::Fault;
+use taffrail::storage::{Fault, OperationKind};
 use taffrail::testkit::LogTestExt as _;
 use taffrail::tiering::{
     MemoryObjectStore, Object, ObjectStore, PutCondition, PutOutcome, RestoreMode, StoreFault, StoreMethod,
@@ -570,8 +570,7 @@ fn reader_on_a_failed_leader_receives_the_errors_of_the_store() {
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new("unsynced")).unwrap();
     let _ = partition.append(&mut batch).unwrap();
-    let storage = cluster.storage(1);
-    storage.fail_at(storage.operation_count(), Fault::Io);
+    cluster.storage(1).fail_when(|operation| (operation.kind == OperationKind::Sync).then_some(Fault::Io));
     assert!(matches!(partition.sync(), Err(Error::Poisoned { .. })));
 
     let mut next_error = || {
