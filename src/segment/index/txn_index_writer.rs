@@ -89,11 +89,7 @@ impl TxnIndexWriter {
     pub(crate) fn trim_file(&mut self, log: &LogFile, cache: &TxnIndexCache) -> Result<()> {
         self.may_have_stale_tail = true;
         let length = (cache.get(log)?.len() * ENTRY_BYTES) as u64;
-        let files = &log.files;
-        truncate_if_longer(files, length).map_err(|error| files.io_error("truncate", FileKind::TxnIndex, error))?;
-        // A removed entry may be on disk, even if its write failed. Unless the next sync covers the truncation, a power
-        // loss can restore the entry, which then hides the records of a transaction that went on to commit.
-        files.mark_txn_index_dirty();
+        truncate_if_longer(&log.files, length)?;
         self.may_have_stale_tail = false;
         Ok(())
     }
@@ -106,13 +102,18 @@ impl TxnIndexWriter {
     }
 }
 
-/// Truncates the transaction index to `length` bytes, if the file exists and is longer.
-fn truncate_if_longer(files: &SegmentFiles, length: u64) -> io::Result<()> {
-    let Some(file) = files.open_index(FileKind::TxnIndex)? else { return Ok(()) };
-    if file.len()? > length {
-        file.truncate(length)?;
+/// Durably truncates the transaction index to `length` bytes, if the file exists and is longer.
+fn truncate_if_longer(files: &SegmentFiles, length: u64) -> Result<()> {
+    let truncate_error = |error| files.io_error("truncate", FileKind::TxnIndex, error);
+    let Some(file) = files.open_index(FileKind::TxnIndex).map_err(truncate_error)? else { return Ok(()) };
+    if file.len().map_err(truncate_error)? <= length {
+        return Ok(());
     }
-    Ok(())
+    file.truncate(length).map_err(truncate_error)?;
+    // A removed entry may be on disk, even if its write failed. If a power loss restored it, it would hide the records
+    // of a transaction that went on to commit.
+    files.mark_txn_index_dirty();
+    files.sync_txn_index()
 }
 
 /// Truncates the transaction index to `length` bytes, appends `bytes` and syncs it. The bytes are written even if the
