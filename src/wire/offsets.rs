@@ -93,15 +93,25 @@ async fn look_up(
     isolation: IsolationLevel,
 ) -> Vec<Result<Option<OffsetAndTimestamp>>> {
     let reads = context.node().reads();
+    let pinned: Vec<_> = queries.iter().map(|query| with_leader_epoch(context, *query)).collect();
     let mut results = Vec::with_capacity(queries.len());
-    for query in queries {
+    for query in &pinned {
         let result = match query.spec {
             MAX_TIMESTAMP => find_max_timestamp(context, *query, isolation).await,
             _ => find_local(context, *query, isolation).await,
         };
         results.push(result);
     }
-    reads.confirm_lookups(queries, &mut results, lookup_source).await;
+    reads.confirm_lookups(&pinned, &mut results, lookup_source).await;
+    for (query, result) in queries.iter().zip(&mut results) {
+        // A client that sent no epoch may not know these errors.
+        if query.leader_epoch.is_none()
+            && let Err(Error::Other(OtherError::FencedLeaderEpoch { .. } | OtherError::UnknownLeaderEpoch { .. })) =
+                result
+        {
+            *result = Err(codes::NOT_LEADER_OR_FOLLOWER);
+        }
+    }
     #[cfg(feature = "tiering")]
     let results = {
         let start_search = |partition, timestamp, local: &Option<OffsetAndTimestamp>| -> Option<RemoteSearch> {
@@ -111,6 +121,17 @@ async fn look_up(
         reads.search_remote(queries, results, start_search, Some).await
     };
     results
+}
+
+/// Gives a query without a leader epoch the current one, so that a later leadership cannot confirm its result.
+fn with_leader_epoch(context: &RequestContext, mut query: PartitionQuery<i64>) -> PartitionQuery<i64> {
+    if query.leader_epoch.is_none()
+        && let Ok(topic) = context.node().local_topics().get_by_id(query.topic_id)
+        && let Ok(route) = topic.route(query.partition)
+    {
+        query.leader_epoch = Some(route.state.leader_epoch);
+    }
+    query
 }
 
 const fn lookup_source(timestamp: i64) -> LookupSource {
