@@ -17,8 +17,15 @@ impl World {
     /// yet.
     pub(super) fn check_member_positions(&mut self, group_index: usize, member_index: usize) {
         let keys: Vec<_> = self.groups[group_index].members[member_index].assignment.keys().cloned().collect();
-        for (topic, partition) in keys {
-            let actual = self.groups[group_index].members[member_index].consumer().position((&topic, partition));
+        let consumer = self.groups[group_index].members[member_index].consumer();
+        let mut look_up =
+            || -> Vec<_> { keys.iter().map(|(topic, index)| consumer.position((topic, *index))).collect() };
+        let mut positions = look_up();
+        // A lookup that succeeds also initializes the partitions whose lookups had failed.
+        if positions.windows(2).any(|pair| matches!(pair, [Err(_), Ok(_)])) {
+            positions = look_up();
+        }
+        for ((topic, partition), actual) in keys.into_iter().zip(positions) {
             let topic_partition = TopicPartition { topic, partition };
             let assigned = self.assigned_partition(group_index, member_index, &topic_partition);
             match actual {
