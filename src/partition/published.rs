@@ -110,10 +110,29 @@ impl LogSegments {
         ReadBounds { log_end_offset: log_end, ..self.read_bounds(self.segment_index(offset), log_end) }
     }
 
+    /// Returns the timestamp from which a segment's age counts. A value at or after `cutoff` can be an underestimate.
+    ///
+    /// The timestamps of missing records are unknown, but those records were appended before the next complete segment.
+    /// An incomplete segment therefore counts as old only once that one does, or retention would hide the loss.
+    pub(super) fn largest_timestamp(&self, index: usize, cutoff: Timestamp, now: Timestamp) -> Result<Timestamp> {
+        let largest = self.largest_stored_timestamp(index, cutoff, now)?;
+        let mut complete = index;
+        while let Some(segment) = self.segments.get(complete)
+            && segment.is_incomplete()
+        {
+            complete += 1;
+        }
+        if complete == index {
+            return Ok(largest);
+        }
+        let following = self.largest_stored_timestamp(complete, cutoff, now)?;
+        Ok(largest.max(following))
+    }
+
     /// Returns a segment's largest timestamp, or its modification time if it has none. The time index can underestimate
     /// the timestamp. If its value is before `cutoff`, which would make the segment count as old, the batch headers are
     /// scanned for the exact value.
-    pub(super) fn largest_timestamp(&self, index: usize, cutoff: Timestamp, now: Timestamp) -> Result<Timestamp> {
+    fn largest_stored_timestamp(&self, index: usize, cutoff: Timestamp, now: Timestamp) -> Result<Timestamp> {
         let Some(segment) = self.segments.get(index) else { return Ok(now) };
         if let Some(indexed) = segment.largest_timestamp()?
             && indexed >= cutoff

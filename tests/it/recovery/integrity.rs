@@ -8,6 +8,7 @@
 //! `storage.snapshot()` returns a copy of the storage as a process crash would leave it. The original stays usable.
 
 use std::ops::Range;
+use std::time::SystemTime;
 
 use taffrail::config::{CleanupPolicy, CorruptionPolicy, Durability, Retention};
 use taffrail::partition::TruncateMode;
@@ -15,7 +16,9 @@ use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::testkit::LogTestExt as _;
 use taffrail::testkit::PartitionTestExt as _;
 use taffrail::tools::verify::{RepairMode, Verifier};
-use taffrail::{BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
+use taffrail::{
+    BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp, TopicConfig,
+};
 
 use crate::support::damage::{Damage, assert_verifies, files_in};
 use crate::support::{fault_stride, wal};
@@ -132,6 +135,34 @@ fn tolerated_missing_segment_is_not_mistaken_for_a_compacted_range() {
         );
         assert_eq!(partition.read(Offset(8), ReadOptions::new()).unwrap().records().count(), 4);
         wal::append(&partition, 1, "v");
+    }
+}
+
+#[test]
+fn incomplete_segment_expires_with_the_next_segment() {
+    let now = Timestamp::from(SystemTime::now());
+    let old = Timestamp(1);
+    for (newest, log_start) in [(now, 0), (old, 8)] {
+        for damage in [Damage::Delete, Damage::Halve] {
+            let storage = MemoryStorage::new(1);
+            let log = open(&storage, CorruptionPolicy::Tolerate);
+            let config = TopicConfig::new().partitions(1).segment_bytes(280).retention(Retention::forever());
+            let config = config.set("segment.ms", &now.0.to_string()).unwrap();
+            log.create_topic("t", config.clone()).unwrap();
+            for timestamp in [old, old, newest, newest, newest, newest, newest, newest, now] {
+                let mut batch = BatchBuilder::new();
+                batch.push(&Record::new("v").key("k").timestamp(timestamp)).unwrap();
+                log.raw_partition("t", 0).unwrap().append(&mut batch).unwrap().wait().unwrap();
+            }
+            log.close().unwrap();
+            damage.apply(&storage, segment_path(0));
+
+            let log = open(&storage, CorruptionPolicy::Tolerate);
+            log.set_topic_config("t", config.set("retention.ms", "86400000").unwrap()).unwrap();
+            let partition = log.raw_partition("t", 0).unwrap();
+            partition.maintain().unwrap();
+            assert_eq!(partition.log_start_offset(), Offset(log_start));
+        }
     }
 }
 
