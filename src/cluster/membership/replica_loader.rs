@@ -504,8 +504,13 @@ impl ReplicaLoader {
         let is_incomplete = self.state.incomplete.contains(&request.id());
         let can_fetch_again = self.has_complete_replica(request);
         let is_replicated = request.metadata.replication_factor() > 1;
-        if partition.is_discarding_log() || (partition.has_lost_compacted_tail() && can_fetch_again) {
-            // The leader may have compacted away the tombstones that this replica lost, so copy the whole log again.
+        if partition.has_lost_compacted_tail() && can_fetch_again {
+            // The other replicas may have losses that they have yet to report, so keep the log until a leader responds.
+            // It is discarded then, if that leader may have compacted away the tombstones that this replica lost.
+            let intact_end = report.first_corrupt_offset().unwrap_or_else(|| partition.log_end_offset());
+            partition.lower_tombstone_horizon(intact_end)?;
+        }
+        if partition.is_discarding_log() {
             partition.discard_log()?;
         } else if report.has_lost_end() && partition.stats().bytes == 0 && is_replicated {
             // No record is left. Start at offset zero, so that the log does not appear to be up to date.

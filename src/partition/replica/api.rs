@@ -287,6 +287,11 @@ impl Partition {
         self.inner.lock_writer()?.raise_tombstone_horizon(offset)
     }
 
+    /// Durably lowers [`Self::tombstone_horizon`] to at most `offset`, after the records from there on were lost.
+    pub(crate) fn lower_tombstone_horizon(&self, offset: Offset) -> Result<()> {
+        self.inner.lock_writer()?.lower_tombstone_horizon(offset)
+    }
+
     /// Durably keeps the segments that have records at or after `offset` under a second name, which is
     /// `<segment>.epoch-<epoch>.kept`. Truncating the log afterwards does not change those files.
     pub(crate) fn keep_segments_from(&self, offset: Offset, epoch: LeaderEpoch) -> Result<()> {

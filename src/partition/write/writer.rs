@@ -220,6 +220,10 @@ impl Writer {
         self.update_replica_history(|history| history.tombstone_horizon = history.tombstone_horizon.max(offset))
     }
 
+    pub(crate) fn lower_tombstone_horizon(&mut self, offset: Offset) -> Result<()> {
+        self.update_replica_history(|history| history.tombstone_horizon = history.tombstone_horizon.min(offset))
+    }
+
     pub(crate) fn is_follower(&self) -> bool {
         self.role.as_ref().is_some_and(|role| role.leadership().is_none())
     }

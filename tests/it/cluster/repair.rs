@@ -509,6 +509,22 @@ fn repair_does_not_revive_a_key_whose_tombstone_the_other_replicas_have_removed(
 }
 
 #[test]
+fn compacted_replicas_keep_their_logs_if_all_have_lost_the_end() {
+    let (cluster, [leader, follower, other]) = start(topic().cleanup_policy(CleanupPolicy::Compact));
+    for node in [follower, other, leader] {
+        cluster.stop(node);
+        let storage = cluster.storage(node);
+        let bytes = storage.contents(segment_path(8)).unwrap();
+        storage.set_contents(segment_path(8), &bytes[..3 * BATCH_BYTES]).unwrap();
+    }
+    for node in [follower, other, leader] {
+        cluster.restart(node);
+        cluster.run_for(SECOND);
+        assert_eq!(replica(&cluster, node).log_end_offset(), Offset(RECORD_COUNT - 1));
+    }
+}
+
+#[test]
 fn coordinator_does_not_skip_a_corrupt_commit() {
     const OFFSETS: &str = "__consumer_offsets";
     let (cluster, _) = start(topic());
