@@ -26,6 +26,8 @@ pub(super) struct Census {
     pub(super) listed: Records,
     /// Those of them that `metadata` leads to.
     pub(super) restorable: Records,
+    /// The records that would be restorable if their data objects were still as they were written.
+    pub(super) uploaded: Records,
     /// The prefixes whose manifest is readable.
     pub(super) manifests: Vec<String>,
     /// The offsets of the manifest that `metadata` leads to.
@@ -63,6 +65,11 @@ impl Census {
             census.listed.extend(&listed);
             if Some(prefix) == current_prefix {
                 census.restorable = listed;
+                if let Some(manifest) = &manifest {
+                    let written = manifest.objects.iter().filter_map(|key| store.written(key));
+                    census.uploaded = written.flat_map(|bytes| records_in(&bytes)).collect();
+                    census.uploaded.retain(|record| manifest.offsets.contains(&record.offset));
+                }
                 census.offsets = manifest.map(|manifest| manifest.offsets);
             }
         }

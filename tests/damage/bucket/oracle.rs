@@ -14,7 +14,7 @@ pub(super) struct Oracle {
     committed: Records,
     /// Those that no user has deleted, overwritten or given up.
     pub(super) required: Records,
-    /// The records that have been restorable at some time.
+    /// The records whose upload has been committed at some time.
     pub(super) uploaded: Records,
     /// The prefixes that a user has deleted with their tier or topic.
     pub(super) disabled: Vec<String>,
@@ -101,6 +101,8 @@ impl Oracle {
             self.overwrite_with(*record);
         }
         self.uploaded.extend(after.restorable.difference(&before.restorable));
+        // An object can be damaged between its upload and the commit of the manifest.
+        self.uploaded.extend(after.uploaded.difference(&before.uploaded));
         self.release(exemptions::cut_after_uploads);
         for record in &self.foreign {
             if exemptions::deleted_without_manifest(record, &self.disabled, &before, after) {

@@ -89,6 +89,11 @@ impl Store {
         self.state.lock().written.get(key) == Some(bytes)
     }
 
+    /// Returns the bytes that the store has last acknowledged for `key`.
+    pub(super) fn written(&self, key: &str) -> Option<Bytes> {
+        self.state.lock().written.get(key).cloned()
+    }
+
     /// Returns the keys of the objects that are missing, corrupt or outdated.
     pub(super) fn damaged_keys(&self) -> Vec<String> {
         let mut intact = self.state.lock().intact.clone();
