@@ -520,7 +520,9 @@ fn compacted_replicas_keep_their_logs_if_all_have_lost_the_end() {
     for node in [follower, other, leader] {
         cluster.restart(node);
         cluster.run_for(SECOND);
-        assert_eq!(replica(&cluster, node).log_end_offset(), Offset(RECORD_COUNT - 1));
+        let storage = cluster.storage(node);
+        let batch_counts = [0, 4, 8].map(|base| storage.contents(segment_path(base)).unwrap().len() / BATCH_BYTES);
+        assert_eq!(batch_counts, [4, 4, 3], "node {node}");
     }
 }
 
