@@ -166,7 +166,7 @@ impl World {
             expired_count == deleted.len() || retention.get_bytes().is_some_and(exceeded_size_limit)
         };
         let configs = self.model.configs(partition_id.0);
-        let earlier_configs = self.model.configs_when_poisoned(partition_id);
+        let earlier_configs = self.model.earlier_configs(partition_id);
         assert!(
             configs.iter().chain(earlier_configs).any(allows_deletion),
             "{partition_id:?} starts at {start}: retention deleted {deleted:?} too early, at time {now}, \
@@ -182,8 +182,8 @@ impl World {
         let configs = self.model.configs(topic.id).to_vec();
         let model = self.model.partition((topic.id, index));
         match poison_cause {
-            None => model.configs_when_poisoned.clear(),
-            Some(_) if model.configs_when_poisoned.is_empty() => model.configs_when_poisoned = configs,
+            None => model.earlier_configs.clear(),
+            Some(_) if model.earlier_configs.is_empty() => model.earlier_configs = configs,
             Some(_) => {}
         }
     }

@@ -61,9 +61,9 @@ pub(super) struct PartitionModel {
     pub(super) requested_start_offset: u64,
     /// The number of records that had been sent to any partition at the latest request to delete records.
     pub(super) sent_before_deletion: u64,
-    /// The configs in effect when an I/O failure poisoned the partition. Reopening the partition may complete a
-    /// deletion that began under these configs.
-    pub(super) configs_when_poisoned: Vec<TopicConfig>,
+    /// The configs in effect when an I/O failure poisoned the partition, or when the log stopped. Reopening may reveal
+    /// or complete a deletion that began under these configs.
+    pub(super) earlier_configs: Vec<TopicConfig>,
     /// The largest high watermark observed.
     pub(super) high_watermark: u64,
     /// The largest observed high watermark that must survive a power loss.
@@ -293,8 +293,17 @@ impl Model {
         self.topic_by_id(id).map_or(&[], |topic| &topic.configs)
     }
 
-    pub(super) fn configs_when_poisoned(&self, partition_id: PartitionId) -> &[TopicConfig] {
-        self.partitions.get(&partition_id).map_or(&[], |partition| &partition.configs_when_poisoned)
+    /// Keeps the possible configs until the next check of each partition's log start offset.
+    pub(super) fn save_earlier_configs(&mut self) {
+        let partition_ids: Vec<_> = self.partitions.keys().copied().collect();
+        for partition_id in partition_ids {
+            let configs = self.configs(partition_id.0).to_vec();
+            self.partition(partition_id).earlier_configs.extend(configs);
+        }
+    }
+
+    pub(super) fn earlier_configs(&self, partition_id: PartitionId) -> &[TopicConfig] {
+        self.partitions.get(&partition_id).map_or(&[], |partition| &partition.earlier_configs)
     }
 
     /// Returns whether records acknowledged by or read from the partition must survive a power loss.

@@ -140,6 +140,7 @@ impl World {
         self.faults_active = false;
         self.scheduled_crash = None;
         self.partition_reopened = false;
+        self.model.save_earlier_configs();
         for name in self.topic_names() {
             self.resolve_topic(name);
         }
