@@ -108,6 +108,11 @@ impl Census {
         self.stored.iter().filter(|(_, records)| records.contains(record)).map(|(prefix, _)| prefix).collect()
     }
 
+    pub(super) fn is_on_all(&self, record: &Record, nodes: &[u32]) -> bool {
+        let holders = self.holders(record);
+        nodes.iter().all(|node| holders.contains(node))
+    }
+
     pub(super) fn is_local(&self, record: &Record) -> bool {
         self.local.values().any(|records| records.contains(record))
     }

@@ -154,17 +154,19 @@ impl World<'_> {
         let name = self.plan.topic.name();
         let was_enabled = log.describe_topic(name)?.config.get_remote_storage();
         let uploaded = self.oracle.uploaded.clone();
+        let assigned: Vec<_> = log.partition_states(name)?[0].replicas.iter().map(|node| node.0).collect();
+        let replicas = if self.nodes.is_cluster() { assigned } else { vec![0] };
         if was_enabled {
             self.oracle.foreign.retain(|_| self.has_old_metadata);
-            let assigned: Vec<_> = log.partition_states(name)?[0].replicas.iter().map(|node| node.0).collect();
-            self.oracle.disable_tier(if self.nodes.is_cluster() { &assigned } else { &[0] }, self.store.prefixes());
+            self.oracle.disable_tier(&replicas, self.store.prefixes());
         }
         let toggled = self
             .configure(log, |config| config.remote_storage(!was_enabled).set("remote.log.delete.on.disable", "true"));
         if was_enabled {
             // Uploaded records can leave the disks while the command waits for a leader.
             let after = self.census();
-            self.oracle.release(|record, before| before.restorable.contains(record) && !after.is_local(record));
+            self.oracle
+                .release(|record, before| before.restorable.contains(record) && !after.is_on_all(record, &replicas));
         }
         let is_enabled = log.describe_topic(name).is_ok_and(|topic| topic.config.get_remote_storage());
         if was_enabled && is_enabled {

@@ -76,7 +76,7 @@ impl Oracle {
 
     /// Allows the deletion of the bucket's copy, and so of the records that some replica does not have on its disk.
     pub(super) fn disable_tier(&mut self, replicas: &[u32], prefixes: Vec<String>) {
-        self.release(|record, census| replicas.iter().any(|node| !census.holders(record).contains(node)));
+        self.release(|record, census| !census.is_on_all(record, replicas));
         self.disabled = prefixes;
         self.uploaded.retain(|record| self.foreign.contains(record));
         for record in self.census.local.clone().into_values().flatten() {
@@ -102,7 +102,10 @@ impl Oracle {
         }
         self.uploaded.extend(after.restorable.difference(&before.restorable));
         // An object can be damaged between its upload and the commit of the manifest.
-        self.uploaded.extend(after.uploaded.difference(&before.uploaded));
+        for record in after.uploaded.difference(&before.uploaded) {
+            self.uploaded.insert(*record);
+            self.overwrite_with(*record);
+        }
         self.release(exemptions::cut_after_uploads);
         for record in &self.foreign {
             if exemptions::deleted_without_manifest(record, &self.disabled, &before, after) {
