@@ -23,7 +23,9 @@
 //! offset need no retraction.
 //!
 //! An outdated file has no sizes for the newest segments. If one of those loses its end, the result looks like an
-//! offset gap left by compaction. The last byte distinguishes the two cases (see [`NewerSegments`]).
+//! offset gap left by compaction. The last byte distinguishes the two cases (see [`NewerSegments`]). Without any
+//! list, every lost segment would look like a gap, so a log that may have gaps replaces the file atomically instead of
+//! overwriting it (see [`UpdateMethod`]).
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -35,7 +37,7 @@ use bytes::Bytes;
 use crate::error::{Error, Result};
 use crate::partition::corruption::findings::{Findings, read_offset};
 use crate::segment::SegmentReader;
-use crate::storage::checkpoint::{framed, read_all};
+use crate::storage::checkpoint::{framed, read_all, write_and_rename};
 use crate::storage::directory::sync_directory;
 use crate::storage::{Storage, StorageFile};
 use crate::types::Offset;
@@ -43,7 +45,7 @@ use crate::util::field_reader::{FieldReader, put_string};
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
-const FILE_NAME: &str = "inventory.taffrail";
+pub(super) const FILE_NAME: &str = "inventory.taffrail";
 /// The file of `timestamp_cache`, which is valid only until the next retraction.
 pub(super) const TIMESTAMPS_FILE: &str = "timestamps.taffrail";
 const VERSION: u16 = 1;
@@ -92,6 +94,23 @@ pub(crate) enum NewerSegments {
     MayHaveGaps,
     /// Each must end at the base offset of the next one. A gap means that data was lost.
     Contiguous,
+}
+
+/// How a new list of segments replaces the stored one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum UpdateMethod {
+    /// Does not wait for the disk, but a power loss can tear the list.
+    InPlace,
+    /// Syncs a new file and renames it. A power loss leaves the old list or the new one.
+    Atomic,
+}
+
+impl UpdateMethod {
+    /// In a contiguous log, the offsets reveal a lost segment even without the list.
+    pub(crate) const fn for_log(is_contiguous: bool, segment_count: usize) -> Self {
+        let has_sealed_segments = segment_count > 1;
+        if has_sealed_segments && !is_contiguous { Self::Atomic } else { Self::InPlace }
+    }
 }
 
 /// Returns the name and content of the inventory for a copy of a partition. `segments` holds the base offset and size
@@ -296,12 +315,20 @@ impl InventoryWriter {
         log_start: Offset,
         synced: Offset,
         stored: Option<&Inventory>,
+        method: UpdateMethod,
     ) {
         let mut synced_offset = self.synced_offset.lock();
         *synced_offset = synced.max(*synced_offset);
         let inventory = self.with_boot(Inventory::new(segments, log_start, *synced_offset, NewerSegments::Contiguous));
         if stored == Some(&inventory) {
             return;
+        }
+        if method == UpdateMethod::Atomic {
+            match self.replace_atomically(&inventory) {
+                Ok(()) => return,
+                // Overwriting the file works even on a full disk.
+                Err(error) => trace::warn(&self.path(), || format!("overwriting the list of segments: {error}")),
+            }
         }
         if let Err(error) = self.write(&inventory) {
             trace::warn(&self.path(), || format!("failed to record the list of segments: {error}"));
@@ -346,7 +373,7 @@ impl InventoryWriter {
     pub(crate) fn set_synced_offset(&self, synced_offset: Offset) -> Result<()> {
         let inventory =
             Inventory { synced_offset: Some(synced_offset), ..Inventory::read(&*self.storage, &self.directory)? };
-        self.write_and_sync(&inventory).map_err(|error| Error::io("write", self.path(), error))
+        self.overwrite_durably(&inventory)
     }
 
     /// Durably removes from the inventory the segments that a Kafka broker, while it used this directory, has compacted
@@ -360,7 +387,7 @@ impl InventoryWriter {
         inventory.segments.retain(|segment| !is_replaced(segment.base));
         // The placeholder would make an empty segment look truncated.
         inventory.set_size(base, if len == 0 { ListedSegment::ANY_SIZE } else { ListedSegment::MERGING_SIZE });
-        self.write_and_sync(&inventory).map_err(|error| Error::io("write", self.path(), error))
+        self.overwrite_durably(&inventory)
     }
 
     /// Records a completed sync. The log must not be truncated during the call.
@@ -430,6 +457,18 @@ impl InventoryWriter {
         let [first, second] = inventory.encode(|needed| needed.max(size).next_multiple_of(PAGE_BYTES));
         file.write(0, &[IoSlice::new(&first), IoSlice::new(&second)])?;
         Ok(file)
+    }
+
+    fn replace_atomically(&self, inventory: &Inventory) -> Result<()> {
+        self.release_file();
+        let frames = inventory.encode(|needed| needed.next_multiple_of(PAGE_BYTES));
+        write_and_rename(&*self.storage, &self.path(), &frames.concat())
+    }
+
+    fn overwrite_durably(&self, inventory: &Inventory) -> Result<()> {
+        self.write_and_sync(inventory).map_err(|error| Error::io("write", self.path(), error))?;
+        // The file may have been renamed into place since the directory was last synced.
+        sync_directory(&*self.storage, &self.directory)
     }
 
     fn write_and_sync(&self, inventory: &Inventory) -> io::Result<()> {

@@ -71,7 +71,7 @@ use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::inventory::InventoryWriter;
+use super::inventory::{self, InventoryWriter};
 use super::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
 use crate::config::CorruptionPolicy;
 use crate::error::{Corruption, Error, LogDirProblem, OtherError, Result, TierProblem};
@@ -1000,8 +1000,9 @@ pub(crate) fn is_leftover(name: &str) -> bool {
 
 /// Returns whether the file called `name` is written as `<name>.tmp` and then renamed.
 fn is_written_atomically(name: &str) -> bool {
-    const NAMES: [&str; 6] = [
+    const NAMES: [&str; 7] = [
         clean_shutdown_file::NAME,
+        inventory::FILE_NAME,
         EPOCH_CHECKPOINT_FILE,
         partition_metadata::NAME,
         FLAGS_FILE,

@@ -16,7 +16,7 @@ use super::replay::RecoveryState;
 use super::report::CorruptRange;
 use crate::error::{Corruption, Error, Result};
 use crate::partition::corruption::tracker::{CorruptionHandling, CorruptionState};
-use crate::partition::metadata::inventory::{Inventory, NewerSegments};
+use crate::partition::metadata::inventory::{Inventory, NewerSegments, UpdateMethod};
 use crate::partition::metadata::partition_dir::{CheckpointedOffsets, PartitionDir, PartitionFlags};
 use crate::segment::{Decoding, ReadBounds, Segment, SegmentFileName};
 use crate::types::Offset;
@@ -209,7 +209,8 @@ impl<'a> IntegrityCheck<'a> {
         if let Some(writer) = &self.dir.inventory {
             let synced_offset = synced_offset.max(self.inventory.synced_offset().min(state.end));
             let stored = if state.report.clean_shutdown { Some(&self.inventory) } else { None };
-            writer.record_segments(state.segment_sizes(), state.log_start, synced_offset, stored);
+            let method = UpdateMethod::for_log(state.contiguous, state.segments.len());
+            writer.record_segments(state.segment_sizes(), state.log_start, synced_offset, stored, method);
         }
     }
 }

@@ -20,6 +20,7 @@ use crate::error::{Error, OtherError, Result};
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
 use crate::partition::journal::UnsyncedTail;
+use crate::partition::metadata::inventory::UpdateMethod;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::{PartitionDir, PartitionFlags};
 use crate::partition::metadata::store::{LogMetadata, MetadataStore};
@@ -419,7 +420,9 @@ impl Writer {
             return;
         }
         let view = self.published.view();
-        inventory.record_segments(view.segments.sizes(), view.local_log_start, self.flush.recovery_point(), None);
+        let sizes = view.segments.sizes();
+        let method = UpdateMethod::for_log(view.contiguous, sizes.len());
+        inventory.record_segments(sizes, view.local_log_start, self.flush.recovery_point(), None, method);
     }
 
     /// Makes the whole log durable under the writer lock.
@@ -667,7 +670,8 @@ impl Writer {
         self.log.swap_segments(old, new)?;
         self.record_segments();
         self.producers.complete_swap(new);
-        Ok(())
+        // A power loss must not bring back the retracted inventory, which accepts any size for these segments.
+        self.dir.sync_directory().map_err(|error| self.health.poison(error))
     }
 
     /// Durably makes compaction treat the segment at `base` and all later ones as not yet compacted.

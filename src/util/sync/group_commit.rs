@@ -14,7 +14,7 @@
 //! Invariants:
 //!
 //! - A sync is published under the lock, and waiters read their results under it. No wait therefore succeeds before its
-//!   records are visible.
+//!   records are published.
 //! - After a failure, every wait for a target above the synced offset returns that error until [`GroupCommit::reset`].
 //!   A waiter whose target is already synced still succeeds, even if it led the failed sync.
 //! - The synced offset does not advance after a failure, because a successful sync of one file proves nothing about the

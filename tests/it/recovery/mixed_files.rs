@@ -108,6 +108,29 @@ fn short_segment_is_reported_without_the_segment_list_if_the_log_was_never_compa
 }
 
 #[test]
+fn power_loss_does_not_hide_the_loss_of_a_compacted_segment() {
+    for later_rolls in 0..3 {
+        let storage = MemoryStorage::new(1);
+        let log = create(&storage);
+        send(&log, 0..2);
+        send(&log, 0..2);
+        roll(&log);
+        compact(&log);
+        for key in 0..later_rolls {
+            send(&log, key..key + 1);
+            roll(&log);
+        }
+        for seed in 0..20 {
+            let crashed = storage.snapshot().crash(seed);
+            Damage::Empty.apply(&crashed, "data/t-0/00000000000000000000.log");
+            let log = builder(&crashed).corruption_policy(CorruptionPolicy::Tolerate).open().unwrap();
+            let result = wal::offsets(&log.raw_partition("t", 0).unwrap());
+            assert!(matches!(result, Err(Error::Corrupt { .. })), "seed {seed}, {later_rolls} rolls: {result:?}");
+        }
+    }
+}
+
+#[test]
 fn original_of_a_merged_segment_is_reported_as_too_short() {
     const PATH: &str = "data/t-0/00000000000000000000.log";
     let storage = MemoryStorage::new(1);
