@@ -10,6 +10,7 @@ use crate::segment::files::{FileKind, SegmentFiles};
 use crate::segment::log_file::LogFile;
 use crate::segment::validator::BatchValidator;
 use crate::storage::rewriter::Rewriter;
+use crate::storage::unreadable::try_read;
 
 /// Keeps the `.txnindex` file consistent with the index in memory.
 #[derive(Debug, Default)]
@@ -116,8 +117,8 @@ fn truncate_if_longer(files: &SegmentFiles, length: u64) -> Result<()> {
     files.sync_txn_index()
 }
 
-/// Truncates the transaction index to `length` bytes, appends `bytes` and syncs it. The bytes are written even if the
-/// file already contains them, because an earlier sync may have failed.
+/// Makes `bytes` follow the first `length` bytes of the transaction index, and syncs it. The bytes are written even if
+/// the file already contains them, because an earlier sync may have failed.
 fn replace_entries(files: &SegmentFiles, length: u64, bytes: &[u8]) -> Result<()> {
     let write_error = |error| files.io_error("write", FileKind::TxnIndex, error);
     let file = match files.open_index(FileKind::TxnIndex).map_err(write_error)? {
@@ -126,12 +127,14 @@ fn replace_entries(files: &SegmentFiles, length: u64, bytes: &[u8]) -> Result<()
         Some(file) if bytes.is_empty() && file.len().map_err(write_error)? == length => return Ok(()),
         Some(file) => file,
     };
-    // A full disk may not give back the space of entries that are truncated and written again.
-    let end = length + bytes.len() as u64;
-    let stored = file.read(length..end + 1); // the extra byte reveals a longer file
-    let is_unchanged = stored.is_ok_and(|stored| stored == bytes);
-    if !is_unchanged {
-        file.truncate(length).map_err(write_error)?;
+    // Correct entries must stay in the file. If a crash or a full disk prevented writing them again, the next recovery
+    // would find a valid index without them. An unreadable file is written anew.
+    let stored = try_read(&**file, length..length + bytes.len() as u64).map_err(write_error)?.unwrap_or_default();
+    let correct_bytes = stored.iter().zip(bytes).take_while(|(stored, new)| stored == new).count();
+    let correct_end = length + correct_bytes as u64;
+    drop(stored); // it may map the bytes that are truncated
+    if file.len().map_err(write_error)? > correct_end {
+        file.truncate(correct_end).map_err(write_error)?;
     }
     if !bytes.is_empty() {
         let path = files.path(FileKind::TxnIndex);

@@ -178,6 +178,33 @@ fn committed_values(log: &Log) -> Vec<String> {
 }
 
 #[test]
+fn interrupted_rebuild_of_a_transaction_index_exposes_no_aborted_records() {
+    const INDEX: &str = "data/t-0/00000000000000000000.txnindex";
+    let storage = MemoryStorage::new(1);
+    let log = create(&storage);
+    write_in_transaction(&log, "aborted", 3);
+    write_in_transaction(&log, "value", 1);
+    roll(&log);
+    log.close().unwrap();
+    // A power loss can tear both a new entry and the file with the index's checksum.
+    let torn = [&storage.contents(INDEX).unwrap()[..], &[0; 20]].concat();
+    storage.set_contents(INDEX, &torn).unwrap();
+    Damage::Empty.apply(&storage, "data/t-0/aborted.taffrail");
+    for operation in 0.. {
+        let storage = storage.snapshot();
+        let kill_point = storage.operation_count() + operation;
+        storage.kill_at(kill_point);
+        let interrupted = builder(&storage).open();
+        if storage.operation_count() < kill_point {
+            break;
+        }
+        let restarted = storage.kill();
+        drop(interrupted);
+        assert_eq!(committed_values(&builder(&restarted).open().unwrap()), ["value"], "operation {operation}");
+    }
+}
+
+#[test]
 fn newer_transaction_index_hides_no_later_records() {
     for has_earlier_transaction in [false, true] {
         for aborts_again in [false, true] {
