@@ -66,6 +66,15 @@ impl FileKind {
     }
 }
 
+/// Whether recovery would complete the deletion of a segment if it were interrupted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Deletion {
+    /// A durable log start offset or a committed swap has made the segment obsolete.
+    Recorded,
+    /// The segment remains part of the log until its `.log` file is gone.
+    Unrecorded,
+}
+
 /// The files of a segment, shared by its writer and readers.
 #[derive(Debug)]
 pub(crate) struct SegmentFiles {
@@ -332,12 +341,32 @@ impl SegmentFiles {
         }
     }
 
-    /// Renames all files to `.deleted`. The `.log` is renamed last, so an interruption leaves a segment without indexes
-    /// rather than orphaned index files.
-    pub(super) fn mark_deleted(&self, serial: u64) -> Result<()> {
+    /// Renames all files to `.deleted`. The indexes go first, so that an interruption leaves no orphaned files. However,
+    /// a `.log` that recovery may keep needs its transaction index, or its aborted records would look committed.
+    pub(super) fn mark_deleted(&self, serial: u64, deletion: Deletion) -> Result<()> {
+        let open_error = |error| self.io_error("open", FileKind::TxnIndex, error);
+        let needs_txn_index = match deletion {
+            Deletion::Recorded => false,
+            Deletion::Unrecorded => self.open_index(FileKind::TxnIndex).map_err(open_error)?.is_some(),
+        };
         let mut state = self.state.lock();
         let to = FileState::Deleted(serial);
-        for kind in FileKind::ALL.into_iter().rev() {
+        if needs_txn_index {
+            self.rename_or_remove(&[FileKind::TimeIndex, FileKind::OffsetIndex, FileKind::Log], to)?;
+            self.sync_directory().map_err(|error| Error::io(Error::SYNC, &self.directory, error))?;
+            self.rename_or_remove(&[FileKind::TxnIndex], to)?;
+        } else {
+            self.rename_or_remove(
+                &[FileKind::TxnIndex, FileKind::TimeIndex, FileKind::OffsetIndex, FileKind::Log],
+                to,
+            )?;
+        }
+        *state = to;
+        Ok(())
+    }
+
+    fn rename_or_remove(&self, kinds: &[FileKind], to: FileState) -> Result<()> {
+        for &kind in kinds {
             // An earlier attempt may already have renamed some files.
             match self.rename_if_exists(kind, FileState::Live, to) {
                 // A rename can fail on a full disk, because the longer name needs space. Remove the file instead, even
@@ -349,7 +378,6 @@ impl SegmentFiles {
                 result => result?,
             }
         }
-        *state = to;
         Ok(())
     }
 

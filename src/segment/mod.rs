@@ -57,7 +57,7 @@ pub use builder::SegmentBuilder;
 pub(crate) use config::SegmentConfig;
 pub use file_name::SegmentFileName;
 pub use file_scan::{FileScan, Region};
-pub(crate) use files::PENDING_LOG_SUFFIX;
+pub(crate) use files::{Deletion, PENDING_LOG_SUFFIX};
 pub use index::offset_index::{IndexEntry, OffsetIndex};
 pub(crate) use index::source::IndexSource;
 pub use index::time_index::{TimeIndex, TimeIndexEntry};

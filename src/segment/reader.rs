@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::bounds::{Decoding, ReadBounds, SegmentBatches};
+use super::files::Deletion;
 use super::index::cache::{IndexCache, LoadedIndexes};
 use super::index::offset_index::OffsetIndex;
 use super::index::source::IndexSource;
@@ -282,8 +283,8 @@ impl SegmentReader {
     /// # Errors
     ///
     /// Returns [`Error::Io`] if a file cannot be renamed.
-    pub(crate) fn mark_deleted(&self, serial: u64) -> Result<()> {
-        self.log.files.mark_deleted(serial)
+    pub(crate) fn mark_deleted(&self, serial: u64, deletion: Deletion) -> Result<()> {
+        self.log.files.mark_deleted(serial, deletion)
     }
 
     /// Returns `true` if the segment is marked as deleted. Another segment may then be using its original file names.

@@ -17,7 +17,7 @@
 //! the second frame is padded with zeros so that the file never shrinks. It is written in whole pages, because the
 //! system must first read a page that is only partly overwritten, which would delay the append that starts a segment.
 //!
-//! These writes are not synced, so a power loss can leave an older version or none. An outdated file must not make
+//! Overwrites are not synced, so a power loss can leave an older version or none. An outdated file must not make
 //! recovery report deliberately removed data as lost. Segments are therefore *retracted* before they are truncated or
 //! replaced: the file is rewritten to stop expecting their data, and synced. Segments below the checkpointed log start
 //! offset need no retraction.

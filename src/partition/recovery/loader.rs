@@ -49,7 +49,7 @@ use crate::partition::segment_list::SegmentList;
 use crate::partition::tier::recovery::{expect_unknown_loss, fit_tier_to_log};
 use crate::partition::write::local_log::LocalLogFiles;
 use crate::segment::{
-    InvalidTail, PENDING_LOG_SUFFIX, Segment, SegmentConfig, SegmentFileName, SegmentReader, TailCause,
+    Deletion, InvalidTail, PENDING_LOG_SUFFIX, Segment, SegmentConfig, SegmentFileName, SegmentReader, TailCause,
 };
 use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
 use crate::storage::directory::parent_of;
@@ -774,7 +774,7 @@ impl LogLoader<'_> {
             if segment.size() > 0 {
                 self.quarantine(segment.base_offset(), &mut state.report.quarantined)?;
             } else {
-                segment.reader().mark_deleted(0)?;
+                segment.reader().mark_deleted(0, Deletion::Recorded)?;
             }
             self.dir.sync_directory()?;
         }

@@ -18,7 +18,8 @@ use crate::partition::retention::pending_deletes::PendingDeletes;
 use crate::partition::segment_list::SegmentList;
 use crate::record::header::BatchHeader;
 use crate::segment::{
-    AbortedTransaction, DiskSpace, ReadBounds, RollParams, Segment, SegmentConfig, SegmentFileName, SegmentReader,
+    AbortedTransaction, Deletion, DiskSpace, ReadBounds, RollParams, Segment, SegmentConfig, SegmentFileName,
+    SegmentReader,
 };
 use crate::types::{Offset, Timestamp};
 use crate::util::collections::SortedSet;
@@ -226,7 +227,7 @@ impl LocalLog {
     /// Deletes the empty active segment so that one with a different base offset can replace it.
     pub(crate) fn delete_empty_active(&mut self) -> Result<()> {
         let empty = Arc::clone(self.files.active.reader());
-        self.mark_segments_deleted(std::slice::from_ref(&empty))?;
+        self.mark_segments_deleted(std::slice::from_ref(&empty), Deletion::Unrecorded)?;
         self.published.update_view(|view| view.segments.truncate(view.segments.len() - 1));
         Ok(())
     }
@@ -370,7 +371,7 @@ impl LocalLog {
     pub(crate) fn delete_segments(&mut self, deleted: Vec<Arc<SegmentReader>>) {
         self.remove_from_unsynced(&deleted);
         for segment in deleted {
-            if let Err(error) = self.mark_segments_deleted(std::slice::from_ref(&segment)) {
+            if let Err(error) = self.mark_segments_deleted(std::slice::from_ref(&segment), Deletion::Recorded) {
                 trace::warn(&self.dir.path, || format!("failed to rename deleted segment, will retry: {error}"));
                 self.failed_deletes.push(segment);
             }
@@ -387,7 +388,7 @@ impl LocalLog {
             if segment.base_offset() >= start {
                 continue;
             }
-            match segment.mark_deleted(self.rename_count) {
+            match segment.mark_deleted(self.rename_count, Deletion::Recorded) {
                 Ok(()) => self.files.directory_dirty = true,
                 Err(error) => {
                     self.delete_error = Some(error);
@@ -403,7 +404,7 @@ impl LocalLog {
 
     /// Renames the segments' files to `.deleted`, and returns the first error after trying all of them. Recovery
     /// removes any that remain below the log start offset.
-    fn mark_segments_deleted(&mut self, deleted: &[Arc<SegmentReader>]) -> Result<()> {
+    fn mark_segments_deleted(&mut self, deleted: &[Arc<SegmentReader>], deletion: Deletion) -> Result<()> {
         if !deleted.is_empty() {
             self.files.directory_dirty = true;
         }
@@ -417,7 +418,7 @@ impl LocalLog {
             trace::debug(&self.dir.path, || format!("deleting segment at offset {base}"));
             // The tails of quarantined segments precede the whole log.
             self.files.saved_tails.expire(&self.dir, |other| other == base || Some(other) < first_base);
-            if let Err(error) = segment.mark_deleted(self.rename_count) {
+            if let Err(error) = segment.mark_deleted(self.rename_count, deletion) {
                 self.may_have_stray_segments = true;
                 if result.is_ok() {
                     result = Err(error);
@@ -507,7 +508,7 @@ impl LocalLog {
             previous.seal()?;
             previous.reader().sync()?;
         } else {
-            self.mark_segments_deleted(std::slice::from_ref(previous.reader()))?;
+            self.mark_segments_deleted(std::slice::from_ref(previous.reader()), Deletion::Unrecorded)?;
         }
         segment_swap::install(&self.dir, std::slice::from_ref(&self.files.active))?;
         Ok(segments)
@@ -536,7 +537,7 @@ impl LocalLog {
     pub(crate) fn delete_newest_first(&mut self, deleted: &[Arc<SegmentReader>]) -> Result<()> {
         for segment in deleted.iter().rev() {
             self.files.unsynced.retain(|other| !Arc::ptr_eq(segment, other));
-            self.mark_segments_deleted(std::slice::from_ref(segment))?;
+            self.mark_segments_deleted(std::slice::from_ref(segment), Deletion::Unrecorded)?;
             self.dir.sync_directory()?;
         }
         Ok(())
@@ -576,7 +577,7 @@ impl LocalLog {
             }
             return Err(error);
         }
-        self.mark_segments_deleted(old).map_err(|error| self.health.poison(error))?;
+        self.mark_segments_deleted(old, Deletion::Recorded).map_err(|error| self.health.poison(error))?;
         segment_swap::install(&self.dir, new).map_err(|error| self.health.poison(error))?;
         self.publish_swapped(old, new);
         self.remove_from_unsynced(old);

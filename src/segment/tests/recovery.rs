@@ -313,7 +313,7 @@ fn deleted_segment_is_removed_after_last_reader() {
         segment.append_aborted_transaction(aborted(2)).unwrap();
         segment.seal().unwrap();
         let reader = Arc::clone(segment.reader());
-        reader.mark_deleted(17).unwrap();
+        reader.mark_deleted(17, crate::segment::Deletion::Recorded).unwrap();
         let names = || dir.storage.list(&dir.directory).unwrap().into_iter().map(|e| e.name).collect::<Vec<_>>();
         let base = "0".repeat(20);
         let deleted_names = ["index", "log", "timeindex", "txnindex"].map(|e| format!("{base}.{e}.17.deleted"));

@@ -4,13 +4,14 @@
 use std::ops::Range;
 
 use taffrail::config::{CleanupPolicy, CorruptionPolicy};
-use taffrail::storage::MemoryStorage;
+use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::testkit::LogTestExt as _;
 use taffrail::testkit::PartitionTestExt as _;
 use taffrail::tools::verify::Verifier;
 use taffrail::types::IsolationLevel;
-use taffrail::{Error, Log, LogBuilder, Offset, Record, TopicConfig};
+use taffrail::{Error, Log, LogBuilder, Offset, ReadOptions, Record, TopicConfig};
 
+use crate::support::counts::{CRASH_OUTCOMES, fault_stride};
 use crate::support::damage::Damage;
 use crate::support::trees::copy_over;
 use crate::support::wal;
@@ -177,30 +178,68 @@ fn committed_values(log: &Log) -> Vec<String> {
     }
 }
 
+/// Returns a log with an aborted transaction in its first segment, and a committed one in its second.
+fn log_with_abort() -> MemoryStorage {
+    let storage = MemoryStorage::new(1);
+    let log = builder(&storage).open().unwrap();
+    log.create_topic("t", TopicConfig::new()).unwrap();
+    write_in_transaction(&log, "aborted", 3);
+    roll(&log);
+    write_in_transaction(&log, "value", 1);
+    log.close().unwrap();
+    storage
+}
+
+/// Checks the log after a kill and after power losses, without the unsynced checksums of its transaction indexes.
+fn assert_abort_survives(killed: &MemoryStorage) {
+    let restarted = killed.kill();
+    let mut outcomes: Vec<_> = (0..CRASH_OUTCOMES.get()).map(|seed| restarted.snapshot().crash(seed)).collect();
+    outcomes.push(restarted);
+    for storage in outcomes {
+        storage.set_contents("data/t-0/aborted.taffrail", &[]).unwrap();
+        let log = builder(&storage).open().unwrap();
+        let partition = log.raw_partition("t", 0).unwrap();
+        // A larger read would include the abort marker, and would not need the index.
+        let options = ReadOptions::new().isolation_level(IsolationLevel::ReadCommitted).max_bytes(1);
+        let fetched = partition.try_read(partition.log_start_offset(), options).unwrap();
+        assert!(fetched.records().all(|record| record.value_str().unwrap() == "value"));
+    }
+}
+
 #[test]
 fn interrupted_rebuild_of_a_transaction_index_exposes_no_aborted_records() {
     const INDEX: &str = "data/t-0/00000000000000000000.txnindex";
-    let storage = MemoryStorage::new(1);
-    let log = create(&storage);
-    write_in_transaction(&log, "aborted", 3);
-    write_in_transaction(&log, "value", 1);
-    roll(&log);
-    log.close().unwrap();
-    // A power loss can tear both a new entry and the file with the index's checksum.
-    let torn = [&storage.contents(INDEX).unwrap()[..], &[0; 20]].concat();
-    storage.set_contents(INDEX, &torn).unwrap();
-    Damage::Empty.apply(&storage, "data/t-0/aborted.taffrail");
-    for operation in 0.. {
-        let storage = storage.snapshot();
-        let kill_point = storage.operation_count() + operation;
-        storage.kill_at(kill_point);
-        let interrupted = builder(&storage).open();
-        if storage.operation_count() < kill_point {
+    let original = log_with_abort();
+    let torn = [&original.contents(INDEX).unwrap()[..], &[0; 20]].concat();
+    original.set_contents(INDEX, &torn).unwrap();
+    for operation in (0..).step_by(fault_stride()) {
+        let storage = original.snapshot();
+        storage.kill_at(storage.operation_count() + operation);
+        let _log = builder(&storage).open();
+        if !storage.is_killed() {
             break;
         }
-        let restarted = storage.kill();
-        drop(interrupted);
-        assert_eq!(committed_values(&builder(&restarted).open().unwrap()), ["value"], "operation {operation}");
+        assert_abort_survives(&storage);
+    }
+}
+
+#[test]
+fn interrupted_deletion_on_a_full_disk_exposes_no_aborted_records() {
+    let original = log_with_abort();
+    for operation in 0.. {
+        let storage = original.snapshot();
+        let log = builder(&storage).open().unwrap();
+        storage.fail_when(|operation| {
+            let is_checkpoint = operation.path.ends_with("log-start-offset-checkpoint.tmp");
+            is_checkpoint.then_some(Fault::NoSpace)
+        });
+        storage.kill_at(storage.operation_count() + operation);
+        let _outcome = log.delete_records(("t", 0), Offset(4));
+        if !storage.is_killed() {
+            assert_eq!(log.raw_partition("t", 0).unwrap().log_start_offset(), Offset(4));
+            break;
+        }
+        assert_abort_survives(&storage);
     }
 }
 
