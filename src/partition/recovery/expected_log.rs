@@ -83,12 +83,14 @@ impl ExpectedLog {
         let first_file = evidence.files.first().map(|(base, _)| *base);
         let first_segment = incomplete.iter().map(|offsets| offsets.start).chain(first_file).min();
         let log_start = evidence.stored_log_start().max(first_segment.unwrap_or_default());
+        // No crash explains an incomplete segment, so the unsynced tail cannot begin in one.
+        let incomplete_end = incomplete.last().map_or(Offset::ZERO, |offsets| offsets.end);
         Self {
             log_start,
             synced_end: evidence.synced_end(),
             known_end,
             end,
-            holes_possible_from: evidence.holes_possible_from(end.max(log_start)),
+            holes_possible_from: evidence.holes_possible_from(end.max(log_start).max(incomplete_end)),
             unrecorded_segments: evidence.unrecorded_segments(&incomplete),
             incomplete,
             has_had_gaps: evidence.has_had_gaps(),

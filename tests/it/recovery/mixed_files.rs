@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use taffrail::config::{CleanupPolicy, CorruptionPolicy};
+use taffrail::config::{CleanupPolicy, CorruptionPolicy, Durability};
 use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::testkit::LogTestExt as _;
 use taffrail::testkit::PartitionTestExt as _;
@@ -129,6 +129,24 @@ fn power_loss_does_not_hide_the_loss_of_a_compacted_segment() {
             assert!(matches!(result, Err(Error::Corrupt { .. })), "seed {seed}, {later_rolls} rolls: {result:?}");
         }
     }
+}
+
+#[test]
+fn missing_first_segment_does_not_make_the_others_an_unsynced_tail() {
+    const INVENTORY: &str = "data/t-0/inventory.taffrail";
+    let storage = MemoryStorage::new(1);
+    let log = builder(&storage).open().unwrap();
+    log.create_topic("t", TopicConfig::new().durability(Durability::Os)).unwrap();
+    let outdated = storage.contents(INVENTORY).unwrap();
+    send(&log, 0..1);
+    roll(&log);
+    send(&log, 1..3);
+    log.partition(("t", 0)).unwrap().sync().unwrap();
+
+    let storage = storage.crash(1);
+    storage.set_contents(INVENTORY, &outdated).unwrap();
+    Damage::Delete.apply(&storage, "data/t-0/00000000000000000000.log");
+    assert_loss_is_reported(&storage, 0..1);
 }
 
 #[test]
