@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::history::{History, check};
+use crate::error::{Error, LogDirProblem};
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{
     MetadataQuorum, Output, Persist, PersistSeq, QuorumContext, QuorumFactory, RaftLog, RaftLogLoader, ReplicaKey,
@@ -149,8 +150,12 @@ impl Host {
         Ok(messages)
     }
 
-    pub(super) fn check_running(&self) -> Result<(), String> {
+    pub(super) fn check_running(&self, history: &History) -> Result<(), String> {
         match self.quorum.status().error {
+            // A sole voter cannot tell a forged report of a later voter change from a true one.
+            Some(Error::InvalidLogDir { reason: LogDirProblem::OutdatedVoter, .. }) if history.has_forged_messages => {
+                Ok(())
+            }
             Some(error) => Err(format!("6: only a storage error may stop the quorum: {error}")),
             None => Ok(()),
         }

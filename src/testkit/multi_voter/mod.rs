@@ -64,8 +64,8 @@ pub fn multi_voter_quorum_suite(seeds: Range<u64>, factory: &QuorumFactory) {
     }
 }
 
-/// Runs the suite's simulation while delivering altered copies of real messages. No quorum may stop, or write an
-/// invalid log.
+/// Runs the suite's simulation while delivering altered copies of real messages. No quorum may write an invalid log,
+/// or stop, except a sole voter that is falsely told that it is an old copy.
 ///
 /// The first byte of `script` is the seed. Each following group of six bytes selects a recent message, an operation,
 /// and two pairs of a position and a value.
@@ -366,7 +366,7 @@ impl<'a> Simulation<'a> {
     fn restart(&mut self, node: usize, steps: usize) -> Result<(), String> {
         let surviving = self.random_below(2);
         let host = &mut self.hosts[node];
-        host.check_running()?;
+        host.check_running(&self.history)?;
         host.quorum.on_storage_error(Error::TimedOut);
         host.sync(surviving, &mut self.history);
         let output = host.quorum.poll();
@@ -392,7 +392,7 @@ impl<'a> Simulation<'a> {
         let is_reformatted = node + 1 < self.initial_voters.len();
         let voters = if is_reformatted { self.initial_voters.clone() } else { Vec::new() };
         let node_id = self.hosts[node].disk.key.node_id;
-        self.hosts[node].check_running()?;
+        self.hosts[node].check_running(&self.history)?;
         let disk = Disk::new(self.new_key(node_id), voters);
         self.hosts[node] = self.start_host(disk)?;
         Ok(())
@@ -440,7 +440,7 @@ impl<'a> Simulation<'a> {
         let mut target = None;
         for _ in 0..MAX_RECOVERY_STEPS {
             for host in &self.hosts {
-                host.check_running()?;
+                host.check_running(&self.history)?;
             }
             let leader = (0..NODES).max_by_key(|node| self.hosts[*node].led_epoch()).unwrap_or(0);
             self.change_voters(leader, VoterChange::Add(keys[self.step % NODES]))?;
