@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use taffrail::record::{BatchHeader, HEADER_BYTES};
 use taffrail::storage::{Fault, Operation, OperationKind};
 
-use super::model::PartitionId;
+use super::model::{BatchLocation, PartitionId};
 use super::world::{DIRECTORY, World};
 
 /// A crash that will happen at a future storage operation.
@@ -169,7 +169,7 @@ impl World {
             return;
         }
         self.trace.count("offsets topic bit flips");
-        self.model.has_corrupt_offsets = true;
+        self.model.corrupt_group_batches.push(BatchLocation { path, position, base_offset: header.base_offset().0 });
         self.expect_offsets_download();
         for (group, model) in self.groups.iter().zip(&mut self.model.groups) {
             let name = group.name.as_bytes();

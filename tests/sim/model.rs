@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::path::PathBuf;
 
 use taffrail::record::RecordView;
 use taffrail::types::TopicId;
@@ -20,6 +21,14 @@ use super::txn_model::TransactionModel;
 /// Identifies a partition of an existing or deleted topic.
 pub(super) type PartitionId = (TopicId, u32);
 
+/// Where a batch is stored.
+#[derive(Debug)]
+pub(super) struct BatchLocation {
+    pub(super) path: PathBuf,
+    pub(super) position: u64,
+    pub(super) base_offset: u64,
+}
+
 /// Everything that the simulator knows about the expected state of the log.
 #[derive(Debug, Default)]
 pub(super) struct Model {
@@ -30,8 +39,8 @@ pub(super) struct Model {
     pub(super) groups: Vec<GroupModel>,
     /// Whether the log reported corrupt group state before a restart, or a failed open may have truncated that state.
     pub(super) group_corruption_reported: bool,
-    /// Whether a bit in `__consumer_offsets` has been flipped.
-    pub(super) has_corrupt_offsets: bool,
+    /// The batches of `__consumer_offsets` in which a bit has been flipped.
+    pub(super) corrupt_group_batches: Vec<BatchLocation>,
     pub(super) wall_time: Timestamp,
     /// The id of the latest offset commit, across all groups.
     pub(super) last_commit_id: u64,
@@ -137,6 +146,11 @@ impl PartitionModel {
 }
 
 impl Model {
+    /// Returns whether a bit in `__consumer_offsets` has been flipped.
+    pub(super) fn has_corrupt_offsets(&self) -> bool {
+        !self.corrupt_group_batches.is_empty()
+    }
+
     pub(super) fn topic(&mut self, name: &str) -> &mut TopicModel {
         self.topics.entry(name.to_owned()).or_insert_with(TopicModel::absent)
     }

@@ -2,6 +2,7 @@
 
 use taffrail::Log;
 use taffrail::config::CorruptionPolicy;
+use taffrail::testkit::LogTestExt as _;
 
 use super::disk_full::RESERVE_BYTES;
 use super::faults::ScheduledCrash;
@@ -189,10 +190,12 @@ impl World {
             .storage(self.storage.shared())
             .clock(self.clock.clone());
         let builder = self.with_object_store(builder).groups(group_config(&self.plan));
+        let recovery_point = self.stored_group_recovery_point();
         let result = builder.background_threads(false).seed(self.rng.next_seed()).open();
         match result {
             Ok(log) => {
                 self.trace.log("opens");
+                self.model.group_corruption_reported |= self.reports_cut_at_corrupt_batch(&log, recovery_point);
                 Some(log)
             }
             Err(error) => {
@@ -205,5 +208,28 @@ impl World {
                 None
             }
         }
+    }
+
+    /// Returns the offset below which the checkpoint file says that `__consumer_offsets` is synced.
+    fn stored_group_recovery_point(&self) -> u64 {
+        let bytes = self.storage.contents(format!("{DIRECTORY}/recovery-point-offset-checkpoint")).unwrap_or_default();
+        let text = String::from_utf8_lossy(&bytes);
+        let offset = text.lines().find_map(|line| line.strip_prefix("__consumer_offsets 0 "));
+        offset.map_or(0, |offset| offset.trim().parse().unwrap())
+    }
+
+    /// Returns whether recovery reports that it has cut the group state at a batch with a flipped bit. Above the
+    /// recovery point, such a batch can look exactly like a write that a power loss has torn.
+    fn reports_cut_at_corrupt_batch(&self, log: &Log, recovery_point: u64) -> bool {
+        if !self.model.has_corrupt_offsets() {
+            return false;
+        }
+        let Ok(partition) = log.raw_partition("__consumer_offsets", 0) else { return false };
+        let report = partition.recovery();
+        let Some(cut) = &report.truncated_tail else { return false };
+        let mut batches = self.model.corrupt_group_batches.iter();
+        batches.any(|batch| {
+            batch.path == cut.path && batch.position == cut.position && batch.base_offset >= recovery_point
+        })
     }
 }

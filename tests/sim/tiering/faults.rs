@@ -154,7 +154,7 @@ impl World {
         let Some(tier) = &self.tier else { return false };
         if let Error::Tier { location, problem: TierProblem::Unavailable, .. } = error
             && location.contains("__consumer_offsets")
-            && self.model.has_corrupt_offsets
+            && self.model.has_corrupt_offsets()
             && self.errors_allowed
         {
             // A poll returns the error of a coordinator that waits for a download.
@@ -175,7 +175,7 @@ impl World {
     /// Allows for a group coordinator that fails until it has looked up its corrupt batches in the store. In the final
     /// phase, waits for that instead.
     pub(crate) fn expect_offsets_download(&mut self) {
-        if self.tier.is_none() || !self.model.has_corrupt_offsets {
+        if self.tier.is_none() || !self.model.has_corrupt_offsets() {
             return;
         }
         if self.trace.step > self.plan.steps {

@@ -134,7 +134,7 @@ impl World {
         }
         // All groups share this partition, whose uploads stop at a corrupt batch until the loss is acknowledged.
         let offsets = self.log().raw_partition("__consumer_offsets", 0);
-        if self.model.has_corrupt_offsets && offsets.is_ok_and(|partition| is_corrupt(&partition)) {
+        if self.model.has_corrupt_offsets() && offsets.is_ok_and(|partition| is_corrupt(&partition)) {
             return;
         }
         for index in 0..self.groups.len() {
