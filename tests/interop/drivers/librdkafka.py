@@ -30,8 +30,9 @@ CRATE, CRATE_VERSION = "rdkafka-sys", "4.11.1"
 SOURCE = INSTALLED / f"{CRATE}-{CRATE_VERSION}"
 KAFKA_VERSION = "4.4.0"
 TIMEOUT = 1200
-# For KIP-848 groups. Test 0113 waits for a session to expire, and sets this timeout with the classic protocol.
-GROUP_SESSION_TIMEOUT_MS = 6000
+# For KIP-848 groups, whose heartbeat interval is a third of this. Test 0113 expects a session to expire within 6 s.
+# It also creates two topics 2 s after two members subscribe, and fails if only one of them sends a heartbeat in between.
+GROUP_SESSION_TIMEOUT_MS = 5100
 SHORT = (
     "0003 0008 0012 0014 0017 0018 0019 0020 0029 0031 0044 0054 0073 0081:DeleteRecords 0081:DescribeTopics 0099 "
     "0112 0118 0129 0130 0132 0140"
