@@ -221,6 +221,7 @@ fn run_seeds(count: u64, plan: fn(u64) -> Plan, required: &[(u64, &[&str])]) {
 }
 
 #[test]
+#[cfg_attr(not(feature = "raft"), ignore = "slow; runs with the feature `raft`")]
 fn same_seed_produces_same_trace() {
     if counts::repeats_one_seed() {
         return;
@@ -237,6 +238,7 @@ fn same_seed_produces_same_trace() {
 
 /// Checks the simulator itself: if faults may destroy every copy of a record, it must report lost records.
 #[test]
+#[cfg_attr(not(feature = "raft"), ignore = "slow; runs with the feature `raft`")]
 fn simulator_detects_loss_if_faults_are_unlimited() {
     if counts::repeats_one_seed() {
         return;

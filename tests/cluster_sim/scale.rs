@@ -1,6 +1,6 @@
-//! Measures the idle traffic and the failover of a cluster of 20 nodes with the default timeouts.
+//! Measures the idle traffic and the failover of a large cluster with the default timeouts.
 //!
-//! With `TEST_SCALE=soak`, it has 10,000 partitions. Pass `--nocapture` to see the results.
+//! With `TEST_SCALE=soak`, it has 20 nodes and 10,000 partitions. Pass `--nocapture` to see the results.
 
 use std::time::Duration;
 
@@ -11,7 +11,6 @@ use crate::plan::{EVENTS, millis};
 use crate::support::cluster::TestCluster;
 use crate::support::counts;
 
-const NODES: u32 = 20;
 /// The duration over which idle traffic is measured.
 const IDLE_SECONDS: usize = 4;
 
@@ -27,8 +26,9 @@ fn large_cluster_survives_node_failure() {
     if counts::repeats_one_seed() {
         return;
     }
+    let nodes = node_count();
     let partitions = partition_count();
-    let cluster = start();
+    let cluster = start(nodes);
     cluster.create_topic(EVENTS, TopicConfig::new().partitions(partitions).replication_factor(3));
     write_to_all(&cluster, partitions, "before");
     let idle = idle_traffic(&cluster);
@@ -43,7 +43,7 @@ fn large_cluster_survives_node_failure() {
     });
     let pause = cluster.now().since(start);
     println!(
-        "{NODES} nodes, {partitions} partitions\n\
+        "{nodes} nodes, {partitions} partitions\n\
          idle:     {} messages/s, {} bytes/s, {metadata_before} bytes of metadata\n\
          failover: {} messages, {} bytes, {} bytes of metadata, {pause:?} until all partitions accepted a record",
         idle.messages,
@@ -70,23 +70,28 @@ fn idle_traffic_does_not_grow_with_partition_count() {
     if counts::repeats_one_seed() {
         return;
     }
-    let cluster = start();
+    let nodes = node_count();
     let partitions = partition_count();
-    cluster.create_topic("first", TopicConfig::new().partitions(NODES).replication_factor(NODES));
+    let cluster = start(nodes);
+    cluster.create_topic("first", TopicConfig::new().partitions(nodes).replication_factor(nodes));
     let few = idle_traffic(&cluster);
     cluster.create_topic("second", TopicConfig::new().partitions(partitions).replication_factor(3));
     let many = idle_traffic(&cluster);
-    println!("idle, per second: {few:?} with {NODES} partitions, {many:?} with {partitions} more");
+    println!("idle, per second: {few:?} with {nodes} partitions, {many:?} with {partitions} more");
     assert!(many.messages <= few.messages * 101 / 100 && many.bytes <= few.bytes * 101 / 100);
+}
+
+fn node_count() -> u32 {
+    counts::SIMULATED_NODES.get() as u32
 }
 
 fn partition_count() -> u32 {
     counts::SIMULATED_PARTITIONS.get() as u32
 }
 
-/// Starts the nodes `1..=NODES`, and node 0 for the clients.
-fn start() -> TestCluster {
-    TestCluster::builder(NODES).voters(if cfg!(feature = "raft") { 1..4 } else { 0..1 }).start()
+/// Starts the nodes `1..=nodes`, and node 0 for the clients.
+fn start(nodes: u32) -> TestCluster {
+    TestCluster::builder(nodes).voters(if cfg!(feature = "raft") { 1..4 } else { 0..1 }).start()
 }
 
 fn write_to_all(cluster: &TestCluster, partitions: u32, value: &str) {

@@ -37,6 +37,7 @@ macro_rules! local_and_remote {
             }
 
             #[test]
+            #[cfg_attr(not(feature = "raft"), ignore = "slow; runs with the feature `raft`")]
             fn remote() {
                 $crate::support::clients::run_remote(super::$name);
             }

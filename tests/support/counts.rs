@@ -61,6 +61,8 @@ pub(crate) const GROUP_CHANGES: Count = Count::new(6, 60, 300);
 pub(crate) const COMPACTION_KEYS: Count = Count::new(15_385, 200_000, 10_000_000);
 /// Partitions in the test of a log's resource use.
 pub(crate) const MANY_PARTITIONS: Count = Count::new(300, 1_000, 10_000);
+/// Nodes of the large simulated cluster.
+pub(crate) const SIMULATED_NODES: Count = Count::new(6, 20, 20);
 /// Partitions of the large simulated cluster.
 pub(crate) const SIMULATED_PARTITIONS: Count = Count::new(40, 200, 10_000);
 /// Multiples of its disk size that a cluster uploads to a real S3 server.

@@ -135,6 +135,7 @@ fn equally_slow_disks_cause_no_election() {
 
 /// While a leader is stalled, its followers have nothing to write.
 #[test]
+#[cfg_attr(not(feature = "raft"), ignore = "slow; runs with the feature `raft`")]
 fn idle_disk_does_not_count_as_fast_without_test_writes() {
     let cluster = start(TestCluster::builder(3));
     let clock = cluster.clock_skew(2);

@@ -99,6 +99,7 @@ fn panic_fails_the_node_and_moves_its_leaderships() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "raft"), ignore = "slow; runs with the feature `raft`")]
 fn heap_is_bounded_while_a_peer_is_slow_or_down() {
     isolated(|| {
         for fault in sample([Fault::Slow, Fault::Down]) {
