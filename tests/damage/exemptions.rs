@@ -102,7 +102,7 @@ fn resembles_interrupted_write(damage: &Damage, directory: &str) -> bool {
     last_segment(damage, directory) == Some(&damage.path) && ends_early
 }
 
-/// "The inventory is not synced itself", and only the synced offset reveals a damaged
+/// "The synced offset becomes durable only with the next checkpoint", and only that offset reveals a damaged
 /// journal or a missing `journaled-*.taffrail`. A failed read is always evidence.
 fn resembles_power_loss(damage: &Damage, directory: &str) -> bool {
     let holds_records = match damage.file_name() {
