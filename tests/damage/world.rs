@@ -235,12 +235,15 @@ impl World {
     fn fill_disk(&mut self) {
         self.note("full disk");
         self.machine.fill_disk();
-        // Recovery needs room to change shared blocks, so such a copy may be refused.
-        if matches!(self.blocks, Blocks::HardLinks | Blocks::Reflinks)
-            && self.current.stop != Stop::Clean
-            && let Some(error) = self.open_error()
-        {
-            assert!(error.is_disk_full(), "a linked copy does not open: {error}");
+        let may_need_room = match self.blocks {
+            Blocks::Own => false,
+            // Recovery has to change shared blocks.
+            Blocks::HardLinks | Blocks::Reflinks => self.current.stop != Stop::Clean,
+            // The journal has to be replayed, and the copy has turned the reserve into a hole.
+            Blocks::Sparse => self.current.stop == Stop::PowerLoss,
+        };
+        if may_need_room && let Some(error) = self.open_error() {
+            assert!(error.is_disk_full(), "a copy does not open: {error}");
             self.machine.free_disk();
         }
     }
