@@ -492,8 +492,7 @@ proptest! {
     }
 }
 
-/// Returns the configured seeds, extended if necessary so that every outcome of a crash occurs.
-fn crash_seeds() -> std::ops::Range<u64> {
-    let seeds = seeds();
-    seeds.start..seeds.end.max(seeds.start + 50)
+/// Returns fixed seeds with which every outcome of a crash occurs, and then the configured seeds.
+fn crash_seeds() -> impl Iterator<Item = u64> {
+    (0..50).chain(seeds())
 }
