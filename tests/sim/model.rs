@@ -41,6 +41,8 @@ pub(super) struct Model {
     pub(super) group_corruption_reported: bool,
     /// The batches of `__consumer_offsets` in which a bit has been flipped.
     pub(super) corrupt_group_batches: Vec<BatchLocation>,
+    /// Whether the power has failed since the log last opened successfully.
+    pub(super) power_lost_since_open: bool,
     pub(super) wall_time: Timestamp,
     /// The id of the latest offset commit, across all groups.
     pub(super) last_commit_id: u64,
@@ -266,6 +268,7 @@ impl Model {
 
     /// Discards all expectations about data that was not fsynced.
     pub(super) fn on_power_loss(&mut self) {
+        self.power_lost_since_open = true;
         let synced: BTreeSet<_> =
             self.live_topic_ids().into_iter().filter(|topic| self.syncs_before_ack(*topic)).collect();
         for (partition_id, partition) in &mut self.partitions {

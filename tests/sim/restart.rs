@@ -196,6 +196,7 @@ impl World {
             Ok(log) => {
                 self.trace.log("opens");
                 self.model.group_corruption_reported |= self.reports_cut_at_corrupt_batch(&log, recovery_point);
+                self.model.power_lost_since_open = false;
                 Some(log)
             }
             Err(error) => {
@@ -218,10 +219,10 @@ impl World {
         offset.map_or(0, |offset| offset.trim().parse().unwrap())
     }
 
-    /// Returns whether recovery reports that it has cut the group state at a batch with a flipped bit. Above the
-    /// recovery point, such a batch can look exactly like a write that a power loss has torn.
+    /// Returns whether recovery from a power loss reports that it has cut the group state at a batch with a flipped
+    /// bit. Above the recovery point, such a batch can look exactly like a torn write.
     fn reports_cut_at_corrupt_batch(&self, log: &Log, recovery_point: u64) -> bool {
-        if !self.model.has_corrupt_offsets() {
+        if !self.model.power_lost_since_open || !self.model.has_corrupt_offsets() {
             return false;
         }
         let Ok(partition) = log.raw_partition("__consumer_offsets", 0) else { return false };
