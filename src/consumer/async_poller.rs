@@ -118,6 +118,7 @@ impl<C: BlockingClient> AsyncPoller<C> {
                 poll_waiter::poll_to(client.fetcher(), &bound, Duration::MAX).map(Option::unwrap_or_default)
             });
             // If this future is dropped, the bounded poll must not keep later ones from reading other partitions.
+            // If it completes, the needless wake-up only ends one later poll early, and that poll is repeated.
             let _interrupt = WakeOnDrop(self.waker.clone());
             poll_fn(|context| self.poll_reply(context)).await;
             let Some(unread) = self.state.take_result()? else { continue };

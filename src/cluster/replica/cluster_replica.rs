@@ -594,9 +594,11 @@ impl ClusterReplica {
         Some(sources)
     }
 
-    /// Returns whether this replica needs no repair itself. A corrupt replica of a compacted log discards its copy on
-    /// that answer, so such a log is scrubbed first. This blocks while holding the node's `scrub_lock`, and fails if
-    /// that is taken, so that scrubs cannot occupy every thread for long reads.
+    /// Returns whether this replica needs no repair itself, for another replica that asks it for corrupt records.
+    ///
+    /// If the log is compacted and the result is `true`, the other replica may discard its whole log and fetch it
+    /// again. A compacted log is therefore scrubbed first, which blocks. The node's `scrub_lock` allows one such scrub
+    /// at a time, so that they cannot occupy every thread. An error means that the other replica should ask again.
     pub(crate) fn is_intact_source(&self, scrub_lock: &Mutex<()>) -> Result<bool> {
         /// Scrubbing can outlast the request, so its result also applies to the retries within this time.
         const VALID_FOR: Duration = Duration::from_secs(60);

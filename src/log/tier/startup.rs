@@ -1,4 +1,5 @@
-//! Finds out whether a node has started as part of an old copy of the log, and otherwise lets it write to the bucket.
+//! Decides whether a node that has just started may write to the bucket. It must not if it belongs to an old copy of
+//! the log, such as a restored backup, and the original has uploaded more records since.
 //!
 //! An idle partition of an old copy matches its manifest, so no partition can decide this alone. Each leader compares
 //! its log without writing, and stores any conflict in the metadata before it reports that it is done. A node that has

@@ -301,7 +301,8 @@ fn keep_alive(
 ///
 /// Each Kafka client's pattern is matched at its own heartbeat. Without this, the first member to see a new topic would
 /// get all its partitions, only to give most of them up again. A member that may not describe the topic drops it at its
-/// next heartbeat, before it is assigned any of it. That is not shared, so members cannot keep undoing each other.
+/// next heartbeat, before it is assigned any of it. Only additions are passed on to the other members, so two members
+/// with different permissions cannot keep adding and removing the topic for each other.
 pub(super) fn members_sharing_matches<'a>(
     group_id: &str,
     group: &'a ConsumerGroup,

@@ -143,7 +143,8 @@ impl ObjectReader {
         let Some(partition) = query.partition.upgrade() else {
             return Err(Error::closed(self.bucket.location(&key), CloseReason::PartitionClosed));
         };
-        // A read never deletes local records. Those of a rehearsed restore are not the manifest's.
+        // A read never deletes local records. After a restore with `RestoreMode::Rehearsal`, the manifest still belongs
+        // to the original log, so its log start offset does not apply to records that were appended here.
         let log_start = log_start.min(partition.local_log_start_offset());
         partition.adopt_log_start(query.range.log.prefix.tier, log_start)?;
         if partition.log_start_offset() < log_start {
