@@ -76,7 +76,8 @@ impl Partition {
     ///
     /// A `Log` maintains its own partitions. A direct call does not know the committed offsets, so
     /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) treats all records as unread. It
-    /// sends no request to an object store either, and evicts what the latest check of the store permits.
+    /// sends no request to an object store either, and evicts what the latest check of the store permits. An
+    /// eviction that the log has started in the background may finish after this returns.
     ///
     /// # Errors
     ///
