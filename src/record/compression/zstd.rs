@@ -4,7 +4,7 @@
 //! allocation. If the output buffer is too small, decompression restarts with a buffer four times as large. Together,
 //! the discarded buffers add up to about a third of the final one.
 
-use std::cell::RefCell;
+use std::cell::Cell;
 
 use zstd::zstd_safe::zstd_sys::ZSTD_ErrorCode;
 use zstd::zstd_safe::{CCtx, CParameter, DCtx, compress_bound, get_error_name, get_frame_content_size, is_error_kind};
@@ -23,7 +23,7 @@ const GROWTH_FACTOR: usize = 4;
 thread_local! {
     /// The decompression context. It is cached because a context is about 100 KiB, and creating one takes longer than
     /// decompressing a small batch.
-    static DECODER: RefCell<Option<DCtx<'static>>> = const { RefCell::new(None) };
+    static DECODER: Cell<Option<DCtx<'static>>> = const { Cell::new(None) };
 }
 
 /// Lazily allocated compression context.
@@ -56,13 +56,14 @@ fn new_context(level: i32) -> Result<CCtx<'static>, BatchError> {
 }
 
 pub(super) fn decompress(input: &[u8], limit: usize, min_capacity: usize) -> Result<Vec<u8>, BatchError> {
-    DECODER.with_borrow_mut(|slot| {
-        let context = match slot {
-            Some(context) => context,
-            none => none.insert(new_decompression_context()?),
-        };
-        decompress_with(context, input, limit, min_capacity)
-    })
+    // The cache may be gone if this runs in the destructor of another thread-local value.
+    let mut context = match DECODER.try_with(Cell::take) {
+        Ok(Some(context)) => context,
+        Ok(None) | Err(_) => new_decompression_context()?,
+    };
+    let result = decompress_with(&mut context, input, limit, min_capacity);
+    let _ = DECODER.try_with(|cache| cache.set(Some(context)));
+    result
 }
 
 fn new_decompression_context() -> Result<DCtx<'static>, BatchError> {

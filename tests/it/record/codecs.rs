@@ -2,7 +2,10 @@
 //! never writes.
 #![cfg(all(feature = "gzip", feature = "snappy", feature = "lz4", feature = "zstd"))]
 
+use std::cell::Cell;
 use std::io::Write;
+use std::sync::mpsc;
+use std::{panic, thread};
 
 use bytes::Bytes;
 use lz4_flex::frame::{BlockMode, BlockSize, FrameEncoder, FrameInfo};
@@ -233,5 +236,37 @@ fn codecs_round_trip_around_block_boundaries() {
                 assert_eq!(record.value(), Some(value), "{} of {size} bytes", codec.name());
             }
         }
+    }
+}
+
+#[test]
+fn every_codec_works_in_a_thread_local_destructor() {
+    struct ReadOnExit(Compression, mpsc::Sender<bool>);
+
+    impl Drop for ReadOnExit {
+        fn drop(&mut self) {
+            let compression = self.0;
+            self.1.send(panic::catch_unwind(|| round_trip(compression)).is_ok()).unwrap();
+        }
+    }
+
+    fn round_trip(compression: Compression) {
+        let mut builder = BatchBuilder::new().compression(compression);
+        builder.push(&Record::new(&large_value()).timestamp(Timestamp(1_000))).unwrap();
+        Batches::parse(Bytes::copy_from_slice(builder.encode().unwrap()), 1 << 20).unwrap();
+    }
+
+    thread_local! {
+        static ON_EXIT: Cell<Option<ReadOnExit>> = const { Cell::new(None) };
+    }
+
+    for compression in [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd] {
+        let (sender, receiver) = mpsc::channel();
+        thread::spawn(move || {
+            // Destructors run in reverse order of first use, so those of the library run before this one.
+            ON_EXIT.set(Some(ReadOnExit(compression, sender)));
+            round_trip(compression);
+        });
+        assert!(receiver.recv().unwrap(), "{compression:?} panicked");
     }
 }
