@@ -53,7 +53,7 @@ impl CleanerConfig {
     /// Sets the maximum size in bytes of the key-to-offset map (Kafka: `log.cleaner.dedupe.buffer.size`). Default: 128
     /// MiB, enough for 5 million keys.
     ///
-    /// Each key uses 24 bytes, at a load factor of 90%. The map is only as large as the dirty records require. If it
+    /// The map grows with the number of distinct dirty keys. Each uses up to 70 bytes, and 27 in a full map. If it
     /// fills up, the compaction stops at that point and the next compaction continues from there.
     #[doc(alias = "log.cleaner.dedupe.buffer.size")]
     pub const fn dedupe_buffer_size(mut self, bytes: usize) -> Self {

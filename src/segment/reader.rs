@@ -499,22 +499,6 @@ impl SegmentReader {
         Ok((scan.position(), scan.next_offset()))
     }
 
-    /// Sums the record counts of the data batches whose last offset is at or after `from`. Stops at the first invalid
-    /// header.
-    pub(crate) fn count_records(&self, from: Offset) -> Result<u64> {
-        let validator = BatchValidator::new(self.log.base_offset);
-        let start = self.indexed_position(from)?;
-        let mut scan = self.log.scan(start..self.size(), &validator);
-        let mut count = 0_u64;
-        while let Some(header) = scan.peek_header().map_err(|e| self.log.read_error(e))? {
-            if header.last_offset() >= from && !header.is_control() {
-                count += u64::from(header.record_count());
-            }
-            scan.advance(&header);
-        }
-        Ok(count)
-    }
-
     /// Returns the sizes in bytes of the offset index and the time index.
     pub(crate) fn index_sizes(&self) -> Result<[u64; 2]> {
         const OFFSET_ENTRY_BYTES: u64 = 8;

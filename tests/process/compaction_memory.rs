@@ -66,3 +66,29 @@ fn offset_map_fits_in_dedupe_buffer() {
         assert!(used <= buffer_size + (8 << 20), "used {used} bytes with a dedupe buffer of {buffer_size} bytes");
     });
 }
+
+#[test]
+fn memory_follows_the_keys_and_not_their_updates() {
+    const KEYS: u64 = 500;
+    isolated(|| {
+        let directory = tempfile::tempdir().unwrap();
+        let config = PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact).durability(Durability::Os);
+        let cleaner = CleanerConfig::new().io_buffer_size(16 << 10);
+        let partition =
+            Partition::builder(directory.path().join("keys-0")).config(config).cleaner(cleaner).open().unwrap();
+        let mut batch = BatchBuilder::new();
+        for _update in 0..100 {
+            for key in 0..KEYS {
+                batch.push(&Record::new("v").key(&key.to_be_bytes()).timestamp(Timestamp(1))).unwrap();
+            }
+            let _pending = partition.append(&mut batch).unwrap();
+        }
+        partition.roll().unwrap();
+        heap::reset_thread();
+        let report = partition.compact_all().unwrap();
+        let used = heap::thread_peak_bytes();
+        assert_eq!((report.keys, report.records_kept), (KEYS, KEYS));
+        assert!(report.map_bytes <= 100 * KEYS, "the map has {} bytes", report.map_bytes);
+        assert!(used <= 512 << 10, "used {used} bytes");
+    });
+}

@@ -13,50 +13,6 @@ use crate::record::batches::Batch;
 use crate::types::Offset;
 use crate::util::random::Random;
 
-/// Counts the dirty records in order to size the offset map.
-#[derive(Debug)]
-pub(super) struct RecordCounter {
-    source_index: usize,
-    records: u64,
-}
-
-impl RecordCounter {
-    pub(super) fn new(plan: &CompactionPlan) -> Self {
-        Self { source_index: plan.source_index(plan.selection.first_dirty), records: 0 }
-    }
-
-    /// Counts one segment. Returns an estimate of the bytes read, or `None` if no segments remain.
-    pub(super) fn step(&mut self, plan: &CompactionPlan) -> Result<Option<u64>> {
-        let Some(source) = plan.sources.get(self.source_index) else { return Ok(None) };
-        self.records = self.records.saturating_add(source.count_records(plan.selection.first_dirty)?);
-        self.source_index += 1;
-        // Only batch headers were read, so count a small fraction of the segment's size.
-        Ok(Some(source.size() / 64))
-    }
-
-    pub(super) fn start_map_pass(
-        &self,
-        plan: &CompactionPlan,
-        config: &CleanerConfig,
-        random: &mut Random,
-    ) -> Result<MapPass> {
-        let source_index = plan.source_index(plan.selection.first_dirty);
-        let position = match plan.sources.get(source_index) {
-            Some(source) => source.indexed_position(plan.selection.first_dirty)?,
-            None => 0,
-        };
-        Ok(MapPass {
-            map: OffsetMap::new(self.records, config.dedupe_buffer_size, random),
-            live_counts: LiveRecordCounts::default(),
-            end: plan.selection.first_dirty,
-            source_index,
-            position,
-            next_offset: Offset::ZERO,
-            batch_keys: Vec::new(),
-        })
-    }
-}
-
 /// State of the map pass.
 #[derive(Debug)]
 pub(super) struct MapPass {
@@ -86,6 +42,23 @@ pub(super) enum MapStatus {
 }
 
 impl MapPass {
+    pub(super) fn new(plan: &CompactionPlan, config: &CleanerConfig, random: &mut Random) -> Result<Self> {
+        let source_index = plan.source_index(plan.selection.first_dirty);
+        let position = match plan.sources.get(source_index) {
+            Some(source) => source.indexed_position(plan.selection.first_dirty)?,
+            None => 0,
+        };
+        Ok(Self {
+            map: OffsetMap::new(config.dedupe_buffer_size, random),
+            live_counts: LiveRecordCounts::default(),
+            end: plan.selection.first_dirty,
+            source_index,
+            position,
+            next_offset: Offset::ZERO,
+            batch_keys: Vec::new(),
+        })
+    }
+
     /// Takes the offset map and the live record counts, leaving both empty.
     pub(super) fn take_map(&mut self) -> (OffsetMap, LiveRecordCounts) {
         (std::mem::take(&mut self.map), std::mem::take(&mut self.live_counts))

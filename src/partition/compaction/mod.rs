@@ -62,7 +62,7 @@ use crate::util::trace;
 
 use copy_pass::{CleanedGroup, CopyPass, CopyStatus};
 use deferred::{DeferredBytes, ExpiredBytes};
-use map_pass::{MapPass, MapStatus, RecordCounter};
+use map_pass::{MapPass, MapStatus};
 use plan::{CompactionPlan, Planner, TimestampCache};
 use select::CleanableRange;
 
@@ -170,7 +170,6 @@ impl Round {
 
 #[derive(Debug)]
 enum Phase {
-    Count(RecordCounter),
     Map(MapPass),
     Copy(Box<CopyPass>),
 }
@@ -516,7 +515,7 @@ impl Cleaner {
             if !self.is_round_valid(round) {
                 return Ok(self.end_round(state, CompactionStopReason::Interrupted));
             }
-            let step = self.step_round(round, &state.config, &mut state.random);
+            let step = self.step_round(round, &state.config);
             // A concurrent truncation can remove or replace the bytes being read. That is not corruption.
             if step.is_err() && !self.is_round_valid(round) {
                 return Ok(self.end_round(state, CompactionStopReason::Interrupted));
@@ -533,7 +532,7 @@ impl Cleaner {
     fn is_round_valid(&self, round: &Round) -> bool {
         let end = match &round.phase {
             Phase::Copy(copy_pass) => copy_pass.group_end_offset(&round.plan),
-            Phase::Count(_) | Phase::Map(_) => Offset::ZERO,
+            Phase::Map(_) => Offset::ZERO,
         };
         round.plan.is_valid(&self.writer.lock(), &self.pins, end)
     }
@@ -569,8 +568,8 @@ impl Cleaner {
             self.health.check_writable()?;
             writer.raise_tombstone_horizon(horizon)?;
         }
+        let phase = Phase::Map(MapPass::new(&plan, &state.config, &mut state.random)?);
         state.last_started_round += 1;
-        let phase = Phase::Count(RecordCounter::new(&plan));
         let report = CompactionReport { rounds: 1, ..self.empty_report() };
         Ok(Some(Round { id: state.last_started_round, plan, phase, report }))
     }
@@ -589,19 +588,10 @@ impl Cleaner {
         self.report_finished(CompactionReport { stop_reason, ..round.report })
     }
 
-    fn step_round(&self, round: &mut Round, config: &CleanerConfig, random: &mut Random) -> Result<StepResult> {
+    fn step_round(&self, round: &mut Round, config: &CleanerConfig) -> Result<StepResult> {
         let Round { plan, phase, report, .. } = round;
         let io_buffer_size = config.io_buffer_size as u64;
         match phase {
-            Phase::Count(counter) => {
-                if let Some(bytes) = counter.step(plan)? {
-                    return Ok(StepResult::InProgress { bytes });
-                }
-                let map_pass = counter.start_map_pass(plan, config, random)?;
-                report.map_bytes = map_pass.map.size_bytes();
-                *phase = Phase::Map(map_pass);
-                Ok(StepResult::InProgress { bytes: 0 })
-            }
             Phase::Map(map_pass) => match map_pass.step(plan, io_buffer_size)? {
                 MapStatus::InProgress { bytes } => Ok(StepResult::InProgress { bytes }),
                 MapStatus::Complete | MapStatus::Full => {
@@ -612,6 +602,7 @@ impl Cleaner {
                         self.flusher.flush()?;
                     }
                     report.keys = map_pass.map.key_count();
+                    report.map_bytes = map_pass.map.size_bytes();
                     let end = map_pass.end;
                     let (map, live_counts) = map_pass.take_map();
                     *phase = Phase::Copy(Box::new(CopyPass::new(map, live_counts, end, plan)));

@@ -1,13 +1,13 @@
 //! Maps each key to its latest offset, like Kafka's `SkimpyOffsetMap`.
 //!
-//! The table uses open addressing with linear probing and is at most 90% full. A 24-byte slot holds a 128-bit key hash
-//! and `offset + 1`, where zero marks a free slot.
+//! The tables use open addressing with linear probing. A 24-byte slot holds a 128-bit key hash and `offset + 1`, where
+//! zero marks a free slot.
 //!
 //! Keys are not stored, so a hash collision would merge two keys. The hash (SipHash-1-3) is randomly keyed to stop
 //! producers from constructing collisions.
 //!
-//! The capacity is fixed at creation from the record count and the memory limit. The table is allocated as zeroed
-//! memory, so untouched pages use no physical memory.
+//! The map grows with the number of keys, up to its memory limit, at which it is 90% full. A table that grows exists
+//! twice for a moment, so the keys are spread over many small tables, which grow one at a time.
 //!
 //! Almost every lookup is a CPU cache miss. Callers hash all keys of a batch and call [`OffsetMap::prefetch`] first, so
 //! that the misses overlap.
@@ -20,12 +20,16 @@ use crate::types::Offset;
 use crate::util::random::Random;
 
 /// Maximum load factor, in tenths.
-const MAX_LOAD_TENTHS: u64 = 9;
+const MAX_LOAD_TENTHS: usize = 9;
 /// The load factor, in tenths, to use if memory allows. It is below the maximum to keep probe sequences short.
-const TARGET_LOAD_TENTHS: u64 = 7;
+const TARGET_LOAD_TENTHS: usize = 7;
 
-/// The two halves of the key hash, followed by `offset + 1`. It is an array rather than a struct, because `vec!`
-/// allocates zeroed memory only for primitive types and arrays of them.
+/// The memory limit is divided into tables of at least this many slots, so that they fill up evenly.
+const SLOTS_PER_TABLE: usize = 1 << 15;
+const MAX_TABLES: usize = 256;
+const INITIAL_SLOTS: usize = 4;
+
+/// The two halves of the key hash, followed by `offset + 1`.
 type Slot = [u64; SLOT_BYTES / 8];
 
 /// Returns the offset in `slot`, or `None` if the slot is free.
@@ -58,33 +62,39 @@ pub(super) enum PutResult {
     Full,
 }
 
-/// A fixed-capacity map from key hash to latest offset.
+/// A map of limited size from key hash to latest offset.
 #[derive(Debug, Default)]
 pub(super) struct OffsetMap {
-    slots: Vec<Slot>,
-    key_count: u64,
-    max_keys: u64,
+    tables: Vec<Table>,
+    max_slots_per_table: usize,
+    key_count: usize,
+    max_keys: usize,
     /// Initial hasher state, copied for each key.
     hasher: SipHasher13,
 }
 
 impl OffsetMap {
-    /// Creates a map for `records` keys, limited to `max_bytes`. It can always hold at least one key.
-    pub(super) fn new(records: u64, max_bytes: usize, random: &mut Random) -> Self {
-        let max_slots = (max_bytes / SLOT_BYTES).max(2) as u64;
-        let target_slots = records.saturating_mul(10) / TARGET_LOAD_TENTHS + 2;
-        let count = max_slots.min(target_slots);
-        let hasher = SipHasher13::new_with_keys(random.below(u64::MAX), random.below(u64::MAX));
-        let slots = vec![[0; SLOT_BYTES / 8]; usize::try_from(count).unwrap_or(usize::MAX)];
-        Self { slots, key_count: 0, max_keys: (count * MAX_LOAD_TENTHS / 10).max(1), hasher }
+    /// Creates a map that grows to at most `max_bytes`. It can always hold at least one key.
+    pub(super) fn new(max_bytes: usize, random: &mut Random) -> Self {
+        let max_slots = (max_bytes / SLOT_BYTES).max(2);
+        let table_count = (max_slots / SLOTS_PER_TABLE).clamp(1, MAX_TABLES);
+        let max_slots_per_table = max_slots / table_count;
+        let empty = Table { slots: vec![Slot::default(); INITIAL_SLOTS.min(max_slots_per_table)], key_count: 0 };
+        Self {
+            tables: vec![empty; table_count],
+            max_slots_per_table,
+            key_count: 0,
+            max_keys: (max_slots * MAX_LOAD_TENTHS / 10).max(1),
+            hasher: SipHasher13::new_with_keys(random.below(u64::MAX), random.below(u64::MAX)),
+        }
     }
 
     /// Loads the first probe slot of each key into the CPU cache.
     pub(super) fn prefetch(&self, keys: impl Iterator<Item = KeyHash>) {
         let mut combined = 0;
         for key in keys {
-            if let Some(slot) = self.slots.get(self.probe_start(key)) {
-                combined ^= slot[2];
+            if let Some(table) = self.tables.get(self.table_index(key)) {
+                combined ^= table.slots[table.probe_start(key)][2];
             }
         }
         std::hint::black_box(combined);
@@ -92,34 +102,37 @@ impl OffsetMap {
 
     /// Records that `key` occurs at `offset`. Existing keys can be updated even if the map is full.
     pub(super) fn put(&mut self, key: KeyHash, offset: Offset) -> PutResult {
-        let index = self.find_slot(key);
-        let is_full = self.key_count >= self.max_keys;
-        let Some(slot) = self.slots.get_mut(index) else { return PutResult::Full };
-        if let Some(previous) = slot_offset(slot) {
-            *slot = occupied_slot(key, previous.max(offset));
+        let table_index = self.table_index(key);
+        let Some(table) = self.tables.get_mut(table_index) else { return PutResult::Full };
+        let index = table.find_slot(key);
+        if let Some(previous) = slot_offset(&table.slots[index]) {
+            table.slots[index] = occupied_slot(key, previous.max(offset));
             return PutResult::Superseded(previous.min(offset));
         }
-        if is_full {
+        let is_last_free_slot = table.key_count + 1 == table.slots.len();
+        if is_last_free_slot || self.key_count >= self.max_keys {
             return PutResult::Full;
         }
+        table.slots[index] = occupied_slot(key, offset);
+        table.key_count += 1;
         self.key_count += 1;
-        *slot = occupied_slot(key, offset);
+        table.grow_if_needed(self.max_slots_per_table);
         PutResult::Inserted
     }
 
     /// Returns the latest offset of `key`, if present.
     pub(super) fn get(&self, key: KeyHash) -> Option<Offset> {
-        let slot = self.slots.get(self.find_slot(key))?;
-        slot_offset(slot)
+        let table = self.tables.get(self.table_index(key))?;
+        slot_offset(&table.slots[table.find_slot(key)])
     }
 
     pub(super) fn key_count(&self) -> u64 {
-        self.key_count
+        self.key_count as u64
     }
 
-    /// Returns the allocated size of the table.
+    /// Returns the allocated size of the tables.
     pub(super) fn size_bytes(&self) -> u64 {
-        (self.slots.capacity() * SLOT_BYTES) as u64
+        self.tables.iter().map(|table| (table.slots.len() * SLOT_BYTES) as u64).sum()
     }
 
     pub(super) fn hash(&self, key: &[u8]) -> KeyHash {
@@ -129,25 +142,55 @@ impl OffsetMap {
         KeyHash([hash.h1, hash.h2])
     }
 
-    /// Scales the first half of the hash to a slot index, with a multiplication instead of a division.
+    fn table_index(&self, key: KeyHash) -> usize {
+        scale(key.0[1], self.tables.len())
+    }
+}
+
+/// A hash table in which at least one slot is always free.
+#[derive(Clone, Debug)]
+struct Table {
+    slots: Vec<Slot>,
+    key_count: usize,
+}
+
+impl Table {
     fn probe_start(&self, key: KeyHash) -> usize {
-        usize::try_from((u128::from(key.0[0]) * self.slots.len() as u128) >> 64).unwrap_or_default()
+        scale(key.0[0], self.slots.len())
     }
 
-    /// Returns the slot that holds `key`, or the free slot where it belongs. At least one slot is always free.
+    /// Returns the slot that holds `key`, or the free slot where it belongs.
     fn find_slot(&self, key: KeyHash) -> usize {
-        let count = self.slots.len();
         let mut index = self.probe_start(key);
-        for _ in 0..count {
-            let Some(slot) = self.slots.get(index) else { return index };
-            let is_free = slot_offset(slot).is_none();
-            if is_free || slot_has_key(slot, key) {
-                return index;
-            }
-            index = if index + 1 == count { 0 } else { index + 1 };
+        while slot_offset(&self.slots[index]).is_some() && !slot_has_key(&self.slots[index], key) {
+            index = if index + 1 == self.slots.len() { 0 } else { index + 1 };
         }
-        count
+        index
     }
+
+    /// Doubles a table that has reached its target load. If the process has no memory for that, the table fills up.
+    fn grow_if_needed(&mut self, max_slots: usize) {
+        if self.key_count * 10 < self.slots.len() * TARGET_LOAD_TENTHS || self.slots.len() == max_slots {
+            return;
+        }
+        let slot_count = max_slots.min(self.slots.len() * 2);
+        let mut slots = Vec::new();
+        if slots.try_reserve_exact(slot_count).is_err() {
+            return;
+        }
+        slots.resize(slot_count, Slot::default());
+        for slot in std::mem::replace(&mut self.slots, slots) {
+            if slot_offset(&slot).is_some() {
+                let index = self.find_slot(KeyHash([slot[0], slot[1]]));
+                self.slots[index] = slot;
+            }
+        }
+    }
+}
+
+/// Scales half of a hash to an index below `len`, with a multiplication instead of a division.
+fn scale(hash: u64, len: usize) -> usize {
+    usize::try_from((u128::from(hash) * len as u128) >> 64).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -162,13 +205,13 @@ mod tests {
         map.get(map.hash(key))
     }
 
-    fn map(records: u64, bytes: usize) -> OffsetMap {
-        OffsetMap::new(records, bytes, &mut Random::seeded(1))
+    fn map(bytes: usize) -> OffsetMap {
+        OffsetMap::new(bytes, &mut Random::seeded(1))
     }
 
     #[test]
     fn keeps_latest_offset_per_key() {
-        let mut map = map(10_000, 1 << 20);
+        let mut map = map(128 << 20);
         for offset in 0..10_000_u64 {
             assert!(put(&mut map, format!("key-{}", offset % 777).as_bytes(), Offset(offset)));
         }
@@ -183,7 +226,7 @@ mod tests {
 
     #[test]
     fn put_reports_lower_offset_as_superseded() {
-        let mut map = map(10, 1 << 20);
+        let mut map = map(1 << 20);
         let key = map.hash(b"key");
         let results = [4, 7, 5].map(|offset| map.put(key, Offset(offset)));
         assert_eq!(results, [PutResult::Inserted, PutResult::Superseded(Offset(4)), PutResult::Superseded(Offset(5))]);
@@ -192,7 +235,7 @@ mod tests {
 
     #[test]
     fn full_map_accepts_only_existing_keys() {
-        let mut map = map(1_000_000, 100 * SLOT_BYTES);
+        let mut map = map(100 * SLOT_BYTES);
         let inserted = (0..1000_u64).take_while(|n| put(&mut map, &n.to_be_bytes(), Offset(*n))).count();
         assert_eq!(inserted, 90, "the maximum load factor is 90%");
         assert!(put(&mut map, &3_u64.to_be_bytes(), Offset(5000)) && !put(&mut map, b"new", Offset(5001)));
@@ -203,14 +246,18 @@ mod tests {
 
     #[test]
     fn smallest_map_holds_one_key() {
-        let mut map = map(0, 0);
+        let mut map = map(0);
         assert!(put(&mut map, b"a", Offset(1)) && !put(&mut map, b"b", Offset(2)) && put(&mut map, b"a", Offset(3)));
         assert_eq!((get(&map, b"a"), get(&map, b"b")), (Some(Offset(3)), None));
     }
 
     #[test]
-    fn size_follows_record_count_up_to_limit() {
-        assert!(map(100, 128 << 20).size_bytes() < 4096);
-        assert_eq!(map(u64::MAX, 2400).size_bytes(), 2400);
+    fn size_follows_key_count_whatever_the_limit() {
+        for limit in [1 << 20, 128 << 20, usize::MAX] {
+            let mut map = map(limit);
+            assert!(map.size_bytes() < 32 << 10);
+            assert!((0..5_000_u64).all(|n| put(&mut map, &n.to_be_bytes(), Offset(n))));
+            assert!(map.size_bytes() < 5_000 * 72, "{} bytes", map.size_bytes());
+        }
     }
 }
