@@ -2,8 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use taffrail::{Log, LogBuilder, Record, TopicConfig};
 
@@ -43,13 +42,8 @@ pub(crate) fn evict(log: &Log, config: TopicConfig) -> BenchResult<u64> {
     for index in 0..partitions {
         let partition = log.partition((TOPIC, index))?;
         partition.maintain()?;
-        // The log may already be evicting these segments in the background.
-        let deadline = Instant::now() + TIMEOUT;
-        while partition.local_log_start_offset() != partition.log_end_offset() {
-            if Instant::now() > deadline {
-                return Err("records stayed on the disk".into());
-            }
-            thread::sleep(Duration::from_millis(1));
+        if partition.local_log_start_offset() != partition.log_end_offset() {
+            return Err("records stayed on the disk".into());
         }
         bytes += partition.stats().tier.and_then(|tier| tier.remote_bytes).ok_or("the remote size is unknown")?;
     }

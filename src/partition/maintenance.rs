@@ -76,8 +76,7 @@ impl Partition {
     ///
     /// A `Log` maintains its own partitions. A direct call does not know the committed offsets, so
     /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) treats all records as unread. It
-    /// sends no request to an object store either, and evicts what the latest check of the store permits. An
-    /// eviction that the log has started in the background may finish after this returns.
+    /// sends no request to an object store either, and evicts what the latest check of the store permits.
     ///
     /// # Errors
     ///
@@ -86,12 +85,10 @@ impl Partition {
     /// always reported. Compaction errors are only available from [`Partition::compaction_error`].
     pub fn maintain(&self) -> Result<MaintenanceReport> {
         let report = self.maintain_at(self.inner.clock.now())?;
-        if let Some(end) = self.requested_eviction() {
-            let evicted = self.evict(end);
-            // Deletions must be reported, so the error then waits for the next attempt.
-            if report.deleted_segments.is_empty() {
-                evicted?;
-            }
+        let evicted = self.evict_requested();
+        // Deletions must be reported, so the error then waits for the next attempt.
+        if report.deleted_segments.is_empty() {
+            evicted?;
         }
         Ok(report)
     }

@@ -4,7 +4,9 @@
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
+use std::thread;
 use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
@@ -19,6 +21,7 @@ use taffrail::{CleanupPolicy, Error, Log, Offset, Partition, Record, Retention, 
 
 use crate::evidence::{TIMEOUT, contents, put};
 use crate::fixture::{Fixture, TOPIC, append, read_all, tiered_topic};
+use crate::support::sample;
 
 const BATCH_BYTES: u64 = 171;
 
@@ -395,7 +398,7 @@ fn leaving_a_tier_starts_the_log_at_its_first_local_offset() {
     log.close().unwrap();
     assert_eq!(open_alone("/log/events-0").unwrap().log_start_offset(), Offset(33));
 
-    let log = fixture.open(tiered_topic());
+    let log = fixture.builder("/log").open().unwrap();
     log.set_topic_config(TOPIC, tiered_topic()).unwrap();
     fixture.run(&log, 10);
     assert_eq!(offsets(&log), [33, 60, 60]);
@@ -442,5 +445,39 @@ fn monitor_reports_each_outage_once() {
         };
         assert_eq!(stats.upload_lag_records, 2);
         assert!(error.starts_with("memory://bucket/"), "{error}");
+    }
+}
+
+#[test]
+fn maintain_waits_for_the_eviction_of_another_thread() {
+    // Another thread must take the request between two steps of `maintain`, which takes many attempts to happen.
+    for _round in sample(0..100) {
+        let fixture = Fixture::new();
+        let log = fixture.open(tiered_topic().local_retention_bytes(None));
+        append(&log, 0..200);
+        fixture.run(&log, 8);
+        let partition = log.partition((TOPIC, 0)).unwrap();
+        fixture.storage.fail_when(|_| {
+            thread::yield_now();
+            None
+        });
+        let is_done = AtomicBool::new(false);
+        thread::scope(|scope| {
+            for _ in 0..3 {
+                scope.spawn(|| {
+                    while !is_done.load(Ordering::Relaxed) {
+                        partition.maintain().unwrap();
+                    }
+                });
+            }
+            let evicts_in_time = |segments: u64| {
+                log.set_topic_config(TOPIC, keeping_local(200 - 11 * segments)).unwrap();
+                partition.maintain().unwrap();
+                partition.local_log_start_offset() == Offset(11 * segments)
+            };
+            let first_late = (1..=18).find(|segments| !evicts_in_time(*segments));
+            is_done.store(true, Ordering::Relaxed);
+            assert_eq!(first_late, None);
+        });
     }
 }

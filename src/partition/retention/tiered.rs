@@ -167,7 +167,12 @@ impl<'a> TieredRetention<'a> {
 
     fn evict(&self, end: Offset) -> Result<()> {
         let local = self.local;
-        local.dir.tier.with_state(|state| state.requests.eviction = Offset::ZERO);
+        local.dir.tier.with_state(|state| {
+            // A request for more than this has arrived since the caller looked, and remains to be served.
+            if state.requests.eviction <= end {
+                state.requests.eviction = Offset::ZERO;
+            }
+        });
         let segments = self.evictable_segments(end)?;
         if segments.is_empty() {
             return Ok(());
@@ -257,6 +262,19 @@ impl PartitionRetention {
             Some(tiered) => tiered.evict(end),
             None => Ok(()),
         }
+    }
+
+    /// Implements [`crate::Partition::evict_requested`].
+    pub(crate) fn evict_requested(&self) -> Result<()> {
+        // Another thread may have taken the request. It holds this lock until it has served it.
+        let _removal = self.removal_lock.lock();
+        let Some(tiered) = TieredRetention::new(self) else { return Ok(()) };
+        let end = tiered.tier.requests.eviction;
+        if end <= self.published.view().local_log_start {
+            return Ok(());
+        }
+        self.health.check_writable()?;
+        tiered.evict(end)
     }
 
     /// Deletes the remote records below `start` and below the end of `planned`, which are about to be deleted too.

@@ -205,6 +205,11 @@ impl Partition {
         self.inner.retention.evict(end)
     }
 
+    /// Serves the [request](Self::request_eviction) without an inspection, or waits for the thread that serves it.
+    pub(crate) fn evict_requested(&self) -> Result<()> {
+        self.inner.retention.evict_requested()
+    }
+
     /// Advances the log start offset to that of a manifest, in any role, as far as the high watermark allows. A pin
     /// protects only local records from this, because the others are gone already. Writes to the disk.
     pub(crate) fn adopt_log_start(&self, tier: TierId, offset: Offset) -> Result<()> {

@@ -37,11 +37,7 @@ impl Partition {
         false
     }
 
-    pub(crate) fn requested_eviction(&self) -> Option<Offset> {
-        None
-    }
-
-    pub(crate) fn evict(&self, _: Offset) -> Result<()> {
+    pub(crate) fn evict_requested(&self) -> Result<()> {
         Ok(())
     }
 
