@@ -1,11 +1,12 @@
 //! Topic configuration: topic-wide settings, and the settings applied to each partition.
 
+use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
 use super::{CleanupPolicy, Durability, PartitionConfig, Ratio, Retention, TimestampType};
 use crate::error::{Error, Result};
 use crate::types::Compression;
-use crate::util::collections::SortedMap;
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// The maximum number of partitions per topic.
 pub(crate) const MAX_PARTITIONS: u32 = 100_000;
@@ -42,6 +43,7 @@ pub struct TopicConfig {
     pub(super) defaults: SettingValues,
     /// The values that the application or a Kafka client has set.
     pub(super) overrides: SettingValues,
+    pub(super) named: NamedSettings,
 
     // The remaining fields are derived from `defaults` and `overrides`, and are not stored. Use a setter to change one.
     /// Whether an offline partition automatically elects a replica that may lack committed records.
@@ -78,6 +80,7 @@ impl TopicConfig {
             min_insync_replicas: None,
             defaults: SettingValues::new(),
             overrides: SettingValues::new(),
+            named: NamedSettings(SortedSet::new()),
             unclean_leader_election: false,
             compression: None,
             partition,
@@ -462,6 +465,24 @@ partition_setters! {
     /// space removes the markers earlier, but not the tombstones of the application's topics.
     #[doc(alias = "delete.retention.ms")]
     delete_retention: Duration;
+}
+
+/// The keys of the settings that the application has set, even if it has set them to their defaults.
+///
+/// They describe a request rather than a topic, so they are neither stored nor compared.
+#[derive(Clone, Debug)]
+pub(super) struct NamedSettings(pub(super) SortedSet<&'static str>);
+
+impl PartialEq for NamedSettings {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for NamedSettings {}
+
+impl Hash for NamedSettings {
+    fn hash<H: Hasher>(&self, _: &mut H) {}
 }
 
 #[cfg(test)]

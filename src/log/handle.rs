@@ -472,13 +472,20 @@ impl Log {
     /// Creates a topic unless it already exists.
     ///
     /// An existing topic is not changed. Its partition count must match `config`, because the count determines the
-    /// partition of each key; other differences are only reported. If you call this at every startup, update the count
-    /// in `config` after using [`Log::add_partitions`].
+    /// partition of each key. If you call this at every startup, update the count in `config` after using
+    /// [`Log::add_partitions`].
+    ///
+    /// The topic must also keep and protect its records at least as well as each setting that `config` names, even at
+    /// its default value. This covers retention and holds, the cleanup policy and the delays of compaction, durability
+    /// and flushing, the replica counts, unclean elections, the expiration of producer ids, and uploads. All other
+    /// differences are only reported.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InvalidPartitions`] if the topic exists with a different partition count. See
-    /// [`Log::create_topic`] for the other errors.
+    /// - [`Error::InvalidPartitions`] if the topic exists with a different partition count.
+    /// - [`Error::InvalidConfig`] if it exists and keeps or protects less than `config` names. Change it with
+    ///   [`Log::set_topic_config`], or accept it by leaving that setting out.
+    /// - The other errors of [`Log::create_topic`].
     pub fn ensure_topic(&self, name: &str, config: TopicConfig) -> Result<EnsureTopicResult> {
         let id = self.node().env().new_topic_id();
         let command = Command::EnsureTopic { name: name.to_owned(), id, config };

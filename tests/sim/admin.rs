@@ -66,7 +66,8 @@ impl World {
                 self.resolve_topic(name);
             }
             Ok(_) => self.resolve_topic(name),
-            Err(Error::InvalidPartitions { .. }) => {
+            // The topic has another partition count, or keeps less than was asked for.
+            Err(Error::InvalidPartitions { .. } | Error::InvalidConfig { .. }) => {
                 assert!(!topic.is_certainly_absent(), "{name} is reported to exist, but should not");
             }
             Err(error) => self.on_create_error(name, config, &error),

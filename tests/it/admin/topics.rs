@@ -209,3 +209,69 @@ fn partition_handle_cannot_delete_records_of_internal_topic() {
     let result = log.partition(("__consumer_offsets", 0)).unwrap().delete_records(None);
     assert!(matches!(result, Err(Error::Other(OtherError::ManagedPartition { .. }))), "{result:?}");
 }
+
+/// Settings that an application can name, each with a stronger and a weaker value.
+const PROTECTIONS: &[(&str, &str, &str)] = &[
+    ("retention.ms", "-1", "604800000"),
+    ("retention.ms", "604800000", "1000"),
+    ("retention.bytes", "-1", "1000000"),
+    ("cleanup.policy", "delete", "compact,delete"),
+    ("cleanup.policy", "compact", "delete"),
+    ("taffrail.durability", "sync", "auto"),
+    ("taffrail.durability", "auto", "os"),
+    ("flush.messages", "1", "9223372036854775807"),
+    ("flush.ms", "100", "9223372036854775807"),
+    ("unclean.leader.election.enable", "false", "true"),
+    ("producer.id.expiration.ms", "86400000", "1000"),
+];
+
+/// Calls `ensure_topic` with both configurations, on topics that have the other one.
+#[track_caller]
+fn assert_protects_more(key: &str, stronger: &TopicConfig, weaker: &TopicConfig) {
+    let log = Log::builder("data").storage(MemoryStorage::new(1).shared()).background_threads(false).open().unwrap();
+    log.create_topic("strong", stronger.clone()).unwrap();
+    log.create_topic("weak", weaker.clone()).unwrap();
+    assert!(log.ensure_topic("strong", stronger.clone()).unwrap().differences.is_empty());
+    assert!(!log.ensure_topic("weak", TopicConfig::new()).unwrap().created, "nothing was named");
+
+    let error = log.ensure_topic("weak", stronger.clone()).expect_err(key);
+    assert!(matches!(error, Error::InvalidConfig { setting, .. } if setting == key), "{key}: {error}");
+    assert!(error.to_string().contains("set_topic_config"), "{error}");
+    assert_eq!(log.describe_topic("weak").unwrap().config.settings(), weaker.settings());
+    log.set_topic_config("weak", stronger.clone()).unwrap();
+    log.ensure_topic("weak", stronger.clone()).unwrap();
+
+    // Each of these policies deletes records that the other one keeps.
+    if stronger.get_cleanup_policy().deletes() || !weaker.get_cleanup_policy().deletes() {
+        assert!(!log.ensure_topic("strong", weaker.clone()).unwrap().differences.is_empty());
+    }
+}
+
+#[test]
+fn ensure_topic_rejects_a_topic_that_keeps_less_than_was_named() {
+    let new = TopicConfig::new;
+    assert_protects_more("retention.ms", &new().retention(Retention::forever()), &new());
+    for (key, stronger, weaker) in PROTECTIONS {
+        assert_protects_more(key, &new().set(key, stronger).unwrap(), &new().set(key, weaker).unwrap());
+    }
+    let compacted = |key, value| new().set_all([("cleanup.policy", "compact"), (key, value)]).unwrap();
+    for key in ["delete.retention.ms", "min.compaction.lag.ms"] {
+        assert_protects_more(key, &compacted(key, "86400000"), &compacted(key, "1"));
+    }
+    let held = |groups: &[&str], bytes| {
+        new().retention(Retention::forever().bytes(1 << 20).hold_for_groups(groups.iter().copied(), bytes))
+    };
+    assert_protects_more("taffrail.hold.groups", &held(&["a", "b"], 9), &held(&["a"], 9));
+    assert_protects_more("taffrail.hold.bytes.max", &held(&["a"], 9), &held(&["a"], 8));
+}
+
+#[test]
+fn ensure_topic_rejects_a_topic_with_fewer_replicas_than_were_named() {
+    let log = Log::builder("data").storage(MemoryStorage::new(1).shared()).background_threads(false).open().unwrap();
+    log.create_topic("orders", TopicConfig::new()).unwrap();
+    for key in ["replication.factor", "min.insync.replicas"] {
+        log.ensure_topic("orders", TopicConfig::new().set(key, "1").unwrap()).unwrap();
+        let error = log.ensure_topic("orders", TopicConfig::new().set(key, "2").unwrap()).unwrap_err();
+        assert!(matches!(error, Error::InvalidConfig { setting, .. } if setting == key), "{error}");
+    }
+}

@@ -8,7 +8,7 @@ use super::{
     TopicImage, election, leadership, loss, membership, reassignment, replicated_topics, tier_commands,
 };
 use crate::clock::MonotonicTime;
-use crate::config::{CleanupPolicy, TopicConfig};
+use crate::config::{CleanupPolicy, ConfigDifference, TopicConfig};
 use crate::error::{Error, OtherError, Result};
 use crate::types::{NodeId, ProducerId, TopicId};
 
@@ -212,10 +212,21 @@ fn import_topic(image: &MetadataImage, name: String, id: TopicId, partitions: u3
     Ok((vec![Event::TopicCreated { name, id, config, imported: true }], Reply::Created { id }))
 }
 
-/// Requires the partition count to match `config`, and reports any other differences.
+/// Requires the partition count to match `config`, and the topic to be no weaker. Reports any other differences.
 fn compare_with_existing(image: &MetadataImage, topic: &TopicImage, config: TopicConfig) -> ControllerResult {
     config.validate()?;
     check_partition_count(topic, config.partitions)?;
+    if let Some(ConfigDifference { setting, existing, requested }) = topic.config.weaker_setting(&config) {
+        let [existing, requested] = [existing, requested].map(|value| value.unwrap_or_else(|| "the default".into()));
+        let method =
+            if setting == "replication.factor" { "Cluster::set_replication_factor" } else { "Log::set_topic_config" };
+        let reason = format!(
+            "topic {:?} already exists with the value {existing:?}, which keeps or protects less than {requested:?}; \
+             change the topic with {method}, or accept its value by not naming the setting",
+            topic.name
+        );
+        return Err(Error::InvalidConfig { setting, reason });
+    }
     let config = if image.is_cluster() { config.inherit_replica_counts(&topic.config) } else { config };
     Ok((Vec::new(), Reply::AlreadyExists { id: topic.id, differences: topic.config.differences(&config) }))
 }

@@ -1,0 +1,71 @@
+//! Decides whether an existing topic keeps and protects its records as well as an application has asked for.
+
+use std::time::Duration;
+
+use super::ConfigDifference;
+use crate::config::{Durability, TopicConfig};
+
+impl TopicConfig {
+    /// Returns the first setting that `requested` names, and by which this topic keeps or protects less.
+    pub(crate) fn weaker_setting(&self, requested: &Self) -> Option<ConfigDifference> {
+        let mut differences = self.differences(requested).into_iter();
+        differences
+            .find(|difference| requested.names(difference.setting) && self.is_weaker(requested, difference.setting))
+    }
+
+    fn names(&self, key: &str) -> bool {
+        let names_replicas = key == "replication.factor" && self.replication_factor.is_some();
+        names_replicas || self.named.0.contains(key) || self.overrides.contains_key(key)
+    }
+
+    /// Compares what is in effect, so a setting that this topic does not apply is never weaker.
+    fn is_weaker(&self, requested: &Self, key: &str) -> bool {
+        let actual = self.partition_config();
+        let wanted = &requested.partition;
+        let expires = actual.retention.age.is_some() || actual.retention.bytes.is_some();
+        let compacts = actual.cleanup_policy.compacts();
+        let syncs_less = sync_rank(actual.durability) < sync_rank(requested.effective_durability());
+        match key {
+            "replication.factor" => self.replication_factor.or(Some(1)) < requested.replication_factor,
+            "min.insync.replicas" => self.min_insync_replicas.or(Some(1)) < requested.min_insync_replicas,
+            "unclean.leader.election.enable" => self.unclean_leader_election,
+            "cleanup.policy" => {
+                (expires && !wanted.cleanup_policy.deletes()) || (compacts && !wanted.cleanup_policy.compacts())
+            }
+            "retention.ms" => {
+                actual.retention.age.unwrap_or(Duration::MAX) < wanted.retention.age.unwrap_or(Duration::MAX)
+            }
+            "retention.bytes" => {
+                actual.retention.bytes.unwrap_or(u64::MAX) < wanted.retention.bytes.unwrap_or(u64::MAX)
+            }
+            "taffrail.hold.groups" => {
+                let is_held = |group| actual.retention.held_groups.contains(group);
+                expires && !wanted.retention.held_groups.iter().all(is_held)
+            }
+            "taffrail.hold.bytes.max" => expires && actual.retention.max_held_bytes < wanted.retention.max_held_bytes,
+            "min.compaction.lag.ms" => compacts && actual.min_compaction_lag < wanted.min_compaction_lag,
+            "delete.retention.ms" => compacts && actual.delete_retention < wanted.delete_retention,
+            "taffrail.durability" => syncs_less,
+            "flush.ms" | "flush.messages" => {
+                syncs_less || (requested.flushes_every_append() && !self.flushes_every_append())
+            }
+            "taffrail.flush.interval.ms" => actual.flush_interval > wanted.flush_interval,
+            "producer.id.expiration.ms" => actual.producer_id_expiration < wanted.producer_id_expiration,
+            "remote.storage.enable" => !self.tiering.is_enabled,
+            "remote.log.copy.disable" => self.tiering.is_copy_disabled,
+            "remote.upload.interval.ms" => {
+                self.tiering.is_enabled && self.tiering.upload_interval > requested.tiering.upload_interval
+            }
+            _ => false,
+        }
+    }
+}
+
+/// Returns a number that is higher for a durability that survives more failures.
+const fn sync_rank(durability: Durability) -> u8 {
+    match durability {
+        Durability::Os => 0,
+        Durability::Auto => 1,
+        Durability::Sync => 2,
+    }
+}
