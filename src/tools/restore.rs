@@ -1,13 +1,13 @@
 //! Creates a log from a backup.
 
-use std::io;
 use std::path::Path;
 
 use super::backup::{BackupOptions, BackupReport, backup};
 use super::read_only::stored_log::StoredLog;
-use crate::error::{Error, LogDirProblem, Result};
+use crate::error::{Error, ErrorKind, LogDirProblem, Result};
 use crate::log::manager::backup_dir;
-use crate::storage::Storage;
+use crate::log::manager::new_log::TargetListing;
+use crate::storage::DirEntry;
 use crate::storage::directory::LOCK_FILE_NAME;
 use crate::types::Timestamp;
 
@@ -18,22 +18,22 @@ pub(super) fn restore(log: &StoredLog, target: &Path, options: &BackupOptions, n
     if backup_dir::backup_info(&**storage, source)?.is_none() {
         return Err(Error::InvalidLogDir { path: source.clone(), reason: LogDirProblem::NothingToRestore });
     }
-    check_unused(&**storage, target)?;
+    let before = TargetListing::read(&**storage, target)?;
+    check_unused(target, before.entries())?;
     // The copy is made as another backup, so that a partial one cannot be mistaken for a log.
-    let report = backup(log, None, target, options, now)?;
+    let copied = backup(log, None, target, options, now);
+    if copied.as_ref().is_err_and(|error| error.kind() == ErrorKind::Corruption) {
+        before.undo_restore(backup_dir::UNFINISHED_FILE);
+    }
+    let report = copied?;
     backup_dir::restore(storage, target)?;
     Ok(report)
 }
 
 /// Fails unless `target` is missing, is empty, or holds only a partial copy.
-fn check_unused(storage: &dyn Storage, target: &Path) -> Result<()> {
-    let entries = match storage.list(target) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(Error::io("list", target, error)),
-    };
+fn check_unused(target: &Path, entries: &[DirEntry]) -> Result<()> {
     let is_empty = entries.iter().all(|entry| entry.name == LOCK_FILE_NAME || entry.name == "lost+found");
-    if is_empty || backup_dir::is_unfinished(&entries) {
+    if is_empty || backup_dir::is_unfinished(entries) {
         return Ok(());
     }
     Err(Error::InvalidLogDir { path: target.to_owned(), reason: LogDirProblem::InvalidRestoreTarget })

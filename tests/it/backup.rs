@@ -122,6 +122,19 @@ fn restore_rejects_a_wrong_source_or_target_and_changes_nothing() {
 }
 
 #[test]
+fn restore_rejects_a_corrupt_backup_and_changes_nothing() {
+    let storage = MemoryStorage::new(1);
+    source(builder(&storage, "data")).backup("backup").unwrap();
+    let segment = "backup/t-0/00000000000000000000.log";
+    let mut bytes = storage.contents(segment).unwrap().to_vec();
+    *bytes.last_mut().unwrap() ^= 1;
+    storage.set_contents(segment, &bytes).unwrap();
+    let before = snapshot_storage(&storage);
+    let error = builder(&storage, "backup").open_read_only().unwrap().restore("new").unwrap_err();
+    assert!(snapshot_storage(&storage) == before, "after: {error}");
+}
+
+#[test]
 fn repeated_backup_copies_only_the_changes() {
     let storage = MemoryStorage::new(1);
     let log = source(builder(&storage, "data"));

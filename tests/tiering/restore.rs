@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::ops::Range;
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,7 +11,7 @@ use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
 use taffrail::error::{LogDirProblem, TierProblem};
-use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::storage::{Fault, MemoryStorage, Storage as _};
 use taffrail::testkit::LogTestExt;
 use taffrail::testkit::bucket::ListedPartition;
 use taffrail::tiering::RestoreMode::{ReadReplica, Rehearsal, TakeOver};
@@ -25,6 +26,7 @@ use taffrail::{
 
 use crate::fixture::{Fixture, TOPIC, append, read_all, tiered_topic};
 use crate::support::cluster::{DIRECTORY, TestCluster};
+use crate::support::trees::snapshot_storage;
 use crate::support::{child, sample};
 
 #[path = "../../examples/tiered_storage.rs"]
@@ -752,7 +754,9 @@ fn restore_can_be_repeated_after_a_store_error_at_any_step() {
             break;
         }
         assert_eq!(problem(result), TierProblem::AccessDenied);
-        assert_eq!(directory_problem(fixture.builder("/new").open()), LogDirProblem::UnfinishedRestore);
+        if fixture.storage.list(Path::new("/new")).is_ok() {
+            assert_eq!(directory_problem(fixture.builder("/new").open()), LogDirProblem::UnfinishedRestore);
+        }
         assert_complete(&fixture, &take_over(&fixture, "/new").0);
     }
 }
@@ -790,4 +794,40 @@ fn example_restores_every_flight() {
     let (_, rest) = stdout.split_once("\npublished 6099, local ").expect(&stdout);
     let local = rest.strip_suffix(", replayed 6099, restored 6099\n").expect(&stdout);
     assert!(local.parse::<u64>().unwrap() < 2000, "{stdout}");
+}
+
+#[test]
+fn refused_restore_changes_nothing_on_the_disk() {
+    let original = bucket_with_groups(compacted_topic());
+    let mut keys = vec!["metadata".to_owned(), manifest_key(&original)];
+    keys.extend(listed(&original, TOPIC).objects.into_iter().map(|object| object.key));
+    let mut sources = vec![Fixture::new(), copy_bucket(&original)];
+    sources[1].store.intercept(|_| Some(StoreFault::IgnoreCondition));
+    for key in &keys {
+        let fixture = copy_bucket(&original);
+        fixture.store.put(key, &["damaged".into()], &PutCondition::Always).unwrap();
+        sources.push(fixture);
+    }
+    for fixture in sources {
+        fixture.storage.create_directory(Path::new("/empty")).unwrap();
+        fixture.storage.create_directory(Path::new("/mount")).unwrap();
+        fixture.storage.create_directory(Path::new("/mount/lost+found")).unwrap();
+        let before = snapshot_storage(&fixture.storage);
+        for directory in ["/missing", "/empty", "/mount"] {
+            let error = fixture.builder(directory).restore(TakeOver).unwrap_err();
+            assert_eq!(snapshot_storage(&fixture.storage), before, "after: {error}");
+        }
+        assert!(fixture.storage.list(Path::new("/missing")).is_err());
+    }
+}
+
+#[test]
+fn refused_restore_keeps_the_mark_of_an_unfinished_one() {
+    let fixture = copy_bucket(&bucket_with_groups(compacted_topic()));
+    fixture.storage.fail_when(|operation| operation.path.starts_with("/new/events-0").then_some(Fault::NoSpace));
+    fixture.builder("/new").restore(TakeOver).unwrap_err();
+    fixture.storage.clear_faults();
+    fixture.store.delete(&[listed(&fixture, TOPIC).objects[0].key.clone()]).unwrap();
+    assert_eq!(problem(fixture.builder("/new").restore(TakeOver)), TierProblem::Missing);
+    assert_eq!(directory_problem(fixture.builder("/new").open()), LogDirProblem::UnfinishedRestore);
 }

@@ -31,7 +31,7 @@ use crate::util::field_reader::{FieldReader, put_string};
 
 const COMPLETE_FILE: &str = "backup.taffrail";
 const PENDING_FILE: &str = "backup-pending.taffrail";
-const UNFINISHED_FILE: &str = "backup-unfinished.taffrail";
+pub(crate) const UNFINISHED_FILE: &str = "backup-unfinished.taffrail";
 /// The format version of a file that holds a `FileList`.
 const VERSION: u16 = 1;
 /// The size limit for a file that holds a `FileList`.

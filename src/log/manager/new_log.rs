@@ -14,11 +14,13 @@ use crate::log::metadata::metadata_log::MetadataLog;
 use crate::log::metadata::quorum_controller::QuorumController;
 use crate::log::metadata::state_machine::{Command, MetadataImage};
 use crate::partition::{CheckpointKind, LogContext, OffsetCheckpoints, Partition, PartitionKind};
-use crate::storage::Storage;
-use crate::storage::directory::{LOCK_FILE_NAME, file_exists, list, list_or_create, sync_directory};
+use crate::storage::directory::{
+    LOCK_FILE_NAME, acquire_lock, file_exists, list, list_if_exists, list_or_create, remove_if_unused, sync_directory,
+};
 use crate::storage::untrusted::check_no_links;
+use crate::storage::{DirEntry, LockMode, Storage};
 use crate::types::{NodeId, TopicId, TopicPartition};
-use crate::util::sync;
+use crate::util::{sync, trace};
 
 /// A locked directory that is marked as unfinished.
 pub(crate) struct NewLog {
@@ -117,6 +119,69 @@ impl NewLog {
     }
 }
 
+/// The entries of a directory before a restore wrote to it.
+pub(crate) struct TargetListing<'a> {
+    storage: &'a dyn Storage,
+    directory: &'a Path,
+    /// `None` if the directory did not exist.
+    entries: Option<Vec<DirEntry>>,
+}
+
+impl<'a> TargetListing<'a> {
+    pub(crate) fn read(storage: &'a dyn Storage, directory: &'a Path) -> Result<Self> {
+        let entries = list_if_exists(storage, directory)?;
+        Ok(Self { storage, directory, entries })
+    }
+
+    pub(crate) fn entries(&self) -> &[DirEntry] {
+        self.entries.as_deref().unwrap_or_default()
+    }
+
+    /// Removes what a restore has added before it refused its source. The directory must be unlocked.
+    ///
+    /// Only logs a failure, because the refusal is the more useful error, and `marker_file` still protects the rest.
+    pub(crate) fn undo_restore(&self, marker_file: &str) {
+        if let Err(error) = self.remove_added(marker_file) {
+            trace::warn(self.directory, || format!("failed to remove the files of a refused restore: {error}"));
+        }
+    }
+
+    fn remove_added(&self, marker_file: &str) -> Result<()> {
+        let Self { storage, directory, .. } = *self;
+        // Without the marker, nothing was written, or another restore has completed in the meantime.
+        let marker = directory.join(marker_file);
+        if !file_exists(storage, &marker)? {
+            return Ok(());
+        }
+        let lock = acquire_lock(storage, &directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
+        if !file_exists(storage, &marker)? {
+            return Ok(());
+        }
+        let mut added = list(storage, directory)?;
+        added.retain(|entry| self.entries().iter().all(|earlier| earlier.name != entry.name));
+        let is_guard = |entry: &DirEntry| entry.name == marker_file || entry.name == LOCK_FILE_NAME;
+        let (guards, contents): (Vec<_>, Vec<_>) = added.into_iter().partition(is_guard);
+        for entry in contents {
+            let path = directory.join(entry.name);
+            if entry.is_directory {
+                remove_partition(storage, &path)?;
+            } else {
+                remove(storage, &path)?;
+            }
+        }
+        // The marker must outlast the contents, even across a power loss.
+        sync_directory(storage, directory)?;
+        for entry in guards {
+            remove(storage, &directory.join(entry.name))?;
+        }
+        drop(lock);
+        if self.entries.is_none() {
+            remove_if_unused(storage, directory)?;
+        }
+        Ok(())
+    }
+}
+
 /// Returns the partition directories that an unfinished attempt left, or `not_empty` if there is other data.
 fn leftover_partitions(
     storage: &dyn Storage,
@@ -146,12 +211,7 @@ fn leftover_partitions(
 fn remove_leftovers(dir: &LogDir, partitions: &[String]) -> Result<()> {
     let storage = &*dir.storage;
     for name in partitions {
-        let path = dir.path(name);
-        for file in list(storage, &path)? {
-            remove(storage, &path.join(&file.name))?;
-        }
-        sync_directory(storage, &path)?;
-        storage.remove_directory(&path).map_err(|error| Error::io("remove", &path, error))?;
+        remove_partition(storage, &dir.path(name))?;
     }
     for kind in CheckpointKind::ALL {
         let path = dir.path(kind.file_name());
@@ -160,6 +220,14 @@ fn remove_leftovers(dir: &LogDir, partitions: &[String]) -> Result<()> {
         }
     }
     dir.sync()
+}
+
+fn remove_partition(storage: &dyn Storage, path: &Path) -> Result<()> {
+    for file in list(storage, path)? {
+        remove(storage, &path.join(&file.name))?;
+    }
+    sync_directory(storage, path)?;
+    storage.remove_directory(path).map_err(|error| Error::io("remove", path, error))
 }
 
 fn remove(storage: &dyn Storage, path: &Path) -> Result<()> {

@@ -1,6 +1,7 @@
 //! Creates a standalone log from the objects in a bucket.
 //!
-//! 1. The directory is locked and gets the file `restore.taffrail`, which prevents it from being opened as a log.
+//! 1. The catalog is read. Then the directory is locked and gets the file `restore.taffrail`, which prevents it from
+//!    being opened as a log.
 //! 2. The metadata log is written from the catalog, and each partition continues at the end of its manifest.
 //!    `__consumer_offsets` comes first, so that a running log cannot make it newer than the other partitions.
 //! 3. The committed offsets are lowered to the ends of their partitions.
@@ -8,7 +9,8 @@
 //!    and claims every readable manifest. If one has changed meanwhile, it repeats the steps above.
 //! 5. Once everything is durable, `restore.taffrail` is removed.
 //!
-//! No node runs meanwhile, so no background task sees an incomplete log. A repeated restore starts over.
+//! No node runs meanwhile, so no background task sees an incomplete log. A repeated restore starts over. One
+//! that refuses the bucket before step 4 removes its files again.
 
 pub(crate) mod follower;
 mod groups;
@@ -19,13 +21,13 @@ use std::sync::Arc;
 
 use self::groups::RestoredManifests;
 use self::partition::{Damage, Origin, PartitionRestore};
-use self::source::{MAX_ATTEMPTS, Source, Takeover};
+use self::source::{MAX_ATTEMPTS, NewCatalog, Source, Takeover};
 use crate::config::BucketAccess;
 use crate::error::{Error, LogDirProblem, Result, TierProblem};
 use crate::ids::DirectoryId;
 use crate::log::group::state_machine::OFFSETS_TOPIC;
 use crate::log::manager::log_dir::RESTORE_MARKER_FILE;
-use crate::log::manager::new_log::NewLog;
+use crate::log::manager::new_log::{NewLog, TargetListing};
 use crate::log::metadata::state_machine::{
     BucketIdentity, Command, TopicImage, check_allowed_topic_name, check_topic_id, is_internal,
 };
@@ -99,15 +101,14 @@ impl Contents {
 
 impl Restore<'_> {
     fn run(&self) -> Result<RestoreReport> {
+        let before = TargetListing::read(&*self.options.storage, &self.options.directory)?;
         for _ in 0..MAX_ATTEMPTS {
-            let mut target = self.empty_directory()?;
             let catalog = self.source.new_catalog(self.mode)?;
-            let mut contents = self.fill(&target, &catalog.value)?;
-            // A deleted topic looks like damage, and a new one can have the output for the committed offsets.
-            if self.source.is_outdated(&catalog)? {
-                continue;
+            let prepared = self.prepare(&catalog);
+            if prepared.as_ref().is_err_and(is_refusal) {
+                before.undo_restore(RESTORE_MARKER_FILE);
             }
-            self.check_damage(&contents.damage)?;
+            let Some((mut target, mut contents)) = prepared? else { continue };
             if self.mode == RestoreMode::TakeOver {
                 match self.source.take_over(&catalog, &contents.points)? {
                     Takeover::Complete => {}
@@ -125,6 +126,21 @@ impl Restore<'_> {
             return Ok(RestoreReport { unreadable_objects, ..contents.report });
         }
         Err(self.source.keeps_changing(CATALOG_KEY))
+    }
+
+    /// Fills the directory, and runs every check that can refuse the bucket. Returns `None` if `catalog` is outdated.
+    fn prepare(&self, catalog: &NewCatalog) -> Result<Option<(NewLog, Contents)>> {
+        let target = self.empty_directory()?;
+        let contents = self.fill(&target, &catalog.value)?;
+        // A deleted topic looks like damage, and a new one can have the output for the committed offsets.
+        if self.source.is_outdated(catalog)? {
+            return Ok(None);
+        }
+        self.check_damage(&contents.damage)?;
+        if self.mode == RestoreMode::TakeOver {
+            self.source.bucket.probe_conditions(self.source.scheduler.env().next_seed())?;
+        }
+        Ok(Some((target, contents)))
     }
 
     fn empty_directory(&self) -> Result<NewLog> {
@@ -236,6 +252,12 @@ impl Restore<'_> {
         }
         Ok((partition, origin))
     }
+}
+
+/// Returns whether `error` rejects the bucket itself, so that repeating the restore would not help.
+fn is_refusal(error: &Error) -> bool {
+    use TierProblem::{Corrupt, Missing, Unsupported};
+    matches!(error, Error::Tier { problem: Corrupt | Missing | Unsupported, .. })
 }
 
 fn metadata_commands(catalog: &Catalog, mode: RestoreMode) -> Vec<Command> {

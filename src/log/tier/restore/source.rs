@@ -43,7 +43,6 @@ impl Source<'_> {
     /// Fences the old log. `restored` has the manifests that the new log continues.
     pub(super) fn take_over(&self, catalog: &NewCatalog, restored: &[RestartPoint]) -> Result<Takeover> {
         let env = self.scheduler.env();
-        self.bucket.probe_conditions(env.next_seed())?;
         let replacement = self.bucket.replace(CATALOG_KEY, &catalog.value, Some(&catalog.replaces))?;
         if let Replacement::Conflict(_) = replacement {
             return Ok(Takeover::CatalogChanged);
