@@ -160,7 +160,10 @@ fn check_failure(world: &World, ids: &[usize], error: &Error) {
             world.count("append conflicts");
             mark_not_written(world, ids);
             let has_rival = committed_end(world) > *expected;
-            assert!(has_rival || may_be_forgotten(world, *expected), "conflict without a rival: {ids:?}: {error}");
+            // After an unclean election, a batch that was deleted cannot be told from one that was replaced.
+            let may_report_loss = world.model.lock().partitions[&WAL].may_report_loss;
+            let is_unverifiable = may_report_loss && may_be_forgotten(world, *expected);
+            assert!(has_rival || is_unverifiable, "conflict without a rival: {ids:?}: {error}");
         }
         Error::DeliveryUnknown { cause, .. } => {
             if let Error::LogEndOffsetMismatch { expected, .. } = **cause {

@@ -26,6 +26,8 @@
 //!
 //! `lasting_faults` replaces the random faults with one disk that stays broken, for a quarter as many seeds.
 //!
+//! `idle` keeps clients open for days and months without any calls, on a cluster of its own.
+//!
 //! `tier` adds an object store with its own faults, checks and scenarios.
 //!
 //! `scale` is a separate test of a large cluster.
@@ -41,6 +43,9 @@ mod faults;
 mod groups;
 mod hints;
 mod history;
+mod idle;
+#[path = "../sim/idle_clients.rs"]
+mod idle_clients;
 mod lasting_faults;
 mod metadata;
 mod model;
@@ -122,6 +127,7 @@ const COMMON_EVENTS: &[&str] = &[
 
 /// Events that must occur if at least 500 seeds run.
 const RARE_EVENTS: &[&str] = &[
+    "idle periods",
     "lost disks",
     "lost writes without a reboot",
     "rollbacks",

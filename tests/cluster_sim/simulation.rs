@@ -108,6 +108,7 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
     drop(actors);
     outage::restart_majority(&world);
     scenarios::run(plan, model);
+    crate::idle::run(plan, model);
     #[cfg(feature = "tiering")]
     if let Some(tier) = plan.tier {
         tier::scenarios::run(plan, tier, model);

@@ -90,8 +90,7 @@ impl Appenders {
             .durability(rng.pick(&[Durability::Sync, Durability::Sync, Durability::Os]))
             .segment_bytes(rng.pick(&[400, 4_000]))
             .compression(random_compression(&mut rng))
-            .retention(Retention::forever())
-            .producer_id_expiration(Duration::from_secs(20 * 86_400));
+            .retention(Retention::forever());
         let (sessions, records, snapshot, deleted_below) = Default::default();
         Self { rng, config, sessions, records, snapshot, deleted_below }
     }

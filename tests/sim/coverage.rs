@@ -56,6 +56,7 @@ const RARE_EVENTS: &[&str] = &[
 ];
 
 const COMMON_EVENTS: &[&str] = &[
+    "idle periods",
     "conditional appends",
     "append conflicts",
     "power losses",

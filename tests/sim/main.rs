@@ -19,6 +19,7 @@
 //!   Two of every seven seeds also run `appenders`, as do all from 10,000,000,000 on.
 //! - Group members: `members`, `polls`, `commits`, `txn_offsets`, `assignment` and `listener`.
 //! - Faults: `faults` and `restart`.
+//! - Days and months without any calls: `idle` and `idle_clients`.
 //! - Models: `model`, `topic_model`, `txn_model` and `group_model`.
 //! - Checks: `invariants` after every step, `scan` on whole partitions, and `liveness` and `group_liveness` after
 //!   faults stop. `disk_full` then fills the disk and recovers from that.
@@ -40,6 +41,8 @@ mod faults;
 mod group_liveness;
 mod group_model;
 mod groups;
+mod idle;
+mod idle_clients;
 mod invariants;
 mod listener;
 mod liveness;

@@ -42,6 +42,8 @@ pub(super) struct World {
     pub(super) producers: Vec<ProducerActor>,
     pub(super) txn_producers: Vec<TxnProducerActor>,
     pub(super) appenders: Option<Appenders>,
+    /// `None` unless the seed has idle periods.
+    pub(super) idle_rng: Option<Rng>,
     pub(super) readers: Vec<ReaderActor>,
     pub(super) groups: Vec<GroupActor>,
     /// The number of group consumers opened so far.
@@ -115,6 +117,7 @@ impl World {
             producers,
             txn_producers,
             appenders: has_appenders(seed).then(|| Appenders::new(seed)),
+            idle_rng: super::idle::rng_for_seed(seed),
             readers,
             groups,
             consumer_count: 0,
@@ -142,6 +145,8 @@ impl World {
                 self.step();
             }
             self.restart_if_crashed();
+            self.step_idle_periods();
+            self.restart_if_crashed();
             self.step_appenders();
             self.restart_if_crashed();
             self.check_invariants();
@@ -150,6 +155,7 @@ impl World {
         }
         self.trace.step += 1;
         self.run_final_phase();
+        self.run_idle_clients();
     }
 
     fn step(&mut self) {

@@ -171,3 +171,46 @@ fn deletion_waits_for_every_in_sync_replica() {
     assert_eq!(cluster.log(replicas[1]).delete_records(WAL, Offset(2)).unwrap(), Offset(2));
     assert_eq!(replicas.map(|node| cluster.log(node).partition(WAL).unwrap().log_start_offset()), [Offset(2); 3]);
 }
+
+#[test]
+fn appender_continues_on_a_leader_that_was_down_during_a_deletion() {
+    let (cluster, [leader, successor, _]) = start(TopicConfig::new());
+    let mut appender = take_over(&cluster, CLIENT);
+    cluster.stop(successor);
+    append(&mut appender, "a").wait().unwrap();
+    cluster.log(CLIENT).delete_records(WAL, Offset(2)).unwrap();
+    cluster.restart(successor);
+    cluster.run_until("the replica is in sync", || cluster.isr("wal", 0).len() == 3);
+    cluster.stop(leader);
+    assert_eq!(cluster.wait_for_new_leader("wal", 0, leader), successor);
+    assert_eq!(append(&mut appender, "b").wait().unwrap().offset, Offset(2));
+}
+
+#[test]
+fn appender_without_producer_state_notices_whether_an_unclean_election_has_replaced_its_batch() {
+    for (is_replaced, is_deleted) in [(false, false), (true, false), (true, true)] {
+        let config = TopicConfig::new().min_insync_replicas(1).unclean_leader_election(true);
+        let (cluster, [leader, second, third]) = start(config.producer_id_expiration(SECOND));
+        let mut appender = take_over(&cluster, CLIENT);
+        cluster.kill(third);
+        cluster.isolate(second);
+        cluster.run_until("the leader is alone", || cluster.isr("wal", 0) == [leader]);
+        if is_replaced {
+            append(&mut appender, "lost").wait().unwrap();
+        }
+        cluster.kill(leader);
+        cluster.heal();
+        cluster.wait_for_new_leader("wal", 0, leader);
+        if is_replaced {
+            assert_eq!(take_over(&cluster, CLIENT).next_offset(), appender.next_offset());
+        }
+        if is_deleted {
+            cluster.log(CLIENT).delete_records(WAL, appender.next_offset()).unwrap();
+        }
+        cluster.run_for(3 * SECOND);
+        match append(&mut appender, "x").wait() {
+            Ok(_) => assert!(!is_replaced),
+            Err(error) => assert!(is_replaced && matches!(error, Error::AppendConflict { .. }), "{error}"),
+        }
+    }
+}
