@@ -105,9 +105,7 @@ impl StandaloneSender {
             sync_backlog.sync_excess(config.max_unsynced_bytes);
         }
         self.check_topic(state)?;
-        if condition.is_some() {
-            self.check_earlier_batches(state)?;
-        }
+        let condition = condition.map(|condition| self.prepare_condition(state, condition)).transpose()?;
         let bytes = builder.size_bytes();
         let appended = self.append_sequenced(state, builder, condition).map_err(|error| self.translate_error(error))?;
         self.track_ticket(state, appended.ticket());
@@ -121,13 +119,17 @@ impl StandaloneSender {
         Ok(BatchMetadata { position, required_sync })
     }
 
-    /// Fails if an earlier batch was not appended, or can no longer become durable.
-    fn check_earlier_batches(&self, state: &SendState) -> Result<()> {
+    /// Adds what is known of the previous batch to an appender's condition. Fails if an earlier batch was not appended,
+    /// or can no longer become durable.
+    fn prepare_condition(&self, state: &SendState, condition: AppendCondition) -> Result<AppendCondition> {
         if let Some(error) = self.context.last_failure() {
             return Err(error);
         }
-        let outcome = state.last_ticket.and_then(|ticket| self.try_wait_durable(ticket));
-        outcome.unwrap_or(Ok(()))
+        let Some(previous) = state.last_ticket else { return Ok(condition) };
+        if let Some(Err(error)) = self.try_wait_durable(previous) {
+            return Err(error);
+        }
+        Ok(condition.with_previous_kept_in(self.leader.epoch_if_kept(previous)))
     }
 
     /// Records `ticket` as the latest append. Once that append is durable, so are all earlier ones, except those with

@@ -1063,6 +1063,7 @@ impl State {
     fn store_assignment(&mut self, assignment: &Assignment) {
         self.assignment = Some(assignment.clone());
         self.log.accepted_loss_epoch = assignment.accepted_loss_epoch;
+        self.log.partition.set_accepted_loss_epoch(assignment.accepted_loss_epoch);
         self.log.tier.owned_tier = assignment.owned_tier;
     }
 

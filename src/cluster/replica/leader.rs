@@ -70,6 +70,7 @@ impl LeaderReplica {
     /// Starts the leader epoch of `assignment` in the partition. Blocks on the disk.
     pub(super) fn begin_epoch(partition: &Partition, assignment: &Assignment) -> Result<Self> {
         let epoch = assignment.state.leader_epoch;
+        partition.set_accepted_loss_epoch(assignment.accepted_loss_epoch);
         let start = partition.become_leader(epoch)?;
         let log = partition.log_state();
         let caught_up_epoch = partition.caught_up_epoch(&log, start);

@@ -29,7 +29,7 @@ pub(crate) const fn encode_condition(condition: AppendCondition) -> ProduceCondi
     let (kind, last_epoch) = match condition {
         AppendCondition::Takeover => (TAKEOVER, None),
         AppendCondition::At { last_epoch, .. } => (AT, last_epoch),
-        AppendCondition::AfterOwnBatch { .. } => (AFTER_OWN_BATCH, None),
+        AppendCondition::AfterOwnBatch { kept_in, .. } => (AFTER_OWN_BATCH, kept_in),
     };
     ProduceCondition { kind, offset: condition.offset(), last_epoch }
 }
@@ -38,7 +38,7 @@ pub(super) fn decode_condition(condition: &ProduceCondition) -> Result<AppendCon
     match (condition.kind, condition.offset) {
         (TAKEOVER, None) => Ok(AppendCondition::Takeover),
         (AT, Some(offset)) => Ok(AppendCondition::At { offset, last_epoch: condition.last_epoch }),
-        (AFTER_OWN_BATCH, Some(offset)) => Ok(AppendCondition::AfterOwnBatch { offset }),
+        (AFTER_OWN_BATCH, Some(offset)) => Ok(AppendCondition::AfterOwnBatch { offset, kept_in: condition.last_epoch }),
         _ => Err(Error::invalid_record("the leader does not know the condition of the batch")),
     }
 }

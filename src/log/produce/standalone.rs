@@ -10,7 +10,7 @@ use crate::partition::{
 };
 use crate::record::builder::BatchBuilder;
 use crate::record::control::TransactionVersion;
-use crate::types::{Offset, ProducerId, TopicId};
+use crate::types::{LeaderEpoch, Offset, ProducerId, TopicId};
 
 /// A leader that is local and never changes, and whose records are committed once they are durable.
 #[derive(Clone, Debug)]
@@ -89,6 +89,15 @@ impl StandaloneLeader {
     /// Returns whether the partition was reopened after the append, and recovery has kept the appended records.
     pub(crate) fn was_recovered(&self, ticket: AppendTicket) -> bool {
         self.0.was_recovered(ticket)
+    }
+
+    /// Returns the current leader epoch, unless the append may have been lost.
+    pub(crate) fn epoch_if_kept(&self, ticket: AppendTicket) -> Option<LeaderEpoch> {
+        // Read the epoch first, so that a loss after the check starts a later one.
+        let epoch = self.0.leader_epoch();
+        let was_reset = ticket.is_independent_of(self.0.log_end_ticket());
+        let is_kept = !was_reset || self.0.was_recovered(ticket);
+        is_kept.then_some(epoch)
     }
 
     pub(crate) fn has_producer(&self, id: ProducerId) -> bool {

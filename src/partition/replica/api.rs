@@ -80,6 +80,14 @@ impl Partition {
         Ok(start)
     }
 
+    /// Sets the leader epoch of the latest unclean election or acknowledged loss. A replica must know it before it
+    /// leads, or it could accept an appender's batch after one that was lost.
+    pub(crate) fn set_accepted_loss_epoch(&self, epoch: Option<LeaderEpoch>) {
+        if let Some(role) = &self.inner.role {
+            role.set_accepted_loss_epoch(epoch);
+        }
+    }
+
     /// Waits for an append in progress, and rejects all later leader appends.
     pub(crate) fn become_follower(&self) {
         if self.leading_epoch().is_some() {

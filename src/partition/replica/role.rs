@@ -30,6 +30,8 @@ struct RoleState {
     id: LeadershipId,
     /// The recent leaderships, oldest first.
     past: VecDeque<PastLeadership>,
+    /// The leader epoch of the latest unclean election or acknowledged loss.
+    accepted_loss_epoch: Option<LeaderEpoch>,
 }
 
 struct PastLeadership {
@@ -66,6 +68,14 @@ impl Role {
         let state = self.state.lock();
         let leadership = if state.epoch.is_some() { Some(state.id) } else { None };
         (leadership, self.published.log_end())
+    }
+
+    pub(crate) fn accepted_loss_epoch(&self) -> Option<LeaderEpoch> {
+        self.state.lock().accepted_loss_epoch
+    }
+
+    pub(crate) fn set_accepted_loss_epoch(&self, epoch: Option<LeaderEpoch>) {
+        self.state.lock().accepted_loss_epoch = epoch;
     }
 
     pub(crate) fn become_leader(&self, epoch: LeaderEpoch) {

@@ -21,14 +21,26 @@ pub(crate) enum AppendCondition {
     At { offset: Offset, last_epoch: Option<LeaderEpoch> },
     /// The log ends at `offset`, with a batch of the same producer. The offset alone would also match if
     /// another batch of equal length had taken that batch's place.
-    AfterOwnBatch { offset: Offset },
+    ///
+    /// `kept_in` is a leader epoch in which the log is known to have kept that batch, such as the epoch in which it was
+    /// acknowledged. Without it, only the producer's state identifies the batch. That state expires, and a replica that
+    /// skips deleted records never has it.
+    AfterOwnBatch { offset: Offset, kept_in: Option<LeaderEpoch> },
 }
 
 impl AppendCondition {
+    /// Adds the leader epoch in which the log is known to have kept the appender's previous batch.
+    pub(crate) const fn with_previous_kept_in(self, epoch: Option<LeaderEpoch>) -> Self {
+        match self {
+            Self::AfterOwnBatch { offset, .. } => Self::AfterOwnBatch { offset, kept_in: epoch },
+            Self::Takeover | Self::At { .. } => self,
+        }
+    }
+
     pub(crate) const fn offset(self) -> Option<Offset> {
         match self {
             Self::Takeover => None,
-            Self::At { offset, .. } | Self::AfterOwnBatch { offset } => Some(offset),
+            Self::At { offset, .. } | Self::AfterOwnBatch { offset, .. } => Some(offset),
         }
     }
 }
@@ -53,21 +65,42 @@ impl Partition {
         let Ok(original) = writer.producers.check(check, header) else { return Err(mismatch) };
         let is_met = match &original {
             Some(original) => original.offsets.start == expected,
-            None => actual == expected && self.has_predecessor(condition, header),
+            None => actual == expected && self.has_predecessor(writer, condition, header),
         };
         if is_met { Ok(original) } else { Err(mismatch) }
     }
 
     /// Returns whether the record before the offset of `condition` is the one that the appender expects.
-    fn has_predecessor(&self, condition: AppendCondition, header: &BatchHeader) -> bool {
+    fn has_predecessor(&self, writer: &Writer, condition: AppendCondition, header: &BatchHeader) -> bool {
         match condition {
             AppendCondition::Takeover => true,
             AppendCondition::At { offset, last_epoch } => self.has_position(offset, last_epoch),
-            AppendCondition::AfterOwnBatch { offset } => {
+            AppendCondition::AfterOwnBatch { offset, kept_in } => {
                 let producer = header.producer_id().and_then(|id| self.producer_state(id));
                 let previous = producer.as_ref().and_then(|producer| producer.recent_batches.last());
-                previous.is_some_and(|previous| previous.last_offset.plus(1) == offset)
+                match previous {
+                    Some(previous) => previous.last_offset.plus(1) == offset,
+                    None => kept_in.is_some_and(|epoch| self.is_unchanged_since(writer, epoch, offset)),
+                }
             }
         }
+    }
+
+    /// Returns whether the record before `end` is still the one that the log had there in `epoch`, even if it has been
+    /// deleted since.
+    fn is_unchanged_since(&self, writer: &Writer, epoch: LeaderEpoch, end: Offset) -> bool {
+        let metadata = writer.metadata();
+        let last_epoch = end.0.checked_sub(1).and_then(|last| metadata.epochs.epoch_for_offset(Offset(last)));
+        if last_epoch >= Some(epoch) {
+            // An epoch has one leader, which writes each offset once.
+            return last_epoch == Some(epoch);
+        }
+        // The record is older, or its epoch was deleted with it. Only a loss can have replaced it.
+        let loss_epoch = match &self.inner.role {
+            Some(role) => role.accepted_loss_epoch(),
+            // Without replication, each epoch starts because records may have been lost.
+            None => Some(metadata.epoch),
+        };
+        loss_epoch <= Some(epoch)
     }
 }

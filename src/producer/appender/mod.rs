@@ -1,7 +1,8 @@
 //! Appends to one partition for as long as nobody else does.
 //!
 //! An appender is an idempotent producer whose batches each carry an [`AppendCondition`]. The leader checks it under
-//! the writer lock. Both senders fail all later batches after a failure, and neither renumbers such a batch.
+//! the writer lock. Both senders fail all later batches after a failure, and neither renumbers such a batch. They add
+//! what they know of the previous batch to the condition, so that the leader needs no producer state.
 
 #[cfg(feature = "async")]
 pub(super) mod async_appender;
@@ -91,7 +92,7 @@ impl AppenderBuilder {
         if start == AppendCondition::Takeover {
             // The leader removes this record. Its key makes it valid in a compacted topic.
             let takeover = appender.append(&[Record::tombstone("")])?.wait()?;
-            appender.next = AppendCondition::AfterOwnBatch { offset: takeover.offset.plus(1) };
+            appender.next = AppendCondition::AfterOwnBatch { offset: takeover.offset.plus(1), kept_in: None };
         }
         Ok(appender)
     }
@@ -104,7 +105,8 @@ impl AppenderBuilder {
 /// [Write-ahead logs][crate::guide::write_ahead_logs#a-replicated-log].
 ///
 /// An appender works on any node, and follows leader changes. It always uses [`Acks::All`](crate::Acks::All) and the
-/// topic's compression, and cannot join a transaction. Dropping it does not cancel its batches.
+/// topic's compression, and cannot join a transaction. It can be idle for any time. Dropping it does not cancel its
+/// batches.
 ///
 /// ```
 /// use taffrail::{Error, Log, Record, TopicConfig};
@@ -195,7 +197,7 @@ impl Appender {
 
         // A batch has fewer than 2^31 records.
         let count = u32::try_from(records.len()).unwrap_or(u32::MAX);
-        self.next = AppendCondition::AfterOwnBatch { offset: self.next_offset().plus(count.into()) };
+        self.next = AppendCondition::AfterOwnBatch { offset: self.next_offset().plus(count.into()), kept_in: None };
         Ok(Delivery::new(batch, count - 1, last.timestamp.unwrap_or(now)))
     }
 

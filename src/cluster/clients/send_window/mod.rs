@@ -67,6 +67,9 @@ pub(super) struct SendWindow {
     /// The leader epoch and producer identity of the latest acknowledged batch. Batches are pipelined only while these
     /// are current. Cleared when the head fails.
     last_acknowledged: Option<LastAcknowledged>,
+    /// The leader epoch of the latest acknowledgement. An appender ends at its first failure, so for an appender this
+    /// always belongs to the batch before the head.
+    acknowledged_epoch: Option<LeaderEpoch>,
     /// The outstanding request of an expired batch that a new producer epoch cannot fence. It must finish before the
     /// next batch is sent, or the two could be reordered.
     expired_attempt: Option<Attempt>,
@@ -121,6 +124,7 @@ impl SendWindow {
             sequencer: context.options.producer_id.map_or(Sequencer::Unused, Sequencer::for_new_id),
             leader: None,
             last_acknowledged: None,
+            acknowledged_epoch: None,
             expired_attempt: None,
             retries: Retries::new(context.env.backoff()),
             final_error: None,
@@ -267,6 +271,7 @@ impl SendWindow {
         match std::mem::replace(&mut head.progress, Progress::Queued) {
             Progress::Acknowledged(acknowledgement, leader_epoch) => {
                 self.last_acknowledged = head.producer.map(|producer| LastAcknowledged { leader_epoch, producer });
+                self.acknowledged_epoch = Some(leader_epoch);
                 self.retries = Retries::new(self.context.env.backoff());
                 self.complete_head(Ok(acknowledgement));
             }
@@ -387,11 +392,15 @@ impl SendWindow {
             let can_pipeline = acknowledged_producer.is_some() && batch.producer == acknowledged_producer;
             if batch.is_queued() && (is_head || can_pipeline) {
                 let is_pipelined = !is_head;
+                let previous_epoch = if is_head { self.acknowledged_epoch } else { None };
                 let destination = Destination {
                     topic_id: self.topic_id,
                     partition: self.partition.partition,
                     leader,
-                    condition: batch.records.condition(),
+                    condition: batch
+                        .records
+                        .condition()
+                        .map(|condition| condition.with_previous_kept_in(previous_epoch)),
                     is_pipelined,
                 };
                 let attempt = self.context.client.send(destination, &mut *batch.records);
