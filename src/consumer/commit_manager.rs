@@ -128,6 +128,18 @@ impl CommitManager {
         }
     }
 
+    /// Gives the remaining requests a full timeout after an earlier one has succeeded. Only a call on the consumer sends
+    /// them, and the application may have been idle since it made the commit.
+    fn renew_deadlines(&mut self, fetcher: &Fetcher, commit: &mut InFlightCommit) {
+        let deadline = fetcher.node().env().api_deadline();
+        let next_commit = self.pending.front_mut().map(|pending| &mut pending.commit);
+        for commit in std::iter::once(commit).chain(next_commit) {
+            for request in &mut commit.requests {
+                request.deadline = deadline;
+            }
+        }
+    }
+
     /// Commits the changed fetch positions and waits for the result.
     pub(super) fn commit(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> Result<()> {
         // Wait first, so that this commit includes the offsets of any earlier commits that fail.
@@ -373,7 +385,7 @@ impl CommitManager {
                 self.mark_for_resend();
             }
             match result {
-                Poll::Ready(Ok(())) => {}
+                Poll::Ready(Ok(())) => self.renew_deadlines(fetcher, commit),
                 Poll::Ready(Err(error)) => commit.fail_request(fetcher.assignment_mut(), &request, error),
                 Poll::Pending => {
                     commit.requests.push_front(request);
@@ -531,6 +543,8 @@ impl CommitRequest {
             match result {
                 Err(Error::StaleMemberEpoch { .. }) if self.retries_left > 0 => {
                     self.retries_left -= 1;
+                    // The rejection may have arrived long ago, while the application was idle.
+                    self.deadline = fetcher.node().env().api_deadline();
                 }
                 Err(Error::UnknownMemberId { member, .. }) => {
                     return Poll::Ready(Err(session.unknown_member_error(member)));
