@@ -68,8 +68,9 @@ impl GroupConfig {
 
     /// Sets how long unused committed offsets are kept (Kafka: `offsets.retention.minutes`). Default: 7 days.
     ///
-    /// For an empty group, the period starts when the last member leaves. For a topic that no member subscribes to, it
-    /// starts at the commit.
+    /// For an empty group, the period starts when the last member leaves, or at most ten minutes before the last
+    /// [`Consumer`](crate::Consumer) is closed if that is later. For a topic that no member subscribes to, it starts at
+    /// the commit.
     ///
     /// Unlike in Kafka, downtime never expires offsets: the period starts again when the log is opened or the group's
     /// coordinator moves. If either happens at least once per period, offsets never expire. In that case, remove

@@ -304,7 +304,8 @@ impl ConsumerBuilder {
             initializer.schedule_now();
         }
         let commits = CommitManager::new(self.enabled_auto_commit_interval(), fetcher.now());
-        let session = GroupSession::new(self.group, settings);
+        let keep_alive = self.node.groups().keep_alive(&self.group);
+        let session = GroupSession::new(self.group, settings, keep_alive);
         let core = ConsumerCore { fetcher, session, commits, initializer };
         Ok(Consumer::new(core, self.listener))
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::fetcher::Fetcher;
 use super::membership::MembershipManager;
 use crate::error::{Error, MembershipProblem, OtherError, Result};
+use crate::log::coordinator::keep_alive::KeepAlive;
 use crate::log::group::state_machine::{
     Epoch, MemberConfig, MemberDetails, MemberIdentity, PartitionSet, Subscription, check_details, check_timeout,
 };
@@ -17,6 +18,7 @@ pub(super) struct GroupSession {
     group: String,
     /// `None` if partitions are assigned manually.
     subscription: Option<GroupSubscription>,
+    _keep_alive: KeepAlive,
 }
 
 /// A consumer's group settings and, from the first poll on, its membership.
@@ -40,7 +42,7 @@ impl GroupSubscription {
 
 impl GroupSession {
     /// Creates a session without joining the group. `settings` is `None` if partitions are assigned manually.
-    pub(super) fn new(group: String, settings: Option<MemberConfig>) -> Self {
+    pub(super) fn new(group: String, settings: Option<MemberConfig>, keep_alive: KeepAlive) -> Self {
         let subscription = settings.map(|settings| GroupSubscription {
             settings,
             membership: None,
@@ -48,7 +50,7 @@ impl GroupSession {
             unresolved: PartitionSet::default(),
             metadata_version: 0,
         });
-        Self { group, subscription }
+        Self { group, subscription, _keep_alive: keep_alive }
     }
 
     pub(super) fn group(&self) -> &str {

@@ -880,8 +880,8 @@ pub enum Error {
         /// The producer's current epoch.
         current: ProducerEpoch,
     },
-    /// The transactional id has expired (after 7 days without use) or maps to a different producer id. Open a new
-    /// producer.
+    /// The transactional id maps to a different producer id, or has expired because the producer's node did not reach
+    /// the coordinator for about a week. Open a new producer.
     #[error("transactional id {id:?} has expired or belongs to another producer id; open a new producer")]
     #[doc(alias = "INVALID_PRODUCER_ID_MAPPING")]
     #[non_exhaustive]

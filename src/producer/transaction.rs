@@ -27,6 +27,7 @@ use super::standalone_sender::{StandaloneSender, SyncOutcome};
 use super::transaction_manager::{TransactionManager, abortable_error};
 use super::{BufferFullPolicy, Producer};
 use crate::error::{Error, Result};
+use crate::log::coordinator::keep_alive::KeepAlive;
 use crate::log::group::state_machine::{TransactionOffsets, TxnOffsetsStatus};
 use crate::log::node::Node;
 use crate::log::state_machine::ProducerIdentity;
@@ -136,6 +137,7 @@ impl TransactionalProducerBuilder {
         let Self { node, id, timeout, producer } = self;
         let (_, config) = producer.into_validated()?;
         let identity = node.txn_client().init_producer_id(&id, timeout)?;
+        let keep_alive = node.txn_client().keep_alive(&id);
         let txn_manager = TransactionManager::new(id, identity);
         let producer = Producer::new(node, config, None, Some(Arc::clone(&txn_manager)));
         Ok(TransactionalProducer {
@@ -145,6 +147,7 @@ impl TransactionalProducerBuilder {
             state: SessionState::Ready,
             sole_batch: None,
             offset_statuses: Mutex::default(),
+            _keep_alive: keep_alive,
         })
     }
 }
@@ -199,6 +202,7 @@ pub struct TransactionalProducer {
     /// One handle for each successful `send_offsets` call in the open transaction. A commit uses them to tell the
     /// consumers that their offsets are committed.
     offset_statuses: Mutex<Vec<TxnOffsetsStatus>>,
+    _keep_alive: KeepAlive,
 }
 
 /// The state left by the previous transaction, which `begin` must resolve first.

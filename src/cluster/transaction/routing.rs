@@ -157,12 +157,13 @@ impl ClusterTransactions {
                     verify_only: matches!(request, TxnRequest::VerifyPartitions { .. }),
                     topics: topics.collect(),
                 };
-                let request = AddPartitionsToTxnRequest { transactions: vec![transaction], ..Default::default() };
-                let response = self.router.call(leader.node, &request, deadline).await?;
-                match response.error {
-                    Some(error) => Err(error),
-                    None => Ok(Reply::Done),
-                }
+                self.call_add_partitions(leader, transaction, deadline).await
+            }
+            // A keep-alive is sent as the verification of no partitions.
+            TxnRequest::KeepAlive => {
+                let transaction =
+                    AddPartitionsToTxnTransaction { transactional_id, verify_only: true, ..Default::default() };
+                self.call_add_partitions(leader, transaction, deadline).await
             }
             TxnRequest::EndTxnInEpoch { .. } => {
                 Err(Error::Internal { reason: "Kafka clients send this request to the coordinator" })
@@ -178,6 +179,20 @@ impl ClusterTransactions {
                 let response = self.router.call(leader.node, &request, deadline).await?;
                 to_identity(response.error, response.producer_id, response.producer_epoch)
             }
+        }
+    }
+
+    async fn call_add_partitions(
+        &self,
+        leader: &Leader,
+        transaction: AddPartitionsToTxnTransaction,
+        deadline: MonotonicTime,
+    ) -> Result<Reply> {
+        let request = AddPartitionsToTxnRequest { transactions: vec![transaction], ..Default::default() };
+        let response = self.router.call(leader.node, &request, deadline).await?;
+        match response.error {
+            Some(error) => Err(error),
+            None => Ok(Reply::Done),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 #[cfg(feature = "wire")]
 pub(crate) mod client_timeout;
+pub(crate) mod keep_alive;
 pub(crate) mod runtime;
 mod shard_append;
 pub(crate) mod shard_driver;

@@ -8,15 +8,17 @@
 //! ones never block on another node. The others are for application threads, and give up after `api_timeout`.
 //!
 //! Each time the scheduler runs the client, it handles, in order: leave requests from dropped consumers, heartbeats,
-//! and the local coordinator's writes and timers. Requests that have already arrived are therefore processed before any
-//! session expires.
+//! keep-alives, and the local coordinator's writes and timers. Requests that have already arrived are therefore
+//! processed before any session or offset expires.
 
 use std::fmt;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use super::coordinator::{GroupCoordinator, GroupRequest, LocalMembers};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, OtherError, Result};
+use crate::log::coordinator::keep_alive::{KEEP_ALIVE_INTERVAL, KeepAlive, KeepAlives};
 use crate::log::coordinator::shard_driver::Responder;
 use crate::log::group::state_machine::{
     Command, CommittedOffsets, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse,
@@ -34,6 +36,8 @@ use crate::util::collections::SortedMap;
 use crate::util::sort::{sort_by, sort_by_key};
 use crate::util::sync::{self, Signal};
 
+const MIN_KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Offsets to commit, and the expected topic id of each.
 type NewOffsets<'a> = (Vec<(TopicPartition, OffsetAndMetadata)>, &'a [TopicId]);
 
@@ -46,6 +50,7 @@ pub(crate) struct GroupClient {
     route: Box<dyn CoordinatorRoute>,
     route_properties: RouteProperties,
     coordinator: Arc<GroupCoordinator>,
+    keep_alives: KeepAlives,
 }
 
 impl GroupClient {
@@ -56,6 +61,7 @@ impl GroupClient {
         route: Box<dyn CoordinatorRoute>,
         coordinator: Arc<GroupCoordinator>,
     ) -> Arc<Self> {
+        let interval = (coordinator.offsets_retention() / 4).clamp(MIN_KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL);
         Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             env,
@@ -64,6 +70,7 @@ impl GroupClient {
             route_properties: route.properties(),
             route,
             coordinator,
+            keep_alives: KeepAlives::new(interval),
         })
     }
 
@@ -150,6 +157,20 @@ impl GroupClient {
 
 /// Offsets.
 impl GroupClient {
+    /// Keeps the offsets of `group` from expiring while it has no members.
+    pub(crate) fn keep_alive(&self, group: &str) -> KeepAlive {
+        self.keep_alives.add(group, &self.scheduler)
+    }
+
+    /// Sends a keep-alive without waiting. Its result is ignored, because more follow before the offsets can expire.
+    fn send_keep_alive(&self, group: String) {
+        let fetch = Command::FetchOffsets { group, partitions: Some(Vec::new()), require_stable: false };
+        let pending = self.begin(fetch.into(), self.env.api_deadline(), |_| Ok(()), Box::new(|_| {}));
+        if let Ok(PendingReply { task: Some(task), .. }) = pending {
+            task.detach();
+        }
+    }
+
     /// Starts an offset commit. In a cluster, `signal` is raised when the commit finishes, and concurrent commits may
     /// be reordered.
     pub(crate) fn begin_commit(
@@ -369,7 +390,8 @@ impl ScheduledTask for GroupClient {
         if is_urgent {
             return Some(MonotonicTime(0));
         }
-        earlier(self.members().deadline(), self.coordinator.runtime().deadline())
+        let next_request = earlier(self.members().deadline(), self.keep_alives.deadline());
+        earlier(next_request, self.coordinator.runtime().deadline())
     }
 
     fn run(&self, now: ClockReading) {
@@ -381,6 +403,9 @@ impl ScheduledTask for GroupClient {
         let topics_changed = self.coordinator.has_stale_metadata();
         self.send_pending_leaves();
         self.members().send_heartbeats(now.monotonic);
+        for group in self.keep_alives.take_due(now.monotonic) {
+            self.send_keep_alive(group);
+        }
         let deadline_expired = self.coordinator.runtime().clear_expired_deadline(now.monotonic);
         if deadline_expired || topics_changed {
             self.coordinator.advance(now);

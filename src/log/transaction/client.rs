@@ -16,11 +16,13 @@ use crate::clock::{ClockReading, MonotonicTime};
 #[cfg(doc)]
 use crate::error::OtherError;
 use crate::error::{Error, Result};
+use crate::log::coordinator::keep_alive::{KEEP_ALIVE_INTERVAL, KeepAlive, KeepAlives};
 use crate::log::coordinator::runtime::shard_index;
 use crate::log::group::coordinator::TransactionVerifier;
 use crate::log::manager::local_topics::Topic;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::BoxFuture;
+use crate::log::runtime::next_deadline::earlier;
 use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::state_machine::ProducerIdentity;
@@ -43,6 +45,7 @@ pub(crate) struct TransactionClient {
     /// The number of unfinished calls to [`Self::abort_in_background`].
     pending_aborts: AtomicUsize,
     abort_finished: Notify,
+    keep_alives: KeepAlives,
 }
 
 impl TransactionClient {
@@ -51,7 +54,15 @@ impl TransactionClient {
         scheduler: Arc<Scheduler>,
         coordinator: Arc<TransactionCoordinator>,
     ) -> Self {
-        Self { env, scheduler, coordinator, pending_aborts: AtomicUsize::new(0), abort_finished: Notify::default() }
+        let keep_alives = KeepAlives::new(KEEP_ALIVE_INTERVAL);
+        Self {
+            env,
+            scheduler,
+            coordinator,
+            pending_aborts: AtomicUsize::new(0),
+            abort_finished: Notify::default(),
+            keep_alives,
+        }
     }
 
     pub(crate) fn start(&self) {
@@ -78,6 +89,28 @@ impl TransactionClient {
         validate_timeout(timeout)?;
         let request = TxnRequest::InitProducerId { timeout, expected: None };
         self.request_identity(id, request, self.env.api_deadline(), /* attempts */ &mut 0)
+    }
+
+    /// Keeps `id` from expiring. A fenced producer needs this too, because it could acquire an expired id again.
+    pub(crate) fn keep_alive(&self, id: &str) -> KeepAlive {
+        self.keep_alives.add(id, &self.scheduler)
+    }
+
+    /// Sends a keep-alive without waiting. Its result is ignored, because many more follow before the id can expire.
+    fn send_keep_alive(&self, id: String) {
+        if !self.waits_for_peers() {
+            // An ordinary call would sync on this thread.
+            self.coordinator.submit_detached(&id, TxnRequest::KeepAlive);
+            return;
+        }
+        let coordinator = Arc::clone(&self.coordinator);
+        let deadline = self.env.api_deadline();
+        self.scheduler.executor().spawn_detached(Box::pin(async move {
+            let _ = coordinator
+                .mode()
+                .call(&coordinator, &id, TxnRequest::KeepAlive, deadline, /* attempts */ &mut 0)
+                .await;
+        }));
     }
 
     /// Returns a new producer id and epoch for `producer`, unless another producer has acquired the transactional id
@@ -260,10 +293,15 @@ impl TransactionVerifier for TransactionClient {
 
 impl ScheduledTask for TransactionClient {
     fn deadline(&self) -> Option<MonotonicTime> {
-        self.coordinator.runtime().deadline()
+        earlier(self.keep_alives.deadline(), self.coordinator.runtime().deadline())
     }
 
     fn run(&self, now: ClockReading) {
+        for id in self.keep_alives.take_due(now.monotonic) {
+            if self.env.check_open().is_ok() {
+                self.send_keep_alive(id);
+            }
+        }
         self.coordinator.run_timers(now);
     }
 

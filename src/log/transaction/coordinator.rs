@@ -159,6 +159,13 @@ impl TransactionCoordinator {
         Ok(context.submit(self.env.now(), id, command))
     }
 
+    /// Submits a request whose reply nobody needs, and leaves its completion to the scheduler.
+    pub(super) fn submit_detached(&self, id: &str, request: TxnRequest<'_>) {
+        let Some(context) = self.runtime.context_for(id) else { return };
+        context.lock().submit(self.env.now(), id, request.to_command(id, None));
+        self.runtime.schedule_context(context);
+    }
+
     /// Decides how to end a transaction that `producer` has left open in `partition`, according to shard `index`.
     /// An unknown transaction is aborted.
     pub(crate) async fn resolve(

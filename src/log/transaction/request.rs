@@ -17,6 +17,7 @@ pub(crate) enum TxnRequest<'a> {
     EndTxn { producer: ProducerIdentity, outcome: TransactionResult },
     EndTxnInEpoch { producer: ProducerIdentity, outcome: TransactionResult },
     VerifyPartitions { producer: ProducerIdentity, partitions: &'a [(TopicId, TopicPartition)] },
+    KeepAlive,
 }
 
 impl TxnRequest<'_> {
@@ -36,6 +37,7 @@ impl TxnRequest<'_> {
             }
             Self::EndTxnInEpoch { producer, outcome } => Command::EndTxnInEpoch { id, producer, outcome },
             Self::EndTxn { producer, outcome } => Command::EndTxn { id, producer, outcome, new_producer_id },
+            Self::KeepAlive => Command::KeepAlive { id },
         }
     }
 

@@ -70,7 +70,9 @@ async fn add_partitions(
         push_partitions(&mut partitions, &topic.name, topic.topic_id, &topic.partitions)?;
     }
     let producer = ProducerIdentity { id: transaction.producer_id, epoch: transaction.producer_epoch };
-    let request = if transaction.verify_only {
+    let request = if transaction.verify_only && partitions.is_empty() {
+        TxnRequest::KeepAlive
+    } else if transaction.verify_only {
         TxnRequest::VerifyPartitions { producer, partitions: &partitions }
     } else {
         TxnRequest::AddPartitions { producer, partitions: &partitions }

@@ -68,10 +68,6 @@ impl ClientRequests<'_> {
         }
     }
 
-    pub(crate) const fn offsets_retention(self) -> Duration {
-        self.coordinator.shard_metadata.config.offsets_retention
-    }
-
     /// Returns the number of requests that wait for the writes of the group's shard.
     pub(crate) fn backlog(self, group: &str) -> usize {
         let Some(context) = self.coordinator.runtime.context_for(group) else { return 0 };

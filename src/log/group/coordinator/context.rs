@@ -162,7 +162,7 @@ impl GroupContext {
         if !self.inner.driver.is_standalone()
             && let Some(shard) = self.inner.driver.shard_mut()
         {
-            shard.store_and_check_topic_ids();
+            shard.configure_for_cluster();
         }
         self.inner.submit_detached(now, Command::Configure(metadata.config));
     }

@@ -88,6 +88,10 @@ impl GroupCoordinator {
         &self.runtime
     }
 
+    pub(crate) const fn offsets_retention(&self) -> Duration {
+        self.shard_metadata.config.offsets_retention
+    }
+
     pub(crate) const fn members(&self) -> &LocalMembers {
         &self.members
     }

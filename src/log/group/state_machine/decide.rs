@@ -28,6 +28,9 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, comma
             commits::commit(state, now, &group, member.as_ref(), producer.is_some(), offsets)
         }
         Command::FetchOffsets { group, partitions, require_stable } => {
+            if partitions.as_ref().is_some_and(Vec::is_empty) {
+                expire::keep_alive(state, now, &group);
+            }
             commits::fetch(state, &group, partitions, require_stable)
         }
         Command::CheckFetcher { group, member } => commits::check_fetcher(state, &group, &member),

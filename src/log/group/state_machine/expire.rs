@@ -13,6 +13,9 @@
 //! Downtime must not count towards the retention period, because no consumer can join during it. The log does not
 //! record downtime, so an offset expires only if the coordinator has been running for a whole retention period since it
 //! was loaded.
+//!
+//! An empty group can still have open consumers: those that assign their partitions manually, and those that have
+//! stopped polling. Each of their keep-alives starts the period again.
 
 use super::classic::ClassicGroup;
 use super::commits::offset_tombstone;
@@ -21,14 +24,14 @@ use super::protocol::GroupState;
 use super::state::{GroupCoordinatorShard, GroupEntry};
 use super::topics::TopicResolver;
 use super::{EXPIRY_CHECK_INTERVAL, Event, MAX_RECORDS_PER_COMMAND};
-use crate::clock::ClockReading;
+use crate::clock::{ClockReading, MonotonicTime};
 use crate::types::Timestamp;
 
 /// Decides which offsets have expired at one point in time.
 struct ExpiryCheck {
     now: Timestamp,
-    /// The time since the coordinator was loaded.
-    uptime_ms: i64,
+    /// The time since the coordinator was loaded, or since the latest keep-alive of an empty group.
+    unused_ms: i64,
     retention_ms: i64,
 }
 
@@ -44,8 +47,34 @@ impl ExpiryCheck {
             None => retention_start.0.saturating_add(self.retention_ms),
         };
         let period_ms = expires_at.saturating_sub(retention_start.0);
-        let has_run_for_whole_period = period_ms <= self.uptime_ms;
+        let has_run_for_whole_period = period_ms <= self.unused_ms;
         expires_at <= self.now.0 && has_run_for_whole_period
+    }
+}
+
+/// Notes that `group` has an open consumer.
+pub(super) fn keep_alive(state: &mut GroupCoordinatorShard, now: ClockReading, group: &str) {
+    if state.group(group).is_some() {
+        state.transient.keep_alives.insert(group.to_owned(), now.monotonic);
+    }
+}
+
+/// Returns the time as of which offsets expire. In a cluster, a late check uses the time at which it was due, because
+/// keep-alives could not arrive while the node was paused. A standalone log sends them before the check.
+fn check_time(state: &GroupCoordinatorShard, now: ClockReading) -> ClockReading {
+    if !state.transient.is_in_cluster {
+        return now;
+    }
+    let due = state.transient.next_expiry.min(now.monotonic);
+    ClockReading { monotonic: due, wall: now.wall - now.monotonic.since(due) }
+}
+
+/// Returns the time since which the coordinator has seen no sign of an open consumer outside the group.
+fn unused_since(state: &GroupCoordinatorShard, group: &str) -> MonotonicTime {
+    match state.transient.keep_alives.get(group) {
+        Some(received_at) if !state.has_members(group) => *received_at,
+        // The incarnation holds the time at which this coordinator was loaded.
+        _ => state.transient.incarnation.0.monotonic,
     }
 }
 
@@ -54,12 +83,12 @@ pub(super) fn expire(state: &mut GroupCoordinatorShard, now: ClockReading) -> Ve
     // `state`.
     let mut resolver = state.transient.resolver.take();
     let retention_ms = i64::try_from(state.transient.config.offsets_retention.as_millis()).unwrap_or(i64::MAX);
-    // The incarnation holds the time at which this coordinator was loaded.
-    let uptime = now.monotonic.since(state.transient.incarnation.0.monotonic);
-    let uptime_ms = i64::try_from(uptime.as_millis()).unwrap_or(i64::MAX);
-    let check = ExpiryCheck { now: now.wall, uptime_ms, retention_ms };
+    let as_of = check_time(state, now);
     let mut events = Vec::new();
     for (name, group) in state.groups() {
+        let unused = as_of.monotonic.since(unused_since(state, name));
+        let unused_ms = i64::try_from(unused.as_millis()).unwrap_or(i64::MAX);
+        let check = ExpiryCheck { now: as_of.wall, unused_ms, retention_ms };
         let classic = state.classic_group(name);
         events.extend(expire_group(name, group, classic.as_deref(), &check, resolver.as_mut()));
         if events.len() > MAX_RECORDS_PER_COMMAND {
@@ -67,8 +96,10 @@ pub(super) fn expire(state: &mut GroupCoordinatorShard, now: ClockReading) -> Ve
         }
     }
     state.transient.resolver = resolver;
+    let retention = state.transient.config.offsets_retention;
+    state.transient.keep_alives.retain(|_, received_at| as_of.monotonic.since(*received_at) < retention);
     let is_done = events.len() <= MAX_RECORDS_PER_COMMAND;
-    state.transient.next_expiry = if is_done { now.monotonic.after(EXPIRY_CHECK_INTERVAL) } else { now.monotonic };
+    state.transient.next_expiry = if is_done { now.monotonic.after(EXPIRY_CHECK_INTERVAL) } else { as_of.monotonic };
     events.truncate(MAX_RECORDS_PER_COMMAND);
     events
 }

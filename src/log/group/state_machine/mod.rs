@@ -166,7 +166,7 @@ pub(crate) enum Command {
     /// Fetches committed offsets. Returns [`Reply::Offsets`], omitting partitions that have none.
     FetchOffsets {
         group: String,
-        /// `None` selects all partitions.
+        /// `None` selects all partitions. An empty list is the keep-alive of an open consumer.
         partitions: Option<Vec<TopicPartition>>,
         /// Whether to fail if a selected partition has a pending transactional offset.
         require_stable: bool,

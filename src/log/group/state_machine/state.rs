@@ -101,6 +101,9 @@ pub(super) struct TransientState {
     pub(super) next_tick: MonotonicTime,
     /// Time of the next check for expired offsets.
     pub(super) next_expiry: MonotonicTime,
+    /// The time of each group's latest keep-alive, by group id.
+    pub(super) keep_alives: SortedMap<String, MonotonicTime>,
+    pub(super) is_in_cluster: bool,
 }
 
 /// What the coordinator does with the topic ids of committed offsets.
@@ -254,9 +257,10 @@ impl GroupCoordinatorShard {
         self.group(group).is_some_and(|entry| entry.consumer_group.state() == GroupState::Stable)
     }
 
-    /// Makes the coordinator store the topic id with each new offset, and ignore offsets whose topic id is outdated.
-    /// Must be called before the first command.
-    pub(crate) const fn store_and_check_topic_ids(&mut self) {
+    /// Makes the coordinator store the topic id with each new offset, ignore offsets whose topic id is outdated, and
+    /// allow for consumers on other nodes. Must be called before the first command.
+    pub(crate) const fn configure_for_cluster(&mut self) {
+        self.transient.is_in_cluster = true;
         self.transient.topic_ids = TopicIds::Checked;
     }
 

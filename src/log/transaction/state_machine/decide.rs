@@ -14,7 +14,7 @@ use super::state::{
     BumpReason, PartitionsByTopic, TRANSACTION_VERSION, TransactionCoordinatorShard, TransactionEntry,
     TransactionMetadata, TransactionState,
 };
-use super::{Action, Command, EXPIRY_INTERVAL, Event, ID_EXPIRATION, MAX_TRANSACTION_TIMEOUT, Reply};
+use super::{Action, Command, EXPIRY_INTERVAL, Event, ID_EXPIRATION, MAX_TRANSACTION_TIMEOUT, REFRESH_AGE, Reply};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, OtherError, Result};
 use crate::log::state_machine::ProducerIdentity;
@@ -42,6 +42,7 @@ pub(super) fn decide(shard: &mut TransactionCoordinatorShard, now: ClockReading,
         Command::Complete { id, producer } => Ok((complete(shard, now, id, producer), Reply::Done)),
         Command::AbortTimedOut { id, producer } => Ok((abort_timed_out(shard, now, id, producer), Reply::Done)),
         Command::Remove { id, producer } => Ok((remove(shard, id, producer), Reply::Done)),
+        Command::KeepAlive { id } => Ok((keep_alive(shard, now, id), Reply::Done)),
         Command::Expire { ids } => Ok((expire(shard, now, ids), Reply::Done)),
     }
 }
@@ -335,6 +336,14 @@ fn remove(shard: &TransactionCoordinatorShard, id: String, producer: ProducerIde
     vec![Event::Removed { id }]
 }
 
+fn keep_alive(shard: &TransactionCoordinatorShard, now: ClockReading, id: String) -> Vec<Event> {
+    let Some(TransactionEntry { metadata, .. }) = shard.transaction(&id) else { return Vec::new() };
+    if !is_unused_for(metadata, REFRESH_AGE, now.wall) {
+        return Vec::new();
+    }
+    vec![update_event(id, TransactionMetadata { updated_at: now.wall, ..metadata.clone() }, None)]
+}
+
 fn expire(shard: &mut TransactionCoordinatorShard, now: ClockReading, ids: Vec<String>) -> Vec<Event> {
     // After a full batch, more ids may have expired, so the next scan stays due.
     if ids.len() < MAX_EXPIRED_PER_BATCH {
@@ -342,17 +351,16 @@ fn expire(shard: &mut TransactionCoordinatorShard, now: ClockReading, ids: Vec<S
     }
     let mut events = Vec::new();
     for id in ids {
-        if shard.transaction(&id).is_some_and(|entry| is_expired(&entry.metadata, now.wall)) {
+        if shard.transaction(&id).is_some_and(|entry| is_unused_for(&entry.metadata, ID_EXPIRATION, now.wall)) {
             events.push(Event::Removed { id });
         }
     }
     events
 }
 
-fn is_expired(metadata: &TransactionMetadata, wall: Timestamp) -> bool {
-    let expiration_ms = i64::try_from(ID_EXPIRATION.as_millis()).unwrap_or(i64::MAX);
+fn is_unused_for(metadata: &TransactionMetadata, duration: Duration, wall: Timestamp) -> bool {
     let is_idle = matches!(metadata.state, TransactionState::Empty | TransactionState::Complete(_));
-    is_idle && metadata.updated_at.0.saturating_add(expiration_ms) <= wall.0
+    is_idle && metadata.updated_at + duration <= wall
 }
 
 impl TransactionCoordinatorShard {
@@ -378,8 +386,10 @@ impl TransactionCoordinatorShard {
         // Use the earliest possible time, so that a jump of the wall clock expires no id early. This method cannot
         // modify `self.jump_detector`, so it updates a copy. The resulting `Expire` command updates the original.
         let mut jump_detector = self.jump_detector;
-        let wall = jump_detector.observe(now).earliest;
-        let expired = self.transactions().filter(|(_, entry)| is_expired(&entry.metadata, wall));
+        let earliest = jump_detector.observe(now).earliest;
+        // A late scan uses the time at which it was due, because keep-alives could not arrive while the node was paused.
+        let wall = earliest - now.monotonic.since(self.next_expiry);
+        let expired = self.transactions().filter(|(_, entry)| is_unused_for(&entry.metadata, ID_EXPIRATION, wall));
         expired.map(|(id, _)| id.clone()).take(MAX_EXPIRED_PER_BATCH).collect()
     }
 

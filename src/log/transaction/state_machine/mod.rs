@@ -7,7 +7,7 @@
 //!  Ongoing                    ── InitProducerId, timeout ──►  Prepared(abort)
 //!  Empty, Complete            ── EndTxn(abort) ────────────►  Prepared(abort)
 //!  Prepared                   ── markers are durable ──────►  Complete
-//!  Empty, Complete            ── unused for 7 days ────────►  (removed)
+//!  Empty, Complete            ── no producer for 7 days ───►  (removed)
 //! ```
 //!
 //! The coordinator is divided into *shards*. Each is a [`StateMachine`] over one partition of `__transaction_state`,
@@ -68,6 +68,9 @@ pub(crate) const ID_EXPIRATION: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The interval between scans for expired ids (Kafka: `transaction.remove.expired.transaction.cleanup.interval.ms`).
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
 
+/// The age at which a keep-alive rewrites the record of an unused id.
+const REFRESH_AGE: Duration = Duration::from_secs(24 * 3600);
+
 /// A request to the transaction coordinator. The `id` and `ids` fields are transactional ids.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Command {
@@ -101,6 +104,8 @@ pub(crate) enum Command {
     AbortTimedOut { id: String, producer: ProducerIdentity },
     /// Removes the id if `producer` holds it and has begun no transaction, so that it gets a new producer id.
     Remove { id: String, producer: ProducerIdentity },
+    /// Keeps the id from expiring, because a producer that has acquired it is still open.
+    KeepAlive { id: String },
     /// Removes these ids if they have expired.
     Expire { ids: Vec<String> },
 }

@@ -138,7 +138,9 @@ impl TransactionCoordinatorShard {
                     Some(entry) => entry.metadata.state,
                     None => TransactionState::Empty,
                 };
-                previous.can_transition_to(metadata.state)
+                // A keep-alive rewrites a complete transaction.
+                let is_refresh = matches!(previous, TransactionState::Complete(_)) && previous == metadata.state;
+                is_refresh || previous.can_transition_to(metadata.state)
             }
             Event::Removed { .. } => true,
         }

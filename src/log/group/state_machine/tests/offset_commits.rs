@@ -303,7 +303,7 @@ fn topic_id_is_tagged_field_zero_of_version_four() {
 #[test]
 fn unfinished_offset_deletion_distinguishes_offsets_by_topic_id() {
     let mut harness = Harness::new(&[("bills", 1000), ("orders", 1)]);
-    harness.coordinator.store_and_check_topic_ids();
+    harness.coordinator.configure_for_cluster();
     // Deleting these offsets uses up the record limit of one command, so the deletion does not reach "orders" yet.
     let offsets = (0..1000).map(|index| (("bills", index).into(), offset_and_metadata(1))).collect();
     harness.run(Command::ResetOffsets { group: GROUP.to_owned(), offsets }).unwrap();
