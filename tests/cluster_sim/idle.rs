@@ -52,12 +52,17 @@ impl Cluster {
             let is_in_sync = |node: &u32| states[0].isr.contains(&NodeId(*node));
             states[0].leader.is_some_and(|leader| running.contains(&leader.0)) && running.iter().all(is_in_sync)
         };
-        self.cluster.run_for(millis(200));
-        self.cluster.run_until("the cluster has settled", || {
+        let has_settled = || {
             let active = active_nodes(&log);
             let mut topics = ["wal", "events"].into_iter().chain(INTERNAL_TOPICS);
             running.iter().all(|node| active.contains(node)) && topics.all(is_settled)
-        });
+        };
+        self.cluster.run_for(millis(200));
+        if !has_settled() {
+            self.cluster.run_until("the cluster has settled", has_settled);
+            // Let the requests that are backing off finish. Otherwise the outage would last through the next jump.
+            self.cluster.run_for(millis(1_200));
+        }
     }
 }
 
