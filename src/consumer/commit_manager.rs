@@ -128,8 +128,8 @@ impl CommitManager {
         }
     }
 
-    /// Gives the remaining requests a full timeout after an earlier one has succeeded. Only a call on the consumer sends
-    /// them, and the application may have been idle since it made the commit.
+    /// Gives the remaining requests a full timeout after an earlier one has succeeded. Only a call on the consumer
+    /// sends them, and the application may have been idle since it made the commit.
     fn renew_deadlines(&mut self, fetcher: &Fetcher, commit: &mut InFlightCommit) {
         let deadline = fetcher.node().env().api_deadline();
         let next_commit = self.pending.front_mut().map(|pending| &mut pending.commit);

@@ -387,7 +387,7 @@ impl TransactionCoordinatorShard {
         // modify `self.jump_detector`, so it updates a copy. The resulting `Expire` command updates the original.
         let mut jump_detector = self.jump_detector;
         let earliest = jump_detector.observe(now).earliest;
-        // A late scan uses the time at which it was due, because keep-alives could not arrive while the node was paused.
+        // A late scan uses the time at which it was due, because no keep-alive arrives while the node is paused.
         let wall = earliest - now.monotonic.since(self.next_expiry);
         let expired = self.transactions().filter(|(_, entry)| is_unused_for(&entry.metadata, ID_EXPIRATION, wall));
         expired.map(|(id, _)| id.clone()).take(MAX_EXPIRED_PER_BATCH).collect()
