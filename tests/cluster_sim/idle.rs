@@ -52,17 +52,12 @@ impl Cluster {
             let is_in_sync = |node: &u32| states[0].isr.contains(&NodeId(*node));
             states[0].leader.is_some_and(|leader| running.contains(&leader.0)) && running.iter().all(is_in_sync)
         };
-        let has_settled = || {
+        self.cluster.run_for(millis(200));
+        self.cluster.run_until("the cluster has settled", || {
             let active = active_nodes(&log);
             let mut topics = ["wal", "events"].into_iter().chain(INTERNAL_TOPICS);
             running.iter().all(|node| active.contains(node)) && topics.all(is_settled)
-        };
-        self.cluster.run_for(millis(200));
-        if !has_settled() {
-            self.cluster.run_until("the cluster has settled", has_settled);
-            // Let the requests that are backing off finish. Otherwise the outage would last through the next jump.
-            self.cluster.run_for(millis(1_200));
-        }
+        });
     }
 }
 
@@ -72,8 +67,17 @@ impl Host for Cluster {
     }
 
     fn skip(&mut self, duration: Duration) {
+        let partition_epochs = || {
+            let states = INTERNAL_TOPICS.map(|topic| self.cluster.log(0).partition_states(topic));
+            states.map(|states| states.ok().map(|states| states[0].partition_epoch))
+        };
+        let epochs_before = partition_epochs();
         self.cluster.clock().advance(duration);
         self.settle();
+        if partition_epochs() != epochs_before {
+            // Let the requests that are backing off finish. Otherwise their outage would last through the next jump.
+            self.cluster.run_for(millis(1_200));
+        }
     }
 
     fn run_for(&mut self, duration: Duration) {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use taffrail::config::Retention;
 use taffrail::consumer::{ConsumerRecords, StartOffset};
-use taffrail::producer::{Appender, TransactionalProducer};
+use taffrail::producer::{Appender, Delivery, TransactionalProducer};
 use taffrail::{Consumer, Error, Log, Offset, Producer, Reader, Record, Result, TopicConfig};
 
 use super::rng::Rng;
@@ -163,7 +163,7 @@ impl Clients<'_> {
         let deliveries: Vec<_> =
             (0..self.rng.between(1, 3)).map(|_| self.appender.append(&[Record::new("entry")])).collect();
         for (index, delivery) in (0..).zip(deliveries) {
-            let result = delivery.and_then(|delivery| delivery.wait());
+            let result = delivery.and_then(Delivery::wait);
             if self.has_rival {
                 assert!(matches!(result, Err(Error::AppendConflict { .. })), "no conflict with a rival: {result:?}");
             } else {
