@@ -165,7 +165,8 @@ impl Clients<'_> {
         for (index, delivery) in (0..).zip(deliveries) {
             let result = delivery.and_then(Delivery::wait);
             if self.has_rival {
-                assert!(matches!(result, Err(Error::AppendConflict { .. })), "no conflict with a rival: {result:?}");
+                let error = result.expect_err("the appender has a rival");
+                assert!(index > 0 || is_mismatch(&error), "no conflict with a rival: {error}");
             } else {
                 assert_eq!(result.expect("the appender has no rival").offset, start.plus(index));
             }
@@ -251,6 +252,14 @@ fn idle(host: &mut dyn Host, rng: &mut Rng, trace: &mut Trace) {
     // Give periodic checks their turn.
     if rng.one_in(2) {
         host.skip(2 * HOUR);
+    }
+}
+
+/// After a retry, the outcome is unknown if the rival's records have been deleted.
+fn is_mismatch(error: &Error) -> bool {
+    match error {
+        Error::DeliveryUnknown { cause, .. } => matches!(**cause, Error::LogEndOffsetMismatch { .. }),
+        _ => matches!(error, Error::AppendConflict { .. }),
     }
 }
 
