@@ -30,6 +30,7 @@ impl World {
         let jumps = rng.pick(&[1, 3]);
         self.trace.log(format_args!("all clients are idle for {hours} hours, in {jumps} jumps"));
         for _ in 0..jumps {
+            self.complete_late_store_requests();
             self.advance_clock(Duration::from_secs(hours * 3_600 / jumps));
             self.log().tick();
         }

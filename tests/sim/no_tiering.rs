@@ -26,6 +26,8 @@ impl World {
         false
     }
 
+    pub(crate) fn complete_late_store_requests(&self) {}
+
     pub(crate) fn run_downloads(&mut self) -> bool {
         false
     }

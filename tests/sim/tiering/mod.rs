@@ -165,6 +165,12 @@ impl World {
         true
     }
 
+    /// Lets all delayed requests arrive. The log allows for those that are up to a day late.
+    pub(crate) fn complete_late_store_requests(&self) {
+        let Some(tier) = &self.tier else { return };
+        while tier.bucket.complete_late_request() {}
+    }
+
     /// Lets a second pass. Often stops early, so that the next steps meet unfinished uploads.
     fn run_background_work(&mut self) {
         let max_ticks = self.tier().rng.pick(&[2, 3, 5, 8, 50, 50, 50]);
