@@ -55,7 +55,7 @@ const RESTRICTED: &[(&str, &[&str])] = &[
     ("::fsync", &[]),
     ("::fdatasync", &[]),
     ("thread::spawn", &["log/runtime/", "log/group/coordinator/tests.rs"]),
-    ("thread::Builder", &["log/runtime/", "cluster/transport/tcp/"]),
+    ("thread::Builder", &["log/runtime/", "cluster/transport/tcp/", "tiering/store/cloud/"]),
     ("std::net", &["cluster/transport/tcp/"]),
     ("rustls", &["cluster/transport/tcp/tls.rs"]),
     ("SystemTime", &["clock.rs"]),

@@ -60,7 +60,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let interrupt = Interrupt::register()?;
     let log = directory::builder(&arguments.dir, &arguments.store)?.open()?;
     let producer = log.producer().open()?;
-    let lines = read_lines();
+    let lines = read_lines()?;
     let mut outcome = Outcome::default();
     let mut line_number = 0;
     while outcome.first_failure.is_none() && !interrupt.is_requested() {
@@ -96,17 +96,17 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 }
 
 /// Reads stdin on another thread, because a blocked read cannot be interrupted.
-fn read_lines() -> Receiver<Result<Vec<u8>>> {
+fn read_lines() -> io::Result<Receiver<Result<Vec<u8>>>> {
     let (sender, receiver) = mpsc::sync_channel(MAX_QUEUED_LINES);
-    std::thread::spawn(move || {
+    std::thread::Builder::new().spawn(move || {
         let mut stdin = io::stdin().lock();
         while let Some(line) = read_line(&mut stdin).transpose() {
             if sender.send(line).is_err() {
                 return;
             }
         }
-    });
-    receiver
+    })?;
+    Ok(receiver)
 }
 
 /// Returns the next line without its newline, or `None` at the end of the input.

@@ -475,7 +475,7 @@ impl Scheduler {
     }
 
     /// Applies `operation` to each item and returns the results in order. Runs in parallel only if background threads
-    /// are enabled.
+    /// are enabled. The calling thread does the work of any thread that cannot be started.
     pub(crate) fn parallel_map<T: Sync, R: Send>(&self, items: &[T], operation: impl Fn(&T) -> R + Sync) -> Vec<R> {
         self.map_indexes(items.len(), &|index| operation(&items[index]))
     }
@@ -508,7 +508,11 @@ impl Scheduler {
             let mut handles = Vec::new();
             for start in (0..count).step_by(chunk_size) {
                 let chunk = start..count.min(start + chunk_size);
-                handles.push(scope.spawn(move || chunk.for_each(operation)));
+                let run = move || chunk.clone().for_each(operation);
+                match std::thread::Builder::new().spawn_scoped(scope, run.clone()) {
+                    Ok(handle) => handles.push(handle),
+                    Err(_) => run(),
+                }
             }
             for handle in handles {
                 handle.join().expect("partition worker thread panicked");

@@ -74,13 +74,7 @@ impl CloudStore {
     /// Returns [`Error::Io`] if the runtime cannot be started.
     pub fn new(store: Arc<dyn object_store::ObjectStore>) -> Result<Self, Error> {
         let name = without_credentials(&store.to_string());
-        let cores = thread::available_parallelism().map_or(1, NonZero::get);
-        let runtime = Builder::new_multi_thread()
-            .worker_threads(cores.min(MAX_THREADS))
-            .thread_name("taffrail-cloud")
-            .enable_all()
-            .build()
-            .map_err(|error| Error::io("start the runtime for", &name, error))?;
+        let runtime = start_runtime().map_err(|error| Error::io("start the runtime for", &name, error))?;
         Ok(Self { client: Client { store, timeout: DEFAULT_TIMEOUT }, name, runtime: Some(runtime) })
     }
 
@@ -124,6 +118,19 @@ impl CloudStore {
         runtime.spawn(async move { sender.send(request.await) });
         receiver.recv().unwrap_or(Err(Failure::Other("the store's client has panicked")))
     }
+}
+
+/// Tokio panics if it cannot start its first thread, so this tries to start one beforehand.
+fn start_runtime() -> io::Result<Runtime> {
+    let trial = thread::Builder::new().spawn(|| ())?;
+    // An empty thread cannot panic.
+    let _ = trial.join();
+    let cores = thread::available_parallelism().map_or(1, NonZero::get);
+    let threads = cores.min(MAX_THREADS);
+    let build =
+        || Builder::new_multi_thread().worker_threads(threads).thread_name("taffrail-cloud").enable_all().build();
+    // Another thread may have taken the place of the trial.
+    std::panic::catch_unwind(build).unwrap_or_else(|_| Err(io::ErrorKind::WouldBlock.into()))
 }
 
 impl ObjectStore for CloudStore {
