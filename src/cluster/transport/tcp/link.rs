@@ -2,6 +2,7 @@
 
 use std::net::{Shutdown, SocketAddr, TcpStream, ToSocketAddrs};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{io, thread};
 
@@ -9,7 +10,7 @@ use super::connection::{Connection, FrameWriter};
 use super::duplicates::DuplicateDetector;
 use super::handshake::{self, Rejection, RejectionKind, Response};
 use super::priority::Priority;
-use super::settings::{Settings, with_context};
+use super::settings::Settings;
 use crate::clock::{Clock, MonotonicTime, SystemClock};
 use crate::cluster::transport::queue::FrameQueue;
 use crate::cluster::transport::{ClusterIdentity, Frame};
@@ -36,6 +37,7 @@ struct Shared {
     addresses: Vec<String>,
     duplicates: Arc<DuplicateDetector>,
     priority: Priority,
+    has_thread: AtomicBool,
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -87,21 +89,43 @@ impl Link {
         addresses: Vec<String>,
         priority: Priority,
         duplicates: Arc<DuplicateDetector>,
-    ) -> io::Result<Self> {
+    ) -> Self {
         let state = Mutex::new(State { error: Some("still connecting".to_owned()), ..State::default() });
-        let shared =
-            Arc::new(Shared { settings, cluster, to, addresses, duplicates, priority, state, changed: Condvar::new() });
-        let link = Self(Arc::clone(&shared));
+        let has_thread = AtomicBool::new(false);
+        let changed = Condvar::new();
+        let link = Self(Arc::new(Shared {
+            settings,
+            cluster,
+            to,
+            addresses,
+            duplicates,
+            priority,
+            has_thread,
+            state,
+            changed,
+        }));
+        link.ensure_thread();
+        link
+    }
+
+    /// Starts the link's thread unless it has one. If the process lacks threads, the next frame makes another attempt.
+    fn ensure_thread(&self) {
+        let had_thread = self.0.has_thread.swap(true, Ordering::Relaxed);
+        if had_thread {
+            return;
+        }
+        let shared = Arc::clone(&self.0);
         // The thread is never joined, because resolving a name and connecting cannot be interrupted.
-        thread::Builder::new()
-            .name("taffrail-send".to_owned())
-            .spawn(move || shared.run())
-            .map_err(with_context(format!("cannot start a thread for node {to}")))?;
-        Ok(link)
+        let spawned = thread::Builder::new().name("taffrail-send".to_owned()).spawn(move || shared.run());
+        if let Err(error) = spawned {
+            self.0.set_error(Some(&format!("cannot start a thread: {error}")));
+            self.0.has_thread.store(false, Ordering::Relaxed);
+        }
     }
 
     /// Returns `false` if the queue is full.
     pub(super) fn send(&self, frame: Frame) -> bool {
+        self.ensure_thread();
         self.0.update(|state| state.queue.push(self.0.to, frame, self.0.settings.max_queued_bytes))
     }
 

@@ -90,8 +90,8 @@ impl TcpTransport {
     ///
     /// # Errors
     ///
-    /// Fails if the address is not `host:port` or [requires TLS](TcpTransportBuilder::allow_plaintext), if the
-    /// transport is closed, or if a thread cannot be started. The peer then keeps its previous address.
+    /// Fails if the address is not `host:port` or [requires TLS](TcpTransportBuilder::allow_plaintext), or if the
+    /// transport is closed. The peer then keeps its previous address.
     pub fn set_peer(&self, node: NodeId, address: impl fmt::Display) -> io::Result<()> {
         self.peers.set(node, &address.to_string())
     }

@@ -137,10 +137,7 @@ impl Peers {
         let mut state = self.state.write();
         for (&node, peer) in &mut state.peers {
             peer.disconnect_if_foreign(&cluster);
-            match self.start_links(Some(&cluster), node, &peer.addresses.candidates()) {
-                Ok(outgoing) => peer.outgoing = outgoing,
-                Err(error) => self.log_failure(node, &error),
-            }
+            peer.outgoing = self.start_links(Some(&cluster), node, &peer.addresses.candidates());
         }
         state.cluster = Some(cluster);
     }
@@ -149,17 +146,12 @@ impl Peers {
         trace::connection(self.settings.node, Some(&error.to_string()), || format!("Connection to node {node}"));
     }
 
-    fn start_links(
-        &self,
-        cluster: Option<&ClusterIdentity>,
-        node: NodeId,
-        addresses: &[String],
-    ) -> io::Result<[Link; 2]> {
+    fn start_links(&self, cluster: Option<&ClusterIdentity>, node: NodeId, addresses: &[String]) -> [Link; 2] {
         let start = |priority| {
             let settings = Arc::clone(&self.settings);
             Link::start(settings, cluster.cloned(), node, addresses.to_vec(), priority, Arc::clone(&self.duplicates))
         };
-        Ok([start(Priority::Control)?, start(Priority::Bulk)?])
+        [start(Priority::Control), start(Priority::Bulk)]
     }
 
     /// Returns `true` if `node` is a peer, or may become one.
@@ -185,7 +177,7 @@ impl Peers {
         for address in &candidates {
             self.settings.check_peer_address(node, address)?;
         }
-        let outgoing = self.start_links(state.cluster.as_ref(), node, &candidates)?;
+        let outgoing = self.start_links(state.cluster.as_ref(), node, &candidates);
         if let Some(peer) = state.peers.get_mut(&node) {
             peer.addresses = addresses;
             peer.outgoing = outgoing;
