@@ -847,6 +847,8 @@ pub enum Error {
         reason: CloseReason,
     },
     /// An earlier write or sync failed and left the partition's on-disk state unknown.
+    ///
+    /// If the cause is only a lack of descriptors or memory, the error is retriable, and the partition reopens itself.
     #[error("{} is poisoned by an earlier failure ({cause}) and rejects writes; reopen it", path.display())]
     #[non_exhaustive]
     Poisoned {
@@ -1179,8 +1181,10 @@ fn describe_write_failure(cause: &Error) -> String {
 }
 
 impl Error {
-    /// The `operation` of an [`Error::Io`] from a failed sync. Error handling depends on it, unlike on the others.
+    /// The `operation` of an [`Error::Io`] from a failed sync. Error handling depends on it.
     pub(crate) const SYNC: &'static str = "sync";
+    /// The `operation` of a failed write, on which error handling depends too. The others only appear in messages.
+    pub(crate) const WRITE: &'static str = "write";
 
     /// Creates an [`Error::Io`]. `operation` is a verb, such as "read" or "sync".
     #[must_use]
@@ -1216,6 +1220,17 @@ impl Error {
             | Self::CommitOutcomeUnknown { cause }
             | Self::Other(OtherError::AppenderFailed { cause })
             | Self::TransactionAbortable { cause } => cause.is_disk_full(),
+            _ => false,
+        }
+    }
+
+    /// Returns `true` if the process lacked descriptors or memory, which says nothing about the disk. A write or sync
+    /// that runs out of memory does not count, because it has begun, and its effect is unknown.
+    pub(crate) fn is_shortage(&self) -> bool {
+        match self {
+            Self::Io { operation: Self::SYNC | Self::WRITE, source, .. } => is_out_of_descriptors(source),
+            Self::Io { source, .. } => is_out_of_descriptors(source) || source.kind() == io::ErrorKind::OutOfMemory,
+            Self::Poisoned { cause, .. } => cause.is_shortage(),
             _ => false,
         }
     }
@@ -1293,6 +1308,7 @@ impl Error {
             | Self::DeliveryTimedOut { is_outcome_unknown: true, .. }
             | Self::FlushIncomplete { .. }
             | Self::CommitOutcomeUnknown { .. } => ErrorKind::OutcomeUnknown,
+            Self::Poisoned { cause, .. } if cause.is_shortage() => ErrorKind::Retriable,
             Self::Poisoned { .. } => ErrorKind::Poisoned,
             Self::InvalidBatch { .. }
             | Self::AppendConflict { .. }

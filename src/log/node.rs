@@ -256,6 +256,7 @@ impl Node {
         cluster_id: Option<String>,
         was_clean: bool,
     ) -> Result<()> {
+        self.log_manager.check_journal_replay()?;
         if let ControllerMode::Standalone(controller) = self.controller.mode() {
             controller.start(self.env.node_id(), meta, cluster_id)?;
             self.log_manager.finish_startup(&self.metadata.image())?;

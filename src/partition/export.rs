@@ -61,7 +61,7 @@ impl Partition {
     /// - Any error from [`Partition::sync`] or [`Partition::user_metadata`].
     pub fn export(&self, directory: impl AsRef<Path>) -> Result<Offset> {
         let inner = &*self.inner;
-        inner.health.check_writable()?;
+        inner.ensure_writable()?;
         self.check_all_local(&inner.published.view())?;
         let target = PartitionDir::open_unmanaged(
             Arc::clone(&inner.dir.storage),

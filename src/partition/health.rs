@@ -3,6 +3,9 @@
 //! After a failed fsync the state of the disk is unknown, so the partition is poisoned. Reads below the high watermark
 //! continue, but writers and waiters get an error until a reopen has recovered it. If the process exits first, the file
 //! `sync-failed.taffrail` makes the next open perform the same recovery.
+//!
+//! A lack of descriptors or memory is not such a failure. A sync that it prevents is simply repeated. If it interrupts
+//! a change of several files, the partition is poisoned only until the shortage ends, and then reopens itself.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -107,9 +110,16 @@ impl Health {
     /// Poisons the partition because its state on disk is unknown. Returns the error for the caller.
     pub(super) fn poison(&self, cause: Error) -> Error {
         let error = self.reject_writes(cause);
-        self.dir.mark_failed_sync();
+        if !error.is_shortage() {
+            self.dir.mark_failed_sync();
+        }
         self.published.notify();
         error
+    }
+
+    /// Handles the failure of a step of a sync, which must be safe to repeat. Returns the error for the caller.
+    pub(super) fn fail_sync(&self, cause: Error) -> Error {
+        if cause.is_shortage() { cause } else { self.poison(cause) }
     }
 
     /// Implements [`crate::Partition::mark_log_failed`].
@@ -129,9 +139,17 @@ impl Health {
             Error::Poisoned { cause, .. } => cause,
             other => Arc::new(other),
         };
-        // Only the first cause is kept and reported.
-        let cause = Arc::clone(self.poison_cause.lock().get_or_insert(cause));
-        trace::error(&self.dir.path, || format!("partition poisoned, rejecting writes until it is reopened: {cause}"));
+        // Only the first cause is kept and reported, but a shortage must not hide a lasting one.
+        let mut first_cause = self.poison_cause.lock();
+        first_cause.take_if(|first| first.is_shortage());
+        let cause = Arc::clone(first_cause.get_or_insert(cause));
+        drop(first_cause);
+        // Every attempt to reopen the partition fails for as long as a shortage lasts.
+        if self.status() == Status::Open || !cause.is_shortage() {
+            trace::error(&self.dir.path, || {
+                format!("partition poisoned, rejecting writes until it is reopened: {cause}")
+            });
+        }
         let error = Error::Poisoned { path: self.dir.path.clone(), cause };
         self.flush.group_commit().fail(&error);
         if self.status() == Status::Open {

@@ -109,7 +109,7 @@ impl Partition {
         age_limit: AgeLimit,
     ) -> Result<MaintenanceReport> {
         let inner = &*self.inner;
-        inner.health.check_writable()?;
+        inner.ensure_writable()?;
         let wall = inner.clock_monitor.observe(now);
         inner.settings.clear_cached_wall_time();
         let mut report = MaintenanceReport::default();

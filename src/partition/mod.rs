@@ -388,6 +388,21 @@ impl Components {
         }
     }
 
+    /// Fails if the partition is not writable. If a shortage has poisoned it, first tries to reopen it, so the caller
+    /// must hold none of its locks.
+    #[inline]
+    fn ensure_writable(&self) -> Result<()> {
+        match self.health.check_writable() {
+            // A replica and the metadata log are reopened by their owners, whose state depends on their records.
+            Err(error) if error.is_shortage() && self.role.is_none() && !self.dir.fails_on_corruption() => {
+                // Another thread may have reopened or poisoned the partition in the meantime.
+                self.reopen_if(|health| health.check_open().is_err_and(|error| error.is_shortage()))?;
+                self.health.check_open()
+            }
+            result => result,
+        }
+    }
+
     /// Acquires the writer lock if the partition is writable. The health is also checked before locking, because in a
     /// forked process the lock may never be released.
     fn lock_writer(&self) -> Result<MutexGuard<'_, Writer>> {
@@ -403,12 +418,17 @@ impl Components {
         Ok(self.removal_lock.lock())
     }
 
-    fn reopen(&self) -> Result<()> {
+    /// Recovers the partition from disk if `is_needed`, which is called under the locks.
+    #[cold]
+    fn reopen_if(&self, is_needed: fn(&Health) -> bool) -> Result<()> {
         self.health.check_readable()?;
         let mut cleaner = self.cleaner.pause();
         let _removal = self.removal_lock.lock();
         let mut writer = self.writer.lock();
         self.health.check_readable()?;
+        if !is_needed(&self.health) {
+            return Ok(());
+        }
         // Delete unfinished compaction output before recovery lists the directory.
         cleaner.reset();
         writer.become_follower();
@@ -434,6 +454,8 @@ impl Components {
         if self.dir.storage.is_forked() {
             return Err(Error::Forked);
         }
+        // If this fails, so does the check below.
+        let _ = self.ensure_writable();
         let mut cleaner = self.cleaner.pause();
         let _removal = self.removal_lock.lock();
         let mut writer = self.writer.lock();

@@ -279,6 +279,6 @@ impl Partition {
 
     /// Implements [`Self::reopen`]. A replicated partition becomes a follower, even if recovery fails.
     pub(crate) fn recover(&self) -> Result<()> {
-        self.inner.reopen()
+        self.inner.reopen_if(|_| true)
     }
 }

@@ -291,14 +291,19 @@ impl SegmentFiles {
     /// Syncs `file`, which is the segment's file of the given kind.
     ///
     /// The operating system reports a failed writeback to only one sync, and the others succeed although the data is
-    /// lost. The syncs of a segment therefore run one at a time, and all that follow a failure return its error.
+    /// lost. The syncs of a segment therefore run one at a time, and all that follow a failure return its error. A
+    /// sync that cannot reopen the file has not begun, so it has consumed no such report.
     fn sync_file(&self, kind: FileKind, file: &dyn StorageFile) -> Result<()> {
         let mut failure = self.sync_failure.lock();
         if let Some(error) = &*failure {
             return Err(Error::clone(error));
         }
         let result = file.sync().map_err(|error| self.io_error(Error::SYNC, kind, error));
-        *failure = result.clone().err().map(Box::new);
+        if let Err(error) = &result
+            && !error.is_shortage()
+        {
+            *failure = Some(Box::new(error.clone()));
+        }
         result
     }
 

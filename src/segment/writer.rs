@@ -433,9 +433,12 @@ impl Segment {
 
     /// Restores the file after a failed write of `size` bytes, and returns the error to report.
     fn roll_back_write(&mut self, position: u64, size: u64, error: io::Error) -> Error {
-        let rollback = self.erase_partial_write(position, size);
-        let error = self.files().io_error("write", FileKind::Log, error);
-        match rollback {
+        let error = self.files().io_error(Error::WRITE, FileKind::Log, error);
+        if error.is_shortage() {
+            // The file could not be reopened, so nothing was written.
+            return error;
+        }
+        match self.erase_partial_write(position, size) {
             Ok(()) => error,
             Err(_) => Error::Poisoned { path: self.files().directory().to_owned(), cause: Arc::new(error) },
         }

@@ -19,6 +19,8 @@
 //! 4. After a failed sync, the state of the unsynced bytes is unknown, even if they read back correctly. They must be
 //!    rewritten and synced to become durable.
 //! 5. Writes are immediately visible to the same process, synced or not.
+//! 6. A call that fails with the system's error for too many open files has had no effect, and may be repeated. If it
+//!    was a sync, the next one still reports any earlier failure to write the file back.
 
 pub(crate) mod checkpoint;
 pub(crate) mod directory;

@@ -29,7 +29,7 @@ use crate::log::metadata::state_machine::PendingRemoval;
 use crate::log::runtime::job_queue::{Job, JobQueue};
 use crate::log::runtime::next_deadline::earlier;
 use crate::partition::{CatchUpPoint, LogState, Partition};
-use crate::storage::checkpoint::skip_if_disk_full;
+use crate::storage::checkpoint::lacked_space;
 use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
@@ -46,7 +46,7 @@ pub(super) struct LeaderReplica {
     epoch_start_offset: Offset,
     /// The latest epoch in which this replica had caught up when it began to lead.
     caught_up_epoch: Option<LeaderEpoch>,
-    /// Set while the disk is too full to store `caught_up_epoch`. Nothing is committed until a retry succeeds.
+    /// Set while a full disk or a shortage prevents storing `caught_up_epoch`. Nothing is committed meanwhile.
     catch_up_retry: Option<CatchUpRetry>,
     /// The latest high watermark passed to the partition, which publishes it once the records below it are durable.
     high_watermark: Offset,
@@ -84,18 +84,18 @@ impl LeaderReplica {
         // This leader will either commit records of earlier epochs or continue after a data loss. Both change which
         // records count as committed, even if it never appends a record. Store a catch-up point, so that an election
         // prefers this log to an outdated copy of another replica.
-        if log.durable < start {
-            partition.sync_log_to(start)?;
-        }
         let mut leader = Self::new(start, Some(epoch));
-        let is_stored = skip_if_disk_full(partition.record_catch_up(CatchUpPoint { epoch, offset: start }))?;
-        if !is_stored {
-            leader.catch_up_retry = Some(CatchUpRetry { due_at: MonotonicTime::default(), job: None });
+        match partition.record_catch_up_as_leader(CatchUpPoint { epoch, offset: start }) {
+            Ok(()) => {}
+            Err(error) if lacked_space(&error) || error.is_shortage() => {
+                leader.catch_up_retry = Some(CatchUpRetry { due_at: MonotonicTime::default(), job: None });
+            }
+            Err(error) => return Err(error),
         }
         Ok(leader)
     }
 
-    /// Tries again to store the catch-up point for which [`Self::begin_epoch`] found no disk space, if a retry is due.
+    /// Tries again to store the catch-up point that [`Self::begin_epoch`] could not store, if a retry is due.
     /// The retry stays due until its job has finished, so the replica keeps polling.
     pub(super) fn retry_catch_up(&mut self, log: &mut ReplicatedLog, writes: &Arc<JobQueue>, now: MonotonicTime) {
         let point = CatchUpPoint { epoch: self.epoch(), offset: self.epoch_start_offset };

@@ -36,7 +36,7 @@ pub(crate) fn replay_journal(
             Some(reserve) => reserve.run_recovery(replay),
             None => replay(storage),
         };
-        if result.is_err() {
+        if result.as_ref().is_err_and(|error| !error.is_shortage()) {
             mark_failed_sync(storage, &stamp.directory);
         }
         result
@@ -49,7 +49,7 @@ pub(crate) fn replay_journal(
     // back, the journal would look lost.
     for_each(scheduler, &without_stamp, |partition| {
         let result = sync_directory(storage, partition);
-        if result.is_err() {
+        if result.as_ref().is_err_and(|error| !error.is_shortage()) {
             mark_failed_sync(storage, partition);
         }
         result

@@ -224,6 +224,14 @@ impl LogManager {
         }
     }
 
+    /// Fails if a shortage has prevented the replay, which would leave the journal disabled long after it has ended.
+    pub(crate) fn check_journal_replay(&self) -> Result<()> {
+        match self.replay_error.get() {
+            Some(error) if error.is_shortage() => Err(error.clone()),
+            _ => Ok(()),
+        }
+    }
+
     /// Adds the reasons why the partitions cannot use the journal to the background errors.
     pub(crate) fn report_journal_errors(&self) {
         let errors = self.env.background_errors();

@@ -125,6 +125,7 @@ impl ControllerClient {
         if let ControllerMode::Standalone(controller) = &self.mode
             && let Ok(mut admin) = controller.lock()
         {
+            controller.recover_from_shortage();
             for (topic, error) in admin.reconcile() {
                 self.env.background_errors().report(&format!("update the partitions of topic {topic}"), &error);
             }

@@ -96,11 +96,20 @@ impl StandaloneController {
         self.controller.lock().report_snapshot_error(self.env.background_errors());
     }
 
+    /// Reopens the metadata log if a shortage has poisoned it.
+    pub(crate) fn recover_from_shortage(&self) {
+        let mut controller = self.controller.lock();
+        if controller.partition().poison_cause().is_some_and(|cause| cause.is_shortage()) {
+            controller.recover();
+        }
+    }
+
     /// Finishes the pending deletions when the log closes. A failure is logged, and left to the next open.
     pub(crate) fn close(&self) {
         let _admin_guard = self.lock_even_if_closed();
         self.log_manager.removals().wait_for_all();
         if self.env.failure().is_none() {
+            self.recover_from_shortage();
             self.remove_deleted_topics();
         }
     }

@@ -29,13 +29,14 @@ impl Partition {
     /// Other errors, such as [`Error::Io`] and [`Error::Corrupt`], are also reported by
     /// [`Partition::compaction_error`]. After a retriable error, compaction pauses for an increasing multiple of
     /// [`backoff`](crate::config::CleanerConfig::backoff). After any other error, or ten failures in a row, it is
-    /// disabled until the partition is reopened.
+    /// disabled until the partition is reopened. A lack of descriptors or memory does not count towards the ten.
     pub fn compact(&self, budget_bytes: u64) -> Result<CompactionStatus> {
         self.compact_at(self.inner.clock.now(), budget_bytes)
     }
 
     /// Runs [`Self::compact`] as of `now`.
     pub(crate) fn compact_at(&self, now: ClockReading, budget_bytes: u64) -> Result<CompactionStatus> {
+        self.inner.ensure_writable()?;
         self.inner.cleaner.compact(now, budget_bytes)
     }
 
@@ -74,6 +75,7 @@ impl Partition {
 
     /// Runs [`Self::compact_all`] as of `now`.
     pub(crate) fn compact_all_at(&self, now: ClockReading) -> Result<CompactionReport> {
+        self.inner.ensure_writable()?;
         self.inner.cleaner.compact_all(now)
     }
 

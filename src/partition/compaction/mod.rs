@@ -721,7 +721,8 @@ impl Cleaner {
         }
         self.dir.suspect_cause_of(error);
         let mut failure = self.failure.lock();
-        let attempts = failure.as_ref().map_or(0, |failure| failure.attempts) + 1;
+        let earlier_attempts = failure.as_ref().map_or(0, |failure| failure.attempts);
+        let attempts = if error.is_shortage() { earlier_attempts.max(1) } else { earlier_attempts + 1 };
         let is_permanent = !error.is_transient() || attempts >= MAX_CONSECUTIVE_FAILURES;
         if is_permanent {
             trace::warn(&self.dir.path, || format!("compaction disabled until the partition is reopened: {error}"));

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::error::{Error, OtherError, Result};
 use crate::storage::Storage;
-use crate::storage::checkpoint::{OffsetCheckpoint, lacked_space, line_checksum, write_atomically};
+use crate::storage::checkpoint::{OffsetCheckpoint, left_unchanged, line_checksum, write_atomically};
 use crate::types::{Offset, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
@@ -209,7 +209,7 @@ impl OffsetCheckpoints {
     }
 
     /// Sets an entry and writes the file. On error the entry remains set in memory, and may or may not be on disk. The
-    /// exception is a log start offset that cannot be written because the disk is full: its previous entry is restored.
+    /// exception is a log start offset whose file is known to be unchanged: its previous entry is restored.
     pub(crate) fn write(&self, kind: CheckpointKind, partition: &TopicPartition, offset: Offset) -> Result<()> {
         let mut entries = self.state(kind).entries.lock();
         if entries.get(partition) == Some(&offset) && !self.state(kind).is_dirty() {
@@ -217,7 +217,7 @@ impl OffsetCheckpoints {
         }
         let previous = entries.insert(partition.clone(), offset);
         let result = self.write_file(kind, &entries);
-        if kind == CheckpointKind::LogStart && result.as_ref().is_err_and(lacked_space) {
+        if kind == CheckpointKind::LogStart && result.as_ref().is_err_and(left_unchanged) {
             match previous {
                 Some(previous) => entries.insert(partition.clone(), previous),
                 None => entries.remove(partition),

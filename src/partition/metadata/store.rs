@@ -22,7 +22,7 @@ use crate::partition::published::{LogSegments, PublishedState};
 use crate::partition::replica::high_watermark::HighWatermark;
 use crate::partition::write::flush_state::FlushState;
 use crate::record::header::BatchHeader;
-use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
+use crate::storage::checkpoint::{left_unchanged, skip_if_disk_full};
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::mutants;
 use crate::util::trace;
@@ -249,7 +249,7 @@ impl MetadataStore {
     fn replace_epochs(&mut self, epochs: LeaderEpochCache) -> Result<()> {
         self.persist_highest_epoch(&epochs)?;
         if let Err(error) = self.dir.write_epochs(epochs.entries()) {
-            if lacked_space(&error) {
+            if left_unchanged(&error) {
                 return Err(error);
             }
             // The failed write may still have reached the disk, so restore the old checkpoint.
@@ -268,7 +268,7 @@ impl MetadataStore {
     /// It therefore defers the checkpoint until the next append. Losing the change in a crash before that is harmless.
     fn replace_empty_epochs(&mut self, epochs: LeaderEpochCache) -> Result<()> {
         match self.replace_epochs(epochs.clone()) {
-            Err(error) if self.dir.is_replica() && lacked_space(&error) => {
+            Err(error) if self.dir.is_replica() && left_unchanged(&error) => {
                 self.dir.defer_epochs();
                 self.apply_epochs(epochs);
                 Ok(())

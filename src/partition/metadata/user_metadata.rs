@@ -119,6 +119,7 @@ impl Partition {
             let limit = MAX_BYTES as u64;
             return Err(Error::RecordTooLarge { size, limit, container: "a partition's user metadata" });
         }
+        self.inner.ensure_writable()?;
         let mut writer = self.inner.lock_writer()?;
         let mut state = self.inner.user_metadata.lock();
         *state = UserMetadata::Unknown;

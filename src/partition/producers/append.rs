@@ -43,7 +43,7 @@ impl Partition {
         version: TransactionVersion,
         leader_epoch: Option<LeaderEpoch>,
     ) -> Result<AppendInfo<'_>> {
-        self.inner.health.check_writable()?;
+        self.inner.ensure_writable()?;
         let mut bytes = marker_batch(marker);
         let header = BatchHeader::parse(&bytes).map_err(|_| INVALID_MARKER_PRODUCER)?;
         let expected = AppendPreconditions::in_epoch(leader_epoch);

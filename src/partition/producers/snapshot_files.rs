@@ -24,7 +24,7 @@ use std::path::PathBuf;
 
 use super::snapshot_codec;
 use super::state::ProducerState;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, is_out_of_descriptors};
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::segment_list::SegmentList;
 use crate::segment::SegmentFileName;
@@ -290,12 +290,13 @@ pub(crate) enum SnapshotSync {
     Missing,
 }
 
-/// Syncs a snapshot. On failure the file is deleted, because no later fsync could be trusted.
+/// Syncs a snapshot. If the sync itself fails, the file is deleted, because no later fsync could be trusted.
 pub(crate) fn sync(dir: &PartitionDir, offset: Offset) -> Result<SnapshotSync> {
     let path = file_path(dir, offset);
     match dir.storage.open(&path, 0).and_then(|file| file.sync()) {
         Ok(()) => Ok(SnapshotSync::Synced),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(SnapshotSync::Missing),
+        Err(error) if is_out_of_descriptors(&error) => Err(Error::io("open", path, error)),
         Err(error) => {
             dir.remove(&file_name(offset))?;
             Err(Error::io(Error::SYNC, path, error))

@@ -115,7 +115,7 @@ impl LogLoader<'_> {
         let dir = self.dir;
         let result = self.recover();
         // The failed operation may have been an fsync, so tell the next recovery that unsynced data may be lost.
-        if matches!(result, Err(Error::Io { .. } | Error::Poisoned { .. })) {
+        if matches!(&result, Err(error @ (Error::Io { .. } | Error::Poisoned { .. })) if !error.is_shortage()) {
             dir.mark_failed_sync();
         }
         result

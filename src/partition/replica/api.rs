@@ -268,8 +268,12 @@ impl Partition {
         self.inner.lock_writer()?.update_replica_history(|history| history.caught_up = Some(point))
     }
 
-    /// Like [`Self::record_catch_up`], but fails unless this replica still leads in `point.epoch`.
+    /// Like [`Self::record_catch_up`], but first makes the records durable, and fails unless this replica still leads
+    /// in `point.epoch`.
     pub(crate) fn record_catch_up_as_leader(&self, point: CatchUpPoint) -> Result<()> {
+        if self.leading_epoch() == Some(point.epoch) && self.log_state().durable < point.offset {
+            self.sync_log_to(point.offset)?;
+        }
         let mut writer = self.inner.lock_writer()?;
         if self.leading_epoch() != Some(point.epoch) {
             return Err(Error::NotLeader { partition: self.name().clone() });

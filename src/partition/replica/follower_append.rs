@@ -42,7 +42,7 @@ impl Partition {
 
     /// Implements [`Self::append_as_follower`]. A replicated partition must be a follower.
     pub(crate) fn append_from_leader(&self, batches: &[u8], epoch: LeaderEpoch) -> Result<AppendInfo<'_>> {
-        self.inner.health.check_writable()?;
+        self.inner.ensure_writable()?;
         let headers = parse_fetched_batches(batches, epoch)?;
         let mut append = FollowerAppend { partition: &self.inner, bytes: batches, headers: &headers };
         // The writer lock is released for each sync before a roll. To detect a change by another thread during that

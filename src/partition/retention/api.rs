@@ -44,6 +44,7 @@ impl Partition {
     /// - [`Error::Io`] if a file operation fails. On a full disk, some of the segments may have been deleted.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     pub fn advance_log_start_offset(&self, offset: Offset) -> Result<Offset> {
+        self.inner.ensure_writable()?;
         self.inner.retention.advance_log_start_offset(offset)
     }
 
@@ -62,6 +63,7 @@ impl Partition {
     /// the records are pinned. Otherwise fails like [`Partition::advance_log_start_offset`].
     #[doc(alias = "DeleteRecords")]
     pub fn delete_records(&self, offset: Option<Offset>) -> Result<Offset> {
+        self.inner.ensure_writable()?;
         self.inner.retention.delete_records(offset)
     }
 
@@ -76,6 +78,7 @@ impl Partition {
     /// Returns [`Error::Io`] if a file operation fails, or [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`]
     /// if the partition is not writable. Returns [`Error::NotLeader`] if it is a follower in a cluster.
     pub fn delete_segments_while(&self, predicate: impl FnMut(&SegmentSummary) -> bool) -> Result<Vec<DeletedSegment>> {
+        self.inner.ensure_writable()?;
         self.inner.retention.delete_segments_while(predicate)
     }
 

@@ -22,7 +22,7 @@ use crate::partition::published::{LogSegments, PublishedState};
 use crate::partition::write::flusher::Flusher;
 use crate::partition::write::roll::{Roll, RollOutcome};
 use crate::partition::write::writer::{PendingDeletion, Writer};
-use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
+use crate::storage::checkpoint::{lacked_space, left_unchanged, skip_if_disk_full};
 use crate::types::{Offset, Timestamp};
 use crate::util::sync::{Mutex, MutexGuard};
 use crate::util::{mutants, trace};
@@ -438,12 +438,12 @@ impl PartitionRetention {
             }
         }
         if deletion.needs_directory_sync {
-            self.dir.sync_directory().map_err(|error| self.health.poison(error))?;
+            self.dir.sync_directory().map_err(|error| self.health.fail_sync(error))?;
         } else if deletion.snapshot.is_some() {
             self.dir.sync_directory()?;
         }
         if let Err(error) = self.dir.write_checkpoint(CheckpointKind::LogStart, deletion.start) {
-            if lacked_space(&error) {
+            if left_unchanged(&error) {
                 return Err(error);
             }
             // The failed write may still have reached the disk, so restore the old checkpoint.

@@ -89,8 +89,8 @@ impl AppendInfo<'_> {
     ///
     /// After any error, the records may or may not be in the log, so appending them again can duplicate them.
     ///
-    /// - [`Error::DeliveryUnknown`] if the log was truncated or reopened in the meantime, or if the disk is too full to
-    ///   update the partition's metadata. In the second case, [`Partition::sync`] can still make the records durable.
+    /// - [`Error::DeliveryUnknown`] if the log was truncated or reopened in the meantime, or if the sync lacked disk
+    ///   space or a descriptor. In the second case, [`Partition::sync`] can still make the records durable.
     /// - [`Error::Poisoned`] if this or an earlier sync failed.
     /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
     #[inline]
@@ -168,7 +168,7 @@ impl Partition {
     /// Returns the validator for the first step of [`Self::append_encoded`]. Fails if the partition is not writable.
     pub(crate) fn validator(&self) -> Result<LogValidator<'_>> {
         let inner = &*self.inner;
-        inner.health.check_writable()?;
+        inner.ensure_writable()?;
         Ok(LogValidator { settings: &inner.settings, clock: &*inner.clock })
     }
 
@@ -214,7 +214,7 @@ impl Partition {
         expected: AppendPreconditions,
     ) -> Result<AppendInfo<'_>> {
         let inner = &*self.inner;
-        inner.health.check_writable()?;
+        inner.ensure_writable()?;
         let append_time = inner.settings.validate_client_batch(batch, &*inner.clock)?;
         let header = *batch.seal(append_time)?;
         inner.settings.check_decompressed_size(&header, batch.size_bytes())?;
@@ -395,6 +395,7 @@ impl Partition {
     /// if the partition is not writable. A failed fsync poisons the partition.
     pub fn roll(&self) -> Result<()> {
         let inner = &*self.inner;
+        inner.ensure_writable()?;
         let mut writer = inner.lock_writer()?;
         if writer.active_size() == 0 {
             return Ok(());

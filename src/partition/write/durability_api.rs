@@ -13,8 +13,8 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::Poisoned`] if this or an earlier sync failed.
-    /// - [`Error::FlushIncomplete`] if the disk is too full to update the partition's metadata. The records stay in the
-    ///   log, so sync again instead of appending them again.
+    /// - [`Error::FlushIncomplete`] if the disk is too full to update the partition's metadata, or the process lacks
+    ///   descriptors. The records stay in the log, so sync again instead of appending them again.
     /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
     pub fn sync(&self) -> Result<()> {
         self.sync_log().map_err(Error::during_flush)
@@ -22,7 +22,7 @@ impl Partition {
 
     /// Like [`Self::sync`], but does not wrap a retriable error in `Error::FlushIncomplete`.
     pub(crate) fn sync_log(&self) -> Result<()> {
-        self.inner.health.check_writable()?;
+        self.inner.ensure_writable()?;
         self.inner.flusher.flush()
     }
 
@@ -41,7 +41,7 @@ impl Partition {
 
     /// Like [`Self::sync_to`], but does not wrap a retriable error in `Error::FlushIncomplete`.
     pub(crate) fn sync_log_to(&self, offset: Offset) -> Result<()> {
-        self.inner.health.check_writable()?;
+        self.inner.ensure_writable()?;
         self.inner.flusher.sync_to(offset, self.inner.flusher.state().reset_count())
     }
 
@@ -63,6 +63,7 @@ impl Partition {
     pub fn preallocate(&self, bytes: u64) -> Result<()> {
         /// Limits how long the zeros delay another thread's append or sync.
         const STEP_BYTES: u64 = 1 << 20;
+        self.inner.ensure_writable()?;
         let segment_bytes = self.inner.lock_writer()?.config().effective_segment_bytes();
         let bytes = bytes.min(segment_bytes.into());
         for _ in 0..bytes.div_ceil(STEP_BYTES) {
@@ -102,7 +103,7 @@ impl Partition {
     pub fn advance_high_watermark(&self, offset: Offset) -> Result<()> {
         self.check_not_replicated()?;
         let inner = &*self.inner;
-        inner.health.check_writable()?;
+        inner.ensure_writable()?;
         if inner.settings.high_watermark_mode() != crate::config::HighWatermarkMode::Manual {
             let reason = "advance_high_watermark requires HighWatermarkMode::Manual".to_owned();
             return Err(Error::InvalidConfig { setting: "high_watermark_mode", reason });
@@ -132,11 +133,13 @@ impl Partition {
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     pub fn begin_leader_epoch(&self, epoch: LeaderEpoch) -> Result<()> {
         self.check_not_replicated()?;
+        self.inner.ensure_writable()?;
         self.inner.lock_writer()?.metadata.begin_epoch(epoch)
     }
 
     /// Returns the error that poisoned the partition, or `None` if it is healthy or closed. A poisoned partition
-    /// rejects writes until [`Partition::reopen`] succeeds.
+    /// rejects writes until [`Partition::reopen`] succeeds. If the cause is a lack of descriptors or memory, the next
+    /// write or [`Partition::maintain`] reopens it.
     #[must_use]
     pub fn poison_cause(&self) -> Option<Arc<Error>> {
         self.inner.health.poison_cause()

@@ -31,7 +31,7 @@ impl FlushState {
         Self {
             group_commit: GroupCommit::new(synced_offset.0),
             scheduler,
-            running_syncs: RunningSyncs(RecursiveRwLock::new(())),
+            running_syncs: RunningSyncs { lock: RecursiveRwLock::new(()), has_failed: AtomicBool::new(false) },
             reopens: ReopenHistory { reopens: Mutex::new(Vec::new()), published_count: AtomicU64::new(0) },
             dirty_flags: AtomicBool::new(false),
             settings: Arc::clone(settings),
@@ -93,26 +93,40 @@ impl FlushState {
     }
 }
 
-/// The syncs of segments that are running outside the writer lock. Each holds this lock in shared mode.
+/// The syncs of segments that are running outside the writer lock. Each holds the lock in shared mode.
 ///
 /// A new sync can overtake a thread that is blocked in [`Self::wait`]. With a fair lock, it would queue behind that
 /// thread while holding the writer lock, which would block appends.
-pub(super) struct RunningSyncs(RecursiveRwLock<()>);
+pub(super) struct RunningSyncs {
+    lock: RecursiveRwLock<()>,
+    /// Whether a sync has failed, and no sync of the whole log has begun since.
+    has_failed: AtomicBool,
+}
 
 impl RunningSyncs {
     /// Counts a sync as running until the guard is dropped. Call this under the writer lock, and do not acquire that
-    /// lock again while holding the guard. A failed sync must poison the partition before it drops the guard.
+    /// lock again while holding the guard. A failed sync must be recorded before it drops the guard.
     pub(super) fn begin(&self) -> impl Sized {
-        self.0.read()
+        self.lock.read()
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.try_write().is_some()
+    pub(super) fn record_failure(&self) {
+        self.has_failed.store(true, Ordering::Release);
+    }
+
+    /// Called when a sync begins that covers everything that the failed ones should have.
+    pub(super) fn forget_failures(&self) {
+        self.has_failed.store(false, Ordering::Release);
+    }
+
+    /// Returns whether no sync is running, and none has left bytes unsynced.
+    pub(super) fn have_all_succeeded(&self) -> bool {
+        self.lock.try_write().is_some() && !self.has_failed.load(Ordering::Acquire)
     }
 
     /// Waits until no sync is running.
     pub(super) fn wait(&self) {
-        drop(self.0.write());
+        drop(self.lock.write());
     }
 }
 

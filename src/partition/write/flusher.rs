@@ -146,16 +146,21 @@ impl Flusher {
             return Ok(());
         }
         let Err(error) = writer.metadata.flush_flags() else { return Ok(()) };
-        if !error.is_disk_full() {
+        if !error.is_disk_full() && !error.is_shortage() {
             return Err(self.health.poison(error));
         }
-        self.health.record_failed_write(0, &error);
+        self.retry_later(&writer, &error);
+        Err(error)
+    }
+
+    /// Schedules another flush after one has failed without poisoning the partition.
+    fn retry_later(&self, _writer: &Writer, error: &Error) {
+        self.health.record_failed_write(0, error);
         self.state.scheduler.postpone();
         if self.needs_flush() {
-            // Records appended before syncs became required have not scheduled a flush.
+            // A sync cancels the flush, and records appended before syncs became required have not scheduled one.
             self.state.scheduler.schedule();
         }
-        Err(error)
     }
 
     /// Syncs all records appended before this call, unless they are truncated in the meantime. Later appends are not
@@ -248,6 +253,14 @@ impl Flusher {
 
     /// Syncs everything written so far in the partition's own files, and returns what was synced.
     fn run_sync(&self) -> Result<PendingSync> {
+        let result = self.sync_whole_log();
+        if let Err(error @ Error::Io { .. }) = &result {
+            self.retry_later(&self.writer.lock(), error);
+        }
+        result
+    }
+
+    fn sync_whole_log(&self) -> Result<PendingSync> {
         let mut writer = self.finish_roll_and_lock()?;
         let mut pending = PendingSync::of_whole_log(&mut writer)?;
         self.unlock_and_sync(writer, &mut pending)?;
@@ -263,7 +276,10 @@ impl Flusher {
         let in_progress = self.state.running_syncs.begin();
         drop(writer);
 
-        self.sync_pending(pending)?;
+        if let Err(error) = self.sync_pending(pending) {
+            self.state.running_syncs.record_failure();
+            return Err(error);
+        }
         drop(in_progress);
         self.health.check_open()
     }
@@ -304,13 +320,13 @@ impl Flusher {
             }
         }
         for segment in &pending.sealed {
-            segment.sync().map_err(|error| self.health.poison(error))?;
+            segment.sync().map_err(|error| self.health.fail_sync(error))?;
         }
         if let Some(active) = &pending.active {
-            active.sync().map_err(|error| self.health.poison(error))?;
+            active.sync().map_err(|error| self.health.fail_sync(error))?;
         }
         if pending.directory_version.is_some() {
-            self.dir.sync_directory().map_err(|error| self.health.poison(error))?;
+            self.dir.sync_directory().map_err(|error| self.health.fail_sync(error))?;
         }
         Ok(())
     }

@@ -71,9 +71,9 @@ impl JournalState {
             if !is_created {
                 return Ok(None);
             }
-            dir.sync_directory()?;
             let id = stamp.id;
             self.stamp = Some(stamp);
+            dir.sync_directory()?;
             id
         };
         self.tail_start += len;

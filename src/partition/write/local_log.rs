@@ -202,14 +202,18 @@ impl LocalLog {
         Ok(())
     }
 
-    /// Gives the pending segment its final name. A failure poisons the partition.
+    /// Gives the pending segment its final name. A failure counts as one of the sync.
     pub(crate) fn install_pending_segment(&mut self) -> Result<()> {
-        self.files.active.install_pending().map_err(|error| self.health.poison(error))?;
+        self.files.active.install_pending().map_err(|error| self.health.fail_sync(error))?;
+        self.mark_directory_changed();
+        Ok(())
+    }
+
+    pub(crate) fn mark_directory_changed(&mut self) {
         self.files.directory_dirty = true;
         // Change the result of `unsynced_directory_version`. A directory sync that is in progress may not cover the
-        // rename, so it must not clear `directory_dirty`.
+        // change, so it must not clear `directory_dirty`.
         self.rename_count += 1;
-        Ok(())
     }
 
     /// Makes a newly created segment the active one.
@@ -330,9 +334,10 @@ impl LocalLog {
     }
 
     pub(crate) fn sync_sealed(&mut self) -> Result<()> {
-        for segment in self.files.unsynced.drain(..) {
+        for segment in &self.files.unsynced {
             segment.sync()?;
         }
+        self.files.unsynced.clear();
         Ok(())
     }
 

@@ -33,15 +33,16 @@ impl PendingSync {
     /// Collects the files to sync, and extends the preallocation so that the same fsync covers it.
     pub(super) fn of_whole_log(writer: &mut Writer) -> Result<Self> {
         if !writer.settings.requires_sync() {
-            writer.log.trim_unsynced_preallocation().map_err(|error| writer.health.poison(error))?;
+            writer.log.trim_unsynced_preallocation().map_err(|error| writer.health.fail_sync(error))?;
         } else if writer.journal.tail_bytes(writer.log.active()) > MAX_TAIL_BYTES {
             // Writing zeros ahead of this much data costs more than it saves.
             writer.log.restart_preallocation();
         } else if writer.roll_state.is_idle() {
             writer.log.preallocate()?;
         }
-        writer.metadata.flush_flags().map_err(|error| writer.health.poison(error))?;
+        writer.metadata.flush_flags().map_err(|error| writer.health.fail_sync(error))?;
         writer.journal.set_tail_start(writer.active_size());
+        writer.flush.running_syncs.forget_failures();
         writer.flush.scheduler.cancel();
         Ok(Self {
             end: writer.published.log_end(),

@@ -76,7 +76,7 @@ impl Partition {
     /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
     pub fn truncate_to(&self, offset: Offset, mode: TruncateMode) -> Result<Offset> {
         self.check_not_replicated()?;
-        self.inner.health.check_writable()?;
+        self.inner.ensure_writable()?;
         let mut cleaner = self.inner.cleaner.pause();
         let removal = self.inner.lock_removals()?;
         let mut writer = self.inner.lock_writer()?;
@@ -110,6 +110,7 @@ impl Partition {
     /// batch.
     pub fn truncate_as_follower(&self, offset: Offset, mode: TruncateMode) -> Result<Offset> {
         self.check_not_replicated()?;
+        self.inner.ensure_writable()?;
         self.truncate_whole_batches(offset, mode)
     }
 
@@ -154,6 +155,7 @@ impl Partition {
     #[doc(alias = "truncateFullyAndStartAt")]
     pub fn reset_to(&self, offset: Offset) -> Result<()> {
         self.check_not_replicated()?;
+        self.inner.ensure_writable()?;
         self.truncate_fully_and_start_at(offset)
     }
 }

@@ -367,13 +367,13 @@ impl Writer {
         Ok(())
     }
 
-    /// Syncs under the writer lock to install the pending segment, if there is one. A failure poisons the partition.
+    /// Syncs under the writer lock to install any pending segment. A failed sync poisons the partition.
     fn finish_roll(&mut self) -> Result<()> {
         if !self.has_pending_segment() {
             return Ok(());
         }
         self.sync_segments()?;
-        self.dir.sync_directory().map_err(|error| self.health.poison(error))?;
+        self.dir.sync_directory().map_err(|error| self.health.fail_sync(error))?;
         self.health.check_open()?;
         self.install_pending_segment()
     }
@@ -433,7 +433,7 @@ impl Writer {
         self.sync_segments()?;
         if self.flush.synced_offset() < end && self.log.unsynced_directory_version().is_some() {
             // Segments that were created before syncs became required may not be durable in the directory yet.
-            self.dir.sync_directory().map_err(|error| self.health.poison(error))?;
+            self.dir.sync_directory().map_err(|error| self.health.fail_sync(error))?;
         }
         self.mark_all_synced();
         Ok(())
@@ -447,9 +447,9 @@ impl Writer {
 
     // Syncing
 
-    /// Syncs all segments under the writer lock. A failure poisons the partition.
+    /// Syncs all segments under the writer lock. A failed sync poisons the partition.
     fn sync_segments(&mut self) -> Result<()> {
-        self.log.sync_segments().map_err(|error| self.health.poison(error))?;
+        self.log.sync_segments().map_err(|error| self.health.fail_sync(error))?;
         if self.journal.has_stamp() {
             self.health.check_open()?;
             self.journal.mark_synced(self.published.log_end());
@@ -502,7 +502,7 @@ impl Writer {
             && self.log.unsynced_directory_version().is_none()
             && self.producers.unsynced_snapshots().is_empty()
             // The entry would start where a running sync ends, so it must not be acknowledged until that sync succeeds.
-            && self.flush.running_syncs.is_empty()
+            && self.flush.running_syncs.have_all_succeeded()
     }
 
     /// Returns the unsynced tail for a commit of the journal, or `None` if the partition must sync its own files.
@@ -517,7 +517,9 @@ impl Writer {
             Ok(Some(entry)) => entry,
             Ok(None) => return None,
             Err(error) => {
-                self.health.poison(error);
+                // The stamp is not durable, so no entry may rely on it until the directory is synced.
+                self.log.mark_directory_changed();
+                self.health.fail_sync(error);
                 return None;
             }
         };
@@ -658,7 +660,7 @@ impl Writer {
         self.leave_journal()?;
         if self.log.unsynced_directory_version().is_some() {
             // The segment after `old` must not be lost while the replacement survives.
-            self.dir.sync_directory().map_err(|error| self.health.poison(error))?;
+            self.dir.sync_directory().map_err(|error| self.health.fail_sync(error))?;
             self.log.mark_directory_synced();
         }
         let flags = self.metadata.flags();

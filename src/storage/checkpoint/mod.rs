@@ -66,12 +66,18 @@ pub(crate) fn write_and_rename(storage: &dyn Storage, path: &Path, bytes: &[u8])
         // Remove the partial file to free its space. If that fails too, the write's error is the one to report.
         let _ = storage.remove(&temporary);
     }
-    let file = written.map_err(|error| Error::io("write", &temporary, error))?;
+    let file = written.map_err(|error| Error::io(Error::WRITE, &temporary, error))?;
     file.rename(path).map_err(|error| Error::io("rename", &temporary, error))
 }
 
-/// Returns `true` if an operation failed on a full disk. If the operation was an atomic replacement, the file is then
-/// known to be unchanged. A failed sync does not count, because it leaves the state on disk unknown.
+/// Returns `true` if the file is known to be unchanged after an atomic replacement has failed with `error`.
+pub(crate) fn left_unchanged(error: &Error) -> bool {
+    matches!(error, Error::Io { operation, .. } if *operation != Error::SYNC)
+        && (error.is_disk_full() || error.is_shortage())
+}
+
+/// Returns `true` if an operation failed on a full disk. A failed sync does not count, because it leaves the state on
+/// disk unknown.
 pub(crate) fn lacked_space(error: &Error) -> bool {
     matches!(error, Error::Io { operation, source, .. } if *operation != Error::SYNC && is_out_of_space(source))
 }

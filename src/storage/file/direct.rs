@@ -26,7 +26,7 @@ pub(super) fn read(file: &fs::File, position: u64, len: usize) -> io::Result<Opt
     }
     let skipped = usize::try_from(position % BLOCK_BYTES as u64).unwrap_or(0);
     let aligned_len = (skipped + len).next_multiple_of(BLOCK_BYTES);
-    let mut buffer = vec![0_u8; aligned_len + BLOCK_BYTES];
+    let mut buffer = super::allocate_buffer(aligned_len + BLOCK_BYTES)?;
     let padding = buffer.as_ptr().align_offset(BLOCK_BYTES);
     let blocks = &mut buffer[padding..padding + aligned_len];
     match read_blocks(file, blocks, position - skipped as u64) {

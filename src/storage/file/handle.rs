@@ -46,7 +46,9 @@ use super::super::platform::{
 };
 use super::pool::{CloseResult, DescriptorPool, PooledFile};
 use super::resolver::Resolver;
-use super::{OpenedFile, copy_prefix, open_with_eviction, retry_with_eviction, write_slices};
+use super::{
+    OpenedFile, allocate_buffer, copy_prefix, failed_sync, open_with_eviction, retry_with_eviction, write_slices,
+};
 use crate::clock::{MonotonicTime, coarse_monotonic};
 use crate::util::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::util::sync::{self, Mutex, RwLock};
@@ -427,7 +429,7 @@ impl FileHandle {
         {
             return Ok(bytes);
         }
-        let mut bytes = vec![0; len];
+        let mut bytes = allocate_buffer(len)?;
         let mut filled = 0;
         while filled < len {
             match file.read_at(&mut bytes[filled..], range.start + filled as u64) {
@@ -554,6 +556,8 @@ impl FileHandle {
     ) -> io::Result<()> {
         self.check_identity(location)?;
         let resolved = self.resolver.resolve(&location.path)?;
+        // Open the directory first, so that a lack of descriptors cannot leave the rename unsynced.
+        let directory = retry_with_eviction(&self.pool, || resolved.parent().open_for_sync())?;
         let temporary = resolved.with_suffix(".copy.deleted");
         let result = self.replace_with_prefix_copy(writer, &temporary, &resolved, len);
         if result.is_err() {
@@ -571,7 +575,7 @@ impl FileHandle {
         self.mmap_slot.replace(sync::Arc::clone(&extent));
         *writer = Writer { file: Some(copy), extent, append_map: None, is_unshared: true };
         drop(previous);
-        resolved.parent().sync_directory()
+        directory.sync_all().map_err(failed_sync)
     }
 
     /// Copies the first `len` bytes to `temporary`, and renames that to `target`. May close this file. The caller holds
@@ -583,7 +587,7 @@ impl FileHandle {
         target: &Location,
         len: u64,
     ) -> io::Result<(fs::File, FileInfo)> {
-        let copy = copy_prefix(writer.file(), temporary, len)?;
+        let copy = retry_with_eviction(&self.pool, || copy_prefix(writer.file(), temporary, len))?;
         if !platform::CAN_REPLACE_OPEN_FILES {
             writer.file = None;
             *self.file.write() = None;
@@ -804,9 +808,9 @@ impl StorageFile for FileHandle {
         self.next_path_check.store(0, Ordering::Relaxed);
         let deferred_error = self.deferred_sync_error.lock().take();
         if let Some(code) = deferred_error {
-            return Err(io::Error::from_raw_os_error(code));
+            return Err(failed_sync(io::Error::from_raw_os_error(code)));
         }
-        result?;
+        result.map_err(failed_sync)?;
         self.synced_changes.fetch_max(changes, Ordering::AcqRel);
         Ok(())
     }

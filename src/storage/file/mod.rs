@@ -346,7 +346,8 @@ impl Storage for FileStorage {
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         let location = self.resolver.resolve(path)?;
-        retry_with_eviction(&self.pool, || location.sync_directory())
+        let directory = retry_with_eviction(&self.pool, || location.open_for_sync())?;
+        directory.sync_all().map_err(failed_sync)
     }
 
     fn lock(&self, path: &Path, mode: LockMode) -> io::Result<Box<dyn StorageLock>> {
@@ -435,6 +436,20 @@ fn retry_with_eviction<T>(pool: &DescriptorPool, mut open: impl FnMut() -> io::R
             return Err(error);
         }
     }
+}
+
+/// Keeps a sync that has run from passing for one that lacked a descriptor. A file system in user space may fail a sync
+/// with any code.
+fn failed_sync(error: io::Error) -> io::Error {
+    if is_out_of_descriptors(&error) { io::Error::other(error) } else { error }
+}
+
+/// Returns `len` zeros. Unlike `vec!`, this does not abort the process if it lacks the address space.
+fn allocate_buffer(len: usize) -> io::Result<Vec<u8>> {
+    let mut buffer = Vec::new();
+    buffer.try_reserve_exact(len)?;
+    buffer.resize(len, 0);
+    Ok(buffer)
 }
 
 /// Writes the slices consecutively and returns the end position.

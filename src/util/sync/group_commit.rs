@@ -17,6 +17,7 @@
 //!   records are published.
 //! - After a failure, every wait for a target above the synced offset returns that error until [`GroupCommit::reset`].
 //!   A waiter whose target is already synced still succeeds, even if it led the failed sync.
+//! - A sync that lacks a descriptor has not failed in this sense. Only its leader gets the error.
 //! - The synced offset does not advance after a failure, because a successful sync of one file proves nothing about the
 //!   file that failed.
 //! - A truncation or reopen can happen during a sync. Each is a *reset*, and advances the reset count. Targets and sync
@@ -205,7 +206,9 @@ impl GroupCommit {
         let end = match result {
             Ok(end) => end,
             Err(error) => {
-                state.record_failure(&error);
+                if !error.is_shortage() {
+                    state.record_failure(&error);
+                }
                 return Err(error);
             }
         };

@@ -270,6 +270,9 @@ impl QuorumController {
     fn reload(&mut self) -> Result<()> {
         if self.partition().is_poisoned() {
             self.partition().reopen()?;
+        } else {
+            // The quorum takes the loaded entries to be durable, but a shortage may have prevented their sync.
+            self.metadata_log.wait_durable(self.partition().log_end_ticket())?;
         }
         let (raft_log, quorum) = load(&self.metadata_log, &self.feed, self.committed_end, &self.factory)?;
         self.raft_log = raft_log;

@@ -128,9 +128,9 @@ impl Location {
         self.open(OFlags::RDONLY | OFlags::DIRECTORY, 0)
     }
 
-    /// Makes the entries of this directory durable.
-    pub(crate) fn sync_directory(&self) -> io::Result<()> {
-        self.open_read_only()?.sync_all()
+    /// Opens this directory, so that `sync_all` makes its entries durable.
+    pub(crate) fn open_for_sync(&self) -> io::Result<fs::File> {
+        self.open_read_only()
     }
 
     /// Creates a file that does not exist yet. The umask applies to `mode`.

@@ -135,13 +135,13 @@ impl Location {
         Ok(Directory { handle, path })
     }
 
-    /// Makes the entries of this directory durable. That needs the permission to add either kind of entry.
-    pub(crate) fn sync_directory(&self) -> io::Result<()> {
-        let directory = match self.open_any(FILE_ADD_FILE) {
-            Err(error) if has_code(&error, ERROR_ACCESS_DENIED) => self.open_any(FILE_ADD_SUBDIRECTORY)?,
-            result => result?,
-        };
-        directory.sync_all()
+    /// Opens this directory, so that `sync_all` makes its entries durable. That needs the permission to add either kind
+    /// of entry.
+    pub(crate) fn open_for_sync(&self) -> io::Result<fs::File> {
+        match self.open_any(FILE_ADD_FILE) {
+            Err(error) if has_code(&error, ERROR_ACCESS_DENIED) => self.open_any(FILE_ADD_SUBDIRECTORY),
+            result => result,
+        }
     }
 
     /// Creates a file that does not exist yet.
