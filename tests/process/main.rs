@@ -30,5 +30,6 @@ mod mounts;
 mod readme;
 #[cfg(target_os = "linux")]
 mod resource_limits;
+mod shortage;
 mod verify_memory;
 mod working_directory;

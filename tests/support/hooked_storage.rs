@@ -29,6 +29,8 @@ pub enum HookPoint {
     BeforeSync,
     /// After a file is synced successfully.
     AfterSync,
+    /// Before any operation that may need a new descriptor, if files can be closed between their uses.
+    BeforeDescriptorUse,
 }
 
 type Hook = Arc<dyn Fn(&Path) -> io::Result<()> + Send + Sync>;
@@ -118,19 +120,23 @@ impl fmt::Debug for HookedStorage {
 
 impl Storage for HookedStorage {
     fn open(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
+        self.run_hook(HookPoint::BeforeDescriptorUse, path)?;
         Ok(self.wrap_file(path, self.inner.open(path, capacity)?))
     }
 
     fn open_read_only(&self, path: &Path) -> io::Result<Arc<dyn StorageFile>> {
+        self.run_hook(HookPoint::BeforeDescriptorUse, path)?;
         Ok(self.wrap_file(path, self.inner.open_read_only(path)?))
     }
 
     fn open_uncached(&self, path: &Path) -> io::Result<Arc<dyn StorageFile>> {
+        self.run_hook(HookPoint::BeforeDescriptorUse, path)?;
         Ok(self.wrap_file(path, self.inner.open_uncached(path)?))
     }
 
     fn create(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
         self.run_hook(HookPoint::BeforeCreate, path)?;
+        self.run_hook(HookPoint::BeforeDescriptorUse, path)?;
         Ok(self.wrap_file(path, self.inner.create(path, capacity)?))
     }
 
@@ -157,6 +163,7 @@ impl Storage for HookedStorage {
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
+        self.run_hook(HookPoint::BeforeDescriptorUse, path)?;
         self.inner.list(path)
     }
 
@@ -165,22 +172,27 @@ impl Storage for HookedStorage {
     }
 
     fn set_modified(&self, path: &Path, time: Timestamp) -> io::Result<()> {
+        self.run_hook(HookPoint::BeforeDescriptorUse, path)?;
         self.inner.set_modified(path, time)
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        self.run_hook(HookPoint::BeforeDescriptorUse, path)?;
         self.inner.sync_directory(path)
     }
 
     fn lock(&self, path: &Path, mode: LockMode) -> io::Result<Box<dyn StorageLock>> {
+        self.run_hook(HookPoint::BeforeDescriptorUse, path)?;
         self.inner.lock(path, mode)
     }
 
     fn lock_subdirectory(&self, path: &Path) -> io::Result<Option<Box<dyn StorageLock>>> {
+        self.run_hook(HookPoint::BeforeDescriptorUse, path)?;
         self.inner.lock_subdirectory(path)
     }
 
     fn restrict_access(&self, copy: &Path, source: &Path) -> io::Result<()> {
+        self.run_hook(HookPoint::BeforeDescriptorUse, copy)?;
         self.inner.restrict_access(copy, source)
     }
 
@@ -208,10 +220,12 @@ impl fmt::Debug for HookedFile {
 impl StorageFile for HookedFile {
     fn write(&self, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()> {
         self.storage.run_hook(HookPoint::BeforeWrite, &self.path)?;
+        self.storage.run_hook(HookPoint::BeforeDescriptorUse, &self.path)?;
         self.inner.write(position, slices)
     }
 
     fn extend(&self, len: u64) -> io::Result<()> {
+        self.storage.run_hook(HookPoint::BeforeDescriptorUse, &self.path)?;
         self.inner.extend(len)
     }
 
@@ -224,23 +238,28 @@ impl StorageFile for HookedFile {
 
     fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
         self.storage.run_hook(HookPoint::BeforeRead, &self.path)?;
+        self.storage.run_hook(HookPoint::BeforeDescriptorUse, &self.path)?;
         self.inner.read(range)
     }
 
     fn truncate(&self, len: u64) -> io::Result<()> {
+        self.storage.run_hook(HookPoint::BeforeDescriptorUse, &self.path)?;
         self.inner.truncate(len)
     }
 
     fn unshare(&self) -> io::Result<()> {
+        self.storage.run_hook(HookPoint::BeforeDescriptorUse, &self.path)?;
         self.inner.unshare()
     }
 
     fn rename(&self, to: &Path) -> io::Result<()> {
+        self.storage.run_hook(HookPoint::BeforeDescriptorUse, &self.path)?;
         self.inner.rename(to)
     }
 
     fn sync(&self) -> io::Result<()> {
         self.storage.run_hook(HookPoint::BeforeSync, &self.path)?;
+        self.storage.run_hook(HookPoint::BeforeDescriptorUse, &self.path)?;
         self.inner.sync()?;
         self.storage.run_hook(HookPoint::AfterSync, &self.path)
     }

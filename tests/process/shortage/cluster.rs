@@ -1,0 +1,112 @@
+//! Nodes of a cluster that lack descriptors, in virtual time.
+//!
+//! Node 0 is the controller and runs the clients. Nodes 1 to 3 hold the replicas.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use taffrail::storage::Storage;
+use taffrail::{Result, TopicConfig};
+
+use super::workload::{self, ORDER_PARTITIONS, ORDERS, Workload};
+use super::{Call, Shortage, Subject, retry, try_shortages};
+use crate::support::cluster::{TestCluster, active_nodes};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+thread_local! {
+    /// One for each start of a node.
+    static SHORTAGES: RefCell<Vec<Arc<Shortage>>> = const { RefCell::new(Vec::new()) };
+}
+
+fn wrap_storage(storage: Arc<dyn Storage>) -> Arc<dyn Storage> {
+    let shortage = Arc::new(Shortage::new());
+    SHORTAGES.with_borrow_mut(|shortages| shortages.push(Arc::clone(&shortage)));
+    shortage.limit_descriptors(storage)
+}
+
+struct Nodes {
+    workload: Workload,
+    cluster: TestCluster,
+    /// The shortages of the nodes that are tested.
+    shortages: Vec<Arc<Shortage>>,
+}
+
+impl Nodes {
+    fn start(affected: &[usize]) -> Self {
+        let cluster = TestCluster::builder(3)
+            .config(|config| config.offsets_topic_partitions(1).transaction_topic_partitions(1))
+            .wrap_storage(wrap_storage)
+            .start();
+        let all = SHORTAGES.take();
+        let by_node = &all[all.len() - 4..];
+        let shortages = affected.iter().map(|node| Arc::clone(&by_node[*node])).collect();
+        let workload = Workload::start(cluster.log(0), TopicConfig::new().replication_factor(3));
+        Self { workload, cluster, shortages }
+    }
+
+    fn run_background_jobs(&mut self) -> Result<()> {
+        let result = self.workload.update_table();
+        self.cluster.run_for(20 * SECOND);
+        result
+    }
+
+    fn calls() -> Vec<Call<Self>> {
+        let mut calls = workload::calls::<Self>();
+        calls.push(("run the background jobs", Self::run_background_jobs));
+        calls
+    }
+}
+
+impl AsMut<Workload> for Nodes {
+    fn as_mut(&mut self) -> &mut Workload {
+        &mut self.workload
+    }
+}
+
+impl Subject for Nodes {
+    fn begin_shortage(&self, first: u64, length: u64) {
+        for shortage in &self.shortages {
+            shortage.begin(first, length);
+        }
+    }
+
+    fn end_shortage(&self) -> bool {
+        self.shortages.iter().filter(|shortage| shortage.end()).count() > 0
+    }
+
+    fn wait(&mut self, attempt: u32) -> bool {
+        self.cluster.run_for(SECOND);
+        attempt < 40
+    }
+
+    fn check_recovered(&mut self) {
+        let cluster = &self.cluster;
+        cluster.run_until("all replicas are in sync", || {
+            (0..ORDER_PARTITIONS).all(|partition| cluster.isr(ORDERS, partition) == [1, 2, 3])
+        });
+        cluster.run_until("nothing is poisoned", || {
+            (0..4).all(|node| cluster.log(node).stats().unwrap().poisoned_partitions == 0)
+        });
+        assert!(active_nodes(&cluster.log(0)).ends_with(&[1, 2, 3]));
+        let mut losses = cluster.log(0).cluster().unwrap().describe().unwrap().possible_loss;
+        if self.shortages.len() > 1 {
+            // A replica goes offline if it cannot be opened, or is interrupted while it replaces files. If that happens
+            // to all of a partition's replicas, the controller cannot rule out a loss. Mere sends must not cause this.
+            losses.retain(|loss| loss.partition.topic == ORDERS);
+        }
+        assert_eq!(losses, []);
+        retry(self, |this| this.workload.check());
+    }
+}
+
+#[test]
+fn cluster_outlasts_a_shortage_of_descriptors_on_one_node() {
+    try_shortages(&Nodes::calls(), /* stride */ 10, || Nodes::start(&[1]));
+}
+
+#[test]
+fn cluster_outlasts_a_shortage_of_descriptors_on_all_nodes() {
+    try_shortages(&Nodes::calls(), /* stride */ 10, || Nodes::start(&[0, 1, 2, 3]));
+}
