@@ -44,6 +44,52 @@ pub struct ClockReading {
     pub monotonic: MonotonicTime,
 }
 
+/// Measures *running time*, which excludes pauses of the process. Whoever waits for others uses it, so that they are not
+/// blamed for time in which nobody listened to them. A lease that protects a guarantee must use the real clock instead.
+///
+/// The owner steps the clock regularly, and a longer gap counts as only one full step. A pause therefore still costs a
+/// little time, so that repeated pauses cannot postpone a deadline for ever.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SteppedClock {
+    max_step: Duration,
+    last_step: MonotonicTime,
+    elapsed: Duration,
+}
+
+impl SteppedClock {
+    /// Starts a clock whose steps are at most one second.
+    pub(crate) const fn new(now: MonotonicTime) -> Self {
+        Self { max_step: Duration::from_secs(1), last_step: now, elapsed: Duration::ZERO }
+    }
+
+    /// Sets the interval between steps. A step that takes up to twice as long loses no time.
+    pub(crate) const fn with_interval(self, interval: Duration) -> Self {
+        Self { max_step: interval.saturating_mul(2), ..self }
+    }
+
+    /// Adds the time since the last step, up to a full step.
+    pub(crate) fn step(&mut self, now: MonotonicTime) {
+        self.elapsed += now.since(self.last_step).min(self.max_step);
+        self.last_step = self.last_step.max(now);
+    }
+
+    /// Returns the time counted up to the last step.
+    pub(crate) const fn elapsed(&self) -> Duration {
+        self.elapsed
+    }
+
+    /// Returns when to step next.
+    pub(crate) fn next_step(&self) -> MonotonicTime {
+        self.last_step.after(self.max_step / 2)
+    }
+}
+
+impl Default for SteppedClock {
+    fn default() -> Self {
+        Self::new(MonotonicTime::default())
+    }
+}
+
 /// Changes of the wall clock up to this size count as drift, and take effect immediately.
 const MAX_DRIFT_MS: u64 = 10_000;
 /// A change of more than `MAX_DRIFT_MS` is confirmed, and takes effect, once it has lasted for this long.

@@ -274,6 +274,13 @@ impl ClusterConfig {
         self.heartbeat_interval.min(self.session_timeout / 6)
     }
 
+    /// Returns the interval at which a node checks that it is running. A pause counts as at most two intervals, which
+    /// leaves the other nodes most of every timeout.
+    pub(crate) fn pause_check_interval(&self) -> Duration {
+        let shortest_timeout = self.election_timeout.min(self.session_timeout).min(self.max_replica_lag);
+        (shortest_timeout / 5).max(Duration::from_millis(2))
+    }
+
     /// Returns how long a stopping node waits for a step that it can do without.
     pub(crate) const fn stop_timeout(&self) -> Duration {
         self.heartbeat_interval.saturating_mul(4)

@@ -61,7 +61,7 @@ impl TransactionalProducerBuilder {
     /// `transaction.timeout.ms`). Default: 60 s.
     ///
     /// The coordinator aborts a transaction that takes longer, because an open transaction blocks read-committed
-    /// consumers.
+    /// consumers. A pause of the coordinator's process does not count.
     #[doc(alias = "transaction.timeout.ms")]
     pub const fn transaction_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;

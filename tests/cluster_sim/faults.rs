@@ -225,6 +225,7 @@ impl FaultInjector {
                 world.count("pauses");
                 cluster.pause(node);
                 self.repairs.insert(node, (end, Repair::Resume));
+                self.pause_others(world, end);
             }
             Kind::ClockJump => {
                 world.count("clock jumps");
@@ -260,6 +261,20 @@ impl FaultInjector {
                     break_disk(world, rng, &storage, kind);
                     self.repairs.insert(node, (end, Repair::FixDisk));
                 }
+            }
+        }
+    }
+
+    /// Pauses none, some or all of the other healthy nodes until `end`.
+    fn pause_others(&mut self, world: &World, end: MonotonicTime) {
+        let mut rng = Rng::seeded(end.0);
+        let percent = rng.pick(&[0, 0, 50, 100]);
+        for node in world.plan.nodes() {
+            let is_healthy = !self.repairs.contains_key(&node) && !world.cluster.storage(node).is_killed();
+            if is_healthy && rng.below(100) < percent {
+                world.log(format_args!("node {node} is paused too"));
+                world.cluster.pause(node);
+                self.repairs.insert(node, (end, Repair::Resume));
             }
         }
     }

@@ -64,7 +64,7 @@ impl ControllerConnection {
 
     /// Keeps track of the active controller until the future is dropped.
     pub(super) async fn track_controller(self: Arc<Self>) {
-        self.locator.run(&self.executor, &self.router).await;
+        self.locator.run(&self.router).await;
     }
 
     /// Returns the deadline for a request that starts now.

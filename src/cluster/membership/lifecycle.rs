@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use super::connection::{ControllerConnection, check_error_field, invalid_response, is_unavailable};
 use super::publisher::MetadataPublisher;
@@ -99,16 +100,15 @@ impl Lifecycle {
         let config = self.connection.config();
         let executor = self.connection.executor();
         let request = self.registration_request(metadata_log_id, previous_run);
-        let mut duplicate_since = None;
+        let mut waited = Duration::ZERO;
         loop {
             self.connection.locator().until_safe_to_register().await;
-            let sent_at = executor.now();
             match self.send_registration(&request).await {
                 Ok(node_epoch) => return node_epoch.ok_or_else(|| invalid_response("the node epoch is missing")),
                 // If the directory is new or an old copy, the controller may still have a session for the previous
                 // process with this node id. Retry for two session timeouts, so that the old session can expire.
                 Err(error @ Error::Other(OtherError::DuplicateNodeId { .. })) => {
-                    if duplicate_since.is_none() {
+                    if waited.is_zero() {
                         trace::warn(self.env.directory(), || {
                             format!(
                                 "waiting for the session of another process with node id {} to expire",
@@ -116,15 +116,15 @@ impl Lifecycle {
                             )
                         });
                     }
-                    let since = *duplicate_since.get_or_insert(executor.now());
-                    // Use the time of the request rather than of the response, because a pause of this process can
-                    // delay the response until after the old session has expired.
-                    if sent_at.since(since) > self.registration.session_timeout.saturating_mul(2) {
+                    // Count only the backoffs. The rest of the time may be a pause of this process or of the
+                    // controller, in which the old session does not expire.
+                    if waited > self.registration.session_timeout.saturating_mul(2) {
                         return Err(error);
                     }
+                    waited += config.retry_backoff;
                 }
                 // The controller may be restarting, which renews all sessions, so the wait for expiry starts over.
-                Err(error) if is_unavailable(&error) => duplicate_since = None,
+                Err(error) if is_unavailable(&error) => waited = Duration::ZERO,
                 Err(error) => return Err(error),
             }
             executor.sleep(config.retry_backoff).await;

@@ -36,6 +36,7 @@ const OTHER_NODES_PER_ROUND: usize = 3;
 /// This node's knowledge of the quorum.
 pub(super) struct ControllerLocator {
     env: Arc<Environment>,
+    executor: Arc<Executor>,
     config: ClusterConfig,
     feed: Arc<MetadataFeed>,
     /// The id of the metadata log that this node followed when it last ran.
@@ -50,6 +51,7 @@ pub(super) struct ControllerLocator {
 struct LocatorState {
     /// `is_active` is set while the controller is known to respond.
     quorum: QuorumState,
+    /// In running time.
     last_contact: MonotonicTime,
     /// The voters of the latest controller that was known to have all the metadata that this node has seen.
     confirmed_voters: Vec<NodeId>,
@@ -107,6 +109,7 @@ impl QuorumSummary {
 impl ControllerLocator {
     pub(super) fn new(
         env: Arc<Environment>,
+        executor: Arc<Executor>,
         config: ClusterConfig,
         feed: Arc<MetadataFeed>,
         router: &Router,
@@ -115,11 +118,12 @@ impl ControllerLocator {
         let voters = stored.known_voters(&config);
         let state = Mutex::new(LocatorState {
             quorum: quorum_of(voters),
-            last_contact: env.clock().monotonic(),
+            last_contact: executor.running_time(),
             confirmed_voters: voters.to_vec(),
         });
         Self {
             env,
+            executor,
             config,
             feed,
             stored_log_id: stored.log_id,
@@ -199,7 +203,7 @@ impl ControllerLocator {
         if from != quorum.controller {
             quorum.is_active = false;
         }
-        let now = self.env.clock().monotonic();
+        let now = self.executor.running_time();
         self.update(|state| {
             if state.accepts_controller(&quorum, now, self.config.session_timeout) {
                 state.quorum = quorum;
@@ -307,11 +311,11 @@ impl ControllerLocator {
     }
 
     /// Searches for the controller whenever it is not known to be active.
-    pub(super) async fn run(&self, executor: &Executor, router: &Router) {
+    pub(super) async fn run(&self, router: &Router) {
         loop {
             // Search until a controller is active, and then watch it until it is not.
-            race(self.until(&|quorum| quorum.is_active), self.search(executor, router)).await;
-            race(self.until(&|quorum| !quorum.is_active), self.detect_silence(executor, router)).await;
+            race(self.until(&|quorum| quorum.is_active), self.search(router)).await;
+            race(self.until(&|quorum| !quorum.is_active), self.detect_silence(router)).await;
         }
     }
 
@@ -353,11 +357,11 @@ impl ControllerLocator {
     }
 
     /// Marks a controller on another node as unavailable once it has not responded for an election timeout.
-    async fn detect_silence(&self, executor: &Executor, router: &Router) {
+    async fn detect_silence(&self, router: &Router) {
         loop {
             self.fail_if_duplicate(router);
             self.report_metrics();
-            let now = executor.now();
+            let now = self.executor.running_time();
             let controller = self.controller();
             let last_contact = if controller == self.env.node_id() { now } else { self.state.lock().last_contact };
             let deadline = last_contact.after(self.config.election_timeout);
@@ -365,12 +369,13 @@ impl ControllerLocator {
                 self.mark_unavailable(controller);
                 return;
             }
-            executor.sleep_until(deadline).await;
+            self.executor.sleep(deadline.since(now)).await;
         }
     }
 
     /// Asks other nodes for the controller, in rounds of one election timeout, until the future is dropped.
-    async fn search(&self, executor: &Executor, router: &Router) {
+    async fn search(&self, router: &Router) {
+        let executor = &*self.executor;
         let timeout = self.config.election_timeout;
         for round in 0_usize.. {
             self.report_foreign_voters(router);

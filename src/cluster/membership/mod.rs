@@ -161,9 +161,17 @@ impl ClusterMember {
             peer_address: router.transport().advertised_address(),
         };
 
+        executor.discount_pauses(config.pause_check_interval());
         disk.start(executor, config.max_replica_lag);
         let feed = Arc::clone(&voter_storage.feed);
-        let locator = ControllerLocator::new(Arc::clone(env), config.clone(), Arc::clone(&feed), router, &state);
+        let locator = ControllerLocator::new(
+            Arc::clone(env),
+            Arc::clone(executor),
+            config.clone(),
+            Arc::clone(&feed),
+            router,
+            &state,
+        );
         match locator.log_id() {
             Some(log_id) => router.join_cluster(log_id),
             None => router.transport().learn_cluster(&config.id, None),

@@ -19,7 +19,7 @@ use bytes::Bytes;
 
 use super::connection::ControllerConnection;
 use super::voter_storage::{LocalVoter, MAX_QUORUM_MESSAGE_BYTES, VoterStorage};
-use crate::clock::MonotonicTime;
+use crate::clock::{ClockReading, MonotonicTime};
 use crate::cluster::disk_monitor::DiskMonitor;
 use crate::error::{Error, LogDirProblem, OtherError, Result};
 use crate::ids::DirectoryId;
@@ -261,7 +261,8 @@ impl QuorumHost {
                 executor.sleep(RECOVERY_BACKOFF).await;
             } else {
                 let has_input = self.input_queued.until_true(|| !self.inputs.lock().is_empty());
-                executor.timeout_at(controller.deadline().unwrap_or(MonotonicTime(u64::MAX)), has_input).await;
+                let deadline = controller.deadline().unwrap_or(MonotonicTime(u64::MAX));
+                executor.timeout_at(executor.to_clock_time(deadline), has_input).await;
             }
             // The controller moves to the blocking pool for the round, and comes back as the round's result.
             let host = Arc::clone(&self);
@@ -285,7 +286,7 @@ impl QuorumHost {
     async fn hold_off_election<T>(&self, mut round: impl Future<Output = T> + Send + Unpin) -> Option<T> {
         let executor = self.connection.executor();
         let timeout = self.connection.config().election_timeout;
-        let give_up_at = executor.now().after(timeout.saturating_mul(BLOCKED_LEADER_TIMEOUTS));
+        let give_up_at = executor.running_time().after(timeout.saturating_mul(BLOCKED_LEADER_TIMEOUTS));
         loop {
             let repeat_at = executor.now().after(timeout / REPEATS_PER_TIMEOUT);
             if let Some(output) = executor.timeout_at(repeat_at, &mut round).await {
@@ -293,9 +294,9 @@ impl QuorumHost {
             }
             let would_election_help = self.is_replaceable_leader() && !self.disk.is_another_disk_stalling();
             let is_disk_unhealthy = self.disk.has_failed() || self.disk.is_slow();
-            if is_disk_unhealthy || (would_election_help && repeat_at >= give_up_at) {
+            if is_disk_unhealthy || (would_election_help && executor.running_time() >= give_up_at) {
                 // Stop repeating the messages. The other voters notice after one election timeout.
-                return executor.timeout_at(repeat_at.after(timeout), round).await;
+                return executor.timeout_at(executor.now().after(timeout), round).await;
             }
             let messages = self.state.lock().latest_messages.clone();
             for (to, message) in messages {
@@ -347,7 +348,9 @@ impl QuorumHost {
         controller.recover();
         let mut inputs = std::mem::take(&mut *self.inputs.lock());
         self.resign_if_disk_failed(&mut inputs);
-        let outbound = controller.process(self.env.now(), inputs);
+        // The nodes' sessions and the quorum's timers judge other nodes.
+        let now = ClockReading { wall: self.env.clock().wall(), monotonic: self.connection.executor().running_time() };
+        let outbound = controller.process(now, inputs);
         controller.report_snapshot_error(self.env.background_errors());
         // Publish a new epoch before sending a vote in it. Otherwise, this node could still report the old epoch to the
         // old leader's `confirm_leadership` after helping to elect a new leader.

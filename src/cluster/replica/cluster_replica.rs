@@ -13,6 +13,11 @@
 //! - It is *corrupt* if stored batches are unreadable. It keeps replicating while a *repair* copies those batches from
 //!   other replicas.
 //!
+//! # Time
+//!
+//! A replica's timers use the node's [running time](Executor::running_time), so that a leader does not count its own
+//! pause against its followers. Only the confirmations of its leadership use the clock, because leases depend on them.
+//!
 //! # Locking
 //!
 //! One lock guards the role and the replication protocol, and is acquired before the partition's locks. The executor's
@@ -250,7 +255,7 @@ impl ClusterReplica {
         let mut timer = LazyTimer::new(&self.executor);
         poll_fn(|context| {
             if let Some(deadline) = self.poll() {
-                timer.wake_by(deadline, context);
+                timer.wake_by(self.executor.to_clock_time(deadline), context);
             }
             Poll::<()>::Pending
         })
@@ -268,7 +273,7 @@ impl ClusterReplica {
     fn poll(&self) -> Option<MonotonicTime> {
         let mut guard = self.state.lock();
         let state = &mut *guard;
-        let now = self.executor.now();
+        let now = self.executor.running_time();
         self.fail_if_poisoned(state, now);
         self.request_repair(state);
         self.handle_failed_writes(state, now);
@@ -285,7 +290,7 @@ impl ClusterReplica {
         state.notified = offsets;
         drop(guard);
         if has_changed || waiters_must_fail {
-            self.io.record_high_watermark(offsets.high_watermark, now);
+            self.io.record_high_watermark(offsets.high_watermark, self.executor.now());
             self.changed.notify();
         }
 
@@ -366,7 +371,7 @@ impl ClusterReplica {
         if assignment.is_offline && !assignment.is_leader() && !matches!(state.role, Role::Failed) {
             self.controller.failures.push(self.id);
         }
-        state.assign(assignment, self.executor.now());
+        state.assign(assignment, self.executor.running_time());
     }
 
     /// Becomes or remains the leader. The write gate must be closed.
@@ -485,7 +490,12 @@ impl ClusterReplica {
         if let Err(error) = self.partition.recover() {
             if error.is_not_found() {
                 let mut state = self.state.lock();
-                state.log.writes.on_failure(self.partition.path(), /* bytes */ 0, &error, self.executor.now());
+                state.log.writes.on_failure(
+                    self.partition.path(),
+                    /* bytes */ 0,
+                    &error,
+                    self.executor.running_time(),
+                );
                 drop(state);
                 // Another report causes new metadata, with which the node replaces this replica.
                 self.controller.failures.push(self.id);
@@ -553,7 +563,7 @@ impl ClusterReplica {
     pub(crate) fn probe_writes(&self) {
         let Some(bytes) = self.state.lock().log.writes.probe_bytes() else { return };
         let result = self.partition.probe_write(bytes);
-        self.state.lock().log.writes.finish_probe(self.partition.path(), &result, self.executor.now());
+        self.state.lock().log.writes.finish_probe(self.partition.path(), &result, self.executor.running_time());
         self.wake();
     }
 
@@ -613,7 +623,7 @@ impl ClusterReplica {
         }
         let last_scrub = *self.last_scrub.lock();
         if let Some(result) = last_scrub
-            && self.executor.now() < result.valid_until
+            && self.executor.running_time() < result.valid_until
         {
             return Ok(result.is_readable);
         }
@@ -636,7 +646,7 @@ impl ClusterReplica {
                 None => return Err(busy()),
             }
         };
-        let valid_until = self.executor.now().after(VALID_FOR);
+        let valid_until = self.executor.running_time().after(VALID_FOR);
         *self.last_scrub.lock() = Some(ScrubResult { is_readable, valid_until });
         Ok(is_readable && !partition.needs_repair())
     }
@@ -680,7 +690,7 @@ impl ClusterReplica {
         // the update or the fetch.
         match &mut state.role {
             Role::Leader(leader) => self.partition.update_high_watermark(leader.high_watermark()),
-            Role::Follower(follower) => follower.retry_after_pause(self.id, self.executor.now()),
+            Role::Follower(follower) => follower.retry_after_pause(self.id, self.executor.running_time()),
             Role::Inactive | Role::Failed => {}
         }
         self.wake();
@@ -718,7 +728,7 @@ impl ClusterReplica {
         let rate = reassignment.throttle.or(default_rate)?;
         let is_throttled = reassignment.added.contains_key(&follower)
             && !assignment.state.isr.contains(&follower)
-            && !state.log.replication.waits_for(follower, self.executor.now());
+            && !state.log.replication.waits_for(follower, self.executor.running_time());
         if is_throttled { Some(rate) } else { None }
     }
 
@@ -734,7 +744,7 @@ impl ClusterReplica {
     pub(crate) fn on_isr_outcome(&self, change: &IsrChange, outcome: IsrOutcome) {
         let mut state = self.state.lock();
         if matches!(state.role, Role::Leader(_)) {
-            state.log.replication.on_isr_outcome(change, outcome, self.executor.now());
+            state.log.replication.on_isr_outcome(change, outcome, self.executor.running_time());
             self.wake();
         }
     }
@@ -744,7 +754,7 @@ impl ClusterReplica {
         self.forget(session.follower);
         self.with_leader(Some(fetch.leader_epoch), |leader, log| {
             self.wake();
-            leader.on_fetch(log, session, fetch, self.executor.now())
+            leader.on_fetch(log, session, fetch, self.executor.running_time())
         })
     }
 
@@ -782,7 +792,7 @@ impl ClusterReplica {
             && self.partition.poll_committed(ticket).is_none()
         {
             let batch = CachedBatch::new(&header, batch, reservation);
-            leader.tail.push(batch, leader.high_watermark(), self.executor.now());
+            leader.tail.push(batch, leader.high_watermark(), self.executor.running_time());
             self.wake();
         }
     }
@@ -836,7 +846,7 @@ impl ClusterReplica {
     pub(crate) fn next_fetch(self: &Arc<Self>, fetcher: &Arc<WorkQueue>) -> FetchStep {
         let next = self.with_follower(|follower, log| {
             follower.start_deletion(log, || self.io.deletions.submit(self.job(Self::advance_log_start)));
-            follower.next_fetch(log, fetcher, self.executor.now())
+            follower.next_fetch(log, fetcher, self.executor.running_time())
         });
         match next {
             Some(FetchPlan::Fetch(fetch)) => FetchStep::Fetch(fetch),
@@ -853,7 +863,7 @@ impl ClusterReplica {
         fetch: &PartitionFetch,
         response: Result<PartitionResponse>,
     ) -> Option<Job<()>> {
-        let now = self.executor.now();
+        let now = self.executor.running_time();
         let NeedsWorker =
             self.with_follower(|follower, log| follower.on_response(log, fetch, response, now)).flatten()?;
         Some(self.io.writes.submit(self.job(Self::write_queued_change)))
@@ -880,7 +890,7 @@ impl ClusterReplica {
         let _snapshot = write.before.clone();
         let state = &mut *self.state.lock();
         match &mut state.role {
-            Role::Follower(follower) => follower.end_write(&mut state.log, write, result, self.executor.now()),
+            Role::Follower(follower) => follower.end_write(&mut state.log, write, result, self.executor.running_time()),
             // The replica has failed meanwhile.
             _ => state.log.last_truncation = write.log.last_truncation,
         }
@@ -890,7 +900,7 @@ impl ClusterReplica {
     fn advance_log_start(&self) {
         let Some(target) = self.with_follower(|follower, log| follower.deletion_target(log)) else { return };
         let result = self.partition.follow_log_start_offset(target);
-        self.with_follower(|follower, log| follower.end_deletion(log, target, result, self.executor.now()));
+        self.with_follower(|follower, log| follower.end_deletion(log, target, result, self.executor.running_time()));
         self.wake();
     }
 
@@ -966,7 +976,12 @@ impl ClusterReplica {
             Err(error) => {
                 if matches!(error, Error::Io { .. }) {
                     let mut state = self.state.lock();
-                    state.log.writes.on_failure(self.partition.path(), /* bytes */ 0, &error, self.executor.now());
+                    state.log.writes.on_failure(
+                        self.partition.path(),
+                        /* bytes */ 0,
+                        &error,
+                        self.executor.running_time(),
+                    );
                     self.wake();
                 }
                 Err(error)
@@ -1116,7 +1131,7 @@ impl ReplicaRole for ClusterReplica {
         if let Role::Follower(follower) = &state.role
             && self.partition.is_writable()
             && !self.partition.needs_repair()
-            && !follower.is_stalled(self.executor.now())
+            && !follower.is_stalled(self.executor.running_time())
         {
             return Ok(());
         }

@@ -48,6 +48,7 @@ pub use log_view::LogView;
 ///   therefore not necessarily failed. The same fetch can also arrive more than once.
 /// - Each [`IsrChange`] is sent at most once and gets one [`IsrOutcome`], unless the leader epoch changes first. The
 ///   outcome may arrive after newer metadata.
+/// - `now` and deadlines exclude most of any pause of this node's process, so they are unsuitable for leases.
 ///
 /// # Rules for implementations
 ///

@@ -33,7 +33,7 @@ use crossbeam_channel::{Receiver, SendError, Sender, unbounded};
 
 use super::completion::Completion;
 use super::next_deadline::NextDeadline;
-use crate::clock::{Clock, MonotonicTime};
+use crate::clock::{Clock, MonotonicTime, SteppedClock};
 use crate::util::collections::SortedMap;
 use crate::util::sync::{Mutex, Notify, disk_waits};
 
@@ -51,6 +51,7 @@ type PanicHandler = Box<dyn Fn(Box<dyn Any + Send>) + Send + Sync>;
 /// A set of tasks and their timers.
 pub(crate) struct Executor {
     clock: Arc<dyn Clock>,
+    running_clock: Mutex<SteppedClock>,
     queue: Arc<RunQueue>,
     /// The queue of the control tasks. It is unset without background threads, and control tasks then use `queue`.
     control_queue: OnceLock<Arc<RunQueue>>,
@@ -78,6 +79,7 @@ impl Executor {
     pub(crate) fn new(clock: Arc<dyn Clock>, wake_driver: impl Fn() + Send + Sync + 'static) -> Arc<Self> {
         Arc::new(Self {
             clock,
+            running_clock: Mutex::new(SteppedClock::default().with_interval(Duration::MAX)),
             queue: Arc::new(RunQueue { state: Mutex::default(), wake_driver: Arc::new(wake_driver) }),
             control_queue: OnceLock::new(),
             tasks: Mutex::default(),
@@ -116,6 +118,45 @@ impl Executor {
 
     pub(crate) fn now(&self) -> MonotonicTime {
         self.clock.monotonic()
+    }
+
+    /// Returns the node's [running time](SteppedClock), by which it judges other nodes. It falls behind [`Self::now`]
+    /// with every pause after [`Self::discount_pauses`], so the two must not be compared.
+    pub(crate) fn running_time(&self) -> MonotonicTime {
+        let now = self.now();
+        let mut clock = self.running_clock.lock();
+        clock.step(now);
+        MonotonicTime::default().after(clock.elapsed())
+    }
+
+    /// Returns how far the running time is behind the clock.
+    pub(crate) fn paused_time(&self) -> Duration {
+        let mut clock = self.running_clock.lock();
+        let now = self.now();
+        clock.step(now);
+        now.since(MonotonicTime::default()).saturating_sub(clock.elapsed())
+    }
+
+    /// Returns the time at which the running time reaches `deadline`, unless there is another pause.
+    pub(crate) fn to_clock_time(&self, deadline: MonotonicTime) -> MonotonicTime {
+        let remaining = deadline.since(self.running_time());
+        self.now().after(remaining)
+    }
+
+    /// Steps the running time at every `interval` from now on, so that a longer gap shows a pause.
+    pub(crate) fn discount_pauses(self: &Arc<Self>, interval: Duration) {
+        let mut clock = self.running_clock.lock();
+        clock.step(self.now());
+        *clock = clock.with_interval(interval);
+        drop(clock);
+        let executor = Arc::clone(self);
+        let keep_stepping = async move {
+            loop {
+                executor.running_clock.lock().step(executor.now());
+                executor.sleep(interval).await;
+            }
+        };
+        self.spawn_control(keep_stepping).detach();
     }
 
     /// Queues `future` as a new task. A task that has not finished at shutdown is dropped and never has a result.

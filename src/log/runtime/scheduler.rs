@@ -65,6 +65,8 @@ const STANDBY_NETWORK_WAIT: Duration = Duration::from_millis(2);
 /// The longest that a blocking call waits for a frame if there is no network thread. The limit is short because raising
 /// the caller's `Signal` does not interrupt this wait.
 const CALLER_NETWORK_WAIT: Duration = Duration::from_millis(20);
+/// The interval at which a standalone log checks that it is running.
+const STANDALONE_PAUSE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Bounds the duration of [`Scheduler::tick`] under continuous traffic.
 const MAX_FRAMES_PER_TICK: usize = 1024;
 /// The timer thread's pause between runs while it is busy. The thread counts as awake during the pause, so producers
@@ -200,6 +202,10 @@ impl Scheduler {
                 clock.add_node(Arc::<Self>::downgrade(self));
             }
             return Ok(());
+        }
+        // A node of a cluster has its own interval. Whoever advances a manual clock wants transactions to time out.
+        if self.env.cluster().is_none() && self.env.clock().as_manual().is_none() {
+            self.executor.discount_pauses(STANDALONE_PAUSE_CHECK_INTERVAL);
         }
         let result = self.start_threads(tasks);
         if result.is_err() {

@@ -156,6 +156,7 @@ impl TransactionCoordinator {
         if epoch.is_some_and(|epoch| epoch != driver.coordinator_epoch()) {
             return Err(driver.unavailable_error());
         }
+        self.exclude_pauses(&mut context);
         Ok(context.submit(self.env.now(), id, command))
     }
 
@@ -205,7 +206,17 @@ impl TransactionCoordinator {
     /// the context's next deadline to the scheduler.
     pub(crate) fn advance(self: &Arc<Self>, context: &Mutex<TransactionContext>) {
         let send_markers = |id: &str, marker, partitions| self.mode.send_markers(self, id, marker, partitions);
-        context.lock().advance(self.env.now(), &send_markers);
+        let mut context = context.lock();
+        // Read the clock first, so that `now` includes no pause that the deadlines lack.
+        let now = self.env.now();
+        self.exclude_pauses(&mut context);
+        context.advance(now, &send_markers);
+    }
+
+    fn exclude_pauses(&self, context: &mut TransactionContext) {
+        if let Some(shard) = context.inner.driver.shard_mut() {
+            shard.exclude_pauses(self.executor.paused_time());
+        }
     }
 }
 

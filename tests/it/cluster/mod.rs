@@ -17,6 +17,7 @@ mod lag;
 mod large_topics;
 mod leader_balance;
 mod network;
+mod pauses;
 mod pins;
 mod producer;
 mod reassignment;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use super::settings::{MIN_CONNECTION_TIMEOUT, Settings};
 use super::socket::Socket;
-use crate::clock::{Clock, MonotonicTime, SystemClock};
+use crate::clock::{Clock, MonotonicTime, SteppedClock, SystemClock};
 use crate::cluster::transport::{Frame, MAX_FRAME_BYTES};
 use crate::types::NodeId;
 
@@ -32,8 +32,8 @@ pub(super) struct Connection {
     tls: Option<super::tls::TlsStream>,
     phase: Phase,
     timeout: Duration,
-    /// The connection fails at this time. Receiving bytes postpones the deadline, except during the handshake.
-    deadline: MonotonicTime,
+    /// The connection fails when this reaches `timeout`. Receiving bytes restarts it, except during the handshake.
+    silence: SteppedClock,
     keep_alive_interval: Duration,
     next_keep_alive: MonotonicTime,
 }
@@ -69,7 +69,7 @@ impl Connection {
             socket,
             phase: Phase::Handshake,
             timeout,
-            deadline: now,
+            silence: SteppedClock::new(now),
             keep_alive_interval: timeout,
             next_keep_alive: now,
         };
@@ -127,15 +127,15 @@ impl Connection {
 
     fn enter_phase(&mut self, phase: Phase, peer_timeout: Duration) -> io::Result<()> {
         self.phase = phase;
-        self.extend_deadline();
         let shorter_timeout = self.timeout.min(peer_timeout).max(MIN_CONNECTION_TIMEOUT);
         self.keep_alive_interval = shorter_timeout / KEEP_ALIVES_PER_TIMEOUT;
+        self.extend_deadline();
         self.socket.set_read_timeout(Some(self.keep_alive_interval))?;
         self.socket.set_write_timeout(Some(self.keep_alive_interval))
     }
 
     fn extend_deadline(&mut self) {
-        self.deadline = SystemClock.monotonic().after(self.timeout);
+        self.silence = SteppedClock::new(SystemClock.monotonic()).with_interval(self.keep_alive_interval);
     }
 
     /// Repeats `operation` until it finishes or the deadline passes.
@@ -146,7 +146,8 @@ impl Connection {
                 self.next_keep_alive = now.after(self.keep_alive_interval);
                 self.exchange_keep_alive()?;
             }
-            if now >= self.deadline {
+            self.silence.step(now);
+            if self.silence.elapsed() >= self.timeout {
                 let problem = match self.phase {
                     Phase::Handshake => "the handshake did not finish within",
                     Phase::Sending | Phase::Receiving => "the peer was silent for",

@@ -10,7 +10,7 @@ use super::duplicates::DuplicateDetector;
 use super::handshake::{self, Rejection, RejectionKind, Response};
 use super::priority::Priority;
 use super::settings::{Settings, with_context};
-use crate::clock::{Clock, MonotonicTime, SystemClock};
+use crate::clock::{Clock, MonotonicTime, SteppedClock, SystemClock};
 use crate::cluster::transport::queue::FrameQueue;
 use crate::cluster::transport::{ClusterIdentity, Frame};
 use crate::types::NodeId;
@@ -47,8 +47,8 @@ struct State {
     socket: Option<Arc<TcpStream>>,
     /// The reason why the link is not connected, or `None` while it is.
     error: Option<String>,
-    /// The time since which the peer has rejected every attempt in favour of another process.
-    duplicate_since: Option<MonotonicTime>,
+    /// The time since which the peer has rejected every attempt in favour of another process, and the running time since.
+    duplicate_since: Option<(MonotonicTime, SteppedClock)>,
     /// Why the latest attempt to open a socket failed, if it did.
     connect_error: Option<io::ErrorKind>,
     /// The number of writes that remain of [`Link::check_connection`].
@@ -246,8 +246,12 @@ impl Shared {
         };
         match (kind, self.priority) {
             (RejectionKind::Duplicate, _) => {
-                let since = *self.state.lock().duplicate_since.get_or_insert(SystemClock.monotonic());
-                self.duplicates.record_rejections(since, sent_at, peer_timeout);
+                let now = SystemClock.monotonic();
+                let new_clock = SteppedClock::new(now).with_interval(self.settings.max_backoff);
+                let mut state = self.state.lock();
+                let (since, clock) = state.duplicate_since.get_or_insert((now, new_clock));
+                clock.step(sent_at);
+                self.duplicates.record_rejections(*since, since.after(clock.elapsed()), peer_timeout);
             }
             (RejectionKind::Foreign, Priority::Control) => {
                 // The peer belongs to another cluster. Its answers to these frames tell this node's router so.

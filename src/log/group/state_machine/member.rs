@@ -37,8 +37,7 @@ use super::protocol::{
     Epoch, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, Incarnation, MemberDetails, MemberIdentity,
     MemberReport, Subscription,
 };
-use super::stepped_clock::SteppedClock;
-use crate::clock::MonotonicTime;
+use crate::clock::{MonotonicTime, SteppedClock};
 use crate::error::{Error, MembershipProblem, OtherError, Result};
 use crate::types::TopicId;
 use crate::util::random::Random;

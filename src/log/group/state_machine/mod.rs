@@ -93,7 +93,6 @@ mod protocol;
 mod reconcile;
 mod staged_group;
 mod state;
-mod stepped_clock;
 mod sweep;
 mod topics;
 mod validation;

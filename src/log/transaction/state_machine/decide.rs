@@ -383,6 +383,18 @@ impl TransactionCoordinatorShard {
         expired.map(|(id, _)| id.clone()).take(MAX_EXPIRED_PER_BATCH).collect()
     }
 
+    /// Postpones the timeouts by the node's pauses since the previous call, in which no producer could end its
+    /// transaction. `paused_time` is the total length of all pauses.
+    pub(crate) fn exclude_pauses(&mut self, paused_time: Duration) {
+        let pause = paused_time.saturating_sub(self.paused_time.unwrap_or(paused_time));
+        self.paused_time = Some(paused_time);
+        if !pause.is_zero() {
+            for deadline in self.deadlines.values_mut() {
+                *deadline = deadline.after(pause);
+            }
+        }
+    }
+
     /// Rebuilds the deadlines after loading. Elapsed wall-clock time is deducted from each timeout. A transaction whose
     /// start time is in the future gets its full timeout.
     pub(super) fn restore_deadlines(&mut self, now: ClockReading) {

@@ -98,6 +98,8 @@ pub(crate) struct TransactionCoordinatorShard {
     prepared: SortedMap<String, Offset>,
     /// The time at which each ongoing transaction times out.
     pub(super) deadlines: SortedMap<String, MonotonicTime>,
+    /// The total length of the node's pauses when `deadlines` were last corrected, or `None` if they never were.
+    pub(super) paused_time: Option<Duration>,
     /// The time of the next scan for expired ids.
     pub(super) next_expiry: MonotonicTime,
     /// Detects jumps of the wall clock, so that they do not make ids expire early.
