@@ -13,6 +13,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use crate::clock::{Clock, MonotonicTime};
+use crate::error::Result;
 use crate::partition::journal::Journal;
 use crate::partition::{FlushListener, Partition, WeakPartition};
 use crate::util::collections::SortedMap;
@@ -75,12 +76,11 @@ impl FlushQueue {
             // Clear the flag first, so that a reader can request the records that this round misses.
             flusher.is_in_next_round.swap(false, Ordering::AcqRel);
             if let Some(partition) = flusher.partition() {
-                targets.push((partition.log_end_ticket(), partition));
+                targets.push((flusher, partition.log_end_ticket(), partition));
             }
         }
-        for (ticket, partition) in &targets {
-            // A failed sync poisons the partition or is retried at the flush deadline.
-            let _ = partition.wait_durable(*ticket);
+        for (flusher, ticket, partition) in &targets {
+            flusher.sync_or_defer(&|| partition.wait_durable(*ticket));
         }
     }
 
@@ -286,9 +286,19 @@ pub(crate) struct PartitionFlusher {
     is_queued: AtomicBool,
     is_requested: AtomicBool,
     is_in_next_round: AtomicBool,
+    sync_state: Mutex<SyncState>,
     next_round: Arc<Mutex<Round>>,
     /// Weak, because the messages in the channel own their flushers.
     channel: Weak<FlushChannel>,
+}
+
+/// Whether a flush thread is syncing a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SyncState {
+    Idle,
+    Running,
+    /// Another sync must follow the running one.
+    RunningWithDeferred,
 }
 
 impl PartitionFlusher {
@@ -299,6 +309,7 @@ impl PartitionFlusher {
             is_queued: AtomicBool::new(false),
             is_requested: AtomicBool::new(false),
             is_in_next_round: AtomicBool::new(false),
+            sync_state: Mutex::new(SyncState::Idle),
             next_round: Arc::clone(&queue.next_round),
             channel: Arc::downgrade(&queue.channel),
         })
@@ -322,8 +333,25 @@ impl PartitionFlusher {
         // Clear the flag first, so that a request for records that this sync misses is queued again.
         self.is_requested.swap(false, Ordering::AcqRel);
         if let Some(partition) = self.partition() {
-            // A failed sync poisons the partition or is retried at the flush deadline.
-            let _ = partition.sync();
+            self.sync_or_defer(&|| partition.sync());
+        }
+    }
+
+    /// Calls `sync`, unless the other flush thread is syncing the partition. That thread then requests another sync
+    /// when it is done. Otherwise, one sync that hangs would block both threads.
+    fn sync_or_defer(&self, sync: &dyn Fn() -> Result<()>) {
+        let mut state = self.sync_state.lock();
+        if *state != SyncState::Idle {
+            *state = SyncState::RunningWithDeferred;
+            return;
+        }
+        *state = SyncState::Running;
+        drop(state);
+        // A failed sync poisons the partition or is retried at the flush deadline.
+        let _ = sync();
+        let previous = std::mem::replace(&mut *self.sync_state.lock(), SyncState::Idle);
+        if previous == SyncState::RunningWithDeferred {
+            self.on_flush_requested();
         }
     }
 
@@ -332,8 +360,7 @@ impl PartitionFlusher {
     fn run(&self, now: MonotonicTime) -> Option<MonotonicTime> {
         let partition = self.partition()?;
         if partition.flush_deadline().is_some_and(|deadline| deadline <= now) {
-            // A failed sync poisons the partition, which logs the error and returns it to later callers.
-            let _ = partition.sync();
+            self.sync_or_defer(&|| partition.sync());
         }
         // Clear the flag before reading the deadline, so that a concurrent append queues the partition again.
         self.is_queued.swap(false, Ordering::AcqRel);

@@ -8,6 +8,7 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use taffrail::config::Durability;
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::LogTestExt as _;
 use taffrail::{
@@ -243,6 +244,26 @@ fn blocked_reads_on_every_thread_for_old_records_delay_no_slow_write() {
         write(&producer, "live");
         write(&producer, "live");
     });
+}
+
+#[test]
+fn blocked_sync_of_one_partition_delays_no_sync_of_another() {
+    let cluster = Cluster::start();
+    let log = &cluster.logs[CLIENT];
+    let synced = TopicConfig::new().durability(Durability::Sync);
+    log.create_topic("stuck", synced.clone()).unwrap();
+    log.create_topic("synced", synced.partitions(PARTITIONS)).unwrap();
+    let producers = [CLIENT; 3].map(|node| cluster.producer(node));
+    producers[0].send("stuck", Record::new("a")).unwrap().wait().unwrap();
+    let leader = log.partition_states("stuck").unwrap()[0].leader.unwrap().0 as usize;
+    let replica = cluster.logs[leader].raw_partition("stuck", 0).unwrap();
+    let blockade = cluster.block_topic("stuck", &[leader], HookPoint::BeforeSync);
+    // Each append requests another sync.
+    for (end, producer) in (2..).zip(&producers) {
+        producer.send("stuck", Record::new("a")).unwrap();
+        wait_until(|| replica.log_end_offset() == Offset(end) && blockade.blocked.load(Ordering::SeqCst) > 0);
+    }
+    blockade.outlast(1, || write(&cluster.producer(CLIENT), "synced"));
 }
 
 #[test]
