@@ -123,8 +123,8 @@ impl ClusterConfig {
         self
     }
 
-    /// Sets how long a follower may lag behind this node before it is removed from the ISR. If a file operation of this
-    /// node blocks for two thirds of this time, the node asks to be fenced.
+    /// Sets how long a follower may lag behind this node before it is removed from the ISR. If the disk of this node
+    /// blocks for two thirds of this time, the node asks to be fenced.
     /// Default: 30 s. Kafka: `replica.lag.time.max.ms`.
     #[doc(alias = "replica.lag.time.max.ms")]
     pub const fn max_replica_lag(mut self, duration: Duration) -> Self {

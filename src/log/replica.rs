@@ -80,7 +80,8 @@ impl Replica {
         }
     }
 
-    /// Fails unless this replica is the leader and its ISR is large enough to commit records.
+    /// Fails unless this replica is the leader and its ISR is large enough to commit records. A leader that is cut
+    /// from its peers fails too.
     #[inline]
     pub(crate) fn check_min_isr(&self) -> Result<()> {
         match self.role() {

@@ -1,6 +1,6 @@
 //! Methods that only this repository's tests and benchmarks need. Not part of the public API.
 //!
-//! Each method of a trait calls the private inherent method of the same name.
+//! Most methods of a trait call the private inherent method of the same name.
 
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use crate::config::ClusterConfig;
 use crate::error::Result;
 use crate::log::handle::Log;
 use crate::partition::{CompactionReport, CompactionStatus, MaintenanceReport, Partition};
+use crate::storage::Storage;
 use crate::types::NodeId;
 
 /// Lets a test put the partitions of a [`Log`] into states that its clients cannot produce.
@@ -19,11 +20,18 @@ pub trait LogTestExt {
     /// Appending to it or truncating it bypasses the log's coordinators, and can break the log's guarantees.
     /// [`Partition::close`] and [`Partition::set_config`] fail.
     fn raw_partition(&self, topic: &str, partition: u32) -> Result<Partition>;
+
+    /// Returns the storage as the log's own components see it.
+    fn raw_storage(&self) -> &dyn Storage;
 }
 
 impl LogTestExt for Log {
     fn raw_partition(&self, topic: &str, partition: u32) -> Result<Partition> {
         Self::raw_partition(self, topic, partition)
+    }
+
+    fn raw_storage(&self) -> &dyn Storage {
+        self.node().env().storage()
     }
 }
 

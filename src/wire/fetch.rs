@@ -231,6 +231,7 @@ impl PartitionReader {
     fn read(&mut self, topic: &Topic, query: &FetchPartition) -> Result<PartitionRead> {
         let replica = topic.replica(query.partition)?;
         replica.check_leader(query.current_leader_epoch)?;
+        replica.check_serves_kafka_clients()?;
         let offset = Offset::from_i64(query.fetch_offset).ok_or(codes::OFFSET_OUT_OF_RANGE)?;
         let partition = replica.partition();
         if self.remaining_bytes == 0 {

@@ -7,9 +7,11 @@ use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use super::{codes, topics};
 use crate::cluster::membership::ClusterMember;
+use crate::cluster::replica::ClusterReplica;
 use crate::error::{Error, OtherError, Result};
 use crate::log::manager::local_topics::{Route, Topic};
 use crate::log::metadata::state_machine::{check_allowed_topic_name, is_internal};
+use crate::log::replica::Replica;
 use crate::protocol::{
     DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse, FindCoordinatorRequest,
     FindCoordinatorResponse, FoundCoordinator, MetadataRequest, MetadataRequestTopic, MetadataResponse,
@@ -156,7 +158,7 @@ fn describe_topic(
     brokers: &[DescribeClusterBroker],
     includes_operations: bool,
 ) -> MetadataResponseTopic {
-    let partitions = (0..).zip(&topic.routes).map(|(index, route)| describe_partition(index, route, brokers));
+    let partitions = (0..).zip(&topic.routes).map(|(index, route)| describe_partition(context, index, route, brokers));
     MetadataResponseTopic {
         error: None,
         name: Some(topic.name.to_string()),
@@ -171,14 +173,31 @@ fn to_metadata_broker(broker: DescribeClusterBroker) -> MetadataResponseBroker {
     MetadataResponseBroker { node_id: broker.broker_id, host: broker.host, port: broker.port, rack: broker.rack }
 }
 
+/// Returns the node to which the clients of a partition should go.
+///
+/// A stranded leader names a random replica that may have replaced it. Naming none would not help: a client without
+/// another connection keeps asking this node. If the guess is wrong, the client has a second node to ask.
+fn leader_for_clients(context: &RequestContext, route: &Route) -> Option<NodeId> {
+    let replica = route.replica.as_deref().and_then(Replica::cluster);
+    if !replica.is_some_and(ClusterReplica::is_stranded) {
+        return route.state.leader;
+    }
+    let env = context.node().env();
+    let mut successors = route.state.isr.clone();
+    successors.extend(&route.state.eligible_leaders);
+    successors.retain(|node| *node != env.node_id());
+    successors.into_iter().max_by_key(|_| env.next_seed())
+}
+
 fn describe_partition(
+    context: &RequestContext,
     partition_index: u32,
     route: &Route,
     brokers: &[DescribeClusterBroker],
 ) -> MetadataResponsePartition {
     let is_reachable = |node: &NodeId| brokers.iter().any(|broker| broker.broker_id == *node);
     let state = &route.state;
-    let leader_id = state.leader.filter(is_reachable);
+    let leader_id = leader_for_clients(context, route).filter(is_reachable);
     let error = if leader_id.is_some() { None } else { Some(codes::LEADER_NOT_AVAILABLE) };
     let leader_epoch = match &route.replica {
         // Without a cluster, the current leader epoch is in the partition and not in the metadata. Report that epoch,
@@ -262,7 +281,7 @@ async fn coordinator_of<'a>(
     };
     let (topic, index) = partition.map_err(|_| codes::COORDINATOR_NOT_AVAILABLE)?;
     let route = topic.route(index).map_err(|_| codes::COORDINATOR_NOT_AVAILABLE)?;
-    let leader = route.state.leader.ok_or(codes::COORDINATOR_NOT_AVAILABLE)?;
+    let leader = leader_for_clients(context, route).ok_or(codes::COORDINATOR_NOT_AVAILABLE)?;
     brokers.iter().find(|broker| broker.broker_id == leader).ok_or(codes::COORDINATOR_NOT_AVAILABLE)
 }
 

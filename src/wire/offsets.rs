@@ -156,6 +156,7 @@ async fn find_local(
     };
     query.read(context.node().reads().topics(), |leader| {
         source.check_available(leader)?;
+        leader.check_serves_kafka_clients()?;
         find_offset(leader.partition(), query.spec, isolation)
     })
 }

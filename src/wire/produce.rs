@@ -233,6 +233,7 @@ fn check_batch<'a>(
 ) -> Result<(&'a Target, &'a Arc<Replica>)> {
     let target = target.as_ref().map_err(Clone::clone)?;
     let replica = target.topic.replica(key.index)?;
+    replica.check_serves_kafka_clients()?;
     check_order(context, key, replica, batch)?;
     Ok((target, replica))
 }

@@ -87,9 +87,12 @@ impl Server {
     ///
     /// Connections then end with [`Disconnect::DiskStalled`], except for those whose threads are blocked on the disk.
     /// Shut down their sockets from another thread, so that the clients move to the new leaders without a timeout.
+    ///
+    /// This is also `true` for about 1.5 s after a single partition was found to hang, although new connections are
+    /// accepted. Clients that reconnect get an error for that partition, and are served for the others.
     #[must_use]
     pub fn is_stalled(&self) -> bool {
-        ClusterMember::of(self.node.controller()).is_some_and(|member| member.is_stalled())
+        ClusterMember::of(self.node.controller()).is_some_and(|member| member.has_blocked_clients())
     }
 
     fn session(&self, host: String) -> Session {

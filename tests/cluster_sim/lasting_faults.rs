@@ -9,11 +9,9 @@ use std::time::Duration;
 
 use taffrail::clock::MonotonicTime;
 use taffrail::storage::Storage;
-use taffrail::testkit::LogTestExt as _;
 use taffrail::types::IsolationLevel::ReadUncommitted;
 use taffrail::{Error, Offset};
 
-use crate::committed_log::local_log_start;
 use crate::model::{Damage, Process};
 use crate::plan::{EVENTS, LastingFault, LastingFaultKind, PartitionId, Plan, USER_PARTITIONS, millis};
 use crate::protection;
@@ -47,9 +45,7 @@ pub(crate) fn plan(seed: u64) -> Plan {
     let base = Plan::new(seed);
     let mut rng = Rng::seeded(base.seed);
     let (kind, _) = KINDS[seed as usize % KINDS.len()];
-    // A blocked read needs a node that has a replica.
-    let data_node_count = if kind == LastingFaultKind::Blocked { 3 } else { base.data_node_count };
-    let client_only_node = base.client_only_node.map(|node| node.min(data_node_count));
+    let Plan { data_node_count, client_only_node, .. } = base;
     let first_data_node = u32::from(client_only_node == Some(0));
     let node = first_data_node + rng.index(data_node_count as usize) as u32;
     // The lag limit must not be what removes a replica whose writes fail.
@@ -58,8 +54,6 @@ pub(crate) fn plan(seed: u64) -> Plan {
         LastingFaultKind::Frozen | LastingFaultKind::Blocked => base.max_replica_lag,
     };
     Plan {
-        data_node_count,
-        client_only_node,
         initial_voters: 3,
         changes_voters: false,
         moves_replicas: false,
@@ -94,7 +88,8 @@ impl Actor for LastingFaultInjector {
         };
         match self.phase {
             Phase::Healthy => {
-                if run_round(world, rng, &client).is_some() && self.inject(world, rng) {
+                if run_round(world, rng, &client).is_some() {
+                    self.inject(world, rng);
                     self.phase = Phase::Faulty { rounds: 0 };
                 }
             }
@@ -128,8 +123,7 @@ impl LastingFaultInjector {
         Self { fault, phase: Phase::Healthy, client: None, blocked_read: None }
     }
 
-    /// Returns `false` if the fault cannot start yet.
-    fn inject(&mut self, world: &World, rng: &mut Rng) -> bool {
+    fn inject(&mut self, world: &World, rng: &mut Rng) {
         let LastingFault { node, kind } = self.fault;
         let storage = world.cluster.storage(node);
         match kind {
@@ -141,14 +135,7 @@ impl LastingFaultInjector {
             }
             LastingFaultKind::KeptFull => storage.set_disk_full(),
             LastingFaultKind::Frozen => world.cluster.pause(node),
-            LastingFaultKind::Blocked => {
-                let replica = world.cluster.log(node).raw_partition(EVENTS, 0).unwrap();
-                let start = local_log_start(&replica);
-                self.blocked_read = BlockedRead::start(replica, start);
-                if self.blocked_read.is_none() {
-                    return false;
-                }
-            }
+            LastingFaultKind::Blocked => self.blocked_read = Some(BlockedRead::start_on_disk(&world.cluster.log(node))),
         }
         if self.makes_writes_fail() {
             let model = &mut *world.model.lock();
@@ -167,7 +154,6 @@ impl LastingFaultInjector {
         if world.model.lock().metadata.controller() == Some(node) {
             world.count("lasting faults on the active controller");
         }
-        true
     }
 
     const fn makes_writes_fail(&self) -> bool {

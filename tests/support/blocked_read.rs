@@ -1,13 +1,15 @@
 //! A disk stall for tests in virtual time.
 
 use std::cell::RefCell;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread::JoinHandle;
 
 use taffrail::storage::Storage;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::types::IsolationLevel::ReadUncommitted;
-use taffrail::{Offset, Partition, ReadOptions};
+use taffrail::{Log, Offset, Partition, ReadOptions};
 
 use super::hooked_storage::{HookPoint, HookedStorage};
 
@@ -41,16 +43,26 @@ impl BlockedRead {
         let read = move || replica.try_read(start, ReadOptions::new().max_bytes(1).isolation_level(ReadUncommitted));
         // Load the segment's index on this thread, because that takes a lock.
         read().ok()?.records().next()?;
+        // The read exists only to block in the storage, so its result does not matter.
+        Some(Self::spawn(move || drop(read())))
+    }
+
+    /// Blocks a read outside all partitions, which counts as a stall of the whole disk.
+    pub fn start_on_disk(log: &Log) -> Self {
+        let file = log.raw_storage().open_read_only(Path::new("/log/meta.properties")).unwrap();
+        Self::spawn(move || drop(file.read(0..1)))
+    }
+
+    fn spawn(read: impl FnOnce() + Send + 'static) -> Self {
         let (blocked, has_blocked) = mpsc::channel();
         let (release, released) = mpsc::channel();
         let thread = std::thread::spawn(move || {
             GATE.set(Some((blocked, released)));
-            // The read exists only to block in the storage, so its result does not matter.
-            let _ = read();
+            read();
             GATE.take();
         });
         has_blocked.recv().expect("the read should reach the storage");
-        Some(Self { thread, release })
+        Self { thread, release }
     }
 
     pub fn finish(self) {

@@ -26,6 +26,8 @@ pub(crate) mod tier_model;
 mod tiered_clients;
 pub(crate) mod trees;
 pub(crate) mod wal;
+#[cfg(feature = "wire")]
+pub(crate) mod wire_client;
 
 use std::io::{Seek as _, SeekFrom, Write as _};
 use std::iter::StepBy;

@@ -19,7 +19,7 @@ const REQUIRED_TESTS: usize = 4;
 /// The number of samples that must contain those tests. The slack covers a change of the controller.
 const TEST_WINDOW: usize = 6;
 /// The number of samples without a stall after which a slow disk is used again: 30 s.
-const RECOVERY_SAMPLES: u32 = 60;
+pub(super) const RECOVERY_SAMPLES: u32 = 60;
 
 /// What happened during one interval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,10 +7,13 @@
 //!   write succeeds, or the disk is only full, the affected replicas handle the failure (`replica/write_health.rs`).
 //! - The node is *stalled* if an operation does not return, or if the executor's ordinary tasks have stopped running.
 //!   Heartbeats are [control tasks](Executor::spawn_control), which continue meanwhile.
+//! - A replica *hangs* if only its own operation does not return, while test writes pass. Just that replica gives up its
+//!   roles. The same may happen on every node, so fencing could stop all other partitions too.
 //!
 //! Shorter stalls are only reported. The controller compares the nodes, and may declare one disk *slow*
 //! (`log/metadata/state_machine/membership/slow_disks.rs`). Such a node is not fenced.
 
+mod hangs;
 mod history;
 mod storage;
 
@@ -20,22 +23,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use self::hangs::Hangs;
 use self::history::{History, Sample};
-use self::storage::{Activity, MonitoredStorage};
+use self::storage::{Activity, Blocked, MonitoredStorage};
 use super::rejoin_backoff::{PROBE_INTERVAL, RejoinBackoff};
 use crate::error::{is_out_of_descriptors, is_out_of_space};
 use crate::log::metadata::state_machine::{DiskSpeed, DiskVerdict};
 use crate::log::runtime::executor::{Executor, Task, race};
 use crate::storage::Storage;
 use crate::storage::directory::probe_directory;
+use crate::types::TopicPartition;
+use crate::util::collections::SortedMap;
 use crate::util::sync::{Mutex, Notify};
 use crate::util::trace;
+
+pub(crate) use self::hangs::ReplicaDisk;
 
 /// Half of the shortest stall that the monitor must notice.
 const MAX_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(1);
 /// The pause after an error that turned out to be harmless. It limits the rate of test writes.
 const PAUSE_AFTER_PROBE: Duration = Duration::from_millis(250);
+/// The number of test writes that blocked operations of replicas must outlast until they no longer count as a stall of
+/// the disk. That happens before the disk would count as stalling.
+const TESTS_TO_CLEAR_DISK: u32 = 4;
 
 pub(crate) struct DiskMonitor {
     storage: Arc<dyn Storage>,
@@ -46,6 +57,7 @@ pub(crate) struct DiskMonitor {
     /// Held during a test write.
     probe_lock: Mutex<()>,
     history: Mutex<History>,
+    hangs: Mutex<Hangs>,
     is_broken: AtomicBool,
     is_stalled: AtomicBool,
     changed: Notify,
@@ -53,7 +65,7 @@ pub(crate) struct DiskMonitor {
 
 impl DiskMonitor {
     pub(crate) fn new(inner: Arc<dyn Storage>, directory: &Path) -> Arc<Self> {
-        let activity = Arc::new(Activity::default());
+        let activity = Arc::new(Activity::new(directory));
         Arc::new(Self {
             storage: Arc::new(MonitoredStorage { inner, activity: Arc::clone(&activity) }),
             directory: directory.to_owned(),
@@ -61,6 +73,7 @@ impl DiskMonitor {
             check_lock: Mutex::new(()),
             probe_lock: Mutex::new(()),
             history: Mutex::default(),
+            hangs: Mutex::default(),
             is_broken: AtomicBool::new(false),
             is_stalled: AtomicBool::new(false),
             changed: Notify::default(),
@@ -80,6 +93,7 @@ impl DiskMonitor {
             interval: twelfth_of_lag.min(MAX_SAMPLE_INTERVAL),
             test_write: None,
             task: executor.spawn(async {}),
+            passed_tests: 0,
             samples_without_io: 0,
             samples_without_tasks: 0,
         };
@@ -101,6 +115,16 @@ impl DiskMonitor {
     /// Returns `true` while the controller routes around this node.
     pub(crate) fn is_slow(&self) -> bool {
         self.history.lock().verdict == DiskVerdict::Slow
+    }
+
+    /// Returns how the disk works for each replica.
+    pub(crate) fn condition(&self) -> DiskCondition {
+        DiskCondition { is_slow: self.is_slow(), hung_replicas: self.hangs.lock().replicas() }
+    }
+
+    /// Returns `true` for a moment after a replica was found to hang.
+    pub(crate) fn has_new_hang(&self) -> bool {
+        self.hangs.lock().has_new_hang()
     }
 
     /// Returns `true` if, according to the controller's latest answer, the disk of another node keeps stalling.
@@ -138,7 +162,7 @@ impl DiskMonitor {
         self.is_broken.load(Ordering::Acquire)
     }
 
-    /// Fires when the result of [`Self::has_failed`] or [`Self::is_slow`] may have changed.
+    /// Fires when the result of [`Self::has_failed`] or [`Self::condition`] may have changed.
     pub(crate) const fn changed(&self) -> &Notify {
         &self.changed
     }
@@ -236,6 +260,23 @@ impl DiskMonitor {
     }
 }
 
+/// The result of [`DiskMonitor::condition`].
+#[derive(PartialEq, Eq)]
+pub(crate) struct DiskCondition {
+    is_slow: bool,
+    hung_replicas: SortedMap<TopicPartition, ReplicaDisk>,
+}
+
+impl DiskCondition {
+    pub(crate) fn of(&self, replica: &TopicPartition) -> ReplicaDisk {
+        match self.hung_replicas.get(replica) {
+            Some(disk) => *disk,
+            None if self.is_slow => ReplicaDisk::Slow,
+            None => ReplicaDisk::Normal,
+        }
+    }
+}
+
 /// Measures for how long a file operation or the executor's ordinary tasks have been blocked. It counts samples rather
 /// than time, so that a pause of the whole process does not look like a stall.
 struct StallDetector {
@@ -246,6 +287,8 @@ struct StallDetector {
     test_write: Option<Task<Sample>>,
     /// An empty task. If it has not finished by the next sample, the executor's ordinary tasks are blocked.
     task: Task<()>,
+    /// The number of test writes that the blocked operations have outlasted.
+    passed_tests: u32,
     samples_without_io: u32,
     samples_without_tasks: u32,
 }
@@ -254,16 +297,19 @@ impl StallDetector {
     /// Waits for one interval. Returns for how long the same work has been blocked.
     async fn next_sample(&mut self) -> Duration {
         self.executor.sleep(self.interval).await;
-        let is_io_blocked = self.monitor.activity.sample();
         let test_result = self.test_write.as_ref().and_then(Task::try_take);
         if test_result.is_some() {
             self.test_write = None;
         }
+        let test_result = test_result.unwrap_or(Sample::Untested);
+        self.update_hangs(test_result);
+        let is_io_blocked = self.sample_io(test_result);
         if is_io_blocked {
             self.update_history(Sample::Blocked);
             self.samples_without_io = self.samples_without_io.saturating_add(1);
         } else {
-            self.update_history(test_result.unwrap_or(Sample::Untested));
+            self.update_history(test_result);
+            self.passed_tests = 0;
             self.samples_without_io = 0;
         }
         let are_tasks_blocked = self.task.try_take().is_none();
@@ -276,13 +322,50 @@ impl StallDetector {
         self.interval.saturating_mul(self.samples_without_io.max(self.samples_without_tasks))
     }
 
-    /// Records a sample, and starts the next test write if the controller wants one.
+    /// Returns `true` if an operation is blocked for which the disk may be to blame.
+    fn sample_io(&mut self, test_result: Sample) -> bool {
+        if test_result == Sample::PassedTest {
+            self.passed_tests = self.passed_tests.saturating_add(1);
+        }
+        let mut hangs = self.monitor.hangs.lock();
+        match self.monitor.activity.sample(|name| hangs.contains(name)) {
+            Blocked::Nothing => false,
+            Blocked::Replicas(replicas) if self.passed_tests >= TESTS_TO_CLEAR_DISK => {
+                for (name, operations) in replicas {
+                    hangs.insert(name, operations);
+                }
+                false
+            }
+            Blocked::Replicas(_) | Blocked::SharedFiles => true,
+        }
+    }
+
+    fn update_hangs(&self, test_result: Sample) {
+        let mut hangs = self.monitor.hangs.lock();
+        let before = hangs.replicas();
+        hangs.record(test_result);
+        let after = hangs.replicas();
+        drop(hangs);
+        for (name, disk) in &after {
+            if *disk == ReplicaDisk::Hung && before.get(name) != Some(disk) {
+                trace::error(&self.monitor.directory, || {
+                    format!("a file operation of {name} hangs, so its replica leaves the ISR if it can")
+                });
+            }
+        }
+        if before != after {
+            self.monitor.changed.notify();
+        }
+    }
+
+    /// Records a sample, and starts the next test write if an operation is blocked or the controller wants one.
     fn update_history(&mut self, sample: Sample) {
         let mut history = self.monitor.history.lock();
         history.record(sample);
         // A slow disk is tested too, or it would seem to recover whenever it is idle.
-        let needs_test = history.verdict != DiskVerdict::Normal;
+        let has_verdict = history.verdict != DiskVerdict::Normal;
         drop(history);
+        let needs_test = has_verdict || sample == Sample::Blocked || self.monitor.hangs.lock().needs_test();
         if needs_test && self.test_write.is_none() {
             self.test_write = Some(self.start_test_write());
         }
@@ -293,7 +376,8 @@ impl StallDetector {
         let monitor = Arc::clone(&self.monitor);
         let deadline = executor.now().after(self.interval);
         self.executor.spawn_control(async move {
-            let result = executor.run_scan(move || monitor.probe()).await;
+            // A replica that hangs may have blocked all scans.
+            let result = executor.run_blocking(move || monitor.probe()).await;
             if result.is_ok() && executor.now() <= deadline { Sample::PassedTest } else { Sample::Untested }
         })
     }

@@ -2,16 +2,18 @@
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 
 use crate::error::is_out_of_space;
+use crate::storage::directory::METADATA_DIR;
 use crate::storage::{BootId, DirEntry, FileStorage, LockMode, Storage, StorageFile, StorageLock};
-use crate::types::Timestamp;
-use crate::util::sync::{Notify, disk_waits};
+use crate::types::{Timestamp, TopicPartition};
+use crate::util::collections::SortedMap;
+use crate::util::sync::{Mutex, Notify, disk_waits};
 
 /// Tracks the running and the failed operations of a [`MonitoredStorage`], on all threads.
 ///
@@ -19,9 +21,14 @@ use crate::util::sync::{Notify, disk_waits};
 /// operation would be too slow, so running operations are only counted, in two *groups*. New operations join the newer
 /// group, so the older group becomes empty unless an operation hangs. Whenever a sample finds the older group empty,
 /// the groups swap roles.
+///
+/// Each replica has its own counters, so that the monitor can tell its hang from one of the disk.
 #[derive(Debug, Default)]
 pub(super) struct Activity {
-    running: [AtomicUsize; 2],
+    directory: PathBuf,
+    /// The operations on the files that belong to no replica.
+    shared: Arc<Running>,
+    replicas: Mutex<SortedMap<TopicPartition, Arc<Running>>>,
     /// The index of the group that new operations join.
     newer_group: AtomicUsize,
     has_error: AtomicBool,
@@ -29,16 +36,69 @@ pub(super) struct Activity {
     pub(super) error_seen: Notify,
 }
 
+/// The number of running operations in each group.
+type Running = [AtomicUsize; 2];
+
+/// The operations of a replica that were in the older group at a sample.
+#[derive(Debug)]
+pub(super) struct BlockedOperations {
+    running: Arc<Running>,
+    group: usize,
+}
+
+impl BlockedOperations {
+    pub(super) fn are_running(&self) -> bool {
+        self.running[self.group].load(Ordering::Relaxed) > 0
+    }
+}
+
+/// Whose operations have been running since before the previous sample.
+pub(super) enum Blocked {
+    Nothing,
+    Replicas(Vec<(TopicPartition, BlockedOperations)>),
+    /// The files that belong to no replica, and possibly replicas too.
+    SharedFiles,
+}
+
 impl Activity {
-    /// Returns `true` if an operation that started before the previous sample is still running. Consecutive results of
-    /// `true` refer to the same operations. Only one task may call this.
-    pub(super) fn sample(&self) -> bool {
-        let older_group = 1 - self.newer_group.load(Ordering::Relaxed);
-        if self.running[older_group].load(Ordering::Relaxed) > 0 {
-            return true;
+    pub(super) fn new(directory: &Path) -> Self {
+        Self { directory: directory.to_owned(), ..Self::default() }
+    }
+
+    /// Finds the blocked operations, except those of ignored replicas. Consecutive results other than
+    /// [`Blocked::Nothing`] refer to the same operations. Only one task may call this.
+    pub(super) fn sample(&self, is_ignored: impl Fn(&TopicPartition) -> bool) -> Blocked {
+        let group = 1 - self.newer_group.load(Ordering::Relaxed);
+        if self.shared[group].load(Ordering::Relaxed) > 0 {
+            return Blocked::SharedFiles;
         }
-        self.newer_group.store(older_group, Ordering::Relaxed);
-        false
+        let mut replicas = self.replicas.lock();
+        // Forget the replicas that have neither an open file nor an operation.
+        replicas.retain(|_, running| Arc::strong_count(running) > 1);
+        let mut blocked = Vec::new();
+        for (name, running) in &*replicas {
+            if running[group].load(Ordering::Relaxed) > 0 && !is_ignored(name) {
+                blocked.push((name.clone(), BlockedOperations { running: Arc::clone(running), group }));
+            }
+        }
+        if !blocked.is_empty() {
+            return Blocked::Replicas(blocked);
+        }
+        self.newer_group.store(group, Ordering::Relaxed);
+        Blocked::Nothing
+    }
+
+    /// Returns the counters for the operations on `path`.
+    fn running_at(&self, path: &Path) -> Arc<Running> {
+        match self.replica_at(path) {
+            Some(name) => Arc::clone(self.replicas.lock().entry(name).or_default()),
+            None => Arc::clone(&self.shared),
+        }
+    }
+
+    fn replica_at(&self, path: &Path) -> Option<TopicPartition> {
+        let name = path.strip_prefix(&self.directory).ok()?.iter().next()?.to_str()?;
+        if name == METADATA_DIR { None } else { TopicPartition::from_directory_name(name).ok() }
     }
 
     /// Returns `true` if an operation has failed unexpectedly since the last [`Self::take_error`].
@@ -51,8 +111,8 @@ impl Activity {
     }
 
     #[inline]
-    fn track<T>(&self, operation: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        let guard = self.start_operation();
+    fn track<T>(&self, running: &Running, operation: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        let guard = self.start_operation(running);
         let result = operation();
         drop(guard);
         if let Err(error) = &result {
@@ -62,9 +122,9 @@ impl Activity {
     }
 
     /// Counts an operation as running until the guard is dropped.
-    fn start_operation(&self) -> RunningGuard<'_> {
+    fn start_operation<'a>(&self, running: &'a Running) -> RunningGuard<'a> {
         disk_waits::on_disk_call();
-        let running = &self.running[self.newer_group.load(Ordering::Relaxed)];
+        let running = &running[self.newer_group.load(Ordering::Relaxed)];
         running.fetch_add(1, Ordering::Relaxed);
         RunningGuard(running)
     }
@@ -72,8 +132,8 @@ impl Activity {
     /// Like [`Self::track`], for an operation whose target must exist. If it does not, the whole log directory may have
     /// been removed.
     #[inline]
-    fn track_write<T>(&self, operation: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        let result = self.track(operation);
+    fn track_write<T>(&self, running: &Running, operation: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        let result = self.track(running, operation);
         if matches!(&result, Err(error) if error.kind() == io::ErrorKind::NotFound) {
             self.set_error();
         }
@@ -119,79 +179,88 @@ pub(super) struct MonitoredStorage {
 }
 
 impl MonitoredStorage {
-    fn monitor(&self, file: Arc<dyn StorageFile>) -> Arc<dyn StorageFile> {
-        Arc::new(MonitoredFile { inner: file, activity: Arc::clone(&self.activity) })
+    fn monitor(&self, path: &Path, file: Arc<dyn StorageFile>) -> Arc<dyn StorageFile> {
+        let running = self.activity.running_at(path);
+        Arc::new(MonitoredFile { inner: file, activity: Arc::clone(&self.activity), running })
+    }
+
+    fn track<T>(&self, path: &Path, operation: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        self.activity.track(&self.activity.running_at(path), operation)
+    }
+
+    fn track_write<T>(&self, path: &Path, operation: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        self.activity.track_write(&self.activity.running_at(path), operation)
     }
 }
 
 #[warn(clippy::missing_trait_methods, reason = "a default method would hide that of the inner storage")]
 impl Storage for MonitoredStorage {
     fn open(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
-        let file = self.activity.track(|| self.inner.open(path, capacity))?;
-        Ok(self.monitor(file))
+        let file = self.track(path, || self.inner.open(path, capacity))?;
+        Ok(self.monitor(path, file))
     }
 
     fn open_read_only(&self, path: &Path) -> io::Result<Arc<dyn StorageFile>> {
-        let file = self.activity.track(|| self.inner.open_read_only(path))?;
-        Ok(self.monitor(file))
+        let file = self.track(path, || self.inner.open_read_only(path))?;
+        Ok(self.monitor(path, file))
     }
 
     fn open_uncached(&self, path: &Path) -> io::Result<Arc<dyn StorageFile>> {
-        let file = self.activity.track(|| self.inner.open_uncached(path))?;
-        Ok(self.monitor(file))
+        let file = self.track(path, || self.inner.open_uncached(path))?;
+        Ok(self.monitor(path, file))
     }
 
     fn create(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
-        let file = self.activity.track_write(|| self.inner.create(path, capacity))?;
-        Ok(self.monitor(file))
+        let file = self.track_write(path, || self.inner.create(path, capacity))?;
+        Ok(self.monitor(path, file))
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
-        self.activity.track_write(|| self.inner.create_directory(path))
+        self.track_write(path, || self.inner.create_directory(path))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.activity.track(|| self.inner.remove(path))
+        self.track(path, || self.inner.remove(path))
     }
 
     fn remove_directory(&self, path: &Path) -> io::Result<()> {
-        self.activity.track(|| self.inner.remove_directory(path))
+        self.track(path, || self.inner.remove_directory(path))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.activity.track(|| self.inner.rename(from, to))
+        self.track(from, || self.inner.rename(from, to))
     }
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.activity.track(|| self.inner.link(from, to))
+        self.track(from, || self.inner.link(from, to))
     }
 
     fn list(&self, directory: &Path) -> io::Result<Vec<DirEntry>> {
-        self.activity.track(|| self.inner.list(directory))
+        self.track(directory, || self.inner.list(directory))
     }
 
     fn modified(&self, path: &Path) -> io::Result<Timestamp> {
-        self.activity.track(|| self.inner.modified(path))
+        self.track(path, || self.inner.modified(path))
     }
 
     fn set_modified(&self, path: &Path, time: Timestamp) -> io::Result<()> {
-        self.activity.track(|| self.inner.set_modified(path, time))
+        self.track(path, || self.inner.set_modified(path, time))
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        self.activity.track(|| self.inner.sync_directory(path))
+        self.track(path, || self.inner.sync_directory(path))
     }
 
     fn lock(&self, path: &Path, mode: LockMode) -> io::Result<Box<dyn StorageLock>> {
-        self.activity.track(|| self.inner.lock(path, mode))
+        self.track(path, || self.inner.lock(path, mode))
     }
 
     fn lock_subdirectory(&self, path: &Path) -> io::Result<Option<Box<dyn StorageLock>>> {
-        self.activity.track(|| self.inner.lock_subdirectory(path))
+        self.track(path, || self.inner.lock_subdirectory(path))
     }
 
     fn restrict_access(&self, copy: &Path, source: &Path) -> io::Result<()> {
-        self.activity.track(|| self.inner.restrict_access(copy, source))
+        self.track(copy, || self.inner.restrict_access(copy, source))
     }
 
     fn boot_id(&self) -> Option<BootId> {
@@ -207,57 +276,58 @@ impl Storage for MonitoredStorage {
 struct MonitoredFile {
     inner: Arc<dyn StorageFile>,
     activity: Arc<Activity>,
+    running: Arc<Running>,
 }
 
 #[warn(clippy::missing_trait_methods, reason = "a default method would hide that of the inner file")]
 impl StorageFile for MonitoredFile {
     fn write(&self, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()> {
-        self.activity.track_write(|| self.inner.write(position, slices))
+        self.activity.track_write(&self.running, || self.inner.write(position, slices))
     }
 
     fn write_reserved(&self, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()> {
-        self.activity.track_write(|| self.inner.write_reserved(position, slices))
+        self.activity.track_write(&self.running, || self.inner.write_reserved(position, slices))
     }
 
     fn write_hint(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
-        self.activity.track(|| self.inner.write_hint(position, bytes))
+        self.activity.track(&self.running, || self.inner.write_hint(position, bytes))
     }
 
     fn extend(&self, len: u64) -> io::Result<()> {
-        self.activity.track_write(|| self.inner.extend(len))
+        self.activity.track_write(&self.running, || self.inner.extend(len))
     }
 
     fn prepare_append(&self, range: Range<u64>) -> Option<u64> {
-        let _running = self.activity.start_operation();
+        let _running = self.activity.start_operation(&self.running);
         self.inner.prepare_append(range)
     }
 
     fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
-        self.activity.track(|| self.inner.read(range))
+        self.activity.track(&self.running, || self.inner.read(range))
     }
 
     fn truncate(&self, len: u64) -> io::Result<()> {
-        self.activity.track(|| self.inner.truncate(len))
+        self.activity.track(&self.running, || self.inner.truncate(len))
     }
 
     fn unshare(&self) -> io::Result<()> {
-        self.activity.track(|| self.inner.unshare())
+        self.activity.track(&self.running, || self.inner.unshare())
     }
 
     fn rename(&self, to: &Path) -> io::Result<()> {
-        self.activity.track(|| self.inner.rename(to))
+        self.activity.track(&self.running, || self.inner.rename(to))
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.activity.track(|| self.inner.sync())
+        self.activity.track(&self.running, || self.inner.sync())
     }
 
     fn len(&self) -> io::Result<u64> {
-        self.activity.track(|| self.inner.len())
+        self.activity.track(&self.running, || self.inner.len())
     }
 
     fn is_empty(&self) -> io::Result<bool> {
-        self.activity.track(|| self.inner.is_empty())
+        self.activity.track(&self.running, || self.inner.is_empty())
     }
 
     fn start_writeback(&self, range: Range<u64>) {

@@ -21,6 +21,7 @@ mod directory;
 mod elections;
 mod events;
 mod fetcher;
+mod isolation;
 mod leader_balancer;
 mod lifecycle;
 mod locator;
@@ -177,6 +178,7 @@ impl ClusterMember {
             None => router.transport().learn_cluster(&config.id, None),
         }
         let connection = Arc::new(ControllerConnection::new(config, Arc::clone(executor), Arc::clone(router), locator));
+        executor.spawn(isolation::watch(Arc::clone(&connection), Arc::clone(replicas))).detach();
         let host = QuorumHost::start(
             Arc::clone(env),
             Arc::clone(&connection),
@@ -310,6 +312,11 @@ impl ClusterMember {
     /// Returns `true` while other nodes replace this one, and a thread is still waiting for the disk.
     pub(crate) fn is_stalled(&self) -> bool {
         self.disk.must_refuse_clients()
+    }
+
+    /// Returns `true` if the threads of Kafka clients may be blocked, and those clients would be served elsewhere.
+    pub(crate) fn has_blocked_clients(&self) -> bool {
+        self.is_stalled() || self.disk.has_new_hang()
     }
 
     pub(crate) fn slow_node(&self) -> Option<NodeId> {

@@ -187,7 +187,7 @@ impl MetadataPublisher {
             let image = self.feed.image();
             self.connection.locator().addresses().replace(registered_addresses(&image));
             let voters = self.connection.locator().voters();
-            let was_disk_slow = disk.is_slow();
+            let disk_condition = disk.condition();
             let version = image.version();
             let node_epoch = self.node_epoch(&image);
             let publisher = Arc::clone(&self);
@@ -210,8 +210,8 @@ impl MetadataPublisher {
                 let has_different_voters =
                     |quorum: &QuorumState| quorum.voters.iter().map(|voter| &voter.node_id).ne(&voters);
                 let voters_changed = self.connection.locator().until(&has_different_voters);
-                // The replicas learn of a slow disk through their assignments.
-                let disk_changed = disk.changed().until_true(|| disk.is_slow() != was_disk_slow);
+                // The replicas learn of a slow disk or a hang through their assignments.
+                let disk_changed = disk.changed().until_true(|| disk.condition() != disk_condition);
                 let changed = race(self.until_committed(version.saturating_add(1)), race(voters_changed, disk_changed));
                 executor.timeout_at(executor.now().after(wait), changed).await;
             }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::work_queue::WorkQueue;
+use crate::cluster::disk_monitor::ReplicaDisk;
 use crate::cluster::replication::ActiveNodes;
 use crate::log::metadata::state_machine::{PendingRemoval, Reassignment};
 use crate::types::{LeaderEpoch, NodeId, PartitionState, TierId};
@@ -21,8 +22,7 @@ pub(crate) struct Assignment {
     pub(crate) pending_removal: Option<PendingRemoval>,
     /// Whether the controller lists this replica as offline, which keeps it out of the ISR.
     pub(crate) is_offline: bool,
-    /// Whether the controller routes around this node, because its disk keeps stalling.
-    pub(crate) is_disk_slow: bool,
+    pub(crate) disk: ReplicaDisk,
     /// The node epochs of the nodes that are neither fenced nor shutting down.
     pub(crate) active_nodes: Arc<ActiveNodes>,
     /// Set if this cluster uploads the partition to the object store.

@@ -48,6 +48,7 @@ use super::tier_claim::TierClaim;
 use super::work_queue::WorkQueue;
 use super::write_health::WriteHealth;
 use crate::clock::MonotonicTime;
+use crate::cluster::disk_monitor::ReplicaDisk;
 use crate::cluster::replication::{IsrChange, IsrOutcome, PartitionMetadata, Replication};
 use crate::error::{Error, OtherError, Result};
 use crate::ids::PartitionId;
@@ -732,6 +733,22 @@ impl ClusterReplica {
         if is_throttled { Some(rate) } else { None }
     }
 
+    /// Decides whether this is a stranded leader (`membership/isolation.rs`).
+    pub(crate) fn update_stranded(&self, no_controller_since: Option<MonotonicTime>) {
+        let mut state = self.state.lock();
+        let Role::Leader(leader) = &mut state.role else { return };
+        let is_stranded = no_controller_since.is_some_and(|time| leader.has_lost_followers_since(time));
+        if leader.is_stranded != is_stranded {
+            leader.is_stranded = is_stranded;
+            drop(state);
+            self.changed.notify();
+        }
+    }
+
+    pub(crate) fn is_stranded(&self) -> bool {
+        matches!(&self.state.lock().role, Role::Leader(leader) if leader.is_stranded)
+    }
+
     /// Returns the latest partition epoch whose pending removal this leader has confirmed.
     pub(crate) fn confirmed_epoch(&self) -> Option<u32> {
         self.with_leader(None, |leader, _| Ok(leader.confirmed_epoch())).ok().flatten()
@@ -1191,6 +1208,16 @@ impl Replica {
     /// Returns the queues for the reads and writes of tasks. Fails in a standalone log.
     pub(crate) fn io(&self) -> Result<&ReplicaIo> {
         self.cluster().map(ClusterReplica::io).ok_or(Error::Internal { reason: "a standalone replica has no workers" })
+    }
+
+    /// Fails if the replica is a stranded leader, or if it hangs and would block the thread of a client's connection.
+    pub(crate) fn check_serves_kafka_clients(&self) -> Result<()> {
+        let Some(replica) = self.cluster() else { return Ok(()) };
+        let disk = replica.state.lock().assignment.as_ref().map(|assignment| assignment.disk);
+        if disk == Some(ReplicaDisk::Hung) || replica.is_stranded() {
+            return Err(Error::NotLeader { partition: self.partition().name().clone() });
+        }
+        Ok(())
     }
 
     /// Returns the replication state, or `None` in a standalone log.

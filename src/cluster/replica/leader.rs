@@ -63,6 +63,8 @@ pub(super) struct LeaderReplica {
     confirmed_epoch: Option<u32>,
     /// The reason why the latest output of the replication protocol was rejected, if it was.
     violation: Option<&'static str>,
+    /// Whether this leader hears from neither a controller nor a possible successor (`membership/isolation.rs`).
+    pub(super) is_stranded: bool,
     pub(super) tail: TailCache,
 }
 
@@ -136,6 +138,7 @@ impl LeaderReplica {
             remaining_isr: Vec::new(),
             confirmed_epoch: None,
             violation: None,
+            is_stranded: false,
             tail: TailCache::default(),
         }
     }
@@ -236,6 +239,9 @@ impl LeaderReplica {
     }
 
     pub(super) fn check_min_isr(&self, partition: &Partition) -> Result<()> {
+        if self.is_stranded {
+            return Err(Error::NotLeader { partition: partition.name().clone() });
+        }
         let in_sync = self.isr_size();
         let required = self.min_isr;
         if in_sync < required {
@@ -259,12 +265,13 @@ impl LeaderReplica {
 
     /// If the high watermark cannot advance, returns the error for the appends that are waiting to be committed.
     pub(super) fn commit_error(&self, partition: &Partition) -> Option<Error> {
-        if let Err(Error::Other(OtherError::NotEnoughReplicas { partition, in_sync, required })) =
-            self.check_min_isr(partition)
-        {
-            return Some(Error::Other(OtherError::NotEnoughReplicasAfterAppend { partition, in_sync, required }));
+        match self.check_min_isr(partition) {
+            Ok(()) => self.violation.map(|reason| Error::Other(OtherError::ReplicationViolation { reason })),
+            Err(Error::Other(OtherError::NotEnoughReplicas { partition, in_sync, required })) => {
+                Some(Error::Other(OtherError::NotEnoughReplicasAfterAppend { partition, in_sync, required }))
+            }
+            Err(error) => Some(error),
         }
-        self.violation.map(|reason| Error::Other(OtherError::ReplicationViolation { reason }))
     }
 
     pub(super) const fn has_violation(&self) -> bool {
@@ -273,14 +280,22 @@ impl LeaderReplica {
 
     /// Returns the latest time at which every replica that can be elected was still following this leader.
     pub(super) fn confirmed_at(&self, now: MonotonicTime) -> Option<MonotonicTime> {
-        let electable = self.state.isr.iter().chain(&self.state.eligible_leaders).chain(&self.proposed_members);
         let mut earliest = now;
-        for node in electable {
-            if let Some(follower) = self.followers.get(node) {
-                earliest = earliest.min(follower.confirmed_at()?);
-            }
+        for follower in self.electable_followers() {
+            earliest = earliest.min(follower.confirmed_at()?);
         }
         Some(earliest)
+    }
+
+    /// Returns `true` if other replicas can be elected, and none is known to have followed this leader since `time`.
+    pub(super) fn has_lost_followers_since(&self, time: MonotonicTime) -> bool {
+        let latest = self.electable_followers().map(RemoteReplica::confirmed_at).max();
+        latest.is_some_and(|confirmed_at| confirmed_at < Some(time))
+    }
+
+    fn electable_followers(&self) -> impl Iterator<Item = &RemoteReplica> {
+        let electable = self.state.isr.iter().chain(&self.state.eligible_leaders).chain(&self.proposed_members);
+        electable.filter_map(|node| self.followers.get(node))
     }
 
     /// Polls the protocol and wakes the sessions that have something to send. Returns the next time to poll.

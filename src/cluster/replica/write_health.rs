@@ -3,7 +3,7 @@
 //! After a failed write, the replica stays out of the ISR if the other replicas meet the minimum ISR size. It
 //! asks the controller to remove it from the ISR, and to elect another leader if it is the leader. The replica keeps
 //! fetching, because a follower frees space by adopting the leader's log start offset. Its fetches tell the leader not
-//! to add it back to the ISR. A replica on a disk that the controller has declared slow does the same.
+//! to add it back to the ISR. A replica that hangs, or whose disk the controller has declared slow, does the same.
 //!
 //! The failure ends when a *probe*, a test write of the size that failed, succeeds. Catching up is not proof enough: if
 //! all replicas are full, there is nothing to copy, and the former leader would rejoin and be elected again.
@@ -12,6 +12,7 @@ use std::path::Path;
 
 use super::assignment::Assignment;
 use crate::clock::MonotonicTime;
+use crate::cluster::disk_monitor::ReplicaDisk;
 use crate::cluster::rejoin_backoff::{PROBE_INTERVAL, RejoinBackoff};
 use crate::error::{Error, Result};
 use crate::util::trace;
@@ -43,7 +44,7 @@ impl WriteHealth {
     pub(super) fn set_assignment(&mut self, assignment: &Assignment) {
         let other_members = assignment.state.isr.iter().filter(|member| **member != assignment.node_id).count();
         self.is_dispensable = other_members >= assignment.min_isr as usize;
-        self.is_disk_slow = assignment.is_disk_slow;
+        self.is_disk_slow = assignment.disk != ReplicaDisk::Normal;
     }
 
     /// Records that the replica in the directory `path` failed to write `bytes` of records.

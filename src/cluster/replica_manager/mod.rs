@@ -27,12 +27,13 @@ use std::fmt;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use super::disk_monitor::DiskMonitor;
+use super::disk_monitor::{DiskMonitor, ReplicaDisk};
 use super::replica::{
     Assignment, ClusterReplica, ControllerQueues, MAX_CACHED_BYTES, MemoryBudget, RoleChange, RoleChangeOutcome,
     WorkQueue,
 };
 use super::rpc::router::Router;
+use crate::clock::MonotonicTime;
 use crate::cluster::replication::{ActiveNodes, IsrReplication, Replication, ReplicationContext};
 use crate::config::ClusterConfig;
 use crate::ids::{NodeEpoch, PartitionId};
@@ -220,13 +221,15 @@ impl ReplicaManager {
         self.sessions.set_node_epochs(node_epochs);
         self.sessions.set_configured_rates(rates);
         let active_nodes = Arc::new(active_nodes);
+        let disk = self.disk.condition();
         let mut changing = Vec::new();
         for replica in self.registry.replicas() {
             if node_epoch.is_none() {
                 replica.resign();
                 continue;
             }
-            let Some(assignment) = self.assignment(image, replica.id(), &active_nodes) else {
+            let disk = disk.of(replica.partition().name());
+            let Some(assignment) = self.assignment(image, replica.id(), &active_nodes, disk) else {
                 replica.resign();
                 continue;
             };
@@ -243,6 +246,13 @@ impl ReplicaManager {
             }
         }
         self.finish_role_changes(changing);
+    }
+
+    /// Calls [`ClusterReplica::update_stranded`] on all replicas.
+    pub(crate) fn update_stranded_leaders(&self, no_controller_since: Option<MonotonicTime>) {
+        for replica in self.registry.replicas() {
+            replica.update_stranded(no_controller_since);
+        }
     }
 
     /// Has the partition workers change the roles, and waits for as long as they make progress.
@@ -285,6 +295,7 @@ impl ReplicaManager {
         image: &MetadataImage,
         PartitionId { topic_id, index }: PartitionId,
         active_nodes: &Arc<ActiveNodes>,
+        disk: ReplicaDisk,
     ) -> Option<Assignment> {
         let node_id = self.env.node_id();
         let topic = image.topic_by_id(topic_id)?;
@@ -300,7 +311,7 @@ impl ReplicaManager {
             reassignment: partition.reassignment.clone(),
             pending_removal: partition.pending_removal(topic.min_insync_replicas() as usize),
             is_offline: partition.offline_replicas.contains(&node_id),
-            is_disk_slow: self.disk.is_slow(),
+            disk,
             active_nodes: Arc::clone(active_nodes),
             owned_tier: topic.owned_tier(),
         })

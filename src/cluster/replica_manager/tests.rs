@@ -122,7 +122,7 @@ fn assignment(change: impl FnOnce(&mut PartitionState)) -> Assignment {
         reassignment: None,
         pending_removal: None,
         is_offline: false,
-        is_disk_slow: false,
+        disk: crate::cluster::disk_monitor::ReplicaDisk::Normal,
         owned_tier: None,
         active_nodes: Arc::new([(LEADER, NODE_EPOCH), (FOLLOWER, NODE_EPOCH)].into_iter().collect()),
     }

@@ -232,7 +232,7 @@ fn isolated_coordinator_does_not_return_outdated_offsets() {
     commit(&mut isolated, 1).unwrap();
     cluster.isolate(coordinator);
     commit(&mut manual_consumer(&cluster, 0), 2).unwrap();
-    assert!(matches!(isolated.position((TOPIC, 0)), Err(Error::Other(OtherError::RequestTimedOut { .. }))));
+    assert!(matches!(isolated.position((TOPIC, 0)), Err(Error::Other(OtherError::NotCoordinator { .. }))));
     cluster.heal();
     assert_eq!(isolated.position((TOPIC, 0)).unwrap().offset, Offset(2));
 }

@@ -25,6 +25,8 @@ mod repair;
 mod replication;
 mod scrubbing;
 mod slow_disks;
+#[cfg(feature = "wire")]
+mod stranded_leaders;
 mod test_cluster;
 mod topic_id;
 mod transactions;

@@ -1,4 +1,4 @@
-//! Disks that stall again and again, but never for long enough to have their nodes fenced.
+//! Disks that stall again and again, but never for long enough to have their nodes fenced, and replicas that hang.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use taffrail::types::PartitionState;
 use taffrail::{NodeId, Offset, Record, TopicConfig};
 
 use crate::support::blocked_read::BlockedRead;
-use crate::support::cluster::{TestCluster, TestClusterBuilder};
+use crate::support::cluster::{TestCluster, TestClusterBuilder, active_nodes};
 
 const SECOND: Duration = Duration::from_secs(1);
 const BREAK: Duration = Duration::from_millis(100);
@@ -30,7 +30,7 @@ fn write(cluster: &TestCluster) {
 
 /// Blocks an operation on each of `nodes` for `duration`, and then takes a short break.
 fn stall(cluster: &TestCluster, nodes: &[u32], duration: Duration) {
-    let block = |&node| BlockedRead::start(cluster.log(node).raw_partition("t", 0).unwrap(), Offset::ZERO).unwrap();
+    let block = |&node| BlockedRead::start_on_disk(&cluster.log(node));
     let reads: Vec<_> = nodes.iter().map(block).collect();
     cluster.run_for(duration);
     reads.into_iter().for_each(BlockedRead::finish);
@@ -105,7 +105,7 @@ fn slow_node_refuses_kafka_clients_only_while_it_is_blocked() {
     let cluster = start(TestCluster::builder(3).customize(advertise));
     let servers = [1, 2, 3].map(|id| taffrail::wire::Server::builder(&cluster.log(id)).build().unwrap());
     let accepting = || servers.each_ref().map(|server| server.accept("192.0.2.1").is_ok());
-    let read = BlockedRead::start(cluster.log(1).raw_partition("t", 0).unwrap(), Offset::ZERO).unwrap();
+    let read = BlockedRead::start_on_disk(&cluster.log(1));
     cluster.run_for(12 * SECOND);
     assert_eq!(accepting(), [false, true, true]);
     assert!((0..3).all(|index| cluster.leader("t", index) != 1));
@@ -131,6 +131,56 @@ fn equally_slow_disks_cause_no_election() {
         stall(&cluster, &[1, 2, 3], seconds * SECOND);
     }
     assert_eq!(states(&cluster, "t"), before);
+}
+
+fn hang_first_partition(cluster: &TestCluster, node: u32) -> BlockedRead {
+    BlockedRead::start(cluster.log(node).raw_partition("t", 0).unwrap(), Offset::ZERO).unwrap()
+}
+
+#[test]
+fn partition_that_hangs_on_every_node_affects_no_other() {
+    let cluster = start(TestCluster::builder(3));
+    let before = states(&cluster, "t");
+    let reads = [1, 2, 3].map(|node| hang_first_partition(&cluster, node));
+    cluster.run_for(40 * SECOND);
+    assert_eq!(active_nodes(&cluster.log(0)), [0, 1, 2, 3]);
+    assert_eq!(states(&cluster, "t")[1..], before[1..]);
+    assert!(cluster.state("t", 0).leader_epoch.0 <= before[0].leader_epoch.0 + 1);
+    reads.into_iter().for_each(BlockedRead::finish);
+    write(&cluster);
+}
+
+#[test]
+fn leader_that_hangs_hands_over_only_that_partition() {
+    let cluster = start(TestCluster::builder(3));
+    let before = states(&cluster, "t");
+    let leader = cluster.leader("t", 0);
+    let read = hang_first_partition(&cluster, leader);
+    cluster.run_for(8 * SECOND);
+    assert!(!cluster.isr("t", 0).contains(&leader));
+    assert_eq!(states(&cluster, "t")[1..], before[1..]);
+    read.finish();
+    cluster.run_for(28 * SECOND);
+    assert!(!cluster.isr("t", 0).contains(&leader));
+    cluster.run_for(4 * SECOND);
+    assert_isr(&cluster, &[1, 2, 3]);
+}
+
+/// Each request would block another of the threads that serve all clients.
+#[cfg(feature = "wire")]
+#[test]
+fn replica_refuses_kafka_clients_only_while_it_hangs() {
+    use crate::support::wire_client::{NOT_LEADER_OR_FOLLOWER, WireClient, advertise};
+
+    let cluster = start(TestCluster::builder(3).customize(advertise));
+    let reads = [1, 2, 3].map(|node| hang_first_partition(&cluster, node));
+    cluster.run_for(25 * SECOND);
+    let produce =
+        |index| WireClient::connect(&cluster, cluster.leader("t", index)).produce("t", index, /* acks */ -1);
+    assert_eq!([0, 1, 2].map(produce), [NOT_LEADER_OR_FOLLOWER, 0, 0]);
+    reads.into_iter().for_each(BlockedRead::finish);
+    cluster.run_for(2 * SECOND);
+    assert_eq!(produce(0), 0);
 }
 
 /// While a leader is stalled, its followers have nothing to write.

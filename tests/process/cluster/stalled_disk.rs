@@ -1,5 +1,6 @@
 //! A node whose disk stalls while it appends a batch that a producer on another node sent.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crossbeam_channel::unbounded;
@@ -17,9 +18,16 @@ fn open_client(network: &InProcessNetwork, id: NodeId) -> Log {
     builder.cluster(id, cluster_config(), network.join(id)).open().unwrap()
 }
 
+/// Where no file can be created once the roll has stalled.
+#[derive(Clone, Copy)]
+enum Extent {
+    Partition,
+    Disk,
+}
+
 /// Calls `test` with a client-only node, while the node [`VOTER`], which is the controller and holds all replicas, is
 /// stuck in a segment roll.
-fn with_stalled_voter(max_replica_lag: Duration, test: impl FnOnce(&InProcessNetwork, &Log)) {
+fn with_stalled_voter(extent: Extent, max_replica_lag: Duration, test: impl FnOnce(&InProcessNetwork, &Log)) {
     let storage = HookedStorage::new(MemoryStorage::new(1).shared());
     let network = InProcessNetwork::new();
     let config = cluster_config().max_replica_lag(max_replica_lag);
@@ -35,9 +43,14 @@ fn with_stalled_voter(max_replica_lag: Duration, test: impl FnOnce(&InProcessNet
 
     let (report_stall, stalled) = unbounded();
     let (resume, resumed) = unbounded::<()>();
+    let is_stalled = AtomicBool::new(false);
     storage.set_hook(HookPoint::BeforeCreate, move |path| {
         if path.ends_with("t-0/00000000000000000001.log") {
+            is_stalled.store(true, Ordering::Relaxed);
             report_stall.send(()).unwrap();
+        }
+        let is_affected = matches!(extent, Extent::Disk) || path.starts_with("/log/t-0");
+        if is_affected && is_stalled.load(Ordering::Relaxed) {
             // Block until `resume` is dropped.
             resumed.recv().unwrap_err();
         }
@@ -52,7 +65,7 @@ fn with_stalled_voter(max_replica_lag: Duration, test: impl FnOnce(&InProcessNet
 
 #[test]
 fn controller_and_heartbeats_continue_during_a_stalled_append() {
-    with_stalled_voter(10 * WATCHDOG, |network, client| {
+    with_stalled_voter(Extent::Partition, 10 * WATCHDOG, |network, client| {
         let _new_node = open_client(network, NodeId(3));
         client.cluster().unwrap().wait_for_nodes(3, WATCHDOG).unwrap();
         // Wait for the new node's session to expire. If the stall had stopped the voter's heartbeats, the voter's
@@ -64,6 +77,6 @@ fn controller_and_heartbeats_continue_during_a_stalled_append() {
 }
 
 #[test]
-fn node_is_fenced_if_an_append_stalls_for_longer_than_max_replica_lag() {
-    with_stalled_voter(Duration::from_millis(600), |_, client| wait_until_fenced(client, VOTER));
+fn node_is_fenced_if_its_disk_stalls_for_longer_than_max_replica_lag() {
+    with_stalled_voter(Extent::Disk, Duration::from_millis(600), |_, client| wait_until_fenced(client, VOTER));
 }
