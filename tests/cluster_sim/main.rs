@@ -26,6 +26,8 @@
 //!
 //! `lasting_faults` replaces the random faults with one disk that stays broken, for a quarter as many seeds.
 //!
+//! `episodes` checks that a pause, a hung partition or an isolated node affects nothing else, for as many seeds.
+//!
 //! `tier` adds an object store with its own faults, checks and scenarios.
 //!
 //! `scale` is a separate test of a large cluster.
@@ -37,6 +39,7 @@ mod admin;
 mod appenders;
 mod committed_log;
 mod corruption;
+mod episodes;
 mod faults;
 mod groups;
 mod hints;
