@@ -270,7 +270,8 @@ impl LeaderReplica {
             Err(Error::Other(OtherError::NotEnoughReplicas { partition, in_sync, required })) => {
                 Some(Error::Other(OtherError::NotEnoughReplicasAfterAppend { partition, in_sync, required }))
             }
-            Err(error) => Some(error),
+            // `NotLeader` would promise that nothing was written.
+            Err(_) => Some(Error::Other(OtherError::LeadershipLost { partition: partition.name().clone() })),
         }
     }
 

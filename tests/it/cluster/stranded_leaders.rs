@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use taffrail::{Offset, Record, TopicConfig};
+use taffrail::{ErrorKind, Offset, Record, TopicConfig};
 
 use crate::support::cluster::TestCluster;
 use crate::support::wire_client::{NOT_LEADER_OR_FOLLOWER, WireClient, advertise};
@@ -44,6 +44,16 @@ fn isolated_coordinator_sends_its_clients_away() {
     cluster.run_for(7 * SECOND);
     assert_eq!(client.heartbeat("g"), NOT_COORDINATOR);
     assert_ne!(client.coordinator("g"), coordinator);
+}
+
+#[test]
+fn write_that_a_stranded_leader_gives_up_may_still_be_committed() {
+    let cluster = start();
+    let leader = cluster.leader("t", 0);
+    let producer = cluster.log(leader).producer().delivery_timeout(10 * SECOND).open().unwrap();
+    cluster.isolate(leader);
+    let error = producer.send("t", Record::new("a")).unwrap().wait().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
 }
 
 #[test]

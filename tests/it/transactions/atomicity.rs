@@ -61,9 +61,11 @@ fn committed_values(fixture: &ClientFixture, topic: &str) -> BTreeSet<String> {
     values_at(fixture, topic, IsolationLevel::ReadCommitted)
 }
 
-/// Advances the clock by `duration` in 20 steps, running the scheduled work after each.
+/// Advances the clock by `duration` in steps, running the scheduled work after each.
 fn tick_for(fixture: &ClientFixture, duration: Duration) {
-    (0..20).for_each(|_| fixture.advance(duration / 20));
+    // A cluster takes a long step for a pause, which does not count against a transaction. Hours can only be skipped.
+    let steps = if fixture.is_remote() && duration >= Duration::from_secs(5) { 250 } else { 20 };
+    (0..steps).for_each(|_| fixture.advance(duration / steps));
 }
 
 fn set(values: &[&str]) -> BTreeSet<String> {
