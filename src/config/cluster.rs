@@ -123,8 +123,8 @@ impl ClusterConfig {
         self
     }
 
-    /// Sets how long a follower may lag behind this node before it is removed from the ISR. If a file operation of this
-    /// node blocks for two thirds of this time, the node asks to be fenced.
+    /// Sets how long a follower may lag behind this node before it is removed from the ISR. If the disk of this node
+    /// blocks for two thirds of this time, the node asks to be fenced.
     /// Default: 30 s. Kafka: `replica.lag.time.max.ms`.
     #[doc(alias = "replica.lag.time.max.ms")]
     pub const fn max_replica_lag(mut self, duration: Duration) -> Self {
@@ -272,6 +272,13 @@ impl ClusterConfig {
     /// Returns the time between heartbeats. Even a session that is shortened to a third spans two of them.
     pub(crate) fn effective_heartbeat_interval(&self) -> Duration {
         self.heartbeat_interval.min(self.session_timeout / 6)
+    }
+
+    /// Returns the interval at which a node checks that it is running. A pause counts as at most two intervals, which
+    /// leaves the other nodes most of every timeout.
+    pub(crate) fn pause_check_interval(&self) -> Duration {
+        let shortest_timeout = self.election_timeout.min(self.session_timeout).min(self.max_replica_lag);
+        (shortest_timeout / 5).max(Duration::from_millis(2))
     }
 
     /// Returns how long a stopping node waits for a step that it can do without.

@@ -28,6 +28,8 @@
 //!
 //! `idle` keeps clients open for days and months without any calls, on a cluster of its own.
 //!
+//! `episodes` checks that a pause, a hung partition or an isolated node affects nothing else, for as many seeds.
+//!
 //! `tier` adds an object store with its own faults, checks and scenarios.
 //!
 //! `scale` is a separate test of a large cluster.
@@ -39,6 +41,7 @@ mod admin;
 mod appenders;
 mod committed_log;
 mod corruption;
+mod episodes;
 mod faults;
 mod groups;
 mod hints;

@@ -21,6 +21,7 @@ mod directory;
 mod elections;
 mod events;
 mod fetcher;
+mod isolation;
 mod leader_balancer;
 mod lifecycle;
 mod locator;
@@ -161,14 +162,23 @@ impl ClusterMember {
             peer_address: router.transport().advertised_address(),
         };
 
+        executor.discount_pauses(config.pause_check_interval());
         disk.start(executor, config.max_replica_lag);
         let feed = Arc::clone(&voter_storage.feed);
-        let locator = ControllerLocator::new(Arc::clone(env), config.clone(), Arc::clone(&feed), router, &state);
+        let locator = ControllerLocator::new(
+            Arc::clone(env),
+            Arc::clone(executor),
+            config.clone(),
+            Arc::clone(&feed),
+            router,
+            &state,
+        );
         match locator.log_id() {
             Some(log_id) => router.join_cluster(log_id),
             None => router.transport().learn_cluster(&config.id, None),
         }
         let connection = Arc::new(ControllerConnection::new(config, Arc::clone(executor), Arc::clone(router), locator));
+        executor.spawn(isolation::watch(Arc::clone(&connection), Arc::clone(replicas))).detach();
         let host = QuorumHost::start(
             Arc::clone(env),
             Arc::clone(&connection),
@@ -302,6 +312,11 @@ impl ClusterMember {
     /// Returns `true` while other nodes replace this one, and a thread is still waiting for the disk.
     pub(crate) fn is_stalled(&self) -> bool {
         self.disk.must_refuse_clients()
+    }
+
+    /// Returns `true` if the threads of Kafka clients may be blocked, and those clients would be served elsewhere.
+    pub(crate) fn has_blocked_clients(&self) -> bool {
+        self.is_stalled() || self.disk.has_new_hang()
     }
 
     pub(crate) fn slow_node(&self) -> Option<NodeId> {

@@ -13,6 +13,11 @@
 //! - It is *corrupt* if stored batches are unreadable. It keeps replicating while a *repair* copies those batches from
 //!   other replicas.
 //!
+//! # Time
+//!
+//! A replica's timers use the node's [running time](Executor::running_time), so that a leader does not count its own
+//! pause against its followers. Only the confirmations of its leadership use the clock, because leases depend on them.
+//!
 //! # Locking
 //!
 //! One lock guards the role and the replication protocol, and is acquired before the partition's locks. The executor's
@@ -43,6 +48,7 @@ use super::tier_claim::TierClaim;
 use super::work_queue::WorkQueue;
 use super::write_health::WriteHealth;
 use crate::clock::MonotonicTime;
+use crate::cluster::disk_monitor::ReplicaDisk;
 use crate::cluster::replication::{IsrChange, IsrOutcome, PartitionMetadata, Replication};
 use crate::error::{Error, OtherError, Result};
 use crate::ids::PartitionId;
@@ -250,7 +256,7 @@ impl ClusterReplica {
         let mut timer = LazyTimer::new(&self.executor);
         poll_fn(|context| {
             if let Some(deadline) = self.poll() {
-                timer.wake_by(deadline, context);
+                timer.wake_by(self.executor.to_clock_time(deadline), context);
             }
             Poll::<()>::Pending
         })
@@ -268,7 +274,7 @@ impl ClusterReplica {
     fn poll(&self) -> Option<MonotonicTime> {
         let mut guard = self.state.lock();
         let state = &mut *guard;
-        let now = self.executor.now();
+        let now = self.executor.running_time();
         self.fail_if_poisoned(state, now);
         self.request_repair(state);
         self.handle_failed_writes(state, now);
@@ -285,7 +291,7 @@ impl ClusterReplica {
         state.notified = offsets;
         drop(guard);
         if has_changed || waiters_must_fail {
-            self.io.record_high_watermark(offsets.high_watermark, now);
+            self.io.record_high_watermark(offsets.high_watermark, self.executor.now());
             self.changed.notify();
         }
 
@@ -366,7 +372,7 @@ impl ClusterReplica {
         if assignment.is_offline && !assignment.is_leader() && !matches!(state.role, Role::Failed) {
             self.controller.failures.push(self.id);
         }
-        state.assign(assignment, self.executor.now());
+        state.assign(assignment, self.executor.running_time());
     }
 
     /// Becomes or remains the leader. The write gate must be closed.
@@ -485,7 +491,12 @@ impl ClusterReplica {
         if let Err(error) = self.partition.recover() {
             if error.is_not_found() {
                 let mut state = self.state.lock();
-                state.log.writes.on_failure(self.partition.path(), /* bytes */ 0, &error, self.executor.now());
+                state.log.writes.on_failure(
+                    self.partition.path(),
+                    /* bytes */ 0,
+                    &error,
+                    self.executor.running_time(),
+                );
                 drop(state);
                 // Another report causes new metadata, with which the node replaces this replica.
                 self.controller.failures.push(self.id);
@@ -553,7 +564,7 @@ impl ClusterReplica {
     pub(crate) fn probe_writes(&self) {
         let Some(bytes) = self.state.lock().log.writes.probe_bytes() else { return };
         let result = self.partition.probe_write(bytes);
-        self.state.lock().log.writes.finish_probe(self.partition.path(), &result, self.executor.now());
+        self.state.lock().log.writes.finish_probe(self.partition.path(), &result, self.executor.running_time());
         self.wake();
     }
 
@@ -613,7 +624,7 @@ impl ClusterReplica {
         }
         let last_scrub = *self.last_scrub.lock();
         if let Some(result) = last_scrub
-            && self.executor.now() < result.valid_until
+            && self.executor.running_time() < result.valid_until
         {
             return Ok(result.is_readable);
         }
@@ -636,7 +647,7 @@ impl ClusterReplica {
                 None => return Err(busy()),
             }
         };
-        let valid_until = self.executor.now().after(VALID_FOR);
+        let valid_until = self.executor.running_time().after(VALID_FOR);
         *self.last_scrub.lock() = Some(ScrubResult { is_readable, valid_until });
         Ok(is_readable && !partition.needs_repair())
     }
@@ -680,7 +691,7 @@ impl ClusterReplica {
         // the update or the fetch.
         match &mut state.role {
             Role::Leader(leader) => self.partition.update_high_watermark(leader.high_watermark()),
-            Role::Follower(follower) => follower.retry_after_pause(self.id, self.executor.now()),
+            Role::Follower(follower) => follower.retry_after_pause(self.id, self.executor.running_time()),
             Role::Inactive | Role::Failed => {}
         }
         self.wake();
@@ -718,8 +729,24 @@ impl ClusterReplica {
         let rate = reassignment.throttle.or(default_rate)?;
         let is_throttled = reassignment.added.contains_key(&follower)
             && !assignment.state.isr.contains(&follower)
-            && !state.log.replication.waits_for(follower, self.executor.now());
+            && !state.log.replication.waits_for(follower, self.executor.running_time());
         if is_throttled { Some(rate) } else { None }
+    }
+
+    /// Decides whether this is a stranded leader (`membership/isolation.rs`).
+    pub(crate) fn update_stranded(&self, no_controller_since: Option<MonotonicTime>) {
+        let mut state = self.state.lock();
+        let Role::Leader(leader) = &mut state.role else { return };
+        let is_stranded = no_controller_since.is_some_and(|time| leader.has_lost_followers_since(time));
+        if leader.is_stranded != is_stranded {
+            leader.is_stranded = is_stranded;
+            drop(state);
+            self.changed.notify();
+        }
+    }
+
+    pub(crate) fn is_stranded(&self) -> bool {
+        matches!(&self.state.lock().role, Role::Leader(leader) if leader.is_stranded)
     }
 
     /// Returns the latest partition epoch whose pending removal this leader has confirmed.
@@ -734,7 +761,7 @@ impl ClusterReplica {
     pub(crate) fn on_isr_outcome(&self, change: &IsrChange, outcome: IsrOutcome) {
         let mut state = self.state.lock();
         if matches!(state.role, Role::Leader(_)) {
-            state.log.replication.on_isr_outcome(change, outcome, self.executor.now());
+            state.log.replication.on_isr_outcome(change, outcome, self.executor.running_time());
             self.wake();
         }
     }
@@ -744,7 +771,7 @@ impl ClusterReplica {
         self.forget(session.follower);
         self.with_leader(Some(fetch.leader_epoch), |leader, log| {
             self.wake();
-            leader.on_fetch(log, session, fetch, self.executor.now())
+            leader.on_fetch(log, session, fetch, self.executor.running_time())
         })
     }
 
@@ -782,7 +809,7 @@ impl ClusterReplica {
             && self.partition.poll_committed(ticket).is_none()
         {
             let batch = CachedBatch::new(&header, batch, reservation);
-            leader.tail.push(batch, leader.high_watermark(), self.executor.now());
+            leader.tail.push(batch, leader.high_watermark(), self.executor.running_time());
             self.wake();
         }
     }
@@ -836,7 +863,7 @@ impl ClusterReplica {
     pub(crate) fn next_fetch(self: &Arc<Self>, fetcher: &Arc<WorkQueue>) -> FetchStep {
         let next = self.with_follower(|follower, log| {
             follower.start_deletion(log, || self.io.deletions.submit(self.job(Self::advance_log_start)));
-            follower.next_fetch(log, fetcher, self.executor.now())
+            follower.next_fetch(log, fetcher, self.executor.running_time())
         });
         match next {
             Some(FetchPlan::Fetch(fetch)) => FetchStep::Fetch(fetch),
@@ -853,7 +880,7 @@ impl ClusterReplica {
         fetch: &PartitionFetch,
         response: Result<PartitionResponse>,
     ) -> Option<Job<()>> {
-        let now = self.executor.now();
+        let now = self.executor.running_time();
         let NeedsWorker =
             self.with_follower(|follower, log| follower.on_response(log, fetch, response, now)).flatten()?;
         Some(self.io.writes.submit(self.job(Self::write_queued_change)))
@@ -880,7 +907,7 @@ impl ClusterReplica {
         let _snapshot = write.before.clone();
         let state = &mut *self.state.lock();
         match &mut state.role {
-            Role::Follower(follower) => follower.end_write(&mut state.log, write, result, self.executor.now()),
+            Role::Follower(follower) => follower.end_write(&mut state.log, write, result, self.executor.running_time()),
             // The replica has failed meanwhile.
             _ => state.log.last_truncation = write.log.last_truncation,
         }
@@ -890,7 +917,7 @@ impl ClusterReplica {
     fn advance_log_start(&self) {
         let Some(target) = self.with_follower(|follower, log| follower.deletion_target(log)) else { return };
         let result = self.partition.follow_log_start_offset(target);
-        self.with_follower(|follower, log| follower.end_deletion(log, target, result, self.executor.now()));
+        self.with_follower(|follower, log| follower.end_deletion(log, target, result, self.executor.running_time()));
         self.wake();
     }
 
@@ -966,7 +993,12 @@ impl ClusterReplica {
             Err(error) => {
                 if matches!(error, Error::Io { .. }) {
                     let mut state = self.state.lock();
-                    state.log.writes.on_failure(self.partition.path(), /* bytes */ 0, &error, self.executor.now());
+                    state.log.writes.on_failure(
+                        self.partition.path(),
+                        /* bytes */ 0,
+                        &error,
+                        self.executor.running_time(),
+                    );
                     self.wake();
                 }
                 Err(error)
@@ -1117,7 +1149,7 @@ impl ReplicaRole for ClusterReplica {
         if let Role::Follower(follower) = &state.role
             && self.partition.is_writable()
             && !self.partition.needs_repair()
-            && !follower.is_stalled(self.executor.now())
+            && !follower.is_stalled(self.executor.running_time())
         {
             return Ok(());
         }
@@ -1177,6 +1209,16 @@ impl Replica {
     /// Returns the queues for the reads and writes of tasks. Fails in a standalone log.
     pub(crate) fn io(&self) -> Result<&ReplicaIo> {
         self.cluster().map(ClusterReplica::io).ok_or(Error::Internal { reason: "a standalone replica has no workers" })
+    }
+
+    /// Fails if the replica is a stranded leader, or if it hangs and would block the thread of a client's connection.
+    pub(crate) fn check_serves_kafka_clients(&self) -> Result<()> {
+        let Some(replica) = self.cluster() else { return Ok(()) };
+        let disk = replica.state.lock().assignment.as_ref().map(|assignment| assignment.disk);
+        if disk == Some(ReplicaDisk::Hung) || replica.is_stranded() {
+            return Err(Error::NotLeader { partition: self.partition().name().clone() });
+        }
+        Ok(())
     }
 
     /// Returns the replication state, or `None` in a standalone log.

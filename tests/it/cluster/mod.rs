@@ -17,6 +17,7 @@ mod lag;
 mod large_topics;
 mod leader_balance;
 mod network;
+mod pauses;
 mod pins;
 mod producer;
 mod reassignment;
@@ -24,6 +25,8 @@ mod repair;
 mod replication;
 mod scrubbing;
 mod slow_disks;
+#[cfg(feature = "wire")]
+mod stranded_leaders;
 mod test_cluster;
 mod topic_id;
 mod transactions;
