@@ -26,6 +26,9 @@
 //!
 //! `lasting_faults` replaces the random faults with one disk that stays broken, for a quarter as many seeds.
 //!
+//! `liveness` replaces them with slow disks, slow links and silent nodes, and limits the time that a commit takes, for a
+//! tenth as many seeds.
+//!
 //! `tier` adds an object store with its own faults, checks and scenarios.
 //!
 //! `scale` is a separate test of a large cluster.
@@ -42,6 +45,7 @@ mod groups;
 mod hints;
 mod history;
 mod lasting_faults;
+mod liveness;
 mod metadata;
 mod model;
 #[cfg(feature = "tracing")]
@@ -197,6 +201,13 @@ fn invariants_hold_under_faults() {
 fn cluster_stays_live_while_a_disk_is_broken() {
     let count = counts::SIMULATOR_SEEDS.seed_count().div_ceil(4);
     run_seeds(count, lasting_faults::plan, &[(5, lasting_faults::REQUIRED_EVENTS)]);
+}
+
+#[test]
+#[cfg_attr(not(feature = "raft"), ignore = "slow; runs with the feature `raft`")]
+fn healthy_partitions_commit_in_time() {
+    let count = counts::SIMULATOR_SEEDS.seed_count().div_ceil(10);
+    run_seeds(count, liveness::plan, &[(10, liveness::REQUIRED_EVENTS)]);
 }
 
 /// Runs `count` seeds. Each of the `required` events must occur if at least that many seeds run.

@@ -108,6 +108,8 @@ pub(crate) struct Plan {
     pub(crate) appenders: Option<AppenderPlan>,
     /// If set, this fault replaces the random ones.
     pub(crate) lasting_fault: Option<LastingFault>,
+    /// If set, the faults of the `liveness` module replace the random ones.
+    pub(crate) commit_bound: Option<Duration>,
     #[cfg(feature = "tiering")]
     pub(crate) tier: Option<TierPlan>,
 }
@@ -151,6 +153,7 @@ impl Plan {
             upkeep: Upkeep { scrubs: matches!(seed % 11, 3 | 5 | 8), balances_leaders: matches!(seed % 11, 5 | 8 | 9) },
             appenders: has_appenders(seed).then_some(AppenderPlan::new(seed)),
             lasting_fault: None,
+            commit_bound: None,
             #[cfg(feature = "tiering")]
             tier: TierPlan::new(seed),
             journal: JournalConfig::new().min_partitions(rng.pick(&[1, 1, 2, 4])).max_bytes(rng.pick(&[4_000, 50_000])),
@@ -213,7 +216,7 @@ impl Plan {
             .leader_balance_interval(self.upkeep.balances_leaders.then_some(millis(450)))
             .max_replica_lag(self.max_replica_lag)
             .max_fetch_wait(millis(120))
-            .request_timeout(millis(300))
+            .request_timeout(if self.commit_bound.is_some() { self.max_replica_lag } else { millis(300) })
             .api_timeout(self.api_timeout)
             .retry_backoff(millis(20))
             .shutdown_timeout(millis(200))

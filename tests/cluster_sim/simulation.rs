@@ -34,7 +34,7 @@ use crate::tier::{
 use crate::transactions::TransactionActor;
 use crate::voters::VoterAdmin;
 use crate::world::{Actor, World};
-use crate::{groups, observer, outage, quorum_observer, scenarios, transactions};
+use crate::{groups, liveness, observer, outage, quorum_observer, scenarios, transactions};
 
 /// The time within which everything must recover after the faults.
 const RECOVERY_TIME: Duration = Duration::from_secs(12);
@@ -118,7 +118,7 @@ fn start(plan: Plan, model: &SharedModel) -> World {
     let shared = model.clone();
     let cluster = TestCluster::builder(plan.nodes().end - 1)
         .seed(plan.seed)
-        .interleave_workers(!plan.seed.is_multiple_of(7))
+        .interleave_workers(!plan.seed.is_multiple_of(7) || plan.commit_bound.is_some())
         .voters(0..plan.initial_voters)
         .wrap_storage(lasting_faults::storage_wrapper(&plan))
         .config(|config| plan.configure_cluster(config))
@@ -180,6 +180,11 @@ fn create_actors(world: &World, group: &SharedGroup) -> Vec<Mutex<Scheduled>> {
     ];
     if let Some(fault) = plan.lasting_fault {
         actors[FAULT_INJECTOR].1 = Box::new(LastingFaultInjector::new(fault));
+    }
+    if plan.commit_bound.is_some() {
+        let (injector, prober) = liveness::actors(world, &mut rng);
+        actors[FAULT_INJECTOR].1 = injector;
+        actors.push(("the client that times commits", prober));
     }
     if plan.changes_voters {
         actors.push(("the client that changes voters", Box::<VoterAdmin>::default()));

@@ -159,6 +159,16 @@ impl TestCluster {
         self.inner.nodes().world.network().clogged.insert((NodeId(from), NodeId(to)), self.now().after(duration));
     }
 
+    /// Sets the bytes per second at which `from` sends records to `to`, or removes the limit.
+    pub fn limit_bandwidth(&self, from: u32, to: u32, rate: Option<u64>) {
+        let link = (NodeId(from), NodeId(to));
+        let mut network = self.inner.nodes().world.network();
+        match rate {
+            Some(rate) => network.bandwidths.insert(link, rate),
+            None => network.bandwidths.remove(&link),
+        };
+    }
+
     /// Sets the links, as (sender, destination), on which the sender's transport reports a refused connection.
     pub fn set_refusals(&self, links: impl IntoIterator<Item = (u32, u32)>) {
         self.inner.nodes().world.network().refusals =

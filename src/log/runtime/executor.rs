@@ -178,7 +178,15 @@ impl Executor {
     fn submit_job(&self, job: BlockingJob) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let pool = self.blocking_jobs.lock().clone();
-            let Some(pool) = pool else { return job() };
+            let Some(pool) = pool else {
+                #[cfg(not(feature = "internals"))]
+                job();
+                #[cfg(feature = "internals")]
+                if let Some(spent) = super::disk_time::measure(job) {
+                    self.sleep(spent).await;
+                }
+                return;
+            };
             if let Err(SendError(job)) = pool.send(job) {
                 // The threads of the pool have exited.
                 job();

@@ -35,6 +35,8 @@ pub(crate) mod client_tasks;
 pub(crate) mod client_thread;
 pub(crate) mod clock_driver;
 pub(crate) mod completion;
+#[cfg(feature = "internals")]
+pub(crate) mod disk_time;
 pub(crate) mod environment;
 pub(crate) mod executor;
 pub(crate) mod job_queue;

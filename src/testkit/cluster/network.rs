@@ -42,6 +42,10 @@ pub struct Network {
     pub bytes_sent: usize,
     /// The links that hold back their frames, as (sender, destination), with the time at which they release them.
     pub clogged: BTreeMap<(NodeId, NodeId), MonotonicTime>,
+    /// The bytes per second of the slow links. Only bulk frames queue on them, as with a connection of their own.
+    pub bandwidths: BTreeMap<(NodeId, NodeId), u64>,
+    /// The time at which each slow link has transferred its queued frames.
+    busy_until: BTreeMap<(NodeId, NodeId), MonotonicTime>,
     random: Random,
     /// The frames in flight to each node, in the order in which they arrive.
     inboxes: BTreeMap<NodeId, VecDeque<InFlight>>,
@@ -56,6 +60,8 @@ impl Network {
             frames_sent: 0,
             bytes_sent: 0,
             clogged: BTreeMap::new(),
+            bandwidths: BTreeMap::new(),
+            busy_until: BTreeMap::new(),
             random: Random::seeded(seed),
             inboxes: BTreeMap::new(),
         }
@@ -97,7 +103,15 @@ impl Network {
     }
 
     fn enqueue(&mut self, from: NodeId, to: NodeId, frame: Frame, now: MonotonicTime, max_delay_ms: u64) {
-        let departure = self.clogged.get(&(from, to)).map_or(now, |until| now.max(*until));
+        let mut departure = self.clogged.get(&(from, to)).map_or(now, |until| now.max(*until));
+        if let Some(&rate) = self.bandwidths.get(&(from, to))
+            && frame.is_bulk()
+        {
+            let busy_until = self.busy_until.entry((from, to)).or_default();
+            let transfer_time = Duration::from_micros(frame.len() as u64 * 1_000_000 / rate);
+            departure = departure.max(*busy_until).after(transfer_time);
+            *busy_until = departure;
+        }
         let arrival = departure.after(Duration::from_millis(1 + self.random.below(max_delay_ms + 1)));
         let inbox = self.inboxes.entry(to).or_default();
         let index = inbox.partition_point(|other| other.arrival <= arrival);

@@ -8,7 +8,8 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use taffrail::storage::MemoryStorage;
+use taffrail::cluster::ReassignmentPlan;
+use taffrail::storage::{MemoryStorage, Storage as _};
 use taffrail::testkit::LogTestExt as _;
 use taffrail::{
     ClusterConfig, InProcessNetwork, Log, NodeId, Offset, Producer, Reader, Record, Timestamp, TopicConfig,
@@ -316,4 +317,76 @@ fn blocked_appends_delay_no_role_change_of_another_partition() {
         write(&cluster.producer(1), "new");
     });
     producer.flush().unwrap();
+}
+
+/// Moves all replicas of `history` off node 1.
+fn move_history_away(cluster: &Cluster) {
+    let plan = (0..PARTITIONS)
+        .fold(ReassignmentPlan::new(), |plan, index| plan.assign(("history", index), [NodeId(0), NodeId(2)]));
+    cluster.logs[CLIENT].cluster().unwrap().reassign(&plan).unwrap();
+}
+
+/// Needs node 1 to apply new metadata.
+fn use_new_topic(cluster: &Cluster) {
+    cluster.logs[1].create_topic("new", TopicConfig::new().partitions(PARTITIONS)).unwrap();
+    write(&cluster.producer(1), "new");
+}
+
+#[test]
+fn blocked_removal_of_a_moved_replica_delays_no_metadata() {
+    let cluster = Cluster::start();
+    let blockade = cluster.block(&[1], HookPoint::BeforeRemove);
+    move_history_away(&cluster);
+    blockade.outlast(1, || use_new_topic(&cluster));
+}
+
+#[test]
+fn blocked_creation_of_a_replica_delays_no_metadata() {
+    let cluster = Cluster::start();
+    let blockade = cluster.block_topic("stalled", &[1], HookPoint::BeforeCreate);
+    cluster.logs[CLIENT].create_topic("stalled", TopicConfig::new().partitions(PARTITIONS)).unwrap();
+    blockade.outlast(1, || use_new_topic(&cluster));
+}
+
+#[test]
+fn blocked_replica_delays_no_metadata_when_its_topic_is_reconfigured_and_deleted() {
+    let cluster = Cluster::start();
+    let producer = cluster.logs[CLIENT].producer().acks(taffrail::Acks::Leader).open().unwrap();
+    let blockade = cluster.block(&[1], HookPoint::BeforeWrite);
+    send(&producer, "history");
+    blockade.outlast(3, || {
+        let config = cluster.logs[1].describe_topic("history").unwrap().config;
+        cluster.logs[1].set_topic_config("history", config.segment_bytes(1 << 20)).unwrap();
+        cluster.logs[1].delete_topic("history").unwrap();
+        use_new_topic(&cluster);
+    });
+}
+
+#[test]
+fn topic_is_created_again_before_the_files_of_its_predecessor_are_removed() {
+    let cluster = Cluster::start();
+    write(&cluster.producer(CLIENT), "history");
+    // The first removal ends when node 1 knows the new topic. Those from the renamed directories last.
+    let (first_sender, first) = crossbeam_channel::unbounded::<()>();
+    let (sender, renamed) = crossbeam_channel::unbounded::<()>();
+    let blocked = Arc::new(AtomicUsize::new(0));
+    let blockade = Blockade { _sender: sender, blocked: Arc::clone(&blocked) };
+    cluster.disks[1].set_hook(HookPoint::BeforeRemove, move |path| {
+        let path = path.to_string_lossy();
+        if path.contains("history") {
+            blocked.fetch_add(1, Ordering::SeqCst);
+            let receiver = if path.contains("-delete") { &renamed } else { &first };
+            receiver.recv().unwrap_err();
+        }
+        Ok(())
+    });
+    cluster.logs[CLIENT].delete_topic("history").unwrap();
+    blockade.outlast(1, || {
+        cluster.logs[CLIENT].create_topic("history", TopicConfig::new()).unwrap();
+        wait_until(|| cluster.logs[1].partition_states("history").is_ok_and(|states| states.len() == 1));
+        drop(first_sender);
+        let delivery = cluster.producer(CLIENT).send("history", Record::new("b")).unwrap();
+        assert_eq!(delivery.wait().unwrap().offset, Offset::ZERO);
+    });
+    wait_until(|| cluster.disks[1].list("/log".as_ref()).unwrap().iter().all(|entry| !entry.name.ends_with("-delete")));
 }

@@ -16,6 +16,7 @@ mod isolation;
 mod lag;
 mod large_topics;
 mod leader_balance;
+mod liveness;
 mod network;
 mod pins;
 mod producer;
