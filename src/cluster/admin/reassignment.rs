@@ -52,8 +52,8 @@ impl ReassignmentPlan {
     /// Limits the bytes per second that each node sends to new replicas, in total (Kafka:
     /// `leader.replication.throttled.rate`). Must not be zero. Default: unlimited.
     ///
-    /// The limit stops applying to a new replica once that replica is within `max_replica_lag` of its leader. It never
-    /// applies to the original replicas. A reassignment may never finish if producers write faster than the limit.
+    /// The limit stops applying to a new replica once that replica is about to join the ISR. It never applies to the
+    /// original replicas. A reassignment may never finish if producers write faster than the limit.
     #[must_use]
     #[doc(alias = "leader.replication.throttled.rate")]
     pub const fn throttle(mut self, bytes_per_second: u64) -> Self {

@@ -17,6 +17,18 @@ pub(super) struct FollowerProgress {
     durable_offset: Option<Offset>,
     /// `None` while the whole log is durable on the follower.
     lag: Option<Lag>,
+    /// The latest round trip in which the follower has made progress, while it could join the ISR.
+    round: Option<Round>,
+}
+
+/// A round trip of a follower that is catching up.
+#[derive(Clone, Copy, Debug)]
+struct Round {
+    started_at: MonotonicTime,
+    /// The offset that a new member of the ISR needed at `started_at`.
+    target: Offset,
+    /// Set if the follower has reached the target of the previous round. It should then reach this one by this time.
+    joins_by: Option<MonotonicTime>,
 }
 
 /// The deadline by which a follower must replicate the records that it lacks.
@@ -42,7 +54,7 @@ impl Lag {
 impl FollowerProgress {
     /// Creates the progress of a follower that has not fetched yet and must reach `log_end` by `deadline`.
     pub(super) fn new(log_end: Offset, deadline: MonotonicTime) -> Self {
-        Self { node_epoch: 0, durable_offset: None, lag: Some(Lag::new(log_end, deadline)) }
+        Self { node_epoch: 0, durable_offset: None, lag: Some(Lag::new(log_end, deadline)), round: None }
     }
 
     pub(super) fn node_epoch(&self) -> u64 {
@@ -68,6 +80,22 @@ impl FollowerProgress {
             Some(lag) => now < lag.deadline,
             None => true,
         }
+    }
+
+    /// Returns the time until which commits wait for this follower to join the ISR, if that is after `now`.
+    pub(super) fn joins_by(&self, now: MonotonicTime) -> Option<MonotonicTime> {
+        self.round?.joins_by.filter(|time| now < *time)
+    }
+
+    /// Starts the next round after a fetch from `offset`. A new member of the ISR now needs `target`.
+    pub(super) fn start_round(&mut self, offset: Offset, target: Offset, now: MonotonicTime) {
+        let successful = self.round.filter(|previous| offset >= previous.target);
+        let joins_by = successful.map(|previous| now.after(2 * now.since(previous.started_at)));
+        self.round = Some(Round { started_at: now, target, joins_by });
+    }
+
+    pub(super) const fn forget_round(&mut self) {
+        self.round = None;
     }
 
     /// Records a fetch, unless it was sent before the follower's latest known restart.

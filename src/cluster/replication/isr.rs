@@ -17,9 +17,9 @@ pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 ///
 /// - A follower is removed from the ISR when it has lacked a record for [`ReplicationContext::max_lag`]. It rejoins
 ///   when it is within that limit again and has every record that may have been committed.
-/// - While a change is pending, the high watermark waits for the members of both the old and the new ISR (KIP-497). It
-///   also waits for followers outside the ISR that are within the lag limit. Under continuous load, they could
-///   otherwise never reach the high watermark and join.
+/// - While a change is pending, the high watermark waits for the members of both the old and the new ISR (KIP-497).
+/// - It does not wait for a follower that is catching up, until that reaches the high watermark of its previous fetch.
+///   It then waits for one more round trip. Under continuous load, the follower could otherwise never join.
 /// - The high watermark does not advance while the ISR is below its minimum size (KIP-966).
 ///
 /// With a single replica, the high watermark is the durable offset.
@@ -88,10 +88,8 @@ impl Replication for IsrReplication {
         let mut position = fetch.position;
         mutants::inject!(CLUSTER_COUNTS_DIVERGING_FOLLOWER, position.last_fetched_epoch = None);
         let decision = log.check_fetch(&position);
-        if let Role::Leader(leader) = &mut self.role
-            && let Some(follower) = leader.followers.iter_mut().find(|follower| follower.id == fetch.follower)
-        {
-            follower.progress.record_fetch(fetch, decision, log.log_end_offset, now);
+        if let Role::Leader(leader) = &mut self.role {
+            leader.record_fetch(fetch, decision, log, now);
         }
         decision
     }
@@ -116,7 +114,8 @@ impl Replication for IsrReplication {
 
     fn waits_for(&self, follower: NodeId, now: MonotonicTime) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
-        leader.followers.iter().any(|other| other.id == follower && other.limits_high_watermark(now))
+        let required_offset = leader.required_offset();
+        leader.followers.iter().any(|other| other.id == follower && other.limits_high_watermark(required_offset, now))
     }
 
     fn fetch_position(&mut self, log: &LogView<'_>) -> FetchPosition {
@@ -206,9 +205,27 @@ impl IsrLeader {
         }
     }
 
+    /// Returns the offset that a new member of the ISR must have reached.
+    fn required_offset(&self) -> Offset {
+        self.high_watermark.max(self.epoch_start_offset)
+    }
+
+    fn record_fetch(&mut self, fetch: &Fetch, decision: FetchDecision, log: &LogView<'_>, now: MonotonicTime) {
+        let required_offset = self.required_offset();
+        let Some(follower) = self.followers.iter_mut().find(|follower| follower.id == fetch.follower) else { return };
+        let previous_offset = follower.progress.durable_offset();
+        follower.progress.record_fetch(fetch, decision, log.log_end_offset, now);
+        if follower.progress.durable_offset() > previous_offset {
+            follower.progress.start_round(fetch.position.offset, required_offset, now);
+        }
+    }
+
     fn update_timers(&mut self, log: &LogView<'_>, now: MonotonicTime) {
         for follower in &mut self.followers {
             follower.progress.update_lag(log.log_end_offset, now, self.max_lag);
+            if follower.membership == Membership::Member || !follower.is_candidate(now) {
+                follower.progress.forget_round();
+            }
         }
         if let Proposal::BackingOff { until } = self.proposal
             && until <= now
@@ -223,7 +240,7 @@ impl IsrLeader {
         }
         let mut replicated = log.durable_offset;
         for follower in &self.followers {
-            if follower.limits_high_watermark(now) {
+            if follower.limits_high_watermark(self.required_offset(), now) {
                 mutants::inject!(CLUSTER_ACK_BEFORE_FOLLOWERS, continue);
                 let durable_offset = follower.progress.durable_offset().unwrap_or(Offset::ZERO);
                 replicated = replicated.min(durable_offset);
@@ -238,7 +255,7 @@ impl IsrLeader {
         if self.proposal != Proposal::Idle {
             return None;
         }
-        let required_offset = self.high_watermark.max(self.epoch_start_offset);
+        let required_offset = self.required_offset();
         if !self.followers.iter().any(|follower| follower.needs_isr_change(required_offset, now)) {
             return None;
         }
@@ -273,18 +290,16 @@ impl IsrLeader {
         self.proposal = Proposal::BackingOff { until: now.after(RETRY_BACKOFF) };
     }
 
-    /// Returns the earliest future time at which an awaited follower falls out of sync or the backoff ends.
+    /// Returns the earliest future time at which the wait for a follower or the backoff ends.
     fn deadline(&self, now: MonotonicTime) -> Option<MonotonicTime> {
         let mut earliest = match self.proposal {
             Proposal::BackingOff { until } if until > now => Some(until),
             Proposal::BackingOff { .. } | Proposal::Idle | Proposal::Pending => None,
         };
         for follower in &self.followers {
-            if follower.limits_high_watermark(now)
-                && let Some(deadline) = follower.progress.deadline()
-                && deadline > now
-            {
-                earliest = Some(earliest.unwrap_or(deadline).min(deadline));
+            if follower.limits_high_watermark(self.required_offset(), now) {
+                let lag_deadline = follower.progress.deadline().filter(|deadline| *deadline > now);
+                earliest = [earliest, lag_deadline, follower.progress.joins_by(now)].into_iter().flatten().min();
             }
         }
         earliest
@@ -322,8 +337,12 @@ impl Follower {
             && self.progress.is_in_sync(now)
     }
 
-    fn limits_high_watermark(&self, now: MonotonicTime) -> bool {
-        self.membership != Membership::Outside || self.is_candidate(now)
+    fn limits_high_watermark(&self, required_offset: Offset, now: MonotonicTime) -> bool {
+        if self.membership != Membership::Outside {
+            return true;
+        }
+        let is_joining = self.progress.has_reached(required_offset) || self.progress.joins_by(now).is_some();
+        is_joining && self.is_candidate(now)
     }
 
     /// Returns `true` if the leader has to propose an ISR because of this follower.

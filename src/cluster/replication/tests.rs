@@ -366,14 +366,18 @@ fn follower_joins_and_stays_without_ever_reaching_the_log_end() {
 }
 
 #[test]
-fn stalled_follower_outside_isr_delays_commits_only_until_the_lag_limit() {
+fn follower_outside_isr_delays_commits_only_for_the_round_trip_in_which_it_can_join() {
     let mut leader = TestLeader::new(&[1]);
     leader.append_up_to(10);
     leader.fetch(2, 5);
     leader.append_up_to(20);
-    assert_eq!((leader.high_watermark(), leader.deadline), (10, Some(at(MAX_LAG_MS))));
-    leader.advance_clock_to(MAX_LAG_MS);
     assert_eq!((leader.high_watermark(), leader.deadline), (20, None));
+    leader.advance_clock_to(100);
+    leader.fetch(2, 10);
+    leader.append_up_to(30);
+    assert_eq!((leader.high_watermark(), leader.deadline), (20, Some(at(300))));
+    leader.advance_clock_to(300);
+    assert_eq!((leader.high_watermark(), leader.deadline), (30, None));
     leader.expect_no_proposal();
 }
 

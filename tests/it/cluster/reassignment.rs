@@ -301,7 +301,7 @@ fn throttle_is_shared_by_the_new_replicas() {
 fn throttle_never_delays_commits() {
     let cluster = cluster_with_records(4, 3);
     cluster.log(0).cluster().unwrap().reassign(&plan(&[1, 2, 4]).throttle(2000)).unwrap();
-    for _ in 0..20 {
+    for _ in 0..30 {
         cluster.run_for(SECOND);
         let start = cluster.now();
         write(&cluster, 0, 1);
