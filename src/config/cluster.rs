@@ -116,6 +116,7 @@ impl ClusterConfig {
 
     /// Sets how long the controller waits for a heartbeat before it fences a node and elects other leaders. It waits
     /// only a third of this time if the node refuses connections from a majority of the voters.
+    /// A follower that has not answered this node for a little longer than this is removed from the ISR.
     /// Default: 3 s. Kafka: `broker.session.timeout.ms`.
     #[doc(alias = "broker.session.timeout.ms")]
     pub const fn session_timeout(mut self, duration: Duration) -> Self {

@@ -34,7 +34,7 @@ pub(crate) fn list(storage: &dyn Storage, directory: &Path) -> Result<Vec<DirEnt
     storage.list(directory).map_err(|error| Error::io("list", directory, error))
 }
 
-fn list_if_exists(storage: &dyn Storage, directory: &Path) -> Result<Option<Vec<DirEntry>>> {
+pub(crate) fn list_if_exists(storage: &dyn Storage, directory: &Path) -> Result<Option<Vec<DirEntry>>> {
     match storage.list(directory) {
         Ok(entries) => Ok(Some(entries)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

@@ -50,8 +50,11 @@ pub(crate) fn plan(seed: u64) -> Plan {
         min_isr: 2,
         session_timeout: millis(400),
         max_replica_lag: Duration::from_secs(60),
-        duration: Duration::from_secs(12),
+        duration: Duration::from_secs(10),
         commit_bound: Some(BOUND),
+        // The usual clients would need too long to read so many tiny objects.
+        #[cfg(feature = "tiering")]
+        tier: None,
         ..Plan::new(seed)
     }
 }

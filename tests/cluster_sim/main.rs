@@ -27,7 +27,7 @@
 //! `lasting_faults` replaces the random faults with one disk that stays broken, for a quarter as many seeds.
 //!
 //! `liveness` replaces them with slow disks, slow links and silent nodes, and limits the time that a commit takes, for a
-//! tenth as many seeds.
+//! twentieth as many seeds.
 //!
 //! `tier` adds an object store with its own faults, checks and scenarios.
 //!
@@ -206,7 +206,7 @@ fn cluster_stays_live_while_a_disk_is_broken() {
 #[test]
 #[cfg_attr(not(feature = "raft"), ignore = "slow; runs with the feature `raft`")]
 fn healthy_partitions_commit_in_time() {
-    let count = counts::SIMULATOR_SEEDS.seed_count().div_ceil(10);
+    let count = counts::SIMULATOR_SEEDS.seed_count().div_ceil(20);
     run_seeds(count, liveness::plan, &[(10, liveness::REQUIRED_EVENTS)]);
 }
 

@@ -28,6 +28,7 @@ mod node_state;
 mod publisher;
 mod quorum_host;
 mod readiness;
+mod replica_jobs;
 mod replica_loader;
 mod service;
 mod shutdown;
@@ -190,7 +191,7 @@ impl ClusterMember {
             router.set_former_log_ids(recovery.superseded_log_ids());
         }
         let retirement = Retirement::new(context, Arc::clone(&connection));
-        let replica_loader = ReplicaLoader::new(Arc::clone(env), Arc::clone(log_manager), Arc::clone(replicas), state);
+        let replica_loader = ReplicaLoader::new(scheduler, Arc::clone(log_manager), Arc::clone(replicas), state);
         let publisher = Arc::new(MetadataPublisher::new(
             Arc::clone(env),
             Arc::clone(&connection),

@@ -14,9 +14,11 @@ use std::time::Duration;
 
 use super::address_book::registered_addresses;
 use super::connection::ControllerConnection;
-use super::replica_loader::ReplicaLoader;
+use super::replica_loader::{RETRY_INTERVAL, ReplicaLoader};
 use crate::clock::MonotonicTime;
 use crate::cluster::disk_monitor::DiskMonitor;
+use crate::cluster::replica::WorkQueue;
+use crate::cluster::replica_manager::SilenceDetector;
 use crate::error::{CloseReason, Error, Result};
 use crate::ids::{IncarnationId, NodeEpoch};
 use crate::log::metadata::cache::MetadataCache;
@@ -29,9 +31,6 @@ use crate::types::TopicId;
 use crate::util::collections::SortedSet;
 use crate::util::sync::{self, Mutex, Notify};
 
-/// The pause before a failed disk operation is repeated.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
 /// Applies the images of the [`MetadataFeed`], and tracks the applied version.
 pub(super) struct MetadataPublisher {
     env: Arc<Environment>,
@@ -42,6 +41,8 @@ pub(super) struct MetadataPublisher {
     incarnation_id: IncarnationId,
     /// Serializes changes to the log directory with maintenance and shutdown.
     loader: Mutex<ReplicaLoader>,
+    silence: Arc<SilenceDetector>,
+    opened: Arc<WorkQueue>,
     /// The version of the latest image that was applied, except for `unfinished_topics`.
     applied_version: AtomicU64,
     /// The topics of that image for which this node has yet to create some replicas.
@@ -74,6 +75,8 @@ impl MetadataPublisher {
             feed,
             cache,
             incarnation_id,
+            silence: Arc::clone(loader.replicas().silence()),
+            opened: Arc::clone(loader.opened()),
             loader: Mutex::new(loader),
             applied_version: AtomicU64::new(0),
             unfinished_topics: Mutex::default(),
@@ -188,6 +191,7 @@ impl MetadataPublisher {
             self.connection.locator().addresses().replace(registered_addresses(&image));
             let voters = self.connection.locator().voters();
             let was_disk_slow = disk.is_slow();
+            let silent_followers = self.silence.silent_followers();
             let version = image.version();
             let node_epoch = self.node_epoch(&image);
             let publisher = Arc::clone(&self);
@@ -210,9 +214,11 @@ impl MetadataPublisher {
                 let has_different_voters =
                     |quorum: &QuorumState| quorum.voters.iter().map(|voter| &voter.node_id).ne(&voters);
                 let voters_changed = self.connection.locator().until(&has_different_voters);
-                // The replicas learn of a slow disk through their assignments.
+                // The replicas learn of a slow disk and of silent followers through their assignments.
                 let disk_changed = disk.changed().until_true(|| disk.is_slow() != was_disk_slow);
-                let changed = race(self.until_committed(version.saturating_add(1)), race(voters_changed, disk_changed));
+                let health_changed = race(disk_changed, self.silence.until_changed(&silent_followers));
+                let next_image = self.until_committed(version.saturating_add(1));
+                let changed = race(race(next_image, self.opened.ready()), race(voters_changed, health_changed));
                 executor.timeout_at(executor.now().after(wait), changed).await;
             }
             yield_now().await;
@@ -233,6 +239,7 @@ impl MetadataPublisher {
     /// Applies `image`. `recorded` lists the replica reports that the controller has already recorded in that image.
     fn apply(&self, image: &sync::Arc<MetadataImage>, recorded: &[ReplicaReport]) -> Remaining {
         let mut loader = self.loader.lock();
+        self.opened.take_all();
         if self.env.check_open().is_err() {
             return Remaining::default();
         }
@@ -249,11 +256,6 @@ impl MetadataPublisher {
             self.ready_version.store(image.version(), Ordering::Release);
         }
         self.changed.notify();
-        let next_round_in = if loader.unfinished_topics().is_empty() {
-            loader.needs_retry().then_some(RETRY_INTERVAL)
-        } else {
-            Some(Duration::ZERO)
-        };
-        Remaining { reports, next_round_in }
+        Remaining { reports, next_round_in: loader.next_round_in() }
     }
 }

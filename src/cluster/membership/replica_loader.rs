@@ -12,15 +12,22 @@
 //! The earlier copy may be partly deleted, or lack tombstones that the leader has compacted away. A newly assigned
 //! replica is therefore set up in three steps: delete any earlier copy, store the new metadata position in
 //! `node.taffrail`, and open the replica.
+//!
+//! A round does not wait for a replica's disk for long. [`ReplicaJobs`] open, reconfigure and close the replicas, and
+//! the removal thread deletes their files. A directory is *busy* meanwhile, and a replica of that name waits for a
+//! later round. Only the first image's replicas are opened within the round, because the node serves nothing until then.
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::address_book::registered_addresses;
 use super::events::report_changes;
 use super::node_state::NodeState;
+use super::replica_jobs::ReplicaJobs;
+use crate::cluster::replica::WorkQueue;
 use crate::cluster::replica_manager::ReplicaManager;
-use crate::error::{CloseReason, Result};
+use crate::error::{CloseReason, Error, Result};
 use crate::ids::{NodeEpoch, PartitionId};
 use crate::log::manager::local_topics::{Route, Topic, Topics};
 use crate::log::manager::log_manager::{LogManager, PartitionToOpen};
@@ -28,17 +35,24 @@ use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, ReplicaCondition, ReplicaReport, TopicImage};
 use crate::log::replica::Replica;
 use crate::log::runtime::environment::Environment;
+use crate::log::runtime::scheduler::Scheduler;
 use crate::partition::Partition;
-use crate::types::{NodeId, Offset, TopicId};
+use crate::types::{NodeId, Offset, TopicId, TopicPartition};
+use crate::util::backoff::Backoff;
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::{sync, trace};
 
-/// Creating a replica takes a few milliseconds, and new leaders wait for the end of a round.
+/// Creating a replica takes a few milliseconds, and the replicas of a later topic wait for the same workers.
 const MAX_NEW_REPLICAS_PER_ROUND: usize = 256;
+/// The pause before a failed disk operation is repeated.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The pauses between the rounds that look for the result of a job or a removal.
+const POLL_BACKOFF: Backoff = Backoff::starting_at(Duration::from_millis(1));
 
 /// Tracks the differences between the metadata and the replicas on this node.
 pub(super) struct ReplicaLoader {
     env: Arc<Environment>,
+    scheduler: Arc<Scheduler>,
     log_manager: Arc<LogManager>,
     replicas: Arc<ReplicaManager>,
     state: NodeState,
@@ -48,10 +62,16 @@ pub(super) struct ReplicaLoader {
     unfinished_topics: SortedSet<TopicId>,
     /// Whether directories of deleted topics or removed replicas may exist.
     has_strays: bool,
-    /// The deleted topics whose files were last seen being removed in the background. They are strays after that.
-    removals: SortedSet<TopicId>,
-    /// Whether some partition may not have its topic's configuration.
-    has_stale_config: bool,
+    /// The directories that were last seen being removed in the background. One that is left after that is a stray.
+    removals: SortedSet<String>,
+    opening: ReplicaJobs<Result<Partition>>,
+    /// The replicas that `opening` has opened since the latest round began.
+    opened: Arc<WorkQueue>,
+    configuring: ReplicaJobs<Result<()>>,
+    closing: ReplicaJobs<()>,
+    poll_backoff: Backoff,
+    /// The topics whose configuration some partition may not have.
+    stale_configs: SortedSet<TopicId>,
     /// Whether the position of the latest image has yet to be written to `node.taffrail`.
     has_stale_position: bool,
 }
@@ -65,15 +85,16 @@ struct Withheld {
 }
 
 impl ReplicaLoader {
-    pub(super) const fn new(
-        env: Arc<Environment>,
+    pub(super) fn new(
+        scheduler: &Arc<Scheduler>,
         log_manager: Arc<LogManager>,
         replicas: Arc<ReplicaManager>,
         state: NodeState,
     ) -> Self {
         let withheld = SortedMap::new();
         Self {
-            env,
+            env: Arc::clone(scheduler.env()),
+            scheduler: Arc::clone(scheduler),
             log_manager,
             replicas,
             state,
@@ -82,7 +103,12 @@ impl ReplicaLoader {
             unfinished_topics: SortedSet::new(),
             has_strays: true,
             removals: SortedSet::new(),
-            has_stale_config: false,
+            opening: ReplicaJobs::new(scheduler),
+            opened: Arc::default(),
+            configuring: ReplicaJobs::new(scheduler),
+            closing: ReplicaJobs::new(scheduler),
+            poll_backoff: POLL_BACKOFF,
+            stale_configs: SortedSet::new(),
             has_stale_position: false,
         }
     }
@@ -98,10 +124,13 @@ impl ReplicaLoader {
     /// had, so the replicas that it does not assign are set aside first, instead of being deleted as strays.
     pub(super) fn record_metadata_log(&mut self, image: &MetadataImage, voters: Vec<NodeId>) -> Result<()> {
         // New replicas cannot be opened until the position is stored. If that failed last time, revisit all topics.
-        self.has_stale_config |= self.has_stale_position;
+        if self.has_stale_position {
+            self.unfinished_topics.extend(image.topics().map(|topic| topic.id));
+        }
         if self.state.is_newly_recovered() {
+            let is_assigned = self.assignment_test();
             self.log_manager
-                .set_aside_unless(image, &|partition| partition.is_recovered() && self.is_assigned(partition))?;
+                .set_aside_unless(image, &|partition| partition.is_recovered() && is_assigned(partition))?;
             return self.store_position(image, voters);
         }
         if self.state.log_id.is_none() {
@@ -155,12 +184,27 @@ impl ReplicaLoader {
         &self.unfinished_topics
     }
 
-    /// Returns `true` if applying the same image again could make progress.
-    pub(super) fn needs_retry(&self) -> bool {
+    pub(super) fn replicas(&self) -> &ReplicaManager {
+        &self.replicas
+    }
+
+    /// Returns the queue that is not empty if the next round should not wait for [`Self::next_round_in`].
+    pub(super) const fn opened(&self) -> &Arc<WorkQueue> {
+        &self.opened
+    }
+
+    /// Returns when to apply the same image again, or `None` if that could make no progress.
+    pub(super) fn next_round_in(&mut self) -> Option<Duration> {
+        let awaits_removal = self.has_stale_position && !self.removals.is_empty();
+        if awaits_removal || !self.unfinished_topics.is_empty() || self.closing.pending().len() > 0 {
+            return Some(self.poll_backoff.next_delay());
+        }
+        self.poll_backoff.reset();
         let has_stale_state =
             self.has_stale_position || self.state.may_have_lost_data || !self.state.incomplete.is_empty();
         let has_obsolete_files = self.has_strays || !self.removals.is_empty();
-        has_obsolete_files || self.has_stale_config || has_stale_state || !self.withheld.is_empty()
+        let has_unready_replicas = !self.stale_configs.is_empty() || !self.withheld.is_empty();
+        (has_obsolete_files || has_stale_state || has_unready_replicas).then_some(RETRY_INTERVAL)
     }
 
     /// Applies and publishes `image`, skipping unchanged topics. `recorded` lists the replica reports that the
@@ -173,33 +217,48 @@ impl ReplicaLoader {
         recorded: &[ReplicaReport],
     ) {
         self.acknowledge(node_epoch, recorded);
-        self.remove_deleted(image);
+        self.close_deleted(image);
+        self.close_unassigned(image);
         self.close_replicas_without_files();
         self.close_replicas_without_store(image);
+        self.remove_strays(image);
 
         // Open and configure the replicas of the changed topics.
         let previous = cache.image();
         let current = self.log_manager.topics().snapshot();
-        let reconfigure_all = std::mem::take(&mut self.has_stale_config);
+        let stale_configs = std::mem::take(&mut self.stale_configs);
         let mut changed = Vec::new();
         for topic in image.topics() {
-            if reconfigure_all || self.needs_update(&previous, topic) {
+            if stale_configs.contains(&topic.id) || self.needs_update(&previous, topic) {
                 changed.push(topic);
             }
         }
-        let mut unopened = self.find_unopened(&changed, &current);
-        // A starting node must find all its losses before it is unfenced.
         let is_first_image = previous.version() == 0;
-        if !is_first_image {
-            unopened = self.select_for_round(unopened);
-        }
-        self.open_replicas(unopened);
+        self.unfinished_topics.clear();
+        let unopened = self.find_unopened(&changed, &current);
+        let unopened = self.defer_busy(unopened);
+        let opened = if is_first_image {
+            // A starting node must find all its losses before it is unfenced.
+            let requests = self.record_suspects(unopened);
+            requests.iter().map(PartitionToOpen::id).zip(self.log_manager.open_partitions(&requests)).collect()
+        } else {
+            let selected = self.select_for_round(unopened);
+            let requests = self.record_suspects(selected);
+            self.open_in_background(image, &requests)
+        };
+        self.finish_opening(image, opened);
+        // A topic may have become tiered while its replica was being opened.
+        self.close_replicas_without_store(image);
         let mut updated = Vec::new();
         for metadata in &changed {
-            if let Some(topic) = self.update_topic(image, metadata, &current, reconfigure_all) {
+            if let Some(topic) = self.update_topic(image, metadata, &current, stale_configs.contains(&metadata.id)) {
                 updated.push(topic);
             }
         }
+        for (id, result) in self.configuring.take_finished() {
+            self.on_configured(id, result);
+        }
+        self.stale_configs.extend(self.configuring.pending().map(|(id, _)| id.topic_id));
         self.clear_reported_losses();
         self.log_manager.set_needs_recovery(!self.withheld.is_empty());
 
@@ -215,8 +274,8 @@ impl ReplicaLoader {
         }
         report_changes(&self.env, &previous, image);
 
-        // Deleting files can be slow, so do it after publishing the new leaders to clients.
-        self.close_unassigned(image);
+        // Closing can be slow, so wait for it only after publishing the new leaders to clients.
+        self.finish_closing();
         self.remove_strays(image);
         if is_first_image {
             self.log_manager.metrics().report_recoveries();
@@ -241,26 +300,56 @@ impl ReplicaLoader {
 
     /// Closes the withheld replicas, and finishes the deletions that are in progress. `image` was applied last.
     pub(super) fn close(&mut self, image: &MetadataImage, reason: CloseReason) {
+        let opened = self.opening.take_finished();
+        self.finish_opening(image, opened);
         self.close_withheld(reason, |_| true);
-        self.log_manager.removals().wait_for_all();
-        if !self.removals.is_empty() && self.env.failure().is_none() {
-            self.remove_strays(image);
+        self.closing.run_remaining();
+        self.finish_closing();
+        self.log_manager.finish_removals();
+        // The second pass makes the removals of the first durable.
+        for _ in 0..2 {
+            if self.env.failure().is_none() && image.is_cluster() {
+                self.remove_strays(image);
+            }
         }
     }
 
-    /// Closes the withheld replicas that `select` returns `true` for.
+    /// Starts to close the withheld replicas that `select` returns `true` for.
     fn close_withheld(&mut self, reason: CloseReason, select: impl Fn(&PartitionId) -> bool) {
-        self.withheld.retain(|id, replica| {
-            if !select(id) {
-                return true;
+        let selected: Vec<_> = self.withheld.keys().copied().filter(select).collect();
+        for id in selected {
+            match self.withheld.remove(&id).and_then(|replica| replica.opened) {
+                Some(partition) => self.start_closing(id, partition, None, reason),
+                // The failed attempts to open the replica may have left files.
+                None => self.has_strays = true,
             }
-            if let Some(partition) = &replica.opened {
-                // Ignore errors, because the partition is either about to be deleted or will be recovered at the next
-                // start.
-                let _ = partition.close_with_reason(reason);
+        }
+    }
+
+    /// Starts to close a partition. `replica` is set if the partition is in use.
+    fn start_closing(
+        &mut self,
+        id: PartitionId,
+        partition: Partition,
+        replica: Option<Arc<Replica>>,
+        reason: CloseReason,
+    ) {
+        if let Some(replica) = &replica {
+            self.replicas.remove_replica(replica);
+        }
+        let name = partition.name().clone();
+        self.closing.start(id, &name, move || {
+            if let Some(replica) = replica.as_deref().and_then(Replica::cluster) {
+                replica.resign();
             }
-            false
+            // Errors do not matter, because the files are about to be deleted or recovered.
+            let _ = partition.close_with_reason(reason);
         });
+    }
+
+    fn finish_closing(&mut self) {
+        let closed = self.closing.take_finished();
+        self.has_strays |= !closed.is_empty();
     }
 
     /// Marks the reports in `recorded` as done. If the node epoch has changed, instead marks every withheld replica as
@@ -280,37 +369,38 @@ impl ReplicaLoader {
         }
     }
 
-    fn remove_deleted(&mut self, image: &MetadataImage) {
+    fn close_deleted(&mut self, image: &MetadataImage) {
         self.close_withheld(CloseReason::TopicDeleted, |id| image.topic_by_id(id.topic_id).is_none());
         for topic in self.log_manager.topics().snapshot().values() {
             if image.topic_by_id(topic.id).is_some() {
                 continue;
             }
-            for replica in topic.routes.iter().filter_map(|route| route.replica.as_ref()) {
-                self.replicas.remove_replica(replica);
+            self.log_manager.unpublish_topic(&topic.name, topic.id);
+            for (index, route) in (0..).zip(&topic.routes) {
+                let Some(replica) = &route.replica else { continue };
+                let id = PartitionId::new(topic.id, index);
+                self.start_closing(id, replica.partition().clone(), route.replica.clone(), CloseReason::TopicDeleted);
             }
-            self.log_manager.close_topic(&topic.name, topic.id);
             self.has_strays = true;
         }
-        self.remove_strays(image);
     }
 
-    /// Returns `true` if this node may keep or create a directory for `partition`. A replica that was added after the
-    /// position stored in `node.taffrail` does not count yet, because any earlier copy must be deleted first.
-    fn is_assigned(&self, partition: &PartitionImage) -> bool {
+    /// Returns the test whether this node may keep or create a directory for a partition. A replica that was added
+    /// after the position stored in `node.taffrail` does not count yet, because any earlier copy must be deleted first.
+    fn assignment_test(&self) -> impl Fn(&PartitionImage) -> bool + use<> {
         let node = self.env.node_id();
-        partition.state.replicas.contains(&node) && !partition.was_added_after(node, self.state.applied.version)
-    }
-
-    fn is_unassigned(&self, image: &MetadataImage, id: PartitionId) -> bool {
-        image.partition(id.topic_id, id.index).is_some_and(|partition| !self.is_assigned(partition))
+        let stored_version = self.state.applied.version;
+        move |partition| partition.state.replicas.contains(&node) && !partition.was_added_after(node, stored_version)
     }
 
     /// Closes the replicas that were moved off this node, and removes them from the routes.
     fn close_unassigned(&mut self, image: &MetadataImage) {
-        for (_, path) in self.close_replicas(&|id, _| self.is_unassigned(image, id)) {
+        let is_assigned = self.assignment_test();
+        let is_unassigned =
+            |id: PartitionId| image.partition(id.topic_id, id.index).is_some_and(|partition| !is_assigned(partition));
+        self.close_withheld(CloseReason::ReplicaRemoved, |id| is_unassigned(*id));
+        for (_, path) in self.close_replicas(&|id, _| is_unassigned(id)) {
             trace::info(&path, || "deleting the replica, because it was moved off this node");
-            self.has_strays = true;
         }
     }
 
@@ -344,65 +434,94 @@ impl ReplicaLoader {
         }
     }
 
-    /// Closes the selected replicas, and removes them from the routes. Returns their ids and directories.
-    fn close_replicas(&self, is_selected: &dyn Fn(PartitionId, &Replica) -> bool) -> Vec<(PartitionId, PathBuf)> {
+    /// Starts to close the selected replicas, and removes them from the routes. Returns their ids and directories.
+    fn close_replicas(&mut self, is_selected: &dyn Fn(PartitionId, &Replica) -> bool) -> Vec<(PartitionId, PathBuf)> {
         let mut topics = Topics::clone(&self.log_manager.topics().snapshot());
         let mut partitions = Vec::new();
-        let mut closed = Vec::new();
+        let mut replicas = Vec::new();
         for topic in topics.values_mut() {
             for index in 0..topic.partition_count() {
                 let id = PartitionId::new(topic.id, index);
                 let Some(replica) = &topic.routes[index as usize].replica else { continue };
                 if is_selected(id, replica) {
-                    self.replicas.remove_replica(replica);
                     partitions.push(replica.partition().clone());
-                    closed.push((id, replica.partition().path().to_owned()));
-                    Arc::make_mut(topic).routes[index as usize].replica = None;
+                    replicas.push((id, Arc::make_mut(topic).routes[index as usize].replica.take()));
                 }
             }
         }
         if !partitions.is_empty() {
             self.log_manager.metrics().publish_replica_removal(&partitions, topics);
         }
-        for partition in partitions {
-            // Errors do not matter, because the files are about to be deleted or recovered.
-            let _ = partition.close_with_reason(CloseReason::ReplicaRemoved);
+        let mut closed = Vec::new();
+        for (partition, (id, replica)) in partitions.into_iter().zip(replicas) {
+            closed.push((id, partition.path().to_owned()));
+            self.start_closing(id, partition, replica, CloseReason::ReplicaRemoved);
         }
         closed
     }
 
-    /// Deletes the directories of deleted topics, and of unassigned replicas that are not in the routes.
-    fn remove_strays(&mut self, image: &MetadataImage) {
-        let mut withheld = SortedSet::new();
-        for &id in self.withheld.keys() {
-            if self.is_unassigned(image, id) {
-                withheld.insert(id);
-            }
-        }
-        self.close_withheld(CloseReason::ReplicaRemoved, |id| withheld.contains(id));
-        let removals = self.log_manager.removals_in_progress(image);
-        self.has_strays |= self.removals.iter().any(|id| !removals.contains(id));
-        self.removals = removals;
-        if self.has_strays || !withheld.is_empty() {
-            let result = self.log_manager.remove_strays(image, &|id, name| {
-                let Some(topic) = image.topic_by_id(id) else { return !self.removals.contains(&id) };
-                topic.name == name.topic && self.is_unassigned(image, PartitionId::new(id, name.partition))
-            });
-            self.has_strays = result.is_err();
-            self.report_if_failed("delete a replica", result);
-        }
+    /// Returns the names of the directories that a job or the removal thread may be using.
+    fn busy_directories(&self) -> SortedSet<String> {
+        let with_jobs = self.opening.pending().chain(self.closing.pending()).map(|(_, directory)| directory);
+        with_jobs.chain(&self.removals).cloned().collect()
     }
 
-    /// Deletes any earlier copies of the replicas that were added since the stored position. Returns `true` on success.
+    /// Starts to delete the directories of deleted topics and of unassigned replicas, unless they are open or busy.
+    fn remove_strays(&mut self, image: &MetadataImage) {
+        let removal_count = self.removals.len();
+        self.removals.retain(|directory| self.log_manager.removals().contains(directory));
+        if !self.has_strays && self.removals.len() == removal_count {
+            return;
+        }
+        let busy = self.busy_directories();
+        let is_assigned = self.assignment_test();
+        let result = self.log_manager.remove_strays(image, &busy, &mut self.removals, &|id, name| {
+            let Some(topic) = image.topic_by_id(id) else { return true };
+            let partition = image.partition(id, name.partition);
+            topic.name == name.topic && partition.is_some_and(|partition| !is_assigned(partition))
+        });
+        self.has_strays = result.is_err();
+        self.report_if_failed("delete a replica", result);
+    }
+
+    /// Deletes any earlier copies of the replicas that were added since the stored position. Returns `true` once they
+    /// are gone.
     fn remove_earlier_copies(&mut self, image: &MetadataImage) -> bool {
         let node = self.env.node_id();
-        let added = image.count_partitions(&|partition| partition.was_added_after(node, self.state.applied.version));
-        if added == 0 {
+        let stored_version = self.state.applied.version;
+        let is_added = |partition: &PartitionImage| partition.was_added_after(node, stored_version);
+        if image.count_partitions(&is_added) == 0 {
             return true;
         }
         self.close_unassigned(image);
+        self.finish_closing();
         self.remove_strays(image);
-        !self.has_strays
+        let mut are_gone = !self.has_strays;
+        for directory in self.busy_directories() {
+            let Ok(name) = TopicPartition::from_directory_name(&directory) else { continue };
+            let partition = image.topic(&name.topic).and_then(|topic| image.partition(topic.id, name.partition));
+            if partition.is_some_and(is_added) {
+                self.log_manager.removals().free_name(&directory);
+                are_gone = false;
+            }
+        }
+        are_gone
+    }
+
+    /// Returns the replicas whose directories are not busy. Notes the topics of the rest.
+    fn defer_busy<'a>(&mut self, mut unopened: Vec<PartitionToOpen<'a>>) -> Vec<PartitionToOpen<'a>> {
+        // Some file systems ignore case.
+        let busy: SortedMap<_, _> =
+            self.busy_directories().into_iter().map(|directory| (directory.to_ascii_lowercase(), directory)).collect();
+        let busy_directory = |request: &PartitionToOpen<'_>| busy.get(&request.name().to_string().to_ascii_lowercase());
+        for request in &unopened {
+            if let Some(directory) = busy_directory(request) {
+                self.log_manager.removals().free_name(directory);
+                self.unfinished_topics.insert(request.metadata.id);
+            }
+        }
+        unopened.retain(|request| busy_directory(request).is_none());
+        unopened
     }
 
     /// Returns the offline replicas and a limited number of new ones, those of small topics first. Notes the topics of
@@ -412,15 +531,15 @@ impl ReplicaLoader {
             unopened.into_iter().partition(|request| self.withheld.contains_key(&request.id()));
         new.sort_by_key(|request| request.metadata.partitions.len());
         let limit = self.env.cluster().and_then(|cluster| cluster.max_new_replicas_per_round);
-        let limit = limit.unwrap_or(MAX_NEW_REPLICAS_PER_ROUND);
+        let limit = limit.unwrap_or(MAX_NEW_REPLICAS_PER_ROUND).saturating_sub(self.opening.pending().len()).max(1);
         let rest = new.split_off(new.len().min(limit));
-        self.unfinished_topics = rest.iter().map(|request| request.metadata.id).collect();
+        self.unfinished_topics.extend(rest.iter().map(|request| request.metadata.id));
         new.append(&mut offline);
         new
     }
 
-    /// Opens replicas, and adds them to `withheld`.
-    fn open_replicas(&mut self, mut requests: Vec<PartitionToOpen<'_>>) {
+    /// Stores which of the replicas may have lost data, and returns those that may be opened.
+    fn record_suspects<'a>(&mut self, mut requests: Vec<PartitionToOpen<'a>>) -> Vec<PartitionToOpen<'a>> {
         // Opening a replica recreates its missing files, which hides that it lost data. Persist the loss first.
         let mut suspect = SortedSet::new();
         for request in &requests {
@@ -437,22 +556,70 @@ impl ReplicaLoader {
                 self.set_offline(id);
             }
         }
-        for (request, result) in requests.iter().zip(self.log_manager.open_replicas(&requests)) {
-            let result = result.and_then(|opened| self.withhold_opened(request, opened));
-            if let Err(error) = result {
-                self.env.background_errors().report(&format!("open {}", request.name()), &error);
-                self.set_offline(request.id());
+        requests
+    }
+
+    /// Starts to open replicas. Returns the results that are ready, including those of earlier rounds.
+    fn open_in_background(
+        &mut self,
+        image: &sync::Arc<MetadataImage>,
+        requests: &[PartitionToOpen<'_>],
+    ) -> Vec<(PartitionId, Result<Partition>)> {
+        let conflicts = self.log_manager.find_name_conflicts(requests);
+        let mut results = Vec::new();
+        for request in requests {
+            let id = request.id();
+            if let Some(error) = conflicts.get(&request.metadata.name) {
+                results.push((id, Err(error.clone())));
+                continue;
+            }
+            let image = sync::Arc::clone(image);
+            let log_manager = Arc::clone(&self.log_manager);
+            let opened = Arc::clone(&self.opened);
+            self.opening.start(id, &request.name(), move || {
+                let metadata = image.topic_by_id(id.topic_id).ok_or(Error::Internal { reason: "unknown topic id" })?;
+                let partition = log_manager.open_partition(&PartitionToOpen { metadata, index: id.index })?;
+                opened.push(id);
+                Ok(partition)
+            });
+        }
+        results.append(&mut self.opening.take_finished());
+        self.unfinished_topics.extend(self.opening.pending().map(|(id, _)| id.topic_id));
+        results
+    }
+
+    /// Adds the replicas that were opened to `withheld`, unless `image` no longer has them on this node.
+    fn finish_opening(&mut self, image: &MetadataImage, opened: Vec<(PartitionId, Result<Partition>)>) {
+        let is_assigned = self.assignment_test();
+        let (ids, results): (Vec<_>, Vec<_>) = opened.into_iter().unzip();
+        for (id, result) in ids.into_iter().zip(self.log_manager.persist_replicas(results)) {
+            let is_wanted = image.partition(id.topic_id, id.index).is_some_and(&is_assigned);
+            let Some(metadata) = image.topic_by_id(id.topic_id).filter(|_| is_wanted) else {
+                match result {
+                    Ok(partition) => self.start_closing(id, partition, None, CloseReason::ReplicaRemoved),
+                    Err(_) => self.has_strays = true,
+                }
+                continue;
+            };
+            let request = PartitionToOpen { metadata, index: id.index };
+            match result.and_then(|opened| self.withhold_opened(&request, opened)) {
+                Ok(()) => self.poll_backoff.reset(),
+                Err(error) => {
+                    self.env.background_errors().report(&format!("open {}", request.name()), &error);
+                    self.set_offline(id);
+                }
             }
         }
     }
 
     /// Returns the replicas of `topics` that are assigned to this node but not open.
     fn find_unopened<'a>(&self, topics: &[&'a TopicImage], current: &Topics) -> Vec<PartitionToOpen<'a>> {
+        let is_assigned = self.assignment_test();
         let mut requests = Vec::new();
         for &metadata in topics {
             let existing = current.get(metadata.name.as_str());
             for (index, partition) in (0..).zip(&metadata.partitions) {
-                if !self.is_assigned(partition) {
+                if !is_assigned(partition) {
                     continue;
                 }
                 let is_in_use = existing.is_some_and(|topic| topic.replica(index).is_ok());
@@ -569,11 +736,7 @@ impl ReplicaLoader {
                 None => previous.and_then(|route| route.replica.clone()),
             };
             if needs_config && let Some(replica) = &replica {
-                let result = replica.partition().apply_config(self.log_manager.partition_config(metadata));
-                if let Err(error) = result {
-                    self.env.background_errors().report("reconfigure a partition", &error);
-                    self.has_stale_config = true;
-                }
+                self.configure(metadata, PartitionId::new(metadata.id, index), replica.partition().clone());
             }
             let mut route = Route::new(self.env.node_id(), partition.state.clone(), replica);
             if self.env.cluster().is_some_and(|cluster| cluster.fetch_from_followers) {
@@ -585,6 +748,30 @@ impl ReplicaLoader {
             return None;
         }
         Some(Topic::new(metadata, routes))
+    }
+
+    /// Gives a partition its topic's configuration, which has to wait for any running append.
+    fn configure(&mut self, metadata: &TopicImage, id: PartitionId, partition: Partition) {
+        let config = self.log_manager.partition_config(metadata);
+        if !self.scheduler.has_background_threads() {
+            self.on_configured(id, partition.apply_config(config));
+        } else if self.configuring.contains(id) {
+            self.stale_configs.insert(id.topic_id);
+        } else {
+            let name = partition.name().clone();
+            self.configuring.start(id, &name, move || partition.apply_config(config));
+        }
+    }
+
+    fn on_configured(&mut self, id: PartitionId, result: Result<()>) {
+        match result {
+            // The replica has been removed meanwhile.
+            Ok(()) | Err(Error::Closed { .. }) => {}
+            Err(error) => {
+                self.env.background_errors().report("reconfigure a partition", &error);
+                self.stale_configs.insert(id.topic_id);
+            }
+        }
     }
 
     /// Stops withholding a replica and returns it, provided that it is open and has no pending report.

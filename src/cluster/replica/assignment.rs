@@ -25,6 +25,8 @@ pub(crate) struct Assignment {
     pub(crate) is_disk_slow: bool,
     /// The node epochs of the nodes that are neither fenced nor shutting down.
     pub(crate) active_nodes: Arc<ActiveNodes>,
+    /// The active nodes, without the followers that have stopped answering this node.
+    pub(crate) reachable_nodes: Arc<ActiveNodes>,
     /// Set if this cluster uploads the partition to the object store.
     pub(crate) owned_tier: Option<TierId>,
 }

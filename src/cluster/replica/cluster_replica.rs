@@ -425,6 +425,12 @@ impl ClusterReplica {
         self.publish_role();
     }
 
+    /// Stops leading or following for good, like a failed replica. Does not wait for the running writes.
+    pub(crate) fn stop(&self) {
+        self.state.lock().set_role(Role::Failed);
+        self.publish_role();
+    }
+
     /// Notifies the waiters of a role change. Polls first, so that the high watermark is up to date before clients see
     /// the new metadata.
     fn publish_role(&self) {
@@ -720,6 +726,14 @@ impl ClusterReplica {
             && !assignment.state.isr.contains(&follower)
             && !state.log.replication.waits_for(follower, self.executor.now());
         if is_throttled { Some(rate) } else { None }
+    }
+
+    /// Returns `true` if `follower` lacks committed records, and no commit waits for it.
+    pub(crate) fn is_catching_up(&self, follower: NodeId) -> bool {
+        let state = self.state.lock();
+        let Role::Leader(leader) = &state.role else { return false };
+        let is_behind = leader.fetch_offset(follower) < Some(leader.high_watermark());
+        is_behind && !state.log.replication.waits_for(follower, self.executor.now())
     }
 
     /// Returns the latest partition epoch whose pending removal this leader has confirmed.
@@ -1039,7 +1053,7 @@ impl State {
     /// Stores `assignment`, and passes it to the role, the partition and the replication protocol.
     fn assign(&mut self, assignment: &Assignment, now: MonotonicTime) {
         self.store_assignment(assignment);
-        let Assignment { node_id, state, min_isr, reassignment, active_nodes, .. } = assignment;
+        let Assignment { node_id, state, min_isr, reassignment, reachable_nodes: active_nodes, .. } = assignment;
         self.log.writes.set_assignment(assignment);
         let partition = &self.log.partition;
         match &mut self.role {

@@ -513,6 +513,10 @@ impl SessionLink {
         Arc::new(Self { follower, node_epoch, changed: WorkQueue::default(), confirmed_at: Mutex::new(None) })
     }
 
+    pub(crate) fn confirmed_at(&self) -> Option<MonotonicTime> {
+        *self.confirmed_at.lock()
+    }
+
     /// Records that the node still followed all partitions in the session at `time`.
     pub(crate) fn confirm(&self, time: MonotonicTime) {
         *self.confirmed_at.lock() = Some(time);
@@ -537,8 +541,7 @@ impl RemoteReplica {
     /// Returns the latest time at which the node is known to have followed this leader.
     fn confirmed_at(&self) -> Option<MonotonicTime> {
         let Some(entry) = &self.entry else { return self.last_confirmed_at };
-        let in_session = *entry.session.confirmed_at.lock();
-        in_session.max(self.last_confirmed_at)
+        entry.session.confirmed_at().max(self.last_confirmed_at)
     }
 }
 

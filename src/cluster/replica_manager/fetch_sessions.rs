@@ -7,14 +7,15 @@
 //! 2. The fetch waits until a replica has something to send. That replica adds its partition id to the `changed` queue
 //!    of the [`SessionLink`], which is the part of the session that the replicas share. A follower that has a new
 //!    position to report ends the wait with a separate *interrupt* request.
-//! 3. The queued partitions are read, from memory or by the workers. A partition that a reassignment throttles may be
-//!    postponed.
+//! 3. The queued partitions are read, from memory or by the workers. A partition may be postponed if a reassignment
+//!    throttles it, or if it is catching up and the response has reached its [`CatchUpLimit`].
 
 use std::mem;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::catch_up::CatchUpLimit;
 use super::messages::{decode_fetch, encode_response, require};
 use super::pending_responses::{OFFSET_UPDATE_DELAY, PendingResponses};
 use super::registry::Registry;
@@ -102,12 +103,14 @@ impl FetchSessions {
         let previous_response = session.begin_fetch(request.session_epoch)?;
         let mut reads = session.reads.lock().resume(request.max_bytes.clamp(1, MAX_RESPONSE_BYTES) as usize);
         let mut responses = mem::take(&mut *session.held_back_responses.lock());
+        session.link.changed.prepend(session.catching_up.drain());
         self.update_partitions(&session.link, &request, fetches, &mut reads, &mut responses);
         // The follower built this request after it received the previous response, and removed any partition that it
         // had stopped following. It therefore still followed the remaining partitions when that response was sent.
         // Record that time, which the replicas use to confirm that they were still the leaders then.
         if let Some(time) = previous_response {
             session.link.confirm(time);
+            session.catch_up_limit.lock().renew(self.executor.now().since(time));
         }
         // Let the replicas' tasks advance their high watermarks from the new positions before the response is built.
         yield_now().await;
@@ -118,6 +121,8 @@ impl FetchSessions {
         let now = self.executor.now();
         let due = responses.take(now);
         *session.held_back_responses.lock() = responses;
+        let records = due.iter().filter_map(|(_, response)| Some(response.as_ref().ok()?.records.len()));
+        session.catch_up_limit.lock().record_response(records.sum());
         session.end_fetch(request.session_epoch, now);
 
         let partitions = due.into_iter().map(|(id, response)| (id.topic_id, encode_response(id.index, response)));
@@ -126,6 +131,11 @@ impl FetchSessions {
             topics.push(FetchableTopicResponse { topic_id, partitions, ..Default::default() });
         }
         Ok(FetchResponse { session_id: session.id, responses: topics, ..FetchResponse::default() })
+    }
+
+    /// Returns the time of the latest response that `follower` is known to have received.
+    pub(super) fn confirmed_at(&self, follower: NodeId) -> Option<MonotonicTime> {
+        self.state.lock().sessions.get(&follower)?.link.confirmed_at()
     }
 
     /// Makes the fetch with this session id and epoch return without further waiting. This works even if the interrupt
@@ -161,6 +171,8 @@ impl FetchSessions {
             progress: Mutex::new(Progress { next_epoch: Some(0), ..Progress::default() }),
             interrupted: Notify::default(),
             throttled: WorkQueue::default(),
+            catching_up: WorkQueue::default(),
+            catch_up_limit: Arc::new(Mutex::new(CatchUpLimit::new())),
             reads: Mutex::default(),
             held_back_responses: Mutex::default(),
         });
@@ -289,6 +301,11 @@ impl FetchSessions {
             session.postpone(id, resume_at);
             return Ok(None);
         }
+        let is_catching_up = replica.is_catching_up(follower);
+        if is_catching_up && session.catch_up_limit.lock().remaining() == 0 {
+            session.catching_up.push(id);
+            return Ok(None);
+        }
         let Some((fetch, mut response)) = replica.prepare_response(follower)? else { return Ok(None) };
         let offset = fetch.position.offset;
         if response.summary.decision != FetchDecision::Serve || offset == response.summary.log_end_offset {
@@ -302,16 +319,40 @@ impl FetchSessions {
             }
         }
         let queue = Arc::clone(replica.io().follower_reads(offset, response.summary.high_watermark));
-        reads.start(id, Draft { fetch, response }, &queue, move |max_bytes| match limit {
+        let draft = Draft { fetch, response };
+        let read = move |max_bytes| match limit {
             Some(limit) => limit.read(&replica, &fetch, max_bytes),
             None => Some(replica.read_for(&fetch, max_bytes)),
-        });
+        };
+        if is_catching_up {
+            let catch_up_limit = Arc::clone(&session.catch_up_limit);
+            reads.start(id, draft, &queue, move |max_bytes| read_within(&catch_up_limit, max_bytes, read));
+        } else {
+            reads.start(id, draft, &queue, read);
+        }
         Ok(None)
     }
 
     fn replica(&self, id: PartitionId) -> Result<Arc<ClusterReplica>> {
         self.registry.get(id).ok_or(Error::Other(OtherError::UnknownTopicId { id: id.topic_id }))
     }
+}
+
+/// Calls `read` with as much of `max_bytes` as `limit` allows. Returns `None` if other reads have used that up.
+fn read_within(
+    limit: &Mutex<CatchUpLimit>,
+    max_bytes: usize,
+    read: impl FnOnce(usize) -> Option<Result<RawFetch>>,
+) -> Option<Result<RawFetch>> {
+    let remaining = limit.lock().remaining();
+    if remaining == 0 {
+        return None;
+    }
+    let result = read(max_bytes.min(remaining))?;
+    if let Ok(fetched) = &result {
+        limit.lock().record_read(fetched.records.len());
+    }
+    Some(result)
 }
 
 /// The throttle of one partition.
@@ -355,6 +396,9 @@ struct Session {
     interrupted: Notify,
     /// The partitions that wait for the throttle.
     throttled: WorkQueue,
+    /// The partitions that wait for the next response, because of `catch_up_limit`.
+    catching_up: WorkQueue,
+    catch_up_limit: Arc<Mutex<CatchUpLimit>>,
     reads: Mutex<KeptReads<PartitionId, Draft>>,
     /// The responses that the previous fetch has held back.
     held_back_responses: Mutex<PendingResponses>,

@@ -9,6 +9,7 @@
 //! A node has one fetch session (KIP-227) with each node that it follows. Requests and responses contain only the
 //! partitions that changed. Replicas announce changes through work queues, so idle partitions cost nothing.
 
+mod catch_up;
 mod fetch_sessions;
 mod fetcher;
 mod messages;
@@ -17,6 +18,7 @@ mod pending_responses;
 mod registry;
 mod repairer;
 mod reporter;
+mod silence;
 #[cfg(all(test, not(loom)))]
 mod tests;
 pub(crate) mod throttle;
@@ -52,6 +54,7 @@ use registry::Registry;
 use repairer::Repairer;
 pub(crate) use reporter::ControllerChannel;
 use reporter::Reporter;
+pub(crate) use silence::SilenceDetector;
 
 /// New metadata is published without the remaining role changes once none has finished for this long.
 const MAX_ROLE_CHANGE_WAIT: Duration = Duration::from_millis(250);
@@ -86,6 +89,7 @@ pub(crate) struct ReplicaManager {
     controller_queues: Arc<ControllerQueues>,
     cache_budget: Arc<MemoryBudget>,
     sessions: Arc<FetchSessions>,
+    silence: Arc<SilenceDetector>,
     /// The work queue of the fetcher for each leader.
     fetchers: Mutex<SortedMap<NodeId, Arc<WorkQueue>>>,
     log_manager: Arc<LogManager>,
@@ -114,6 +118,7 @@ impl ReplicaManager {
             controller_queues: Arc::default(),
             cache_budget: MemoryBudget::new(MAX_CACHED_BYTES),
             sessions,
+            silence: Arc::default(),
             fetchers: Mutex::default(),
             log_manager,
         })
@@ -123,7 +128,12 @@ impl ReplicaManager {
         &self.sessions
     }
 
-    /// Starts sending ISR changes and failures to the controller, and repairing corrupt replicas.
+    /// Returns the detector whose changes need another call to [`Self::apply_image`].
+    pub(crate) const fn silence(&self) -> &Arc<SilenceDetector> {
+        &self.silence
+    }
+
+    /// Starts sending ISR changes and failures to the controller, repairing corrupt replicas, and watching followers.
     pub(crate) fn start(&self, controller: Arc<dyn ControllerChannel>) {
         #[cfg(feature = "tiering")]
         self.start_tier_claims(Arc::clone(&controller));
@@ -145,7 +155,15 @@ impl ReplicaManager {
             unreachable: SortedSet::new(),
             downloads: crate::util::collections::SortedMap::new(),
         };
-        self.scheduler.executor().spawn(repairer.run()).detach();
+        let executor = self.scheduler.executor();
+        executor.spawn(repairer.run()).detach();
+        let watch_followers = Arc::clone(&self.silence).run(
+            Arc::clone(executor),
+            Arc::clone(&self.router),
+            Arc::clone(&self.sessions),
+            self.config.session_timeout,
+        );
+        executor.spawn(watch_followers).detach();
     }
 
     #[cfg(feature = "tiering")]
@@ -189,11 +207,11 @@ impl ReplicaManager {
         Replica::in_cluster(replica)
     }
 
-    /// Stops replicating a partition that is about to be closed.
+    /// Stops replicating a partition that is about to be closed. Never waits for the disk.
     pub(crate) fn remove_replica(&self, replica: &Replica) {
         if let Some(replica) = replica.cluster() {
             self.registry.remove(replica.id());
-            replica.resign();
+            replica.stop();
         }
     }
 
@@ -219,17 +237,23 @@ impl ReplicaManager {
         }
         self.sessions.set_node_epochs(node_epochs);
         self.sessions.set_configured_rates(rates);
+        let silent = self.silence.silent_followers();
+        let reachable_nodes = Arc::new(active_nodes.iter().filter(|(node, _)| !silent.contains(node)).collect());
         let active_nodes = Arc::new(active_nodes);
+        let mut followers = SortedSet::<NodeId>::new();
         let mut changing = Vec::new();
         for replica in self.registry.replicas() {
             if node_epoch.is_none() {
                 replica.resign();
                 continue;
             }
-            let Some(assignment) = self.assignment(image, replica.id(), &active_nodes) else {
+            let Some(assignment) = self.assignment(image, replica.id(), &active_nodes, &reachable_nodes) else {
                 replica.resign();
                 continue;
             };
+            if assignment.state.leader == Some(self.env.node_id()) {
+                followers.extend(&assignment.state.replicas);
+            }
             if replica.has_assignment(&assignment) {
                 continue;
             }
@@ -242,6 +266,8 @@ impl ReplicaManager {
                 changing.push(replica);
             }
         }
+        followers.retain(|node| *node != self.env.node_id() && active_nodes.contains(*node));
+        self.silence.set_followers(&followers);
         self.finish_role_changes(changing);
     }
 
@@ -285,6 +311,7 @@ impl ReplicaManager {
         image: &MetadataImage,
         PartitionId { topic_id, index }: PartitionId,
         active_nodes: &Arc<ActiveNodes>,
+        reachable_nodes: &Arc<ActiveNodes>,
     ) -> Option<Assignment> {
         let node_id = self.env.node_id();
         let topic = image.topic_by_id(topic_id)?;
@@ -302,6 +329,7 @@ impl ReplicaManager {
             is_offline: partition.offline_replicas.contains(&node_id),
             is_disk_slow: self.disk.is_slow(),
             active_nodes: Arc::clone(active_nodes),
+            reachable_nodes: Arc::clone(reachable_nodes),
             owned_tier: topic.owned_tier(),
         })
     }

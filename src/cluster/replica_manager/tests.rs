@@ -114,6 +114,7 @@ impl Fixture {
 fn assignment(change: impl FnOnce(&mut PartitionState)) -> Assignment {
     let mut state = PartitionState { leader_epoch: EPOCH, ..PartitionState::new(vec![LEADER, FOLLOWER]) };
     change(&mut state);
+    let active_nodes = Arc::new([(LEADER, NODE_EPOCH), (FOLLOWER, NODE_EPOCH)].into_iter().collect());
     Assignment {
         node_id: LEADER,
         state,
@@ -124,7 +125,8 @@ fn assignment(change: impl FnOnce(&mut PartitionState)) -> Assignment {
         is_offline: false,
         is_disk_slow: false,
         owned_tier: None,
-        active_nodes: Arc::new([(LEADER, NODE_EPOCH), (FOLLOWER, NODE_EPOCH)].into_iter().collect()),
+        active_nodes: Arc::clone(&active_nodes),
+        reachable_nodes: active_nodes,
     }
 }
 

@@ -132,7 +132,8 @@ pub trait Replication: Send + fmt::Debug + 'static {
     fn poll(&mut self, log: &LogView<'_>, now: MonotonicTime) -> LeaderOutput;
 
     /// On a leader, returns `true` if a slow `follower` could hold back the high watermark. The
-    /// [throttle](crate::cluster::ReassignmentPlan::throttle) of a reassignment never applies to such a follower.
+    /// [throttle](crate::cluster::ReassignmentPlan::throttle) of a reassignment never applies to such a follower, and
+    /// neither does the limit on the share of a slow link that catching up may take.
     ///
     /// The default implementation returns `true`, so nothing is throttled.
     fn waits_for(&self, _follower: NodeId, _now: MonotonicTime) -> bool {
@@ -180,7 +181,7 @@ pub struct PartitionMetadata<'a> {
     pub state: &'a PartitionState,
     /// The minimum size of the ISR (Kafka: `min.insync.replicas`).
     pub min_insync_replicas: usize,
-    /// The nodes that can be in an ISR.
+    /// The nodes that can be in an ISR. A leader omits a follower that has stopped answering it.
     pub active_nodes: &'a ActiveNodes,
 }
 

@@ -11,6 +11,7 @@
 //!   <log>/*-checkpoint             offset checkpoints for all partitions
 //!   <log>/__taffrail_metadata-0/   the metadata log
 //!   <log>/<topic>-<n>/             the partitions
+//!   <log>/<topic>-<n>.<id>-delete/ the files of a removed replica, if its name was needed before they were gone
 //! ```
 //!
 //! An existing log ignores subdirectories that are not partitions. Creating a new log fails if there are such
@@ -34,8 +35,8 @@ use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::properties::{self, MetaProperties};
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, write_atomically};
 use crate::storage::directory::{
-    LOCK_FILE_NAME, acquire_lock, file_exists, list, list_or_create, lock_if_log, lock_partition_in_log, parent_of,
-    remove_if_unused, restrict_access, sync_ancestors, sync_directory,
+    LOCK_FILE_NAME, acquire_lock, file_exists, list, list_if_exists, list_or_create, lock_if_log,
+    lock_partition_in_log, parent_of, remove_if_unused, restrict_access, sync_ancestors, sync_directory,
 };
 pub(crate) use crate::storage::directory::{METADATA_DIR, NODE_STATE_FILE};
 use crate::storage::directory_names::DirectoryNames;
@@ -48,7 +49,9 @@ pub(crate) use crate::storage::directory::META_PROPERTIES_FILE;
 
 const IGNORED_DIRS: &[&str] = &["lost+found", "remote-log-index-cache"];
 /// Suffixes of partition directories that a broker is deleting, is moving, or does not recognize.
-const IGNORED_SUFFIXES: &[&str] = &["-delete", "-future", "-stray"];
+const IGNORED_SUFFIXES: &[&str] = &[DELETE_SUFFIX, "-future", STRAY_SUFFIX];
+const DELETE_SUFFIX: &str = "-delete";
+const STRAY_SUFFIX: &str = "-stray";
 /// A broker's metadata log, which is incompatible with taffrail's.
 const KAFKA_METADATA_TOPIC: &str = "__cluster_metadata";
 pub(crate) const KAFKA_METADATA_DIR: &str = "__cluster_metadata-0";
@@ -412,13 +415,61 @@ impl LogDir {
         }
     }
 
-    /// Durably deletes a partition's files except for `partition.metadata`, which holds its topic id. That file must be
-    /// deleted last, so that a crash cannot leave records whose topic is unknown.
-    pub(crate) fn empty_partition(&self, name: &TopicPartition) -> Result<()> {
+    /// Like [`Self::remove_partition`], but returns early once `should_pause` does. Deletes `partition.metadata` last,
+    /// so that a crash cannot leave records whose topic is unknown.
+    pub(crate) fn remove_obsolete_partition(
+        &self,
+        name: &TopicPartition,
+        topic_id: TopicId,
+        should_pause: &dyn Fn() -> bool,
+    ) -> Result<()> {
+        if self.read_topic_id(name)? == Some(topic_id) {
+            let directory = self.path(&name.to_string());
+            let mut entries = list(&*self.storage, &directory)?;
+            entries.retain(|entry| entry.name != partition_metadata::NAME);
+            self.remove_own_files(&directory, &entries, should_pause)?;
+        }
+        if !should_pause() {
+            self.remove_partition(name, topic_id)?;
+        }
+        Ok(())
+    }
+
+    /// Frees a partition's name by moving its files to a `*-delete` directory.
+    pub(crate) fn rename_for_removal(&self, name: &TopicPartition, topic_id: TopicId) -> Result<()> {
         let directory = self.path(&name.to_string());
-        let mut entries = list(&*self.storage, &directory)?;
-        entries.retain(|entry| entry.name != partition_metadata::NAME);
-        self.remove_own_files(&directory, &entries)
+        let lock = lock_partition_in_log(&*self.storage, &directory)?;
+        self.move_to_new_directory(name, topic_id, &self.directory, DELETE_SUFFIX)?;
+        drop(lock);
+        remove_if_unused(&*self.storage, &directory)
+    }
+
+    /// Returns the names of the directories that [`Self::rename_for_removal`] has created, except those that hold only
+    /// the files of other programs.
+    pub(crate) fn list_renamed(&self) -> Result<Vec<String>> {
+        let mut names = Vec::new();
+        for entry in list(&*self.storage, &self.directory)? {
+            let Some((_, id)) = entry.name.strip_suffix(DELETE_SUFFIX).and_then(|rest| rest.rsplit_once('.')) else {
+                continue;
+            };
+            if entry.is_directory
+                && id.len() == 32
+                && let Some(files) = list_if_exists(&*self.storage, &self.path(&entry.name))?
+                && (files.is_empty() || files.iter().any(is_own_file))
+            {
+                names.push(entry.name);
+            }
+        }
+        Ok(names)
+    }
+
+    /// Deletes one of the directories of [`Self::list_renamed`]. Returns early once `should_pause` does.
+    pub(crate) fn remove_renamed(&self, name: &str, should_pause: &dyn Fn() -> bool) -> Result<()> {
+        let directory = self.path(name);
+        let entries = list_if_exists(&*self.storage, &directory)?;
+        let Some(entries) = entries else { return Ok(()) };
+        self.remove_own_files(&directory, &entries, should_pause)?;
+        remove_if_unused(&*self.storage, &directory)
     }
 
     /// Deletes a partition's files. Also deletes the directory, unless it is a link or a mount point, or holds other
@@ -440,15 +491,18 @@ impl LogDir {
         if self.read_topic_id(name)?.is_some_and(|found| found != topic_id) {
             return Ok(false);
         }
-        self.remove_own_files(&directory, &entries)?;
+        self.remove_own_files(&directory, &entries, &|| false)?;
         remove_if_unused(&*self.storage, &directory)?;
         Ok(true)
     }
 
-    /// Durably removes the partition's own files among `entries`.
-    fn remove_own_files(&self, directory: &Path, entries: &[DirEntry]) -> Result<()> {
+    /// Durably removes the partition's own files among `entries`, until `should_pause` returns `true`.
+    fn remove_own_files(&self, directory: &Path, entries: &[DirEntry], should_pause: &dyn Fn() -> bool) -> Result<()> {
         let _lock = lock_partition_in_log(&*self.storage, directory)?;
         for entry in entries.iter().filter(|entry| is_own_file(entry)) {
+            if should_pause() {
+                break;
+            }
             let path = directory.join(&entry.name);
             self.storage.remove(&path).map_err(|error| Error::io("remove", path, error))?;
         }
@@ -488,9 +542,9 @@ impl LogDir {
     pub(crate) fn set_aside(&self, name: &TopicPartition, topic_id: TopicId) -> Result<PathBuf> {
         let directory = self.path(&name.to_string());
         let lock = lock_partition_in_log(&*self.storage, &directory)?;
-        let target = match self.move_to_stray_directory(name, topic_id, &self.directory) {
+        let target = match self.move_to_new_directory(name, topic_id, &self.directory, STRAY_SUFFIX) {
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::CrossesDevices => {
-                self.move_to_stray_directory(name, topic_id, &directory)?
+                self.move_to_new_directory(name, topic_id, &directory, STRAY_SUFFIX)?
             }
             result => result?,
         };
@@ -499,24 +553,30 @@ impl LogDir {
         Ok(target)
     }
 
-    /// Moves a partition's files to a `*-stray` directory in `parent`, and returns that directory.
+    /// Moves a partition's files to a directory in `parent` whose name ends in `suffix`, and returns that directory.
     ///
     /// [`Storage`] cannot rename directories, so the files move one by one. `partition.metadata` moves last, which lets
     /// the next call continue after a crash.
-    fn move_to_stray_directory(&self, name: &TopicPartition, topic_id: TopicId, parent: &Path) -> Result<PathBuf> {
+    fn move_to_new_directory(
+        &self,
+        name: &TopicPartition,
+        topic_id: TopicId,
+        parent: &Path,
+        suffix: &str,
+    ) -> Result<PathBuf> {
         let storage = &*self.storage;
         let source = self.path(&name.to_string());
         let is_topic_id_file = |entry: &DirEntry| entry.name == partition_metadata::NAME;
-        let mut suffix = u128::from_be_bytes(topic_id.0);
+        let mut id = u128::from_be_bytes(topic_id.0);
         let target = loop {
             // The topic name is shortened so that the whole name fits in 255 bytes.
-            let target = parent.join(format!("{:.200}-{}.{suffix:032x}-stray", name.topic, name.partition));
+            let target = parent.join(format!("{:.200}-{}.{id:032x}{suffix}", name.topic, name.partition));
             let entries = list_or_create(storage, &target)?;
             let is_taken = entries.iter().any(is_topic_id_file);
             if !is_taken {
                 break target;
             }
-            suffix = suffix.wrapping_add(1);
+            id = id.wrapping_add(1);
         };
         restrict_access(storage, &target, &source)?;
         sync_directory(storage, parent)?;

@@ -9,6 +9,7 @@
 //! The *checkpoints* are the files that store offsets, such as the recovery point, for every partition. An entry in
 //! them also shows that this node has had the partition.
 
+use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -19,7 +20,7 @@ use super::local_topics::{LocalTopics, Route, Topic, Topics};
 use super::log_cleaner::LogCleaner;
 use super::log_dir::{LogDir, METADATA_DIR};
 use super::metrics::LogMetrics;
-use super::removal_queue::RemovalQueue;
+use super::removal_queue::{Removal, RemovalQueue};
 use super::space_reclaimer::SpaceReclaimer;
 use super::writeback::Writeback;
 use crate::config::{CleanerConfig, CorruptionPolicy, DiskQuota, JournalConfig, PartitionConfig};
@@ -304,54 +305,78 @@ impl LogManager {
         }
     }
 
-    /// Stops publishing a deleted topic, closes its partitions, and starts to remove their files in the background.
-    pub(crate) fn close_topic(self: &Arc<Self>, name: &str, id: TopicId) {
+    /// Stops publishing a deleted topic, and returns it if it was published.
+    pub(crate) fn unpublish_topic(&self, name: &str, id: TopicId) -> Option<Arc<Topic>> {
         self.topics.forget_unavailable(id);
         let mut topics = Topics::clone(&self.topics.snapshot());
-        let is_published = topics.get(name).is_some_and(|topic| topic.id == id);
-        if !is_published {
-            return;
-        }
-        let Some(topic) = topics.remove(name) else { return };
+        let topic = topics.remove(name).filter(|topic| topic.id == id)?;
         self.metrics.publish_topic_deletion(&topic, topics);
+        Some(topic)
+    }
+
+    /// Stops publishing a deleted topic, closes its partitions, and starts to remove their files in the background.
+    pub(crate) fn close_topic(self: &Arc<Self>, name: &str, id: TopicId) {
+        let Some(topic) = self.unpublish_topic(name, id) else { return };
         let partitions: Vec<_> = topic.local_partitions().collect();
         // Errors do not matter, because the files are about to be deleted.
         self.scheduler.parallel_map(&partitions, |partition| partition.close_with_reason(CloseReason::TopicDeleted));
         if self.env.check_open().is_ok() {
-            self.start_removal(&topic);
+            let names = partitions.iter().map(|partition| partition.name());
+            self.start_removals(names.map(|name| (name.to_string(), Removal::Partition(id, name.clone()))).collect());
         }
     }
 
-    fn start_removal(self: &Arc<Self>, topic: &Topic) {
-        let needs_thread =
-            self.removals.add(topic.id, topic.local_partitions().map(|partition| partition.name().clone()));
+    fn start_removals(self: &Arc<Self>, removals: Vec<(String, Removal)>) {
+        let needs_thread = self.removals.add(removals);
         if !needs_thread {
             return;
         }
-        if !self.scheduler.has_background_threads() {
-            self.run_removals();
-            return;
-        }
         let manager = Arc::clone(self);
-        let spawned = self.scheduler.spawn("taffrail-remove", move |_| manager.run_removals());
-        if spawned.is_err() {
-            // The caller's next step removes the files.
-            self.removals.clear();
+        let has_threads = self.scheduler.has_background_threads();
+        if self.env.check_open().is_err() || (!has_threads && self.env.cluster().is_none()) {
+            self.run_removals();
+        } else if has_threads {
+            let spawned = self.scheduler.spawn("taffrail-remove", move |_| manager.run_removals());
+            if spawned.is_err() {
+                // The caller finds the directories again.
+                self.removals.clear();
+            }
+        } else {
+            self.scheduler.executor().spawn(manager.run_removals_as_task()).detach();
         }
     }
 
     fn run_removals(&self) {
-        self.removals.drain(|id, name| {
-            // The last step of the deletion tries again after an error, and reports it.
-            let _ = self.empty_deleted_partition(id, name);
-        });
+        while self.remove_next().is_continue() {}
     }
 
-    fn empty_deleted_partition(&self, id: TopicId, name: &TopicPartition) -> Result<()> {
-        if self.log_dir.read_topic_id(name)? == Some(id) {
-            self.log_dir.empty_partition(name)?;
+    async fn run_removals_as_task(self: Arc<Self>) {
+        loop {
+            let manager = Arc::clone(&self);
+            let flow = self.scheduler.executor().run_blocking(move || manager.remove_next()).await;
+            if flow.is_break() {
+                return;
+            }
         }
-        Ok(())
+    }
+
+    fn remove_next(&self) -> ControlFlow<()> {
+        let Some(result) = self.removals.remove_next(&self.log_dir) else { return ControlFlow::Break(()) };
+        // In a standalone log, the last step of the deletion tries again after an error, and reports it.
+        if let Err(error) = result
+            && self.env.cluster().is_some()
+        {
+            self.env.background_errors().report("delete a replica", &error);
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Finishes the queued removals of a node that has closed.
+    pub(crate) fn finish_removals(&self) {
+        if !self.scheduler.has_background_threads() {
+            self.run_removals();
+        }
+        self.removals.wait_for_all();
     }
 
     /// Returns the deleted topics whose files are being removed in the background. First waits for those whose names
@@ -375,22 +400,26 @@ impl LogManager {
         self.checkpoints.save()
     }
 
-    /// Removes the partition directories that are not open and satisfy `is_stray`. A directory that was copied in from
-    /// another log is moved to a `*-stray` directory instead. Continues after an error.
+    /// Starts to remove the partition directories that are neither open nor `busy`, and satisfy `is_stray`. Adds their
+    /// names to `removals`. A directory that was copied in from another log is moved to a `*-stray` directory instead.
+    /// Makes the earlier removals durable, and continues after an error.
     ///
     /// A corrupt topic id is first corrected from `image`, so that it is not mistaken for that of another topic.
     pub(crate) fn remove_strays(
-        &self,
+        self: &Arc<Self>,
         image: &MetadataImage,
+        busy: &SortedSet<String>,
+        removals: &mut SortedSet<String>,
         is_stray: &dyn Fn(TopicId, &TopicPartition) -> bool,
     ) -> Result<()> {
         let topics = self.topics.snapshot();
         let is_open =
             |name: &TopicPartition| topics.get(&*name.topic).is_some_and(|topic| topic.replica(name.partition).is_ok());
-        let mut strays = Vec::new();
+        let renamed = self.log_dir.list_renamed()?.into_iter().filter(|name| !busy.contains(name));
+        let mut strays: Vec<_> = renamed.map(|name| (name, Removal::Renamed)).collect();
         let mut result = Ok(());
         for name in self.log_dir.list_partitions()? {
-            if is_open(&name) {
+            if is_open(&name) || busy.contains(&name.to_string()) {
                 continue;
             }
             let stored_id = match self.read_corrected_topic_id(image, &name) {
@@ -404,10 +433,10 @@ impl LogManager {
             };
             let outcome = match stored_id {
                 Some(id) => self.handle_directory_with_id(image, &name, id, is_stray),
-                None => self.handle_directory_without_id(image, &name, is_stray),
+                None => self.handle_directory_without_id(image, &name, is_stray).map(|()| DirectoryOutcome::Done),
             };
             match outcome {
-                Ok(DirectoryOutcome::Delete(id)) => strays.push((name, id)),
+                Ok(DirectoryOutcome::Delete(id)) => strays.push((name.to_string(), Removal::Partition(id, name))),
                 Ok(DirectoryOutcome::Done) => {}
                 Err(error) => keep_first_error(&mut result, Err(error)),
             }
@@ -418,22 +447,19 @@ impl LogManager {
                 Some(topic) => is_stray(topic.id, &name),
                 None => self.checkpoints.contains(&name) && name.to_string() != METADATA_DIR,
             };
-            if is_obsolete {
+            if is_obsolete && !busy.contains(&name.to_string()) {
                 self.checkpoints.remove(&name);
                 let removed = self.log_dir.remove_dangling_link(&name);
                 keep_first_error(&mut result, removed);
             }
         }
         // Save the checkpoints before deleting, because after a crash, a checkpoint entry without a directory would
-        // look like a lost replica. Ignore a failure, because on a full disk the save can succeed only after the
-        // deletion.
-        let _ = self.checkpoints.save();
-        let removals = self.scheduler.parallel_map(&strays, |(name, id)| self.remove_stray(name, *id));
-        self.log_dir.sync()?;
-        self.checkpoints.save()?;
-        for removed in removals {
-            keep_first_error(&mut result, removed);
-        }
+        // look like a lost replica. Delete even if that fails, because on a full disk the save can succeed only after
+        // the deletion.
+        keep_first_error(&mut result, self.checkpoints.save());
+        keep_first_error(&mut result, self.log_dir.sync());
+        removals.extend(strays.iter().map(|(name, _)| name.clone()));
+        self.start_removals(strays);
         result
     }
 
@@ -495,19 +521,21 @@ impl LogManager {
         image: &MetadataImage,
         name: &TopicPartition,
         is_stray: &dyn Fn(TopicId, &TopicPartition) -> bool,
-    ) -> Result<DirectoryOutcome> {
+    ) -> Result<()> {
         match image.topic(&name.topic) {
             None => self.set_aside_former_replica(name)?,
             Some(topic) if is_stray(topic.id, name) => {
                 if self.log_dir.is_unfinished_partition(name)? {
-                    // The replica was moved away after an attempt to create it had failed.
-                    return Ok(DirectoryOutcome::Delete(topic.id));
+                    // The replica was moved away after an attempt to create it had failed, or it was removed and its
+                    // directory had to stay. There is little or nothing to delete, so it need not be queued.
+                    self.log_dir.remove_partition(name, topic.id)?;
+                } else {
+                    self.set_aside_former_replica(name)?;
                 }
-                self.set_aside_former_replica(name)?;
             }
             Some(topic) => self.adopt_or_set_aside(image, name, topic)?,
         }
-        Ok(DirectoryOutcome::Done)
+        Ok(())
     }
 
     /// Reads a partition's topic id, after correcting it from `image` if it is corrupt.
@@ -516,12 +544,6 @@ impl LogManager {
             self.log_dir.correct_topic_id(name, topic.id)?;
         }
         self.log_dir.read_topic_id(name)
-    }
-
-    fn remove_stray(&self, name: &TopicPartition, id: TopicId) -> Result<()> {
-        self.log_dir.empty_partition(name)?;
-        self.log_dir.remove_partition(name, id)?;
-        Ok(())
     }
 
     /// Returns whether this log has used the directory for a replica, and the directory still has data.
@@ -592,13 +614,12 @@ impl LogManager {
         file_exists(&*self.log_dir.storage, &sync_failed_file).unwrap_or(true)
     }
 
-    /// Opens or creates replicas, and returns the results in order. New replicas are checkpointed, so that
-    /// [`Self::is_suspect`] notices if they disappear.
-    pub(crate) fn open_replicas(&self, requests: &[PartitionToOpen<'_>]) -> Vec<Result<Partition>> {
-        if requests.is_empty() {
-            return Vec::new();
+    /// Makes the replicas that were just opened or created durable, and returns the results in order. New replicas are
+    /// checkpointed, so that [`Self::is_suspect`] notices if they disappear.
+    pub(crate) fn persist_replicas(&self, mut results: Vec<Result<Partition>>) -> Vec<Result<Partition>> {
+        if results.is_empty() {
+            return results;
         }
-        let mut results = self.open_partitions(requests);
         let synced = self.log_dir.sync();
         let checkpointed = match &synced {
             Ok(()) => self.checkpoint_new_replicas(&results),
@@ -763,7 +784,19 @@ impl LogManager {
     }
 
     /// Opens or creates partitions in parallel, and returns the results in order.
-    fn open_partitions(&self, requests: &[PartitionToOpen<'_>]) -> Vec<Result<Partition>> {
+    pub(crate) fn open_partitions(&self, requests: &[PartitionToOpen<'_>]) -> Vec<Result<Partition>> {
+        let conflicts = self.find_name_conflicts(requests);
+        self.scheduler.parallel_map(requests, |request| match conflicts.get(&request.metadata.name) {
+            Some(error) => Err(error.clone()),
+            None => self.open_partition(request),
+        })
+    }
+
+    /// Returns the topics that must not be passed to [`Self::open_partition`].
+    pub(crate) fn find_name_conflicts(&self, requests: &[PartitionToOpen<'_>]) -> TopicErrors {
+        if requests.is_empty() {
+            return TopicErrors::new();
+        }
         let mut names = DirectoryNames::read(&*self.log_dir.storage, &self.log_dir.directory);
         let mut conflicts = TopicErrors::new();
         for request in requests {
@@ -775,13 +808,10 @@ impl LogManager {
                 conflicts.insert(request.metadata.name.clone(), error);
             }
         }
-        self.scheduler.parallel_map(requests, |request| match conflicts.get(&request.metadata.name) {
-            Some(error) => Err(error.clone()),
-            None => self.open_partition(request),
-        })
+        conflicts
     }
 
-    fn open_partition(&self, request: &PartitionToOpen<'_>) -> Result<Partition> {
+    pub(crate) fn open_partition(&self, request: &PartitionToOpen<'_>) -> Result<Partition> {
         let name = request.name();
         if request.metadata.tier.is_some() {
             self.require_store(&name.topic)?;

@@ -1,78 +1,130 @@
-//! The partitions of deleted topics whose files a background thread has yet to remove.
+//! The directories of deleted topics and removed replicas that a background thread has yet to remove.
 //!
-//! That thread does not hold the admin lock, so it only empties the directories, and leaves their topic ids. The rest
-//! of a deletion follows under the lock, and removes whatever is left. A crash or an error thus leaves a directory of a
-//! topic that the metadata has deleted, and the queue itself need not be stored.
+//! That thread does not hold the admin lock, so nothing else may use a queued directory. It removes the topic id last.
+//! A crash or an error thus leaves a directory that the metadata shows to be obsolete, and the queue itself need not be
+//! stored.
+//!
+//! If a new replica needs the name of a directory, the thread first moves the remaining files to a `*-delete`
+//! directory. Kafka always does so, but it can rename a whole directory in one step.
 
-use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
+use super::log_dir::LogDir;
+use crate::error::Result;
 use crate::types::{TopicId, TopicPartition};
-use crate::util::collections::SortedSet;
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::{Condvar, Mutex};
 
 pub(crate) struct RemovalQueue {
-    /// A thread is working on the first entry, if there is one.
-    partitions: Mutex<VecDeque<(TopicId, TopicPartition)>>,
+    state: Mutex<State>,
     shortened: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    /// By the name of the directory.
+    removals: SortedMap<String, Removal>,
+    /// The keys of `removals` that new replicas wait for.
+    needed_names: SortedSet<String>,
+    has_thread: bool,
+}
+
+#[derive(Clone)]
+pub(super) enum Removal {
+    Partition(TopicId, TopicPartition),
+    /// A `*-delete` directory.
+    Renamed,
 }
 
 impl RemovalQueue {
     pub(super) fn new() -> Self {
-        Self { partitions: Mutex::new(VecDeque::new()), shortened: Condvar::new() }
+        Self { state: Mutex::default(), shortened: Condvar::new() }
     }
 
-    /// Adds the partitions of a topic. Returns `true` if the caller must have a thread call [`Self::drain`].
-    pub(super) fn add(&self, id: TopicId, names: impl Iterator<Item = TopicPartition>) -> bool {
-        let mut partitions = self.partitions.lock();
-        let was_empty = partitions.is_empty();
-        partitions.extend(names.map(|name| (id, name)));
-        was_empty && !partitions.is_empty()
+    /// Adds directories. Returns `true` if the caller must have a thread call [`Self::remove_next`] until it is done.
+    pub(super) fn add(&self, removals: Vec<(String, Removal)>) -> bool {
+        let mut state = self.state.lock();
+        let needs_thread = !state.has_thread && !removals.is_empty();
+        state.has_thread |= needs_thread;
+        state.removals.extend(removals);
+        needs_thread
     }
 
-    /// Calls `remove_files` for each partition until the queue is empty.
-    pub(super) fn drain(&self, remove_files: impl Fn(TopicId, &TopicPartition)) {
-        let mut partitions = self.partitions.lock();
-        while let Some((id, name)) = partitions.front().cloned() {
-            drop(partitions);
-            let result = catch_unwind(AssertUnwindSafe(|| remove_files(id, &name)));
-            if let Err(panic) = result {
-                self.clear();
-                resume_unwind(panic);
-            }
-            partitions = self.partitions.lock();
-            partitions.pop_front();
+    pub(crate) fn contains(&self, directory: &str) -> bool {
+        self.state.lock().removals.contains_key(directory)
+    }
+
+    /// Has a queued directory renamed before any more files are removed.
+    pub(crate) fn free_name(&self, directory: &str) {
+        let mut state = self.state.lock();
+        if state.removals.contains_key(directory) {
+            state.needed_names.insert(directory.to_owned());
+        }
+    }
+
+    /// Works on one directory, and returns `None` if there is none. After an error, the directory leaves the queue.
+    pub(super) fn remove_next(&self, log_dir: &LogDir) -> Option<Result<()>> {
+        let mut state = self.state.lock();
+        let next = state.needed_names.iter().chain(state.removals.keys()).next().cloned();
+        state.has_thread = next.is_some();
+        let directory = next?;
+        let removal = state.removals.get(&directory)?.clone();
+        let is_needed = state.needed_names.contains(&directory);
+        drop(state);
+
+        let should_pause = || !is_needed && !self.state.lock().needed_names.is_empty();
+        let remove = || match &removal {
+            // Renaming needs disk space, and fails across file systems. The files are then removed in place.
+            Removal::Partition(id, name) if is_needed && log_dir.rename_for_removal(name, *id).is_ok() => Ok(()),
+            Removal::Partition(id, name) => log_dir.remove_obsolete_partition(name, *id, &should_pause),
+            Removal::Renamed => log_dir.remove_renamed(&directory, &should_pause),
+        };
+        let result = catch_unwind(AssertUnwindSafe(remove)).unwrap_or_else(|panic| {
+            self.clear();
+            resume_unwind(panic)
+        });
+        if !should_pause() {
+            let mut state = self.state.lock();
+            state.removals.remove(&directory);
+            state.needed_names.remove(&directory);
             self.shortened.notify_all();
         }
+        Some(result)
     }
 
     /// Releases the waiting threads if no thread can drain the queue.
     pub(super) fn clear(&self) {
-        self.partitions.lock().clear();
+        *self.state.lock() = State::default();
         self.shortened.notify_all();
     }
 
     /// Returns the topics whose directories no other thread may change yet.
     pub(crate) fn topics(&self) -> SortedSet<TopicId> {
-        self.partitions.lock().iter().map(|(id, _)| *id).collect()
+        let topic_id = |removal: &Removal| match removal {
+            Removal::Partition(id, _) => Some(*id),
+            Removal::Renamed => None,
+        };
+        self.state.lock().removals.values().filter_map(topic_id).collect()
     }
 
     /// Waits until the queue has no topic with this name. Returns whether it had one.
     pub(crate) fn wait_for_topic(&self, topic: &str) -> bool {
         // Some file systems ignore case.
-        self.wait_for(|name| name.topic.eq_ignore_ascii_case(topic))
+        self.wait_for(
+            |removal| matches!(removal, Removal::Partition(_, name) if name.topic.eq_ignore_ascii_case(topic)),
+        )
     }
 
-    /// Waits until the queue is empty. Returns whether it had a partition.
+    /// Waits until the queue is empty. Returns whether it had a directory.
     pub(crate) fn wait_for_all(&self) -> bool {
         self.wait_for(|_| true)
     }
 
-    fn wait_for(&self, is_awaited: impl Fn(&TopicPartition) -> bool) -> bool {
-        let mut partitions = self.partitions.lock();
+    fn wait_for(&self, is_awaited: impl Fn(&Removal) -> bool) -> bool {
+        let mut state = self.state.lock();
         let mut has_waited = false;
-        while partitions.iter().any(|(_, name)| is_awaited(name)) {
-            self.shortened.wait(&mut partitions);
+        while state.removals.values().any(&is_awaited) {
+            self.shortened.wait(&mut state);
             has_waited = true;
         }
         has_waited

@@ -173,6 +173,15 @@ impl<T> fmt::Debug for Job<T> {
     }
 }
 
+impl<T: Send> Job<T> {
+    /// Runs the job on this thread unless it has finished. The workers must have stopped.
+    pub(crate) fn run_now(&self) {
+        if !self.is_finished() {
+            self.cell.run();
+        }
+    }
+}
+
 /// Waits up to [`MAX_STRAGGLER_WAIT`] for the jobs that are expected to be fast. No job is waited for twice.
 pub(crate) async fn wait_for_fast_jobs<T: Send>(executor: &Executor, mut jobs: Vec<&mut Job<T>>) {
     jobs.retain(|job| job.is_expected_soon);

@@ -7,7 +7,7 @@
 //! | timer | a deadline or [`Scheduler::wake`] | runs scheduled tasks, the coordinators and the [`Executor`] |
 //! | cleaner | its backoff or throttle expiring, or the coordinators | compaction |
 //! | maintenance | a fixed interval | reconciliation, retention, checkpoints, metrics |
-//! | removal (on demand) | the deletion of a topic | removes its files |
+//! | removal (on demand) | the deletion of a topic or a replica | removes its files |
 //! | lag (one per lag monitor) | its interval or a response | checks and alert callbacks |
 //! | network (one of io) | a frame | dispatches it, then runs the [`Executor`] |
 //! | standby (in a cluster) | a fixed interval | runs control tasks if the timer or network thread waits for the disk |

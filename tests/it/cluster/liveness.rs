@@ -130,7 +130,8 @@ fn slow_removal_of_a_moved_replica_delays_no_other_move() {
         write(&cluster, &producer, ("large", 0), 600);
     }
     cluster.storage(1).fail_when(|operation| {
-        if operation.kind == OperationKind::Remove && operation.path.to_string_lossy().contains("large") {
+        let is_segment = operation.path.extension().is_some_and(|extension| extension == "log");
+        if operation.kind == OperationKind::Remove && is_segment && operation.path.to_string_lossy().contains("large") {
             spend_disk_time(SECOND);
         }
         None

@@ -207,12 +207,12 @@ fn epochs_come_only_from_the_controller() {
 #[test]
 fn stalled_follower_delays_commits_by_the_lag_limit_and_rejoins() {
     let (cluster, [leader, stalled, _]) = start(topic());
-    cluster.block(leader, stalled);
+    cluster.limit_bandwidth(leader, stalled, Some(1));
     let delay = commit(&cluster, leader, &["a"]);
     assert!((MAX_LAG..MAX_LAG + MOMENT).contains(&delay), "{delay:?}");
     assert!(!cluster.isr(TOPIC, 0).contains(&stalled));
     assert!(commit(&cluster, leader, &["b"]) < MOMENT);
-    cluster.heal();
+    cluster.limit_bandwidth(leader, stalled, None);
     assert_converges(&cluster, &["a", "b"]);
 }
 

@@ -218,7 +218,8 @@ fn coordinator_does_not_add_a_topic_that_it_does_not_know() {
 
 #[test]
 fn stalled_high_watermark_blocks_the_commit_and_its_markers() {
-    let (fixture, mut producer) = start_with(|config| config.api_timeout(5 * SECOND));
+    // The long session keeps the silent follower in the ISR.
+    let (fixture, mut producer) = start_with(|config| config.api_timeout(5 * SECOND).session_timeout(30 * SECOND));
     let transaction = begin(&mut producer, "a");
     fixture.cluster.block(fixture.third_node, fixture.coordinator);
     assert_outcome_unknown(&transaction.commit());
@@ -234,7 +235,9 @@ fn stalled_high_watermark_blocks_the_commit_and_its_markers() {
 #[test]
 fn uncommitted_marker_does_not_complete_the_transaction() {
     for has_newer_epoch in [false, true] {
-        let (fixture, mut producer) = start_with(|config| config.request_timeout(2 * SECOND));
+        // The long session keeps the silent follower in the ISR.
+        let (fixture, mut producer) =
+            start_with(|config| config.request_timeout(2 * SECOND).session_timeout(30 * SECOND));
         let transaction = producer.begin().unwrap();
         transaction.send(TOPIC, Record::new("a").partition(fixture.remote_partition)).unwrap().wait().unwrap();
         fixture.cluster.block(fixture.leader, fixture.third_node);

@@ -193,6 +193,17 @@ impl Router {
         call.run(self.backoff(), attempt)
     }
 
+    /// Asks another node for a reply, which needs none of its tasks.
+    pub(crate) fn ping(&self, node: NodeId) {
+        let ping = self.with_peer(node, |peer| peer.ping());
+        self.send(node, ping);
+    }
+
+    /// Returns the number of replies from `node`. If it grows, frames pass in both directions.
+    pub(crate) fn reply_count(&self, node: NodeId) -> u64 {
+        self.with_peer(node, |peer| peer.reply_count)
+    }
+
     /// Returns a random id for this run of the node.
     pub(crate) const fn incarnation(&self) -> u64 {
         self.incarnation

@@ -34,6 +34,8 @@ pub(super) struct Outbound {
     durations: SortedMap<i16, Duration>,
     /// Set if the latest answer came from a node of another cluster.
     pub(super) foreign_cluster: Option<ClusterIdentity>,
+    /// The number of replies of any kind.
+    pub(super) reply_count: u64,
 }
 
 struct Call {
@@ -76,6 +78,7 @@ impl Outbound {
             calls: SortedMap::new(),
             durations: SortedMap::new(),
             foreign_cluster: None,
+            reply_count: 0,
         }
     }
 
@@ -116,6 +119,13 @@ impl Outbound {
         Some(self.envelope(id, Query::Probe { attempt: call.attempt }))
     }
 
+    /// Returns a probe that belongs to no call and no session. The peer replies to it at once, by naming the session.
+    pub(super) fn ping(&self) -> Envelope {
+        let mut envelope = self.envelope(u64::MAX, Query::Probe { attempt: 0 });
+        envelope.call.session = NO_SESSION;
+        envelope
+    }
+
     /// Takes the outcome of a call, or stores `waker` until there is one.
     pub(super) fn poll(&mut self, id: u64, waker: &Waker) -> Poll<Outcome> {
         if let Some(call) = self.calls.get_mut(&id)
@@ -137,6 +147,7 @@ impl Outbound {
     pub(super) fn on_reply(&mut self, call: CallId, reply: Reply, now: MonotonicTime) -> Effects {
         let id = call.correlation_id;
         let mut effects = Effects::default();
+        self.reply_count += 1;
         if call.incarnation != self.incarnation || call.session != self.session {
             return effects;
         }

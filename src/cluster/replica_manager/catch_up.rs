@@ -1,0 +1,52 @@
+//! Keeps the partitions that a follower is catching up on from delaying the others in its fetch session.
+
+use std::time::Duration;
+
+/// The time that a response may spend on the link, beyond twice the shortest round trip.
+const MAX_TRANSFER_TIME: Duration = Duration::from_millis(50);
+const MIN_BYTES: usize = 16 << 10;
+const MAX_BYTES: usize = 8 << 20;
+
+/// Limits the records in one response that no commit waits for. A session has one response in flight, so a large one
+/// on a slow link would hold back the records that commits do wait for. The limit follows the speed of the link.
+pub(super) struct CatchUpLimit {
+    max_bytes: usize,
+    used_bytes: usize,
+    /// The size of all records in the previous response.
+    response_bytes: usize,
+    shortest_round_trip: Duration,
+}
+
+impl CatchUpLimit {
+    /// Allows nothing in the first response, whose round trip then shows the latency of the link.
+    pub(super) const fn new() -> Self {
+        Self { max_bytes: 0, used_bytes: 0, response_bytes: 0, shortest_round_trip: Duration::MAX }
+    }
+
+    pub(super) const fn remaining(&self) -> usize {
+        self.max_bytes.saturating_sub(self.used_bytes)
+    }
+
+    pub(super) const fn record_read(&mut self, bytes: usize) {
+        self.used_bytes += bytes;
+    }
+
+    pub(super) const fn record_response(&mut self, bytes: usize) {
+        self.response_bytes = bytes;
+    }
+
+    /// Sets the limit of the next response, given the time between the previous one and the next fetch.
+    pub(super) fn renew(&mut self, round_trip: Duration) {
+        self.shortest_round_trip = self.shortest_round_trip.min(round_trip);
+        let target = MAX_TRANSFER_TIME + 2 * self.shortest_round_trip;
+        if round_trip > target {
+            let scaled = self.max_bytes as u128 * target.as_nanos() / round_trip.as_nanos();
+            self.max_bytes = scaled.try_into().unwrap_or(MIN_BYTES);
+        } else if self.used_bytes > self.max_bytes / 2 {
+            self.max_bytes *= 2;
+        }
+        // The follower keeps a share of a link that the other partitions fill.
+        self.max_bytes = self.max_bytes.max(self.response_bytes / 4).clamp(MIN_BYTES, MAX_BYTES);
+        self.used_bytes = 0;
+    }
+}

@@ -1,0 +1,84 @@
+//! Notices the followers that have stopped answering this node, long before they reach the lag limit.
+//!
+//! A follower *answers* by sending the fetch that follows a response, or by replying to any call. Its other frames do
+//! not count, because they keep arriving if only the link to the follower is cut. A follower that is merely slow is
+//! sent pings, which neither queue behind records nor wait for its disk or its tasks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::fetch_sessions::FetchSessions;
+use crate::clock::MonotonicTime;
+use crate::cluster::rpc::router::Router;
+use crate::log::runtime::executor::Executor;
+use crate::types::NodeId;
+use crate::util::collections::{SortedMap, SortedSet};
+use crate::util::sync::{Mutex, Notify};
+
+const SAMPLES_PER_SESSION: u32 = 6;
+/// A little more than a session, so that the controller fences a node that has died before any leader reports it.
+const SAMPLES_UNTIL_SILENT: u32 = SAMPLES_PER_SESSION + 1;
+/// An idle follower's fetches are about one sample apart, so it needs no pings.
+const SAMPLES_UNTIL_PING: u32 = 2;
+
+/// Counts samples rather than time, so that a pause of this node does not look like the silence of others.
+#[derive(Default)]
+pub(crate) struct SilenceDetector {
+    followers: Mutex<SortedMap<NodeId, Answers>>,
+    changed: Notify,
+}
+
+#[derive(Default)]
+struct Answers {
+    replies: u64,
+    confirmed_at: Option<MonotonicTime>,
+    /// The number of samples since the other fields last changed.
+    missed_samples: u32,
+}
+
+impl SilenceDetector {
+    pub(super) fn set_followers(&self, nodes: &SortedSet<NodeId>) {
+        let mut followers = self.followers.lock();
+        followers.retain(|node, _| nodes.contains(node));
+        for &node in nodes {
+            followers.entry(node).or_default();
+        }
+    }
+
+    pub(crate) fn silent_followers(&self) -> SortedSet<NodeId> {
+        let followers = self.followers.lock();
+        let silent = followers.iter().filter(|(_, answers)| answers.missed_samples >= SAMPLES_UNTIL_SILENT);
+        silent.map(|(node, _)| *node).collect()
+    }
+
+    /// Waits until [`Self::silent_followers`] differs from `known`.
+    pub(crate) async fn until_changed(&self, known: &SortedSet<NodeId>) {
+        self.changed.until_true(|| self.silent_followers() != *known).await;
+    }
+
+    pub(super) async fn run(
+        self: Arc<Self>,
+        executor: Arc<Executor>,
+        router: Arc<Router>,
+        sessions: Arc<FetchSessions>,
+        session_timeout: Duration,
+    ) {
+        loop {
+            executor.sleep(session_timeout / SAMPLES_PER_SESSION).await;
+            self.sample(&router, &sessions);
+            self.changed.notify();
+        }
+    }
+
+    fn sample(&self, router: &Router, sessions: &FetchSessions) {
+        for (&node, answers) in self.followers.lock().iter_mut() {
+            let latest = (router.reply_count(node), sessions.confirmed_at(node));
+            let has_answered = latest != (answers.replies, answers.confirmed_at);
+            (answers.replies, answers.confirmed_at) = latest;
+            answers.missed_samples = if has_answered { 0 } else { answers.missed_samples.saturating_add(1) };
+            if answers.missed_samples >= SAMPLES_UNTIL_PING {
+                router.ping(node);
+            }
+        }
+    }
+}
