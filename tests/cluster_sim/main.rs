@@ -30,6 +30,9 @@
 //!
 //! `episodes` checks that a pause, a hung partition or an isolated node affects nothing else, for as many seeds.
 //!
+//! `liveness` replaces them with slow disks, slow links and silent nodes, and limits the time that a commit takes, for a
+//! twentieth as many seeds.
+//!
 //! `tier` adds an object store with its own faults, checks and scenarios.
 //!
 //! `scale` is a separate test of a large cluster.
@@ -50,6 +53,7 @@ mod idle;
 #[path = "../sim/idle_clients.rs"]
 mod idle_clients;
 mod lasting_faults;
+mod liveness;
 mod metadata;
 mod model;
 #[cfg(feature = "tracing")]
@@ -206,6 +210,13 @@ fn invariants_hold_under_faults() {
 fn cluster_stays_live_while_a_disk_is_broken() {
     let count = counts::SIMULATOR_SEEDS.seed_count().div_ceil(4);
     run_seeds(count, lasting_faults::plan, &[(5, lasting_faults::REQUIRED_EVENTS)]);
+}
+
+#[test]
+#[cfg_attr(not(feature = "raft"), ignore = "slow; runs with the feature `raft`")]
+fn healthy_partitions_commit_in_time() {
+    let count = counts::SIMULATOR_SEEDS.seed_count().div_ceil(20);
+    run_seeds(count, liveness::plan, &[(10, liveness::REQUIRED_EVENTS)]);
 }
 
 /// Runs `count` seeds. Each of the `required` events must occur if at least that many seeds run.
