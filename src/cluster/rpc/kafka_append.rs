@@ -11,6 +11,7 @@ use super::appender::{
 };
 use crate::error::{Error, Result};
 use crate::log::replica::Replica;
+use crate::log::runtime::executor::race;
 use crate::log::transaction::client::TransactionClient;
 use crate::partition::AppendOrigin;
 use crate::record::control::TransactionVersion;
@@ -63,9 +64,12 @@ pub(crate) async fn append_request(
         partitions.push((batch.options.topic_id, batch.replica.partition()));
     }
     let verified = match deferred.first() {
-        Some(UnverifiedBatch { start, options, .. }) => {
+        Some(UnverifiedBatch { replica, start, options, .. }) => {
             let id = options.transactional_id.as_deref().unwrap_or_default();
-            transactions.verify_for_append(id, start.producer, &partitions, version, options.deadline).await.map(Some)
+            let verified = transactions.verify_for_append(id, start.producer, &partitions, version, options.deadline);
+            // A stranded leader would wait for a coordinator on another node until the deadline.
+            let refused = async { Err(replica.changed().until(|| replica.check_serves_kafka_clients().err()).await) };
+            race(verified, refused).await.map(Some)
         }
         None => Ok(None),
     };
