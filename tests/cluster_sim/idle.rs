@@ -30,19 +30,19 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
             if has_long_sessions { config.session_timeout(LONG_SESSION).max_replica_lag(LONG_SESSION) } else { config }
         })
         .start();
-    let mut host = Cluster { cluster, client_node: rng.pick(&[0, 0, 1]), stopped: None };
+    let mut host = IdleNodes { cluster, client_node: rng.pick(&[0, 0, 1]), stopped: None };
     let trace = &mut model.lock().trace;
     trace.log(format_args!("node {} of a new cluster has idle clients", host.client_node));
     idle_clients::run(&mut host, &mut rng, trace);
 }
 
-struct Cluster {
+struct IdleNodes {
     cluster: TestCluster,
     client_node: u32,
     stopped: Option<u32>,
 }
 
-impl Cluster {
+impl IdleNodes {
     /// Runs until every partition has a leader, and all running replicas are in sync.
     fn settle(&self) {
         let running: Vec<u32> = (1..=DATA_NODES).filter(|node| Some(*node) != self.stopped).collect();
@@ -61,7 +61,7 @@ impl Cluster {
     }
 }
 
-impl Host for Cluster {
+impl Host for IdleNodes {
     fn log(&self) -> Log {
         self.cluster.log(self.client_node)
     }

@@ -37,6 +37,7 @@
 //!
 //! `scale` is a separate test of a large cluster.
 
+#![allow(clippy::large_types_passed_by_value, reason = "a plan is copied only a few times per seed")]
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 #![expect(clippy::cast_possible_truncation, clippy::cast_possible_wrap, reason = "simulated values are small")]
 

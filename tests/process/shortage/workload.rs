@@ -174,8 +174,8 @@ impl Workload {
     fn append(&mut self) -> Result<()> {
         let mut appender = self.log.appender((QUEUE, 0)).delivery_timeout(TIMEOUT).open()?;
         let value = self.model.next_value();
-        let appended = appender.append(&[Record::new(&value)])?.wait()?;
-        self.model.records(QUEUE, 0).insert(appended.offset, value);
+        let metadata = appender.append(&[Record::new(&value)])?.wait()?;
+        self.model.records(QUEUE, 0).insert(metadata.offset, value);
         Ok(())
     }
 
