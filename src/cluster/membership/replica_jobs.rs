@@ -14,7 +14,8 @@ use crate::util::collections::{SortedMap, SortedSet};
 /// The longest that a round waits for the jobs that it has started. A later round takes the results of the others.
 const MAX_WAIT: Duration = Duration::from_millis(250);
 
-/// The jobs of one kind, at most one for each replica. The partition workers run them.
+/// The jobs of one kind, at most one for each replica. The partition workers run them, in the pool that no write or
+/// role change queues for, because a large topic causes thousands at once.
 pub(super) struct ReplicaJobs<T> {
     scheduler: Arc<Scheduler>,
     /// The jobs whose results have not been taken, with the names of the replicas' directories.
@@ -42,7 +43,7 @@ impl<T: Send + 'static> ReplicaJobs<T> {
 
     pub(super) fn start(&mut self, id: PartitionId, name: &TopicPartition, work: impl FnOnce() -> T + Send + 'static) {
         let sender = self.sender.clone();
-        let job = JobQueue::new(self.scheduler.partition_workers(), Speed::Slow).submit_or_run(move || {
+        let job = JobQueue::new(self.scheduler.partition_workers(), Speed::Cold).submit_or_run(move || {
             // This fails only if the node has closed.
             let _ = sender.send((id, work()));
         });

@@ -25,6 +25,7 @@ use super::address_book::registered_addresses;
 use super::events::report_changes;
 use super::node_state::NodeState;
 use super::replica_jobs::ReplicaJobs;
+use crate::clock::MonotonicTime;
 use crate::cluster::replica::WorkQueue;
 use crate::cluster::replica_manager::ReplicaManager;
 use crate::error::{CloseReason, Error, Result};
@@ -67,6 +68,8 @@ pub(super) struct ReplicaLoader {
     opening: ReplicaJobs<Result<Partition>>,
     /// The replicas that `opening` has opened since the latest round began.
     opened: Arc<WorkQueue>,
+    /// The running time at which each replica that waits for its directory began to wait.
+    waiting_since: SortedMap<PartitionId, MonotonicTime>,
     configuring: ReplicaJobs<Result<()>>,
     closing: ReplicaJobs<()>,
     poll_backoff: Backoff,
@@ -105,6 +108,7 @@ impl ReplicaLoader {
             removals: SortedSet::new(),
             opening: ReplicaJobs::new(scheduler),
             opened: Arc::default(),
+            waiting_since: SortedMap::new(),
             configuring: ReplicaJobs::new(scheduler),
             closing: ReplicaJobs::new(scheduler),
             poll_backoff: POLL_BACKOFF,
@@ -508,16 +512,25 @@ impl ReplicaLoader {
         are_gone
     }
 
-    /// Returns the replicas whose directories are not busy. Notes the topics of the rest.
+    /// Returns the replicas whose directories are not busy. Notes the topics of the rest, and reports a replica that
+    /// has waited for too long as offline, so that its partition continues without it.
     fn defer_busy<'a>(&mut self, mut unopened: Vec<PartitionToOpen<'a>>) -> Vec<PartitionToOpen<'a>> {
         // Some file systems ignore case.
         let busy: SortedMap<_, _> =
             self.busy_directories().into_iter().map(|directory| (directory.to_ascii_lowercase(), directory)).collect();
         let busy_directory = |request: &PartitionToOpen<'_>| busy.get(&request.name().to_string().to_ascii_lowercase());
+        let now = self.scheduler.executor().running_time();
+        // A node whose whole disk hangs is fenced after the same time.
+        let max_wait = self.env.cluster().map_or(Duration::MAX, |cluster| cluster.max_replica_lag / 3 * 2);
+        let waiting_since = std::mem::take(&mut self.waiting_since);
         for request in &unopened {
-            if let Some(directory) = busy_directory(request) {
-                self.log_manager.removals().free_name(directory);
-                self.unfinished_topics.insert(request.metadata.id);
+            let Some(directory) = busy_directory(request) else { continue };
+            self.log_manager.removals().free_name(directory);
+            self.unfinished_topics.insert(request.metadata.id);
+            let since = waiting_since.get(&request.id()).copied().unwrap_or(now);
+            self.waiting_since.insert(request.id(), since);
+            if now.since(since) >= max_wait && self.has_complete_replica(request) {
+                self.set_offline(request.id());
             }
         }
         unopened.retain(|request| busy_directory(request).is_none());

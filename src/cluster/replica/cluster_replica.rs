@@ -322,18 +322,19 @@ impl ClusterReplica {
     // Role changes
 
     pub(crate) fn has_assignment(&self, assignment: &Assignment) -> bool {
-        let state = self.state.lock();
-        match &state.pending_change {
-            Some(change) => change.assignment == *assignment,
-            None => state.assignment.as_ref() == Some(assignment),
-        }
+        self.state.lock().latest_assignment() == Some(assignment)
     }
 
     /// Applies a change within the current role and epoch, and keeps any other as pending. Never waits for the disk.
     pub(crate) fn start_role_change(&self, change: RoleChange) -> RoleChangeOutcome {
         let mut state = self.state.lock();
         if state.pending_change.is_some() || !state.has_role_for(&change.assignment) {
+            // The change may wait for an operation that hangs, and the replica must be able to report that.
+            state.log.writes.set_assignment(&change.assignment);
             let replaced = state.pending_change.replace(Arc::new(change));
+            if state.log.writes.stays_out_of_isr() {
+                self.wake();
+            }
             return if replaced.is_some() {
                 RoleChangeOutcome::ReplacedPending
             } else {
@@ -548,14 +549,18 @@ impl ClusterReplica {
             state.reported_unwritable_in = None;
             return;
         }
-        let Some(Assignment { node_id, state: metadata, .. }) = &state.assignment else { return };
+        let Some(Assignment { node_id, state: metadata, .. }) = state.latest_assignment() else { return };
         let is_awaited = match &state.role {
+            Role::Failed => false,
+            // The role belongs to an earlier leader epoch, in which nothing is committed any more.
+            _ if state.pending_change.is_some() => metadata.isr.contains(node_id),
             Role::Leader(_) => true,
             Role::Follower(follower) => metadata.isr.contains(node_id) || follower.may_be_awaited(),
-            Role::Inactive | Role::Failed => false,
+            Role::Inactive => false,
         };
-        if is_awaited && state.reported_unwritable_in != Some(metadata.partition_epoch) {
-            state.reported_unwritable_in = Some(metadata.partition_epoch);
+        let partition_epoch = Some(metadata.partition_epoch);
+        if is_awaited && state.reported_unwritable_in != partition_epoch {
+            state.reported_unwritable_in = partition_epoch;
             self.controller.unwritable.push(self.id);
         }
     }
@@ -1106,6 +1111,14 @@ impl State {
         self.log.replication.on_metadata(&metadata, &view(&partition.log_state()), now);
     }
 
+    /// Returns the assignment of the pending role change, or else the current one.
+    fn latest_assignment(&self) -> Option<&Assignment> {
+        match &self.pending_change {
+            Some(change) => Some(&change.assignment),
+            None => self.assignment.as_ref(),
+        }
+    }
+
     fn store_assignment(&mut self, assignment: &Assignment) {
         self.assignment = Some(assignment.clone());
         self.log.accepted_loss_epoch = assignment.accepted_loss_epoch;
@@ -1228,7 +1241,7 @@ impl Replica {
     /// Fails if the replica is a stranded leader, or if it hangs and would block the thread of a client's connection.
     pub(crate) fn check_serves_kafka_clients(&self) -> Result<()> {
         let Some(replica) = self.cluster() else { return Ok(()) };
-        let disk = replica.state.lock().assignment.as_ref().map(|assignment| assignment.disk);
+        let disk = replica.state.lock().latest_assignment().map(|assignment| assignment.disk);
         if disk == Some(ReplicaDisk::Hung) || replica.is_stranded() {
             return Err(Error::NotLeader { partition: self.partition().name().clone() });
         }

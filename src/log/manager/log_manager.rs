@@ -47,7 +47,7 @@ pub(crate) type TopicErrors = SortedMap<String, Error>;
 /// Owns the log directory and the partitions in it, like Kafka's `LogManager`.
 ///
 /// After startup, callers must hold the admin lock (see `ControllerClient::exclusively`) to call a method that changes
-/// the directory.
+/// the directory. Only the opening and removal of one partition, which were started under it, continue without it.
 pub(crate) struct LogManager {
     env: Arc<Environment>,
     scheduler: Arc<Scheduler>,

@@ -38,7 +38,8 @@ const SPAWN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Whether jobs wait for the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Speed {
-    /// Reads of old records. Consumers decide how many there are, so no write may queue behind them.
+    /// Reads of old records, and opening and closing replicas. Clients decide how many there are, so no write may
+    /// queue behind them.
     Cold,
     Slow,
     Fast,

@@ -411,3 +411,32 @@ fn topic_is_created_again_before_the_files_of_its_predecessor_are_removed() {
     });
     wait_until(|| cluster.disks[1].list("/log".as_ref()).unwrap().iter().all(|entry| !entry.name.ends_with("-delete")));
 }
+
+#[test]
+#[cfg_attr(not(feature = "raft"), ignore = "slow; runs with the feature `raft`")]
+fn replica_that_hangs_while_it_becomes_the_leader_hands_over() {
+    let cluster = Cluster::start();
+    let log = &cluster.logs[CLIENT];
+    let states = || log.partition_states("history").unwrap();
+    let index = states().iter().position(|state| state.leader != Some(NodeId(1))).unwrap();
+    let first_epoch = states()[index].leader_epoch;
+    let plan = ReassignmentPlan::new().assign(("history", index.try_into().unwrap()), [1, 0, 2].map(NodeId));
+    write(&cluster.producer(CLIENT), "history");
+
+    // The change of the role waits for the write that the replica has begun as a follower.
+    let blockade = cluster.block(&[1], HookPoint::BeforeWrite);
+    let producer = log.producer().acks(taffrail::Acks::Leader).open().unwrap();
+    let record = || Record::new("a").partition(index.try_into().unwrap());
+    producer.send("history", record()).unwrap().wait().unwrap();
+    wait_until(|| blockade.blocked.load(Ordering::SeqCst) > 0);
+    log.cluster().unwrap().reassign(&plan).unwrap();
+    wait_until(|| states()[index].leader_epoch > first_epoch);
+    blockade.outlast(1, || {
+        let producer = cluster.producer(CLIENT);
+        for _ in 0..100 {
+            producer.send("history", record()).unwrap().wait().unwrap();
+        }
+        let state = &states()[index];
+        assert!(state.leader_epoch.0 <= first_epoch.0 + 3, "the replica keeps resigning: {state:?}");
+    });
+}

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use taffrail::cluster::Readiness;
+use taffrail::storage::{Fault, OperationKind};
 use taffrail::testkit::LogTestExt as _;
 use taffrail::types::PartitionState;
 use taffrail::{NodeId, Offset, Record, TopicConfig};
@@ -163,6 +164,23 @@ fn leader_that_hangs_hands_over_only_that_partition() {
     cluster.run_for(28 * SECOND);
     assert!(!cluster.isr("t", 0).contains(&leader));
     cluster.run_for(4 * SECOND);
+    assert_isr(&cluster, &[1, 2, 3]);
+}
+
+#[test]
+fn replica_that_cannot_be_opened_for_long_goes_offline_until_it_can() {
+    let cluster = start(TestCluster::builder(3));
+    cluster.storage(1).fail_when(|operation| {
+        let frees_name = matches!(operation.kind, OperationKind::Remove | OperationKind::Rename);
+        (frees_name && operation.path.to_string_lossy().contains("/t-")).then_some(Fault::Io)
+    });
+    cluster.log(0).delete_topic("t").unwrap();
+    cluster.log(0).create_topic("t", TopicConfig::new().partitions(3)).unwrap();
+    cluster.run_for(22 * SECOND);
+    assert_isr(&cluster, &[2, 3]);
+    write(&cluster);
+    cluster.storage(1).clear_faults();
+    cluster.run_for(5 * SECOND);
     assert_isr(&cluster, &[1, 2, 3]);
 }
 
