@@ -60,6 +60,10 @@ impl WorkQueue {
         std::mem::take(&mut *self.entries.lock()).order
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entries.lock().order.is_empty()
+    }
+
     /// Waits until the queue is not empty.
     pub(crate) async fn ready(&self) {
         self.pushed.until(|| self.entries.lock().order.front().copied()).await;

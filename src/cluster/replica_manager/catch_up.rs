@@ -38,6 +38,10 @@ impl CatchUpLimit {
     /// Sets the limit of the next response, given the time between the previous one and the next fetch.
     pub(super) fn renew(&mut self, round_trip: Duration) {
         self.shortest_round_trip = self.shortest_round_trip.min(round_trip);
+        if self.max_bytes <= MIN_BYTES {
+            // The limit is not to blame for this round trip, so allow for it. The link's latency may have risen.
+            self.shortest_round_trip = self.shortest_round_trip.max(round_trip / 2);
+        }
         let target = MAX_TRANSFER_TIME + 2 * self.shortest_round_trip;
         if round_trip > target {
             let scaled = self.max_bytes as u128 * target.as_nanos() / round_trip.as_nanos();
@@ -48,5 +52,28 @@ impl CatchUpLimit {
         // The follower keeps a share of a link that the other partitions fill.
         self.max_bytes = self.max_bytes.max(self.response_bytes / 4).clamp(MIN_BYTES, MAX_BYTES);
         self.used_bytes = 0;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn fill_responses(limit: &mut CatchUpLimit, round_trip: Duration) {
+        for _ in 0..100 {
+            let bytes = limit.remaining();
+            limit.record_read(bytes);
+            limit.record_response(bytes);
+            limit.renew(round_trip);
+        }
+    }
+
+    #[test]
+    fn limit_recovers_after_the_latency_has_risen() {
+        let mut limit = CatchUpLimit::new();
+        for millis in [1, 80, 400] {
+            fill_responses(&mut limit, Duration::from_millis(millis));
+            assert_eq!(limit.remaining(), MAX_BYTES, "at {millis} ms");
+        }
     }
 }

@@ -232,7 +232,9 @@ impl FetchSessions {
             session.resume_throttled(now);
             self.collect_reads(session, reads, responses)?;
             self.serve_changed(session, reads, responses);
-            if responses.are_urgent() || is_interrupted() || now >= deadline {
+            // Only the next fetch lets the partitions continue that have reached the limit for catching up.
+            let has_postponed = !session.catching_up.is_empty();
+            if responses.are_urgent() || has_postponed || is_interrupted() || now >= deadline {
                 reads.wait_for_fast(&self.executor).await;
                 return self.collect_reads(session, reads, responses);
             }

@@ -1,6 +1,6 @@
-//! Notices the followers that have stopped answering this node, long before they reach the lag limit.
+//! Notices the followers that have stopped responding to this node, long before they reach the lag limit.
 //!
-//! A follower *answers* by sending the fetch that follows a response, or by replying to any call. Its other frames do
+//! A follower *responds* by sending the fetch that follows a response, or by replying to any call. Its other frames do
 //! not count, because they keep arriving if only the link to the follower is cut. A follower that is merely slow is
 //! sent pings, which neither queue behind records nor wait for its disk or its tasks.
 
@@ -24,12 +24,12 @@ const SAMPLES_UNTIL_PING: u32 = 2;
 /// Counts samples rather than time, so that a pause of this node does not look like the silence of others.
 #[derive(Default)]
 pub(crate) struct SilenceDetector {
-    followers: Mutex<SortedMap<NodeId, Answers>>,
+    followers: Mutex<SortedMap<NodeId, Responses>>,
     changed: Notify,
 }
 
 #[derive(Default)]
-struct Answers {
+struct Responses {
     replies: u64,
     confirmed_at: Option<MonotonicTime>,
     /// The number of samples since the other fields last changed.
@@ -47,7 +47,7 @@ impl SilenceDetector {
 
     pub(crate) fn silent_followers(&self) -> SortedSet<NodeId> {
         let followers = self.followers.lock();
-        let silent = followers.iter().filter(|(_, answers)| answers.missed_samples >= SAMPLES_UNTIL_SILENT);
+        let silent = followers.iter().filter(|(_, responses)| responses.missed_samples >= SAMPLES_UNTIL_SILENT);
         silent.map(|(node, _)| *node).collect()
     }
 
@@ -71,12 +71,12 @@ impl SilenceDetector {
     }
 
     fn sample(&self, router: &Router, sessions: &FetchSessions) {
-        for (&node, answers) in self.followers.lock().iter_mut() {
+        for (&node, responses) in self.followers.lock().iter_mut() {
             let latest = (router.reply_count(node), sessions.confirmed_at(node));
-            let has_answered = latest != (answers.replies, answers.confirmed_at);
-            (answers.replies, answers.confirmed_at) = latest;
-            answers.missed_samples = if has_answered { 0 } else { answers.missed_samples.saturating_add(1) };
-            if answers.missed_samples >= SAMPLES_UNTIL_PING {
+            let has_responded = latest != (responses.replies, responses.confirmed_at);
+            (responses.replies, responses.confirmed_at) = latest;
+            responses.missed_samples = if has_responded { 0 } else { responses.missed_samples.saturating_add(1) };
+            if responses.missed_samples >= SAMPLES_UNTIL_PING {
                 router.ping(node);
             }
         }
