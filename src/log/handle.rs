@@ -477,14 +477,14 @@ impl Log {
     ///
     /// The topic must also keep and protect its records at least as well as each setting that `config` names, even at
     /// its default value. This covers retention and holds, the cleanup policy and the delays of compaction, durability
-    /// and flushing, the replica counts, unclean elections, the expiration of producer ids, and uploads. All other
-    /// differences are only reported.
+    /// and flushing, the replica counts, unclean elections, the expiration of producer ids, and uploads. Naming a
+    /// retention also names the cleanup policy. All other differences are only reported.
     ///
     /// # Errors
     ///
     /// - [`Error::InvalidPartitions`] if the topic exists with a different partition count.
     /// - [`Error::InvalidConfig`] if it exists and keeps or protects less than `config` names. Change it with
-    ///   [`Log::set_topic_config`], or accept it by leaving that setting out.
+    ///   [`Log::set_topic_config`], or accept it by passing its value.
     /// - The other errors of [`Log::create_topic`].
     pub fn ensure_topic(&self, name: &str, config: TopicConfig) -> Result<EnsureTopicResult> {
         let id = self.node().env().new_topic_id();

@@ -13,9 +13,16 @@ impl TopicConfig {
             .find(|difference| requested.names(difference.setting) && self.is_weaker(requested, difference.setting))
     }
 
+    /// Returns whether the application has set `key`, or a setting that `key` can defeat.
     fn names(&self, key: &str) -> bool {
-        let names_replicas = key == "replication.factor" && self.replication_factor.is_some();
-        names_replicas || self.named.0.contains(key) || self.overrides.contains_key(key)
+        let is_set = |key: &str| self.named.0.contains(key) || self.overrides.contains_key(key);
+        let is_implied = match key {
+            "replication.factor" => self.replication_factor.is_some(),
+            "cleanup.policy" => is_set("retention.ms") || is_set("retention.bytes"),
+            "remote.log.copy.disable" => self.tiering.is_enabled,
+            _ => false,
+        };
+        is_implied || is_set(key)
     }
 
     /// Compares what is in effect, so a setting that this topic does not apply is never weaker.
@@ -47,7 +54,8 @@ impl TopicConfig {
             "delete.retention.ms" => compacts && actual.delete_retention < wanted.delete_retention,
             "taffrail.durability" => syncs_less,
             "flush.ms" | "flush.messages" => {
-                syncs_less || (requested.flushes_every_append() && !self.flushes_every_append())
+                let syncs_later = requested.max_unsynced_age.is_some_and(|age| actual.flush_interval > age);
+                syncs_less || syncs_later || (requested.flushes_every_append() && !self.flushes_every_append())
             }
             "taffrail.flush.interval.ms" => actual.flush_interval > wanted.flush_interval,
             "producer.id.expiration.ms" => actual.producer_id_expiration < wanted.producer_id_expiration,

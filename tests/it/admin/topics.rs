@@ -266,6 +266,24 @@ fn ensure_topic_rejects_a_topic_that_keeps_less_than_was_named() {
 }
 
 #[test]
+fn ensure_topic_rejects_a_topic_whose_other_settings_defeat_a_named_one() {
+    let new = TopicConfig::new;
+    let compacted = new().retention(Retention::forever()).set("cleanup.policy", "compact").unwrap();
+    let rarely_synced = new().set_all([("taffrail.durability", "sync"), ("taffrail.flush.interval.ms", "60000")]);
+    let cases = [
+        ("cleanup.policy", compacted, new().retention(Retention::forever())),
+        ("flush.ms", rarely_synced.unwrap(), new().set("flush.ms", "10").unwrap()),
+    ];
+    for (key, existing, requested) in cases {
+        let builder = Log::builder("data").storage(MemoryStorage::new(1).shared());
+        let log = builder.background_threads(false).open().unwrap();
+        log.create_topic("orders", existing).unwrap();
+        let error = log.ensure_topic("orders", requested).unwrap_err();
+        assert!(matches!(error, Error::InvalidConfig { setting, .. } if setting == key), "{error}");
+    }
+}
+
+#[test]
 fn ensure_topic_rejects_a_topic_with_fewer_replicas_than_were_named() {
     let log = Log::builder("data").storage(MemoryStorage::new(1).shared()).background_threads(false).open().unwrap();
     log.create_topic("orders", TopicConfig::new()).unwrap();

@@ -222,7 +222,7 @@ fn compare_with_existing(image: &MetadataImage, topic: &TopicImage, config: Topi
             if setting == "replication.factor" { "Cluster::set_replication_factor" } else { "Log::set_topic_config" };
         let reason = format!(
             "topic {:?} already exists with the value {existing:?}, which keeps or protects less than {requested:?}; \
-             change the topic with {method}, or accept its value by not naming the setting",
+             change the topic with {method}, or accept it by passing its value",
             topic.name
         );
         return Err(Error::InvalidConfig { setting, reason });
