@@ -801,8 +801,10 @@ fn refused_restore_changes_nothing_on_the_disk() {
     let original = bucket_with_groups(compacted_topic());
     let mut keys = vec!["metadata".to_owned(), manifest_key(&original)];
     keys.extend(listed(&original, TOPIC).objects.into_iter().map(|object| object.key));
-    let mut sources = vec![Fixture::new(), copy_bucket(&original)];
+    let mut sources = vec![Fixture::new(), copy_bucket(&original), copy_bucket(&original)];
     sources[1].store.intercept(|_| Some(StoreFault::IgnoreCondition));
+    let denied = StoreFault::Fail(ErrorKind::PermissionDenied);
+    sources[2].store.intercept(move |request| (request.method == StoreMethod::Put).then_some(denied));
     for key in &keys {
         let fixture = copy_bucket(&original);
         fixture.store.put(key, &["damaged".into()], &PutCondition::Always).unwrap();
@@ -819,6 +821,20 @@ fn refused_restore_changes_nothing_on_the_disk() {
         }
         assert!(fixture.storage.list(Path::new("/missing")).is_err());
     }
+}
+
+#[test]
+fn refused_restore_keeps_the_files_that_others_have_added() {
+    let fixture = copy_bucket(&bucket_with_groups(compacted_topic()));
+    let storage = Arc::clone(&fixture.storage);
+    fixture.store.intercept(move |request| {
+        if request.method == StoreMethod::Put {
+            let _exists = storage.create(Path::new("/new/notes.txt"), 0);
+        }
+        Some(StoreFault::IgnoreCondition)
+    });
+    assert_eq!(problem(fixture.builder("/new").restore(TakeOver)), TierProblem::Unsupported);
+    assert_eq!(fixture.storage.paths(), [Path::new("/new/notes.txt")]);
 }
 
 #[test]

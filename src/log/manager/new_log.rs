@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::log_dir::LogDir;
+use super::log_dir::{LogDir, META_PROPERTIES_FILE};
 use crate::clock::Clock;
 use crate::config::PartitionConfig;
 use crate::error::{CloseReason, Error, LogDirProblem, Result};
@@ -158,6 +158,7 @@ impl<'a> TargetListing<'a> {
             return Ok(());
         }
         let mut added = list(storage, directory)?;
+        added.retain(is_log_entry);
         added.retain(|entry| self.entries().iter().all(|earlier| earlier.name != entry.name));
         let is_guard = |entry: &DirEntry| entry.name == marker_file || entry.name == LOCK_FILE_NAME;
         let (guards, contents): (Vec<_>, Vec<_>) = added.into_iter().partition(is_guard);
@@ -180,6 +181,16 @@ impl<'a> TargetListing<'a> {
         }
         Ok(())
     }
+}
+
+/// Returns whether a restore can have created `entry`, unlike a file of another program.
+fn is_log_entry(entry: &DirEntry) -> bool {
+    let name = entry.name.as_str();
+    if entry.is_directory {
+        return TopicPartition::from_directory_name(name).is_ok();
+    }
+    let is_checkpoint = CheckpointKind::ALL.iter().any(|kind| kind.file_name() == name);
+    is_checkpoint || name == LOCK_FILE_NAME || name == META_PROPERTIES_FILE || name.ends_with(".taffrail")
 }
 
 /// Returns the partition directories that an unfinished attempt left, or `not_empty` if there is other data.

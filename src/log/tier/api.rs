@@ -47,9 +47,9 @@ impl LogBuilder {
     ///   [`Self::restore_partial`] does without them.
     /// - The errors of [`Self::open`].
     ///
-    /// A restore that refuses the store as wrong, damaged or unsupported leaves no files behind. After another error or
-    /// a crash, repeat the call: a partly written directory cannot be opened as a log. A takeover downloads and writes
-    /// everything before it fences the old log.
+    /// A restore that refuses the store, or that the store refuses, removes the files that it has added. After another
+    /// error or a crash, repeat the call: a partly written directory cannot be opened as a log. A takeover downloads
+    /// and writes everything before it fences the old log, and keeps its files if it fails after that.
     pub fn restore(self, mode: RestoreMode) -> Result<(Log, RestoreReport)> {
         self.restore_and_open(mode, OnDamage::Fail)
     }

@@ -257,7 +257,7 @@ impl ReadOnlyLog {
     /// Returns [`Error::InvalidLogDir`] if this log is not a backup, or if `directory` exists and is not empty. Also
     /// fails like [`Log::backup`].
     ///
-    /// If the backup is refused as corrupt, nothing of it remains in `directory`. After another error or a crash, a
+    /// If the backup is refused as corrupt, the call removes what it has added. After another error or a crash, a
     /// partial copy cannot be opened as a log. It counts as empty, so the call can be repeated.
     pub fn restore(&self, directory: impl AsRef<Path>) -> Result<BackupReport> {
         self.restore_with(directory, &BackupOptions::new())

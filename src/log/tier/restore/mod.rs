@@ -256,8 +256,7 @@ impl Restore<'_> {
 
 /// Returns whether `error` rejects the bucket itself, so that repeating the restore would not help.
 fn is_refusal(error: &Error) -> bool {
-    use TierProblem::{Corrupt, Missing, Unsupported};
-    matches!(error, Error::Tier { problem: Corrupt | Missing | Unsupported, .. })
+    matches!(error, Error::Tier { problem, .. } if *problem != TierProblem::Unavailable)
 }
 
 fn metadata_commands(catalog: &Catalog, mode: RestoreMode) -> Vec<Command> {
