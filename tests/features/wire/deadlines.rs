@@ -23,6 +23,8 @@ impl IsolatedNode {
     fn leader_of(topic: &str) -> Self {
         let cluster = TestCluster::builder(3)
             .config(|config| config.offsets_topic_partitions(1).transaction_topic_partitions(1))
+            // Otherwise, the leader would send its clients away before the deadlines of their requests.
+            .config(|config| config.session_timeout(Duration::from_secs(3600)))
             .customize(|id, log| log.advertised_address(format!("node-{id}"), 9092))
             .start();
         cluster.create_topic("orders", TopicConfig::new());
