@@ -14,8 +14,8 @@
 //! producer. The application then got an error for those batches, unless it never checked their results. Or the
 //! partition may have been copied from a log in which another producer used the same id.
 //!
-//! As a result, records are never duplicated, reordered, or lost without an error. Only a poisoned partition (one that
-//! rejects writes after a storage failure) needs intervention, through
+//! As a result, records are never duplicated, reordered, or lost without an error. Only a partition that a failed
+//! write or sync has poisoned needs intervention, through
 //! [`Log::reopen_partition`](crate::Log::reopen_partition).
 
 use crate::error::{Error, Result};

@@ -164,7 +164,8 @@ impl PartitionHandle {
     }
 
     /// Returns the error that poisoned the partition, or `None` if it is healthy or closed. A poisoned partition
-    /// rejects writes until [`Log::reopen_partition`](crate::Log::reopen_partition) succeeds.
+    /// rejects writes until [`Log::reopen_partition`](crate::Log::reopen_partition) succeeds. If the cause is a lack of
+    /// descriptors or memory, the log reopens it.
     #[must_use]
     pub fn poison_cause(&self) -> Option<Arc<Error>> {
         self.partition.poison_cause()

@@ -62,10 +62,11 @@
 //! # `sync-failed.taffrail`
 //!
 //! After a failed fsync, later fsyncs do not cover earlier writes (assumption 4 in [`crate::storage`]), even in another
-//! process. This empty file records such a failure. It is created when a partition is poisoned or fails to recover. It
-//! is removed once recovery has rewritten everything above the recovery point. Creating the file needs no fsync,
-//! because a power loss also discards the cached writes that may not have reached the disk. The file must not outlast a
-//! successful recovery: a replica that starts with this file reports that it may have lost records.
+//! process. This empty file records such a failure. It is created when a partition is poisoned or fails to recover,
+//! unless a shortage was the cause. It is removed once recovery has rewritten everything above the recovery point.
+//! Creating the file needs no fsync, because a power loss also discards the cached writes that may not have reached the
+//! disk. The file must not outlast a successful recovery: a replica that starts with this file reports that it may have
+//! lost records.
 
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};

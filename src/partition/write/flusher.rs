@@ -135,7 +135,7 @@ impl Flusher {
     }
 
     /// Writes pending changes to the `PartitionFlags`. This happens before the sync, so that a full disk only causes an
-    /// error. During the sync, any failure would poison the partition.
+    /// error. During the sync, it would poison the partition.
     fn flush_flags_before_sync(&self) -> Result<()> {
         if !self.state.has_dirty_flags() {
             return Ok(());

@@ -72,7 +72,7 @@ impl Partition {
     /// - A non-retriable error if the partition is part of a cluster.
     /// - [`Error::Io`] if a file operation fails before truncation starts.
     /// - [`Error::Poisoned`] if truncation fails partway or the partition was already poisoned. Reopening recovers a
-    ///   prefix of the log.
+    ///   prefix of the log. If the error is retriable, the next write reopens it, so repeat the truncation first.
     /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
     pub fn truncate_to(&self, offset: Offset, mode: TruncateMode) -> Result<Offset> {
         self.check_not_replicated()?;

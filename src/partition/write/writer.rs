@@ -530,7 +530,7 @@ impl Writer {
 
     /// Syncs the records that are only in the journal, and invalidates the partition's journal entries. This must
     /// precede any change to existing bytes of a segment, because a replay of the entries would undo the change. A
-    /// failure poisons the partition.
+    /// failed sync poisons the partition.
     pub(crate) fn leave_journal(&mut self) -> Result<()> {
         if self.has_journal_only_records() {
             self.sync_segments()?;
