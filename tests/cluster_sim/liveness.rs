@@ -69,6 +69,7 @@ pub(crate) fn actors(world: &World, rng: &mut Rng) -> (Box<dyn Actor>, Box<dyn A
         silence: Arc::clone(&silence),
         silence_end: MonotonicTime::default(),
         has_slow_topic: false,
+        starting_nodes: Vec::new(),
     };
     for node in DATA_NODES {
         slow_down_disk(world, node);
@@ -128,6 +129,9 @@ struct Injector {
     silence: SharedSilence,
     silence_end: MonotonicTime,
     has_slow_topic: bool,
+    /// The restarted nodes whose disks are not slow yet. A starting node opens its replicas before it is unfenced, but
+    /// a slow operation takes effect at once here. The node would be active while it still waits for that time to pass.
+    starting_nodes: Vec<u32>,
 }
 
 impl Actor for Injector {
@@ -141,6 +145,12 @@ impl Actor for Injector {
                 limit_links_to(world, node, None);
             }
             return millis(100);
+        }
+        let has_started = |node: &mut u32| {
+            world.model.lock().processes.get(node).is_some_and(|process| active_nodes(&process.log).contains(node))
+        };
+        for node in self.starting_nodes.extract_if(.., has_started) {
+            slow_down_disk(world, node);
         }
         match rng.weighted(&self.weights) {
             Kind::Cut | Kind::Absence if self.silence.lock().is_some() => {}
@@ -204,7 +214,7 @@ impl Injector {
             }
             Silence::Killed(node) => {
                 faults::start(world, node);
-                slow_down_disk(world, node);
+                self.starting_nodes.push(node);
                 node
             }
         };
