@@ -151,7 +151,8 @@ impl Appender {
     ///
     /// A failed delivery ends the appender. After [`Error::AppendConflict`], neither that batch nor a later one was
     /// written. [`Delivery::wait`] lists the other errors, some of which leave the outcome unknown. To learn it, take
-    /// over with a new appender, and read up to its [`next_offset`](Self::next_offset).
+    /// over with a new appender, and read up to its [`next_offset`](Self::next_offset). In a standalone log, a sync that
+    /// only lacks descriptors does not end the appender, because the batch stays in the log.
     ///
     /// # Errors
     ///
