@@ -21,6 +21,11 @@ const PARTITIONS: [PartitionId; 6] = [("a", 0), ("a", 1), ("a", 2), ("b", 0), ("
 
 #[test]
 fn nobody_is_blamed_for_the_trouble_of_others() {
+    for_each_seed(run);
+}
+
+/// Calls `run` for a quarter as many seeds as the main simulation has.
+pub(crate) fn for_each_seed(run: fn(u64)) {
     let first = counts::first_seed();
     let mut failed = Vec::new();
     for seed in first..first + counts::SIMULATOR_SEEDS.seed_count().div_ceil(4) {

@@ -29,6 +29,7 @@
 //! `idle` keeps clients open for days and months without any calls, on a cluster of its own.
 //!
 //! `episodes` checks that a pause, a hung partition or an isolated node affects nothing else, for as many seeds.
+//! `retries` loses a producer's acknowledgements while records are deleted and replicas move.
 //!
 //! `liveness` replaces them with slow disks, slow links and silent nodes, and limits the time that a commit takes, for a
 //! twentieth as many seeds.
@@ -68,6 +69,7 @@ mod quorum_observer;
 mod readers;
 mod reassignments;
 mod replicas;
+mod retries;
 #[path = "../sim/rng.rs"]
 mod rng;
 mod rollback;

@@ -34,6 +34,7 @@ pub(super) struct Write {
     pub(super) change: Change,
 }
 
+#[expect(clippy::large_enum_variant, reason = "a box would cost an allocation for every batch")]
 pub(super) enum Change {
     /// Takes the action that the replication protocol has chosen for a response.
     Response {
@@ -157,7 +158,7 @@ impl FollowerWriter {
             FollowerAction::Restart { offset } if offset <= summary.log_end_offset => {
                 let Removal::Allowed = self.prepare_removal(log, offset)? else { return Ok(NextFetch::AfterBackoff) };
                 keep_caught_up_epoch(partition, offset)?;
-                partition.restart_at_leader_start(offset)?;
+                partition.restart_at_leader_start(offset, response.producer_snapshot_at(offset))?;
                 partition.raise_tombstone_horizon(response.tombstone_horizon)?;
                 log.record_truncation(before, partition.log_end_offset(), self.epoch);
             }
@@ -307,7 +308,7 @@ impl FollowerWriter {
         let before = log.partition.log_state();
         let Removal::Allowed = self.prepare_removal(log, matching_end)? else { return Ok(()) };
         keep_caught_up_epoch(&log.partition, matching_end)?;
-        log.partition.restart_at_leader_start(leader.log_start)?;
+        log.partition.restart_at_leader_start(leader.log_start, response.producer_snapshot_at(leader.log_start))?;
         log.record_truncation(&before, matching_end, self.epoch);
         log.partition.raise_tombstone_horizon(response.tombstone_horizon)
     }

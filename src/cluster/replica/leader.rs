@@ -474,6 +474,7 @@ impl LeaderReplica {
             required: required.filter(|point| entry.fetch.caught_up_epoch < Some(point.epoch)),
             tombstone_horizon: Offset::ZERO,
             records: Bytes::new(),
+            producer_snapshot: None,
             tier: announcement.tier,
         };
         Some((entry.fetch, response))
@@ -593,8 +594,8 @@ enum FetchState {
 
 impl SessionEntry {
     fn needs_response(&self, log_end: Offset, announcement: Announcement) -> bool {
-        let FetchState::Open { announced, .. } = self.state else { return false };
-        let has_new_records = self.fetch.position.offset < log_end;
-        has_new_records || announced != Some(announcement)
+        let FetchState::Open { decision, announced } = self.state else { return false };
+        let changes_position = decision != FetchDecision::Serve || self.fetch.position.offset < log_end;
+        changes_position || announced != Some(announcement)
     }
 }

@@ -135,6 +135,8 @@ pub(crate) struct PartitionResponse {
     /// Compaction may have removed the tombstones and transaction markers below this offset.
     pub(crate) tombstone_horizon: Offset,
     pub(crate) records: Bytes,
+    /// The producer state at the leader's log start offset, if the follower must restart there.
+    pub(crate) producer_snapshot: Option<Bytes>,
     pub(crate) tier: Option<LeaderTier>,
 }
 
@@ -143,6 +145,11 @@ impl PartitionResponse {
     /// follower's new position.
     pub(crate) fn changes_position(&self) -> bool {
         self.summary.decision != FetchDecision::Serve || !self.records.is_empty()
+    }
+
+    /// Returns the producer state for a follower that restarts at `offset`, if the response has it.
+    pub(super) fn producer_snapshot_at(&self, offset: Offset) -> Option<&Bytes> {
+        if offset == self.summary.log_start_offset { self.producer_snapshot.as_ref() } else { None }
     }
 }
 

@@ -258,7 +258,10 @@ impl FetchSessions {
                 continue;
             };
             let completed = result.and_then(|fetched| {
-                response.records = fetched.records;
+                match response.summary.decision {
+                    FetchDecision::OutOfRange => response.producer_snapshot = Some(fetched.records),
+                    _ => response.records = fetched.records,
+                }
                 self.replica(id)?.complete_response(session.link.follower, &fetch, response)
             });
             responses.insert(id, completed, self.executor.now());
@@ -310,6 +313,15 @@ impl FetchSessions {
         }
         let Some((fetch, mut response)) = replica.prepare_response(follower)? else { return Ok(None) };
         let offset = fetch.position.offset;
+        let log_start = response.summary.log_start_offset;
+        if response.summary.decision == FetchDecision::OutOfRange && offset <= log_start {
+            let queue = Arc::clone(replica.io().follower_reads(offset, response.summary.high_watermark));
+            reads.start(id, Draft { fetch, response }, &queue, move |_| {
+                let snapshot = replica.partition().snapshot_for_restart(log_start).transpose()?;
+                Some(snapshot.map(|records| RawFetch { records, ..RawFetch::default() }))
+            });
+            return Ok(None);
+        }
         if response.summary.decision != FetchDecision::Serve || offset == response.summary.log_end_offset {
             return replica.complete_response(follower, &fetch, response).map(Some);
         }

@@ -73,6 +73,7 @@ pub(super) fn encode_response(partition_index: u32, response: Result<PartitionRe
         is_out_of_range: summary.decision == FetchDecision::OutOfRange,
         diverging_epoch,
         records: response.records,
+        producer_snapshot: response.producer_snapshot,
         ..empty
     };
     if let Some(tier) = response.tier {
@@ -126,7 +127,16 @@ pub(super) fn decode_response(data: FetchPartitionData) -> Result<PartitionRespo
         _ => None,
     };
     let tombstone_horizon = data.tombstone_horizon.unwrap_or_default();
-    Ok(PartitionResponse { summary, fully_replicated_offset, required, tombstone_horizon, records: data.records, tier })
+    let FetchPartitionData { records, producer_snapshot, .. } = data;
+    Ok(PartitionResponse {
+        summary,
+        fully_replicated_offset,
+        required,
+        tombstone_horizon,
+        records,
+        producer_snapshot,
+        tier,
+    })
 }
 
 pub(super) fn require<T>(field: Option<T>, name: &str) -> Result<T> {

@@ -214,10 +214,10 @@ impl Partition {
     /// Removes a replica's records from `first_corrupt` onwards, so that it fetches them again.
     ///
     /// Records below the log start offset cannot be fetched. A transaction whose marker was among them would stay open
-    /// for ever, so in that case the replica also forgets its producers.
+    /// for ever, so in that case the replica starts from nothing, and gets the producer state from its leader.
     pub(crate) fn truncate_at_corruption(&self, first_corrupt: Offset) -> Result<()> {
         if first_corrupt < self.inner.published.view().local_log_start {
-            return self.truncate_fully_and_start_at(self.log_start_offset());
+            return self.truncate_fully_and_start_at(Offset::ZERO);
         }
         self.truncate_whole_batches(first_corrupt, TruncateMode::Force)?;
         Ok(())

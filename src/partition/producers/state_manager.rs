@@ -88,7 +88,8 @@ impl ProducerStateManager {
         self.files.snapshots.remove_all(&self.dir)
     }
 
-    /// Durably replaces the state with `producers`, which is the state at `offset`. No snapshot may be above `offset`.
+    /// Durably replaces the state with `producers`, which is the state at `offset`. Any later snapshot must follow
+    /// from it.
     pub(crate) fn install(&mut self, offset: Offset, mut producers: ProducerState) -> Result<()> {
         self.files.snapshots.replace(&self.dir, offset, &producers)?;
         producers.reset_last_seen(self.clock.wall());

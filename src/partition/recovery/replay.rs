@@ -433,6 +433,23 @@ fn restore_uncommitted(
     Ok(())
 }
 
+/// Applies the batches in `range` to `producers`, except one that extends beyond its end. The range has been deleted, so
+/// corrupt batches cannot be repaired, and are left out.
+pub(crate) fn replay_batches_below(
+    producers: &mut ProducerState,
+    readers: &SegmentList,
+    range: Range<Offset>,
+) -> Result<()> {
+    for reader in readers.range(segment_index(readers, range.start)..readers.len()) {
+        reader.for_each_batch(range.start, range.end, &mut |header, bytes| {
+            if header.next_offset() <= range.end && verify_checksum(bytes, header).is_ok() {
+                producers.apply(header, parse_control_record(header, bytes), Timestamp::default());
+            }
+        })?;
+    }
+    Ok(())
+}
+
 /// Applies the batches in `range` to `producers`. Returns whether the range has a transaction marker, or offsets that
 /// could not be read.
 pub(crate) fn replay_range(

@@ -5,14 +5,18 @@
 
 use std::io;
 
+use bytes::Bytes;
+
 use super::history::CatchUpPoint;
 use super::role::CommitStatus;
 use crate::error::{Error, OtherError, Result};
-use crate::partition::Partition;
 use crate::partition::health::FailedWrite;
 use crate::partition::internal_api::AppendTicket;
+use crate::partition::producers::snapshot_codec;
 use crate::partition::published::LogSegments;
+use crate::partition::recovery::replay::replay_batches_below;
 use crate::partition::write::truncate::Truncation;
+use crate::partition::{Partition, ProducerState};
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::sync::Arc;
 
@@ -233,12 +237,38 @@ impl Partition {
         self.inner.published.set_observer(observer);
     }
 
+    /// Returns a producer snapshot for a follower that restarts at the local log start offset `start`, or `None` if the
+    /// log no longer starts there. Blocks on the disk.
+    ///
+    /// A batch can be deleted before its producer has seen the acknowledgement. Without this state, the follower would
+    /// append the retry again once it leads.
+    pub(crate) fn snapshot_for_restart(&self, start: Offset) -> Result<Option<Bytes>> {
+        let mut writer = self.inner.lock_writer()?;
+        let view = self.inner.published.view();
+        if view.local_log_start != start {
+            return Ok(None);
+        }
+        let (offset, mut producers) = writer.producers.read_snapshot(start)?;
+        let has_producers = writer.metadata.flags().has_producers;
+        drop(writer);
+        if has_producers {
+            replay_batches_below(&mut producers, &view.segments, offset..start)?;
+        }
+        Ok(Some(snapshot_codec::encode(&producers.for_retries()).into()))
+    }
+
     /// Like [`Self::truncate_fully_and_start_at`], for a follower that skips the records that its leader has deleted.
-    /// Fails while it has pinned ones.
-    pub(crate) fn restart_at_leader_start(&self, offset: Offset) -> Result<()> {
+    /// Adopts the leader's [`Self::snapshot_for_restart`], if there is one. Fails while any of the records is pinned.
+    pub(crate) fn restart_at_leader_start(&self, offset: Offset, snapshot: Option<&Bytes>) -> Result<()> {
+        let producers = match snapshot {
+            Some(bytes) => {
+                snapshot_codec::parse(bytes, offset).map_err(|reason| Error::InvalidBatch { position: 0, reason })?
+            }
+            None => ProducerState::default(),
+        };
         let _removal = self.inner.lock_removals()?;
         self.inner.retention.check_unpinned(offset)?;
-        Truncation::remove_all(&mut *self.inner.lock_writer()?, offset)?;
+        Truncation::remove_all(&mut *self.inner.lock_writer()?, offset, producers)?;
         self.inner.published.notify();
         Ok(())
     }
@@ -247,7 +277,7 @@ impl Partition {
     /// `offset`. A crash leaves either that log or a prefix of the old one.
     pub(crate) fn truncate_fully_and_start_at(&self, offset: Offset) -> Result<()> {
         let _removal = self.inner.lock_removals()?;
-        Truncation::remove_all(&mut *self.inner.lock_writer()?, offset)?;
+        Truncation::remove_all(&mut *self.inner.lock_writer()?, offset, ProducerState::default())?;
         self.inner.published.notify();
         Ok(())
     }

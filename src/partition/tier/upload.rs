@@ -94,7 +94,7 @@ impl UploadReader {
         let mut position = match self.position.take() {
             Some(last) if last.dir.ptr_eq(&dir) && last.rewind_count == rewind_count && last.offset == start => last,
             _ => {
-                let (offset, producers) = writer.tier().read_producer_snapshot(start)?;
+                let (offset, producers) = writer.producers.read_snapshot(start)?;
                 Position { dir, rewind_count, offset, producers }
             }
         };
@@ -148,7 +148,7 @@ impl Partition {
         let mut producers = ProducerState::default();
         let view = self.inner.published.view();
         if end == view.local_log_start {
-            (_, producers) = self.inner.lock_writer()?.tier().read_producer_snapshot(end)?;
+            (_, producers) = self.inner.lock_writer()?.producers.read_snapshot(end)?;
             for AbortedRange { producer_id, first_offset, last_offset } in aborted_between(&view, end, end)? {
                 index.aborted.push(AbortedTransaction { producer_id, first_offset, last_offset });
             }

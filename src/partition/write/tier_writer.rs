@@ -31,7 +31,7 @@ impl TierWriter<'_> {
         let start = manifest.end;
         if start < self.writer.published.view().local_log_start {
             // After a crash, recovery would otherwise apply the new snapshot to the old log.
-            Truncation::new(self.writer).restart(Offset::ZERO)?;
+            Truncation::new(self.writer).restart(Offset::ZERO, ProducerState::default())?;
         }
         let local_start = self.writer.published.view().local_log_start;
         let mut truncation = Truncation::new(self.writer);
@@ -43,11 +43,8 @@ impl TierWriter<'_> {
         } else {
             writer.producers.clear()?;
         }
-        let mut flags = writer.metadata.flags();
-        flags.has_producers = true;
-        flags.has_transactions |= !producers.open_transactions().is_empty();
-        writer.metadata.update_flags(flags)?;
-        writer.producers.install(start, producers)?;
+        truncation.install_producers(start, producers)?;
+        let writer = &mut *truncation.writer;
         writer.metadata.set_truncated_epochs(epochs_of(manifest))?;
         writer.dir.tier.with_state(|state| {
             state.tiered_offset = start;
@@ -118,10 +115,6 @@ impl TierWriter<'_> {
     /// Makes the next version of the tier file show how far the records below `uploaded_end` are synced.
     pub(crate) fn record_sync(&self, uploaded_end: Offset) {
         self.writer.dir.tier.record_sync(self.writer.flush.synced_offset(), uploaded_end);
-    }
-
-    pub(crate) fn read_producer_snapshot(&mut self, end: Offset) -> Result<(Offset, ProducerState)> {
-        self.writer.producers.read_snapshot(end)
     }
 }
 

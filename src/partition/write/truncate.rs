@@ -7,12 +7,12 @@ use super::writer::{OFFSET_OVERFLOW, Writer};
 #[cfg(doc)]
 use crate::config::HighWatermarkMode;
 use crate::error::{Error, OtherError, Result};
-use crate::partition::Partition;
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::published::LogSegments;
 use crate::partition::replica::high_watermark::SuspendedRequests;
+use crate::partition::{Partition, ProducerState};
 use crate::segment::SegmentConfig;
 use crate::types::Offset;
 use crate::util::{sync, trace};
@@ -212,7 +212,7 @@ impl<'w> Truncation<'w> {
             self.check_allowed(new_end, mode)?;
             // A restart loses the leader epochs and producers of any remote records, so it must precede those too.
             new_end = new_end.min(self.view.log_start());
-            self.restart(new_end).map_err(|error| self.writer.health.poison(error))?;
+            self.restart(new_end, ProducerState::default()).map_err(|error| self.writer.health.poison(error))?;
         } else {
             self.check_allowed(new_end, mode)?;
             self.truncate(new_end, None).map_err(|error| self.writer.health.poison(error))?;
@@ -222,14 +222,14 @@ impl<'w> Truncation<'w> {
     }
 
     /// Implements [`Partition::truncate_fully_and_start_at`].
-    pub(crate) fn remove_all(writer: &mut Writer, start: Offset) -> Result<()> {
+    pub(crate) fn remove_all(writer: &mut Writer, start: Offset, producers: ProducerState) -> Result<()> {
         writer.check_follower()?;
         check_may_remove_uploaded(&writer.dir)?;
         if start > Offset::MAX {
             return Err(Error::InvalidRecord { reason: OFFSET_OVERFLOW });
         }
         let mut truncation = Truncation::new(writer);
-        truncation.restart(start).map_err(|error| truncation.writer.health.poison(error))?;
+        truncation.restart(start, producers).map_err(|error| truncation.writer.health.poison(error))?;
         trace::info(&truncation.writer.dir.path, || format!("truncated the whole log and restarted at offset {start}"));
         Ok(())
     }
@@ -316,16 +316,28 @@ impl<'w> Truncation<'w> {
         self.sync_after_truncation(new_end)
     }
 
-    /// Replaces the log with an empty one at `start`.
+    /// Replaces the log with an empty one at `start`, where it has the state `producers`.
     ///
     /// The log start offset changes on disk only after all segments, snapshots and epochs are gone. Until then, a crash
     /// leaves a prefix of the old log, as in [`Self::truncate`].
-    pub(super) fn restart(&mut self, start: Offset) -> Result<()> {
+    pub(super) fn restart(&mut self, start: Offset, producers: ProducerState) -> Result<()> {
         self.delete_all_segments(start)?;
         self.writer.producers.clear()?;
+        if producers != ProducerState::default() {
+            self.install_producers(start, producers)?;
+        }
         self.writer.metadata.set_truncated_epochs(self.writer.metadata.epochs_after_restart(start))?;
         self.writer.dir.tier.restart_at(start)?;
         self.start_empty_log(start)
+    }
+
+    /// Durably stores the producer state of a log that is about to restart at `start`.
+    pub(super) fn install_producers(&mut self, start: Offset, producers: ProducerState) -> Result<()> {
+        let mut flags = self.writer.metadata.flags();
+        flags.has_producers = true;
+        flags.has_transactions |= !producers.open_transactions().is_empty();
+        self.writer.metadata.update_flags(flags)?;
+        self.writer.producers.install(start, producers)
     }
 
     /// Durably deletes the segments of a log that is about to restart at `start`.

@@ -167,6 +167,8 @@ structs! {
         evictable_offset: Option<Offset> [tag 10018],
         /// Like the field of the request, for the leader.
         tier_fault: Option<Offset> [tag 10019],
+        /// The producer state at the leader's local log start offset, for a follower that must restart there.
+        producer_snapshot: Option<Bytes> [tag 10020],
     }
 
     struct AbortedTransaction {

@@ -32,6 +32,7 @@ use crate::record::header::BatchHeader;
 use crate::segment::AbortedTransaction;
 use crate::types::{Offset, ProducerEpoch, ProducerId, Sequence, Timestamp};
 use crate::util::collections::SortedMap;
+use crate::util::sort::sort_by_key;
 
 /// Tracks the producers and transactions of one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -355,6 +356,22 @@ impl ProducerState {
                 entry.recent_batches = replayed.recent_batches;
             }
         }
+    }
+
+    /// Returns the part of the state that recognizes retries, for the producers that have written most recently.
+    ///
+    /// Open transactions are left out. Their markers could be compacted before another replica has copied them.
+    pub(crate) fn for_retries(&self) -> Self {
+        /// Keeps the snapshot small enough for a fetch response.
+        const MAX_PRODUCERS: usize = 100_000;
+
+        let mut entries: Vec<_> = self.iter().collect();
+        sort_by_key(&mut entries, |(_, producer)| producer.recent_batches.last().map(|batch| batch.last_offset));
+        let mut state = Self::default();
+        for (id, producer) in entries.into_iter().rev().take(MAX_PRODUCERS) {
+            state.restore(id, ProducerStateEntry { txn_first_offset: None, ..producer.clone() });
+        }
+        state
     }
 
     /// Restarts every producer's expiration timer after loading a snapshot.

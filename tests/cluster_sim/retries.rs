@@ -1,0 +1,122 @@
+//! Checks that a retry is recognized by whichever replica leads by then, which the main simulation seldom reaches.
+//!
+//! A producer's acknowledgements are lost while the partition goes through random changes: records are deleted, and
+//! replicas leave, return and move. Each record must then have been appended at most once.
+
+use std::time::Duration;
+
+use taffrail::cluster::ReassignmentPlan;
+use taffrail::config::{CleanupPolicy, Retention};
+use taffrail::testkit::LogTestExt as _;
+use taffrail::{ErrorKind, NodeId, Offset, Partition, Record, TopicConfig};
+
+use crate::plan::EVENTS;
+use crate::rng::Rng;
+use crate::support::cluster::TestCluster;
+
+const SECOND: Duration = Duration::from_secs(1);
+/// The nodes that can hold the partition.
+const HOSTS: [u32; 4] = [1, 2, 3, 4];
+const CLIENT: u32 = 5;
+/// A deletion can therefore end inside a batch.
+const BATCH_RECORDS: u64 = 2;
+
+#[test]
+fn retries_are_recognized_after_any_change_of_replicas() {
+    crate::episodes::for_each_seed(run);
+}
+
+fn run(seed: u64) {
+    let rng = &mut Rng::seeded(seed);
+    let cluster = TestCluster::builder(CLIENT).seed(seed).config(|config| config.leader_balance_interval(None)).start();
+    let config = TopicConfig::new().cleanup_policy(CleanupPolicy::CompactAndDelete).retention(Retention::forever());
+    cluster.create_topic(EVENTS, config);
+    move_replicas(&cluster, rng);
+    let producer = cluster.log(CLIENT).producer().delivery_timeout(10_000 * SECOND).open().unwrap();
+    let send_batch = || {
+        let [delivery, _] =
+            [(); BATCH_RECORDS as usize].map(|()| producer.send(EVENTS, Record::new("value").key("key")).unwrap());
+        cluster.run_for(SECOND / 10);
+        delivery
+    };
+    let acknowledged = rng.below(3);
+    for _ in 0..acknowledged {
+        send_batch().wait().unwrap();
+    }
+
+    for host in HOSTS {
+        cluster.block(host, CLIENT);
+    }
+    let deliveries: Vec<_> = (0..rng.between(1, 3)).map(|_| send_batch()).collect();
+    // Another producer's batch lets a deletion pass all of those, and still end inside a batch.
+    let other_batches = rng.below(2);
+    for _ in 0..other_batches {
+        let other = cluster.log(0).producer().open().unwrap();
+        for _ in 0..BATCH_RECORDS {
+            other.send(EVENTS, Record::new("other").key("other")).unwrap();
+        }
+        other.flush().unwrap();
+    }
+    let changes: [fn(&TestCluster, &mut Rng); 5] =
+        [delete_records, delete_records, compact, move_replicas, restart_replica];
+    for _ in 0..rng.between(2, 6) {
+        rng.pick(&changes)(&cluster, rng);
+    }
+    cluster.heal();
+
+    let sent = (acknowledged + deliveries.len() as u64 + other_batches) * BATCH_RECORDS;
+    for delivery in deliveries {
+        // A producer snapshot identifies only the last batch, so the outcome of the others may remain unknown.
+        if let Err(error) = delivery.wait() {
+            assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
+        }
+    }
+    assert!(leader(&cluster).log_end_offset() <= Offset(sent), "duplicate: the log has more records than were sent");
+}
+
+fn leader(cluster: &TestCluster) -> Partition {
+    cluster.log(cluster.leader(EVENTS, 0)).raw_partition(EVENTS, 0).unwrap()
+}
+
+fn delete_records(cluster: &TestCluster, rng: &mut Rng) {
+    let leader = leader(cluster);
+    if rng.one_in(2) {
+        leader.roll().unwrap();
+    }
+    let offset = leader.high_watermark().0.saturating_sub(rng.pick(&[0, 0, 1, 1, 2]));
+    leader.delete_records(Some(Offset(offset))).unwrap();
+    cluster.run_for(SECOND);
+}
+
+fn compact(cluster: &TestCluster, _: &mut Rng) {
+    leader(cluster).roll().unwrap();
+    cluster.log(cluster.leader(EVENTS, 0)).compact((EVENTS, 0)).unwrap();
+}
+
+fn move_replicas(cluster: &TestCluster, rng: &mut Rng) {
+    let mut target = HOSTS.map(NodeId).to_vec();
+    target.rotate_left(rng.index(HOSTS.len()));
+    target.pop();
+    let plan = ReassignmentPlan::new().assign((EVENTS, 0), target.iter().copied());
+    cluster.log(0).cluster().unwrap().reassign(&plan).unwrap();
+    cluster.run_until("the move is complete", || cluster.state(EVENTS, 0).replicas == target);
+    settle(cluster);
+}
+
+/// Takes a replica away, and starts it again with its disk or without. Records may be deleted meanwhile.
+fn restart_replica(cluster: &TestCluster, rng: &mut Rng) {
+    let node = rng.pick(&cluster.state(EVENTS, 0).replicas).0;
+    rng.pick(&[TestCluster::stop, TestCluster::power_loss, TestCluster::wipe, TestCluster::wipe])(cluster, node);
+    cluster.run_until("the replica has left", || !cluster.isr(EVENTS, 0).contains(&node));
+    cluster.run_for(SECOND);
+    if rng.one_in(2) {
+        delete_records(cluster, rng);
+    }
+    cluster.restart(node);
+    settle(cluster);
+}
+
+fn settle(cluster: &TestCluster) {
+    cluster.run_until("all replicas are in sync", || cluster.isr(EVENTS, 0).len() == 3);
+    cluster.run_for(SECOND);
+}
