@@ -34,8 +34,9 @@ impl Sweeper {
             let garbage = self.objects.lock().take_garbage();
             self.delete(garbage.keys).await;
             if garbage.needs_sweep || executor.now() >= next_sweep {
-                self.sweep().await;
+                // The interval starts with the listing, because a sweep may then wait for a long time.
                 next_sweep = executor.now().after(SWEEP_INTERVAL);
+                self.sweep().await;
             }
         }
     }
