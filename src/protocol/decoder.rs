@@ -103,7 +103,7 @@ impl<'a> Decoder<'a> {
     pub(super) fn new(version: i16, is_flexible: bool, chunks: &'a [Bytes], error_details: DetailReader<'a>) -> Self {
         let remaining: usize = chunks.iter().map(Bytes::len).sum();
         let budget = remaining.saturating_mul(BUDGET_PER_INPUT_BYTE).saturating_add(BASE_BUDGET);
-        let input = Cursor { chunks, position: 0, remaining };
+        let input = Cursor { chunks, unread: chunks.first().map_or(&[], |chunk| chunk), remaining };
         Self {
             version,
             is_flexible,
@@ -151,20 +151,27 @@ impl<'a> Decoder<'a> {
     }
 
     /// Reads the next `N` bytes.
+    #[inline]
     pub(super) fn fixed<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
-        let contiguous = self.input.take(N)?;
-        if let Some(bytes) = contiguous.first_chunk() {
+        if let Some(bytes) = self.input.unread.first_chunk()
+            && N <= self.input.remaining
+        {
+            self.input.advance(N);
             return Ok(*bytes);
         }
         let mut bytes = [0; N];
-        let (head, rest) = bytes.split_at_mut(contiguous.len());
-        head.copy_from_slice(contiguous);
-        self.input.copy_to(rest)?;
+        self.input.copy_to(&mut bytes)?;
         Ok(bytes)
     }
 
     /// Consumes `prefix` and returns `true` if the input starts with it.
     pub(super) fn skip_prefix(&mut self, mut prefix: &[u8]) -> bool {
+        // Most values differ from the prefix in their first byte.
+        if let (Some(next), Some(first)) = (self.input.unread.first(), prefix.first())
+            && next != first
+        {
+            return false;
+        }
         let mut input = self.input;
         while !prefix.is_empty() {
             let Ok(part) = input.take(prefix.len()) else { return false };
@@ -231,8 +238,7 @@ impl<'a> Decoder<'a> {
             return Ok(Bytes::new());
         }
         let chunk = self.input.chunk()?;
-        let unread_in_chunk = chunk.len() - self.input.position;
-        if length <= unread_in_chunk {
+        if length <= self.input.unread.len() {
             let bytes = self.input.take(length)?;
             Ok(chunk.slice_ref(bytes))
         } else {
@@ -281,8 +287,8 @@ impl<'a> Decoder<'a> {
 #[derive(Clone, Copy, Debug)]
 struct Cursor<'a> {
     chunks: &'a [Bytes],
-    /// The position in the first chunk.
-    position: usize,
+    /// The rest of the first chunk.
+    unread: &'a [u8],
     /// The number of bytes left in the message, or in the current tagged field.
     remaining: usize,
 }
@@ -290,14 +296,18 @@ struct Cursor<'a> {
 impl<'a> Cursor<'a> {
     /// Moves to the chunk that holds the next byte, and returns it.
     fn chunk(&mut self) -> Result<&'a Bytes, DecodeError> {
-        loop {
-            let (chunk, rest) = self.chunks.split_first().ok_or(TRUNCATED)?;
-            if self.position < chunk.len() {
-                return Ok(chunk);
-            }
-            self.chunks = rest;
-            self.position = 0;
+        while self.unread.is_empty() {
+            self.chunks = self.chunks.get(1..).ok_or(TRUNCATED)?;
+            self.unread = self.chunks.first().ok_or(TRUNCATED)?;
         }
+        self.chunks.first().ok_or(TRUNCATED)
+    }
+
+    /// Consumes `length` bytes of the current chunk and the current field.
+    #[inline]
+    fn advance(&mut self, length: usize) {
+        self.unread = self.unread.get(length..).unwrap_or_default();
+        self.remaining -= length;
     }
 
     /// Consumes as many of the next `length` bytes as are contiguous.
@@ -305,11 +315,9 @@ impl<'a> Cursor<'a> {
         if length > self.remaining {
             return Err(TRUNCATED);
         }
-        let chunk = self.chunk()?;
-        let unread = chunk.get(self.position..).ok_or(TRUNCATED)?;
-        let part = unread.get(..length).unwrap_or(unread);
-        self.position += part.len();
-        self.remaining -= part.len();
+        self.chunk()?;
+        let part = self.unread.get(..length).unwrap_or(self.unread);
+        self.advance(part.len());
         Ok(part)
     }
 

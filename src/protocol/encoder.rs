@@ -5,8 +5,6 @@
 
 use bytes::Bytes;
 
-use crate::record::varint;
-
 /// Byte strings of at least this size become separate chunks instead of being copied. Shorter ones are cheaper to copy.
 const MIN_SHARED_BYTES: usize = 512;
 
@@ -53,6 +51,15 @@ struct SharedBytes {
     /// The position in the buffer where the string belongs.
     position: usize,
     bytes: Bytes,
+}
+
+/// The place of a varint that is written after the output that follows it.
+#[derive(Clone, Copy)]
+pub(super) struct Prefix {
+    /// The position in the buffer after its first byte.
+    end: usize,
+    /// The index of the first shared string after it.
+    first_shared: usize,
 }
 
 impl Encoder {
@@ -114,6 +121,7 @@ impl Encoder {
         &mut self.error_details
     }
 
+    #[inline]
     pub(super) fn put(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
@@ -135,10 +143,12 @@ impl Encoder {
         }
     }
 
-    pub(super) fn put_unsigned_varint(&mut self, value: usize) {
-        let mut bytes = [0; varint::MAX_VARLONG_BYTES];
-        let end = varint::put(&mut bytes, 0, value as u64);
-        self.put(&bytes[..end]);
+    pub(super) fn put_unsigned_varint(&mut self, mut value: usize) {
+        while value >= 0x80 {
+            self.buffer.push(value.to_le_bytes()[0] | 0x80);
+            value >>= 7;
+        }
+        self.buffer.push(value.to_le_bytes()[0]);
     }
 
     /// Writes a length prefix. If `length` does not fit, writes an invalid value so that the receiver rejects it.
@@ -155,17 +165,32 @@ impl Encoder {
 
     /// Prefixes the output of `write` with its size.
     pub(super) fn put_sized(&mut self, write: impl FnOnce(&mut Self)) {
-        let start = self.buffer.len();
-        let first_shared = self.shared.len();
+        let prefix = self.begin_prefix();
         write(self);
-        let end = self.buffer.len();
-        let shared_size: usize = self.shared[first_shared..].iter().map(|shared| shared.bytes.len()).sum();
-        // The size is known only now, so append it and then rotate it to the front.
-        self.put_unsigned_varint(end - start + shared_size);
-        let prefix_size = self.buffer.len() - end;
-        self.buffer[start..].rotate_right(prefix_size);
-        for shared in &mut self.shared[first_shared..] {
-            shared.position += prefix_size;
+        let shared_size: usize = self.shared[prefix.first_shared..].iter().map(|shared| shared.bytes.len()).sum();
+        self.end_prefix(prefix, self.buffer.len() - prefix.end + shared_size);
+    }
+
+    /// Leaves room for a varint whose value is known only after the output that follows it.
+    pub(super) fn begin_prefix(&mut self) -> Prefix {
+        self.buffer.push(0);
+        Prefix { end: self.buffer.len(), first_shared: self.shared.len() }
+    }
+
+    pub(super) fn end_prefix(&mut self, prefix: Prefix, value: usize) {
+        let low_bits = value.to_le_bytes()[0];
+        if value < 0x80 {
+            self.buffer[prefix.end - 1] = low_bits;
+            return;
+        }
+        // The varint needs more bytes, so append them and then rotate them into place.
+        self.buffer[prefix.end - 1] = low_bits | 0x80;
+        let previous_len = self.buffer.len();
+        self.put_unsigned_varint(value >> 7);
+        let added = self.buffer.len() - previous_len;
+        self.buffer[prefix.end..].rotate_right(added);
+        for shared in &mut self.shared[prefix.first_shared..] {
+            shared.position += added;
         }
     }
 

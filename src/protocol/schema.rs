@@ -156,15 +156,16 @@ impl Schema {
 
     fn write_tagged(&self, values: &[&dyn Field], encoder: &mut Encoder) {
         let version = encoder.version();
-        let fields = self.0.iter().zip(values.iter().copied());
-        let count = fields.clone().filter_map(|(field, value)| field.tag_to_write(value, version)).count();
-        encoder.put_unsigned_varint(count);
-        for (field, value) in fields {
-            if let Some(tag) = field.tag_to_write(value, version) {
+        let prefix = encoder.begin_prefix();
+        let mut count = 0;
+        for (field, value) in self.0.iter().zip(values) {
+            if let Some(tag) = field.tag_to_write(*value, version) {
                 encoder.put_unsigned_varint(tag);
                 encoder.put_sized(|encoder| value.write_tagged(encoder));
+                count += 1;
             }
         }
+        encoder.end_prefix(prefix, count);
     }
 
     #[inline(never)]
@@ -183,15 +184,20 @@ impl Schema {
     fn read_tagged(&self, values: &mut [&mut dyn Field], decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
         let count = decoder.unsigned_varint()?;
         let mut previous_tag = None;
+        // The tags ascend in the input and in the schema, so each search continues from the previous match.
+        let mut next_index = 0;
         for _ in 0..count {
             let tag = decoder.unsigned_varint()?;
             if previous_tag.is_some_and(|previous| tag <= previous) {
                 return Err(DecodeError::new("tags out of order"));
             }
             previous_tag = Some(tag);
-            let known = self.0.iter().zip(&mut *values).find(|(field, _)| field.tag == Some(tag));
+            let known = (next_index..self.0.len()).find(|index| self.0[*index].tag == Some(tag));
             match known {
-                Some((field, value)) if field.exists_in(decoder.version()) => {
+                Some(index) if self.0[index].exists_in(decoder.version()) => {
+                    next_index = index + 1;
+                    let field = &self.0[index];
+                    let value = &mut *values[index];
                     decoder.sized(|decoder| value.read_tagged(decoder)).map_err(|error| error.in_field(field.name))?;
                 }
                 _ if decoder.rejects_unknown_tags => return Err(decoder.reject(format!("unknown tag {tag}"))),
