@@ -100,7 +100,7 @@ impl Sender for ClusterSender {
     fn flush_before_wait(&self, batch: &BatchCompletion) {
         if self.background.is_idle() {
             // Save the time of waking another thread.
-            batch.queue.context.node.scheduler().executor().call_then_poll_tasks(|| batch.flush());
+            batch.queue.context.node.scheduler().executor().call_then_poll_own_tasks(|| batch.flush());
         } else {
             batch.flush();
         }
@@ -109,7 +109,7 @@ impl Sender for ClusterSender {
     fn wait(&self, batch: &BatchCompletion) -> Result<Acknowledgement> {
         let scheduler = batch.queue.context.node.scheduler();
         if batch.result().is_none() {
-            scheduler.executor().call_then_poll_tasks(|| batch.flush());
+            scheduler.executor().call_then_poll_own_tasks(|| batch.flush());
         }
         scheduler.block_on(self.background.progressed().until(|| batch.position()))?
     }
@@ -118,7 +118,7 @@ impl Sender for ClusterSender {
         let scheduler = batch.queue.context.node.scheduler();
         let executor = scheduler.executor();
         let deadline = executor.now().after(timeout);
-        executor.call_then_poll_tasks(|| batch.flush());
+        executor.call_then_poll_own_tasks(|| batch.flush());
         let completion = self.background.progressed().until_true(|| batch.result().is_some());
         match scheduler.block_on(executor.timeout_at(deadline, completion)) {
             Ok(_) => batch.position(),

@@ -316,7 +316,7 @@ impl Producer {
         let already_reported = self.context.reported_failure_count();
         let result = if self.context.sends_in_background() {
             let scheduler = self.context.node.scheduler();
-            let completion = scheduler.executor().call_then_poll_tasks(|| self.accumulator.send_all());
+            let completion = scheduler.executor().call_then_poll_own_tasks(|| self.accumulator.send_all());
             scheduler.block_on(completion)
         } else {
             append_and_sync(&self.accumulator, &self.metadata)
@@ -341,7 +341,7 @@ impl Producer {
         let executor = scheduler.executor();
         let deadline = executor.now().after(timeout);
         let result = if self.context.sends_in_background() {
-            let completion = executor.call_then_poll_tasks(|| self.accumulator.send_all());
+            let completion = executor.call_then_poll_own_tasks(|| self.accumulator.send_all());
             scheduler.block_on(executor.timeout_at(deadline, completion)).transpose()?
         } else if self.is_idle() {
             Ok(())

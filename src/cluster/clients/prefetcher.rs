@@ -170,7 +170,7 @@ impl ClusterPrefetcher {
             client.executor.sleep(delay).await;
             client.list_offsets(node, &queries, isolation).await
         };
-        let task = self.executor.call_then_poll_tasks(|| self.executor.spawn(look_up));
+        let task = self.executor.call_then_poll_own_tasks(|| self.executor.spawn(look_up));
         self.lookups.insert(node, InFlightLookup { queries: sent, task });
     }
 
@@ -238,7 +238,7 @@ impl Prefetcher for ClusterPrefetcher {
         for session in self.sessions.values_mut() {
             if session.needs_request() {
                 // Polling the request's task on this thread starts it without the cost of waking a background thread.
-                self.executor.call_then_poll_tasks(|| session.send(self.isolation, self.max_wait));
+                self.executor.call_then_poll_own_tasks(|| session.send(self.isolation, self.max_wait));
             }
         }
     }

@@ -3,7 +3,7 @@
 //! Retries, long polls and requests with several steps are written as `async` functions. The executor has no threads:
 //! the timer thread, the network thread, a partition worker or a caller of `Log::tick` polls the tasks that are ready.
 //! Only one thread does so at a time, in the order in which the tasks were woken, so a run without background threads
-//! is deterministic.
+//! is deterministic. An application's thread polls only the tasks that its own call has woken.
 //!
 //! A task delays all others while it runs. It must pass appends and fetches to a `JobQueue`, and other slow work to
 //! [`Executor::run_blocking`]. Nor may it acquire a lock that is held during such work, which `disk_waits` checks in
@@ -27,9 +27,8 @@ use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, Wake, Waker, ready};
+use std::thread::{self, ThreadId};
 use std::time::Duration;
-
-use crossbeam_channel::{Receiver, SendError, Sender, unbounded};
 
 use super::completion::Completion;
 use super::next_deadline::NextDeadline;
@@ -44,6 +43,8 @@ pub(crate) const MAX_SCANS: usize = 2;
 
 pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 pub(crate) type BlockingJob = Box<dyn FnOnce() + Send>;
+/// Passes a job to the blocking pool.
+type BlockingPool = Arc<dyn Fn(BlockingJob) + Send + Sync>;
 /// A borrowed future. Code that polls it is compiled once for each output type, not for each future.
 type PinnedFuture<'a, T> = Pin<&'a mut (dyn Future<Output = T> + Send)>;
 type PanicHandler = Box<dyn Fn(Box<dyn Any + Send>) + Send + Sync>;
@@ -60,7 +61,7 @@ pub(crate) struct Executor {
     timers: Mutex<SortedMap<(MonotonicTime, u64), Waker>>,
     next_timer: NextDeadline,
     next_id: AtomicU64,
-    blocking_jobs: Mutex<Option<Sender<BlockingJob>>>,
+    blocking_pool: Mutex<Option<BlockingPool>>,
     panic_handler: OnceLock<PanicHandler>,
     /// The number of jobs that `run_scan` has in the blocking pool.
     running_scans: Arc<Mutex<usize>>,
@@ -86,7 +87,7 @@ impl Executor {
             timers: Mutex::default(),
             next_timer: NextDeadline::never(),
             next_id: AtomicU64::new(0),
-            blocking_jobs: Mutex::new(None),
+            blocking_pool: Mutex::new(None),
             panic_handler: OnceLock::new(),
             running_scans: Arc::default(),
             scan_finished: Notify::default(),
@@ -218,7 +219,7 @@ impl Executor {
 
     fn submit_job(&self, job: BlockingJob) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let pool = self.blocking_jobs.lock().clone();
+            let pool = self.blocking_pool.lock().clone();
             let Some(pool) = pool else {
                 #[cfg(not(feature = "internals"))]
                 job();
@@ -228,10 +229,7 @@ impl Executor {
                 }
                 return;
             };
-            if let Err(SendError(job)) = pool.send(job) {
-                // The threads of the pool have exited.
-                job();
-            }
+            pool(job);
         })
     }
 
@@ -244,7 +242,7 @@ impl Executor {
 
     fn submit_scan(&self, job: BlockingJob) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            if self.blocking_jobs.lock().is_none() {
+            if self.blocking_pool.lock().is_none() {
                 return job();
             }
             self.scan_finished.until_true(|| self.try_start_scan()).await;
@@ -292,6 +290,23 @@ impl Executor {
         let output = disk_waits::forbid(wake_tasks);
         self.poll_control_tasks();
         self.poll_ready_tasks(runner.as_ref());
+        output
+    }
+
+    /// Like [`Self::call_then_poll_tasks`], for an application's thread. Polls only the tasks that `wake_tasks` wakes,
+    /// so the caller does not serve the requests of other nodes. If earlier tasks are waiting, it leaves all to the driver.
+    pub(crate) fn call_then_poll_own_tasks<T>(&self, wake_tasks: impl FnOnce() -> T) -> T {
+        let Some(_runner) = self.queue.try_acquire_runner() else { return disk_waits::forbid(wake_tasks) };
+        let mut state = self.queue.state.lock();
+        if state.ready.is_empty() {
+            state.caller = Some(Caller { thread: thread::current().id(), woken: Vec::new() });
+        }
+        drop(state);
+        let output = disk_waits::forbid(wake_tasks);
+        let caller = self.queue.state.lock().caller.take();
+        for task in caller.iter().flat_map(|caller| &caller.woken) {
+            disk_waits::forbid(|| self.poll_task(task));
+        }
         output
     }
 
@@ -343,11 +358,9 @@ impl Executor {
         if has_ready_tasks { Some(MonotonicTime::default()) } else { self.next_timer.get() }
     }
 
-    /// Returns the channel from which the threads of the blocking pool must take their jobs. It is closed at shutdown.
-    pub(crate) fn enable_blocking_pool(&self) -> Receiver<BlockingJob> {
-        let (sender, receiver) = unbounded();
-        *self.blocking_jobs.lock() = Some(sender);
-        receiver
+    /// Passes the blocking jobs to `pool` until shutdown.
+    pub(crate) fn enable_blocking_pool(&self, pool: impl Fn(BlockingJob) + Send + Sync + 'static) {
+        *self.blocking_pool.lock() = Some(Arc::new(pool));
     }
 
     /// Drops all tasks, which releases the components that they hold.
@@ -357,7 +370,7 @@ impl Executor {
         for task in tasks.by_id.values() {
             task.cancel();
         }
-        *self.blocking_jobs.lock() = None;
+        *self.blocking_pool.lock() = None;
     }
 
     fn fire_timers(&self, now: MonotonicTime) {
@@ -683,12 +696,17 @@ thread_local! {
     static POLLING: Cell<Polling> = const { Cell::new(Polling::ByDriver) };
 }
 
-/// Runs `work` without waking the driver for the tasks that it wakes. Also returns whether the caller must poll them.
-pub(super) fn defer_polling<T>(work: impl FnOnce() -> T) -> (T, bool) {
+/// Runs `work` without waking the driver for the tasks that it wakes. Returns whether the caller must poll them.
+pub(super) fn defer_polling(work: impl FnOnce()) -> bool {
     POLLING.set(Polling::Deferred { needs_poll: false });
-    let output = work();
+    work();
     let polling = POLLING.replace(Polling::ByDriver);
-    (output, polling == Polling::Deferred { needs_poll: true })
+    polling == Polling::Deferred { needs_poll: true }
+}
+
+/// Makes the rest of the work in [`defer_polling`] wake the driver as usual.
+pub(super) fn stop_deferring() {
+    POLLING.set(Polling::ByDriver);
 }
 
 /// The tasks that have been woken.
@@ -704,11 +722,25 @@ struct RunQueueState {
     has_runner: bool,
     /// Whether the driver has been woken since the runner was last released.
     is_driver_woken: bool,
+    /// Set while the runner belongs to [`Executor::call_then_poll_own_tasks`].
+    caller: Option<Caller>,
+}
+
+/// An application's thread, and the tasks that it has woken.
+struct Caller {
+    thread: ThreadId,
+    woken: Vec<Arc<TaskCell>>,
 }
 
 impl RunQueue {
     fn push(&self, task: Arc<TaskCell>) {
         let mut state = self.state.lock();
+        if let Some(caller) = &mut state.caller
+            && caller.thread == thread::current().id()
+        {
+            caller.woken.push(task);
+            return;
+        }
         state.ready.push_back(task);
         if state.has_runner {
             return;
@@ -748,6 +780,10 @@ impl Runner<'_> {
 impl Drop for Runner<'_> {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
+        // The caller remains only after a panic.
+        if let Some(caller) = state.caller.take() {
+            state.ready.extend(caller.woken);
+        }
         let has_ready_tasks = !state.ready.is_empty();
         state.has_runner = false;
         state.is_driver_woken = has_ready_tasks;
@@ -811,7 +847,8 @@ mod tests {
     #[test]
     fn scans_cannot_fill_the_blocking_pool() {
         let executor = Executor::new(Arc::new(ManualClock::default()), || {});
-        let jobs = executor.enable_blocking_pool();
+        let (sender, jobs) = crossbeam_channel::unbounded();
+        executor.enable_blocking_pool(move |job| sender.send(job).unwrap());
         for scanner in std::iter::repeat_n(Arc::clone(&executor), 10) {
             executor.spawn(async move { scanner.run_scan(|| ()).await }).detach();
         }
@@ -821,6 +858,19 @@ mod tests {
             jobs.recv().unwrap()();
         }
         executor.shut_down();
+    }
+
+    #[test]
+    fn application_thread_polls_only_the_tasks_that_it_wakes() {
+        let (executor, _) = executor();
+        let (own, concurrent) = executor.call_then_poll_own_tasks(|| {
+            let concurrent = thread::scope(|scope| scope.spawn(|| executor.spawn(async {})).join().unwrap());
+            (executor.spawn(async {}), concurrent)
+        });
+        assert_eq!([own.try_take(), concurrent.try_take()], [Some(()), None]);
+        let later = executor.call_then_poll_own_tasks(|| executor.spawn(async {}));
+        assert_eq!([later.try_take(), concurrent.try_take()], [None, None]);
+        assert_eq!(executor.deadline(), Some(MonotonicTime::default()));
     }
 
     #[test]

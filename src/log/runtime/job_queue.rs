@@ -47,7 +47,7 @@ impl JobQueue {
 
     /// Queues `work`, and never runs it during this call. It does not finish if the node closes first.
     pub(crate) fn submit<T: Send + 'static>(self: &Arc<Self>, work: impl FnOnce() -> T + Send + 'static) -> Job<T> {
-        self.submit_boxed(Box::new(work), |_| true)
+        self.submit_with(work, |_| true)
     }
 
     /// Like [`Self::submit`], but a node without background threads runs `work` at once instead of in the next tick.
@@ -58,8 +58,9 @@ impl JobQueue {
         if self.workers.are_concurrent() {
             return self.submit(work);
         }
-        let state = Mutex::new(JobState { stage: Stage::Finished(Some(disk_waits::allow(work))), waker: None });
-        Job { cell: Arc::new(JobCell { state, has_done_io: |_| true }), is_expected_soon: true }
+        let job = Job { cell: JobCell::new(work, |_| true), is_expected_soon: true };
+        job.cell.run();
+        job
     }
 
     /// Like [`Self::submit`], for work that returns `None` if it has skipped its I/O, and so says nothing about speed.
@@ -67,12 +68,15 @@ impl JobQueue {
         self: &Arc<Self>,
         work: impl FnOnce() -> Option<T> + Send + 'static,
     ) -> Job<Option<T>> {
-        self.submit_boxed(Box::new(work), Option::is_some)
+        self.submit_with(work, Option::is_some)
     }
 
-    fn submit_boxed<T: Send + 'static>(self: &Arc<Self>, work: Work<T>, has_done_io: fn(&T) -> bool) -> Job<T> {
-        let state = Mutex::new(JobState { stage: Stage::Queued(work), waker: None });
-        let cell = Arc::new(JobCell { state, has_done_io });
+    fn submit_with<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce() -> T + Send + 'static,
+        has_done_io: fn(&T) -> bool,
+    ) -> Job<T> {
+        let cell = JobCell::new(work, has_done_io);
         let speed = self.push(Arc::downgrade(&cell) as _);
         Job { cell, is_expected_soon: speed == Speed::Fast }
     }
@@ -127,7 +131,7 @@ impl fmt::Debug for JobQueue {
 /// A handle to a job, which resolves to its output. Dropping it frees the job at once, unless it is running.
 #[must_use = "dropping the handle cancels the job"]
 pub(crate) struct Job<T> {
-    cell: Arc<JobCell<T>>,
+    cell: Arc<JobCell<T, dyn Work<T>>>,
     /// Whether [`wait_for_fast_jobs`] delays a message for this job.
     is_expected_soon: bool,
 }
@@ -153,7 +157,7 @@ impl<T> Job<T> {
     pub(crate) fn try_take(&self) -> Option<T> {
         match &mut self.cell.state.lock().stage {
             Stage::Finished(output) => output.take(),
-            Stage::Queued(_) | Stage::Running => None,
+            Stage::Unfinished => None,
         }
     }
 }
@@ -176,9 +180,7 @@ impl<T> fmt::Debug for Job<T> {
 impl<T: Send> Job<T> {
     /// Runs the job on this thread unless it has finished. The workers must have stopped.
     pub(crate) fn run_now(&self) {
-        if !self.is_finished() {
-            self.cell.run();
-        }
+        self.cell.run();
     }
 }
 
@@ -202,11 +204,31 @@ pub(crate) async fn wait_for_fast_jobs<T: Send>(executor: &Executor, mut jobs: V
     }
 }
 
-type Work<T> = Box<dyn FnOnce() -> T + Send>;
-
-struct JobCell<T> {
+/// A job and its output, in one allocation.
+struct JobCell<T, W: ?Sized> {
     state: Mutex<JobState<T>>,
     has_done_io: fn(&T) -> bool,
+    work: W,
+}
+
+impl<T, F: FnOnce() -> T> JobCell<T, Mutex<Option<F>>> {
+    fn new(work: F, has_done_io: fn(&T) -> bool) -> Arc<Self> {
+        let state = Mutex::new(JobState { stage: Stage::Unfinished, waker: None });
+        Arc::new(Self { state, has_done_io, work: Mutex::new(Some(work)) })
+    }
+}
+
+/// A closure that can be called through a shared reference.
+trait Work<T>: Send + Sync {
+    /// Returns `None` if it has been called before.
+    fn call(&self) -> Option<T>;
+}
+
+impl<T, F: FnOnce() -> T + Send> Work<T> for Mutex<Option<F>> {
+    fn call(&self) -> Option<T> {
+        let work = self.lock().take()?;
+        Some(disk_waits::allow(work))
+    }
 }
 
 struct JobState<T> {
@@ -215,8 +237,7 @@ struct JobState<T> {
 }
 
 enum Stage<T> {
-    Queued(Work<T>),
-    Running,
+    Unfinished,
     /// The output, until it is taken.
     Finished(Option<T>),
 }
@@ -232,11 +253,9 @@ trait Run: Send + Sync {
     fn run(&self) -> bool;
 }
 
-impl<T: Send> Run for JobCell<T> {
+impl<T: Send, W: Work<T> + ?Sized> Run for JobCell<T, W> {
     fn run(&self) -> bool {
-        let previous = mem::replace(&mut self.state.lock().stage, Stage::Running);
-        let Stage::Queued(work) = previous else { return false };
-        let output = disk_waits::allow(work);
+        let Some(output) = self.work.call() else { return false };
         let has_done_io = (self.has_done_io)(&output);
         let mut state = self.state.lock();
         state.stage = Stage::Finished(Some(output));

@@ -11,7 +11,7 @@
 //! | lag (one per lag monitor) | its interval or a response | checks and alert callbacks |
 //! | network (one of io) | a frame | dispatches it, then runs the [`Executor`] |
 //! | standby (in a cluster) | a fixed interval | runs control tasks if the timer or network thread waits for the disk |
-//! | blocking (5, in a cluster) | [`Executor::run_blocking`] | slow disk operations |
+//! | block (on demand, in a cluster) | [`Executor::run_blocking`] | slow disk operations |
 //! | io, slow, cold (in a cluster) | a job | the appends and reads of the [`PartitionWorkers`], then the [`Executor`] |
 //!
 //! *Control tasks* handle heartbeats and the metadata quorum, so they must keep running while the disk stalls.
@@ -38,11 +38,12 @@ use super::client_tasks::ClientTasks;
 use super::clock_driver::ClockDriver;
 use super::completion::Completion;
 use super::environment::Environment;
-use super::executor::{Executor, MAX_SCANS, join_all};
+use super::executor::{Executor, join_all};
 use super::next_deadline::earlier;
-use super::partition_workers::{PartitionWorkers, WorkerHost, WorkerLoop};
+use super::partition_workers::PartitionWorkers;
 use super::scheduled_task::ScheduledTask;
 use super::thread_wait::ThreadWait;
+use super::worker_pool::{WorkerHost, WorkerLoop};
 use crate::clock::{Clock, ClockReading, MonotonicTime, Tick};
 use crate::error::{Error, Result};
 use crate::log::manager::flush_queue::FlushQueue;
@@ -53,9 +54,6 @@ use crate::util::trace;
 pub(crate) const COMPLETION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const PANICKED: &str = "the node stopped because a background task panicked; close the log and open it again";
 const FLUSH_THREADS: usize = 2;
-/// The size of the blocking pool: one thread each for applying metadata, syncing the metadata log and recovering
-/// replicas, plus the threads for [`Executor::run_scan`].
-const BLOCKING_THREADS: usize = 3 + MAX_SCANS;
 /// The longest that the network thread waits for a frame before it checks for shutdown.
 const NETWORK_THREAD_WAIT: Duration = Duration::from_millis(100);
 /// The interval at which the standby thread runs. A stalled task delays control tasks by up to two intervals.
@@ -620,14 +618,6 @@ impl Scheduler {
             self.spawn("taffrail-flush", move |scheduler| queue.run(&**scheduler.env.clock()))?;
         }
         if self.network().is_some() {
-            let jobs = self.executor.enable_blocking_pool();
-            for jobs in std::iter::repeat_n(jobs, BLOCKING_THREADS) {
-                self.spawn("taffrail-block", move |scheduler| {
-                    for job in jobs {
-                        scheduler.executor.catch_panic(job);
-                    }
-                })?;
-            }
             let cores = || std::thread::available_parallelism().map_or(1, usize::from);
             let count = self.env.cluster().and_then(|cluster| cluster.io_threads).unwrap_or_else(cores);
             let host: Arc<dyn WorkerHost> = Arc::clone(self) as _;
@@ -716,8 +706,12 @@ impl WorkerHost for Scheduler {
         self.spawn(name, |scheduler| run(scheduler))
     }
 
-    fn executor(&self) -> &Executor {
-        &self.executor
+    fn run_job(&self, job: &mut dyn FnMut()) {
+        self.executor.catch_panic(job);
+    }
+
+    fn poll_tasks(&self) {
+        self.executor.call_then_poll_tasks(|| ());
     }
 
     fn receive_frames(&self, on_first_frame: &mut dyn FnMut()) {
@@ -727,7 +721,7 @@ impl WorkerHost for Scheduler {
     }
 
     fn report_failed_spawn(&self, error: &Error) {
-        self.env.background_errors().report("add a partition worker", error);
+        self.env.background_errors().report("add a worker thread", error);
     }
 }
 

@@ -1,0 +1,288 @@
+//! Decides what the threads of a pool do. It starts and wakes none itself, and receives the time as an argument.
+//!
+//! Invariant: while work waits, some thread is arriving or watching, unless no more threads can be started.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::clock::MonotonicTime;
+use crate::log::runtime::partition_workers::Speed;
+use crate::util::sync::Signal;
+
+/// The number of blocked threads that a pool replaces. Beyond that, the whole disk has probably stalled.
+pub(super) const MAX_SPARE_THREADS: usize = 64;
+/// The time that work waits for a busy worker before another one joins in.
+pub(super) const RAMP_UP_DELAY: Duration = Duration::from_micros(500);
+/// The interval at which an idle thread checks on work that waits.
+pub(super) const WATCH_INTERVAL: Duration = Duration::from_millis(1);
+/// The time after which a job no longer counts towards the size of its pool.
+pub(super) const STALLED_AFTER: Duration = Duration::from_millis(100);
+pub(super) const SPAWN_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The threads of a pool, and the jobs `J` that wait for them.
+pub(super) struct PoolState<J> {
+    /// The limit on the running jobs that have not stalled. It is exceeded only while all of them are blocked.
+    size: usize,
+    min_threads: usize,
+    /// The time after which a job counts as blocked.
+    blocked_after: Duration,
+    /// The waiting work, and the time at which each entry was added.
+    ready: VecDeque<(Work<J>, MonotonicTime)>,
+    /// Whether `ready` contains [`Work::PollTasks`].
+    is_poll_queued: bool,
+    /// Set while the pool needs a network thread and has none. An idle thread then starts no other work.
+    network_unattended_since: Option<MonotonicTime>,
+    /// The time at which a job was last pushed.
+    last_push: MonotonicTime,
+    /// The start times of the running jobs. Handling frames and polling tasks count as jobs.
+    running: Vec<MonotonicTime>,
+    threads: usize,
+    /// The number of threads that are about to look for work.
+    arriving: usize,
+    /// The signals of the sleeping threads. The last is woken first, so that the surplus ones can exit.
+    idle: Vec<Arc<Signal>>,
+    /// Whether an idle thread will look for work within [`WATCH_INTERVAL`].
+    is_watched: bool,
+    retry_spawn_at: MonotonicTime,
+    is_closed: bool,
+}
+
+enum Work<J> {
+    Job(J),
+    /// Polls the tasks that earlier jobs have woken.
+    PollTasks,
+}
+
+/// What a thread did in its previous step.
+#[derive(Clone, Copy)]
+pub(super) enum Role {
+    Idle,
+    /// It has slept for a long time without being needed.
+    Surplus,
+    Worker,
+    Network,
+}
+
+/// What a thread does next.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Step<J> {
+    Run(J),
+    PollTasks,
+    ReceiveFrames,
+    /// Sleeps for at most [`WATCH_INTERVAL`]. One idle thread at a time does this.
+    Watch,
+    Sleep,
+}
+
+/// The thread that must take or watch the waiting work.
+pub(super) enum Recruit {
+    Nobody,
+    Idle(Arc<Signal>),
+    NewThread,
+}
+
+/// What follows from a job.
+pub(super) struct JobResult<J> {
+    pub(super) duration: Duration,
+    pub(super) has_woken_tasks: bool,
+    /// The next job of the same queue.
+    pub(super) next: Option<J>,
+}
+
+impl<J> PoolState<J> {
+    pub(super) fn new(speed: Speed, size: usize) -> Self {
+        let is_fast = speed == Speed::Fast;
+        Self {
+            size,
+            min_threads: if is_fast { 2 } else { 1 },
+            blocked_after: if is_fast { WATCH_INTERVAL } else { STALLED_AFTER },
+            ready: VecDeque::new(),
+            is_poll_queued: false,
+            network_unattended_since: is_fast.then_some(MonotonicTime(0)),
+            last_push: MonotonicTime(0),
+            running: Vec::new(),
+            threads: 0,
+            arriving: 0,
+            idle: Vec::new(),
+            is_watched: false,
+            retry_spawn_at: MonotonicTime(0),
+            is_closed: false,
+        }
+    }
+
+    pub(super) fn push(&mut self, job: J, now: MonotonicTime) {
+        self.ready.push_back((Work::Job(job), now));
+        self.last_push = now;
+    }
+
+    pub(super) const fn is_closed(&self) -> bool {
+        self.is_closed
+    }
+
+    /// Returns the signals of the threads to wake, and the waiting work.
+    pub(super) fn close(&mut self) -> (Vec<Arc<Signal>>, impl Sized + use<J>) {
+        self.is_closed = true;
+        (self.idle.clone(), std::mem::take(&mut self.ready))
+    }
+
+    /// Restores the invariant. Call this after [`Self::push`] and [`Self::next_step`].
+    pub(super) fn recruit(&mut self, now: MonotonicTime) -> Recruit {
+        if self.is_closed || !self.has_waiting_work() || self.arriving > 0 {
+            return Recruit::Nobody;
+        }
+        if self.is_watched && !self.needs_another_worker(now) {
+            return Recruit::Nobody;
+        }
+        if let Some(signal) = self.idle.pop() {
+            self.arriving += 1;
+            return Recruit::Idle(signal);
+        }
+        let may_spawn = self.threads < self.size + MAX_SPARE_THREADS && now >= self.retry_spawn_at;
+        if may_spawn { Recruit::NewThread } else { Recruit::Nobody }
+    }
+
+    pub(super) const fn lacks_threads(&self) -> bool {
+        self.threads < self.min_threads
+    }
+
+    pub(super) const fn on_spawn(&mut self) {
+        self.threads += 1;
+        self.arriving += 1;
+    }
+
+    pub(super) fn on_failed_spawn(&mut self, now: MonotonicTime) {
+        self.retry_spawn_at = now.after(SPAWN_RETRY_DELAY);
+    }
+
+    pub(super) const fn on_thread_start(&mut self) {
+        self.arriving -= 1;
+    }
+
+    /// Decides what the thread with `signal` does next. Returns `None` if it must exit.
+    pub(super) fn next_step(&mut self, role: Role, signal: &Arc<Signal>, now: MonotonicTime) -> Option<Step<J>> {
+        let is_surplus = matches!(role, Role::Surplus) && !self.has_waiting_work() && self.threads > self.min_threads;
+        if self.is_closed || is_surplus {
+            self.threads -= 1;
+            return None;
+        }
+        let needs_network_thread = self.network_unattended_since.is_some();
+        let step = match role {
+            Role::Idle | Role::Surplus if !self.needs_another_worker(now) => self.begin_wait(signal, now),
+            Role::Idle | Role::Surplus if needs_network_thread => self.begin_receiving(),
+            Role::Idle | Role::Surplus | Role::Worker => {
+                let may_work = self.active_jobs(now) == 0 || self.has_room(now);
+                let next = if may_work { self.ready.pop_front() } else { None };
+                match next {
+                    Some((work, _)) => self.begin_work(work, now),
+                    None if needs_network_thread => self.begin_receiving(),
+                    None => self.begin_wait(signal, now),
+                }
+            }
+            Role::Network => {
+                let can_be_replaced = self.is_watched || self.arriving > 0;
+                let may_work = self.active_jobs(now) == 0 && can_be_replaced;
+                let next = if may_work { self.ready.pop_front() } else { None };
+                let Some((work, _)) = next else { return Some(self.begin_receiving()) };
+                self.network_unattended_since = Some(now);
+                self.begin_work(work, now)
+            }
+        };
+        Some(step)
+    }
+
+    /// Records that the network thread has frames to handle. [`Self::end_work`] must follow.
+    pub(super) fn begin_frames(&mut self, now: MonotonicTime) {
+        self.running.push(now);
+    }
+
+    pub(super) fn end_work(&mut self, start: MonotonicTime) {
+        if let Some(index) = self.running.iter().position(|time| *time == start) {
+            self.running.swap_remove(index);
+        }
+    }
+
+    /// Queues the work that follows from a job. Its tasks are polled after the jobs that already wait, so that one
+    /// message carries the results of all of them. After a long job, the tasks come first.
+    pub(super) fn end_job(&mut self, start: MonotonicTime, result: JobResult<J>) {
+        self.end_work(start);
+        if self.is_closed {
+            return;
+        }
+        if result.has_woken_tasks {
+            if result.duration >= WATCH_INTERVAL {
+                self.ready.push_front((Work::PollTasks, start));
+            } else if !self.is_poll_queued {
+                self.ready.push_back((Work::PollTasks, start.after(result.duration)));
+            }
+            self.is_poll_queued = true;
+        }
+        if let Some(job) = result.next {
+            self.ready.push_back((Work::Job(job), start));
+        }
+    }
+
+    pub(super) fn end_watch(&mut self, signal: &Arc<Signal>) {
+        self.is_watched = false;
+        self.end_sleep(signal);
+    }
+
+    pub(super) fn end_sleep(&mut self, signal: &Arc<Signal>) {
+        match self.idle.iter().rposition(|idle| Arc::ptr_eq(idle, signal)) {
+            Some(index) => drop(self.idle.remove(index)),
+            // The thread was recruited.
+            None => self.arriving -= 1,
+        }
+    }
+
+    fn has_waiting_work(&self) -> bool {
+        !self.ready.is_empty() || self.network_unattended_since.is_some()
+    }
+
+    /// Returns the number of running jobs that are not blocked.
+    fn active_jobs(&self, now: MonotonicTime) -> usize {
+        self.running.iter().filter(|start| now.since(**start) < self.blocked_after).count()
+    }
+
+    /// A job that seems blocked may only have been preempted. More threads would make that worse, so it keeps its place
+    /// for [`STALLED_AFTER`], as long as another job is active.
+    fn has_room(&self, now: MonotonicTime) -> bool {
+        self.running.iter().filter(|start| now.since(**start) < STALLED_AFTER).count() < self.size
+    }
+
+    fn needs_another_worker(&self, now: MonotonicTime) -> bool {
+        if let Some(since) = self.network_unattended_since {
+            return now.since(since) >= RAMP_UP_DELAY;
+        }
+        let Some((_, queued_at)) = self.ready.front() else { return false };
+        self.active_jobs(now) == 0 || (self.has_room(now) && now.since(*queued_at) >= RAMP_UP_DELAY)
+    }
+
+    fn begin_work(&mut self, work: Work<J>, now: MonotonicTime) -> Step<J> {
+        self.running.push(now);
+        match work {
+            Work::Job(job) => Step::Run(job),
+            Work::PollTasks => {
+                self.is_poll_queued = false;
+                Step::PollTasks
+            }
+        }
+    }
+
+    /// Makes the calling thread the network thread.
+    const fn begin_receiving(&mut self) -> Step<J> {
+        self.network_unattended_since = None;
+        Step::ReceiveFrames
+    }
+
+    /// Makes the thread with `signal` idle. A busy pool stays watched, so that a new job need not wake a thread.
+    fn begin_wait(&mut self, signal: &Arc<Signal>, now: MonotonicTime) -> Step<J> {
+        self.idle.push(Arc::clone(signal));
+        let is_busy = self.has_waiting_work() || now.since(self.last_push) < WATCH_INTERVAL;
+        if self.is_watched || !is_busy {
+            return Step::Sleep;
+        }
+        self.is_watched = true;
+        Step::Watch
+    }
+}
