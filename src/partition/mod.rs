@@ -116,7 +116,10 @@ pub(crate) use self::{
     replica::history::CatchUpPoint,
 };
 
-pub(crate) use self::write::decompression_slots::{DecompressionSlots, LARGE_SLOTS, SMALL_SLOTS};
+pub(crate) use self::write::{
+    decompression_slots::{DecompressionSlots, LARGE_SLOTS, SMALL_SLOTS},
+    log_validator::{LocalBatch, ValidatedBatch},
+};
 #[cfg(feature = "log")]
 pub(crate) use self::{
     compaction::{CompactionBacklog, DirtyRatio, EarlyRemoval},

@@ -43,6 +43,10 @@ pub(crate) const CLUSTER_TRUNCATE_TO_HIGH_WATERMARK: &str = "cluster-truncate-to
 pub(crate) const CLUSTER_COUNTS_DIVERGING_FOLLOWER: &str = "cluster-counts-diverging-follower";
 /// The leader advances the high watermark over records that a follower has written but not synced.
 pub(crate) const CLUSTER_WRITTEN_AS_DURABLE: &str = "cluster-written-as-durable";
+/// A thread that appends a batch as the leader neither polls the replica nor wakes its task.
+pub(crate) const CLUSTER_APPEND_WITHOUT_POLL: &str = "cluster-append-without-poll";
+/// A fetch session drops the offset updates that it has collected, unless records carry them.
+pub(crate) const CLUSTER_DROPS_OFFSET_UPDATES: &str = "cluster-drops-offset-updates";
 
 /// The metadata quorum reports entries as committed as soon as they are in the local log.
 pub(crate) const CLUSTER_APPLY_BEFORE_COMMIT: &str = "cluster-apply-before-commit";
@@ -162,6 +166,8 @@ const ALL: &[&str] = &[
     CLUSTER_TRUNCATE_TO_HIGH_WATERMARK,
     CLUSTER_COUNTS_DIVERGING_FOLLOWER,
     CLUSTER_WRITTEN_AS_DURABLE,
+    CLUSTER_APPEND_WITHOUT_POLL,
+    CLUSTER_DROPS_OFFSET_UPDATES,
     CLUSTER_APPLY_BEFORE_COMMIT,
     CLUSTER_VOTE_NOT_PERSISTED,
     CLUSTER_WIPED_VOTER_VOTES,

@@ -25,7 +25,7 @@ use super::disconnect::Disconnect;
 use super::outcome::Outcome;
 use super::security::{Operation, Resource};
 use crate::clock::MonotonicTime;
-use crate::cluster::rpc::appender::{AppendOptions, Attempt};
+use crate::cluster::rpc::appender::{AppendOptions, Attempt, BatchSource};
 use crate::cluster::rpc::kafka_append::{AppendLimits, append_request};
 use crate::error::{Error, OtherError, Result};
 use crate::log::manager::local_topics::Topic;
@@ -188,7 +188,7 @@ fn check_batches<'a>(
                         leader_epoch: None,
                         condition: None,
                         deadline,
-                        recompression: recompression(&target.topic, &batch.records),
+                        source: BatchSource::Remote { recompression: recompression(&target.topic, &batch.records) },
                     };
                     batches.push((Arc::clone(replica), batch.records.clone(), options));
                     submitted.push(SubmittedBatch { key, records: &batch.records });

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::cluster::rpc::appender::{AppendOptions, Attempt, LeaderAppender};
+use crate::cluster::rpc::appender::{AppendOptions, Attempt, BatchSource, LeaderAppender};
 use crate::cluster::rpc::conditions::encode_condition;
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, OtherError, Result};
 use crate::log::leader::Leader;
 use crate::log::produce::{Acknowledgement, ClosedBatch};
 use crate::log::runtime::executor::{Executor, Task, yield_now};
-use crate::partition::AppendCondition;
+use crate::partition::{AppendCondition, LocalBatch};
 use crate::protocol::{
     ConditionalProduceRequest, PartitionProduceData, ProduceRequest, ProduceResponse, ProduceResultsRequest,
     TopicProduceData, encode_acks,
@@ -133,7 +133,7 @@ impl ProduceClient {
                     leader_epoch: Some(to.leader.epoch),
                     condition: to.condition,
                     deadline: self.executor.now().after(self.request_timeout),
-                    recompression: None,
+                    source: BatchSource::Local(LocalBatch::of(batch.builder())),
                 };
                 let records = batch.share();
                 records.and_then(|records| self.appender.append(replica, records, to.is_pipelined, options))

@@ -13,6 +13,12 @@
 //! - It is *corrupt* if stored batches are unreadable. It keeps replicating while a *repair* copies those batches from
 //!   other replicas.
 //!
+//! # Polling
+//!
+//! A replica must be *polled* after each change: it then advances the high watermark, and wakes the fetch sessions and
+//! the waiting appends. The thread that appends a batch or handles a fetch polls the replica itself, while its state is
+//! still in the processor's cache. The replica's task polls it at deadlines, and after all other changes.
+//!
 //! # Time
 //!
 //! A replica's timers use the node's [running time](Executor::running_time), so that a leader does not count its own
@@ -27,8 +33,8 @@
 //! gate, so no response is applied after it. A failure does not wait for the gate, but the recovery that follows does.
 
 use std::any::Any;
+use std::cell::Cell;
 use std::future::poll_fn;
-use std::num::NonZeroU64;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::task::{Poll, Waker};
@@ -38,7 +44,7 @@ use bytes::Bytes;
 
 use super::assignment::{Assignment, RoleChange};
 use super::follower::{FetchPlan, Follower, NeedsWorker};
-use super::leader::{LeaderReplica, SessionLink};
+use super::leader::{LeaderReplica, Response, ResponseLimits, SessionLink};
 use super::memory_budget::MemoryBudget;
 use super::replica_io::ReplicaIo;
 use super::replicated_log::{Divergence, PartitionFetch, PartitionResponse, ReplicatedLog, view};
@@ -59,18 +65,38 @@ use crate::log::runtime::job_queue::{Job, JobQueue};
 use crate::log::runtime::next_deadline::earlier;
 use crate::log::runtime::partition_workers::PartitionWorkers;
 use crate::log::tier::catalog_gate::CatalogGate;
-use crate::partition::{AppendTicket, Partition, RawFetch, ReadOptions, ScrubCursor, ScrubStep};
+use crate::partition::{
+    AppendInfo, AppendOrigin, AppendPreconditions, AppendTicket, Partition, RawFetch, ReadOptions, ScrubCursor,
+    ScrubStep, ValidatedBatch,
+};
 use crate::record::header::BatchHeader;
 #[cfg(feature = "tiering")]
 use crate::tiering::bucket::RestartPoint;
 use crate::types::{LeaderEpoch, NodeId, Offset};
 use crate::util::sort::sort_by_key;
-use crate::util::sync::{Mutex, Notify, RwLock};
-use crate::util::trace;
+use crate::util::sync::{Mutex, MutexGuard, Notify, RwLock};
+use crate::util::{mutants, trace};
 
 /// The delay before the next poll if the replication protocol returns a deadline that has already passed. It prevents a
 /// busy loop.
 const OVERDUE_POLL_DELAY: Duration = Duration::from_millis(10);
+
+thread_local! {
+    /// The address of the replica that this thread is about to poll, or 0.
+    static CHANGING: Cell<usize> = const { Cell::new(0) };
+}
+
+/// While this guard exists, this thread's changes to a partition do not wake the task of its replica. The thread must
+/// poll the replica afterwards.
+struct OwnChanges {
+    previous: usize,
+}
+
+impl Drop for OwnChanges {
+    fn drop(&mut self) {
+        CHANGING.set(self.previous);
+    }
+}
 
 /// A replica in a cluster, like Kafka's `Partition`.
 #[derive(Debug)]
@@ -149,6 +175,8 @@ struct State {
     pending_change: Option<Arc<RoleChange>>,
     /// The offsets at the time when `poll` last woke the waiting tasks.
     notified: WatchedOffsets,
+    /// The time by which the replica's task polls it.
+    task_deadline: Option<MonotonicTime>,
     /// Whether the replica has given up its leadership since it became corrupt. It does so only once. Otherwise, if all
     /// replicas were corrupt, they would pass the leadership around forever.
     has_given_up_leadership: bool,
@@ -211,6 +239,7 @@ impl ClusterReplica {
             assignment: None,
             pending_change: None,
             notified: WatchedOffsets::default(),
+            task_deadline: None,
             has_given_up_leadership: false,
             is_replaying: false,
             should_discard: false,
@@ -248,19 +277,38 @@ impl ClusterReplica {
         &self.changed
     }
 
-    /// Polls the current role whenever the partition changes or a deadline passes. Must be spawned as its own task.
+    /// Polls the replica at its deadlines, and after the changes of threads that do not poll it themselves. Must be
+    /// spawned as its own task.
     pub(crate) async fn run(self: Arc<Self>) {
         let waker = current_waker().await;
         self.waker.get_or_init(|| waker.clone());
-        self.partition.set_observer(Box::new(move || waker.wake_by_ref()));
+        let address = self.address();
+        self.partition.set_observer(Box::new(move || {
+            if CHANGING.get() != address {
+                waker.wake_by_ref();
+            }
+        }));
         let mut timer = LazyTimer::new(&self.executor);
         poll_fn(|context| {
-            if let Some(deadline) = self.poll() {
+            let mut state = self.state.lock();
+            let now = self.executor.running_time();
+            let deadline = self.poll_state(&mut state, now);
+            state.task_deadline = deadline;
+            self.unlock_and_notify(state, now);
+            if let Some(deadline) = deadline {
                 timer.wake_by(self.executor.to_clock_time(deadline), context);
             }
             Poll::<()>::Pending
         })
         .await;
+    }
+
+    fn address(&self) -> usize {
+        std::ptr::from_ref(self).addr()
+    }
+
+    fn own_changes(&self) -> OwnChanges {
+        OwnChanges { previous: CHANGING.replace(self.address()) }
     }
 
     fn wake(&self) {
@@ -269,33 +317,24 @@ impl ClusterReplica {
         }
     }
 
-    /// Handles any problem of the partition, polls the role, and wakes the tasks that wait for this replica. Returns
-    /// the next time to poll.
-    fn poll(&self) -> Option<MonotonicTime> {
-        let mut guard = self.state.lock();
-        let state = &mut *guard;
-        let now = self.executor.running_time();
+    /// Polls the replica on this thread. Wakes its task only if that must set an earlier timer.
+    fn poll(&self, mut state: MutexGuard<'_, State>, now: MonotonicTime) {
+        let deadline = self.poll_state(&mut state, now);
+        let task_deadline = earlier(state.task_deadline, deadline);
+        if task_deadline != state.task_deadline {
+            state.task_deadline = task_deadline;
+            self.wake();
+        }
+        self.unlock_and_notify(state, now);
+    }
+
+    /// Handles any problem of the partition, and polls the role. Returns the next time to poll.
+    fn poll_state(&self, state: &mut State, now: MonotonicTime) -> Option<MonotonicTime> {
         self.fail_if_poisoned(state, now);
         self.request_repair(state);
         self.handle_failed_writes(state, now);
         let role_deadline = self.poll_role(state, now);
-        let waiters_must_fail = match &state.role {
-            Role::Leader(leader) => leader.has_violation(),
-            Role::Follower(_) => false,
-            Role::Inactive | Role::Failed => true,
-        };
-        let next_probe = state.log.writes.next_probe();
-
-        let offsets = state.watched_offsets();
-        let has_changed = state.notified != offsets;
-        state.notified = offsets;
-        drop(guard);
-        if has_changed || waiters_must_fail {
-            self.io.record_high_watermark(offsets.high_watermark, self.executor.now());
-            self.changed.notify();
-        }
-
-        let deadline = earlier(role_deadline, next_probe)?;
+        let deadline = earlier(role_deadline, state.log.writes.next_probe())?;
         if deadline > now { Some(deadline) } else { Some(now.after(OVERDUE_POLL_DELAY)) }
     }
 
@@ -303,10 +342,11 @@ impl ClusterReplica {
     fn poll_role(&self, state: &mut State, now: MonotonicTime) -> Option<MonotonicTime> {
         match &mut state.role {
             Role::Leader(leader) => {
-                leader.confirm_removal(&state.log, &self.controller.confirmations);
+                let _own_changes = self.own_changes();
                 leader.retry_catch_up(&mut state.log, &self.io.writes, now);
                 let cache_expiry = leader.tail.expire(now);
                 let deadline = leader.poll(&mut state.log, &self.controller.isr_changes, now);
+                leader.confirm_removal(&state.log, &self.controller.confirmations);
                 earlier(cache_expiry, deadline)
             }
             Role::Follower(follower) => {
@@ -316,6 +356,23 @@ impl ClusterReplica {
                 follower.poll(&state.log, now)
             }
             Role::Inactive | Role::Failed => None,
+        }
+    }
+
+    /// Wakes the tasks that wait for this replica, if a poll has changed anything for them.
+    fn unlock_and_notify(&self, mut state: MutexGuard<'_, State>, now: MonotonicTime) {
+        let waiters_must_fail = match &state.role {
+            Role::Leader(leader) => leader.has_violation(),
+            Role::Follower(_) => false,
+            Role::Inactive | Role::Failed => true,
+        };
+        let offsets = state.watched_offsets();
+        let has_changed = state.notified != offsets;
+        state.notified = offsets;
+        drop(state);
+        if has_changed || waiters_must_fail {
+            self.io.record_high_watermark(offsets.high_watermark, now);
+            self.changed.notify();
         }
     }
 
@@ -441,8 +498,7 @@ impl ClusterReplica {
     /// Notifies the waiters of a role change. Polls first, so that the high watermark is up to date before clients see
     /// the new metadata.
     fn publish_role(&self) {
-        self.poll();
-        self.wake();
+        self.poll(self.state.lock(), self.executor.running_time());
         self.changed.notify();
     }
 
@@ -715,33 +771,15 @@ impl ClusterReplica {
 
     // The leader
 
-    /// Runs `operation` under the lock. Fails if this replica is not a working leader, or if `expected` is set and is
-    /// not the current leader epoch.
+    /// Runs `operation` under the lock. Fails like [`State::leader`].
     fn with_leader<T>(
         &self,
         expected: Option<LeaderEpoch>,
         operation: impl FnOnce(&mut LeaderReplica, &mut ReplicatedLog) -> Result<T>,
     ) -> Result<T> {
-        let state = &mut *self.state.lock();
-        state.check_epoch(expected)?;
-        match &mut state.role {
-            Role::Leader(leader) if self.partition.is_writable() => operation(leader, &mut state.log),
-            _ => Err(Error::NotLeader { partition: self.partition.name().clone() }),
-        }
-    }
-
-    /// Returns the rate limit for `follower` in bytes per second, if any. Only a replica that a reassignment adds is
-    /// throttled. The throttle ends once the high watermark waits for that replica, so that it does not delay commits.
-    /// `default_rate` applies if the reassignment has no throttle.
-    pub(crate) fn throttle_for(&self, follower: NodeId, default_rate: Option<NonZeroU64>) -> Option<NonZeroU64> {
-        let state = self.state.lock();
-        let assignment = state.assignment.as_ref()?;
-        let reassignment = assignment.reassignment.as_ref()?;
-        let rate = reassignment.throttle.or(default_rate)?;
-        let is_throttled = reassignment.added.contains_key(&follower)
-            && !assignment.state.isr.contains(&follower)
-            && !state.log.replication.waits_for(follower, self.executor.running_time());
-        if is_throttled { Some(rate) } else { None }
+        let mut state = self.state.lock();
+        let (leader, log) = state.leader(expected)?;
+        operation(leader, log)
     }
 
     /// Decides whether this is a stranded leader (`membership/isolation.rs`).
@@ -758,14 +796,6 @@ impl ClusterReplica {
 
     pub(crate) fn is_stranded(&self) -> bool {
         matches!(&self.state.lock().role, Role::Leader(leader) if leader.is_stranded)
-    }
-
-    /// Returns `true` if `follower` lacks committed records, and no commit waits for it.
-    pub(crate) fn is_catching_up(&self, follower: NodeId) -> bool {
-        let state = self.state.lock();
-        let Role::Leader(leader) = &state.role else { return false };
-        let is_behind = leader.fetch_offset(follower) < Some(leader.high_watermark());
-        is_behind && !state.log.replication.waits_for(follower, self.executor.running_time())
     }
 
     /// Returns the latest partition epoch whose pending removal this leader has confirmed.
@@ -787,11 +817,15 @@ impl ClusterReplica {
 
     /// Records a follower's position. After an error, the partition is not in the follower's fetch session.
     pub(crate) fn on_fetch(&self, session: &Arc<SessionLink>, fetch: PartitionFetch) -> Result<()> {
-        self.forget(session.follower);
-        self.with_leader(Some(fetch.leader_epoch), |leader, log| {
-            self.wake();
-            leader.on_fetch(log, session, fetch, self.executor.running_time())
-        })
+        let mut state = self.state.lock();
+        let now = self.executor.running_time();
+        let result =
+            state.leader(Some(fetch.leader_epoch)).and_then(|(leader, log)| leader.on_fetch(log, session, fetch, now));
+        if result.is_err() {
+            state.forget(session.follower);
+        }
+        self.poll(state, now);
+        result
     }
 
     /// Waits until every in-sync replica has deleted the records below `offset`. Fails if this one stops leading.
@@ -806,30 +840,45 @@ impl ClusterReplica {
 
     /// Removes the partition from a follower's fetch session.
     pub(crate) fn forget(&self, follower: NodeId) {
-        if let Role::Leader(leader) = &mut self.state.lock().role {
-            leader.forget(follower);
-        }
+        self.state.lock().forget(follower);
     }
 
-    /// Returns the fetch of `follower` and a response without records, if there is anything new to send. Pass both to
-    /// [`Self::complete_response`].
-    pub(crate) fn prepare_response(&self, follower: NodeId) -> Result<Option<(PartitionFetch, PartitionResponse)>> {
-        self.with_leader(None, |leader, log| Ok(leader.prepare_response(&log.partition, follower)))
+    /// Returns the response to the fetch of `follower`, if there is anything new to send. It has the records if they
+    /// are in memory and the response has room for them.
+    pub(crate) fn respond(&self, follower: NodeId, limits: ResponseLimits) -> Result<Option<Response>> {
+        self.with_leader(None, |leader, log| Ok(leader.respond(log, follower, limits, self.executor.running_time())))
+    }
+
+    /// Appends a client's batch as the leader, and offers it to the followers.
+    pub(crate) fn append(&self, batch: ValidatedBatch, expected: AppendPreconditions) -> Result<AppendInfo<'_>> {
+        let own_changes = self.own_changes();
+        let mut result = self.partition.append_validated(batch, AppendOrigin::VerifiedClient, expected);
+        drop(own_changes);
+
+        let mut state = self.state.lock();
+        let now = self.executor.running_time();
+        if let Ok((appended, stored)) = &mut result
+            && let Some(stored) = stored.take()
+        {
+            self.cache_batch(&mut state, appended.ticket(), stored.into(), now);
+        }
+        let result = result.map(|(appended, _)| appended);
+        mutants::inject!(CLUSTER_APPEND_WITHOUT_POLL, return result);
+        self.poll(state, now);
+        result
     }
 
     /// Keeps a batch that was just written in memory, if there is room.
-    pub(crate) fn cache_batch(&self, ticket: AppendTicket, batch: Bytes) {
+    fn cache_batch(&self, state: &mut State, ticket: AppendTicket, batch: Bytes, now: MonotonicTime) {
         let Ok(header) = BatchHeader::parse(&batch) else { return };
         let Some(reservation) = self.cache_budget.reserve(batch.len()) else { return };
-        let mut state = self.state.lock();
         // A pending append is still in the log, because this replica has been the leader ever since.
         if let Role::Leader(leader) = &mut state.role
             && header.leader_epoch() == Some(leader.epoch())
             && self.partition.poll_committed(ticket).is_none()
         {
             let batch = CachedBatch::new(&header, batch, reservation);
-            leader.tail.push(batch, leader.high_watermark(), self.executor.running_time());
-            self.wake();
+            leader.tail.push(batch, leader.high_watermark(), now);
         }
     }
 
@@ -862,27 +911,20 @@ impl ClusterReplica {
         &self,
         follower: NodeId,
         fetch: &PartitionFetch,
-        mut response: PartitionResponse,
+        response: PartitionResponse,
     ) -> Result<PartitionResponse> {
-        // The horizon is the offset below which compaction may have removed tombstones. Read it after the records, so
-        // that it covers every tombstone that is missing from them.
-        response.tombstone_horizon = self.partition.tombstone_horizon();
         // Check the leader epoch again. If it has ended, the log may have been truncated and refilled before the read.
-        self.with_leader(Some(fetch.leader_epoch), |leader, _| {
-            if response.changes_position() {
-                leader.complete_fetch(follower);
-            }
-            Ok(response)
-        })
+        let epoch = Some(fetch.leader_epoch);
+        self.with_leader(epoch, |leader, log| Ok(leader.complete_response(&log.partition, follower, response)))
     }
 
     // The follower
 
     /// Returns what `fetcher` should do with this partition. Also starts to advance the log start offset, if it can.
-    pub(crate) fn next_fetch(self: &Arc<Self>, fetcher: &Arc<WorkQueue>) -> FetchStep {
+    pub(crate) fn next_fetch(self: &Arc<Self>, fetcher: &Arc<WorkQueue>, now: MonotonicTime) -> FetchStep {
         let next = self.with_follower(|follower, log| {
             follower.start_deletion(log, || self.io.deletions.submit(self.job(Self::advance_log_start)));
-            follower.next_fetch(log, fetcher, self.executor.running_time())
+            follower.next_fetch(log, fetcher, now)
         });
         match next {
             Some(FetchPlan::Fetch(fetch)) => FetchStep::Fetch(fetch),
@@ -898,10 +940,18 @@ impl ClusterReplica {
         self: &Arc<Self>,
         fetch: &PartitionFetch,
         response: Result<PartitionResponse>,
+        now: MonotonicTime,
     ) -> Option<Job<()>> {
-        let now = self.executor.running_time();
-        let NeedsWorker =
-            self.with_follower(|follower, log| follower.on_response(log, fetch, response, now)).flatten()?;
+        let mut state = self.state.lock();
+        let (follower, log) = state.follower()?;
+        let own_changes = self.own_changes();
+        let needs_worker = follower.on_response(log, fetch, response, now);
+        drop(own_changes);
+        let Some(NeedsWorker) = needs_worker else {
+            self.poll(state, now);
+            return None;
+        };
+        drop(state);
         Some(self.io.writes.submit(self.job(Self::write_queued_change)))
     }
 
@@ -921,16 +971,22 @@ impl ClusterReplica {
             self.wake();
             return;
         };
+        let own_changes = self.own_changes();
         let result = write.run();
+        drop(own_changes);
+
+        let mut state = self.state.lock();
+        let now = self.executor.running_time();
+        let State { role, log, .. } = &mut *state;
         // Dropping the last snapshot of truncated segments removes their files, so it must outlive the lock.
-        let _snapshot = write.before.clone();
-        let state = &mut *self.state.lock();
-        match &mut state.role {
-            Role::Follower(follower) => follower.end_write(&mut state.log, write, result, self.executor.running_time()),
+        let _snapshot = if let Role::Follower(follower) = role {
+            follower.end_write(log, write, result, now)
+        } else {
             // The replica has failed meanwhile.
-            _ => state.log.last_truncation = write.log.last_truncation,
-        }
-        self.wake();
+            log.last_truncation = write.log.last_truncation;
+            write.before
+        };
+        self.poll(state, now);
     }
 
     fn advance_log_start(&self) {
@@ -957,12 +1013,9 @@ impl ClusterReplica {
 
     /// Runs `operation` under the lock. Returns `None` unless this replica is a follower that can append now.
     fn with_follower<T>(&self, operation: impl FnOnce(&mut Follower, &mut ReplicatedLog) -> T) -> Option<T> {
-        let state = &mut *self.state.lock();
-        if !self.partition.is_writable() || state.is_replaying {
-            return None;
-        }
-        let Role::Follower(follower) = &mut state.role else { return None };
-        let output = operation(follower, &mut state.log);
+        let mut state = self.state.lock();
+        let (follower, log) = state.follower()?;
+        let output = operation(follower, log);
         if follower.has_deadline() {
             self.wake();
         }
@@ -1040,6 +1093,27 @@ impl ClusterReplica {
 }
 
 impl State {
+    /// Fails if the replica is not a working leader, or if `expected` is set and is not the current leader epoch.
+    fn leader(&mut self, expected: Option<LeaderEpoch>) -> Result<(&mut LeaderReplica, &mut ReplicatedLog)> {
+        self.check_epoch(expected)?;
+        match &mut self.role {
+            Role::Leader(leader) if self.log.partition.is_writable() => Ok((leader, &mut self.log)),
+            _ => Err(Error::NotLeader { partition: self.log.partition.name().clone() }),
+        }
+    }
+
+    /// Returns `None` unless the replica is a follower that can append now.
+    fn follower(&mut self) -> Option<(&mut Follower, &mut ReplicatedLog)> {
+        let Role::Follower(follower) = &mut self.role else { return None };
+        if self.log.partition.is_writable() && !self.is_replaying { Some((follower, &mut self.log)) } else { None }
+    }
+
+    fn forget(&mut self, follower: NodeId) {
+        if let Role::Leader(leader) = &mut self.role {
+            leader.forget(follower);
+        }
+    }
+
     fn watched_offsets(&self) -> WatchedOffsets {
         let log = self.log.partition.log_state();
         let low_watermark = match &self.role {
@@ -1164,10 +1238,12 @@ impl ReplicaRole for ClusterReplica {
 
     fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<()> {
         // Callers rely on this check to reflect all metadata that the node has applied.
-        if self.state.lock().is_role_outdated() {
+        let mut state = self.state.lock();
+        if state.is_role_outdated() {
             return Err(Error::NotLeader { partition: self.partition.name().clone() });
         }
-        self.with_leader(expected, |_, _| Ok(()))
+        state.leader(expected)?;
+        Ok(())
     }
 
     fn check_readable_follower(&self, expected: Option<LeaderEpoch>) -> Result<()> {

@@ -347,13 +347,15 @@ impl Follower {
         Some(Write { writer: self.writer.take()?, log: log.detach(), before, change })
     }
 
+    /// Returns the state of the log before the write. The caller must poll the follower, so that the new position is
+    /// part of the very next request.
     pub(super) fn end_write(
         &mut self,
         log: &mut ReplicatedLog,
         write: Write,
         result: Result<NextFetch>,
         now: MonotonicTime,
-    ) {
+    ) -> LogState {
         let bytes = write.record_bytes();
         self.writer = Some(write.writer);
         log.last_truncation = write.log.last_truncation;
@@ -373,8 +375,7 @@ impl Follower {
             }
             Err(error) => self.on_local_error(log, bytes, &error, now),
         }
-        // Queue the new position now, so that it is part of the very next request.
-        self.poll(log, now);
+        write.before
     }
 
     /// Forgets the jobs that could not run, and fetches again.

@@ -10,6 +10,7 @@
 //! up. That is usually the epoch of the log's last record. A replica that has caught up in a later epoch stores a
 //! [`CatchUpPoint`] on disk, which holds that epoch and the offset that the log must reach.
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,6 +58,8 @@ pub(super) struct LeaderReplica {
     proposed_members: SortedSet<NodeId>,
     unsent_change: Option<IsrChange>,
     pending_removal: Option<PendingRemoval>,
+    /// The followers outside the ISR that a reassignment adds, each with its throttle in bytes per second, if any.
+    added_followers: SortedMap<NodeId, Option<NonZeroU64>>,
     /// The members of the ISR that remain once any running reassignment is complete.
     remaining_isr: Vec<NodeId>,
     /// The latest partition epoch whose pending removal this leader has confirmed.
@@ -136,6 +139,7 @@ impl LeaderReplica {
             proposed_members: SortedSet::new(),
             unsent_change: None,
             pending_removal: None,
+            added_followers: SortedMap::new(),
             remaining_isr: Vec::new(),
             confirmed_epoch: None,
             violation: None,
@@ -160,6 +164,12 @@ impl LeaderReplica {
         self.state = state.clone();
         self.min_isr = assignment.min_isr;
         self.pending_removal = assignment.pending_removal;
+        self.added_followers.clear();
+        if let Some(reassignment) = &assignment.reassignment {
+            for &node in reassignment.added.keys().filter(|node| !state.isr.contains(node)) {
+                self.added_followers.insert(node, reassignment.throttle);
+            }
+        }
         self.remaining_isr.clone_from(&state.isr);
         self.remaining_isr.retain(|node| assignment.target_replicas().contains(node));
     }
@@ -380,10 +390,15 @@ impl LeaderReplica {
     /// Wakes the fetch sessions whose followers lack records or the latest offsets.
     fn wake_outdated_sessions(&self, log: &ReplicatedLog, offsets: &LogState) {
         let announcement = self.announcement(&log.partition, offsets);
+        let required_epoch = self.required_catch_up().map(|point| point.epoch);
         for entry in self.session_entries() {
-            if entry.needs_response(offsets.log_end, announcement) {
-                entry.session.changed.push(log.id);
+            if !entry.needs_response(offsets.log_end, announcement) {
+                continue;
             }
+            // Commits wait for a follower that is required to catch up.
+            let is_urgent = entry.changes_position(offsets.log_end) || entry.fetch.caught_up_epoch < required_epoch;
+            let queue = if is_urgent { &entry.session.changed } else { &entry.session.offset_updates };
+            queue.push(log.id);
         }
     }
 
@@ -391,7 +406,7 @@ impl LeaderReplica {
         self.unsent_change.take()
     }
 
-    /// Adds the partition to a follower's session, or updates its position there.
+    /// Adds the partition to a follower's session, or updates its position there. The next poll wakes the session.
     pub(super) fn on_fetch(
         &mut self,
         log: &mut ReplicatedLog,
@@ -412,11 +427,12 @@ impl LeaderReplica {
             })
         })?;
         let input = Fetch { follower: node, node_epoch: session.node_epoch.0, position };
+        let offsets = log.partition.log_state();
         let decision = if fetch.stays_out_of_isr {
             // Hide the fetch from the protocol, which would otherwise wait for this follower and add it to the ISR.
-            view(&log.partition.log_state()).check_fetch(&position)
+            view(&offsets).check_fetch(&position)
         } else {
-            log.replication.on_fetch(&input, &view(&log.partition.log_state()), now)
+            log.replication.on_fetch(&input, &view(&offsets), now)
         };
         if decision == FetchDecision::Serve {
             follower.replicated_offset = fetch.synced_offset;
@@ -429,8 +445,8 @@ impl LeaderReplica {
         receive_fault(&log.partition, follower.tier_fault, fetch.tier_fault);
         follower.tier_fault = fetch.tier_fault;
         let state = FetchState::Open { decision, announced: None };
+        follower.last_confirmed_at = follower.confirmed_at();
         follower.entry = Some(SessionEntry { session: Arc::clone(session), fetch, state });
-        session.changed.push(log.id);
         Ok(())
     }
 
@@ -442,9 +458,50 @@ impl LeaderReplica {
         }
     }
 
-    /// Returns the follower's fetch and a response to it, if there is anything new to send. The caller fills in
-    /// `records` and `tombstone_horizon`.
-    pub(super) fn prepare_response(
+    /// Implements [`ClusterReplica::respond`](super::ClusterReplica::respond).
+    pub(super) fn respond(
+        &mut self,
+        log: &ReplicatedLog,
+        follower: NodeId,
+        limits: ResponseLimits,
+        now: MonotonicTime,
+    ) -> Option<Response> {
+        let (fetch, mut response) = self.prepare_response(&log.partition, follower)?;
+        let FetchResponse { decision, log_start_offset, log_end_offset, high_watermark } = response.summary;
+        let offset = fetch.position.offset;
+        let needs_records = decision == FetchDecision::Serve && offset != log_end_offset;
+        let needs_snapshot = decision == FetchDecision::OutOfRange && offset <= log_start_offset;
+        let priority = self.priority(log, follower, limits.default_throttle, now);
+        let is_at_tail = priority.throttle.is_none() && offset >= high_watermark;
+        if needs_records && is_at_tail && limits.max_cached_bytes > 0 {
+            let options = fetch.read_options(limits.max_cached_bytes);
+            let cached = self.tail.read(offset..log_end_offset, options.isolation_level, options.max_bytes);
+            response.records = cached.unwrap_or_default();
+        }
+        if needs_snapshot || (needs_records && response.records.is_empty()) {
+            return Some(Response::NeedsRead { fetch, response, priority });
+        }
+        Some(Response::Complete(self.complete_response(&log.partition, follower, response)))
+    }
+
+    fn priority(
+        &self,
+        log: &ReplicatedLog,
+        follower: NodeId,
+        default_throttle: Option<NonZeroU64>,
+        now: MonotonicTime,
+    ) -> ReadPriority {
+        if log.replication.waits_for(follower, now) {
+            return ReadPriority { throttle: None, is_catching_up: false };
+        }
+        ReadPriority {
+            throttle: self.added_followers.get(&follower).and_then(|throttle| throttle.or(default_throttle)),
+            is_catching_up: self.fetch_offset(follower) < Some(self.high_watermark),
+        }
+    }
+
+    /// Returns the follower's fetch and a response without records, if there is anything new to send.
+    fn prepare_response(
         &mut self,
         partition: &Partition,
         follower: NodeId,
@@ -480,11 +537,23 @@ impl LeaderReplica {
         Some((entry.fetch, response))
     }
 
-    /// Marks the follower's fetch as served. The follower receives nothing more until it reports a new position.
-    pub(super) fn complete_fetch(&mut self, follower: NodeId) {
-        if let Some(entry) = self.followers.get_mut(&follower).and_then(|follower| follower.entry.as_mut()) {
+    /// Completes a response that has its records. If it changes the follower's position, the follower receives nothing
+    /// more until it reports the new one.
+    pub(super) fn complete_response(
+        &mut self,
+        partition: &Partition,
+        follower: NodeId,
+        mut response: PartitionResponse,
+    ) -> PartitionResponse {
+        // The horizon is the offset below which compaction may have removed tombstones. Read it after the records, so
+        // that it covers every tombstone that is missing from them.
+        response.tombstone_horizon = partition.tombstone_horizon();
+        if response.changes_position()
+            && let Some(entry) = self.followers.get_mut(&follower).and_then(|follower| follower.entry.as_mut())
+        {
             entry.state = FetchState::Served;
         }
+        response
     }
 
     /// Wakes the fetch sessions, so that they return an error to the followers if this replica no longer leads.
@@ -508,6 +577,35 @@ impl LeaderReplica {
     }
 }
 
+/// What a fetch session allows in the response for one partition.
+#[derive(Clone, Copy)]
+pub(crate) struct ResponseLimits {
+    /// The room for records from the leader's memory.
+    pub(crate) max_cached_bytes: usize,
+    /// The limit in bytes per second for a reassignment that has no throttle of its own.
+    pub(crate) default_throttle: Option<NonZeroU64>,
+}
+
+/// The response for one partition of a follower's fetch.
+pub(crate) enum Response {
+    Complete(PartitionResponse),
+    /// A worker must read the records or the producer snapshot.
+    NeedsRead {
+        fetch: PartitionFetch,
+        response: PartitionResponse,
+        priority: ReadPriority,
+    },
+}
+
+/// The limits on a read for a follower. There are none if commits wait for that follower.
+#[derive(Clone, Copy)]
+pub(crate) struct ReadPriority {
+    /// The limit in bytes per second, if a reassignment adds the follower.
+    pub(crate) throttle: Option<NonZeroU64>,
+    /// Whether the follower lacks committed records.
+    pub(crate) is_catching_up: bool,
+}
+
 /// The next attempt to store the leader's [`CatchUpPoint`].
 #[derive(Debug)]
 struct CatchUpRetry {
@@ -521,14 +619,22 @@ struct CatchUpRetry {
 pub(crate) struct SessionLink {
     pub(crate) follower: NodeId,
     pub(crate) node_epoch: NodeEpoch,
-    /// The partitions that may have something to send.
+    /// The partitions that may have records, an error or another response that cannot wait.
     pub(crate) changed: WorkQueue,
+    /// The partitions that may have only new offsets to send, such as a high watermark.
+    pub(crate) offset_updates: WorkQueue,
     confirmed_at: Mutex<Option<MonotonicTime>>,
 }
 
 impl SessionLink {
     pub(crate) fn new(follower: NodeId, node_epoch: NodeEpoch) -> Arc<Self> {
-        Arc::new(Self { follower, node_epoch, changed: WorkQueue::default(), confirmed_at: Mutex::new(None) })
+        Arc::new(Self {
+            follower,
+            node_epoch,
+            changed: WorkQueue::default(),
+            offset_updates: WorkQueue::default(),
+            confirmed_at: Mutex::new(None),
+        })
     }
 
     pub(crate) fn confirmed_at(&self) -> Option<MonotonicTime> {
@@ -550,7 +656,7 @@ struct RemoteReplica {
     replicated_offset: Offset,
     /// The fault in the bucket that the follower announced in its latest fetch.
     tier_fault: Option<Offset>,
-    /// The value of [`Self::confirmed_at`] when the partition last left a session.
+    /// The value of [`Self::confirmed_at`] when the partition's entry was last replaced or removed.
     last_confirmed_at: Option<MonotonicTime>,
     entry: Option<SessionEntry>,
 }
@@ -594,8 +700,13 @@ enum FetchState {
 
 impl SessionEntry {
     fn needs_response(&self, log_end: Offset, announcement: Announcement) -> bool {
-        let FetchState::Open { decision, announced } = self.state else { return false };
-        let changes_position = decision != FetchDecision::Serve || self.fetch.position.offset < log_end;
-        changes_position || announced != Some(announcement)
+        let FetchState::Open { announced, .. } = self.state else { return false };
+        self.changes_position(log_end) || announced != Some(announcement)
+    }
+
+    /// Returns `true` if the next response makes the follower change its log.
+    fn changes_position(&self, log_end: Offset) -> bool {
+        let FetchState::Open { decision, .. } = self.state else { return false };
+        decision != FetchDecision::Serve || self.fetch.position.offset < log_end
     }
 }

@@ -20,7 +20,7 @@ mod write_health;
 
 pub(crate) use assignment::{Assignment, RoleChange};
 pub(crate) use cluster_replica::{ClusterReplica, ControllerQueues, FetchStep, RepairSource, RoleChangeOutcome};
-pub(crate) use leader::SessionLink;
+pub(crate) use leader::{ReadPriority, Response, ResponseLimits, SessionLink};
 pub(crate) use memory_budget::MemoryBudget;
 pub(crate) use replicated_log::{Divergence, PartitionFetch, PartitionResponse};
 pub(crate) use tail_cache::MAX_CACHED_BYTES;

@@ -3,7 +3,8 @@
 use std::collections::VecDeque;
 
 use crate::ids::PartitionId;
-use crate::util::collections::SortedSet;
+use crate::types::TopicId;
+use crate::util::collections::SortedMap;
 use crate::util::sync::{Mutex, Notify};
 
 /// A FIFO queue that holds each partition at most once.
@@ -16,36 +17,56 @@ pub(crate) struct WorkQueue {
 #[derive(Debug, Default)]
 struct Entries {
     order: VecDeque<PartitionId>,
-    members: SortedSet<PartitionId>,
+    /// One bit for each partition of a topic. Every batch passes several queues, so a search would be too slow.
+    members: SortedMap<TopicId, Vec<u64>>,
+}
+
+impl Entries {
+    /// Returns the word that has the bit of `id`, and that bit.
+    fn member_bit(&mut self, id: PartitionId) -> (&mut u64, u64) {
+        let words = self.members.entry(id.topic_id).or_default();
+        let index = (id.index / u64::BITS) as usize;
+        if words.len() <= index {
+            words.resize(index + 1, 0);
+        }
+        (&mut words[index], 1 << (id.index % u64::BITS))
+    }
+
+    fn push(&mut self, id: PartitionId) {
+        let (word, bit) = self.member_bit(id);
+        if *word & bit == 0 {
+            *word |= bit;
+            self.order.push_back(id);
+        }
+    }
 }
 
 impl WorkQueue {
-    /// Adds a partition. If it is already queued, it keeps its place.
+    /// Adds a partition, which must exist. If it is already queued, it keeps its place.
     pub(crate) fn push(&self, id: PartitionId) {
         let mut entries = self.entries.lock();
-        let is_new = entries.members.insert(id);
-        if is_new {
-            entries.order.push_back(id);
-            drop(entries);
+        let was_empty = entries.order.is_empty();
+        entries.push(id);
+        drop(entries);
+        if was_empty {
             self.pushed.notify();
         }
     }
 
-    /// Puts distinct partitions before all others, in the given order, even if they are already queued.
+    /// Puts partitions before all others, in the given order, even if they are already queued.
     pub(crate) fn prepend(&self, ids: impl Iterator<Item = PartitionId>) {
-        let mut order: VecDeque<_> = ids.collect();
-        if order.is_empty() {
+        let mut reordered = Entries::default();
+        for id in ids {
+            reordered.push(id);
+        }
+        if reordered.order.is_empty() {
             return;
         }
-        let mut members: SortedSet<_> = order.iter().copied().collect();
         let mut entries = self.entries.lock();
         for &id in &entries.order {
-            let is_new = members.insert(id);
-            if is_new {
-                order.push_back(id);
-            }
+            reordered.push(id);
         }
-        *entries = Entries { order, members };
+        *entries = reordered;
         drop(entries);
         self.pushed.notify();
     }
@@ -57,7 +78,14 @@ impl WorkQueue {
     }
 
     pub(crate) fn take_all(&self) -> VecDeque<PartitionId> {
-        std::mem::take(&mut *self.entries.lock()).order
+        let mut entries = self.entries.lock();
+        if entries.order.is_empty() {
+            return VecDeque::new();
+        }
+        entries.members.clear();
+        // The next round probably has as many partitions.
+        let next = VecDeque::with_capacity(entries.order.len());
+        std::mem::replace(&mut entries.order, next)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -72,7 +100,12 @@ impl WorkQueue {
     fn pop(&self) -> Option<PartitionId> {
         let mut entries = self.entries.lock();
         let id = entries.order.pop_front()?;
-        entries.members.remove(&id);
+        let (word, bit) = entries.member_bit(id);
+        *word &= !bit;
+        if entries.order.is_empty() {
+            // Forget the topics, which may have been deleted.
+            entries.members.clear();
+        }
         Some(id)
     }
 }

@@ -9,38 +9,49 @@
 //!    position to report ends the wait with a separate *interrupt* request.
 //! 3. The queued partitions are read, from memory or by the workers. A partition may be postponed if a reassignment
 //!    throttles it, or if it is catching up and the response has reached its [`CatchUpLimit`].
+//!
+//! An *offset update* is a response that has only offsets, such as a new high watermark. Every commit causes one. The
+//! session collects them for a while, because the partition's next records carry the same news. If it responded at
+//! once, the next append of a synchronous producer would also find no waiting fetch, and take two round trips.
 
-use std::mem;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::catch_up::CatchUpLimit;
 use super::messages::{decode_fetch, encode_response, require};
-use super::pending_responses::{OFFSET_UPDATE_DELAY, PendingResponses};
 use super::registry::Registry;
 use crate::clock::MonotonicTime;
-use crate::cluster::replica::{ClusterReplica, PartitionFetch, PartitionResponse, SessionLink, WorkQueue};
+use crate::cluster::replica::{
+    ClusterReplica, PartitionFetch, PartitionResponse, ReadPriority, Response, ResponseLimits, SessionLink, WorkQueue,
+};
 use crate::cluster::replication::FetchDecision;
 use crate::cluster::rpc::consumer_sessions::next_epoch;
 use crate::cluster::rpc::session_reads::{FinishedRead, KeptReads, SessionReads};
+use crate::config::ClusterConfig;
 use crate::error::{Error, OtherError, Result};
 use crate::ids::{NodeEpoch, PartitionId};
-use crate::log::runtime::executor::{Executor, race, yield_now};
+use crate::log::runtime::executor::{Executor, race};
 use crate::log::runtime::next_deadline::earlier;
 use crate::log::runtime::throttle::Throttle;
 use crate::partition::RawFetch;
 use crate::protocol::{FetchRequest, FetchResponse, FetchableTopicResponse, group_by_topic};
 use crate::types::NodeId;
 use crate::util::collections::SortedMap;
+use crate::util::mutants;
 use crate::util::sync::{Mutex, Notify};
 
 /// The size limit of a response, which may be exceeded by one batch. Kafka: `replica.fetch.response.max.bytes`.
 pub(super) const MAX_RESPONSE_BYTES: u32 = 8 << 20;
 /// A throttled partition is checked again after at most this time, because its rate may have been raised.
 const MAX_THROTTLE_WAIT: Duration = Duration::from_secs(1);
+/// The time for which offset updates are collected if consumers read from followers, and so wait for them.
+const SHORT_UPDATE_DELAY: Duration = Duration::from_millis(10);
+/// Otherwise, this time spares all but the quietest partitions a second response for each batch.
+const LONG_UPDATE_DELAY: Duration = Duration::from_millis(40);
 
 type Reads = SessionReads<PartitionId, Draft>;
+type Responses = Vec<(PartitionId, Result<PartitionResponse>)>;
 
 /// A response whose records are being read.
 struct Draft {
@@ -54,6 +65,7 @@ pub(crate) struct FetchSessions {
     registry: Arc<Registry>,
     state: Mutex<State>,
     throttle: Arc<Mutex<Throttle>>,
+    offset_update_delay: Duration,
 }
 
 #[derive(Default)]
@@ -64,8 +76,9 @@ struct State {
 }
 
 impl FetchSessions {
-    pub(super) fn new(executor: Arc<Executor>, registry: Arc<Registry>) -> Self {
-        Self { executor, registry, state: Mutex::default(), throttle: Arc::default() }
+    pub(super) fn new(executor: Arc<Executor>, registry: Arc<Registry>, config: &ClusterConfig) -> Self {
+        let offset_update_delay = if config.fetch_from_followers { SHORT_UPDATE_DELAY } else { LONG_UPDATE_DELAY };
+        Self { executor, registry, state: Mutex::default(), throttle: Arc::default(), offset_update_delay }
     }
 
     /// Sets the nodes that may fetch, and their latest known epochs.
@@ -102,7 +115,7 @@ impl FetchSessions {
         let session = self.find_or_create(from, node_epoch, &request)?;
         let previous_response = session.begin_fetch(request.session_epoch)?;
         let mut reads = session.reads.lock().resume(request.max_bytes.clamp(1, MAX_RESPONSE_BYTES) as usize);
-        let mut responses = mem::take(&mut *session.held_back_responses.lock());
+        let mut responses = Responses::new();
         session.link.changed.prepend(session.catching_up.drain());
         self.update_partitions(&session.link, &request, fetches, &mut reads, &mut responses);
         // The follower built this request after it received the previous response, and removed any partition that it
@@ -112,20 +125,15 @@ impl FetchSessions {
             session.link.confirm(time);
             session.catch_up_limit.lock().renew(self.executor.now().since(time));
         }
-        // Let the replicas' tasks advance their high watermarks from the new positions before the response is built.
-        yield_now().await;
         self.wait_for_responses(&session, &request, &mut reads, &mut responses).await?;
         // The partitions that have missed this response come first in the next, so that none can starve.
         session.link.changed.prepend(reads.keys());
         *session.reads.lock() = reads.keep(&self.executor);
-        let now = self.executor.now();
-        let due = responses.take(now);
-        *session.held_back_responses.lock() = responses;
-        let records = due.iter().filter_map(|(_, response)| Some(response.as_ref().ok()?.records.len()));
+        let records = responses.iter().filter_map(|(_, response)| Some(response.as_ref().ok()?.records.len()));
         session.catch_up_limit.lock().record_response(records.sum());
-        session.end_fetch(request.session_epoch, now);
+        session.end_fetch(request.session_epoch, self.executor.now());
 
-        let partitions = due.into_iter().map(|(id, response)| (id.topic_id, encode_response(id.index, response)));
+        let partitions = responses.into_iter().map(|(id, response)| (id.topic_id, encode_response(id.index, response)));
         let mut topics = Vec::new();
         for (topic_id, partitions) in group_by_topic(partitions) {
             topics.push(FetchableTopicResponse { topic_id, partitions, ..Default::default() });
@@ -168,13 +176,16 @@ impl FetchSessions {
         let session = Arc::new(Session {
             id: current.and_then(|session| session.id.checked_add(1)).unwrap_or(1),
             link: SessionLink::new(from, node_epoch),
-            progress: Mutex::new(Progress { next_epoch: Some(0), ..Progress::default() }),
+            progress: Mutex::new(Progress {
+                next_epoch: Some(0),
+                updates_due_at: Some(MonotonicTime::default()),
+                ..Progress::default()
+            }),
             interrupted: Notify::default(),
             throttled: WorkQueue::default(),
             catching_up: WorkQueue::default(),
             catch_up_limit: Arc::new(Mutex::new(CatchUpLimit::new())),
             reads: Mutex::default(),
-            held_back_responses: Mutex::default(),
         });
         let replaced = state.sessions.insert(from, Arc::clone(&session));
         if let Some(replaced) = replaced {
@@ -190,7 +201,7 @@ impl FetchSessions {
         request: &FetchRequest,
         fetches: Vec<(PartitionId, PartitionFetch)>,
         reads: &mut Reads,
-        responses: &mut PendingResponses,
+        responses: &mut Responses,
     ) {
         // The follower takes every response as the answer to its latest fetch, so all work for an earlier one must end.
         let mut cancel_read = |id| {
@@ -201,7 +212,6 @@ impl FetchSessions {
         for topic in &request.forgotten_topics_data {
             for id in topic.partitions.iter().map(|index| PartitionId::new(topic.topic_id, *index)) {
                 cancel_read(id);
-                responses.remove(id);
                 if let Some(replica) = self.registry.get(id) {
                     replica.forget(link.follower);
                 }
@@ -209,10 +219,9 @@ impl FetchSessions {
         }
         for (id, fetch) in fetches {
             cancel_read(id);
-            responses.remove(id);
             let result = self.replica(id).and_then(|replica| replica.on_fetch(link, fetch));
             if let Err(error) = result {
-                responses.insert(id, Err(error), self.executor.now());
+                responses.push((id, Err(error)));
             }
         }
     }
@@ -223,34 +232,38 @@ impl FetchSessions {
         session: &Session,
         request: &FetchRequest,
         reads: &mut Reads,
-        responses: &mut PendingResponses,
+        responses: &mut Responses,
     ) -> Result<()> {
-        let mut deadline = self.executor.now().after(request.max_wait);
+        let deadline = self.executor.now().after(request.max_wait);
         let is_interrupted = || session.is_interrupted(request.session_epoch);
         loop {
             let now = self.executor.now();
             session.resume_throttled(now);
+            session.release_offset_updates(now, self.offset_update_delay);
             self.collect_reads(session, reads, responses)?;
             self.serve_changed(session, reads, responses);
             // Only the next fetch lets the partitions continue that have reached the limit for catching up.
             let has_postponed = !session.catching_up.is_empty();
-            if responses.are_urgent() || has_postponed || is_interrupted() || now >= deadline {
+            if !responses.is_empty() || has_postponed || is_interrupted() || now >= deadline {
                 reads.wait_for_fast(&self.executor).await;
                 return self.collect_reads(session, reads, responses);
             }
-            if !responses.is_empty() {
-                deadline = deadline.min(now.after(OFFSET_UPDATE_DELAY));
-            }
-            let interrupted = session.interrupted.until_true(is_interrupted);
-            let wake_at = session.progress.lock().resume_at.unwrap_or(deadline).min(deadline);
+            let Progress { resume_at, updates_due_at, .. } = *session.progress.lock();
+            let wake_at = earlier(resume_at, updates_due_at).unwrap_or(deadline).min(deadline);
             let has_work = race(session.link.changed.ready(), reads.wait_for_any());
-            self.executor.timeout_at(wake_at, race(has_work, interrupted)).await;
+            let interrupted = session.interrupted.until_true(is_interrupted);
+            let woken = race(has_work, interrupted);
+            if updates_due_at.is_some() {
+                self.executor.timeout_at(wake_at, woken).await;
+            } else {
+                self.executor.timeout_at(wake_at, race(woken, session.link.offset_updates.ready())).await;
+            }
         }
     }
 
     /// Adds the finished reads to `responses`. Fails if the session was replaced, because the
     /// replicas then have the positions of its successor.
-    fn collect_reads(&self, session: &Session, reads: &mut Reads, responses: &mut PendingResponses) -> Result<()> {
+    fn collect_reads(&self, session: &Session, reads: &mut Reads, responses: &mut Responses) -> Result<()> {
         session.check_open()?;
         for FinishedRead { key: id, query: Draft { fetch, mut response }, result } in reads.take_finished() {
             let Some(result) = result else {
@@ -264,87 +277,87 @@ impl FetchSessions {
                 }
                 self.replica(id)?.complete_response(session.link.follower, &fetch, response)
             });
-            responses.insert(id, completed, self.executor.now());
+            responses.push((id, completed));
         }
         Ok(())
     }
 
     /// Responds to the partitions that changed, or starts to read them.
-    fn serve_changed(&self, session: &Session, reads: &mut Reads, responses: &mut PendingResponses) {
+    fn serve_changed(&self, session: &Session, reads: &mut Reads, responses: &mut Responses) {
         if !reads.has_room() {
             return;
         }
-        let configured_rate = self.configured_rate(session.link.follower);
-        let now = self.executor.now();
-        for id in session.link.changed.take_all() {
-            if reads.contains(id) || responses.has_error(id) {
+        let follower = session.link.follower;
+        let default_throttle = self.configured_rate(follower);
+        let changed = session.link.changed.take_all();
+        responses.reserve(changed.len());
+        for id in changed {
+            if reads.contains(id) {
                 continue;
             }
-            if let Some(response) = self.serve(session, id, configured_rate, reads).transpose() {
-                responses.insert(id, response, now);
+            let replica = match self.replica(id) {
+                Ok(replica) => replica,
+                Err(error) => {
+                    responses.push((id, Err(error)));
+                    continue;
+                }
+            };
+            let limits = ResponseLimits { max_cached_bytes: reads.room_for_cached(), default_throttle };
+            match replica.respond(follower, limits) {
+                Ok(None) => {}
+                Ok(Some(Response::Complete(response))) => {
+                    reads.record_cached(response.records.len());
+                    responses.push((id, Ok(response)));
+                }
+                Ok(Some(Response::NeedsRead { fetch, response, priority })) => {
+                    self.start_read(session, replica, Draft { fetch, response }, priority, reads);
+                }
+                Err(error) => responses.push((id, Err(error))),
             }
         }
     }
 
-    /// Returns the response for one partition if it needs no worker. Otherwise starts a read, or postpones that if the
-    /// follower is throttled.
-    fn serve(
+    /// Passes the read for a response to a worker, or postpones it if the follower has reached a limit.
+    fn start_read(
         &self,
         session: &Session,
-        id: PartitionId,
-        configured_rate: Option<NonZeroU64>,
+        replica: Arc<ClusterReplica>,
+        draft: Draft,
+        priority: ReadPriority,
         reads: &mut Reads,
-    ) -> Result<Option<PartitionResponse>> {
-        let follower = session.link.follower;
-        let replica = self.replica(id)?;
-        let limit = replica.throttle_for(follower, configured_rate).map(|rate| RateLimit {
+    ) {
+        let id = replica.id();
+        let fetch = draft.fetch;
+        let summary = draft.response.summary;
+        let queue = Arc::clone(replica.io().follower_reads(fetch.position.offset, summary.high_watermark));
+        if summary.decision == FetchDecision::OutOfRange {
+            reads.start(id, draft, &queue, move |_| {
+                let snapshot = replica.partition().snapshot_for_restart(summary.log_start_offset).transpose()?;
+                Some(snapshot.map(|records| RawFetch { records, ..RawFetch::default() }))
+            });
+            return;
+        }
+        let limit = priority.throttle.map(|rate| RateLimit {
             executor: Arc::clone(&self.executor),
             throttle: Arc::clone(&self.throttle),
             rate,
         });
         if let Some(resume_at) = limit.as_ref().and_then(RateLimit::paused_until) {
             session.postpone(id, resume_at);
-            return Ok(None);
+            return;
         }
-        let is_catching_up = replica.is_catching_up(follower);
-        if is_catching_up && session.catch_up_limit.lock().remaining() == 0 {
-            session.catching_up.push(id);
-            return Ok(None);
-        }
-        let Some((fetch, mut response)) = replica.prepare_response(follower)? else { return Ok(None) };
-        let offset = fetch.position.offset;
-        let log_start = response.summary.log_start_offset;
-        if response.summary.decision == FetchDecision::OutOfRange && offset <= log_start {
-            let queue = Arc::clone(replica.io().follower_reads(offset, response.summary.high_watermark));
-            reads.start(id, Draft { fetch, response }, &queue, move |_| {
-                let snapshot = replica.partition().snapshot_for_restart(log_start).transpose()?;
-                Some(snapshot.map(|records| RawFetch { records, ..RawFetch::default() }))
-            });
-            return Ok(None);
-        }
-        if response.summary.decision != FetchDecision::Serve || offset == response.summary.log_end_offset {
-            return replica.complete_response(follower, &fetch, response).map(Some);
-        }
-        if limit.is_none() && offset >= response.summary.high_watermark {
-            let cached = reads.read_now(|room| replica.read_cached(offset, None, fetch.read_options(room)));
-            if let Some(fetched) = cached {
-                response.records = fetched.records;
-                return replica.complete_response(follower, &fetch, response).map(Some);
-            }
-        }
-        let queue = Arc::clone(replica.io().follower_reads(offset, response.summary.high_watermark));
-        let draft = Draft { fetch, response };
         let read = move |max_bytes| match limit {
             Some(limit) => limit.read(&replica, &fetch, max_bytes),
             None => Some(replica.read_for(&fetch, max_bytes)),
         };
-        if is_catching_up {
+        if !priority.is_catching_up {
+            reads.start(id, draft, &queue, read);
+        } else if session.catch_up_limit.lock().remaining() == 0 {
+            session.catching_up.push(id);
+        } else {
             let catch_up_limit = Arc::clone(&session.catch_up_limit);
             reads.start(id, draft, &queue, move |max_bytes| read_within(&catch_up_limit, max_bytes, read));
-        } else {
-            reads.start(id, draft, &queue, read);
         }
-        Ok(None)
     }
 
     fn replica(&self, id: PartitionId) -> Result<Arc<ClusterReplica>> {
@@ -414,8 +427,6 @@ struct Session {
     catching_up: WorkQueue,
     catch_up_limit: Arc<Mutex<CatchUpLimit>>,
     reads: Mutex<KeptReads<PartitionId, Draft>>,
-    /// The responses that the previous fetch has held back.
-    held_back_responses: Mutex<PendingResponses>,
 }
 
 #[derive(Default)]
@@ -429,6 +440,8 @@ struct Progress {
     is_closed: bool,
     /// The time at which the throttled partitions are read again.
     resume_at: Option<MonotonicTime>,
+    /// The time at which the offset updates are sent. Those of the first fetch are due at once.
+    updates_due_at: Option<MonotonicTime>,
 }
 
 impl Session {
@@ -463,6 +476,25 @@ impl Session {
         progress.resume_at = None;
         drop(progress);
         for id in self.throttled.drain() {
+            self.link.changed.push(id);
+        }
+    }
+
+    /// Has the offset updates served once the oldest has waited for `delay`.
+    fn release_offset_updates(&self, now: MonotonicTime, delay: Duration) {
+        if self.link.offset_updates.is_empty() {
+            self.progress.lock().updates_due_at = None;
+            return;
+        }
+        let mut progress = self.progress.lock();
+        let due_at = *progress.updates_due_at.get_or_insert(now.after(delay));
+        if now < due_at {
+            return;
+        }
+        progress.updates_due_at = None;
+        drop(progress);
+        for id in self.link.offset_updates.take_all() {
+            mutants::inject!(CLUSTER_DROPS_OFFSET_UPDATES, continue);
             self.link.changed.push(id);
         }
     }

@@ -79,6 +79,7 @@ impl ReplicaFetcher {
             let response = self.send(request).await?;
             session.id = response.session_id;
             session.epoch = next_epoch(session.epoch);
+            let now = self.executor.running_time();
             for topic in response.responses {
                 for data in topic.partitions {
                     let id = PartitionId::new(topic.topic_id, data.partition_index);
@@ -86,7 +87,7 @@ impl ReplicaFetcher {
                         && let Some(fetch) = session.partitions.get(id)
                     {
                         let bytes = data.records.len();
-                        if let Some(job) = replica.on_fetch_response(fetch, decode_response(data)) {
+                        if let Some(job) = replica.on_fetch_response(fetch, decode_response(data), now) {
                             self.writes.push(PendingWrite { job, bytes });
                         }
                     }
@@ -101,9 +102,10 @@ impl ReplicaFetcher {
         let changed = self.changed.take_all();
         let mut updated = Vec::with_capacity(changed.len());
         let mut forgotten = Vec::new();
+        let now = self.executor.running_time();
         for id in changed {
             let step = match self.registry.get(id) {
-                Some(replica) => replica.next_fetch(&self.changed),
+                Some(replica) => replica.next_fetch(&self.changed, now),
                 None => FetchStep::Forget,
             };
             match step {

@@ -14,7 +14,6 @@ mod fetch_sessions;
 mod fetcher;
 mod messages;
 mod partition_map;
-mod pending_responses;
 mod registry;
 mod repairer;
 mod reporter;
@@ -107,7 +106,7 @@ impl ReplicaManager {
         log_manager: Arc<LogManager>,
     ) -> Arc<Self> {
         let registry = Arc::new(Registry::default());
-        let sessions = Arc::new(FetchSessions::new(Arc::clone(scheduler.executor()), Arc::clone(&registry)));
+        let sessions = Arc::new(FetchSessions::new(Arc::clone(scheduler.executor()), Arc::clone(&registry), &config));
         Arc::new(Self {
             env,
             config,

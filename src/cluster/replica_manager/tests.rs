@@ -5,17 +5,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::fetch_sessions::FetchSessions;
-use super::messages::{decode_response, encode_fetch};
+use super::messages::{decode_fetch, decode_response, encode_fetch};
 use super::registry::Registry;
 use crate::clock::{ManualClock, MonotonicTime};
-use crate::cluster::replica::{Assignment, ClusterReplica, FetchStep, PartitionFetch, RoleChange, WorkQueue};
+use crate::cluster::replica::{
+    Assignment, ClusterReplica, FetchStep, PartitionFetch, RoleChange, SessionLink, WorkQueue,
+};
 use crate::cluster::replication::{FetchPosition, IsrReplication, ReplicationContext};
+use crate::config::ClusterConfig;
 use crate::error::{Error, OtherError, Result};
 use crate::ids::{NodeEpoch, PartitionId};
 use crate::log::replica::Replica;
 use crate::log::runtime::executor::{Executor, Task};
 use crate::log::runtime::partition_workers::PartitionWorkers;
-use crate::partition::{AppendTicket, LogContext, OffsetCheckpoints, Partition, PartitionKind};
+use crate::partition::{
+    AppendPreconditions, AppendTicket, DecompressionSlots, LogContext, OffsetCheckpoints, Partition, PartitionKind,
+};
 use crate::protocol::{FetchPartitionData, FetchRequest, FetchResponse, FetchTopic, ForgottenTopic, ReplicaState};
 use crate::record::{BatchBuilder, Record};
 use crate::storage::MemoryStorage;
@@ -79,7 +84,11 @@ impl Fixture {
             assign(&replica, assignment(|_| {}), None);
             Replica::in_cluster(replica)
         });
-        let sessions = Arc::new(FetchSessions::new(Arc::clone(&executor), Arc::clone(&registry)));
+        let sessions = Arc::new(FetchSessions::new(
+            Arc::clone(&executor),
+            Arc::clone(&registry),
+            &ClusterConfig::new("test", [LEADER]),
+        ));
         sessions.set_node_epochs([LEADER, FOLLOWER, BYSTANDER].map(|node| (node, NodeEpoch(NODE_EPOCH))).into());
         Self { clock, executor, registry, sessions, replicas }
     }
@@ -177,11 +186,48 @@ fn offset_update_waits_briefly_for_the_records_of_its_own_partition() {
     node.fetch(request(0, &[(0, 0), (1, 0)]));
     node.append(1);
     assert_eq!(indexes(&node.fetch(request(1, &[(0, 1)]))), [1]);
-    node.advance(Duration::from_millis(10));
+    node.advance(Duration::from_millis(40));
     node.append(1);
     let partitions = node.fetch(request(2, &[(1, 1)]));
-    assert_eq!(indexes(&partitions), [0, 1]);
-    assert_eq!(partitions[0].high_watermark, Some(Offset(1)));
+    assert_eq!(indexes(&partitions), [1, 0]);
+    assert_eq!(partitions[1].high_watermark, Some(Offset(1)));
+}
+
+/// Appends to the first partition as a client's request does.
+fn append_as_client(node: &Fixture) -> AppendTicket {
+    let mut batch = BatchBuilder::new();
+    batch.push(&Record::new("a").timestamp(Timestamp(0))).unwrap();
+    let replica = node.replicas[0].cluster().unwrap();
+    let validator = replica.partition().validator().unwrap();
+    let batch = validator.validate(batch.encode().unwrap(), None, &DecompressionSlots::default()).unwrap();
+    replica.append(batch, AppendPreconditions::default()).unwrap().ticket()
+}
+
+#[test]
+fn append_is_committed_without_the_task_of_the_replica() {
+    let node = Fixture::new();
+    let session = SessionLink::new(FOLLOWER, NodeEpoch(NODE_EPOCH));
+    // The task sets its timer when the follower first lags, and keeps it for the later batches.
+    node.append(0);
+    for end in 2..5 {
+        let ticket = append_as_client(&node);
+        let fetch = decode_fetch(&request(0, &[(0, end)]).topics[0].partitions[0]).unwrap();
+        node.replicas[0].cluster().unwrap().on_fetch(&session, fetch).unwrap();
+        node.replicas[0].poll_committed(ticket).unwrap().unwrap();
+    }
+    assert!(node.executor.deadline() > Some(node.executor.now()), "a task was woken");
+}
+
+#[test]
+fn append_to_an_idle_replica_starts_the_timer_for_lagging_followers() {
+    let node = Fixture::new();
+    node.fetch(request(0, &[(0, 0)]));
+    node.advance(100 * SECOND);
+    append_as_client(&node);
+    node.advance(Duration::ZERO);
+    node.advance(30 * SECOND);
+    let change = node.replicas[0].cluster().unwrap().take_isr_change().unwrap();
+    assert_eq!(change.isr, [(LEADER, NODE_EPOCH)]);
 }
 
 #[test]
@@ -220,7 +266,7 @@ fn stale_and_future_leader_epochs_fail_only_their_partitions() {
     let errors: Vec<_> = node.fetch(request).into_iter().map(|data| data.error).collect();
     assert!(matches!(errors[0], Some(Error::Other(OtherError::FencedLeaderEpoch { current: EPOCH, .. }))));
     assert!(matches!(errors[1], Some(Error::Other(OtherError::UnknownLeaderEpoch { current: EPOCH, .. }))));
-    assert!(matches!(errors[2..], [Some(Error::Other(OtherError::UnknownTopicId { .. }))]));
+    assert!(matches!(errors[2..], [Some(Error::Other(OtherError::UnknownTopicId { .. })), None]));
     let results = [0, 1, 2].map(|index| node.replicas[index].poll_committed(tickets[index]));
     assert!(matches!(results, [None, None, Some(Ok(()))]));
 }
@@ -342,17 +388,18 @@ fn response_from_before_a_role_change_is_ignored() {
     source.append(0);
     let data = source.fetch(request(0, &[(0, 0)])).remove(0);
     let replica = node.registry.get(PartitionId::new(TOPIC, 0)).unwrap();
+    let now = node.executor.running_time();
     let follow = |epoch| {
         let assignment = assignment(|state| (state.leader, state.leader_epoch) = (Some(FOLLOWER), LeaderEpoch(epoch)));
         assign(&replica, assignment, Some(Arc::clone(&fetcher)));
-        let FetchStep::Fetch(fetch) = replica.next_fetch(&fetcher) else { panic!("the follower should fetch") };
+        let FetchStep::Fetch(fetch) = replica.next_fetch(&fetcher, now) else { panic!("the follower should fetch") };
         fetch
     };
     let stale = follow(6);
-    let _queued_before_change = replica.on_fetch_response(&stale, decode_response(data.clone())).unwrap();
+    let _queued_before_change = replica.on_fetch_response(&stale, decode_response(data.clone()), now).unwrap();
     let current = follow(7);
     for (fetch, log_end) in [(stale, 0), (current, 1), (current, 1)] {
-        let _job = replica.on_fetch_response(&fetch, decode_response(data.clone()));
+        let _job = replica.on_fetch_response(&fetch, decode_response(data.clone()), now);
         node.advance(Duration::ZERO);
         assert_eq!(replica.partition().log_end_offset(), Offset(log_end));
     }

@@ -1,5 +1,5 @@
 //! Appends batches to the partitions that this node leads. They come from producers on this node, from producers on
-//! other nodes, and from Kafka clients. All arrive as bytes, which are *untrusted* until they are validated.
+//! other nodes, and from Kafka clients. All arrive as bytes. Those from elsewhere are *untrusted* until decoded.
 //!
 //! Before the first batch of a transaction is appended to a partition, the transaction coordinator must *verify* that
 //! the partition belongs to the transaction (KIP-890). Meanwhile, the partition holds a *verification guard* for the
@@ -20,7 +20,10 @@ use crate::log::runtime::executor::BoxFuture;
 use crate::log::runtime::job_queue::Job;
 use crate::log::state_machine::ProducerIdentity;
 use crate::log::transaction::client::TransactionClient;
-use crate::partition::{AppendCondition, AppendInfo, AppendOrigin, AppendPreconditions, DecompressionSlots, Partition};
+use crate::partition::{
+    AppendCondition, AppendInfo, AppendOrigin, AppendPreconditions, DecompressionSlots, LocalBatch, Partition,
+    ValidatedBatch,
+};
 use crate::record::control::TransactionVersion;
 use crate::record::header::BatchHeader;
 use crate::record::rewrite::recompression::Recompression;
@@ -48,12 +51,29 @@ pub(crate) struct AppendOptions {
     pub(crate) condition: Option<AppendCondition>,
     /// Limits the wait for the transaction coordinator.
     pub(crate) deadline: MonotonicTime,
-    /// Set if the batch must be converted to the codec of its topic.
-    pub(crate) recompression: Option<Recompression>,
+    pub(crate) source: BatchSource,
+}
+
+/// Where a batch comes from, which determines how it is validated.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum BatchSource {
+    /// A producer on this node.
+    Local(LocalBatch),
+    /// Another node or a Kafka client. If `recompression` is set, the batch is converted to the codec of its topic.
+    Remote { recompression: Option<Recompression> },
+}
+
+impl BatchSource {
+    pub(crate) const fn recompression(self) -> Option<Recompression> {
+        match self {
+            Self::Local(_) => None,
+            Self::Remote { recompression } => recompression,
+        }
+    }
 }
 
 impl AppendOptions {
-    pub(super) const fn preconditions(&self) -> AppendPreconditions {
+    const fn preconditions(&self) -> AppendPreconditions {
         AppendPreconditions { log_end: None, leader_epoch: self.leader_epoch, condition: self.condition }
     }
 }
@@ -114,7 +134,7 @@ impl LeaderAppender {
         if let Some(start) = TransactionStart::of(partition, &header) {
             return Ok(self.start_transaction(replica, batch, start, options));
         }
-        match self.append_untrusted(replica, &batch, &options) {
+        match self.validate_and_append(replica, &batch, &options) {
             // Find out why the condition is not met. A pipelined batch skips this, because its error is never final.
             Err(Error::LogEndOffsetMismatch { expected, actual }) if !is_pipelined => {
                 let AppendOptions { topic_id, leader_epoch, .. } = options;
@@ -128,15 +148,15 @@ impl LeaderAppender {
         }
     }
 
-    fn append_untrusted(&self, replica: &Arc<Replica>, batch: &[u8], options: &AppendOptions) -> Result<Attempt> {
-        let (appended, stored) = replica.partition().append_encoded(
-            batch,
-            AppendOrigin::VerifiedClient,
-            options.preconditions(),
-            options.recompression,
-            &self.decompression_slots,
-        )?;
-        Ok(finish_append(replica, &appended, stored, options.acks))
+    fn validate_and_append(&self, replica: &Arc<Replica>, batch: &[u8], options: &AppendOptions) -> Result<Attempt> {
+        let validator = replica.partition().validator()?;
+        let validated = match options.source {
+            BatchSource::Local(local) => validator.validate_local(batch, local)?,
+            BatchSource::Remote { recompression } => {
+                validator.validate(batch, recompression, &self.decompression_slots)?
+            }
+        };
+        append_validated(replica, validated, options)
     }
 
     /// Adds the partition to the transaction at the coordinator, then appends the batch (KIP-890).
@@ -173,7 +193,7 @@ impl LeaderAppender {
     /// Appends a batch after the coordinator has confirmed its transaction.
     fn append_verified(&self, batch: &UnverifiedBatch, version: TransactionVersion) -> Result<Attempt> {
         batch.check(version)?;
-        self.append_untrusted(&batch.replica, &batch.batch, &batch.options).map_err(retry_if_guard_cleared)
+        self.validate_and_append(&batch.replica, &batch.batch, &batch.options).map_err(retry_if_guard_cleared)
     }
 }
 
@@ -214,17 +234,18 @@ pub(super) fn retry_if_guard_cleared(error: Error) -> Error {
     }
 }
 
-/// Keeps the `stored` batch for the followers, and returns the future for its acknowledgement.
-pub(super) fn finish_append(
+/// Appends a batch, and returns the future for its acknowledgement.
+pub(super) fn append_validated(
     replica: &Arc<Replica>,
-    appended: &AppendInfo<'_>,
-    stored: Option<Vec<u8>>,
-    acks: Acks,
-) -> Attempt {
-    if let (Some(leader), Some(stored)) = (replica.cluster(), stored) {
-        leader.cache_batch(appended.ticket(), stored.into());
-    }
-    acknowledge(replica, appended, acks)
+    batch: ValidatedBatch,
+    options: &AppendOptions,
+) -> Result<Attempt> {
+    let expected = options.preconditions();
+    let appended = match replica.cluster() {
+        Some(leader) => leader.append(batch, expected)?,
+        None => replica.partition().append_validated(batch, AppendOrigin::VerifiedClient, expected)?.0,
+    };
+    Ok(acknowledge(replica, &appended, options.acks))
 }
 
 /// Passes the append of a batch of `bytes` to the partition's worker.

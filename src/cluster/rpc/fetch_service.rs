@@ -93,7 +93,7 @@ impl Fetch<'_> {
     /// Collects the finished reads, and starts to read the ready partitions unless the size limit is reached (KIP-74).
     fn advance(&mut self) {
         self.collect_reads();
-        let now = self.service.executor.now();
+        let now = self.service.executor.running_time();
         for slot in self.session.take_ready() {
             if !self.reads.has_room() || self.reads.contains(slot) || self.included.contains(&slot) {
                 self.session.mark_ready(slot);
@@ -117,13 +117,14 @@ impl Fetch<'_> {
                 return Ok(Some(fetched));
             }
             // The cache is for consumers that follow the log. A new session starts from the stored records.
-            if self.request.session_epoch > 0 {
-                let cached = self.reads.read_now(|room| {
-                    replica.cluster()?.read_cached(offset, last_epoch, options.max_bytes(max_bytes.min(room)))
-                });
-                if cached.is_some() {
-                    return Ok(cached);
-                }
+            let room = self.reads.room_for_cached();
+            if self.request.session_epoch > 0
+                && room > 0
+                && let Some(leader) = replica.cluster()
+                && let Some(cached) = leader.read_cached(offset, last_epoch, options.max_bytes(max_bytes.min(room)))
+            {
+                self.reads.record_cached(cached.records.len());
+                return Ok(Some(cached));
             }
             let topics = Arc::clone(topics);
             self.reads.start(slot, read, replica.io()?.consumer_reads(offset, now), move |room| {

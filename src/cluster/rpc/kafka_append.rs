@@ -7,13 +7,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::appender::{
-    AppendOptions, Attempt, TransactionStart, UnverifiedBatch, check_encoded, finish_append, retry_if_guard_cleared,
+    AppendOptions, Attempt, TransactionStart, UnverifiedBatch, append_validated, check_encoded, retry_if_guard_cleared,
 };
 use crate::error::{Error, Result};
 use crate::log::replica::Replica;
 use crate::log::runtime::executor::race;
 use crate::log::transaction::client::TransactionClient;
-use crate::partition::AppendOrigin;
 use crate::record::control::TransactionVersion;
 
 /// Limits the work of one request of a Kafka client, which can have any number of batches.
@@ -145,10 +144,8 @@ async fn validate_and_append(
     let partition = replica.partition();
     let validator = partition.validator()?;
     let max_bytes = validator.max_decompressed_bytes();
-    let needs_slot = validator.needs_slot(batch, options.recompression)?;
-    let decode = |limit| validator.validate_within(limit, batch, options.recompression);
+    let needs_slot = validator.needs_slot(batch, options.source.recompression())?;
+    let decode = |limit| validator.validate_within(limit, batch, options.source.recompression());
     let checked = if needs_slot { limits.decompress(max_bytes, decode).await? } else { decode(max_bytes)? };
-    let (appended, stored) =
-        partition.append_validated(checked, AppendOrigin::VerifiedClient, options.preconditions())?;
-    Ok(finish_append(replica, &appended, stored, options.acks))
+    append_validated(replica, checked, options)
 }

@@ -86,18 +86,16 @@ impl<K: Copy + Ord + Send + Sync + 'static, Q: Send + Sync + 'static> SessionRea
         self.reads.iter().map(|read| read.key)
     }
 
-    /// Performs a read that needs no worker, if the response has room. `read` receives its size limit.
-    pub(crate) fn read_now(&mut self, read: impl FnOnce(usize) -> Option<RawFetch>) -> Option<RawFetch> {
-        // Leave the last half of the room to the workers, so that recent records cannot starve older ones.
-        let available = self.room.saturating_sub(self.max_bytes / 2);
-        if available == 0 {
-            return None;
-        }
-        let fetched = read(available)?;
-        let size = fetched.records.len();
-        self.room = self.room.saturating_sub(size);
-        self.budget.spend(size);
-        Some(fetched)
+    /// Returns the room for records that need no worker. The last half of the response is left to the workers, so that
+    /// recent records cannot starve older ones.
+    pub(crate) const fn room_for_cached(&self) -> usize {
+        self.room.saturating_sub(self.max_bytes / 2)
+    }
+
+    /// Counts records that go into the response without a worker.
+    pub(crate) fn record_cached(&mut self, bytes: usize) {
+        self.room = self.room.saturating_sub(bytes);
+        self.budget.spend(bytes);
     }
 
     /// Starts a read of a partition that has none. `read` receives its size limit, and may return `None` to skip.

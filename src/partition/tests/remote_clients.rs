@@ -13,17 +13,7 @@ use crate::error::OtherError;
 fn invalid_client_batches_are_rejected() {
     let partition = leader(compacted().max_message_bytes(500).max_timestamp_after(Some(Duration::from_secs(1))));
     let valid = encoded_at(idempotent_batch(0), 0, 0);
-    let reject = |bytes: &[u8]| {
-        partition
-            .append_encoded(
-                bytes,
-                AppendOrigin::Client,
-                AppendPreconditions::default(),
-                None,
-                &DecompressionSlots::default(),
-            )
-            .unwrap_err()
-    };
+    let reject = |bytes: &[u8]| append_encoded(&partition, bytes).unwrap_err();
     for len in 0..valid.len() {
         assert!(matches!(reject(&valid[..len]), Error::InvalidBatch { .. }));
     }
@@ -67,15 +57,7 @@ fn batch_appended_locally_can_be_sent_to_another_leader() {
         for is_retry in [false, true] {
             let first =
                 local.seal_and_append(&mut batch, AppendOrigin::Client, AppendPreconditions::default()).unwrap();
-            let (second, _) = remote
-                .append_encoded(
-                    batch.encode().unwrap(),
-                    AppendOrigin::Client,
-                    AppendPreconditions::default(),
-                    None,
-                    &DecompressionSlots::default(),
-                )
-                .unwrap();
+            let second = append_encoded(&remote, batch.encode().unwrap()).unwrap();
             assert_eq!(
                 (first.duplicate, second.duplicate, first.append_time),
                 (is_retry, is_retry, second.append_time)

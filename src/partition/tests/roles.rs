@@ -24,15 +24,7 @@ fn follower_rejects_appends_and_deletions() {
         partition.append(&mut batch(1)).map(drop),
         partition.append(&mut idempotent_batch(0)).map(drop),
         partition.seal_and_append(&mut batch(1), AppendOrigin::Coordinator, AppendPreconditions::default()).map(drop),
-        partition
-            .append_encoded(
-                &encoded_at(batch(1), 0, 0),
-                AppendOrigin::Client,
-                AppendPreconditions::default(),
-                None,
-                &DecompressionSlots::default(),
-            )
-            .map(drop),
+        append_encoded(&partition, &encoded_at(batch(1), 0, 0)).map(drop),
         end_transaction(&partition, TransactionResult::Aborted),
         partition.advance_log_start_offset(Offset(1)).map(drop),
         partition.delete_records(None).map(drop),

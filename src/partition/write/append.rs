@@ -7,7 +7,6 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use super::condition::AppendCondition;
-use super::decompression_slots::DecompressionSlots;
 use super::log_validator::{LogValidator, ValidatedBatch};
 use super::roll::{Roll, RollOutcome};
 use super::writer::{OFFSET_OVERFLOW, Writer};
@@ -19,7 +18,6 @@ use crate::partition::replica::role::LeadershipId;
 use crate::record::builder::BatchBuilder;
 use crate::record::header::{self, BatchHeader};
 use crate::record::rewrite::BatchRewriter;
-use crate::record::rewrite::recompression::Recompression;
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 
 /// The most times that an append is retried after the log has freed space. Other appends can take that space first.
@@ -147,32 +145,14 @@ impl Partition {
         self.append_builder(AppendOrigin::Client, Some(expected_end), batch)
     }
 
-    /// Appends one encoded batch from an untrusted client. If its records were written, also returns it as it is stored.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::InvalidBatch`] if it is corrupt, or [`Error::InvalidRecord`] if it is not a batch that a client
-    /// may send. Otherwise fails like [`Self::seal_and_append`].
-    pub(crate) fn append_encoded(
-        &self,
-        batch: &[u8],
-        origin: AppendOrigin,
-        expected: AppendPreconditions,
-        recompression: Option<Recompression>,
-        slots: &DecompressionSlots,
-    ) -> Result<(AppendInfo<'_>, Option<Vec<u8>>)> {
-        let validated = self.validator()?.validate(batch, recompression, slots)?;
-        self.append_validated(validated, origin, expected)
-    }
-
-    /// Returns the validator for the first step of [`Self::append_encoded`]. Fails if the partition is not writable.
+    /// Returns the validator for the batches of untrusted clients. Fails if the partition is not writable.
     pub(crate) fn validator(&self) -> Result<LogValidator<'_>> {
         let inner = &*self.inner;
         inner.ensure_writable()?;
         Ok(LogValidator { settings: &inner.settings, clock: &*inner.clock })
     }
 
-    /// The second step of [`Self::append_encoded`].
+    /// Appends a batch like [`Self::seal_and_append`]. If its records were written, also returns it as it is stored.
     pub(crate) fn append_validated(
         &self,
         batch: ValidatedBatch,

@@ -10,6 +10,7 @@ use crate::clock::Clock;
 use crate::error::{Error, OtherError, Result};
 use crate::partition::settings::AtomicSettings;
 use crate::record::batches::{Batch, Batches};
+use crate::record::builder::BatchBuilder;
 use crate::record::compression::buffer_capacity;
 use crate::record::header::{self, BatchHeader};
 use crate::record::rewrite::recompression::Recompression;
@@ -29,11 +30,42 @@ pub(crate) struct ValidatedBatch {
     pub(crate) append_time: Option<Timestamp>,
 }
 
-/// The smallest and the largest timestamp of a batch's records.
-#[derive(Clone, Copy)]
-struct TimestampRange {
-    min: Timestamp,
-    max: Timestamp,
+/// What a partition's settings can reject about the records of a well-formed batch.
+#[derive(Clone, Copy, Debug)]
+struct RecordSummary {
+    first_null_key: Option<u32>,
+    /// The smallest and the largest timestamp, or `None` if no record has one.
+    timestamps: Option<(Timestamp, Timestamp)>,
+}
+
+/// What the builder of a batch knows about it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LocalBatch {
+    uncompressed_bytes: usize,
+    records: RecordSummary,
+}
+
+impl LocalBatch {
+    pub(crate) fn of(builder: &BatchBuilder) -> Self {
+        let records = RecordSummary { first_null_key: builder.first_null_key(), timestamps: builder.timestamp_range() };
+        Self { uncompressed_bytes: builder.size_bytes(), records }
+    }
+}
+
+impl RecordSummary {
+    fn of_batch(batch: Batch<'_>) -> Self {
+        let mut summary = Self { first_null_key: None, timestamps: None };
+        for (index, record) in (0..).zip(batch.records()) {
+            if record.key().is_none() {
+                summary.first_null_key.get_or_insert(index);
+            }
+            if let Some(time) = record.timestamp() {
+                let (min, max) = summary.timestamps.unwrap_or((time, time));
+                summary.timestamps = Some((min.min(time), max.max(time)));
+            }
+        }
+        summary
+    }
 }
 
 impl LogValidator<'_> {
@@ -75,10 +107,10 @@ impl LogValidator<'_> {
         let capacity = buffer_capacity(limit);
         let batches = Batches::parse_first(Bytes::copy_from_slice(bytes), limit, capacity)?;
         let batch = batches.get(0).ok_or(Error::Internal { reason: "a parsed batch is missing" })?;
-        let timestamps = self.check_records(batch)?;
+        let summary = RecordSummary::of_batch(batch);
 
         let mut header = *batch.header();
-        let mut bytes = if let Some(target) = recompression {
+        let bytes = if let Some(target) = recompression {
             let mut converted = target.apply(batch, limit, capacity)?;
             header = self.parse_header(&converted)?;
             // The slot bounds the memory only until this function returns.
@@ -88,16 +120,37 @@ impl LogValidator<'_> {
             // Nothing else refers to the copy, so this reuses its buffer.
             Vec::from(batches.into_bytes())
         };
+        self.apply_settings(header, bytes, summary)
+    }
 
+    /// Validates a batch that a `BatchBuilder` on this node has encoded, so that its records need not be decoded again.
+    pub(crate) fn validate_local(&self, bytes: &[u8], batch: LocalBatch) -> Result<ValidatedBatch> {
+        let header = self.parse_header(bytes)?;
+        self.settings.check_decompressed_size(&header, batch.uncompressed_bytes)?;
+        self.apply_settings(header, bytes.to_vec(), batch.records)
+    }
+
+    /// Checks the keys and the timestamps, or sets the append time.
+    fn apply_settings(
+        &self,
+        mut header: BatchHeader,
+        mut bytes: Vec<u8>,
+        records: RecordSummary,
+    ) -> Result<ValidatedBatch> {
+        if let Some(index) = records.first_null_key
+            && self.settings.is_compacted()
+        {
+            return Err(Error::Other(OtherError::NullKey { index }));
+        }
         let append_time = if self.settings.uses_log_append_time() { Some(self.clock.wall()) } else { None };
         if let Some(time) = append_time {
             header::set_log_append_time(&mut bytes, &mut header, time);
         } else {
-            if let Some(range) = timestamps {
-                self.settings.check_timestamps(range.min, range.max, self.clock)?;
+            if let Some((min, max)) = records.timestamps {
+                self.settings.check_timestamps(min, max, self.clock)?;
             }
             // Retention and the time index rely on this field. Some clients leave it for the server to fill in.
-            let max_timestamp = timestamps.map(|range| range.max);
+            let max_timestamp = records.timestamps.map(|(_, max)| max);
             if header.max_timestamp() != max_timestamp {
                 header::set_max_timestamp(&mut bytes, &mut header, max_timestamp);
             }
@@ -110,24 +163,6 @@ impl LogValidator<'_> {
         self.settings.check_batch_size(&header)?;
         check_header(&header, bytes.len())?;
         Ok(header)
-    }
-
-    /// Checks the keys. Returns the smallest and the largest timestamp, or `None` if no record has one.
-    fn check_records(&self, batch: Batch<'_>) -> Result<Option<TimestampRange>> {
-        let requires_keys = self.settings.is_compacted();
-        let mut range: Option<TimestampRange> = None;
-        for (index, record) in (0..).zip(batch.records()) {
-            if requires_keys && record.key().is_none() {
-                return Err(Error::Other(OtherError::NullKey { index }));
-            }
-            if let Some(time) = record.timestamp() {
-                range = match range {
-                    Some(range) => Some(TimestampRange { min: range.min.min(time), max: range.max.max(time) }),
-                    None => Some(TimestampRange { min: time, max: time }),
-                };
-            }
-        }
-        Ok(range)
     }
 }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use crate::clock::MonotonicTime;
 use crate::cluster::clients::produce::MAX_REQUEST_BATCHES;
-use crate::cluster::rpc::appender::{AppendOptions, Attempt, LeaderAppender};
+use crate::cluster::rpc::appender::{AppendOptions, Attempt, BatchSource, LeaderAppender};
 use crate::cluster::rpc::conditions::decode_condition;
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, OtherError, Result};
@@ -82,7 +82,7 @@ impl ProduceHandler {
                     leader_epoch,
                     condition: None,
                     deadline,
-                    recompression: None,
+                    source: BatchSource::Remote { recompression: None },
                 };
                 let attempt: Attempt = match self.append(data, options) {
                     Ok(attempt) => attempt,
