@@ -45,6 +45,7 @@ const RESTRICTED: &[(&str, &[&str])] = &[
     (
         "unsafe",
         &[
+            "bin/taffrail/serve/memory.rs",
             "storage/mmap.rs",
             "storage/platform/unix/mod.rs",
             "storage/platform/windows/win32.rs",

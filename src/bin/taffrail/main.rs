@@ -7,7 +7,7 @@
 //! - `selection` parses the arguments that select partitions and offsets.
 //! - `output` prints tables, JSON, errors and progress bars.
 //! - `interrupt` handles Ctrl-C.
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 
 mod backup;
 mod cluster;

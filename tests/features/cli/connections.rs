@@ -39,8 +39,11 @@ fn thread_count(server: &Running) -> usize {
 
 #[track_caller]
 fn assert_no_thread_per_client(server: &Running, before: usize) {
+    // The workers start on demand, up to a limit that depends only on the cores.
+    let cores = std::thread::available_parallelism().unwrap().get();
+    let max_workers = (4 * cores).clamp(32, 128) + (cores / 2).clamp(2, 16);
     let after = thread_count(server);
-    assert!(after < before + 10, "{before} threads became {after}");
+    assert!(after < before + max_workers + 10, "{before} threads became {after}");
 }
 
 fn create_topic(address: &str) {
@@ -131,6 +134,22 @@ fn clients_that_alternate_between_busy_and_idle_get_every_response() {
     assert_eq!(produce(&mut connect(&address)), 3000);
 }
 
+/// Starts a worker that reports its first job, and never finishes it.
+fn add_blocking_worker(queue: &Arc<queue::Queue<&'static str>>, started: &mpsc::Sender<&'static str>) {
+    let queue = Arc::clone(queue);
+    let started = started.clone();
+    thread::spawn(move || {
+        let add_worker = || {
+            add_blocking_worker(&queue, &started);
+            Ok(())
+        };
+        queue.work(add_worker, |user| {
+            started.send(user).unwrap();
+            thread::sleep(Duration::MAX);
+        });
+    });
+}
+
 #[test]
 fn user_with_blocked_requests_cannot_hold_all_workers() {
     let queue = Arc::new(queue::Queue::new(8));
@@ -138,15 +157,7 @@ fn user_with_blocked_requests_cannot_hold_all_workers() {
         queue.push("eve".into(), "eve");
     }
     let (sender, started) = mpsc::channel();
-    for _ in 0..8 {
-        let queue = Arc::clone(&queue);
-        let sender = sender.clone();
-        let block = move |user| {
-            sender.send(user).unwrap();
-            thread::sleep(Duration::MAX);
-        };
-        thread::spawn(move || queue.work(block));
-    }
+    add_blocking_worker(&queue, &sender);
     for _ in 0..7 {
         assert_eq!(started.recv_timeout(WATCHDOG), Ok("eve"));
     }

@@ -8,6 +8,7 @@ mod connections;
 mod file;
 mod grants;
 mod logging;
+mod memory;
 mod monitoring;
 pub(crate) mod recover;
 mod reload;

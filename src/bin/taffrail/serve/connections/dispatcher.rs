@@ -9,12 +9,13 @@ use std::{io, thread};
 
 use mio::{Events, Poll, Registry, Token};
 use parking_lot::Mutex;
+use taffrail::wire::Server;
 
 use super::capacity::Capacity;
 use super::client::Client;
-use super::poller;
 use super::queue::Queue;
 use super::task::{Queues, Task};
+use super::{MAINTENANCE_INTERVAL, poller};
 use crate::interrupt::CHECK_INTERVAL;
 
 pub(super) struct Dispatcher {
@@ -25,7 +26,7 @@ pub(super) struct Dispatcher {
 }
 
 impl Dispatcher {
-    pub(super) fn start(capacity: &Capacity) -> io::Result<Arc<Self>> {
+    pub(super) fn start(capacity: &Capacity, server: Server) -> io::Result<Arc<Self>> {
         let poll = Poll::new()?;
         let registry = poll.registry().try_clone()?;
         let queues =
@@ -33,7 +34,7 @@ impl Dispatcher {
         let dispatcher =
             Arc::new(Self { registry, queues: Arc::new(queues), next_token: 0.into(), tasks: Mutex::default() });
         let shared = Arc::clone(&dispatcher);
-        thread::Builder::new().name("taffrail-poll".to_owned()).spawn(move || shared.run(poll))?;
+        thread::Builder::new().name("taffrail-poll".to_owned()).spawn(move || shared.run(poll, &server))?;
         Ok(dispatcher)
     }
 
@@ -56,24 +57,32 @@ impl Dispatcher {
         self.tasks.lock().len()
     }
 
-    pub(super) fn wake_timed_out(&self) {
+    /// The main thread cannot do this, because clients are still served while it closes the log.
+    fn check_clients(&self, server: &Server) {
+        // If this node's disk does not respond, make the clients move to other nodes. That needs no worker, because
+        // the workers may be blocked.
+        let must_disconnect = server.is_stalled();
         let now = Instant::now();
-        for task in self.tasks.lock().values().filter(|task| task.has_timed_out(now)) {
-            task.wake_by_ref();
-        }
-    }
-
-    /// Disconnects the clients without the help of the workers, which may be blocked on the disk.
-    pub(super) fn disconnect_all(&self) {
         for task in self.tasks.lock().values() {
-            task.socket.shut_down();
+            if must_disconnect {
+                task.socket.shut_down();
+            }
+            if task.has_timed_out(now) {
+                task.wake_by_ref();
+            }
         }
     }
 
-    fn run(&self, mut poll: Poll) {
+    fn run(&self, mut poll: Poll, server: &Server) {
         let mut events = Events::with_capacity(256);
+        let mut checked_at = Instant::now();
         loop {
-            if let Err(error) = poller::wait(&mut poll, &mut events, None) {
+            if checked_at.elapsed() >= MAINTENANCE_INTERVAL {
+                self.check_clients(server);
+                checked_at = Instant::now();
+            }
+            let timeout = MAINTENANCE_INTERVAL.saturating_sub(checked_at.elapsed());
+            if let Err(error) = poller::wait(&mut poll, &mut events, Some(timeout)) {
                 tracing::warn!("cannot wait for the clients: {error}");
                 thread::sleep(CHECK_INTERVAL);
             }

@@ -1,4 +1,4 @@
-//! Serves any number of clients with a fixed number of threads.
+//! Serves any number of clients with a bounded number of threads.
 //!
 //! ```text
 //! main thread ──► Dispatcher ──► Queue ────► worker ─────► Client ───────► Connection
@@ -31,13 +31,15 @@ use taffrail::wire::Server;
 pub(super) use self::capacity::Capacity;
 use self::client::Client;
 use self::dispatcher::Dispatcher;
-use super::logging;
 use super::tls::Tls;
+use super::{logging, memory};
 use crate::Result;
 use crate::interrupt::{CHECK_INTERVAL, Interrupt};
 
 /// The interval between checks for a failed log, a stalled disk and clients that have timed out.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which free memory is released. Memory that is needed again causes page faults.
+const RELEASE_INTERVAL: Duration = Duration::from_secs(20);
 /// The pause that lets the workers close the sockets of evicted connections.
 const EVICTION_BACKOFF: Duration = Duration::from_millis(2);
 
@@ -55,9 +57,8 @@ impl Connections {
     pub(super) fn start(listener: TcpListener, server: Server, tls: Option<Tls>, capacity: &Capacity) -> Result<Self> {
         listener.set_nonblocking(true)?;
         let listener = mio::net::TcpListener::from_std(listener);
-        let dispatcher = Dispatcher::start(capacity)?;
+        let dispatcher = Dispatcher::start(capacity, server.clone())?;
         workers::start(&dispatcher, capacity)?;
-        start_watchdog(server.clone(), Arc::clone(&dispatcher))?;
         Ok(Self { listener, server, tls, dispatcher, max_sockets: capacity.sockets })
     }
 
@@ -67,11 +68,16 @@ impl Connections {
         poll.registry().register(&mut self.listener, Token(0), Interest::READABLE)?;
         let mut events = Events::with_capacity(1);
         let mut checked_at = Instant::now();
+        let mut released_at = checked_at;
         while !interrupt.is_requested() {
             if checked_at.elapsed() >= MAINTENANCE_INTERVAL {
                 // Stop serving if a fatal error has stopped the log.
                 log.check_open()?;
                 checked_at = Instant::now();
+            }
+            if released_at.elapsed() >= RELEASE_INTERVAL {
+                memory::release_free_pages();
+                released_at = Instant::now();
             }
             if self.dispatcher.socket_count() >= self.max_sockets {
                 thread::sleep(EVICTION_BACKOFF);
@@ -102,18 +108,4 @@ impl Connections {
         let client = Client::new(stream, peer, connection, self.tls.as_ref())?;
         Ok(self.dispatcher.add(client)?)
     }
-}
-
-/// Starts the thread that disconnects clients. The main thread cannot do that while it closes the log.
-fn start_watchdog(server: Server, dispatcher: Arc<Dispatcher>) -> io::Result<()> {
-    let watch = move || loop {
-        thread::sleep(MAINTENANCE_INTERVAL);
-        // If this node's disk does not respond, make the clients move to other nodes.
-        if server.is_stalled() {
-            dispatcher.disconnect_all();
-        }
-        dispatcher.wake_timed_out();
-    };
-    thread::Builder::new().name("taffrail-watch".to_owned()).spawn(watch)?;
-    Ok(())
 }

@@ -15,24 +15,16 @@ use super::capacity::Capacity;
 use super::client::{BUSY_INTERVAL, Client, Identity, Load, Step};
 use super::dispatcher::Dispatcher;
 use super::poller::Poller;
-use super::task::{Job, ParkOutcome, Task};
+use super::queue::Queue;
+use super::task::{Job, ParkOutcome, Queues, Task};
 use crate::Result;
 use crate::serve::logging;
 
 pub(super) fn start(dispatcher: &Arc<Dispatcher>, capacity: &Capacity) -> io::Result<()> {
     let pollers = (0..capacity.pollers).map(|_| Poller::new()).collect::<io::Result<_>>()?;
     let workers = Arc::new(Workers { dispatcher: Arc::clone(dispatcher), free_pollers: Mutex::new(pollers) });
-    for _ in 0..capacity.login_workers {
-        let workers = Arc::clone(&workers);
-        let work = move || workers.dispatcher.queues.logins.work(|job| workers.run(job));
-        thread::Builder::new().name("taffrail-login".to_owned()).spawn(work)?;
-    }
-    for _ in 0..capacity.request_workers {
-        let workers = Arc::clone(&workers);
-        let work = move || workers.dispatcher.queues.requests.work(|job| workers.run(job));
-        thread::Builder::new().name("taffrail-client".to_owned()).spawn(work)?;
-    }
-    Ok(())
+    workers.add("taffrail-login", |queues| &queues.logins)?;
+    workers.add("taffrail-client", |queues| &queues.requests)
 }
 
 struct Workers {
@@ -41,6 +33,14 @@ struct Workers {
 }
 
 impl Workers {
+    /// Starts a thread that works for one of the queues.
+    fn add(self: &Arc<Self>, name: &'static str, queue: fn(&Queues) -> &Queue<Job>) -> io::Result<()> {
+        let workers = Arc::clone(self);
+        let work = move || queue(&workers.dispatcher.queues).work(|| workers.add(name, queue), |job| workers.run(job));
+        thread::Builder::new().name(name.to_owned()).spawn(work)?;
+        Ok(())
+    }
+
     /// Runs a client until it is queued again, parked or disconnected.
     fn run(&self, Job { task, mut client }: Job) {
         let waker = Waker::from(Arc::clone(&task));

@@ -53,8 +53,11 @@ impl Reloader {
         self.options.push(Reloadable { name, validities, reload: Box::new(reload) });
     }
 
-    /// Starts a thread that runs until the process ends.
+    /// Starts a thread that runs until the process ends, unless there is nothing to reload.
     pub(super) fn start(self) -> io::Result<()> {
+        if self.options.is_empty() {
+            return Ok(());
+        }
         thread::Builder::new().name("taffrail-reload".to_owned()).spawn(|| self.run())?;
         Ok(())
     }
