@@ -9,7 +9,7 @@ use std::time::Duration;
 use std::{fmt, fs};
 
 use taffrail::cluster::transport::TlsConfig;
-use taffrail::{ClusterConfig, InProcessNetwork, Log, NodeId, TcpTransport, Transport};
+use taffrail::{ClusterConfig, InProcessNetwork, Log, LogBuilder, NodeId, TcpTransport, Transport};
 use tempfile::TempDir;
 
 use crate::BenchResult;
@@ -55,21 +55,22 @@ pub(crate) struct Deployment {
 }
 
 impl Deployment {
-    pub(crate) fn start(setup: Setup) -> BenchResult<Self> {
+    /// `customize` changes the nodes that run in this process.
+    pub(crate) fn start(setup: Setup, customize: fn(LogBuilder) -> LogBuilder) -> BenchResult<Self> {
         let root = tempfile::tempdir()?;
         let mut logs = Vec::new();
         let mut children = Vec::new();
         match setup {
-            Setup::Standalone => logs.push(Log::open(root.path())?),
+            Setup::Standalone => logs.push(customize(Log::builder(root.path())).open()?),
             Setup::Cluster => {
                 let network = InProcessNetwork::new();
                 for id in NODES {
-                    logs.push(open_node(root.path(), id, network.join(id))?);
+                    logs.push(customize(node_builder(root.path(), id, network.join(id))?).open()?);
                 }
             }
             Setup::Tcp | Setup::Tls => {
                 let addresses = free_addresses()?;
-                logs.push(open_node(root.path(), VOTER, listen(setup, VOTER, &addresses)?)?);
+                logs.push(customize(node_builder(root.path(), VOTER, listen(setup, VOTER, &addresses)?)?).open()?);
                 for id in &NODES[1..] {
                     let mut command = Command::new(std::env::current_exe()?);
                     command.args([NODE_COMMAND, &setup.to_string(), &id.to_string(), &addresses]).arg(root.path());
@@ -128,7 +129,7 @@ pub(crate) fn run_child_node(arguments: &[String]) -> BenchResult<()> {
         return Err("expected SETUP ID ADDRESSES DIRECTORY".into());
     };
     let id = NodeId(id.parse()?);
-    let _log = open_node(Path::new(root), id, listen(setup.parse()?, id, addresses)?)?;
+    let _log = node_builder(Path::new(root), id, listen(setup.parse()?, id, addresses)?)?.open()?;
     for line in io::stdin().lines() {
         line?;
         println!("{}", own_cpu_seconds());
@@ -136,13 +137,13 @@ pub(crate) fn run_child_node(arguments: &[String]) -> BenchResult<()> {
     Ok(())
 }
 
-fn open_node(root: &Path, id: NodeId, transport: impl Transport) -> BenchResult<Log> {
+fn node_builder(root: &Path, id: NodeId, transport: impl Transport) -> BenchResult<LogBuilder> {
     let directory = root.join(id.to_string());
     let config = ClusterConfig::new("workload", [VOTER]).shutdown_timeout(Duration::from_millis(100));
     if id == VOTER {
         Log::format(&directory, id, &config)?;
     }
-    Ok(Log::builder(directory).cluster(id, config, transport).open()?)
+    Ok(Log::builder(directory).cluster(id, config, transport))
 }
 
 fn listen(setup: Setup, id: NodeId, addresses: &str) -> BenchResult<TcpTransport> {

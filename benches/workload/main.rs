@@ -4,7 +4,10 @@
 //! ```text
 //! cargo bench --features tls --bench workload
 //! cargo bench --features tls --bench workload -- --setup cluster --rate 10000 --partitions 1,200
+//! cargo bench --features tls --bench workload -- rounds --partitions 200,1000
 //! ```
+//!
+//! `rounds` measures the cost of a batch instead, as `rounds.rs` describes.
 //!
 //! | Option | Default | Meaning |
 //! |---|---|---|
@@ -24,6 +27,7 @@ mod deployment;
 mod load;
 mod memory;
 mod raw;
+mod rounds;
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -50,6 +54,12 @@ fn main() -> BenchResult<()> {
     {
         return deployment::run_child_node(rest);
     }
+    if let Some((first, rest)) = arguments.split_first()
+        && first == "rounds"
+    {
+        let options = parse_options(rest)?;
+        return rounds::run(&options.setups, &options.partitions);
+    }
     let options = parse_options(&arguments)?;
     println!(
         "| Setup | Rate | Partitions | Groups | Events/s | p50 ms | p99 ms | Cores | CPU µs/event | Of raw loop |"
@@ -73,7 +83,7 @@ fn main() -> BenchResult<()> {
 }
 
 fn run_row(setup: Setup, load: Load) -> BenchResult<()> {
-    let mut deployment = Deployment::start(setup)?;
+    let mut deployment = Deployment::start(setup, |builder| builder)?;
     let outcome = load.run(&mut deployment)?;
     deployment.stop()?;
 
