@@ -458,8 +458,9 @@ fn links_work_in_a_repository_browser_and_in_rustdoc() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let guide = root.join("src/guide");
     let in_rustdoc = link_definitions(include_str!("../src/guide/rustdoc_links.md"));
-    let mut paths: Vec<_> = fs::read_dir(&guide).unwrap().map(|entry| entry.unwrap().path()).collect();
-    paths.retain(|path| !path.ends_with("mod.rs") && !path.ends_with("rustdoc_links.md"));
+    let entries = fs::read_dir(&guide).unwrap().chain(fs::read_dir(guide.join("design")).unwrap());
+    let mut paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
+    paths.retain(|path| path.is_file() && !path.ends_with("mod.rs") && !path.ends_with("rustdoc_links.md"));
     paths.extend(
         ["README.md", "CHANGELOG.md", ".github/CONTRIBUTING.md", ".github/SECURITY.md"].map(|name| root.join(name)),
     );

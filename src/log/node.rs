@@ -51,9 +51,12 @@
 //!    `startup_check.rs`) is locked before a transaction context.
 //! 6. One group context (a shard of the group coordinator). Both kinds of context are in
 //!    `CoordinatorRuntime::contexts`.
-//! 7. In a cluster, the role of one replica (`ClusterReplica::state`).
-//! 8. A decompression slot of the `LeaderAppender` or `SpaceReclaimer::pass_lock`, and then a partition's locks.
-//! 9. `DiskReserve::resize_lock`.
+//! 7. In a cluster, one replica's `ClusterReplica::write_gate`, which is held during a follower's writes and during
+//!    role changes.
+//! 8. That replica's role (`ClusterReplica::state`).
+//! 9. A decompression slot of the `LeaderAppender`, `SpaceReclaimer::pass_lock` or the `scrub_lock` in
+//!    `cluster/replica_manager/repairer.rs`, and then a partition's locks. No thread waits for `scrub_lock`.
+//! 10. `DiskReserve::resize_lock`.
 //!
 //! The remaining locks are held only briefly, and never while acquiring one of these. The only exception to the order
 //! is at startup, before other threads exist: the transaction coordinator locks the available producer ids while it

@@ -1,6 +1,8 @@
 //! Walks the batches of a `.log` file in order, without opening its segment. Recovery, verification, copies, index
 //! builds and searches all use this scan, so that they agree on which batches are valid. Only reads by offset have
 //! their own loops (`read_batches.rs` and `plain_records.rs`), which return the buffer that they read.
+//!
+//! `src/guide/design/durability_and_recovery.md` explains the design.
 
 use std::io;
 use std::ops::Range;

@@ -72,7 +72,8 @@ fn mentioned_paths(markdown: &str) -> impl Iterator<Item = &str> {
 fn paths_in_readme_and_guide_exist() {
     let mut checked = 0;
     let other_pages = ["README.md", ".github/CONTRIBUTING.md"].map(|name| repository().join(name));
-    for page in files_in("src/guide", "md").into_iter().chain(other_pages) {
+    let guide_pages = ["src/guide", "src/guide/design"].into_iter().flat_map(|directory| files_in(directory, "md"));
+    for page in guide_pages.chain(other_pages) {
         for path in mentioned_paths(&std::fs::read_to_string(&page).unwrap()) {
             assert!(repository().join(path).exists(), "{} mentions {path}, which does not exist", page.display());
             checked += 1;

@@ -1,6 +1,8 @@
 //! The state that a node of a cluster keeps across restarts.
 //!
 //! `node.taffrail` marks a log directory as part of a cluster.
+//!
+//! `src/guide/design/replica_trust.md` explains the design.
 
 use super::address_book::Addresses;
 use crate::config::ClusterConfig;

@@ -4,6 +4,8 @@
 //! The replica manager assigns the role, and its tasks make most of the other calls. A replica sends no requests
 //! itself. It adds its id to one of the [`ControllerQueues`], and a task of the manager does the work.
 //!
+//! `src/guide/design/replication_and_threads.md` explains the design.
+//!
 //! A replica can have three kinds of problem:
 //!
 //! - It has *failed* if it may have lost records, for example after a failed fsync. It then has no role until the

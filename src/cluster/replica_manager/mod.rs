@@ -8,6 +8,8 @@
 //!
 //! A node has one fetch session (KIP-227) with each node that it follows. Requests and responses contain only the
 //! partitions that changed. Replicas announce changes through work queues, so idle partitions cost nothing.
+//!
+//! `src/guide/design/replication_and_threads.md` explains the design.
 
 mod catch_up;
 mod fetch_sessions;

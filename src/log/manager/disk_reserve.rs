@@ -6,6 +6,8 @@
 //!
 //! Each priority must leave a certain part of the reserve untouched. While the reserve is smaller than that part, files
 //! of that priority cannot grow. Space that becomes free therefore goes to the reserve before it goes to new records.
+//!
+//! `src/guide/design/full_disk.md` explains the design.
 
 use std::ffi::OsStr;
 use std::io::{self, IoSlice};

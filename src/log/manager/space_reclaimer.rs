@@ -22,6 +22,8 @@
 //! A pass includes a partition only if its dirty bytes are at least a sixteenth of its clean bytes. The first
 //! maintenance after a failed append includes every partition with dirty bytes, because even a small record can make a
 //! large one obsolete.
+//!
+//! `src/guide/design/full_disk.md` explains the design.
 
 use std::cmp::Reverse;
 use std::io;

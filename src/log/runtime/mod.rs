@@ -1,5 +1,7 @@
 //! Threads, timers and futures.
 //!
+//! `src/guide/design/replication_and_threads.md` explains the design.
+//!
 //! # Waiting
 //!
 //! | Type | Waiter | Waits for |

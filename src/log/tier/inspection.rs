@@ -1,6 +1,8 @@
 //! Inspects a replica's objects before an eviction and after a fault. Leaders and followers do the same.
 //!
 //! A *fault* is a sign that the manifest or an object is missing, corrupt or not this log's.
+//!
+//! `src/guide/design/tiering.md` explains the design.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -12,6 +12,8 @@
 //!
 //! The journal is only an optimization. If it is full, disabled or fails, each partition syncs its own segment.
 //!
+//! `src/guide/design/durability_and_recovery.md` explains the design.
+//!
 //! # Invariants
 //!
 //! 1. Each entry carries the id of a [`JournalStamp`], an empty file in the partition's directory. The entry applies

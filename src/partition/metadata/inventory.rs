@@ -26,6 +26,8 @@
 //! offset gap left by compaction. The last byte distinguishes the two cases (see [`NewerSegments`]). Without any
 //! list, every lost segment would look like a gap, so a log that may have gaps replaces the file atomically instead of
 //! overwriting it (see [`UpdateMethod`]).
+//!
+//! `src/guide/design/durability_and_recovery.md` explains the design.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;

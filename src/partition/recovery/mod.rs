@@ -1,4 +1,6 @@
 //! Loads a partition from disk, and recovers it after a crash.
+//!
+//! `src/guide/design/durability_and_recovery.md` explains the design.
 
 pub(super) mod expected_log;
 pub(super) mod integrity_check;

@@ -3,6 +3,8 @@
 //! A *pin* protects the records from an offset onwards. Each deletion first chooses a number of the oldest segments,
 //! and then calls `delete_oldest_segments`. It holds the *removal lock* throughout, which excludes other deletions,
 //! truncations and new pins. The *writer lock* also blocks appends, so it is released for the slow steps.
+//!
+//! `src/guide/design/full_disk.md` explains the design of deletion on a full disk.
 
 use std::sync::Arc;
 

@@ -2,6 +2,8 @@
 //!
 //! A committed manifest is evidence once the leader has checked it in its current run, and until the store contradicts
 //! it. A timeout is no contradiction.
+//!
+//! `src/guide/design/tiering.md` explains the design.
 
 use super::state::{TierState, TierTracker};
 use crate::config::BucketAccess;

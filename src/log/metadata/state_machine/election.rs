@@ -16,6 +16,8 @@
 //!
 //! Ranking by the epoch of the last record would be wrong. An old copy of a replica with one uncommitted record of
 //! epoch 2 would beat a log whose records of epoch 1 were committed in epoch 3.
+//!
+//! `src/guide/design/replica_trust.md` explains the design.
 
 use super::partition::PartitionChange;
 use super::{Event, LogComparison, MetadataImage, PartitionImage, ReplicaLog, TopicImage};

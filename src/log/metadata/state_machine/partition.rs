@@ -5,7 +5,8 @@
 //! replica until it learns of the ISR change, and from then on does not advance the high watermark.
 //!
 //! The controller notices failures late and one at a time, so the replicas that it still counts on may be gone too. It
-//! therefore gives up no copy of the records until the leader has confirmed the others (see [`PendingRemoval`]).
+//! therefore keeps a replica electable until the leader has confirmed its removal (see [`PendingRemoval`]). The
+//! exceptions are a controlled shutdown, a follower's report of divergence, and an unclean election.
 //!
 //! A member of the ISR or the ELR that may have lost data, as in a crash, becomes an *untrusted* replica. It is
 //! also *suspect* if there are signs of an actual loss, such as a new directory. If no member of the ISR or the ELR is
@@ -18,6 +19,8 @@
 //! - The untrusted replicas are in neither the ISR nor the ELR. The suspect replicas are a subset of them.
 //! - There are no eligible or untrusted replicas unless the ISR is smaller than the minimum, or their removal is
 //!   pending.
+//!
+//! `src/guide/design/replica_trust.md` explains the design.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;

@@ -2,6 +2,8 @@
 //!
 //! The survivor cannot know what the majority did without it. Every remaining replica therefore becomes *suspect*, so
 //! that the usual unclean election picks the best log and reports the possible loss. Counters skip ahead.
+//!
+//! `src/guide/design/replica_trust.md` explains the design.
 
 use super::{Event, MetadataImage, NodeStatus, PartitionImage, TopicImage};
 use crate::error::{Error, OtherError, Result};

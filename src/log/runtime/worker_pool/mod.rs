@@ -9,6 +9,8 @@
 //! other nodes (the leader/followers pattern). It may give up that role to run the jobs that the frames have caused,
 //! but only while another thread watches. That one takes over unless the first is back in time. A fixed network thread
 //! is simpler, but wakes another thread at every hop of a batch, which costs latency and processor time.
+//!
+//! `src/guide/design/replication_and_threads.md` explains the design.
 
 mod state;
 #[cfg(test)]

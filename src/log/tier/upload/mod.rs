@@ -9,6 +9,8 @@
 //! Every change to a manifest is conditional, so a leader that has been replaced can commit nothing once its successor
 //! has claimed it. An object that has left the manifest, or was not in it at a later claim, never enters it again.
 //! Deleting such an object is therefore safe at any time.
+//!
+//! `src/guide/design/tiering.md` explains the design.
 
 pub(crate) mod claim;
 pub(crate) mod committer;

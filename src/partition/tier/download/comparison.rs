@@ -1,9 +1,13 @@
 //! Tells lost records from those that compaction has removed, by comparing a log with its copy in the bucket.
 //!
-//! Compaction stays below the tiered offset, so the copy has every record that has superseded another. A compacted log
-//! is therefore complete if each key of the copy has the same or a later state in it, and each of its transactions
-//! still has its marker. This relies on no local record of the loss, which may be gone too, or may be on the replica
-//! from which this one was copied.
+//! A compacted log is complete if each key of the copy has the same or a later state in it, and each of its
+//! transactions still has its marker. This relies on no local record of the loss, which may be gone too, or may be on
+//! the replica from which this one was copied.
+//!
+//! Once a topic is tiered, compaction stays below the tiered offset, so the copy has every record that has superseded
+//! another. Earlier compaction may have removed tombstones that the copy lacks, which `compare_keys` allows for.
+//!
+//! `src/guide/design/tiering.md` explains the design.
 
 use std::ops::Range;
 use std::sync::Arc;
