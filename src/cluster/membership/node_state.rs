@@ -122,7 +122,7 @@ impl NodeState {
         match self.write(log_dir) {
             // Ignore a full disk, because the node must start in order to free space. The file keeps the old boot id,
             // so the next start still detects the reboot.
-            Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::StorageFull => Ok(()),
+            Err(error) if error.is_disk_full() => Ok(()),
             result => result,
         }
     }
