@@ -24,6 +24,7 @@ use crate::log::metadata::state_machine::{Command, MetadataImage};
 use crate::log::node::Node;
 use crate::log::startup::NodeOptions;
 use crate::partition::OffsetCheckpoints;
+use crate::partition::Partition;
 use crate::types::NodeId;
 use crate::util::{sync, trace};
 
@@ -109,7 +110,8 @@ fn enable_cluster(node: &Node, node_id: NodeId, cluster: &ClusterConfig, log_id:
     // Include the coordinator epochs of the existing transaction markers. A coordinator uses its leader epoch as its
     // coordinator epoch, so it would be fenced if a partition copied from another log or a Kafka broker had markers
     // with a higher epoch.
-    let epochs = partitions.map(|partition| partition.leader_epoch().max(partition.max_coordinator_epoch()));
+    let marker_epoch = |partition: &Partition| partition.with_producers(|state| state.max_coordinator_epoch());
+    let epochs = partitions.map(|partition| partition.leader_epoch().max(marker_epoch(partition)));
     let command = Command::ConvertToCluster {
         cluster_id: cluster.id.clone(),
         log_id,

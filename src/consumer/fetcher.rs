@@ -632,7 +632,7 @@ impl Fetcher {
         }
         // The partition may have records that stay invisible until they are synced, so request that sync now.
         if let Target::Local(replica) = state.fetch_target() {
-            replica.partition().expedite_flush();
+            replica.partition().flusher().expedite_flush();
         }
         self.advance_position(index, fetched)
     }

@@ -26,14 +26,14 @@ impl Replica {
         // Only the fetches of Kafka clients wait for a standalone replica.
         if cfg!(feature = "wire") {
             let changed = changed.clone();
-            partition.set_observer(Box::new(move || changed.notify()));
+            partition.replication().set_observer(Box::new(move || changed.notify()));
         }
-        partition.notify_after_downloads(&changed);
+        partition.remote().notify_after_downloads(&changed);
         Arc::new(Self { partition, changed, role: None })
     }
 
     pub(crate) fn with_role(partition: Partition, changed: Notify, role: Arc<dyn ReplicaRole>) -> Arc<Self> {
-        partition.notify_after_downloads(&changed);
+        partition.remote().notify_after_downloads(&changed);
         Arc::new(Self { partition, changed, role: Some(role) })
     }
 
@@ -103,17 +103,17 @@ impl Replica {
     pub(crate) fn poll_committed(&self, ticket: AppendTicket) -> Option<Result<()>> {
         match self.role() {
             Some(role) => role.poll_committed(ticket),
-            None => self.partition.poll_durable(ticket),
+            None => self.partition.flusher().poll_durable(ticket),
         }
     }
 
     /// Waits until [`Self::poll_committed`] has a result. A standalone replica syncs on the calling thread.
     pub(crate) async fn committed(&self, ticket: AppendTicket) -> Result<()> {
         if self.is_standalone() {
-            return self.partition.wait_durable(ticket);
+            return self.partition.flusher().wait_durable(ticket);
         }
-        if self.partition.durable_offset() < ticket.end() {
-            self.partition.request_flush();
+        if self.partition.flusher().state().durable_offset() < ticket.end() {
+            self.partition.flusher().request_flush();
         }
         self.changed.until(|| self.poll_committed(ticket)).await
     }

@@ -18,7 +18,7 @@ use crate::util::sync::Mutex;
 use crate::util::trace;
 
 /// The status of a partition. Changing it wakes blocked readers and sync waiters.
-pub(super) struct Health {
+pub(crate) struct Health {
     status: AtomicU8,
     /// Set before the status becomes `Closed`.
     close_reason: OnceLock<CloseReason>,
@@ -122,8 +122,9 @@ impl Health {
         if cause.is_shortage() { cause } else { self.poison(cause) }
     }
 
-    /// Implements [`crate::Partition::mark_log_failed`].
-    pub(super) fn mark_log_failed(&self, cause: Error) {
+    /// Poisons the partition because the `Log` that owns it has failed, and wakes all callers that wait on the
+    /// partition. Does not access the storage, which may have caused the failure.
+    pub(crate) fn mark_log_failed(&self, cause: Error) {
         self.reject_writes(cause);
         self.has_log_failed.store(true, Ordering::Release);
         self.published.notify();
@@ -159,7 +160,7 @@ impl Health {
     }
 
     /// If `error` is an I/O error, keeps it for [`Self::take_failed_write`] and calls the function that was passed to
-    /// `Partition::set_observer`.
+    /// `Replication::set_observer`.
     #[cold]
     pub(super) fn record_failed_write(&self, bytes: u64, error: &Error) {
         if matches!(error, Error::Io { .. }) {
@@ -168,7 +169,9 @@ impl Health {
         }
     }
 
-    pub(super) fn take_failed_write(&self) -> Option<FailedWrite> {
+    /// Returns the latest write that has failed since the previous call. This covers leader appends, and the writes
+    /// that precede a sync.
+    pub(crate) fn take_failed_write(&self) -> Option<FailedWrite> {
         self.failed_write.lock().take()
     }
 
@@ -207,5 +210,15 @@ impl Health {
         self.close_reason.get_or_init(|| reason);
         self.set_status(Status::Closed);
         self.flush.group_commit().fail(&self.closed_error());
+    }
+
+    /// Returns whether the partition is neither closed nor poisoned (rejecting writes after a failure).
+    pub(crate) fn is_writable(&self) -> bool {
+        self.status() == Status::Open
+    }
+
+    /// Returns whether the partition rejects writes until it is reopened.
+    pub(crate) fn is_poisoned(&self) -> bool {
+        self.status() == Status::Poisoned
     }
 }

@@ -1,17 +1,22 @@
 //! Periodic maintenance: flushing, checkpointing, producer expiration, retention and compaction.
 //!
-//! A partition starts no threads, so its owner must call [`Partition::maintain`] regularly.
+//! A partition starts no threads, so its owner must call [`Partition::maintain`] regularly. The methods that
+//! delete, pin or compact records on demand are here too.
 
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 use std::time::Duration;
 
-use super::Partition;
-use super::compaction::CompactionReport;
+use super::compaction::{CompactionReport, CompactionStatus};
+use super::metadata::offset_checkpoints::CheckpointKind;
+use super::read::offset_location::AppendTotals;
 use super::retention::cleanup_stall::CleanupStall;
-use super::retention::rules::{AgeLimit, DeletedSegment, GroupProgress, RetentionPolicy};
+use super::retention::pins::{PinScope, RetentionPin};
+use super::retention::rules::{AgeLimit, DeletedSegment, GroupProgress, RetentionPolicy, SegmentSummary};
+use super::tier::tiered_log::TieredLog;
+use super::write::quota::{DiskFullHandler, QuotaShare};
+use super::{Components, Partition};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
-use crate::segment::SegmentReader;
 use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
 use crate::types::{Offset, Timestamp};
 
@@ -84,8 +89,8 @@ impl Partition {
     /// tasks before the failed one are not undone. Retention is the last task that can fail, so deleted segments are
     /// always reported. Compaction errors are only available from [`Partition::compaction_error`].
     pub fn maintain(&self) -> Result<MaintenanceReport> {
-        let report = self.maintain_at(self.inner.clock.now())?;
-        let evicted = self.evict_requested();
+        let report = self.maintenance().run_at(self.inner.clock.now())?;
+        let evicted = self.inner.retention.evict_requested();
         // Deletions must be reported, so the error then waits for the next attempt.
         if report.deleted_segments.is_empty() {
             evicted?;
@@ -93,19 +98,194 @@ impl Partition {
         Ok(report)
     }
 
-    /// Runs [`Self::maintain`] with a reading of the partition's clock that the caller has already taken.
-    pub(crate) fn maintain_at(&self, now: ClockReading) -> Result<MaintenanceReport> {
-        self.maintain_with_group_progress(now, None, AgeLimit::Apply)
+    /// Protects the records at and after `offset` from retention, manual deletion and compaction until the pin is
+    /// dropped.
+    ///
+    /// Pins are not stored. In a `Log`, set them directly after opening it: retention first runs after a second, or
+    /// after a quarter of a second if the log was not closed.
+    ///
+    /// If compaction failed while replacing segments and poisoned the partition ([`Partition::poison_cause`]),
+    /// reopening may finish the replacement, even if that removes pinned records.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::OffsetOutOfRange`] if `offset` is outside the log, or [`Error::Closed`] or [`Error::Forked`] if
+    /// the partition can no longer be used.
+    pub fn pin(&self, offset: Offset) -> Result<RetentionPin> {
+        self.inner.retention.pin(offset)
     }
 
-    /// Runs [`Self::maintain`] with the committed offsets of the consumer groups that retention waits for.
-    pub(crate) fn maintain_with_group_progress(
+    /// Advances the log start offset to `offset`, or to the lowest [`RetentionPin`] if that is lower. Returns the new
+    /// log start offset.
+    ///
+    /// The change is durable on return, and segments entirely below the new offset are deleted. The cleanup policy and
+    /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) are ignored. The log start offset
+    /// never moves backwards.
+    ///
+    /// In a cluster, this does not wait for the followers. If a follower becomes the leader before it learns the new
+    /// offset, the records become readable again.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::OffsetOutOfRange`] if `offset` is above the log end offset.
+    /// - A non-retriable error if `offset` is in the log, but above the high watermark.
+    /// - [`Error::NotLeader`] if the partition is a follower in a cluster.
+    /// - [`Error::Io`] if a file operation fails. On a full disk, some of the segments may have been deleted.
+    /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
+    pub fn advance_log_start_offset(&self, offset: Offset) -> Result<Offset> {
+        self.inner.ensure_writable()?;
+        self.inner.retention.advance_log_start_offset(offset)
+    }
+
+    /// Deletes the records below `offset`, or below the high watermark if it is `None`. Returns the new log start
+    /// offset.
+    ///
+    /// Equivalent to Kafka's `DeleteRecords` (KIP-107). Ignores
+    /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups).
+    ///
+    /// In a cluster, this does not wait for the followers. If a follower becomes the leader before it learns the new
+    /// offset, the records become readable again.
+    ///
+    /// # Errors
+    ///
+    /// Returns a non-retriable error if the cleanup policy does not include deletion, or a retriable error if any of
+    /// the records are pinned. Otherwise fails like [`Partition::advance_log_start_offset`].
+    #[doc(alias = "DeleteRecords")]
+    pub fn delete_records(&self, offset: Option<Offset>) -> Result<Offset> {
+        self.inner.ensure_writable()?;
+        self.inner.retention.delete_records(offset)
+    }
+
+    /// Deletes the oldest segments while `predicate` returns `true`, regardless of the cleanup policy. Only unpinned
+    /// segments entirely below the high watermark are considered.
+    ///
+    /// The predicate runs without locks and may call into the partition. Deletion stops at a segment that has changed
+    /// or been pinned in the meantime.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if a file operation fails, or [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`]
+    /// if the partition is not writable. Returns [`Error::NotLeader`] if it is a follower in a cluster.
+    pub fn delete_segments_while(&self, predicate: impl FnMut(&SegmentSummary) -> bool) -> Result<Vec<DeletedSegment>> {
+        self.inner.ensure_writable()?;
+        self.inner.retention.delete_segments_while(predicate)
+    }
+
+    /// Runs compaction for roughly `budget_bytes` of reads and writes. A read counts as at least a sixteenth of its
+    /// decompressed size.
+    ///
+    /// One run of compaction, called a *round*, can span several calls. This call continues the round in progress, or
+    /// starts one if `min.cleanable.dirty.ratio` or `max.compaction.lag.ms` is exceeded. Concurrent calls are
+    /// serialized.
+    ///
+    /// The active segment is never compacted; use [`Partition::roll`] to seal it. Compaction also stops at the first
+    /// segment protected by an open transaction, a [`RetentionPin`](crate::partition::RetentionPin) or
+    /// `min.compaction.lag.ms`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
+    ///
+    /// Other errors, such as [`Error::Io`] and [`Error::Corrupt`], are also reported by
+    /// [`Partition::compaction_error`]. After a retriable error, compaction pauses for an increasing multiple of
+    /// [`backoff`](crate::config::CleanerConfig::backoff). After any other error, or ten failures in a row, it is
+    /// disabled until the partition is reopened. A lack of descriptors or memory does not count towards the ten.
+    pub fn compact(&self, budget_bytes: u64) -> Result<CompactionStatus> {
+        self.maintenance().compact_at(self.inner.clock.now(), budget_bytes)
+    }
+
+    /// Compacts everything that is currently cleanable, regardless of the dirty ratio.
+    ///
+    /// Finishes any round in progress first. Segments that are already clean are rewritten too, which removes expired
+    /// tombstones.
+    ///
+    /// ```
+    /// use taffrail::{BatchBuilder, CleanupPolicy, Partition, PartitionConfig, ReadOptions, Record};
+    /// # let directory = tempfile::tempdir()?;
+    /// # let path = directory.path().join("themes-0");
+    /// let partition = Partition::open(&path, PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact))?;
+    /// for (user, theme) in [("ana", "dark"), ("bo", "light"), ("ana", "light")] {
+    ///     let mut batch = BatchBuilder::new();
+    ///     batch.push(&Record::new(theme).key(user))?;
+    ///     partition.append(&mut batch)?.wait()?;
+    /// }
+    /// partition.roll()?;
+    /// let report = partition.compact_all()?;
+    /// assert_eq!((report.records_kept, report.records_dropped), (2, 1));
+    /// let data = partition.read(partition.log_start_offset(), ReadOptions::default())?;
+    /// assert_eq!(data.records().next().and_then(|record| record.value_str()), Some("light"));
+    /// # partition.close()?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns a non-retriable error if the cleanup policy does not include compaction. Otherwise fails like
+    /// [`Partition::compact`]. A full disk is reported as
+    /// [`DiskFull`](crate::partition::CompactionStopReason::DiskFull) rather than as an error.
+    pub fn compact_all(&self) -> Result<CompactionReport> {
+        self.maintenance().compact_all_at(self.inner.clock.now())
+    }
+
+    /// Returns the most recent compaction error, if any.
+    ///
+    /// If its [kind](Error::kind) is [`Retriable`](crate::error::ErrorKind::Retriable), compaction is attempted up to
+    /// ten times, and a successful round clears the error. Otherwise compaction is disabled. [`Partition::reopen`]
+    /// clears the error in either case.
+    #[must_use]
+    pub fn compaction_error(&self) -> Option<Error> {
+        self.inner.cleaner.compaction_error()
+    }
+
+    /// Returns the reason that retention or compaction could not make progress when it last ran, if any.
+    ///
+    /// Waiting for a retention pin, a consumer group in `hold_for_groups` or an open transaction does not count as a
+    /// stall.
+    #[must_use]
+    pub fn cleanup_stall(&self) -> Option<CleanupStall> {
+        self.inner.retention_stall.stall().or_else(|| self.inner.cleaner.stall())
+    }
+
+    /// Returns the partition's current statistics.
+    #[must_use]
+    pub fn stats(&self) -> PartitionStats {
+        let view = self.inner.published.view();
+        let (pending_delete_bytes, oldest) = self.inner.retention.pending_deletes().size_and_oldest();
+        let now = self.inner.clock.monotonic();
+        PartitionStats {
+            segments: view.segments.len(),
+            bytes: view.size_bytes(),
+            pending_delete_bytes,
+            oldest_pending_delete: oldest.map(|deleted_at| now.since(deleted_at)),
+            log_start_offset: view.log_start(),
+            log_end_offset: self.log_end_offset(),
+            high_watermark: self.high_watermark(),
+            synced_offset: self.synced_offset(),
+            #[cfg(feature = "tiering")]
+            tier: super::TierStats::of(self),
+        }
+    }
+}
+
+/// The periodic work that a log does for a partition, and the accounting of its disk space.
+pub(crate) struct Maintenance<'a> {
+    pub(super) inner: &'a Components,
+}
+
+impl Maintenance<'_> {
+    /// Runs [`Partition::maintain`] with a reading of the partition's clock that the caller has already taken.
+    pub(crate) fn run_at(&self, now: ClockReading) -> Result<MaintenanceReport> {
+        self.run_with_group_progress(now, None, AgeLimit::Apply)
+    }
+
+    /// Runs [`Partition::maintain`] with the committed offsets of the consumer groups that retention waits for.
+    pub(crate) fn run_with_group_progress(
         &self,
         now: ClockReading,
         progress: Option<GroupProgress<'_>>,
         age_limit: AgeLimit,
     ) -> Result<MaintenanceReport> {
-        let inner = &*self.inner;
+        let inner = self.inner;
         inner.ensure_writable()?;
         let wall = inner.clock_monitor.observe(now);
         inner.settings.clear_cached_wall_time();
@@ -155,8 +335,8 @@ impl Partition {
 
     /// Records whether retention by age is stalled, because the oldest records have a timestamp far in the future.
     fn update_retention_stall(&self, now: Timestamp) {
-        let inner = &*self.inner;
-        if let Some((base_offset, timestamp)) = self.oldest_remote_timestamp() {
+        let inner = self.inner;
+        if let Some((base_offset, timestamp)) = TieredLog::new(inner).oldest_remote_timestamp() {
             inner.retention_stall.update_remote(&inner.dir.path, base_offset, timestamp, now);
             return;
         }
@@ -166,7 +346,7 @@ impl Partition {
 
     /// Checkpoints the recovery point and the high watermark, without blocking appends.
     fn write_checkpoints(&self, now: MonotonicTime) -> Result<()> {
-        let inner = &*self.inner;
+        let inner = self.inner;
         // This lock prevents a truncation between reading the offsets and checkpointing them.
         let _removal = inner.lock_removals()?;
         let recovery_point = inner.lock_writer()?.recovery_point();
@@ -175,56 +355,75 @@ impl Partition {
         Ok(())
     }
 
-    /// Returns the reason that retention or compaction could not make progress when it last ran, if any.
-    ///
-    /// Waiting for a retention pin, a consumer group in `hold_for_groups` or an open transaction does not count as a
-    /// stall.
-    #[must_use]
-    pub fn cleanup_stall(&self) -> Option<CleanupStall> {
-        self.inner.retention_stall.stall().or_else(|| self.inner.cleaner.stall())
-    }
-
-    /// Returns the errors that keep space from being freed although [`Self::maintain`] succeeds: those of compaction,
-    /// and of renaming the files of deleted segments.
+    /// Returns the errors that keep space from being freed although [`Partition::maintain`] succeeds: those of
+    /// compaction, and of renaming the files of deleted segments.
     pub(crate) fn cleanup_errors(&self) -> Vec<Error> {
         let delete_error = self.inner.writer.lock().log.delete_error();
-        let compaction_error = if self.inner.settings.is_compacted() { self.compaction_error() } else { None };
+        let compaction_error =
+            if self.inner.settings.is_compacted() { self.inner.cleaner.compaction_error() } else { None };
         delete_error.into_iter().chain(compaction_error).collect()
     }
 
-    /// Returns the error of the last producer snapshot, if it has failed. [`Self::maintain`] retries it with the next
-    /// checkpoint.
+    /// Returns the error of the last producer snapshot, if it has failed. [`Partition::maintain`] retries it with the
+    /// next checkpoint.
     pub(crate) fn snapshot_error(&self) -> Option<Error> {
         self.inner.dir.snapshot_error.lock().as_deref().cloned()
     }
 
-    /// Returns the segments with new bytes that no sync is about to write to the disk.
-    pub(crate) fn segments_for_writeback(&self) -> Vec<Weak<SegmentReader>> {
-        if self.inner.settings.requires_sync() {
-            return Vec::new();
-        }
-        let view = self.inner.published.view();
-        let unsynced = view.segments.range(view.segment_index(self.synced_offset())..view.segments.len());
-        unsynced.filter(|segment| segment.needs_writeback()).map(Arc::downgrade).collect()
+    /// Runs [`Partition::compact`] as of `now`.
+    pub(crate) fn compact_at(&self, now: ClockReading, budget_bytes: u64) -> Result<CompactionStatus> {
+        self.inner.ensure_writable()?;
+        self.inner.cleaner.compact(now, budget_bytes)
     }
 
-    /// Returns the partition's current statistics.
-    #[must_use]
-    pub fn stats(&self) -> PartitionStats {
-        let view = self.inner.published.view();
-        let (pending_delete_bytes, oldest) = self.inner.retention.pending_deletes().size_and_oldest();
-        let now = self.inner.clock.monotonic();
-        PartitionStats {
-            segments: view.segments.len(),
-            bytes: view.size_bytes(),
-            pending_delete_bytes,
-            oldest_pending_delete: oldest.map(|deleted_at| now.since(deleted_at)),
-            log_start_offset: view.log_start(),
-            log_end_offset: self.log_end_offset(),
-            high_watermark: self.high_watermark(),
-            synced_offset: self.synced_offset(),
-            #[cfg(feature = "tiering")]
-            tier: self.tier_stats(),
+    /// Runs [`Partition::compact_all`] as of `now`.
+    pub(crate) fn compact_all_at(&self, now: ClockReading) -> Result<CompactionReport> {
+        self.inner.ensure_writable()?;
+        self.inner.cleaner.compact_all(now)
+    }
+
+    /// Pins the records that were appended since the partition was opened.
+    pub(crate) fn pin_new_records(&self) -> RetentionPin {
+        let end = self.inner.published.log_end();
+        let first_new = Offset(end.0.saturating_sub(self.append_totals().records));
+        self.inner.retention.pins.add(first_new, PinScope::DiskOrObjectStore)
+    }
+
+    /// Takes a sample and returns the totals since the partition was opened. The log calls this once per second.
+    pub(crate) fn append_totals(&self) -> AppendTotals {
+        let mut counter = self.inner.append_counter.lock();
+        let (view, offsets) = self.inner.published.load();
+        counter.sample(&view, offsets.log_end)
+    }
+
+    /// Durably frees the space that [`Partition::preallocate`] has taken.
+    pub(crate) fn free_preallocation(&self) -> Result<()> {
+        let was_trimmed = self.inner.lock_writer()?.trim_large_preallocation()?;
+        if was_trimmed {
+            self.inner.flusher.sync_own_files()?;
         }
+        Ok(())
+    }
+
+    /// Sets the partition's current offsets in the log's in-memory checkpoints. The log writes them to disk later.
+    pub(crate) fn stage_checkpoints(&self) -> Result<()> {
+        let dir = &self.inner.dir;
+        dir.stage_checkpoint(CheckpointKind::RecoveryPoint, self.inner.writer.lock().recovery_point())?;
+        dir.stage_checkpoint(CheckpointKind::LogStart, self.inner.published.view().local_log_start)?;
+        let cleaned = self.inner.writer.lock().metadata().cleaned_offset;
+        if let Some(cleaned) = cleaned {
+            dir.stage_checkpoint(CheckpointKind::Cleaner, cleaned)?;
+        }
+        dir.stage_checkpoint(CheckpointKind::HighWatermark, self.inner.published.high_watermark())
+    }
+
+    /// Lets the log free space when an append does not fit.
+    pub(crate) fn set_disk_full_handler(&self, handler: Weak<dyn DiskFullHandler>) {
+        self.inner.disk_full_handler.get_or_init(|| handler);
+    }
+
+    /// Counts the partition's size towards the log's disk quota until the partition is closed.
+    pub(crate) fn set_quota(&self, quota: QuotaShare) {
+        self.inner.writer.lock().set_quota(Some(quota));
     }
 }

@@ -58,18 +58,22 @@ use crate::util::sync::{Mutex, MutexGuard, ProcessLocal};
 use crate::util::trace;
 
 use compaction::Cleaner;
+use corruption::{api::Repair, tracker::CorruptionTracker};
 use handles::Handles;
 use health::{Health, Status};
+use maintenance::Maintenance;
 use metadata::partition_dir::PartitionDir;
 use metadata::timestamp_cache;
 use metadata::user_metadata::UserMetadata;
 use published::PublishedState;
 use read::offset_location::AppendCounter;
+use replica::api::Replication;
 use replica::high_watermark::HighWatermark;
 use replica::role::Role;
 use retention::cleanup_stall::StallTracker;
 use retention::manager::PartitionRetention;
 use settings::AtomicSettings;
+use tier::{download::Downloader, remote_read::RemoteReader, state::TierTracker, tiered_log::TieredLog};
 use write::flusher::Flusher;
 use write::writer::Writer;
 
@@ -124,7 +128,7 @@ pub(crate) use self::write::{
 pub(crate) use self::{
     compaction::{CompactionBacklog, DirtyRatio, EarlyRemoval},
     corruption::scrub::{ScrubCursor, ScrubStep},
-    internal_api::{AppendTicket, ListenerGuard, WeakPartition},
+    internal_api::{ListenerGuard, WeakPartition},
     metadata::offset_checkpoints::{CheckpointKind, OffsetCheckpoints},
     metadata::partition_dir::{FLAGS_FILE, SYNC_FAILED_FILE, is_own_file, is_tier_file},
     open::{LogContext, PartitionKind},
@@ -135,6 +139,7 @@ pub(crate) use self::{
     retention::rules::{AgeLimit, GroupProgress},
     write::batch_limits::BatchLimits,
     write::flush_scheduler::FlushListener,
+    write::flusher::AppendTicket,
     write::quota::{QuotaShare, QuotaUsage},
 };
 
@@ -292,6 +297,92 @@ impl Partition {
             Arc::make_mut(&mut report).corrupt_ranges = ranges;
         }
         report
+    }
+
+    /// Returns the first offset that is on this node's disk. Earlier records are read from the object store.
+    ///
+    /// Equivalent to Kafka's `EARLIEST_LOCAL_TIMESTAMP` (KIP-405).
+    #[cfg(feature = "tiering")]
+    #[must_use]
+    pub fn local_log_start_offset(&self) -> Offset {
+        self.inner.published.view().local_log_start
+    }
+
+    /// Returns the offset below which all retained records are known to be in the object store, or `None` if the
+    /// partition is not tiered. It is 0 until the first upload.
+    #[cfg(feature = "tiering")]
+    #[must_use]
+    pub fn tiered_offset(&self) -> Option<Offset> {
+        self.inner.dir.tier.with_state(|state| state.tiered_offset)
+    }
+}
+
+// The rest of the crate calls the component that owns the state in question. Work that spans several components has a
+// type of its own, which borrows them and holds no state.
+impl Partition {
+    pub(crate) fn dir(&self) -> &PartitionDir {
+        &self.inner.dir
+    }
+
+    #[inline]
+    pub(crate) fn health(&self) -> &Health {
+        &self.inner.health
+    }
+
+    #[inline]
+    pub(crate) fn flusher(&self) -> &Arc<Flusher> {
+        &self.inner.flusher
+    }
+
+    pub(crate) fn retention(&self) -> &PartitionRetention {
+        &self.inner.retention
+    }
+
+    pub(crate) fn cleaner(&self) -> &Cleaner {
+        &self.inner.cleaner
+    }
+
+    pub(crate) fn corruption(&self) -> &CorruptionTracker {
+        &self.inner.dir.corruption
+    }
+
+    pub(crate) fn tier(&self) -> &TierTracker {
+        &self.inner.dir.tier
+    }
+
+    pub(crate) fn maintenance(&self) -> Maintenance<'_> {
+        Maintenance { inner: &self.inner }
+    }
+
+    #[inline]
+    pub(crate) fn replication(&self) -> Replication<'_> {
+        Replication { inner: &self.inner }
+    }
+
+    pub(crate) fn repair(&self) -> Repair<'_> {
+        Repair { partition: self }
+    }
+
+    pub(crate) fn tiered_log(&self) -> TieredLog<'_> {
+        TieredLog::new(&self.inner)
+    }
+
+    pub(crate) fn remote(&self) -> RemoteReader<'_> {
+        RemoteReader { partition: self }
+    }
+
+    pub(crate) fn downloader(&self) -> Downloader<'_> {
+        Downloader { partition: self }
+    }
+
+    #[cfg(feature = "tiering")]
+    pub(crate) fn upload_source(&self) -> tier::upload::UploadSource<'_> {
+        tier::upload::UploadSource { partition: self }
+    }
+
+    #[cfg(feature = "tiering")]
+    pub(crate) fn restore(&self) -> tier::restore::TierRestore<'_> {
+        tier::restore::TierRestore { partition: self }
     }
 }
 
@@ -492,6 +583,12 @@ impl Components {
             trace::warn(&self.dir.path, || format!("failed to close the partition cleanly: {error}"));
         }
         result
+    }
+
+    /// Like [`Partition::sync_to`], but does not wrap a retriable error in `Error::FlushIncomplete`.
+    fn sync_log_to(&self, offset: Offset) -> Result<()> {
+        self.ensure_writable()?;
+        self.flusher.sync_to(offset, self.flusher.state().reset_count())
     }
 }
 

@@ -1,19 +1,17 @@
-//! Opens and reopens a partition: locks the directory, runs recovery and builds the in-memory state.
+//! Opens a partition: locks the directory, runs recovery and builds the in-memory state.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use super::corruption::tracker::CorruptionHandling;
 use super::handles::Handles;
-use super::health::Status;
-use super::metadata::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
+use super::metadata::offset_checkpoints::OffsetCheckpoints;
 use super::metadata::partition_dir::PartitionDir;
 use super::published::PublishedState;
 use super::reconfigure::check_no_group_hold;
 use super::recovery::loader::LogLoader;
 use super::settings::AtomicSettings;
 use super::write::flush_scheduler::FlushListener;
-use super::write::quota::{DiskFullHandler, QuotaShare};
 use super::write::writer::Writer;
 use super::{ClockMonitor, Components, Partition};
 use crate::clock::{Clock, SystemClock};
@@ -21,7 +19,6 @@ use crate::config::{CleanerConfig, CorruptionPolicy, HighWatermarkMode, Partitio
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
-use crate::partition::journal::Journal;
 use crate::segment::SegmentConfig;
 use crate::storage::{FileStorage, Storage};
 use crate::types::TopicId;
@@ -214,71 +211,5 @@ impl PartitionBuilder {
         handles.high_watermark.refresh_last_stable();
         let inner = Components::new(handles, writer, self.cleaner, loaded.report);
         Ok(Partition { inner: Arc::new(ProcessLocal::new(inner)) })
-    }
-}
-
-impl Partition {
-    /// Sets the partition's current offsets in the log's in-memory checkpoints. The log writes them to disk later.
-    pub(crate) fn stage_checkpoints(&self) -> Result<()> {
-        let dir = &self.inner.dir;
-        dir.stage_checkpoint(CheckpointKind::RecoveryPoint, self.inner.writer.lock().recovery_point())?;
-        dir.stage_checkpoint(CheckpointKind::LogStart, self.inner.published.view().local_log_start)?;
-        let cleaned = self.inner.writer.lock().metadata().cleaned_offset;
-        if let Some(cleaned) = cleaned {
-            dir.stage_checkpoint(CheckpointKind::Cleaner, cleaned)?;
-        }
-        dir.stage_checkpoint(CheckpointKind::HighWatermark, self.high_watermark())
-    }
-
-    /// Lets the log's journal (a write-ahead log that all its partitions share) make the partition's appends durable.
-    pub(crate) fn set_journal(&self, journal: &Arc<Journal>) {
-        let flusher = &self.inner.flusher;
-        flusher.state().scheduler.set_journal(Arc::clone(journal), Arc::downgrade(flusher) as _);
-    }
-
-    /// Lets the log free space when an append does not fit.
-    pub(crate) fn set_disk_full_handler(&self, handler: Weak<dyn DiskFullHandler>) {
-        self.inner.disk_full_handler.get_or_init(|| handler);
-    }
-
-    /// Counts the partition's size towards the log's disk quota until the partition is closed.
-    pub(crate) fn set_quota(&self, quota: QuotaShare) {
-        self.inner.writer.lock().set_quota(Some(quota));
-    }
-
-    /// Returns whether the directory had its own lock file when the log opened it. If so, the partition was once opened
-    /// without a log. An unmanaged partition keeps a lock file and checkpoints in its own directory.
-    pub(crate) fn has_unmanaged_files(&self) -> bool {
-        self.inner.dir.has_unmanaged_files()
-    }
-
-    /// Removes the lock file and checkpoints that the partition wrote while it was open without a log. The log must
-    /// have saved its checkpoints first.
-    pub(crate) fn remove_unmanaged_files(&self) -> Result<()> {
-        self.inner.dir.remove_unmanaged_files()
-    }
-
-    /// Returns whether the partition rejects writes until it is reopened.
-    pub(crate) fn is_poisoned(&self) -> bool {
-        self.inner.health.status() == Status::Poisoned
-    }
-
-    /// Recovers the partition from disk after a failed write or sync has poisoned it.
-    ///
-    /// Existing handles, readers and pins remain valid. Unacknowledged records may or may not survive.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used. If recovery fails,
-    /// returns [`Error::Poisoned`] with the new cause and leaves the partition poisoned. Returns a non-retriable error
-    /// in a cluster, which recovers its replicas automatically.
-    pub fn reopen(&self) -> Result<()> {
-        self.check_not_replicated()?;
-        self.recover()
-    }
-
-    /// Implements [`Self::reopen`]. A replicated partition becomes a follower, even if recovery fails.
-    pub(crate) fn recover(&self) -> Result<()> {
-        self.inner.reopen_if(|_| true)
     }
 }

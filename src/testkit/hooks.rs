@@ -1,6 +1,4 @@
 //! Methods that only this repository's tests and benchmarks need. Not part of the public API.
-//!
-//! Most methods of a trait call the private inherent method of the same name.
 
 use std::time::Duration;
 
@@ -45,15 +43,15 @@ pub trait PartitionTestExt {
 
 impl PartitionTestExt for Partition {
     fn maintain_at(&self, now: ClockReading) -> Result<MaintenanceReport> {
-        Self::maintain_at(self, now)
+        self.maintenance().run_at(now)
     }
 
     fn compact_at(&self, now: ClockReading, budget_bytes: u64) -> Result<CompactionStatus> {
-        Self::compact_at(self, now, budget_bytes)
+        self.maintenance().compact_at(now, budget_bytes)
     }
 
     fn compact_all_at(&self, now: ClockReading) -> Result<CompactionReport> {
-        Self::compact_all_at(self, now)
+        self.maintenance().compact_all_at(now)
     }
 }
 

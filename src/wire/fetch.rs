@@ -262,7 +262,7 @@ impl PartitionReader {
         // The consumer is waiting for records above the high watermark, which may need a sync to become visible.
         // Request that sync now instead of waiting for the periodic flush.
         if size == 0 && fetched.high_watermark < partition.log_end_offset() {
-            partition.expedite_flush();
+            partition.flusher().expedite_flush();
         }
 
         // Subtract the size even if the records are dropped below. This bounds the bytes that one request reads.

@@ -201,7 +201,7 @@ fn remote_search(partition: Partition, timestamp: i64, local: Option<OffsetAndTi
             let min = local.map_or(Timestamp(0), |found| found.timestamp);
             Some(Box::pin(find_remote_max_timestamp(partition, min)))
         }
-        0.. => Some(Box::pin(async move { partition.search_remote(Timestamp(timestamp)).await })),
+        0.. => Some(Box::pin(async move { partition.remote().search(Timestamp(timestamp)).await })),
         _ => None,
     }
 }
@@ -227,7 +227,7 @@ async fn poll_in_slots(context: RequestContext, mut search: RemoteSearch) -> Res
 async fn find_remote_max_timestamp(partition: Partition, min: Timestamp) -> Result<Option<OffsetAndTimestamp>> {
     // The manifest usually has the answer. Trying it first saves the downloads of the other steps.
     let mut likely = min;
-    if let Some(manifest) = partition.manifest() {
+    if let Some(manifest) = partition.tier().manifest() {
         for page in &manifest.pages {
             likely = likely.max(page.max_timestamp);
         }
@@ -236,9 +236,9 @@ async fn find_remote_max_timestamp(partition: Partition, min: Timestamp) -> Resu
         }
     }
     let mut search = MaxTimestampSearch::at_least(min);
-    search.record(likely, partition.search_remote(likely).await?);
+    search.record(likely, partition.remote().search(likely).await?);
     while let Some(target) = search.next_target() {
-        search.record(target, partition.search_remote(target).await?);
+        search.record(target, partition.remote().search(target).await?);
     }
     Ok(search.best)
 }

@@ -230,7 +230,7 @@ impl Elections {
         let partition = topic.partition(offline.partition).ok()?;
         // The log can change until the replica has given up its previous role.
         topic.replica(offline.partition).ok()?.cluster()?.until_role_is_current().await;
-        if state.leader.is_some() || !partition.is_writable() {
+        if state.leader.is_some() || !partition.health().is_writable() {
             return None;
         }
         let log = partition.log_state();
@@ -240,10 +240,10 @@ impl Elections {
             node: self.node_id,
             node_epoch,
             leader_epoch: state.leader_epoch,
-            caught_up_epoch: partition.caught_up_epoch(&log, log.log_end),
+            caught_up_epoch: partition.replication().caught_up_epoch(&log, log.log_end),
             log_end_offset: log.log_end,
             high_watermark: log.high_watermark,
-            is_corrupt: partition.needs_repair(),
+            is_corrupt: partition.corruption().needs_repair(),
         })
     }
 

@@ -650,8 +650,8 @@ impl ReplicaLoader {
     fn withhold_opened(&mut self, request: &PartitionToOpen<'_>, opened: Partition) -> Result<()> {
         self.record_lost_tail(request, &opened)?;
         self.truncate_for_refetch(request, &opened)?;
-        opened.repair_remaining_ranges();
-        opened.stage_checkpoints()?;
+        opened.corruption().repair_remaining_ranges();
+        opened.maintenance().stage_checkpoints()?;
         // A replica that is already withheld was offline, so the controller must learn that it is back.
         let needs_report = self.state.incomplete.contains(&request.id()) || self.withheld.contains_key(&request.id());
         self.withheld.insert(request.id(), Withheld { opened: Some(opened), needs_report });
@@ -684,14 +684,14 @@ impl ReplicaLoader {
         let is_incomplete = self.state.incomplete.contains(&request.id());
         let can_fetch_again = self.has_complete_replica(request);
         let is_replicated = request.metadata.replication_factor() > 1;
-        if partition.has_lost_compacted_tail() && can_fetch_again {
+        if partition.repair().has_lost_compacted_tail() && can_fetch_again {
             // The other replicas may have losses that they have yet to report, so keep the log until a leader responds.
             // It is discarded then, if that leader may have compacted away the tombstones that this replica lost.
             let intact_end = report.first_corrupt_offset().unwrap_or_else(|| partition.log_end_offset());
-            partition.lower_tombstone_horizon(intact_end)?;
+            partition.replication().lower_tombstone_horizon(intact_end)?;
         }
-        if partition.is_discarding_log() {
-            partition.discard_log()?;
+        if partition.corruption().is_discarding_log() {
+            partition.repair().discard_log()?;
         } else if report.has_lost_end() && partition.stats().bytes == 0 && is_replicated {
             // No record is left. Start at offset zero, so that the log does not appear to be up to date.
             partition.truncate_fully_and_start_at(Offset::ZERO)?;
@@ -699,7 +699,7 @@ impl ReplicaLoader {
             // Recovery leaves gaps in place of lost and corrupt segments. Truncate the log so that this replica fetches
             // the missing records from the leader.
             if let Some(first) = report.first_corrupt_offset() {
-                partition.truncate_at_corruption(first)?;
+                partition.repair().truncate_at_corruption(first)?;
             } else if partition.log_state().local_log_start == partition.log_end_offset() {
                 partition.truncate_fully_and_start_at(Offset::ZERO)?;
             }

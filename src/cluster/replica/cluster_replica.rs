@@ -285,7 +285,7 @@ impl ClusterReplica {
         let waker = current_waker().await;
         self.waker.get_or_init(|| waker.clone());
         let address = self.address();
-        self.partition.set_observer(Box::new(move || {
+        self.partition.replication().set_observer(Box::new(move || {
             if CHANGING.get() != address {
                 waker.wake_by_ref();
             }
@@ -467,7 +467,7 @@ impl ClusterReplica {
 
     /// Becomes or remains a follower, or becomes inactive if there is no `fetcher`. The write gate must be closed.
     fn follow(&self, assignment: &Assignment, fetcher: Option<Arc<WorkQueue>>) {
-        self.partition.become_follower();
+        self.partition.replication().become_follower();
         let mut state = self.state.lock();
         if !state.has_role_for(assignment) {
             let role = match fetcher {
@@ -482,7 +482,7 @@ impl ClusterReplica {
     /// Stops leading or following. Waits for the running writes of either role.
     pub(crate) fn resign(&self) {
         let _gate = self.write_gate.write();
-        self.partition.become_follower();
+        self.partition.replication().become_follower();
         let mut state = self.state.lock();
         state.set_role(Role::Inactive);
         state.assignment = None;
@@ -507,7 +507,7 @@ impl ClusterReplica {
     // Failures
 
     fn fail_if_poisoned(&self, state: &mut State, now: MonotonicTime) {
-        if !self.partition.is_writable()
+        if !self.partition.health().is_writable()
             && let Some(cause) = self.partition.poison_cause()
         {
             if !matches!(state.role, Role::Failed) {
@@ -570,16 +570,16 @@ impl ClusterReplica {
         }
         // A compacted log that lost its end cannot just fetch that part again, because the other replicas may have
         // removed tombstones from it.
-        let should_discard = should_discard || self.partition.has_lost_compacted_tail();
+        let should_discard = should_discard || self.partition.repair().has_lost_compacted_tail();
         let corrupt_offset = self.partition.recovery().first_corrupt_offset();
         // Start a discard or truncation only if there is a leader to fetch from. Without one, this replica may have the
         // only copy of the records after the corrupt batch.
-        if (should_discard && has_leader) || self.partition.is_discarding_log() {
-            self.partition.discard_log()?;
+        if (should_discard && has_leader) || self.partition.corruption().is_discarding_log() {
+            self.partition.repair().discard_log()?;
         } else if has_leader && let Some(corrupt_offset) = corrupt_offset {
-            self.partition.truncate_at_corruption(corrupt_offset)?;
+            self.partition.repair().truncate_at_corruption(corrupt_offset)?;
         }
-        self.partition.repair_remaining_ranges();
+        self.partition.corruption().repair_remaining_ranges();
         let mut state = self.state.lock();
         state.role = Role::Inactive;
         state.assignment = None;
@@ -593,7 +593,7 @@ impl ClusterReplica {
     /// Records a failed write, and queues a probe if one is due. If this replica is unwritable and commits may depend
     /// on it, also queues a request to leave the ISR, once per partition epoch.
     fn handle_failed_writes(&self, state: &mut State, now: MonotonicTime) {
-        if let Some(failed) = self.partition.take_failed_write() {
+        if let Some(failed) = self.partition.health().take_failed_write() {
             state.log.writes.on_failure(self.partition.path(), failed.bytes, &failed.cause, now);
         }
         if let Some(cause) = state.log.writes.lost_files().cloned() {
@@ -632,7 +632,7 @@ impl ClusterReplica {
     /// Tests whether the write that failed would succeed now. Blocks on the disk.
     pub(crate) fn probe_writes(&self) {
         let Some(bytes) = self.state.lock().log.writes.probe_bytes() else { return };
-        let result = self.partition.probe_write(bytes);
+        let result = self.partition.replication().probe_write(bytes);
         self.state.lock().log.writes.finish_probe(self.partition.path(), &result, self.executor.running_time());
         self.wake();
     }
@@ -642,7 +642,7 @@ impl ClusterReplica {
     /// Queues a corrupt replica for repair. A corrupt leader also gives up its leadership if another replica can take
     /// over.
     fn request_repair(&self, state: &mut State) {
-        if !self.partition.needs_repair() {
+        if !self.partition.corruption().needs_repair() {
             state.has_given_up_leadership = false;
             return;
         }
@@ -685,7 +685,7 @@ impl ClusterReplica {
         const STEP_BYTES: u64 = 16 << 20;
 
         let partition = &self.partition;
-        if partition.needs_repair() {
+        if partition.corruption().needs_repair() {
             return Ok(false);
         }
         if !partition.config().cleanup_policy.compacts() {
@@ -702,23 +702,23 @@ impl ClusterReplica {
         let _scrubbing = scrub_lock.try_lock().ok_or_else(busy)?;
         let mut cursor = ScrubCursor::START;
         let is_readable = loop {
-            if partition.needs_repair() {
+            if partition.corruption().needs_repair() {
                 return Ok(false);
             }
-            match partition.scrub(cursor, STEP_BYTES) {
+            match cursor.scrub(partition, STEP_BYTES) {
                 Some(ScrubStep { error: Some(error), .. }) => {
                     // The range that the other replica needs may still be readable.
                     trace::warn(partition.path(), || format!("failed to verify the replica for a repair: {error}"));
                     break false;
                 }
                 Some(step) => cursor = step.cursor,
-                None if partition.is_writable() => break true,
+                None if partition.health().is_writable() => break true,
                 None => return Err(busy()),
             }
         };
         let valid_until = self.executor.running_time().after(VALID_FOR);
         *self.last_scrub.lock() = Some(ScrubResult { is_readable, valid_until });
-        Ok(is_readable && !partition.needs_repair())
+        Ok(is_readable && !partition.corruption().needs_repair())
     }
 
     /// Returns `true` if `node` is in the ISR or an eligible leader, and so has all committed records.
@@ -753,13 +753,13 @@ impl ClusterReplica {
         self.state.lock().is_replaying = true;
         drop(gate);
         // A failure poisons the partition, which the next poll handles.
-        let _ = self.partition.replay_after_repair();
+        let _ = self.partition.repair().replay_after_repair();
         let mut state = self.state.lock();
         state.is_replaying = false;
         // During the replay, a leader's high watermark updates and a follower's fetch responses were ignored. Repeat
         // the update or the fetch.
         match &mut state.role {
-            Role::Leader(leader) => self.partition.update_high_watermark(leader.high_watermark()),
+            Role::Leader(leader) => self.partition.replication().update_high_watermark(leader.high_watermark()),
             Role::Follower(follower) => follower.retry_after_pause(self.id, self.executor.running_time()),
             Role::Inactive | Role::Failed => {}
         }
@@ -877,7 +877,7 @@ impl ClusterReplica {
         // A pending append is still in the log, because this replica has been the leader ever since.
         if let Role::Leader(leader) = &mut state.role
             && header.leader_epoch() == Some(leader.epoch())
-            && self.partition.poll_committed(ticket).is_none()
+            && self.partition.replication().poll_committed(ticket).is_none()
         {
             let batch = CachedBatch::new(&header, batch, reservation);
             leader.tail.push(batch, leader.high_watermark(), now);
@@ -993,7 +993,7 @@ impl ClusterReplica {
 
     fn advance_log_start(&self) {
         let Some(target) = self.with_follower(|follower, log| follower.deletion_target(log)) else { return };
-        let result = self.partition.follow_log_start_offset(target);
+        let result = self.partition.retention().follow_log_start_offset(target);
         self.with_follower(|follower, log| follower.end_deletion(log, target, result, self.executor.running_time()));
         self.wake();
     }
@@ -1040,7 +1040,7 @@ impl ClusterReplica {
 
     /// Keeps an elected replica inactive. The replication protocol learns of the election only when the replica leads.
     fn wait_for_claim(&self, assignment: &Assignment, claim: TierClaim) {
-        self.partition.become_follower();
+        self.partition.replication().become_follower();
         let mut state = self.state.lock();
         if state.tier_claim != Some(claim) && !matches!(state.role, Role::Failed) {
             state.set_role(Role::Inactive);
@@ -1099,7 +1099,7 @@ impl State {
     fn leader(&mut self, expected: Option<LeaderEpoch>) -> Result<(&mut LeaderReplica, &mut ReplicatedLog)> {
         self.check_epoch(expected)?;
         match &mut self.role {
-            Role::Leader(leader) if self.log.partition.is_writable() => Ok((leader, &mut self.log)),
+            Role::Leader(leader) if self.log.partition.health().is_writable() => Ok((leader, &mut self.log)),
             _ => Err(Error::NotLeader { partition: self.log.partition.name().clone() }),
         }
     }
@@ -1107,7 +1107,8 @@ impl State {
     /// Returns `None` unless the replica is a follower that can append now.
     fn follower(&mut self) -> Option<(&mut Follower, &mut ReplicatedLog)> {
         let Role::Follower(follower) = &mut self.role else { return None };
-        if self.log.partition.is_writable() && !self.is_replaying { Some((follower, &mut self.log)) } else { None }
+        let is_ready = self.log.partition.health().is_writable() && !self.is_replaying;
+        if is_ready { Some((follower, &mut self.log)) } else { None }
     }
 
     fn forget(&mut self, follower: NodeId) {
@@ -1147,7 +1148,7 @@ impl State {
     }
 
     /// Replaces the role, unless the replica has failed. A leader that steps down without having failed must call
-    /// [`Partition::become_follower`] first.
+    /// [`Replication::become_follower`] first.
     fn set_role(&mut self, role: Role) {
         self.tier_claim = None;
         if !matches!(self.role, Role::Failed) {
@@ -1159,7 +1160,7 @@ impl State {
             }
         }
         if matches!(self.role, Role::Failed) {
-            self.log.partition.abandon_leadership();
+            self.log.partition.replication().abandon_leadership();
         }
     }
 
@@ -1180,9 +1181,10 @@ impl State {
         let is_sole = matches!(self.role, Role::Leader(_)) && state.isr.len() < 2;
         // A partition with one replica keeps syncing while it moves to another node.
         let will_be_sole = reassignment.as_ref().is_some_and(|running| running.target.len() == 1);
-        partition.set_sole_replica(is_sole || will_be_sole);
+        partition.replication().set_sole_replica(is_sole || will_be_sole);
         let is_in_target = assignment.target_replicas().contains(node_id);
-        partition.set_syncs_forced(is_in_target && assignment.pending_removal == Some(PendingRemoval::Replicas));
+        let must_sync = is_in_target && assignment.pending_removal == Some(PendingRemoval::Replicas);
+        partition.replication().set_syncs_forced(must_sync);
         let metadata = PartitionMetadata { state, min_insync_replicas: *min_isr as usize, active_nodes };
         self.log.replication.on_metadata(&metadata, &view(&partition.log_state()), now);
     }
@@ -1198,7 +1200,7 @@ impl State {
     fn store_assignment(&mut self, assignment: &Assignment) {
         self.assignment = Some(assignment.clone());
         self.log.accepted_loss_epoch = assignment.accepted_loss_epoch;
-        self.log.partition.set_accepted_loss_epoch(assignment.accepted_loss_epoch);
+        self.log.partition.replication().set_accepted_loss_epoch(assignment.accepted_loss_epoch);
         self.log.tier.owned_tier = assignment.owned_tier;
     }
 
@@ -1252,8 +1254,8 @@ impl ReplicaRole for ClusterReplica {
         let state = self.state.lock();
         state.check_epoch(expected)?;
         if let Role::Follower(follower) = &state.role
-            && self.partition.is_writable()
-            && !self.partition.needs_repair()
+            && self.partition.health().is_writable()
+            && !self.partition.corruption().needs_repair()
             && !follower.is_stalled(self.executor.running_time())
         {
             return Ok(());
@@ -1270,7 +1272,7 @@ impl ReplicaRole for ClusterReplica {
     }
 
     fn poll_committed(&self, ticket: AppendTicket) -> Option<Result<()>> {
-        if let Some(result) = self.partition.poll_committed(ticket) {
+        if let Some(result) = self.partition.replication().poll_committed(ticket) {
             return Some(result);
         }
         match self.with_leader(None, |leader, log| Ok(leader.commit_error(&log.partition))) {

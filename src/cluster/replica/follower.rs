@@ -228,9 +228,9 @@ impl Follower {
             self.on_error(log, &POSITION_VIOLATION, now);
             return FetchPlan::Forget;
         }
-        log.partition.request_flush();
+        log.partition.flusher().request_flush();
         let synced_offset = log.intact_offset();
-        let caught_up_epoch = log.partition.caught_up_epoch(&offsets, position.durable_offset);
+        let caught_up_epoch = log.partition.replication().caught_up_epoch(&offsets, position.durable_offset);
         let stays_out_of_isr = log.writes.stays_out_of_isr();
         if !stays_out_of_isr {
             self.may_be_awaited = true;
@@ -318,7 +318,7 @@ impl Follower {
         };
         let needs_disk = response.changes_position()
             || response.required.is_some()
-            || response.tombstone_horizon > log.partition.tombstone_horizon();
+            || response.tombstone_horizon > log.partition.replication().tombstone_horizon();
         self.queued = Some(QueuedChange::Response { offset, response });
         if needs_disk {
             let high_watermark = log.partition.high_watermark();

@@ -143,8 +143,8 @@ impl FollowerWriter {
                 let stored = self.store(log, response);
                 // Update the offsets even if a write failed. A follower with a full disk frees space by advancing
                 // its log start offset.
-                partition.update_high_watermark(high_watermark);
-                partition.set_fully_replicated_offset(response.fully_replicated_offset);
+                partition.replication().update_high_watermark(high_watermark);
+                partition.replication().set_fully_replicated_offset(response.fully_replicated_offset);
                 log.leader_log_start = Some(log_start_offset);
                 #[cfg(feature = "tiering")]
                 self.follow_tier(log, response.tier);
@@ -158,8 +158,8 @@ impl FollowerWriter {
             FollowerAction::Restart { offset } if offset <= summary.log_end_offset => {
                 let Removal::Allowed = self.prepare_removal(log, offset)? else { return Ok(NextFetch::AfterBackoff) };
                 keep_caught_up_epoch(partition, offset)?;
-                partition.restart_at_leader_start(offset, response.producer_snapshot_at(offset))?;
-                partition.raise_tombstone_horizon(response.tombstone_horizon)?;
+                partition.replication().restart_at_leader_start(offset, response.producer_snapshot_at(offset))?;
+                partition.replication().raise_tombstone_horizon(response.tombstone_horizon)?;
                 log.record_truncation(before, partition.log_end_offset(), self.epoch);
             }
             FollowerAction::Retry => return Ok(NextFetch::AfterBackoff),
@@ -182,19 +182,21 @@ impl FollowerWriter {
     fn store(&self, log: &DetachedLog, response: &PartitionResponse) -> Result<NextFetch> {
         let partition = &log.partition;
         let horizon = response.tombstone_horizon;
-        if horizon > partition.tombstone_horizon() {
+        if horizon > partition.replication().tombstone_horizon() {
             let end = partition.log_end_offset();
             if Offset::ZERO < end && end < horizon {
                 discard_outdated_log(partition, end, horizon)?;
                 return Ok(NextFetch::Immediately);
             }
-            partition.raise_tombstone_horizon(horizon)?;
+            partition.replication().raise_tombstone_horizon(horizon)?;
         }
         if !response.records.is_empty() {
             match partition.append_from_leader(&response.records, self.epoch) {
                 Ok(_) => {}
                 // Recovery cannot count the records in an unreadable tail, so the log can end inside a batch.
-                Err(Error::LogEndOffsetMismatch { expected, .. }) if partition.is_unreadable_from(expected) => {
+                Err(Error::LogEndOffsetMismatch { expected, .. })
+                    if partition.repair().is_unreadable_from(expected) =>
+                {
                     remove_unreadable_tail(partition, expected)?;
                     return Ok(NextFetch::Immediately);
                 }
@@ -208,8 +210,8 @@ impl FollowerWriter {
         if offsets.durable < point.offset || log.stays_out_of_isr {
             return Ok(NextFetch::Immediately);
         }
-        if partition.caught_up_epoch(&offsets, offsets.durable) < Some(point.epoch) {
-            partition.record_catch_up(point)?;
+        if partition.replication().caught_up_epoch(&offsets, offsets.durable) < Some(point.epoch) {
+            partition.replication().record_catch_up(point)?;
             return Ok(NextFetch::EvenIfUnchanged);
         }
         Ok(NextFetch::Immediately)
@@ -222,7 +224,7 @@ impl FollowerWriter {
         if offset >= offsets.log_end {
             return Ok(Removal::Allowed);
         }
-        let caught_up_epoch = partition.caught_up_epoch(&offsets, offsets.log_end);
+        let caught_up_epoch = partition.replication().caught_up_epoch(&offsets, offsets.log_end);
         // An unclean election or an operator may have accepted a loss since this replica last caught up.
         let is_loss_accepted = caught_up_epoch < log.accepted_loss_epoch;
         if is_loss_accepted {
@@ -308,9 +310,10 @@ impl FollowerWriter {
         let before = log.partition.log_state();
         let Removal::Allowed = self.prepare_removal(log, matching_end)? else { return Ok(()) };
         keep_caught_up_epoch(&log.partition, matching_end)?;
-        log.partition.restart_at_leader_start(leader.log_start, response.producer_snapshot_at(leader.log_start))?;
+        let snapshot = response.producer_snapshot_at(leader.log_start);
+        log.partition.replication().restart_at_leader_start(leader.log_start, snapshot)?;
         log.record_truncation(&before, matching_end, self.epoch);
-        log.partition.raise_tombstone_horizon(response.tombstone_horizon)
+        log.partition.replication().raise_tombstone_horizon(response.tombstone_horizon)
     }
 
     /// Continues at the end of the manifest, unless records that differ from it must stay.
@@ -325,9 +328,9 @@ impl FollowerWriter {
         let matching_end = before.matching_end(&point.manifest);
         let Removal::Allowed = self.prepare_removal(log, matching_end)? else { return Ok(NextFetch::AfterBackoff) };
         keep_caught_up_epoch(&log.partition, matching_end)?;
-        log.partition.restart_from_tier(point)?;
+        log.partition.restore().restart_from_tier(point)?;
         log.record_truncation(&before, matching_end, self.epoch);
-        log.partition.raise_tombstone_horizon(response.tombstone_horizon)?;
+        log.partition.replication().raise_tombstone_horizon(response.tombstone_horizon)?;
         log.leader_log_start = Some(leader.log_start);
         Ok(NextFetch::EvenIfUnchanged)
     }
@@ -336,9 +339,9 @@ impl FollowerWriter {
 /// Removes the records at and after `offset`, which the leader lacks.
 fn truncate(partition: &Partition, offset: Offset) -> Result<()> {
     let offsets = partition.log_state();
-    let rank = partition.caught_up_epoch(&offsets, offsets.log_end);
+    let rank = partition.replication().caught_up_epoch(&offsets, offsets.log_end);
     let removes_all_epochs = offset <= offsets.local_log_start;
-    if removes_all_epochs || partition.caught_up_epoch(&offsets, offset) < rank {
+    if removes_all_epochs || partition.replication().caught_up_epoch(&offsets, offset) < rank {
         keep_caught_up_epoch(partition, offset)?;
     }
     // A truncation below the local log moves the log start offset, which must not pass the uploaded records.
@@ -352,17 +355,17 @@ fn truncate(partition: &Partition, offset: Offset) -> Result<()> {
 /// election.
 fn keep_caught_up_epoch(partition: &Partition, offset: Offset) -> Result<()> {
     let offsets = partition.log_state();
-    let Some(epoch) = partition.caught_up_epoch(&offsets, offsets.log_end) else { return Ok(()) };
-    partition.record_catch_up(CatchUpPoint { epoch, offset: offset.min(offsets.log_end) })
+    let Some(epoch) = partition.replication().caught_up_epoch(&offsets, offsets.log_end) else { return Ok(()) };
+    partition.replication().record_catch_up(CatchUpPoint { epoch, offset: offset.min(offsets.log_end) })
 }
 
 /// Removes the offsets from `start` on, so that they are fetched again. A compacted log is discarded, because the
 /// leader may have removed tombstones among them.
 fn remove_unreadable_tail(partition: &Partition, start: Offset) -> Result<()> {
     if partition.config().cleanup_policy.compacts() {
-        partition.discard_log()
+        partition.repair().discard_log()
     } else {
-        partition.truncate_at_corruption(start)
+        partition.repair().truncate_at_corruption(start)
     }
 }
 
@@ -375,6 +378,6 @@ fn discard_outdated_log(partition: &Partition, end: Offset, horizon: Offset) -> 
     trace::warn(partition.path(), || {
         format!("copying the log again, because the leader may have removed tombstones at offsets {end}..{horizon}")
     });
-    partition.discard_log()?;
-    partition.raise_tombstone_horizon(horizon)
+    partition.repair().discard_log()?;
+    partition.replication().raise_tombstone_horizon(horizon)
 }

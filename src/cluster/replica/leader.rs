@@ -75,10 +75,10 @@ impl LeaderReplica {
     /// Starts the leader epoch of `assignment` in the partition. Blocks on the disk.
     pub(super) fn begin_epoch(partition: &Partition, assignment: &Assignment) -> Result<Self> {
         let epoch = assignment.state.leader_epoch;
-        partition.set_accepted_loss_epoch(assignment.accepted_loss_epoch);
-        let start = partition.become_leader(epoch)?;
+        partition.replication().set_accepted_loss_epoch(assignment.accepted_loss_epoch);
+        let start = partition.replication().become_leader(epoch)?;
         let log = partition.log_state();
-        let caught_up_epoch = partition.caught_up_epoch(&log, start);
+        let caught_up_epoch = partition.replication().caught_up_epoch(&log, start);
         let has_uncommitted_records = log.high_watermark < start;
         let predates_accepted_loss = caught_up_epoch < assignment.accepted_loss_epoch;
         let changes_what_is_committed = has_uncommitted_records || predates_accepted_loss;
@@ -91,7 +91,7 @@ impl LeaderReplica {
         // records count as committed, even if it never appends a record. Store a catch-up point, so that an election
         // prefers this log to an outdated copy of another replica.
         let mut leader = Self::new(start, Some(epoch));
-        match partition.record_catch_up_as_leader(CatchUpPoint { epoch, offset: start }) {
+        match partition.replication().record_catch_up_as_leader(CatchUpPoint { epoch, offset: start }) {
             Ok(()) => {}
             Err(error) if lacked_space(&error) || error.is_shortage() => {
                 leader.catch_up_retry = Some(CatchUpRetry { due_at: MonotonicTime::default(), job: None });
@@ -112,7 +112,7 @@ impl LeaderReplica {
         let partition = log.partition.clone();
         let job = match retry.job.take() {
             Some(job) => job,
-            None => writes.submit_or_run(move || partition.record_catch_up_as_leader(point)),
+            None => writes.submit_or_run(move || partition.replication().record_catch_up_as_leader(point)),
         };
         match job.try_take() {
             None => retry.job = Some(job),
@@ -179,7 +179,7 @@ impl LeaderReplica {
         let is_safe = match self.pending_removal {
             None => return,
             Some(PendingRemoval::Candidates) => {
-                log.partition.durable_offset() >= self.high_watermark.max(self.epoch_start_offset)
+                log.partition.flusher().state().durable_offset() >= self.high_watermark.max(self.epoch_start_offset)
             }
             Some(PendingRemoval::Replicas) => {
                 self.remaining_isr.iter().all(|node| self.intact_offset_of(*node, log) >= self.epoch_start_offset)
@@ -333,7 +333,7 @@ impl LeaderReplica {
             self.violation = None;
             if self.may_commit() && output.high_watermark > self.high_watermark {
                 self.high_watermark = output.high_watermark;
-                log.partition.update_high_watermark(output.high_watermark);
+                log.partition.replication().update_high_watermark(output.high_watermark);
                 offsets.high_watermark = log.partition.high_watermark();
             }
             match output.isr_change {
@@ -384,7 +384,7 @@ impl LeaderReplica {
             offset = offset.min(follower.replicated_offset);
         }
         self.fully_replicated_offset = offset;
-        partition.set_fully_replicated_offset(offset);
+        partition.replication().set_fully_replicated_offset(offset);
     }
 
     /// Wakes the fetch sessions whose followers lack records or the latest offsets.
@@ -547,7 +547,7 @@ impl LeaderReplica {
     ) -> PartitionResponse {
         // The horizon is the offset below which compaction may have removed tombstones. Read it after the records, so
         // that it covers every tombstone that is missing from them.
-        response.tombstone_horizon = partition.tombstone_horizon();
+        response.tombstone_horizon = partition.replication().tombstone_horizon();
         if response.changes_position()
             && let Some(entry) = self.followers.get_mut(&follower).and_then(|follower| follower.entry.as_mut())
         {

@@ -30,7 +30,7 @@ pub(super) struct ReplicatedLog {
 impl ReplicatedLog {
     /// Returns the offset below which this replica has synced all records, or zero while it is known to be corrupt.
     pub(super) fn intact_offset(&self) -> Offset {
-        if self.partition.needs_repair() { Offset::ZERO } else { self.partition.synced_offset() }
+        if self.partition.corruption().needs_repair() { Offset::ZERO } else { self.partition.synced_offset() }
     }
 
     pub(super) fn detach(&self) -> DetachedLog {
@@ -155,7 +155,7 @@ impl PartitionResponse {
 
 /// Saves the segments that have records at or after `offset`, before the leader of `epoch` replaces those records.
 pub(super) fn keep_records(partition: &Partition, offset: Offset, epoch: LeaderEpoch) -> Result<()> {
-    partition.keep_segments_from(offset, epoch)?;
+    partition.replication().keep_segments_from(offset, epoch)?;
     trace::warn(partition.path(), || {
         format!(
             "removing the offsets {offset}..{}, which may have been committed, to match the leader's log; their \

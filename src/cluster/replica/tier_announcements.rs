@@ -7,12 +7,12 @@ use crate::types::Offset;
 impl LeaderTier {
     /// Returns `None` if the partition is not tiered.
     pub(super) fn of(partition: &Partition, offsets: &LogState) -> Option<Self> {
-        let id = partition.tiering()?.id;
+        let id = partition.tier().config()?.id;
         Some(Self {
             id,
             log_start: offsets.log_start,
             tiered_offset: partition.tiered_offset()?,
-            evictable_end: partition.permitted_end(Destruction::Evict),
+            evictable_end: partition.tier().permitted_end(Destruction::Evict),
             fault: announced_fault(partition),
         })
     }
@@ -20,7 +20,7 @@ impl LeaderTier {
 
 /// Returns the fault that this replica has seen in the bucket, as fetches and their responses encode it.
 pub(super) fn announced_fault(partition: &Partition) -> Option<Offset> {
-    match partition.faults().announced()? {
+    match partition.tier().faults().announced()? {
         Fault::Object(offset) => Some(offset),
         Fault::Manifest => Some(Offset::MAX),
     }
@@ -30,9 +30,9 @@ pub(super) fn announced_fault(partition: &Partition) -> Option<Offset> {
 pub(super) fn receive_fault(partition: &Partition, previous: Option<Offset>, announced: Option<Offset>) {
     if announced != previous
         && let Some(offset) = announced
-        && let Some(tier) = partition.tiering()
+        && let Some(tier) = partition.tier().config()
     {
         let fault = if offset == Offset::MAX { Fault::Manifest } else { Fault::Object(offset) };
-        partition.update_faults(tier.id, |faults| faults.add_reported(fault));
+        partition.tiered_log().update_faults(tier.id, |faults| faults.add_reported(fault));
     }
 }

@@ -21,7 +21,7 @@ impl TierClaim {
     /// Returns `false` if the log continues that of a leader which has adopted the uploaded records since the loss.
     pub(super) fn is_needed(self, partition: &Partition) -> bool {
         let offsets = partition.log_state();
-        if partition.caught_up_epoch(&offsets, offsets.log_end) < Some(self.loss_epoch) {
+        if partition.replication().caught_up_epoch(&offsets, offsets.log_end) < Some(self.loss_epoch) {
             return true;
         }
         // `adopt` may have been interrupted between two transaction markers.
@@ -42,7 +42,7 @@ impl TierClaim {
     /// A compacted log downloads the records instead, and this fails until it has done so.
     #[cfg(feature = "tiering")]
     pub(super) fn adopt(self, partition: &Partition, point: &RestartPoint) -> Result<Offset> {
-        if partition.tiering().map(|tier| tier.id) != Some(self.tier) {
+        if partition.tier().config().map(|tier| tier.id) != Some(self.tier) {
             // The node has failed to reconfigure the partition, and will retry that.
             return Err(Error::Other(OtherError::LeaderNotAvailable { partition: partition.name().clone() }));
         }
@@ -52,17 +52,18 @@ impl TierClaim {
         let matching_end = offsets.matching_end(&point.manifest);
         if matching_end < point.manifest.end {
             // An election cannot wait for a damaged bucket, so the records that it may lack are set aside.
-            let first_kept = if partition.permits(Destruction::Adopt) { matching_end } else { offsets.local_log_start };
+            let first_kept =
+                if partition.tier().permits(Destruction::Adopt) { matching_end } else { offsets.local_log_start };
             if first_kept < offsets.log_end {
                 keep_records(partition, first_kept, self.leader_epoch)?;
             }
             if partition.config().cleanup_policy.compacts() && !point.manifest.objects.is_empty() {
                 start_download(partition, matching_end, &point.manifest)?;
             } else {
-                partition.restart_from_tier(point)?;
+                partition.restore().restart_from_tier(point)?;
             }
         }
-        partition.end_uploaded_transactions(point, self.leader_epoch)?;
+        partition.restore().end_uploaded_transactions(point, self.leader_epoch)?;
         Ok(self.loss_start(&partition.log_state()))
     }
 
@@ -84,6 +85,6 @@ fn start_download(partition: &Partition, matching_end: Offset, manifest: &Manife
         partition.truncate_whole_batches(matching_end, TruncateMode::Force)?;
     }
     // The copy does not tell which of its tombstones compaction has removed.
-    partition.raise_tombstone_horizon(manifest.end)?;
-    partition.expect_uploaded_records(manifest)
+    partition.replication().raise_tombstone_horizon(manifest.end)?;
+    partition.downloader().expect_uploaded_records(manifest)
 }

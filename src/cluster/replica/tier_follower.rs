@@ -70,7 +70,7 @@ impl TierFollower {
     /// Adopts the offset below which the leader permits evictions, and its report of a missing or invalid object. Both
     /// describe the bucket, so they hold whether or not the two logs match.
     pub(super) fn follow_bucket_state(&mut self, partition: &Partition, leader: LeaderTier) {
-        partition.follow_confirmed_end(leader.id, leader.evictable_end);
+        partition.tiered_log().follow_confirmed_end(leader.id, leader.evictable_end);
         receive_fault(partition, self.leader_fault, leader.fault);
         self.leader_fault = leader.fault;
     }
@@ -79,9 +79,9 @@ impl TierFollower {
     pub(super) fn follow_tiered_offset(&self, partition: &Partition, offsets: &LogState) {
         let Some(leader) = self.matching_leader else { return };
         let Some(current) = partition.tiered_offset() else { return };
-        partition.follow_confirmed_end(leader.id, leader.evictable_end);
+        partition.tiered_log().follow_confirmed_end(leader.id, leader.evictable_end);
         if current < leader.tiered_offset.min(offsets.high_watermark) {
-            partition.follow_tiered_offset(leader.id, leader.tiered_offset);
+            partition.tiered_log().follow_tiered_offset(leader.id, leader.tiered_offset);
         }
     }
 
@@ -201,7 +201,7 @@ fn endangers_last_copy(partition: &Partition, leader: LeaderTier, summary: &Fetc
 }
 
 fn may_rely_on_bucket(partition: &Partition, leader: LeaderTier) -> bool {
-    partition.permitted_end(Destruction::Restart) >= leader.tiered_offset
+    partition.tier().permitted_end(Destruction::Restart) >= leader.tiered_offset
 }
 
 /// Returns `None` if the partition is compacted, or if this node or the leader's has yet to apply the current tier id.
@@ -210,6 +210,6 @@ fn shared_prefix(log: &DetachedLog, leader: LeaderTier) -> Option<PartitionPrefi
         return None;
     }
     let prefix = PartitionPrefix { tier: log.tier.owned_tier?, partition: log.partition.name().partition };
-    let configured = log.partition.tiering()?;
+    let configured = log.partition.tier().config()?;
     if prefix.tier == leader.id && configured.id == leader.id { Some(prefix) } else { None }
 }

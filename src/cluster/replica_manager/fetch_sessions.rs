@@ -332,7 +332,8 @@ impl FetchSessions {
         let queue = Arc::clone(replica.io().follower_reads(fetch.position.offset, summary.high_watermark));
         if summary.decision == FetchDecision::OutOfRange {
             reads.start(id, draft, &queue, move |_| {
-                let snapshot = replica.partition().snapshot_for_restart(summary.log_start_offset).transpose()?;
+                let snapshot =
+                    replica.partition().replication().snapshot_for_restart(summary.log_start_offset).transpose()?;
                 Some(snapshot.map(|records| RawFetch { records, ..RawFetch::default() }))
             });
             return;

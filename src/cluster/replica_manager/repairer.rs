@@ -94,7 +94,7 @@ impl Repairer {
                 let stalled = self.repair_replica(&replica, stalled).await;
                 #[cfg(feature = "tiering")]
                 self.start_download(&replica);
-                if replica.partition().needs_repair() {
+                if replica.partition().corruption().needs_repair() {
                     pending.insert(id, stalled);
                 }
             }
@@ -111,10 +111,10 @@ impl Repairer {
         if replica.repair_sources().is_none() {
             return previous;
         }
-        if partition.is_incomplete() || self.downloads.contains_key(&replica.id()) {
+        if partition.corruption().is_incomplete() || self.downloads.contains_key(&replica.id()) {
             return previous;
         }
-        let segments = partition.corrupt_segments();
+        let segments = partition.corruption().corrupt_segments();
         // A replay rebuilds the partition state that was derived from corrupt data. It is needed after a segment is
         // repaired, and is the only remaining step if no segment is corrupt.
         let mut should_replay = segments.is_empty();
@@ -246,7 +246,7 @@ impl Repairer {
                 }
             }
         }
-        if replica.partition().awaits_download() {
+        if replica.partition().dir().awaits_download() {
             return Search::NotFound;
         }
         if let Some(patch) = last_resort {
@@ -292,7 +292,8 @@ impl Repairer {
     #[cfg(feature = "tiering")]
     fn start_download(&mut self, replica: &Arc<ClusterReplica>) {
         let id = replica.id();
-        let is_due = replica.partition().needs_repair() && replica.partition().is_download_due();
+        let is_due =
+            replica.partition().corruption().needs_repair() && replica.partition().downloader().is_download_due();
         if !is_due || replica.repair_sources().is_none() || self.downloads.contains_key(&id) {
             return;
         }
@@ -301,11 +302,12 @@ impl Repairer {
         let replica = Arc::clone(replica);
         let download = async move {
             let remote = &gate.remote;
-            let version = replica.partition().repair_version();
-            if let Err(error) = remote.read_copy(replica.partition(), Partition::download_if_possible).await {
+            let partition = replica.partition();
+            let version = partition.corruption().version();
+            if let Err(error) = remote.read_copy(partition, |local| local.downloader().download_if_possible()).await {
                 remote.env().background_errors().report("repair a replica", &error);
             }
-            if replica.partition().repair_version() != version {
+            if partition.corruption().version() != version {
                 let replayed = Arc::clone(&replica);
                 remote.executor().run_blocking(move || replayed.replay_after_repair()).await;
             }
@@ -328,7 +330,7 @@ impl Repairer {
 /// once the operator has acknowledged the loss.
 fn report_loss(partition: &Partition, base: Offset, lost: Range<Offset>) -> Search {
     let Range { start, end } = lost;
-    let is_newly_marked = partition.mark_unrepairable(base);
+    let is_newly_marked = partition.repair().mark_unrepairable(base);
     if is_newly_marked {
         trace::error(partition.path(), || {
             format!(
@@ -337,7 +339,7 @@ fn report_loss(partition: &Partition, base: Offset, lost: Range<Offset>) -> Sear
             )
         });
     }
-    if partition.is_loss_acknowledged(base) { Search::Discard(end) } else { Search::NotFound }
+    if partition.corruption().is_loss_acknowledged(base) { Search::Discard(end) } else { Search::NotFound }
 }
 
 /// Returns `true` if `error` means that the other node did not handle the request in time, or is not running.
@@ -360,7 +362,7 @@ pub(super) fn register_handler(router: &Router, executor: &Arc<Executor>, regist
                 WantedRange { offsets: request.start_offset..request.end_offset, leader_epoch: request.leader_epoch };
             let read = move || {
                 let is_intact = replica.is_intact_source(&scrub_lock)?;
-                let (records, next_offset) = replica.partition().read_for_repair(&wanted)?;
+                let (records, next_offset) = replica.partition().repair().read_for_repair(&wanted)?;
                 Ok(RepairFetchResponse { records, next_offset, is_intact })
             };
             executor.run_scan(read).await

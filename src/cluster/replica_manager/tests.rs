@@ -289,12 +289,12 @@ fn leader_inspects_a_fault_once_while_a_follower_keeps_announcing_it() {
         let mut request = request(session_epoch, &[(0, 0)]);
         request.topics[0].partitions[0].tier_fault = tier_fault;
         node.fetch(request);
-        partition.faults().first()
+        partition.tier().faults().first()
     };
 
     let fault = Fault::Object(Offset::ZERO);
     assert_eq!(announce(0, Some(Offset::ZERO)), Some(fault));
-    partition.update_faults(id, |faults| faults.dismiss(fault));
+    partition.tiered_log().update_faults(id, |faults| faults.dismiss(fault));
     assert_eq!(announce(1, Some(Offset::ZERO)), None);
     assert_eq!(announce(2, None), None);
     assert_eq!(announce(3, Some(Offset::ZERO)), Some(fault));

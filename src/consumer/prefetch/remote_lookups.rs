@@ -34,7 +34,7 @@ impl RemoteLookups {
     /// Returns whether a lookup may have to wait for the object store.
     pub(in crate::consumer) fn is_needed(state: &TopicPartitionState, spec: OffsetSpec) -> bool {
         let (OffsetSpec::Time(_), Target::Local(replica)) = (spec, state.fetch_target()) else { return false };
-        replica.partition().tiering().is_some()
+        replica.partition().tier().config().is_some()
     }
 
     /// Advances the lookups that `assignment` needs, and cancels the others. A pending lookup raises `signal` when it

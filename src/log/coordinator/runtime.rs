@@ -322,7 +322,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         let Some(PendingWrite { id, ticket }) = guard.inner_mut().pending_writes.pop() else { return false };
         let Some(partition) = guard.inner_mut().driver.partition().cloned() else { return false };
         drop(guard);
-        match catch_unwind(AssertUnwindSafe(|| partition.wait_durable(ticket))) {
+        match catch_unwind(AssertUnwindSafe(|| partition.flusher().wait_durable(ticket))) {
             Ok(result) => context.lock().inner_mut().step(self.env.now(), Input::WriteDone(id, result)),
             Err(panic) => {
                 // No other thread can complete this write, so the other callers would wait for it forever.

@@ -75,7 +75,7 @@ pub(crate) struct WriteId {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PendingWrite {
     pub(crate) id: WriteId,
-    /// Identifies the append to `Partition::wait_durable` and `Replica::poll_committed`.
+    /// Identifies the append to `Flusher::wait_durable` and `Replica::poll_committed`.
     pub(crate) ticket: AppendTicket,
 }
 
@@ -362,7 +362,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     /// Loads the shard unless it is loaded and up to date. Returns the pending write of [`Self::activate`], if any.
     fn load_standalone(&mut self, now: ClockReading, replica: Arc<Replica>) -> Result<Option<PendingWrite>> {
         let partition = replica.partition();
-        if partition.is_poisoned() {
+        if partition.health().is_poisoned() {
             self.fail(&self.unavailable_error());
             partition.reopen()?;
         }
@@ -435,7 +435,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
                 // A standalone log needs no background flush, because the thread that waits for the reply syncs the
                 // partition itself.
                 if !replica.is_standalone() {
-                    replica.partition().request_flush();
+                    replica.partition().flusher().request_flush();
                 }
                 return Some(PendingWrite { id, ticket });
             }
@@ -586,7 +586,7 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
 
     /// Returns whether the shard was loaded without records that the object store has.
     fn is_outdated(&self) -> bool {
-        self.repair_version != self.replica.partition().repair_version()
+        self.repair_version != self.replica.partition().corruption().version()
     }
 
     /// Submits a command, rejecting transactional writes from a fenced producer.
@@ -594,11 +594,10 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
     /// Checking now is sufficient, because the events are appended before the next marker can fence the producer.
     fn submit(&mut self, now: ClockReading, command: M::Command, responder: Responder<R>) {
         let partition = self.replica.partition();
-        let reject_fenced =
-            |producer: ProducerIdentity| match partition.check_producer_epoch(producer.id, producer.epoch) {
-                Ok(()) => None,
-                Err(error) => Some(Err(error)),
-            };
+        let reject_fenced = |producer: ProducerIdentity| {
+            let error = partition.with_producers(|state| state.check_epoch(producer.id, producer.epoch)).err()?;
+            Some(Err(error))
+        };
         self.runner.submit(now, command, responder, reject_fenced);
     }
 }

@@ -37,9 +37,9 @@ pub(crate) fn load_shard<M: CoordinatorShard + Default>(partition: &Partition) -
     // shard may have seen a record but not its marker or tombstone, so the replay starts over. The loop terminates,
     // because the partition gets no new records until its shard is loaded.
     loop {
-        let removal_count = partition.early_removal_count();
+        let removal_count = partition.cleaner().early_removal_count();
         let loaded = replay_partition(partition)?;
-        if partition.early_removal_count() == removal_count {
+        if partition.cleaner().early_removal_count() == removal_count {
             return Ok(loaded);
         }
     }
@@ -47,8 +47,8 @@ pub(crate) fn load_shard<M: CoordinatorShard + Default>(partition: &Partition) -
 
 fn replay_partition<M: CoordinatorShard + Default>(partition: &Partition) -> Result<LoadedShard<M>> {
     let mut loaded = LoadedShard::<M>::new(partition.log_end_offset());
-    loaded.repair_version = partition.repair_version();
-    partition.check_downloaded()?;
+    loaded.repair_version = partition.corruption().version();
+    partition.dir().check_downloaded()?;
     let options = ReadOptions::new().up_to(ReadLimit::LogEnd);
     let mut offset = partition.log_state().local_log_start;
     while offset < loaded.end_offset {
@@ -65,7 +65,7 @@ fn replay_partition<M: CoordinatorShard + Default>(partition: &Partition) -> Res
                     Error::Corrupt { offsets, .. } if M::SKIPS_CORRUPT_RECORDS => offsets.end,
                     _ => return Err(error),
                 };
-                partition.check_downloaded()?;
+                partition.dir().check_downloaded()?;
                 loaded.load_errors.push(error);
                 if resume_offset <= offset {
                     break;

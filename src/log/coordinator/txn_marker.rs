@@ -36,7 +36,7 @@ impl TxnMarkerEntry {
     /// Appends the marker, after aborting any earlier hanging transaction of the producer. Calls `on_append` for each
     /// marker. If `leader_epoch` is given, this node must be the partition's leader in that epoch.
     ///
-    /// Returns the ticket to pass to `Partition::wait_durable`, or `None` if the partition needs no marker.
+    /// Returns the ticket to pass to `Flusher::wait_durable`, or `None` if the partition needs no marker.
     pub(crate) fn write(
         self,
         partition: &Partition,

@@ -39,7 +39,7 @@ struct Plan<'t> {
 impl Plan<'_> {
     fn request_uploads(&self) {
         for partition in &self.uploads {
-            partition.request_upload();
+            partition.tiered_log().request_upload();
         }
     }
 }
@@ -109,7 +109,7 @@ impl Evictor {
         let mut has_evicted = false;
         for &(partition, end) in &plan.evictions {
             let previous_start = partition.local_log_start_offset();
-            if let Err(error) = partition.evict(end) {
+            if let Err(error) = partition.retention().evict(end) {
                 self.report(&error);
             }
             has_evicted |= partition.local_log_start_offset() > previous_start;
@@ -123,7 +123,7 @@ impl Evictor {
         let topics = self.topics.snapshot();
         let plan = self.plan(&topics, bytes, now);
         for &(partition, end) in &plan.evictions {
-            partition.request_eviction(end);
+            partition.tier().request_eviction(end);
         }
         plan.request_uploads();
     }
@@ -131,10 +131,10 @@ impl Evictor {
     /// Selects the oldest uploaded segments of the whole log that add up to `bytes`.
     fn plan<'t>(&self, topics: &'t Topics, mut bytes: u64, now: Timestamp) -> Plan<'t> {
         let mut partitions: Vec<_> = topics.values().flat_map(|topic| topic.local_partitions()).collect();
-        partitions.retain(|partition| partition.tiering().is_some());
+        partitions.retain(|partition| partition.tier().config().is_some());
         let mut candidates = Vec::new();
         for (index, partition) in partitions.iter().enumerate() {
-            match partition.eviction_candidates(now) {
+            match partition.retention().eviction_candidates(now) {
                 Ok(segments) => candidates.extend(segments.into_iter().map(|(time, segment)| (time, index, segment))),
                 Err(error) => self.report(&error),
             }
@@ -164,7 +164,7 @@ impl Evictor {
     /// Only whole segments are evicted. While small appends still fit, an active one is never completely uploaded.
     fn roll_active_segments(&self) {
         for partition in self.topics.snapshot().values().flat_map(|topic| topic.local_partitions()) {
-            match partition.roll_for_eviction(MIN_ROLL_BYTES) {
+            match partition.upload_source().roll_for_eviction(MIN_ROLL_BYTES) {
                 Ok(()) | Err(Error::Closed { .. }) => {}
                 Err(error) => self.env.background_errors().report("seal a segment to free its space", &error),
             }

@@ -80,7 +80,7 @@ impl FlushQueue {
             }
         }
         for (flusher, ticket, partition) in &targets {
-            flusher.sync_or_defer(&|| partition.wait_durable(*ticket));
+            flusher.sync_or_defer(&|| partition.flusher().wait_durable(*ticket));
         }
     }
 
@@ -359,13 +359,13 @@ impl PartitionFlusher {
     /// flusher again.
     fn run(&self, now: MonotonicTime) -> Option<MonotonicTime> {
         let partition = self.partition()?;
-        if partition.flush_deadline().is_some_and(|deadline| deadline <= now) {
+        if partition.flusher().deadline().is_some_and(|deadline| deadline <= now) {
             self.sync_or_defer(&|| partition.sync());
         }
         // Clear the flag before reading the deadline, so that a concurrent append queues the partition again.
         self.is_queued.swap(false, Ordering::AcqRel);
-        let deadline = partition.flush_deadline()?;
-        if !partition.is_writable() {
+        let deadline = partition.flusher().deadline()?;
+        if !partition.health().is_writable() {
             return None;
         }
         let was_queued = self.is_queued.swap(true, Ordering::AcqRel);
@@ -419,7 +419,7 @@ impl PendingFlushes {
     /// Schedules a flusher at its partition's deadline. If the partition is already synced, schedules it for `now`,
     /// because the flusher must still run to clear its `is_queued` flag.
     fn schedule(&mut self, flusher: Arc<PartitionFlusher>, now: MonotonicTime) {
-        let deadline = flusher.partition().and_then(|partition| partition.flush_deadline());
+        let deadline = flusher.partition().and_then(|partition| partition.flusher().deadline());
         self.schedule_at(flusher, deadline.unwrap_or(now));
     }
 

@@ -99,7 +99,7 @@ impl LogCleaner {
         let min_bytes = internal_roll_bytes(topics);
         let internal_topics = topics.values().filter(|topic| is_internal(&topic.name));
         for partition in internal_topics.flat_map(|topic| topic.local_partitions()) {
-            let Some(backlog) = partition.compaction_backlog(now, EarlyRemoval::Nothing) else { continue };
+            let Some(backlog) = partition.cleaner().backlog(now, EarlyRemoval::Nothing) else { continue };
             if backlog.active_bytes < min_bytes || backlog.active_bytes <= backlog.clean_bytes {
                 continue;
             }
@@ -117,7 +117,7 @@ impl LogCleaner {
     /// Compacts a partition immediately, regardless of its dirty ratio.
     pub(crate) fn compact(&self, topic: &str, partition: u32) -> Result<CompactionReport> {
         let local_topic = self.topics.get(topic)?;
-        let report = local_topic.partition(partition)?.compact_all_at(self.env.now())?;
+        let report = local_topic.partition(partition)?.maintenance().compact_all_at(self.env.now())?;
         report_compaction_metrics(topic, &report);
         Ok(report)
     }
@@ -188,9 +188,9 @@ impl Worker for LogCleaner {
         *self.next_run.lock() = NextRun::At(now.monotonic);
         let status = if is_internal(&topic.name) {
             // Each transactional offset commit would otherwise leave a marker for `delete.retention.ms`.
-            partition.force_compaction_step(now, EarlyRemoval::Markers)
+            partition.cleaner().force_step(now, EarlyRemoval::Markers)
         } else {
-            partition.compact_at(now, self.step_bytes())
+            partition.maintenance().compact_at(now, self.step_bytes())
         };
         match status {
             Ok(CompactionStatus::InProgress { bytes }) => {
@@ -241,7 +241,7 @@ fn dirtiest_partition(topics: &Topics, now: ClockReading) -> Option<SelectedPart
     for topic in topics.values().filter(|topic| topic.config.partition.cleanup_policy.compacts()) {
         for partition in topic.local_partitions() {
             // On failure, the partition records the error itself.
-            let Ok(Some(ratio)) = partition.dirty_ratio(now) else { continue };
+            let Ok(Some(ratio)) = partition.cleaner().dirty_ratio(now) else { continue };
             let is_dirtiest = match highest_ratio {
                 Some(highest) => ratio.exceeds(highest),
                 None => true,

@@ -121,7 +121,7 @@ impl LogManager {
             Arc::clone(&removals),
         );
         if let Some(partition) = &metadata_partition {
-            partition.set_disk_full_handler(Arc::downgrade(reclaimer.evictor()) as _);
+            partition.maintenance().set_disk_full_handler(Arc::downgrade(reclaimer.evictor()) as _);
         }
         Self {
             env,
@@ -251,16 +251,16 @@ impl LogManager {
         self.checkpoints.retain(&|name| image.topic(&name.topic).is_some() || name.to_string() == METADATA_DIR);
         let topics = self.topics.snapshot();
         for partition in self.all_partitions(&topics) {
-            partition.stage_checkpoints()?;
+            partition.maintenance().stage_checkpoints()?;
         }
-        if !self.all_partitions(&topics).into_iter().any(Partition::has_unmanaged_files) {
+        if !self.all_partitions(&topics).into_iter().any(|partition| partition.dir().has_unmanaged_files()) {
             // Maintenance saves the checkpoints once there is space.
             skip_if_disk_full(self.checkpoints.save())?;
             return Ok(());
         }
         self.checkpoints.save()?;
         for partition in self.all_partitions(&topics) {
-            partition.remove_unmanaged_files()?;
+            partition.dir().remove_unmanaged_files()?;
         }
         Ok(())
     }
@@ -649,7 +649,7 @@ impl LogManager {
         let mut has_new_replica = false;
         for partition in opened.iter().flatten() {
             if is_new_replica(partition) {
-                partition.stage_checkpoints()?;
+                partition.maintenance().stage_checkpoints()?;
                 has_new_replica = true;
             }
         }
@@ -669,7 +669,7 @@ impl LogManager {
     pub(crate) fn fail_partitions(&self, cause: &Error) {
         let topics = self.topics.snapshot();
         for partition in self.all_partitions(&topics) {
-            partition.mark_log_failed(cause.clone());
+            partition.health().mark_log_failed(cause.clone());
         }
     }
 
@@ -843,13 +843,13 @@ impl LogManager {
             .in_log(context)
             .open()?;
         flusher.attach(&partition);
-        partition.set_journal(&self.journal);
+        partition.flusher().set_journal(&self.journal);
         if let Some(tier) = &self.tier {
             tier.connect(&partition);
         }
-        partition.set_disk_full_handler(Arc::downgrade(&self.reclaimer) as _);
+        partition.maintenance().set_disk_full_handler(Arc::downgrade(&self.reclaimer) as _);
         if let Some(usage) = &self.quota {
-            partition.set_quota(QuotaShare::new(usage, is_internal(&name.topic)));
+            partition.maintenance().set_quota(QuotaShare::new(usage, is_internal(&name.topic)));
         }
         Ok(partition)
     }

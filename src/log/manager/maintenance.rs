@@ -121,7 +121,7 @@ impl Maintenance {
         let topics = self.log_manager.topics().snapshot();
         let user_topics = topics.values().filter(|topic| !is_internal(&topic.name));
         let mut partitions = user_topics.flat_map(|topic| topic.local_partitions());
-        if partitions.any(|partition| partition.append_totals().records > 0) {
+        if partitions.any(|partition| partition.maintenance().append_totals().records > 0) {
             self.retention.catch_up(group_offsets, self.log_manager.reclaimer());
         }
     }
@@ -148,7 +148,7 @@ impl Maintenance {
             errors.report("refill the disk reserve", &error);
         }
         if let Some(partition) = self.log_manager.metadata_partition()
-            && let Err(error) = partition.maintain_at(now)
+            && let Err(error) = partition.maintenance().run_at(now)
         {
             errors.report("maintain the metadata log", &error);
         }

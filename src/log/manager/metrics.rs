@@ -23,7 +23,7 @@ impl Counters {
     }
 
     fn plus_partition(self, partition: &Partition) -> Self {
-        self.plus(Self { appended: partition.append_totals(), syncs: partition.sync_count() })
+        self.plus(Self { appended: partition.maintenance().append_totals(), syncs: partition.flusher().sync_count() })
     }
 
     fn plus(self, other: Self) -> Self {
@@ -55,7 +55,7 @@ impl LogTotals {
     fn add_partition(&mut self, partition: &Partition) -> PartitionStats {
         let stats = partition.stats();
         self.partitions += 1;
-        self.poisoned_partitions += usize::from(partition.is_poisoned());
+        self.poisoned_partitions += usize::from(partition.health().is_poisoned());
         self.stalled_partitions += usize::from(partition.cleanup_stall().is_some());
         self.segments += stats.segments;
         self.bytes += stats.bytes;
@@ -211,7 +211,7 @@ impl LogMetrics {
 fn report_topic_gauges(topic: &Topic) -> Counters {
     let name: &str = &topic.name;
     let mut totals = LogTotals::default();
-    let corrupt = topic.local_partitions().filter(|partition| partition.needs_repair()).count();
+    let corrupt = topic.local_partitions().filter(|partition| partition.corruption().needs_repair()).count();
     metrics::CORRUPT_PARTITIONS.set(&[name], metrics::to_f64(corrupt as u64));
     // Create the counters at zero, so that a monitoring system sees the first event as an increase.
     for counter in [metrics::CORRUPT_RANGES, metrics::REPAIRED_SEGMENTS, metrics::REPAIRED_BYTES] {

@@ -106,7 +106,7 @@ impl NewLog {
     }
 
     pub(crate) fn close_partition(partition: &Partition) -> Result<()> {
-        partition.stage_checkpoints()?;
+        partition.maintenance().stage_checkpoints()?;
         partition.close_with_reason(CloseReason::LogClosed)
     }
 

@@ -78,9 +78,9 @@ impl RetentionManager {
         let mut renewed_pins = Vec::new();
         for topic in topics.values() {
             for partition in topic.local_partitions() {
-                renewed_pins.extend(partition.renew_released_pins());
+                renewed_pins.extend(partition.retention().pins.renew_released());
                 // Apply the age limit only to older records. New ones with old timestamps wait for a scheduled pass.
-                let _pin = partition.pin_new_records();
+                let _pin = partition.maintenance().pin_new_records();
                 pass.maintain_partition(topic, partition, AgeLimit::Apply);
             }
         }
@@ -137,11 +137,11 @@ impl Pass<'_> {
     fn maintain_partition(&self, topic: &Topic, partition: &Partition, age_limit: AgeLimit) {
         let errors = self.manager.env.background_errors();
         // Report a failed producer snapshot first, because the maintenance below retries it and clears the error.
-        if let Some(error) = partition.snapshot_error() {
+        if let Some(error) = partition.maintenance().snapshot_error() {
             errors.report("store a producer snapshot", &error);
         }
         let progress = self.group_offsets.min_committed(topic, partition.name());
-        match partition.maintain_with_group_progress(self.now, progress, age_limit) {
+        match partition.maintenance().run_with_group_progress(self.now, progress, age_limit) {
             Ok(report) => {
                 report_retention_metrics(topic, &report.deleted_segments);
                 self.report_losses(topic, partition, &report.deleted_segments);
@@ -149,12 +149,12 @@ impl Pass<'_> {
             Err(Error::Closed { .. }) => {}
             Err(error) => errors.report("maintain a partition", &error),
         }
-        for error in partition.cleanup_errors() {
+        for error in partition.maintenance().cleanup_errors() {
             errors.report("free the space of a partition", &error);
         }
         // Called only for its side effect: it updates the partition's count of appended bytes. New bytes must be
         // counted before compaction or retention removes them.
-        partition.append_totals();
+        partition.maintenance().append_totals();
     }
 
     /// Deletes the oldest segments of the whole log to free `bytes`. Returns the number of bytes freed.
@@ -174,7 +174,7 @@ impl Pass<'_> {
         }
         let mut freed_bytes = 0;
         for QuotaCandidate { topic, partition, segment, .. } in last_by_partition.into_values() {
-            match partition.delete_for_quota(segment.end_offset) {
+            match partition.retention().delete_for_quota(segment.end_offset) {
                 Ok(deleted) => {
                     let start = partition.log_start_offset();
                     trace::warn(partition.path(), || {
@@ -201,7 +201,7 @@ impl Pass<'_> {
                 continue;
             }
             for partition in topic.local_partitions() {
-                let segments = match partition.quota_candidates(bytes, self.now.wall) {
+                let segments = match partition.retention().quota_candidates(bytes, self.now.wall) {
                     Ok(segments) => segments,
                     Err(error) => {
                         self.manager.env.background_errors().report("enforce the disk quota", &error);

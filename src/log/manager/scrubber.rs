@@ -174,7 +174,7 @@ impl Scrubber {
         let rate = self.options.bytes_per_second;
         while state.spent_bytes < rate && self.env.clock().monotonic() < deadline {
             let max_bytes = (rate - state.spent_bytes).clamp(MIN_STEP_BYTES, MAX_STEP_BYTES);
-            let Some(step) = partition.scrub(*cursor, max_bytes) else { return ControlFlow::Continue(()) };
+            let Some(step) = cursor.scrub(partition, max_bytes) else { return ControlFlow::Continue(()) };
             let ScrubStep { segment, bytes, cursor: next, error } = step;
             state.spent_bytes += bytes.max(MIN_STEP_BYTES);
             if error.is_some() {

@@ -234,7 +234,7 @@ impl SpaceReclaimer {
         let mut backlogs = Vec::new();
         for topic in self.topics.snapshot().values() {
             for partition in topic.local_partitions() {
-                if let Some(backlog) = partition.compaction_backlog(now, early_removal(partition)) {
+                if let Some(backlog) = partition.cleaner().backlog(now, early_removal(partition)) {
                     backlogs.push((partition.clone(), backlog));
                 }
             }
@@ -287,11 +287,11 @@ impl SpaceReclaimer {
     fn compact(&self, partition: &Partition, now: ClockReading, scope: Scope, budget: &mut u64) -> Result<()> {
         let early_removal = early_removal(partition);
         while *budget > 0 {
-            let Some(backlog) = partition.compaction_backlog(now, early_removal) else { break };
+            let Some(backlog) = partition.cleaner().backlog(now, early_removal) else { break };
             if backlog.sealed_bytes == 0 && !scope.includes(backlog.expired_bytes, backlog.clean_bytes) {
                 break;
             }
-            let bytes = match partition.force_compaction_step(now, early_removal)? {
+            let bytes = match partition.cleaner().force_step(now, early_removal)? {
                 CompactionStatus::Idle => break,
                 CompactionStatus::InProgress { bytes } => bytes,
                 CompactionStatus::Finished(report) => {

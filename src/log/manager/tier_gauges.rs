@@ -15,7 +15,7 @@ impl TierGauges {
     pub(super) fn report(&mut self, topics: &Topics) {
         let previous = std::mem::take(&mut self.reported);
         for partition in topics.values().flat_map(|topic| topic.local_partitions()) {
-            if let Some(stats) = partition.tier_stats() {
+            if let Some(stats) = TierStats::of(partition) {
                 set_gauges(partition.name(), &stats);
                 self.reported.insert(partition.name().clone());
             }

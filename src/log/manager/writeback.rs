@@ -48,7 +48,7 @@ impl Writeback {
         let mut segments = Vec::new();
         for topic in self.topics.snapshot().values() {
             for partition in topic.local_partitions() {
-                segments.extend(partition.segments_for_writeback());
+                segments.extend(partition.flusher().segments_for_writeback());
             }
         }
         segments

@@ -127,7 +127,7 @@ impl MetadataLog {
         }
         if !self.partition.recovery().clean_shutdown {
             // Recovery may have kept entries that were never acknowledged. From now on, they count as stored.
-            self.partition.persist_synced_offset()?;
+            self.partition.flusher().persist_synced_offset()?;
         }
         Ok((raft_log, snapshot))
     }
@@ -199,8 +199,8 @@ impl MetadataLog {
 
     /// Returns once the records of an append may be acknowledged.
     pub(crate) fn wait_durable(&self, ticket: AppendTicket) -> Result<()> {
-        self.partition.wait_durable(ticket)?;
-        self.partition.persist_synced_offset()
+        self.partition.flusher().wait_durable(ticket)?;
+        self.partition.flusher().persist_synced_offset()
     }
 
     fn append_records(&mut self, records: &[RaftRecord]) -> Result<AppendTicket> {
@@ -247,7 +247,7 @@ impl MetadataLog {
             self.append_records(&batch)?;
         }
         self.partition.sync_log()?;
-        self.partition.persist_synced_offset()
+        self.partition.flusher().persist_synced_offset()
     }
 
     /// Like [`Self::write_snapshot`], for a snapshot that includes entries that the stored log may lack.

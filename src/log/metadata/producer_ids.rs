@@ -150,7 +150,7 @@ impl ProducerIdManager {
         let mut next_id = 0;
         for topic in topics.values() {
             for partition in topic.local_partitions() {
-                if let Some(id) = partition.max_producer_id(|id| id.0 < MAX_SKIPPED_ID) {
+                if let Some(id) = partition.with_producers(|state| state.max_producer_id(|id| id.0 < MAX_SKIPPED_ID)) {
                     next_id = id.0.saturating_add(1).max(next_id);
                 }
             }

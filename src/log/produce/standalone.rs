@@ -37,7 +37,7 @@ impl StandaloneLeader {
     /// Appends a batch. A batch that starts a transaction is rejected unless [`Self::verify`] has succeeded.
     #[inline]
     pub(crate) fn append(&self, batch: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
-        self.0.append_verified(batch)
+        self.0.append_builder(AppendOrigin::VerifiedClient, None, batch)
     }
 
     /// Appends the batch of an appender.
@@ -46,7 +46,7 @@ impl StandaloneLeader {
         match self.0.seal_and_append(batch, AppendOrigin::VerifiedClient, preconditions) {
             Err(Error::LogEndOffsetMismatch { expected, actual }) => {
                 // Commit the records that are in the way, so that the application can read them.
-                self.0.wait_durable(self.0.log_end_ticket())?;
+                self.0.flusher().wait_durable(self.0.log_end_ticket())?;
                 Err(Error::AppendConflict { partition: self.0.name().clone(), expected, log_end_offset: actual })
             }
             result => result,
@@ -73,12 +73,12 @@ impl StandaloneLeader {
 
     /// Blocks until an append is durable. The calling thread performs the sync or shares one.
     pub(crate) fn wait_durable(&self, ticket: AppendTicket) -> Result<()> {
-        self.0.wait_durable(ticket)
+        self.0.flusher().wait_durable(ticket)
     }
 
     /// Returns the result of `wait_durable`, or `None` if that call would block.
     pub(crate) fn poll_durable(&self, ticket: AppendTicket) -> Option<Result<()>> {
-        self.0.poll_durable(ticket)
+        self.0.flusher().poll_durable(ticket)
     }
 
     /// Blocks until everything appended so far is synced.
@@ -88,7 +88,7 @@ impl StandaloneLeader {
 
     /// Returns whether the partition was reopened after the append, and recovery has kept the appended records.
     pub(crate) fn was_recovered(&self, ticket: AppendTicket) -> bool {
-        self.0.was_recovered(ticket)
+        self.0.flusher().was_recovered(ticket)
     }
 
     /// Returns the current leader epoch, unless the append may have been lost.
@@ -96,7 +96,7 @@ impl StandaloneLeader {
         // Read the epoch first, so that a loss after the check starts a later one.
         let epoch = self.0.leader_epoch();
         let was_reset = ticket.is_independent_of(self.0.log_end_ticket());
-        let is_kept = !was_reset || self.0.was_recovered(ticket);
+        let is_kept = !was_reset || self.0.flusher().was_recovered(ticket);
         is_kept.then_some(epoch)
     }
 

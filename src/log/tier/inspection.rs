@@ -37,12 +37,12 @@ struct Failure {
 
 impl Inspection {
     pub(super) fn is_needed(partition: &Partition) -> bool {
-        !partition.faults().is_empty() || partition.requested_eviction().is_some()
+        !partition.tier().faults().is_empty() || partition.tiered_log().requested_eviction().is_some()
     }
 
     pub(super) async fn run(self) {
         self.resolve_faults().await;
-        let Some(end) = self.partition.requested_eviction() else { return };
+        let Some(end) = self.partition.tiered_log().requested_eviction() else { return };
         // The second future never ends. It keeps a slow check from filling the disk.
         race(self.check_before_eviction(end), self.evict_periodically()).await;
         self.evict(end).await;
@@ -59,14 +59,14 @@ impl Inspection {
         };
         // Any other error contradicts nothing, and the uploader reports an outage.
         if result.is_err_and(|error| is_fault(&error)) {
-            self.partition.update_faults(self.prefix.tier, |faults| faults.add_seen(Fault::Manifest));
+            self.partition.tiered_log().update_faults(self.prefix.tier, |faults| faults.add_seen(Fault::Manifest));
         }
     }
 
     async fn evict_periodically(&self) {
         loop {
             self.gate.remote.executor().sleep(MAX_EVICTION_DELAY).await;
-            if let Some(end) = self.partition.requested_eviction() {
+            if let Some(end) = self.partition.tiered_log().requested_eviction() {
                 self.evict(end).await;
             }
         }
@@ -75,7 +75,7 @@ impl Inspection {
     async fn evict(&self, end: Offset) {
         let remote = &self.gate.remote;
         let partition = self.partition.clone();
-        match remote.executor().run_blocking(move || partition.evict(end)).await {
+        match remote.executor().run_blocking(move || partition.retention().evict(end)).await {
             Ok(()) | Err(Error::Closed { .. }) => {}
             Err(error) => remote.env().background_errors().report("remove uploaded segments from the disk", &error),
         }
@@ -84,16 +84,16 @@ impl Inspection {
     /// Returns once the bucket has none of the replica's faults any more.
     async fn resolve_faults(&self) {
         let mut backoff = StoreBackoff::default();
-        while let Some(fault) = self.partition.faults().first()
+        while let Some(fault) = self.partition.tier().faults().first()
             && self.has_same_tier()
         {
             let result = self.inspect(fault).await;
             let Err(Failure { part, error }) = result else {
-                self.partition.update_faults(self.prefix.tier, |faults| faults.dismiss(fault));
+                self.partition.tiered_log().update_faults(self.prefix.tier, |faults| faults.dismiss(fault));
                 continue;
             };
             if is_fault(&error) {
-                self.partition.update_faults(self.prefix.tier, |faults| {
+                self.partition.tiered_log().update_faults(self.prefix.tier, |faults| {
                     // Without the manifest, the inspection has not reached the object that `fault` names.
                     if part != Fault::Manifest {
                         faults.dismiss(fault);
@@ -106,7 +106,7 @@ impl Inspection {
     }
 
     fn has_same_tier(&self) -> bool {
-        self.partition.tiering().is_some_and(|tier| tier.id == self.prefix.tier)
+        self.partition.tier().config().is_some_and(|tier| tier.id == self.prefix.tier)
     }
 
     async fn inspect(&self, fault: Fault) -> Result<(), Failure> {
@@ -122,7 +122,7 @@ impl Inspection {
             let object = object.map_err(|error| Failure { part: fault, error })?;
             self.verify(&reader, start..object.end).await?;
         }
-        if self.partition.faults().confirmed() == Some(fault) {
+        if self.partition.tier().faults().confirmed() == Some(fault) {
             // Whatever damaged that object may have damaged others, whose records are still on this disk.
             let local_start = self.partition.local_log_start_offset();
             self.verify(&reader, local_start.max(listed.start)..listed.end).await?;
@@ -144,7 +144,7 @@ impl Inspection {
     /// Fails unless the bucket is this log's, and has a manifest that reaches the offset that the leader has confirmed.
     async fn read_manifest(&self, bucket: Bucket) -> Result<ManifestReader, Error> {
         let prefix = self.prefix;
-        let confirmed_end = self.partition.confirmed_end();
+        let confirmed_end = self.partition.tier().confirmed_end();
         let tiered_offset = self.partition.tiered_offset().unwrap_or_default();
         if tiered_offset == Offset::ZERO && confirmed_end == Offset::ZERO {
             // Nothing was uploaded, so the manifest need not exist yet.

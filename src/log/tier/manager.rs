@@ -181,12 +181,12 @@ impl UploadManager {
         for (prefix, replica) in &replicas {
             let partition = replica.partition();
             let key = conflicts.keys().find(|key| *key == CATALOG_KEY || PartitionPrefix::of_key(key) == Some(*prefix));
-            partition.set_conflict(key.map(|key| remote.bucket.location(key)));
-            if let Err(error) = partition.check_no_conflict() {
+            partition.tier().set_conflict(key.map(|key| remote.bucket.location(key)));
+            if let Err(error) = partition.tiered_log().check_no_conflict() {
                 remote.env().background_errors().report(&format!("continue {}", partition.name()), &error);
             }
             if is_log_in_conflict {
-                partition.update_faults(prefix.tier, |faults| faults.add_seen(Fault::Manifest));
+                partition.tiered_log().update_faults(prefix.tier, |faults| faults.add_seen(Fault::Manifest));
             }
         }
     }
@@ -291,9 +291,9 @@ impl UploadManager {
         errors.extend(remote.check_no_conflict().err());
         for (prefix, replica) in self.tiered_replicas() {
             let partition = replica.partition();
-            if let Some(error) = partition.check_no_conflict().err().or(partition.upload_error()) {
+            if let Some(error) = partition.tiered_log().check_no_conflict().err().or(partition.tier().upload_error()) {
                 errors.push(error);
-            } else if partition.faults().confirmed().is_some() && remote.conflicts.blocking_key().is_none() {
+            } else if partition.tier().faults().confirmed().is_some() && remote.conflicts.blocking_key().is_none() {
                 let location = remote.bucket.location(&prefix.to_string());
                 let detail = format!("objects of {} are missing or corrupt", partition.name());
                 errors.push(Error::Tier { location, problem: TierProblem::Corrupt, detail });
@@ -352,7 +352,7 @@ impl UploadManager {
             let Some(tier) = image.topic_by_id(topic.id).and_then(|topic| topic.tier) else { continue };
             for route in &topic.routes {
                 if let Target::Local(replica) = route.target()
-                    && replica.partition().tiering().map(|tiering| tiering.id) != Some(tier)
+                    && replica.partition().tier().config().map(|tiering| tiering.id) != Some(tier)
                 {
                     return false;
                 }
@@ -387,7 +387,7 @@ impl UploadManager {
 
 /// Returns `None` unless the partition is tiered, and this log owns the bucket.
 fn owned_prefix(partition: &Partition) -> Option<PartitionPrefix> {
-    let tiering = partition.tiering().filter(|tiering| tiering.access == BucketAccess::Owner)?;
+    let tiering = partition.tier().config().filter(|tiering| tiering.access == BucketAccess::Owner)?;
     Some(PartitionPrefix { tier: tiering.id, partition: partition.name().partition })
 }
 

@@ -34,8 +34,8 @@ impl NodeTier {
 
     /// Lets `partition` read and restore its uploaded records.
     pub(crate) fn connect(&self, partition: &Partition) {
-        partition.set_copy_source(Arc::downgrade(&self.gate.remote) as _);
-        partition.set_chunk_source(Arc::downgrade(&self.downloader) as _);
+        partition.downloader().set_copy_source(Arc::downgrade(&self.gate.remote) as _);
+        partition.remote().set_chunk_source(Arc::downgrade(&self.downloader) as _);
     }
 
     /// See [`Remote::inspections`].

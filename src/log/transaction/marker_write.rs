@@ -54,7 +54,7 @@ impl MarkerWrite {
     /// Starts the sync of an appended marker in the background.
     pub(crate) fn request_flush(&self) {
         if !matches!(self.state, WriteState::Delegated(_)) {
-            self.replica.partition().request_flush();
+            self.replica.partition().flusher().request_flush();
         }
     }
 

@@ -18,7 +18,7 @@ pub(crate) struct VerificationGuard<'a> {
 impl<'a> VerificationGuard<'a> {
     pub(super) fn set(partitions: &'a [(TopicId, &'a Partition)], producer: ProducerIdentity) -> Self {
         for (_, partition) in partitions {
-            partition.begin_txn_verification(producer.id, producer.epoch);
+            partition.with_producers(|state| state.set_verification_guard(producer.id, producer.epoch));
         }
         Self { partitions, producer }
     }
@@ -32,7 +32,7 @@ impl<'a> VerificationGuard<'a> {
 impl Drop for VerificationGuard<'_> {
     fn drop(&mut self) {
         for (_, partition) in self.partitions {
-            partition.cancel_txn_verification(self.producer.id, self.producer.epoch);
+            partition.with_producers(|state| state.clear_verification_guard(self.producer.id, self.producer.epoch));
         }
     }
 }

@@ -20,7 +20,6 @@
 //! - Retriable failures are retried a limited number of times with increasing backoff. Other failures make the
 //!   partition uncleanable until it is reopened. [`crate::Partition::compaction_error`] reports both.
 
-mod api;
 mod copy_pass;
 mod deferred;
 mod grouping;
@@ -80,7 +79,7 @@ const MAX_DECOMPRESSION_RATIO: usize = 16;
 const MAX_CONSECUTIVE_FAILURES: u32 = 10;
 
 /// Compacts one partition.
-pub(super) struct Cleaner {
+pub(crate) struct Cleaner {
     /// The cleaner lock, held for the duration of each compaction step.
     state: Mutex<CleanerState>,
     /// Held while waiting for `state`. Mutexes are unfair, so a thread that runs one step after another could otherwise
@@ -332,19 +331,21 @@ impl Cleaner {
         self.failure.lock().as_ref().map(|failure| failure.error.clone())
     }
 
-    /// Implements [`crate::Partition::force_compaction_step`].
-    pub(super) fn force_step(&self, now: ClockReading, early_removal: EarlyRemoval) -> Result<CompactionStatus> {
+    /// Runs one step like [`Self::compact`], but starts a round regardless of the dirty ratio.
+    pub(crate) fn force_step(&self, now: ClockReading, early_removal: EarlyRemoval) -> Result<CompactionStatus> {
         self.compact_with(now, STEP_BYTES, RoundTrigger::Force(early_removal))
     }
 
-    /// Implements [`crate::Partition::early_removal_count`].
-    pub(super) fn early_removal_count(&self) -> u64 {
+    /// Returns a number that changes whenever compaction may have removed transaction markers or tombstones before
+    /// `delete.retention.ms` had passed. If the number changes while a caller reads through the log, that caller may
+    /// have missed some of them.
+    pub(crate) fn early_removal_count(&self) -> u64 {
         let _removal = self.removal_lock.lock();
         self.early_removal_count.load(Ordering::Relaxed)
     }
 
-    /// Implements [`crate::Partition::dirty_ratio`].
-    pub(super) fn dirty_ratio(&self, now: ClockReading) -> Result<Option<DirtyRatio>> {
+    /// Returns the dirty ratio, or `None` if the partition should not be compacted at `now`.
+    pub(crate) fn dirty_ratio(&self, now: ClockReading) -> Result<Option<DirtyRatio>> {
         if !self.can_compact() {
             return Ok(None);
         }
@@ -358,8 +359,9 @@ impl Cleaner {
         Ok(Some(DirtyRatio { dirty_bytes, total_bytes }))
     }
 
-    /// Implements [`crate::Partition::compaction_backlog`].
-    pub(super) fn backlog(&self, now: ClockReading, early_removal: EarlyRemoval) -> Option<CompactionBacklog> {
+    /// Returns how much is left to compact, or `None` if the partition cannot be compacted at `now`. Waits for a
+    /// running compaction step.
+    pub(crate) fn backlog(&self, now: ClockReading, early_removal: EarlyRemoval) -> Option<CompactionBacklog> {
         if !self.can_compact() {
             return None;
         }

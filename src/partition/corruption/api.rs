@@ -4,10 +4,8 @@
 //!
 //! - Outside a cluster, the application *acknowledges* the loss, and the segments are rewritten without the unreadable
 //!   batches.
-//! - In a cluster, the node *repairs* a replica with batches from other replicas, using the crate-internal methods
-//!   here.
+//! - In a cluster, the node *repairs* a replica with batches from other replicas, through [`Repair`].
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -21,16 +19,7 @@ use crate::partition::recovery::report::CorruptRange;
 use crate::partition::{Partition, TruncateMode};
 use crate::segment::{Decoding, ReadBounds, SegmentBatches};
 use crate::types::Offset;
-use crate::util::collections::SortedSet;
 use crate::util::trace;
-
-/// The state of a replica's known corruption.
-pub(crate) struct RepairProgress {
-    /// The unrepairable offsets that wait for an acknowledgement.
-    pub(crate) lost_offsets: Vec<Range<Offset>>,
-    /// Whether any other repair is unfinished.
-    pub(crate) is_repairing: bool,
-}
 
 impl Partition {
     /// Returns whether reads and appends fail with [`Error::PartitionOffline`] because durable data is corrupt or
@@ -56,7 +45,7 @@ impl Partition {
     /// A segment file that was deleted after the partition was opened causes [`Error::Io`]. In a cluster, the replica
     /// instead starts to restore the file, and the call returns either the segment's range or a retriable error.
     pub fn verify(&self) -> Result<Vec<CorruptRange>> {
-        let mut found = self.find_unreadable_ranges()?;
+        let mut found = self.repair().find_unreadable_ranges()?;
         let _writer = self.inner.lock_writer()?;
         // Reads succeed on a deleted file that is still open or mapped, so check that each file still exists.
         let view = self.inner.published.view();
@@ -76,27 +65,6 @@ impl Partition {
         self.inner.published.notify();
         self.inner.dir.save_findings()?;
         Ok(found.ranges)
-    }
-
-    /// Reads the whole log, and returns the ranges that are corrupt.
-    fn find_unreadable_ranges(&self) -> Result<Findings> {
-        let mut offset = self.inner.published.view().local_log_start;
-        let end = self.log_end_offset();
-        let mut found = Findings::default();
-        while offset < end {
-            let result = self
-                .with_consistent_view(|view, offsets| read_chunk(view, offsets, offset.max(view.local_log_start), end));
-            match result {
-                Ok(read) if read.next_offset > offset => offset = read.next_offset,
-                Ok(_) => break,
-                Err(Error::Corrupt { path, position, offsets, reason }) => {
-                    offset = offsets.end.max(offset.plus(1));
-                    found.add(CorruptRange { path, position, offsets, reason, was_durable: true });
-                }
-                Err(error) => return Err(self.on_read_error(error)),
-            }
-        }
-        Ok(found)
     }
 
     /// Accepts the loss that [`Partition::recovery`] reports, clears the report, and brings the partition online.
@@ -126,24 +94,53 @@ impl Partition {
                 }
             });
         } else {
-            if self.needs_repair() {
-                self.download_if_possible()?;
+            if self.corruption().needs_repair() {
+                self.downloader().download_if_possible()?;
             }
             let mut cleaner = inner.cleaner.pause();
             cleaner.reset();
-            for base in self.corrupt_segments() {
-                self.discard_unreadable(base)?;
+            for base in self.corruption().corrupt_segments() {
+                self.repair().discard_unreadable(base)?;
             }
             drop(cleaner);
-            self.replay_after_repair()?;
+            self.repair().replay_after_repair()?;
         }
-        self.clear_reported_losses()
+        self.repair().clear_reported_losses()
+    }
+}
+
+/// Resolves the findings of a partition by changing its log. `CorruptionTracker` answers questions about them.
+pub(crate) struct Repair<'a> {
+    pub(in crate::partition) partition: &'a Partition,
+}
+
+impl Repair<'_> {
+    /// Reads the whole log, and returns the ranges that are corrupt.
+    fn find_unreadable_ranges(&self) -> Result<Findings> {
+        let mut offset = self.partition.inner.published.view().local_log_start;
+        let end = self.partition.log_end_offset();
+        let mut found = Findings::default();
+        while offset < end {
+            let result = self
+                .partition
+                .with_consistent_view(|view, offsets| read_chunk(view, offsets, offset.max(view.local_log_start), end));
+            match result {
+                Ok(read) if read.next_offset > offset => offset = read.next_offset,
+                Ok(_) => break,
+                Err(Error::Corrupt { path, position, offsets, reason }) => {
+                    offset = offsets.end.max(offset.plus(1));
+                    found.add(CorruptRange { path, position, offsets, reason, was_durable: true });
+                }
+                Err(error) => return Err(self.on_read_error(error)),
+            }
+        }
+        Ok(found)
     }
 
     /// Clears the losses that rewriting a segment cannot resolve, such as a lost end of the log. They are removed from
     /// both the findings and the recovery report.
     fn clear_reported_losses(&self) -> Result<()> {
-        let inner = &*self.inner;
+        let inner = &*self.partition.inner;
         let mut writer = inner.lock_writer()?;
         // A *stand-in* is a placeholder range that shows that the findings file itself was lost. Records may then be
         // missing anywhere.
@@ -170,12 +167,12 @@ impl Partition {
 
     /// Rewrites the segment at `base` without its unreadable batches. Compaction must be paused.
     fn discard_unreadable(&self, base: Offset) -> Result<()> {
-        let Some(mut repair) = SegmentRepair::start_with_cleaner_paused(self, base)? else { return Ok(()) };
+        let Some(mut repair) = SegmentRepair::start_with_cleaner_paused(self.partition, base)? else { return Ok(()) };
         loop {
             match repair.advance()? {
                 RepairStep::Copied => {}
                 RepairStep::Unreadable(WantedRange { offsets, .. }) => {
-                    trace::warn(self.path(), || {
+                    trace::warn(self.partition.path(), || {
                         format!("discarding the unreadable offsets {}..{}", offsets.start, offsets.end)
                     });
                     repair.skip_to(offsets.end);
@@ -185,48 +182,22 @@ impl Partition {
         }
     }
 
-    /// Returns whether durable data is known to be corrupt or missing, or a repair is unfinished.
-    pub(crate) fn needs_repair(&self) -> bool {
-        self.inner.dir.corruption.needs_repair()
-    }
-
-    /// Returns a number that changes when earlier reads turn out to have missed records, or when those are downloaded.
-    pub(crate) fn repair_version(&self) -> u64 {
-        self.inner.dir.corruption.version()
-    }
-
-    /// Returns the base offsets of the segments with known corruption.
-    pub(crate) fn corrupt_segments(&self) -> SortedSet<Offset> {
-        self.inner.dir.corruption.findings().ranges.iter().filter_map(CorruptRange::segment).collect()
-    }
-
-    /// Marks all known corrupt ranges as durable data, so that they are restored from other replicas, not truncated.
-    pub(crate) fn repair_remaining_ranges(&self) {
-        let tracker = &self.inner.dir.corruption;
-        tracker.with_state(|state| {
-            for range in &mut state.findings.ranges {
-                range.was_durable = true;
-            }
-        });
-        tracker.require_replay_after_repair();
-    }
-
     /// Removes a replica's records from `first_corrupt` onwards, so that it fetches them again.
     ///
     /// Records below the log start offset cannot be fetched. A transaction whose marker was among them would stay open
     /// for ever, so in that case the replica starts from nothing, and gets the producer state from its leader.
     pub(crate) fn truncate_at_corruption(&self, first_corrupt: Offset) -> Result<()> {
-        if first_corrupt < self.inner.published.view().local_log_start {
-            return self.truncate_fully_and_start_at(Offset::ZERO);
+        if first_corrupt < self.partition.inner.published.view().local_log_start {
+            return self.partition.truncate_fully_and_start_at(Offset::ZERO);
         }
-        self.truncate_whole_batches(first_corrupt, TruncateMode::Force)?;
+        self.partition.truncate_whole_batches(first_corrupt, TruncateMode::Force)?;
         Ok(())
     }
 
     /// Returns whether all records from `offset` to the end of the log are known to be unreadable.
     pub(crate) fn is_unreadable_from(&self, offset: Offset) -> bool {
-        let end = self.log_end_offset();
-        let ranges = self.inner.dir.corruption.findings().ranges;
+        let end = self.partition.log_end_offset();
+        let ranges = self.partition.corruption().findings().ranges;
         ranges.iter().any(|range| range.offsets.contains(&offset) && range.offsets.end == end)
     }
 
@@ -236,71 +207,39 @@ impl Partition {
     /// tombstone or a transaction marker, while the other still has the records that it applies to.
     pub(crate) fn discard_log(&self) -> Result<()> {
         self.save_discarding_flag(true)?;
-        self.truncate_fully_and_start_at(Offset::ZERO)?;
+        self.partition.truncate_fully_and_start_at(Offset::ZERO)?;
         self.save_discarding_flag(false)
     }
 
     fn save_discarding_flag(&self, is_discarding: bool) -> Result<()> {
-        let _writer = self.inner.lock_writer()?;
-        self.inner.dir.corruption.with_state(|state| state.findings.is_discarding = is_discarding);
-        self.inner.dir.save_findings()
-    }
-
-    /// Returns whether [`Self::discard_log`] was interrupted, and must be called again.
-    pub(crate) fn is_discarding_log(&self) -> bool {
-        self.inner.dir.corruption.findings().is_discarding
+        let _writer = self.partition.inner.lock_writer()?;
+        self.partition.corruption().with_state(|state| state.findings.is_discarding = is_discarding);
+        self.partition.dir().save_findings()
     }
 
     /// Returns whether this is a compacted log that has lost synced records from its end. The other replicas may
     /// already have removed the tombstones and transaction markers among those records.
     pub(crate) fn has_lost_compacted_tail(&self) -> bool {
-        self.config().cleanup_policy.compacts() && self.recovery().lost_offsets.is_some()
+        self.partition.config().cleanup_policy.compacts() && self.partition.recovery().lost_offsets.is_some()
     }
 
     /// Records that no replica can repair the segment at `base`. Reads of its corrupt ranges then report the corruption
     /// instead of a retriable error. Returns `false` if the segment was already marked.
     pub(crate) fn mark_unrepairable(&self, base: Offset) -> bool {
-        let is_new = self.inner.dir.corruption.with_state(|state| {
+        let is_new = self.partition.corruption().with_state(|state| {
             let is_new = !state.unrepairable.contains_key(&base);
             state.unrepairable.entry(base).or_insert(Loss::Unacknowledged);
             is_new
         });
-        self.inner.published.notify();
+        self.partition.inner.published.notify();
         is_new
-    }
-
-    pub(crate) fn repair_progress(&self) -> RepairProgress {
-        self.inner.dir.corruption.with_state(|state| {
-            let ranges = &state.findings.ranges;
-            let mut lost = Vec::new();
-            // The replay is the last step of a repair.
-            let mut is_repairing = ranges.is_empty() && state.findings.replay_from.is_some();
-            for range in ranges {
-                let is_lost = match range.segment() {
-                    Some(base) => state.unrepairable.get(&base) == Some(&Loss::Unacknowledged),
-                    // The findings file itself was lost, which no repair resolves.
-                    None => true,
-                };
-                if is_lost {
-                    lost.push(range.offsets.clone());
-                } else {
-                    is_repairing = true;
-                }
-            }
-            RepairProgress { lost_offsets: lost, is_repairing }
-        })
-    }
-
-    /// Returns whether a repair of the segment at `base` may leave out the offsets that no replica has.
-    pub(crate) fn is_loss_acknowledged(&self, base: Offset) -> bool {
-        self.inner.dir.corruption.with_state(|state| state.unrepairable.get(&base) == Some(&Loss::Acknowledged))
     }
 
     /// Rebuilds the producer state and the transaction indexes, if they were derived from corrupt data. This changes
     /// neither the replica's role nor its offsets. If the rebuild fails or finds a different log end offset, the
     /// partition is poisoned.
     pub(crate) fn replay_after_repair(&self) -> Result<()> {
-        let inner = &*self.inner;
+        let inner = &*self.partition.inner;
         if inner.dir.corruption.findings().replay_from.is_none() {
             return Ok(());
         }
@@ -323,7 +262,7 @@ impl Partition {
     /// Returns [`Error::OffsetOutOfRange`] or [`Error::Corrupt`] if this replica does not have the first offset.
     pub(crate) fn read_for_repair(&self, wanted: &WantedRange) -> Result<(Bytes, Offset)> {
         let requested = wanted.offsets.start;
-        let result = self.with_consistent_view(|view, offsets| {
+        let result = self.partition.with_consistent_view(|view, offsets| {
             let end = matching_end_offset(view, offsets, wanted);
             let log_start_offset = view.local_log_start;
             let log_end_offset = end.min(offsets.log_end);
@@ -331,7 +270,12 @@ impl Partition {
                 let read = read_chunk(view, offsets, requested, end.min(wanted.offsets.end))?;
                 return Ok((read.batches.into_bytes(), read.next_offset));
             }
-            Err(Error::OffsetOutOfRange { partition: self.name().clone(), requested, log_start_offset, log_end_offset })
+            Err(Error::OffsetOutOfRange {
+                partition: self.partition.name().clone(),
+                requested,
+                log_start_offset,
+                log_end_offset,
+            })
         });
         if let Err(error) = &result {
             // Schedule this replica's own repair. The requester gets the original error, not the `ReplicaUnderRepair`
@@ -344,19 +288,19 @@ impl Partition {
     /// Schedules a repair if a replica's read found corruption. Returns the error for the reader.
     #[cold]
     pub(crate) fn on_read_error(&self, error: Error) -> Error {
-        let tracker = &self.inner.dir.corruption;
+        let tracker = &self.partition.dir().corruption;
         let Some(range) = tracker.repairable_range(&error) else {
-            self.inner.dir.suspect_cause_of(&error);
+            self.partition.dir().suspect_cause_of(&error);
             return error;
         };
         let is_new = tracker.add(&range);
         if is_new {
-            self.inner.published.notify();
+            self.partition.inner.published.notify();
         }
         if tracker.with_state(|state| state.is_unrepairable(&range)) {
             return error;
         }
-        Error::Other(OtherError::ReplicaUnderRepair { partition: self.name().clone() })
+        Error::Other(OtherError::ReplicaUnderRepair { partition: self.partition.name().clone() })
     }
 }
 

@@ -28,26 +28,14 @@ pub(crate) struct ScrubCursor {
 
 impl ScrubCursor {
     pub(crate) const START: Self = Self { next: IndexEntry { offset: Offset::ZERO, position: 0 }, end: Offset::MAX };
-}
 
-/// The result of [`Partition::scrub`].
-pub(crate) struct ScrubStep {
-    pub(crate) segment: Arc<SegmentReader>,
-    pub(crate) bytes: u64,
-    /// Where to continue. After a problem, this is the next segment, because a repair covers a whole segment.
-    pub(crate) cursor: ScrubCursor,
-    /// A problem that no repair will resolve, and that the partition does not report by itself.
-    pub(crate) error: Option<Error>,
-}
-
-impl Partition {
     /// Verifies about `max_bytes` of one segment, and at least one batch. Returns `None` if nothing remains, or if the
     /// partition is closed or poisoned.
-    pub(crate) fn scrub(&self, cursor: ScrubCursor, max_bytes: u64) -> Option<ScrubStep> {
-        let (view, offsets) = self.inner.published.load();
-        let start = cursor.next.offset.max(view.local_log_start);
-        let end = cursor.end.min(offsets.log_end);
-        if start >= end || !self.is_writable() {
+    pub(crate) fn scrub(self, partition: &Partition, max_bytes: u64) -> Option<ScrubStep> {
+        let (view, offsets) = partition.inner.published.load();
+        let start = self.next.offset.max(view.local_log_start);
+        let end = self.end.min(offsets.log_end);
+        if start >= end || !partition.health().is_writable() {
             return None;
         }
         let index = view.segment_index(start);
@@ -58,7 +46,7 @@ impl Partition {
             log_start: view.local_log_start,
             bytes: 0,
         };
-        let result = scan.run(cursor.next, max_bytes);
+        let result = scan.run(self.next, max_bytes);
 
         let next_segment = IndexEntry::new(scan.end_offset(), 0);
         let (next, error) = match result {
@@ -66,51 +54,61 @@ impl Partition {
             Ok(Progress::Paused(entry)) => (entry, None),
             Err(problem) => {
                 // A concurrent truncation or deletion can look like damage. The locks wait for it to be published.
-                let _removal = self.inner.lock_removals().ok()?;
-                let mut writer = self.inner.lock_writer().ok()?;
-                if !self.is_view_current(&view, offsets) {
-                    (cursor.next, None)
+                let _removal = partition.inner.lock_removals().ok()?;
+                let mut writer = partition.inner.lock_writer().ok()?;
+                if !partition.is_view_current(&view, offsets) {
+                    (self.next, None)
                 } else if segment.is_deleted() {
                     (next_segment, None)
                 } else {
-                    (next_segment, self.handle_scrub_problem(&mut writer, segment, problem).err())
+                    (next_segment, handle_problem(partition, &mut writer, segment, problem).err())
                 }
             }
         };
-        Some(ScrubStep { segment: Arc::clone(segment), bytes: scan.bytes, cursor: ScrubCursor { next, end }, error })
+        Some(ScrubStep { segment: Arc::clone(segment), bytes: scan.bytes, cursor: Self { next, end }, error })
     }
+}
 
-    /// Starts the repair of a replica, or returns the problem as an error.
-    fn handle_scrub_problem(&self, writer: &mut Writer, segment: &SegmentReader, problem: Problem) -> Result<()> {
-        let inner = &*self.inner;
-        match problem {
-            Problem::Io(error) => Err(Error::io("read", segment.path(), error)),
-            Problem::Shortened(range) if self.is_replicated() => {
-                // A repair would read the segment's memory map beyond the end of the file. Poisoning makes the node
-                // reopen the replica first, and recovery then finds the missing range. Without the sync, it could take
-                // the damage for a lost write, and truncate the segments after it.
-                writer.sync_for_reload()?;
-                inner.health.poison(range.to_error());
-                Ok(())
-            }
-            Problem::Corrupt(range) if self.is_replicated() => {
-                inner.dir.corruption.add(&range);
-                inner.published.notify();
-                inner.dir.save_findings()
-            }
-            Problem::Corrupt(range) => {
-                inner.dir.suspect_cause_of(&range.to_error());
-                self.fail_unless_known(&range)
-            }
-            Problem::Shortened(range) => self.fail_unless_known(&range),
+/// The result of [`ScrubCursor::scrub`].
+pub(crate) struct ScrubStep {
+    pub(crate) segment: Arc<SegmentReader>,
+    pub(crate) bytes: u64,
+    /// Where to continue. After a problem, this is the next segment, because a repair covers a whole segment.
+    pub(crate) cursor: ScrubCursor,
+    /// A problem that no repair will resolve, and that the partition does not report by itself.
+    pub(crate) error: Option<Error>,
+}
+
+/// Starts the repair of a replica, or returns the problem as an error.
+fn handle_problem(partition: &Partition, writer: &mut Writer, segment: &SegmentReader, problem: Problem) -> Result<()> {
+    let inner = &*partition.inner;
+    match problem {
+        Problem::Io(error) => Err(Error::io("read", segment.path(), error)),
+        Problem::Shortened(range) if partition.is_replicated() => {
+            // A repair would read the segment's memory map beyond the end of the file. Poisoning makes the node
+            // reopen the replica first, and recovery then finds the missing range. Without the sync, it could take
+            // the damage for a lost write, and truncate the segments after it.
+            writer.sync_for_reload()?;
+            inner.health.poison(range.to_error());
+            Ok(())
         }
+        Problem::Corrupt(range) if partition.is_replicated() => {
+            inner.dir.corruption.add(&range);
+            inner.published.notify();
+            inner.dir.save_findings()
+        }
+        Problem::Corrupt(range) => {
+            inner.dir.suspect_cause_of(&range.to_error());
+            fail_unless_known(partition, &range)
+        }
+        Problem::Shortened(range) => fail_unless_known(partition, &range),
     }
+}
 
-    /// Leaves the findings unchanged, or damage to records that nobody reads would take a working partition offline.
-    fn fail_unless_known(&self, range: &CorruptRange) -> Result<()> {
-        let known = self.inner.dir.corruption.findings().ranges;
-        if known.iter().any(|known| known.path == range.path) { Ok(()) } else { Err(range.to_error()) }
-    }
+/// Leaves the findings unchanged, or damage to records that nobody reads would take a working partition offline.
+fn fail_unless_known(partition: &Partition, range: &CorruptRange) -> Result<()> {
+    let known = partition.inner.dir.corruption.findings().ranges;
+    if known.iter().any(|known| known.path == range.path) { Ok(()) } else { Err(range.to_error()) }
 }
 
 /// The reads of one step.

@@ -231,7 +231,7 @@ pub(crate) struct Patch {
 }
 
 impl Patch {
-    /// Validates the result of [`Partition::read_for_repair`] on another node. Returns `None` if it is unusable.
+    /// Validates the result of `Repair::read_for_repair` on another node. Returns `None` if it is unusable.
     pub(crate) fn new(wanted: &WantedRange, records: Bytes, next_offset: Offset) -> Option<Self> {
         let headers = parse_fetched_batches(&records, LeaderEpoch(i32::MAX)).ok()?;
         if next_offset < wanted.offsets.start.plus(1) || next_offset > wanted.offsets.end {

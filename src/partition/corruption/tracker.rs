@@ -1,6 +1,7 @@
 //! Tracks the known corruption of a partition, and decides whether the partition can serve clients.
 
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -9,7 +10,7 @@ use crate::config::CorruptionPolicy;
 use crate::error::{Corruption, Error};
 use crate::partition::recovery::report::CorruptRange;
 use crate::types::Offset;
-use crate::util::collections::SortedMap;
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
 use crate::util::{metrics, trace};
 
@@ -35,7 +36,7 @@ pub(crate) struct CorruptionTracker {
     state: Mutex<Option<Box<CorruptionState>>>,
     needs_repair: AtomicBool,
     rejects_clients: AtomicBool,
-    /// See [`Partition::repair_version`](crate::Partition::repair_version).
+    /// See [`Self::version`].
     version: AtomicU64,
 }
 
@@ -70,6 +71,14 @@ impl FindingsFile {
 pub(crate) enum Loss {
     Unacknowledged,
     Acknowledged,
+}
+
+/// The state of a replica's known corruption.
+pub(crate) struct RepairProgress {
+    /// The unrepairable offsets that wait for an acknowledgement.
+    pub(crate) lost_offsets: Vec<Range<Offset>>,
+    /// Whether any other repair is unfinished.
+    pub(crate) is_repairing: bool,
 }
 
 impl CorruptionState {
@@ -182,6 +191,7 @@ impl CorruptionTracker {
         damaged_range(error)
     }
 
+    /// Returns a number that changes when earlier reads turn out to have missed records, or when those are downloaded.
     pub(crate) fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
@@ -203,6 +213,7 @@ impl CorruptionTracker {
         self.version.fetch_add(1, Ordering::AcqRel);
     }
 
+    /// Returns whether the log lacks uploaded records that no other replica can be trusted to have.
     pub(crate) fn is_incomplete(&self) -> bool {
         self.needs_repair() && self.with_state(|state| state.is_incomplete)
     }
@@ -211,6 +222,53 @@ impl CorruptionTracker {
     pub(crate) fn mark_incomplete(&self) {
         self.with_state(|state| state.is_incomplete = true);
         self.advance_version();
+    }
+
+    /// Returns the base offsets of the segments with known corruption.
+    pub(crate) fn corrupt_segments(&self) -> SortedSet<Offset> {
+        self.findings().ranges.iter().filter_map(CorruptRange::segment).collect()
+    }
+
+    /// Marks all known corrupt ranges as durable data, so that they are restored from other replicas, not truncated.
+    pub(crate) fn repair_remaining_ranges(&self) {
+        self.with_state(|state| {
+            for range in &mut state.findings.ranges {
+                range.was_durable = true;
+            }
+        });
+        self.require_replay_after_repair();
+    }
+
+    /// Returns whether [`Repair::discard_log`] was interrupted, and must be called again.
+    pub(crate) fn is_discarding_log(&self) -> bool {
+        self.findings().is_discarding
+    }
+
+    pub(crate) fn repair_progress(&self) -> RepairProgress {
+        self.with_state(|state| {
+            let ranges = &state.findings.ranges;
+            let mut lost = Vec::new();
+            // The replay is the last step of a repair.
+            let mut is_repairing = ranges.is_empty() && state.findings.replay_from.is_some();
+            for range in ranges {
+                let is_lost = match range.segment() {
+                    Some(base) => state.unrepairable.get(&base) == Some(&Loss::Unacknowledged),
+                    // The findings file itself was lost, which no repair resolves.
+                    None => true,
+                };
+                if is_lost {
+                    lost.push(range.offsets.clone());
+                } else {
+                    is_repairing = true;
+                }
+            }
+            RepairProgress { lost_offsets: lost, is_repairing }
+        })
+    }
+
+    /// Returns whether a repair of the segment at `base` may leave out the offsets that no replica has.
+    pub(crate) fn is_loss_acknowledged(&self, base: Offset) -> bool {
+        self.with_state(|state| state.unrepairable.get(&base) == Some(&Loss::Acknowledged))
     }
 }
 

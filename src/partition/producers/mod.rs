@@ -1,6 +1,5 @@
 //! The state of a partition's idempotent and transactional producers (KIP-98).
 
-pub(super) mod append;
 pub(super) mod snapshot_codec;
 pub(super) mod snapshot_files;
 pub(super) mod state;

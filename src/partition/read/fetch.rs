@@ -471,8 +471,8 @@ impl Partition {
     /// Reads without waiting for new records.
     fn read_existing(&self, offset: Offset, options: ReadOptions) -> Result<FetchData> {
         let result = self.with_view(|view, offsets| read_view(self.name(), view, offsets, offset, options));
-        if let Some(offset) = Self::remote_offset(&result) {
-            return self.read_remote(offset, options);
+        if let Some(offset) = remote_offset(&result) {
+            return self.remote().read(offset, options);
         }
         result
     }
@@ -505,8 +505,8 @@ impl Partition {
             check_epoch(self.name(), view, offsets, offset, epoch)?;
             read_view(self.name(), view, offsets, offset, options)
         });
-        if let Some(offset) = Self::remote_offset(&result) {
-            return self.try_read_remote(offset, options);
+        if let Some(offset) = remote_offset(&result) {
+            return self.remote().try_read(offset, options);
         }
         result
     }
@@ -520,8 +520,8 @@ impl Partition {
         options: ReadOptions,
     ) -> Result<RawFetch> {
         let result = self.read_local_raw(offset, epoch, options);
-        if let Some(offset) = Self::remote_offset(&result) {
-            return self.read_remote_raw(offset, options);
+        if let Some(offset) = remote_offset(&result) {
+            return self.remote().read_raw(offset, options);
         }
         result
     }
@@ -585,7 +585,7 @@ impl Partition {
     pub fn offset_for_timestamp(&self, timestamp: Timestamp) -> Result<Option<OffsetAndTimestamp>> {
         // Search the disk first, so that a concurrent eviction hides no record. A remote match is older, and wins.
         let local = self.offset_for_timestamp_with(timestamp, IsolationLevel::ReadCommitted);
-        if let Some(found) = self.wait_for_remote_search(timestamp)? {
+        if let Some(found) = self.remote().wait_for_search(timestamp)? {
             return Ok(Some(found));
         }
         local
@@ -606,7 +606,7 @@ impl Partition {
     /// corruption, schedules a repair.
     pub(crate) fn with_view<T>(&self, read: impl Fn(&LogSegments, LogOffsets) -> Result<T>) -> Result<T> {
         self.inner.dir.check_online()?;
-        self.with_consistent_view(read).map_err(|error| self.on_read_error(error))
+        self.with_consistent_view(read).map_err(|error| self.repair().on_read_error(error))
     }
 
     /// Runs `read` on the current view, and retries on error if the log changed in the meantime.
@@ -646,7 +646,7 @@ impl Partition {
             let mut flush_is_due = false;
             // Runs before each sleep, and returns `None` to end the wait.
             let remaining = || {
-                self.expedite_flush();
+                self.flusher().expedite_flush();
                 // Real time counts too, because a test's clock may stand still.
                 let waited = SystemClock.monotonic().since(real_start).min(options.max_wait);
                 let now = self.inner.clock.monotonic().max(start.after(waited));
@@ -677,6 +677,14 @@ impl Partition {
         let has_stopped = self.inner.health.status() == Status::Closed || self.inner.health.has_log_failed();
         options.max_offset(offsets) > offset || !in_range || has_stopped
     }
+}
+
+/// If a read of the segments has failed only because it needs a remote offset, returns that offset.
+pub(in crate::partition) fn remote_offset<T>(local_result: &Result<T>) -> Option<Offset> {
+    let Err(Error::OffsetOutOfRange { requested, log_start_offset, log_end_offset, .. }) = local_result else {
+        return None;
+    };
+    if (log_start_offset..log_end_offset).contains(&requested) { Some(*requested) } else { None }
 }
 
 /// Reads and decodes batches for a reader in this process.

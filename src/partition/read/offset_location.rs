@@ -56,8 +56,9 @@ impl AppendCounter {
         Self { total: AppendTotals::default(), ..counter }
     }
 
-    /// Adds the growth since the last sample. Data that was appended and removed in between is missed.
-    fn sample(&mut self, view: &LogSegments, end: Offset) {
+    /// Adds the growth since the last sample, and returns the totals. Data that was appended and removed in between is
+    /// missed.
+    pub(crate) fn sample(&mut self, view: &LogSegments, end: Offset) -> AppendTotals {
         for segment in view.segments.iter().rev() {
             if segment.base_offset() < self.active_base {
                 break;
@@ -71,29 +72,23 @@ impl AppendCounter {
             self.active_size = active.size();
         }
         self.end = end;
+        self.total
     }
 }
 
-impl Partition {
-    /// Returns whether the log reaches `offset`, with a record of `last_epoch` before it if that is given.
-    pub(crate) fn has_position(&self, offset: Offset, last_epoch: Option<LeaderEpoch>) -> bool {
-        let (view, offsets) = self.inner.published.load();
-        let truncated_at = last_epoch.and_then(|epoch| divergent_offset(&view.epochs, offsets.log_end, offset, epoch));
-        offset <= offsets.log_end && truncated_at.is_none()
-    }
-
+impl OffsetLocation {
     /// Locates `offset`, clamped between the log start offset and the last stable offset. `epoch` is the leader epoch
     /// of the preceding record, if known.
-    pub(crate) fn locate(&self, offset: Offset, epoch: Option<LeaderEpoch>) -> Result<OffsetLocation> {
-        self.with_consistent_view(|view, offsets| {
+    pub(crate) fn find(partition: &Partition, offset: Offset, epoch: Option<LeaderEpoch>) -> Result<Self> {
+        partition.with_consistent_view(|view, offsets| {
             let truncated_at = epoch.and_then(|epoch| divergent_offset(&view.epochs, offsets.log_end, offset, epoch));
-            let location = OffsetLocation {
+            let location = Self {
                 log_start_offset: view.log_start(),
                 last_stable_offset: offsets.last_stable,
                 high_watermark: offsets.high_watermark,
                 log_end_offset: offsets.log_end,
                 truncated_at,
-                ..OffsetLocation::default()
+                ..Self::default()
             };
             let max_offset = offsets.last_stable.max(view.local_log_start);
             let offset = truncated_at.unwrap_or(offset).clamp(view.log_start(), max_offset);
@@ -105,7 +100,7 @@ impl Partition {
                 Some(max_timestamp) => max_timestamp,
                 None => segment.modified()?,
             };
-            let location = OffsetLocation {
+            let location = Self {
                 lag_bytes: last_stable_position.saturating_sub(position),
                 bytes_after_segment: view.size_bytes().saturating_sub(view.segments.bytes_before(index + 1)),
                 segment_bytes: segment.size(),
@@ -113,23 +108,10 @@ impl Partition {
                 ..location
             };
             if offset < view.local_log_start {
-                return self.locate_remote(view, offset, location);
+                return partition.tiered_log().locate_remote(view, offset, location);
             }
             Ok(location)
         })
-    }
-
-    /// Takes a sample and returns the totals since the partition was opened. The log calls this once per second.
-    pub(crate) fn append_totals(&self) -> AppendTotals {
-        let mut counter = self.inner.append_counter.lock();
-        let (view, offsets) = self.inner.published.load();
-        counter.sample(&view, offsets.log_end);
-        counter.total
-    }
-
-    /// Returns the number of syncs since the partition was opened.
-    pub(crate) fn sync_count(&self) -> u64 {
-        self.inner.flusher.sync_count()
     }
 }
 

@@ -8,7 +8,7 @@ use std::fmt;
 use std::iter::FusedIterator;
 use std::ops::{Bound, Range, RangeBounds};
 
-use super::fetch::{FetchData, ReadOptions, check_range, read_view};
+use super::fetch::{FetchData, ReadOptions, check_range, read_view, remote_offset};
 use crate::error::{Error, Result};
 use crate::partition::Partition;
 use crate::partition::published::{LogOffsets, LogSegments, ReadLimit};
@@ -59,8 +59,8 @@ impl Partition {
             let fetched = read_view(self.name(), view, offsets, offset, options)?;
             Ok(record_at(&fetched, offset))
         });
-        if Self::remote_offset(&result).is_some() {
-            let fetched = self.read_remote(offset, options)?;
+        if remote_offset(&result).is_some() {
+            let fetched = self.remote().read(offset, options)?;
             return Ok(record_at(&fetched, offset));
         }
         result
@@ -139,28 +139,6 @@ impl Partition {
             reset_count,
             original_end: end,
         }
-    }
-
-    /// Reads the batches from `range.start` that are entirely below `range.end`. If there are none, reads the batch
-    /// that spans `range.end`.
-    fn read_below(
-        &self,
-        view: &LogSegments,
-        offsets: LogOffsets,
-        range: Range<Offset>,
-        max_bytes: usize,
-    ) -> Result<FetchData> {
-        // Under the default options, a read skips aborted records and stops at the last stable offset. Replace that
-        // offset to make the read stop elsewhere.
-        let read = |last_stable, max_bytes| {
-            let options = ReadOptions::new().max_bytes(max_bytes);
-            read_view(self.name(), view, LogOffsets { last_stable, ..offsets }, range.start, options)
-        };
-        let fetched = read(range.end, max_bytes)?;
-        if fetched.next_offset() > range.start {
-            return Ok(fetched);
-        }
-        read(offsets.log_end, 0)
     }
 
     /// Repeats `read` until no truncation or deletion has interfered with it.
@@ -265,7 +243,7 @@ impl RecordRange<'_> {
     /// Refills the buffer on `side`, which must be empty.
     fn fetch(&mut self, side: Side) -> Result<()> {
         let result = self.partition.with_view(|view, offsets| self.read(view, offsets, side));
-        let result = match Partition::remote_offset(&result) {
+        let result = match remote_offset(&result) {
             Some(offset) => match self.read_remote(offset, side) {
                 // The start of the log has moved, so the next fetch must check the range again.
                 Ok(None) | Err(Error::OffsetOutOfRange { .. }) => return Ok(()),
@@ -315,11 +293,11 @@ impl RecordRange<'_> {
         let fetched = match side {
             Side::Front => {
                 let options = ReadOptions::new().max_bytes(self.fetch_bytes).up_to(ReadLimit::LogEnd);
-                Some(self.partition.read_remote(next, options)?)
+                Some(self.partition.remote().read(next, options)?)
             }
             Side::Back => {
                 let start = self.start.unwrap_or_default().max(self.partition.log_start_offset());
-                self.partition.read_remote_back(start..next.plus(1), self.fetch_bytes)?
+                self.partition.remote().read_back(start..next.plus(1), self.fetch_bytes)?
             }
         };
         let Some(fetched) = fetched else { return Ok(None) };
@@ -333,7 +311,7 @@ impl RecordRange<'_> {
         if let Some(run) = self.read_plain(view, offsets, start..end)? {
             return Ok(Some(run));
         }
-        let fetched = self.partition.read_below(view, offsets, start..end, self.fetch_bytes)?;
+        let fetched = self.read_below(view, offsets, start..end)?;
         let next = fetched.next_offset().min(end);
         if next <= start {
             return Ok(None);
@@ -358,7 +336,7 @@ impl RecordRange<'_> {
         }
         loop {
             let later_offsets = from.plus(1)..end;
-            match self.partition.read_below(view, offsets, from..end, self.fetch_bytes) {
+            match self.read_below(view, offsets, from..end) {
                 // The read stopped before the end, so there are later batches.
                 Ok(fetched) if later_offsets.contains(&fetched.next_offset()) => from = fetched.next_offset(),
                 Ok(fetched) => {
@@ -395,6 +373,22 @@ impl RecordRange<'_> {
         let reset_count = group_commit.check_retained(self.original_end.0, self.reset_count);
         self.reset_count = reset_count.ok_or(Error::LogChanged { offset: self.original_end })?;
         Ok(())
+    }
+
+    /// Reads the batches from `range.start` that are entirely below `range.end`. If there are none, reads the batch
+    /// that spans `range.end`.
+    fn read_below(&self, view: &LogSegments, offsets: LogOffsets, range: Range<Offset>) -> Result<FetchData> {
+        // Under the default options, a read skips aborted records and stops at the last stable offset. Replace that
+        // offset to make the read stop elsewhere.
+        let read = |last_stable, max_bytes| {
+            let options = ReadOptions::new().max_bytes(max_bytes);
+            read_view(self.partition.name(), view, LogOffsets { last_stable, ..offsets }, range.start, options)
+        };
+        let fetched = read(range.end, self.fetch_bytes)?;
+        if fetched.next_offset() > range.start {
+            return Ok(fetched);
+        }
+        read(offsets.log_end, 0)
     }
 }
 

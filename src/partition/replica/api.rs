@@ -10,13 +10,13 @@ use bytes::Bytes;
 use super::history::CatchUpPoint;
 use super::role::CommitStatus;
 use crate::error::{Error, OtherError, Result};
-use crate::partition::health::FailedWrite;
-use crate::partition::internal_api::AppendTicket;
 use crate::partition::producers::snapshot_codec;
-use crate::partition::published::LogSegments;
+use crate::partition::published::{LogSegments, PublishedState};
 use crate::partition::recovery::replay::replay_batches_below;
+use crate::partition::write::flush_state::FlushState;
+use crate::partition::write::flusher::AppendTicket;
 use crate::partition::write::truncate::Truncation;
-use crate::partition::{Partition, ProducerState};
+use crate::partition::{Components, ProducerState};
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::sync::Arc;
 
@@ -28,7 +28,7 @@ pub(crate) struct LogState {
     /// The first offset on this node's disk. It is above `log_start` only in a tiered partition.
     pub(crate) local_log_start: Offset,
     pub(crate) log_end: Offset,
-    /// See [`Partition::durable_offset`].
+    /// See [`FlushState::durable_offset`].
     pub(crate) durable: Offset,
     pub(crate) high_watermark: Offset,
     pub(crate) last_stable: Offset,
@@ -36,6 +36,21 @@ pub(crate) struct LogState {
 }
 
 impl LogState {
+    pub(in crate::partition) fn new(published: &PublishedState, flush: &FlushState) -> Self {
+        let (view, offsets) = published.load();
+        // A concurrent truncation lowers the offsets one by one, so clamp them to keep them consistent.
+        let log_end = offsets.log_end;
+        Self {
+            log_start: view.log_start().min(log_end),
+            local_log_start: view.local_log_start.min(log_end),
+            log_end,
+            durable: flush.durable_offset().min(log_end),
+            high_watermark: offsets.high_watermark.min(log_end),
+            last_stable: offsets.last_stable.min(offsets.high_watermark).min(log_end),
+            view,
+        }
+    }
+
     /// Returns the leader epoch of the offset before the log end offset, if it is known.
     pub(crate) fn last_record_epoch(&self) -> Option<LeaderEpoch> {
         self.epochs().iter().rfind(|(_, start)| *start < self.log_end).map(|(epoch, _)| *epoch)
@@ -54,22 +69,12 @@ impl LogState {
     }
 }
 
-impl Partition {
-    /// Returns whether the partition is a replica in a cluster.
-    pub(crate) fn is_replicated(&self) -> bool {
-        self.inner.role.is_some()
-    }
+/// A partition as its node's replica. Outside a cluster, it has no role, and a durable append counts as committed.
+pub(crate) struct Replication<'a> {
+    pub(in crate::partition) inner: &'a Components,
+}
 
-    /// Rejects a public call that would interfere with replication.
-    pub(crate) fn check_not_replicated(&self) -> Result<()> {
-        if self.is_replicated() {
-            return Err(Error::Other(OtherError::ManagedPartition {
-                reason: "the cluster manages the replication, truncation and recovery of this partition",
-            }));
-        }
-        Ok(())
-    }
-
+impl Replication<'_> {
     /// Durably starts `epoch` at the log end offset, unless it has already started, and accepts leader appends. Returns
     /// the epoch's start offset. If this replica is already the leader, appends that are pending from its earlier epoch
     /// can still be committed. On a full disk, the epoch is stored before its first record instead.
@@ -126,7 +131,7 @@ impl Partition {
     /// Returns [`OtherError::LeadershipLost`] if the leader resigned or was poisoned first, or [`Error::Closed`] if
     /// it was closed. Another leader may still commit the records.
     pub(crate) fn poll_committed(&self, ticket: AppendTicket) -> Option<Result<()>> {
-        let Some(role) = &self.inner.role else { return self.poll_durable(ticket) };
+        let Some(role) = &self.inner.role else { return self.inner.flusher.poll_durable(ticket) };
         // Check the health first, so that records committed by a concurrent close are reported as committed.
         let health = self.inner.health.check_writable();
         let status = match ticket.leadership {
@@ -137,7 +142,7 @@ impl Partition {
             (CommitStatus::Committed, _) => Some(Ok(())),
             (CommitStatus::Pending, Ok(())) => None,
             (CommitStatus::LeadershipLost, _) | (CommitStatus::Pending, Err(Error::Poisoned { .. })) => {
-                Some(Err(Error::Other(OtherError::LeadershipLost { partition: self.name().clone() })))
+                Some(Err(Error::Other(OtherError::LeadershipLost { partition: self.inner.dir.name.clone() })))
             }
             (CommitStatus::Pending, Err(error)) => Some(Err(error)),
         }
@@ -148,7 +153,7 @@ impl Partition {
     ///
     /// Does nothing if the partition is not writable, or while it is being truncated or recovered.
     pub(crate) fn update_high_watermark(&self, offset: Offset) {
-        if !self.is_writable() {
+        if !self.inner.health.is_writable() {
             return;
         }
         let has_advanced = self.inner.high_watermark.request(offset);
@@ -184,49 +189,14 @@ impl Partition {
     }
 
     fn apply_sync_requirement(&self) {
-        self.inner.high_watermark.mark_durable(self.durable_offset());
-        self.request_flush();
+        self.inner.high_watermark.mark_durable(self.inner.flusher.state().durable_offset());
+        self.inner.flusher.request_flush();
         self.inner.published.notify();
-    }
-
-    /// Returns the offset below which records meet this replica's durability setting: they are synced if syncs are
-    /// required, and otherwise only written. The offset can therefore decrease when syncs become required.
-    pub(crate) fn durable_offset(&self) -> Offset {
-        self.inner.flusher.state().durable_offset()
-    }
-
-    /// Asks the log's flush threads to sync now if any record is not durable. Does not block.
-    pub(crate) fn request_flush(&self) {
-        if self.inner.flusher.needs_flush() && self.is_writable() {
-            self.inner.flusher.state().scheduler.request_flush();
-        }
-    }
-
-    /// Returns the latest write that has failed since the previous call. This covers leader appends, and the writes
-    /// that precede a sync.
-    pub(crate) fn take_failed_write(&self) -> Option<FailedWrite> {
-        self.inner.health.take_failed_write()
     }
 
     /// Checks that the disk and the quota would accept `bytes` of records now. Does not change the log.
     pub(crate) fn probe_write(&self, bytes: u64) -> Result<()> {
         self.inner.lock_writer()?.probe_write(bytes)
-    }
-
-    /// Returns the current offsets and leader epochs, without waiting for the writer lock.
-    pub(crate) fn log_state(&self) -> LogState {
-        let (view, offsets) = self.inner.published.load();
-        // A concurrent truncation lowers the offsets one by one, so clamp them to keep them consistent.
-        let log_end = offsets.log_end;
-        LogState {
-            log_start: view.log_start().min(log_end),
-            local_log_start: view.local_log_start.min(log_end),
-            log_end,
-            durable: self.durable_offset().min(log_end),
-            high_watermark: offsets.high_watermark.min(log_end),
-            last_stable: offsets.last_stable.min(offsets.high_watermark).min(log_end),
-            view,
-        }
     }
 
     /// Sets the function to call after an offset, the role or the health has changed. Only the first call has an
@@ -257,8 +227,9 @@ impl Partition {
         Ok(Some(snapshot_codec::encode(&producers.for_retries()).into()))
     }
 
-    /// Like [`Self::truncate_fully_and_start_at`], for a follower that skips the records that its leader has deleted.
-    /// Adopts the leader's [`Self::snapshot_for_restart`], if there is one. Fails while any of the records is pinned.
+    /// Like `Partition::truncate_fully_and_start_at`, for a follower that skips the records that its leader has
+    /// deleted. Adopts the leader's [`Self::snapshot_for_restart`], if there is one. Fails while any of the records is
+    /// pinned.
     pub(crate) fn restart_at_leader_start(&self, offset: Offset, snapshot: Option<&Bytes>) -> Result<()> {
         let producers = match snapshot {
             Some(bytes) => {
@@ -271,20 +242,6 @@ impl Partition {
         Truncation::remove_all(&mut *self.inner.lock_writer()?, offset, producers)?;
         self.inner.published.notify();
         Ok(())
-    }
-
-    /// Durably discards a follower's records, leader epochs and producer state, and continues with an empty log at
-    /// `offset`. A crash leaves either that log or a prefix of the old one.
-    pub(crate) fn truncate_fully_and_start_at(&self, offset: Offset) -> Result<()> {
-        let _removal = self.inner.lock_removals()?;
-        Truncation::remove_all(&mut *self.inner.lock_writer()?, offset, ProducerState::default())?;
-        self.inner.published.notify();
-        Ok(())
-    }
-
-    /// Advances a follower's log start offset towards the leader's, as far as its high watermark and pins allow.
-    pub(crate) fn follow_log_start_offset(&self, leader_start: Offset) -> Result<()> {
-        self.inner.retention.follow_log_start_offset(leader_start)
     }
 
     /// Returns the latest leader epoch in which this replica had caught up with its leader, counting only the records
@@ -309,12 +266,14 @@ impl Partition {
     /// Like [`Self::record_catch_up`], but first makes the records durable, and fails unless this replica still leads
     /// in `point.epoch`.
     pub(crate) fn record_catch_up_as_leader(&self, point: CatchUpPoint) -> Result<()> {
-        if self.leading_epoch() == Some(point.epoch) && self.log_state().durable < point.offset {
-            self.sync_log_to(point.offset)?;
+        if self.leading_epoch() == Some(point.epoch)
+            && LogState::new(&self.inner.published, self.inner.flusher.state()).durable < point.offset
+        {
+            self.inner.sync_log_to(point.offset)?;
         }
         let mut writer = self.inner.lock_writer()?;
         if self.leading_epoch() != Some(point.epoch) {
-            return Err(Error::NotLeader { partition: self.name().clone() });
+            return Err(Error::NotLeader { partition: self.inner.dir.name.clone() });
         }
         writer.update_replica_history(|history| history.caught_up = Some(point))
     }
@@ -331,13 +290,15 @@ impl Partition {
 
     /// Durably lowers [`Self::tombstone_horizon`] to at most `offset`, after the records from there on were lost.
     pub(crate) fn lower_tombstone_horizon(&self, offset: Offset) -> Result<()> {
-        self.inner.lock_writer()?.lower_tombstone_horizon(offset)
+        let mut writer = self.inner.lock_writer()?;
+        writer.update_replica_history(|history| history.tombstone_horizon = history.tombstone_horizon.min(offset))
     }
 
     /// Durably keeps the segments that have records at or after `offset` under a second name, which is
     /// `<segment>.epoch-<epoch>.kept`. Truncating the log afterwards does not change those files.
     pub(crate) fn keep_segments_from(&self, offset: Offset, epoch: LeaderEpoch) -> Result<()> {
-        self.sync_log()?;
+        self.inner.ensure_writable()?;
+        self.inner.flusher.flush()?;
         let dir = &self.inner.dir;
         let _writer = self.inner.lock_writer()?;
         let view = self.inner.published.view();

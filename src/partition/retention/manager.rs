@@ -31,7 +31,7 @@ use crate::util::{mutants, trace};
 
 /// Decides how far the log start offset advances, and has the [`Writer`] delete the segments below it.
 pub(crate) struct PartitionRetention {
-    pub(super) pins: Arc<PinRegistry>,
+    pub(crate) pins: Arc<PinRegistry>,
     pending_deletes: Arc<PendingDeletes>,
     pub(super) dir: Arc<PartitionDir>,
     pub(super) published: Arc<PublishedState>,
@@ -85,7 +85,7 @@ impl PartitionRetention {
         Ok(self.published.view().log_start())
     }
 
-    /// Implements [`crate::Partition::follow_log_start_offset`].
+    /// Advances a follower's log start offset towards the leader's, as far as its high watermark and pins allow.
     pub(crate) fn follow_log_start_offset(&self, leader_start: Offset) -> Result<()> {
         self.health.check_writable()?;
         let _removal = self.removal_lock.lock();
@@ -198,8 +198,9 @@ impl PartitionRetention {
         }
     }
 
-    /// Implements [`crate::Partition::quota_candidates`]. Returns the oldest deletable segments until their sizes reach
-    /// `max_bytes`. Each comes with the largest timestamp in it or any earlier segment, capped at `now`.
+    /// Returns the oldest segments that could be deleted to meet the log's disk quota (unpinned and entirely below the
+    /// high watermark), until their total size reaches `max_bytes`. Each is paired with the largest timestamp up to and
+    /// including that segment, capped at `now`, so the timestamps never decrease.
     pub(crate) fn quota_candidates(&self, max_bytes: u64, now: Timestamp) -> Result<Vec<(Timestamp, SegmentSummary)>> {
         self.health.check_writable()?;
         self.dir.check_online()?;
@@ -219,7 +220,7 @@ impl PartitionRetention {
         Ok(candidates)
     }
 
-    /// Implements [`crate::Partition::delete_for_quota`].
+    /// Deletes the [`Self::quota_candidates`] that start below `end` to meet the disk quota, even on a follower.
     pub(crate) fn delete_for_quota(&self, end: Offset) -> Result<Vec<DeletedSegment>> {
         let _removal = self.removal_lock.lock();
         let writer = self.lock_writer()?;

@@ -1,6 +1,5 @@
 //! Deletes the oldest segments, and advances the log start offset.
 
-pub(super) mod api;
 pub(super) mod cleanup_stall;
 pub(super) mod clock_monitor;
 pub(super) mod manager;

@@ -225,7 +225,8 @@ impl PartitionRetention {
         tiered.apply(now, progress, age_limit).map(Some)
     }
 
-    /// Implements [`crate::Partition::adopt_log_start`].
+    /// Advances the log start offset to that of a manifest, in any role, as far as the high watermark allows. A pin
+    /// protects only local records from this, because the others are gone already. Writes to the disk.
     pub(crate) fn adopt_log_start(&self, tier: TierId, offset: Offset) -> Result<()> {
         self.health.check_writable()?;
         let _removal = self.removal_lock.lock();
@@ -238,7 +239,7 @@ impl PartitionRetention {
         self.advance_log_start(writer, offset.min(self.published.high_watermark()).min(protected))
     }
 
-    /// Implements [`crate::Partition::eviction_candidates`].
+    /// Returns the uploaded segments that may leave the disk, each with a time that never decreases along the log.
     pub(crate) fn eviction_candidates(&self, now: Timestamp) -> Result<Vec<(Timestamp, SegmentSummary)>> {
         let _removal = self.removal_lock.lock();
         let mut candidates = Vec::new();
@@ -254,7 +255,7 @@ impl PartitionRetention {
         Ok(candidates)
     }
 
-    /// Implements [`crate::Partition::evict`].
+    /// Removes the [`Self::eviction_candidates`] that end at or below `end` from the disk.
     pub(crate) fn evict(&self, end: Offset) -> Result<()> {
         let _removal = self.removal_lock.lock();
         self.health.check_writable()?;
@@ -264,7 +265,7 @@ impl PartitionRetention {
         }
     }
 
-    /// Implements [`crate::Partition::evict_requested`].
+    /// Serves the requested eviction without an inspection, or waits for the thread that serves it.
     pub(crate) fn evict_requested(&self) -> Result<()> {
         // Another thread may have taken the request. It holds this lock until it has served it.
         let _removal = self.removal_lock.lock();

@@ -22,14 +22,14 @@ fn catch_up(follower: &Partition, leader: &Partition) {
         assert!(!fetched.records.is_empty());
         replicate(follower, &fetched.records).unwrap();
     }
-    follower.update_high_watermark(leader.high_watermark());
+    follower.replication().update_high_watermark(leader.high_watermark());
 }
 
 /// Rolls, commits all records, and compacts as if `days` days had passed.
 fn commit_and_compact(partition: &Partition, days: i64) {
     partition.roll().unwrap();
-    partition.update_high_watermark(partition.log_end_offset());
-    partition.compact_all_at(after_days(days)).unwrap();
+    partition.replication().update_high_watermark(partition.log_end_offset());
+    partition.maintenance().compact_all_at(after_days(days)).unwrap();
 }
 
 fn tombstones(count: usize, compression: Compression) -> BatchBuilder {
@@ -52,7 +52,7 @@ fn uncommitted_marker_holds_last_stable_offset_after_snapshot_is_loaded() {
         partition.advance_high_watermark(Offset(2)).unwrap();
         if event != "close" {
             partition.roll().unwrap();
-            partition.stage_checkpoints().unwrap();
+            partition.maintenance().stage_checkpoints().unwrap();
         }
         match event {
             "close" => {
@@ -91,7 +91,7 @@ fn stale_high_watermark_checkpoint_does_not_commit_new_records() {
     let partition = open_with_manual_watermark(&storage, config());
     append(&partition, batch(3));
     partition.advance_high_watermark(Offset(3)).unwrap();
-    partition.stage_checkpoints().unwrap();
+    partition.maintenance().stage_checkpoints().unwrap();
     let storage = storage.kill();
     storage.set_contents("data/t-0/00000000000000000000.log", &[]).unwrap();
     let partition = open_with_manual_watermark(&storage, config());
@@ -141,8 +141,8 @@ fn full_truncation_leaves_prefix_or_new_log_after_crash() {
                 replicate(&partition, &encoded_at(transactional(sequence), base, 1)).unwrap();
                 partition.roll().unwrap();
             }
-            partition.update_high_watermark(Offset(4));
-            partition.follow_log_start_offset(Offset(2)).unwrap();
+            partition.replication().update_high_watermark(Offset(4));
+            partition.retention().follow_log_start_offset(Offset(2)).unwrap();
             storage.crash_at(storage.operation_count() + step);
             let truncated = partition.truncate_fully_and_start_at(Offset(start));
             let appended = replicate(&partition, &encoded_at(batch(2), start - 1, 2));
@@ -173,13 +173,13 @@ fn follower_deletes_only_below_leaders_log_start() {
         replicate(&partition, &encoded_at(batch(1), base, 0)).unwrap();
         partition.roll().unwrap();
     }
-    partition.update_high_watermark(Offset(1));
-    partition.follow_log_start_offset(Offset(2)).unwrap();
-    partition.update_high_watermark(Offset(3));
-    partition.maintain_at(after_days(100)).unwrap();
+    partition.replication().update_high_watermark(Offset(1));
+    partition.retention().follow_log_start_offset(Offset(2)).unwrap();
+    partition.replication().update_high_watermark(Offset(3));
+    partition.maintenance().run_at(after_days(100)).unwrap();
     assert_eq!(log_start_and_end(&partition), (1, 3));
-    partition.become_leader(LeaderEpoch(1)).unwrap();
-    partition.maintain_at(after_days(100)).unwrap();
+    partition.replication().become_leader(LeaderEpoch(1)).unwrap();
+    partition.maintenance().run_at(after_days(100)).unwrap();
     assert_eq!(log_start_and_end(&partition), (2, 3));
 }
 
@@ -229,7 +229,7 @@ fn compaction_keeps_tombstones_and_markers_for_lagging_follower() {
     append(&leader, batch(1));
     append(&leader, transactional(0));
     catch_up(&follower, &leader);
-    leader.set_fully_replicated_offset(Offset(2));
+    leader.replication().set_fully_replicated_offset(Offset(2));
     end_transaction(&leader, TransactionResult::Aborted).unwrap();
     append(&leader, idempotent_batch(1));
     let mut tombstone = batch(0);
@@ -241,7 +241,7 @@ fn compaction_keeps_tombstones_and_markers_for_lagging_follower() {
     catch_up(&follower, &leader);
     assert_eq!(read_offsets(&follower, ReadOptions::new()), [0, 4]);
     for partition in [leader, follower] {
-        partition.set_fully_replicated_offset(Offset(5));
+        partition.replication().set_fully_replicated_offset(Offset(5));
         commit_and_compact(&partition, 8);
         assert!(read_offsets(&partition, TO_LOG_END).is_empty());
     }
@@ -261,9 +261,9 @@ fn early_removal_waits_for_lagging_follower() {
     let now = after_days(0);
     let early_removal = EarlyRemoval::MarkersAndTombstones;
     let run_round = || {
-        let status = leader.force_compaction_step(now, early_removal).unwrap();
+        let status = leader.cleaner().force_step(now, early_removal).unwrap();
         assert!(matches!(status, CompactionStatus::Finished(_)));
-        leader.compaction_backlog(now, early_removal).unwrap()
+        leader.cleaner().backlog(now, early_removal).unwrap()
     };
     let has_marker = || {
         let data = leader.try_read(Offset(0), TO_LOG_END).unwrap();
@@ -276,13 +276,13 @@ fn early_removal_waits_for_lagging_follower() {
     assert!(has_marker());
     assert_eq!(read_offsets(&leader, TO_LOG_END), [4, 5]);
 
-    leader.set_fully_replicated_offset(Offset(6));
-    assert_eq!(leader.compaction_backlog(now, early_removal).unwrap().expired_bytes, backlog.unreplicated_bytes);
-    let removal_count = leader.early_removal_count();
+    leader.replication().set_fully_replicated_offset(Offset(6));
+    assert_eq!(leader.cleaner().backlog(now, early_removal).unwrap().expired_bytes, backlog.unreplicated_bytes);
+    let removal_count = leader.cleaner().early_removal_count();
     assert_eq!(run_round().expired_bytes, 0);
     assert!(!has_marker());
     assert_eq!(read_offsets(&leader, TO_LOG_END), [5]);
-    assert_ne!(leader.early_removal_count(), removal_count);
+    assert_ne!(leader.cleaner().early_removal_count(), removal_count);
 }
 
 #[test]
@@ -295,7 +295,7 @@ fn compaction_stops_at_high_watermark_and_preserves_epochs() {
         append(&leader, batch(1));
         leader.roll().unwrap();
     }
-    leader.update_high_watermark(Offset(7));
+    leader.replication().update_high_watermark(Offset(7));
     leader.compact_all_at(after_days(0)).unwrap();
     catch_up(&follower, &leader);
     assert_eq!(read_offsets(&follower, TO_LOG_END), [5, 6, 7]);
@@ -328,9 +328,9 @@ fn repeated_recovery_reads_the_segments_of_an_interrupted_swap() {
             replicate(&partition, &encoded_at(batch, offset, 0)).unwrap();
             partition.roll().unwrap();
         }
-        partition.update_high_watermark(Offset(3));
+        partition.replication().update_high_watermark(Offset(3));
         storage.fail_when(|operation| (operation.destination.as_ref()?.extension()? == "deleted").then_some(Fault::Io));
-        partition.compact_all_at(after_days(1)).unwrap_err();
+        partition.maintenance().compact_all_at(after_days(1)).unwrap_err();
         storage.clear_faults();
 
         let failure = storage.operation_count() + failing_operation;
@@ -385,21 +385,21 @@ fn gap_found_on_a_full_disk_is_reported_by_the_next_open() {
 fn marker_lost_below_the_log_start_offset_leaves_no_open_transaction() {
     let storage = MemoryStorage::new(1);
     let partition = open_replica(&storage, PartitionConfig::new());
-    partition.become_leader(LeaderEpoch(0)).unwrap();
+    partition.replication().become_leader(LeaderEpoch(0)).unwrap();
     append(&partition, transactional(0));
     let marker_position = partition.stats().bytes;
     end_transaction(&partition, TransactionResult::Committed).unwrap();
     append(&partition, batch(1));
     append(&partition, batch(1));
     partition.sync().unwrap();
-    partition.update_high_watermark(Offset(4));
+    partition.replication().update_high_watermark(Offset(4));
     partition.delete_records(Some(Offset(3))).unwrap();
 
     let storage = storage.kill();
     storage.flip_bit("data/t-0/00000000000000000000.log", marker_position + 16, 6).unwrap();
     let partition = open_replica(&storage, PartitionConfig::new());
     assert_eq!(partition.open_transactions().len(), 1);
-    partition.truncate_at_corruption(Offset(1)).unwrap();
+    partition.repair().truncate_at_corruption(Offset(1)).unwrap();
     assert_eq!(log_start_and_end(&partition), (3, 3));
     assert!(partition.open_transactions().is_empty());
 }

@@ -51,7 +51,7 @@ fn rolls_deletions_and_checkpoints_sync_outside_the_writer_lock() {
     assert_eq!(partition.stats().bytes, 0);
     check("deleting the active segment");
     clock.advance(Duration::from_secs(600));
-    assert!(partition.maintain_at(clock.now()).unwrap().checkpointed);
+    assert!(partition.maintenance().run_at(clock.now()).unwrap().checkpointed);
     check("checkpoint");
     let batches: Vec<u8> = (8..50).flat_map(|offset| encoded_at(batch(1), offset, 0)).collect();
     assert_eq!(partition.append_from_leader(&batches, LeaderEpoch(0)).unwrap().offsets, Offset(8)..Offset(50));
@@ -70,7 +70,7 @@ fn follower_append_stops_if_the_log_is_truncated_during_its_roll() {
     let partition = builder(&MemoryStorage::new(1), config).open().unwrap();
     // The observer first runs when the append releases the writer lock to sync its first segment.
     let pending = Mutex::new(Some(partition.clone()));
-    partition.inner.published.set_observer(Box::new(move || {
+    partition.inner.published.replication().set_observer(Box::new(move || {
         let Some(partition) = pending.lock().take() else { return };
         partition.truncate_to(Offset(2), TruncateMode::Force).unwrap();
     }));

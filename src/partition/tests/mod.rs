@@ -56,7 +56,7 @@ fn follower(config: PartitionConfig) -> Partition {
 
 fn leader(config: PartitionConfig) -> Partition {
     let partition = follower(config);
-    partition.become_leader(LeaderEpoch(0)).unwrap();
+    partition.replication().become_leader(LeaderEpoch(0)).unwrap();
     partition
 }
 

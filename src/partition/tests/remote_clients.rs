@@ -78,7 +78,7 @@ fn remote_read_matches_local_read() {
         end_transaction(&partition, result).unwrap();
     }
     append(&partition, transactional(2));
-    partition.update_high_watermark(Offset(9));
+    partition.replication().update_high_watermark(Offset(9));
     let summary = |data: FetchData| {
         let offsets: Vec<_> = data.records().map(|record| record.offset()).collect();
         (offsets, data.next_offset(), data.leader_epoch(), data.high_watermark())
@@ -120,6 +120,6 @@ fn timestamp_lookup_follows_isolation_level() {
     let finds = |level| partition.offset_for_timestamp_with(NOW, level).unwrap().is_some();
     append(&partition, transactional(0));
     assert!(!finds(IsolationLevel::ReadUncommitted));
-    partition.update_high_watermark(Offset(1));
+    partition.replication().update_high_watermark(Offset(1));
     assert!(finds(IsolationLevel::ReadUncommitted) && !finds(IsolationLevel::ReadCommitted));
 }

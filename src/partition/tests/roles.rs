@@ -8,18 +8,18 @@ use crate::error::OtherError;
 use crate::storage::Fault;
 
 fn is_committed(partition: &Partition, ticket: AppendTicket) -> bool {
-    matches!(partition.poll_committed(ticket), Some(Ok(())))
+    matches!(partition.replication().poll_committed(ticket), Some(Ok(())))
 }
 
 fn is_leadership_lost(partition: &Partition, ticket: AppendTicket) -> bool {
-    matches!(partition.poll_committed(ticket), Some(Err(Error::Other(OtherError::LeadershipLost { .. }))))
+    matches!(partition.replication().poll_committed(ticket), Some(Err(Error::Other(OtherError::LeadershipLost { .. }))))
 }
 
 #[test]
 fn follower_rejects_appends_and_deletions() {
     let partition = follower(PartitionConfig::new());
     replicate(&partition, &encoded_at(idempotent_batch(0), 0, 0)).unwrap();
-    partition.update_high_watermark(Offset(1));
+    partition.replication().update_high_watermark(Offset(1));
     for result in [
         partition.append(&mut batch(1)).map(drop),
         partition.append(&mut idempotent_batch(0)).map(drop),
@@ -51,7 +51,7 @@ fn replication_methods_are_rejected_on_leader_and_in_public_api() {
         replicate(&leader, &bytes),
         leader.truncate_whole_batches(Offset(0), TruncateMode::Force).map(drop),
         leader.truncate_fully_and_start_at(Offset(5)),
-        leader.follow_log_start_offset(Offset(0)),
+        leader.retention().follow_log_start_offset(Offset(0)),
     ] {
         assert!(matches!(result, Err(Error::Other(OtherError::ManagedPartition { .. }))), "{result:?}");
     }
@@ -63,24 +63,24 @@ fn replica_never_advances_epoch_or_high_watermark_by_itself() {
     let partition = open_replica(&storage, PartitionConfig::new());
     assert_eq!(partition.log_state().epochs(), []);
     partition.apply_config(PartitionConfig::new().durability(Durability::Sync)).unwrap();
-    partition.become_leader(LeaderEpoch(0)).unwrap();
+    partition.replication().become_leader(LeaderEpoch(0)).unwrap();
     partition.append(&mut batch(2)).unwrap().wait().unwrap();
-    assert_eq!(partition.become_leader(LeaderEpoch(0)).unwrap(), Offset(0));
-    assert_eq!(partition.become_leader(LeaderEpoch(3)).unwrap(), Offset(2));
-    partition.become_leader(LeaderEpoch(2)).unwrap_err();
+    assert_eq!(partition.replication().become_leader(LeaderEpoch(0)).unwrap(), Offset(0));
+    assert_eq!(partition.replication().become_leader(LeaderEpoch(3)).unwrap(), Offset(2));
+    partition.replication().become_leader(LeaderEpoch(2)).unwrap_err();
     let restarted = open_replica(&storage.crash(1), PartitionConfig::new());
     for state in [partition.log_state(), restarted.log_state()] {
         assert_eq!(state.epochs(), [(LeaderEpoch(0), Offset(0)), (LeaderEpoch(3), Offset(2))]);
         assert_eq!(state.high_watermark, Offset(0));
     }
-    assert_eq!(restarted.leading_epoch(), None);
+    assert_eq!(restarted.replication().leading_epoch(), None);
 }
 
 #[test]
 fn append_in_another_epoch_is_rejected() {
     let partition = follower(PartitionConfig::new());
     let mut batch = batch(1);
-    partition.become_leader(LeaderEpoch(3)).unwrap();
+    partition.replication().become_leader(LeaderEpoch(3)).unwrap();
     for epoch in [2, 3, 4] {
         let expected = AppendPreconditions::in_epoch(Some(LeaderEpoch(epoch)));
         let result = partition.seal_and_append(&mut batch, AppendOrigin::Coordinator, expected);
@@ -95,13 +95,13 @@ fn durable_append_is_not_committed_until_high_watermark_passes() {
     let tickets =
         [append(&partition, idempotent_batch(0)), append(&partition, idempotent_batch(0)), partition.log_end_ticket()];
     partition.sync().unwrap();
-    partition.become_leader(LeaderEpoch(1)).unwrap();
-    assert!(tickets.iter().all(|ticket| partition.poll_committed(*ticket).is_none()));
+    partition.replication().become_leader(LeaderEpoch(1)).unwrap();
+    assert!(tickets.iter().all(|ticket| partition.replication().poll_committed(*ticket).is_none()));
     let writer = partition.inner.writer.lock();
-    partition.update_high_watermark(Offset(9));
+    partition.replication().update_high_watermark(Offset(9));
     assert!(tickets.iter().all(|ticket| is_committed(&partition, *ticket)));
     drop(writer);
-    assert!(partition.poll_committed(append(&partition, batch(1))).is_none());
+    assert!(partition.replication().poll_committed(append(&partition, batch(1))).is_none());
 }
 
 #[test]
@@ -109,14 +109,14 @@ fn high_watermark_of_later_leader_does_not_commit_append() {
     let partition = leader(PartitionConfig::new());
     let committed = append(&partition, batch(1));
     let replaced = append(&partition, batch(1));
-    partition.update_high_watermark(Offset(1));
-    partition.become_follower();
+    partition.replication().update_high_watermark(Offset(1));
+    partition.replication().become_follower();
     partition.truncate_whole_batches(Offset(1), TruncateMode::UncommittedOnly).unwrap();
     replicate(&partition, &encoded_at(batch(1), 1, 1)).unwrap();
-    partition.update_high_watermark(Offset(2));
+    partition.replication().update_high_watermark(Offset(2));
     let as_follower = partition.log_end_ticket();
     assert!(is_leadership_lost(&partition, replaced));
-    partition.become_leader(LeaderEpoch(2)).unwrap();
+    partition.replication().become_leader(LeaderEpoch(2)).unwrap();
     assert!(
         is_committed(&partition, committed)
             && is_leadership_lost(&partition, replaced)
@@ -128,23 +128,23 @@ fn high_watermark_of_later_leader_does_not_commit_append() {
 fn poisoned_leader_recovers_as_follower() {
     let storage = MemoryStorage::new(1);
     let partition = open_replica(&storage, PartitionConfig::new());
-    partition.become_leader(LeaderEpoch(0)).unwrap();
+    partition.replication().become_leader(LeaderEpoch(0)).unwrap();
     let ticket = append(&partition, batch(1));
     storage.fail_from(storage.operation_count(), Fault::Io);
     partition.sync().unwrap_err();
     assert!(is_leadership_lost(&partition, ticket));
     storage.clear_faults();
     partition.recover().unwrap();
-    partition.update_high_watermark(Offset(1));
-    assert!(is_leadership_lost(&partition, ticket) && partition.leading_epoch().is_none());
+    partition.replication().update_high_watermark(Offset(1));
+    assert!(is_leadership_lost(&partition, ticket) && partition.replication().leading_epoch().is_none());
 }
 
 #[test]
 fn verification_guard_does_not_outlive_leadership() {
     let partition = leader(PartitionConfig::new());
-    partition.begin_txn_verification(ProducerId(1), ProducerEpoch(0));
-    partition.become_follower();
-    partition.become_leader(LeaderEpoch(2)).unwrap();
+    partition.with_producers(|state| state.set_verification_guard(ProducerId(1), ProducerEpoch(0)));
+    partition.replication().become_follower();
+    partition.replication().become_leader(LeaderEpoch(2)).unwrap();
     let result =
         partition.seal_and_append(&mut transactional(0), AppendOrigin::VerifiedClient, AppendPreconditions::default());
     assert!(matches!(result, Err(Error::TransactionAborted)));
@@ -159,16 +159,16 @@ fn sole_replica_syncs_everything_before_next_commit() {
         ..context(&storage, /* clean_shutdown */ false)
     };
     let partition = builder(&storage, PartitionConfig::new()).in_log(context).open().unwrap();
-    partition.become_leader(LeaderEpoch(0)).unwrap();
+    partition.replication().become_leader(LeaderEpoch(0)).unwrap();
     append(&partition, batch(1));
     partition.roll().unwrap();
-    partition.update_high_watermark(Offset(1));
+    partition.replication().update_high_watermark(Offset(1));
     let ticket = append(&partition, batch(1));
     let operations = storage.operation_count();
-    partition.set_sole_replica(true);
-    partition.update_high_watermark(Offset(2));
+    partition.replication().set_sole_replica(true);
+    partition.replication().update_high_watermark(Offset(2));
     assert_eq!((storage.operation_count(), requests.0.load(Ordering::Relaxed)), (operations, 1));
-    assert_eq!((partition.durable_offset(), partition.high_watermark()), (Offset(0), Offset(1)));
+    assert_eq!((partition.flusher().state().durable_offset(), partition.high_watermark()), (Offset(0), Offset(1)));
     partition.sync().unwrap();
     assert!(is_committed(&partition, ticket));
     for seed in 0..8 {
@@ -178,8 +178,8 @@ fn sole_replica_syncs_everything_before_next_commit() {
         );
     }
     let ticket = append(&partition, batch(1));
-    partition.update_high_watermark(Offset(3));
-    partition.set_sole_replica(false);
+    partition.replication().update_high_watermark(Offset(3));
+    partition.replication().set_sole_replica(false);
     assert!(is_committed(&partition, ticket));
 }
 
@@ -188,14 +188,14 @@ fn observer_is_called_after_each_change() {
     let partition = leader(PartitionConfig::new());
     let calls = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&calls);
-    partition.set_observer(Box::new(move || counter.store(1, Ordering::Relaxed)));
+    partition.replication().set_observer(Box::new(move || counter.store(1, Ordering::Relaxed)));
     let was_called = || calls.swap(0, Ordering::Relaxed) > 0;
     append(&partition, batch(1));
     assert!(was_called());
     partition.sync().unwrap();
     assert!(was_called());
     for moves in [true, false] {
-        partition.update_high_watermark(Offset(1));
+        partition.replication().update_high_watermark(Offset(1));
         assert_eq!(was_called(), moves);
     }
     partition.delete_records(None).unwrap();

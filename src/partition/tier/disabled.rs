@@ -5,82 +5,35 @@ use std::ops::Range;
 
 use crate::error::{Error, Result};
 use crate::partition::metadata::partition_dir::PartitionDir;
-use crate::partition::published::LogSegments;
+use crate::partition::published::{LogSegments, PublishedState};
 use crate::partition::read::offset_location::OffsetLocation;
 use crate::partition::read::raw_fetch::RawFetch;
-use crate::partition::{FetchData, OffsetAndTimestamp, Partition, ReadOptions};
+use crate::partition::retention::manager::PartitionRetention;
+use crate::partition::{Components, FetchData, OffsetAndTimestamp, Partition, ReadOptions};
 use crate::types::{Offset, Timestamp};
 use crate::util::sync::Notify;
 
 const NOT_REMOTE: Error = Error::Internal { reason: "a partition without a tier has no remote records" };
 
-impl Partition {
-    pub(crate) fn local_log_start_offset(&self) -> Offset {
-        self.log_start_offset()
-    }
-
-    pub(crate) fn tiered_offset(&self) -> Option<Offset> {
-        None
-    }
-
-    pub(crate) fn pending_upload_offset(&self) -> Offset {
-        self.log_start_offset()
-    }
-
-    pub(crate) fn set_due_offset(&self, _: Offset) {}
-
-    pub(crate) fn upload_error(&self) -> Option<Error> {
-        None
-    }
-
-    pub(crate) fn awaits_manifest(&self) -> bool {
-        false
-    }
-
+impl PartitionRetention {
     pub(crate) fn evict_requested(&self) -> Result<()> {
         Ok(())
     }
+}
 
-    pub(crate) fn is_incomplete(&self) -> bool {
-        false
-    }
-
-    pub(crate) fn awaits_download(&self) -> bool {
-        false
-    }
-
-    pub(crate) fn check_downloaded(&self) -> Result<()> {
-        Ok(())
-    }
-
+impl download::Downloader<'_> {
     pub(crate) fn download_if_possible(&self) -> Result<()> {
         Ok(())
     }
+}
 
-    pub(crate) fn notify_after_downloads(&self, _: &Notify) {}
-
-    pub(super) fn remote_offset<T>(_: &Result<T>) -> Option<Offset> {
-        None
+impl<'a> tiered_log::TieredLog<'a> {
+    pub(super) fn new(inner: &'a Components) -> Self {
+        Self(&inner.published)
     }
 
-    pub(super) fn read_remote(&self, _: Offset, _: ReadOptions) -> Result<FetchData> {
-        Err(NOT_REMOTE)
-    }
-
-    pub(super) fn try_read_remote(&self, _: Offset, _: ReadOptions) -> Result<FetchData> {
-        Err(NOT_REMOTE)
-    }
-
-    pub(super) fn read_remote_raw(&self, _: Offset, _: ReadOptions) -> Result<RawFetch> {
-        Err(NOT_REMOTE)
-    }
-
-    pub(super) fn read_remote_back(&self, _: Range<Offset>, _: usize) -> Result<Option<FetchData>> {
-        Err(NOT_REMOTE)
-    }
-
-    pub(super) fn wait_for_remote_search(&self, _: Timestamp) -> Result<Option<OffsetAndTimestamp>> {
-        Ok(None)
+    pub(crate) fn pending_upload_offset(&self) -> Offset {
+        self.0.view().log_start()
     }
 
     pub(super) fn locate_remote(&self, _: &LogSegments, _: Offset, local: OffsetLocation) -> Result<OffsetLocation> {
@@ -92,6 +45,30 @@ impl Partition {
     }
 }
 
+impl remote_read::RemoteReader<'_> {
+    pub(crate) fn notify_after_downloads(&self, _: &Notify) {}
+
+    pub(super) fn read(&self, _: Offset, _: ReadOptions) -> Result<FetchData> {
+        Err(NOT_REMOTE)
+    }
+
+    pub(super) fn try_read(&self, _: Offset, _: ReadOptions) -> Result<FetchData> {
+        Err(NOT_REMOTE)
+    }
+
+    pub(super) fn read_raw(&self, _: Offset, _: ReadOptions) -> Result<RawFetch> {
+        Err(NOT_REMOTE)
+    }
+
+    pub(super) fn read_back(&self, _: Range<Offset>, _: usize) -> Result<Option<FetchData>> {
+        Err(NOT_REMOTE)
+    }
+
+    pub(super) fn wait_for_search(&self, _: Timestamp) -> Result<Option<OffsetAndTimestamp>> {
+        Ok(None)
+    }
+}
+
 impl PartitionDir {
     pub(super) fn check_tier_writable(&self, _: Offset) -> Result<()> {
         Ok(())
@@ -100,6 +77,14 @@ impl PartitionDir {
     pub(super) fn suspect_cause_of(&self, _: &Error) {}
 
     pub(super) fn forget_suspected(&self, _: &Range<Offset>) {}
+
+    pub(crate) fn awaits_download(&self) -> bool {
+        false
+    }
+
+    pub(crate) fn check_downloaded(&self) -> Result<()> {
+        Ok(())
+    }
 }
 
 pub(super) mod state {
@@ -107,7 +92,7 @@ pub(super) mod state {
     use std::sync::Arc;
 
     use crate::config::PartitionTiering;
-    use crate::error::Result;
+    use crate::error::{Error, Result};
     use crate::storage::{DirEntry, Storage};
     use crate::types::{Offset, TierId};
 
@@ -117,6 +102,16 @@ pub(super) mod state {
     impl TierTracker {
         pub(crate) fn new(_: &Arc<dyn Storage>, _: &Path, _: &[DirEntry]) -> Self {
             Self
+        }
+
+        pub(crate) fn set_due_offset(&self, _: Offset) {}
+
+        pub(crate) fn upload_error(&self) -> Option<Error> {
+            None
+        }
+
+        pub(crate) fn awaits_manifest(&self) -> bool {
+            false
         }
 
         pub(crate) fn id(&self) -> Option<TierId> {
@@ -179,9 +174,21 @@ pub(super) mod recovery {
 pub(super) mod download {
     #[derive(Default)]
     pub(crate) struct Downloads {}
+
+    pub(crate) struct Downloader<'a> {
+        pub(crate) partition: &'a super::Partition,
+    }
 }
 
 pub(super) mod remote_read {
     #[derive(Default)]
     pub(crate) struct RemoteReads {}
+
+    pub(crate) struct RemoteReader<'a> {
+        pub(crate) partition: &'a super::Partition,
+    }
+}
+
+pub(super) mod tiered_log {
+    pub(crate) struct TieredLog<'a>(pub(super) &'a super::PublishedState);
 }

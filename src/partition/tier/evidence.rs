@@ -58,4 +58,14 @@ impl TierTracker {
         }
         self.with_state(|state| state.permitted_end(Destruction::Compact)).unwrap_or(Offset::MAX)
     }
+
+    /// Returns the offset below which the evidence permits `destruction`. It is 0 without a tier. Does not block.
+    pub(crate) fn permitted_end(&self, destruction: Destruction) -> Offset {
+        self.with_state(|state| state.permitted_end(destruction)).unwrap_or_default()
+    }
+
+    /// Returns whether the evidence permits `destruction` at every offset. Does not block.
+    pub(crate) fn permits(&self, destruction: Destruction) -> bool {
+        self.permitted_end(destruction) == Offset::MAX
+    }
 }

@@ -1,6 +1,5 @@
 //! A partition's side of tiered storage.
 
-pub(super) mod api;
 mod contradiction;
 pub(super) mod download;
 mod download_state;
@@ -11,7 +10,8 @@ pub(super) mod recovery;
 pub(super) mod remote_chunk;
 pub(super) mod remote_read;
 pub(super) mod remote_spans;
-mod restore;
+pub(super) mod restore;
 pub(super) mod state;
 pub(super) mod stats;
+pub(super) mod tiered_log;
 pub(super) mod upload;

@@ -11,7 +11,7 @@ use std::task::{Context, Poll, ready};
 use super::remote_chunk::RemoteChunk;
 use crate::error::{CloseReason, Error, Result, TierProblem};
 use crate::partition::Partition;
-use crate::partition::read::fetch::{FetchData, OffsetAndTimestamp, ReadOptions};
+use crate::partition::read::fetch::{FetchData, OffsetAndTimestamp, ReadOptions, remote_offset};
 use crate::partition::read::raw_fetch::RawFetch;
 use crate::tiering::format::{ObjectId, PartitionPrefix};
 use crate::types::{IsolationLevel, Offset, Timestamp};
@@ -20,7 +20,7 @@ use crate::util::sync::Notify;
 /// Downloads and caches chunks for the partitions of a node.
 pub(crate) trait ChunkSource: Send + Sync {
     /// Returns the chunk that contains the first offset of `range`. If it is not cached, returns `None`, and calls
-    /// [`Partition::wake_remote_readers`] when it is time to ask again. Does not block.
+    /// [`RemoteReader::wake_readers`] when it is time to ask again. Does not block.
     fn chunk(
         &self,
         partition: &Partition,
@@ -95,58 +95,51 @@ struct RemoteFetch {
     chunk: Option<Arc<RemoteChunk>>,
 }
 
-impl Partition {
+/// Reads the remote records of a partition through the node's [`ChunkSource`].
+pub(crate) struct RemoteReader<'a> {
+    pub(in crate::partition) partition: &'a Partition,
+}
+
+impl RemoteReader<'_> {
     pub(crate) fn set_chunk_source(&self, source: Weak<dyn ChunkSource>) {
-        self.inner.remote_reads.source.get_or_init(|| source);
+        self.partition.inner.remote_reads.source.get_or_init(|| source);
     }
 
-    /// Makes [`Self::wake_remote_readers`] also fire `changed`.
+    /// Makes [`Self::wake_readers`] also fire `changed`.
     pub(crate) fn notify_after_downloads(&self, changed: &Notify) {
-        self.inner.remote_reads.replica_changed.get_or_init(|| changed.clone());
+        self.partition.inner.remote_reads.replica_changed.get_or_init(|| changed.clone());
     }
 
     /// Wakes everything that may have found a chunk missing. The caller must hold no locks.
-    pub(crate) fn wake_remote_readers(&self) {
-        self.inner.published.changed().notify();
-        self.inner.remote_reads.downloaded.notify();
-        if let Some(changed) = self.inner.remote_reads.replica_changed.get() {
+    pub(crate) fn wake_readers(&self) {
+        self.partition.inner.published.changed().notify();
+        self.partition.inner.remote_reads.downloaded.notify();
+        if let Some(changed) = self.partition.inner.remote_reads.replica_changed.get() {
             changed.notify();
         }
     }
 
-    /// If a read of the segments has failed only because it needs a remote offset, returns that offset.
-    pub(in crate::partition) fn remote_offset<T>(local_result: &Result<T>) -> Option<Offset> {
-        let Err(Error::OffsetOutOfRange { requested, log_start_offset, log_end_offset, .. }) = local_result else {
-            return None;
-        };
-        if (log_start_offset..log_end_offset).contains(&requested) { Some(*requested) } else { None }
+    /// Implements [`Partition::try_read`] for a remote offset.
+    pub(in crate::partition) fn try_read(&self, offset: Offset, options: ReadOptions) -> Result<FetchData> {
+        let fetched = self.fetch(offset, options, RemoteReadMode::Poll)?;
+        self.decode(fetched, offset, options)
     }
 
-    /// Implements [`Self::try_read`] for a remote offset.
-    pub(in crate::partition) fn try_read_remote(&self, offset: Offset, options: ReadOptions) -> Result<FetchData> {
-        let fetched = self.fetch_remote(offset, options, RemoteReadMode::Poll)?;
-        self.decode_remote(fetched, offset, options)
-    }
-
-    /// Implements [`Self::read_raw`] for a remote offset.
-    pub(in crate::partition) fn read_remote_raw(&self, offset: Offset, options: ReadOptions) -> Result<RawFetch> {
-        Ok(self.fetch_remote(offset, options, RemoteReadMode::Poll)?.raw)
+    /// Implements [`Partition::read_raw`] for a remote offset.
+    pub(in crate::partition) fn read_raw(&self, offset: Offset, options: ReadOptions) -> Result<RawFetch> {
+        Ok(self.fetch(offset, options, RemoteReadMode::Poll)?.raw)
     }
 
     /// Reads at a remote offset, and waits for the download. A read of a single batch counts as a lookup.
-    pub(in crate::partition) fn read_remote(&self, offset: Offset, options: ReadOptions) -> Result<FetchData> {
+    pub(in crate::partition) fn read(&self, offset: Offset, options: ReadOptions) -> Result<FetchData> {
         let mode = if options.max_bytes == 0 { RemoteReadMode::Lookup } else { RemoteReadMode::Scan };
-        let fetched = self.fetch_remote(offset, options, mode)?;
-        self.decode_remote(fetched, offset, options)
+        let fetched = self.fetch(offset, options, mode)?;
+        self.decode(fetched, offset, options)
     }
 
     /// Reads about `max_bytes` of batches that reach the end of `range`. Returns `None` if its last offset is no longer
     /// remote.
-    pub(in crate::partition) fn read_remote_back(
-        &self,
-        range: Range<Offset>,
-        max_bytes: usize,
-    ) -> Result<Option<FetchData>> {
+    pub(in crate::partition) fn read_back(&self, range: Range<Offset>, max_bytes: usize) -> Result<Option<FetchData>> {
         let last = Offset(range.end.0 - 1);
         let Availability::Cached(remote, chunk) = self.request_chunk(last, RemoteReadMode::Lookup)? else {
             return Ok(None);
@@ -156,7 +149,7 @@ impl Partition {
         loop {
             let fetched = RemoteFetch { raw: chunk.read(from..range.end, usize::MAX), chunk: Some(Arc::clone(&chunk)) };
             // Decoding can stop early. The later records must be returned first.
-            match self.decode_remote(fetched, from, ReadOptions::new()) {
+            match self.decode(fetched, from, ReadOptions::new()) {
                 Ok(fetched) if fetched.next_offset() < range.end => from = fetched.next_offset(),
                 Err(Error::Corrupt { offsets, .. }) if offsets.end < range.end => from = offsets.end,
                 result => return result.map(Some),
@@ -164,35 +157,35 @@ impl Partition {
         }
     }
 
-    /// Blocks on [`Self::search_remote`].
-    pub(in crate::partition) fn wait_for_remote_search(&self, target: Timestamp) -> Result<Option<OffsetAndTimestamp>> {
-        if self.log_start_offset() >= self.local_log_start_offset() {
+    /// Blocks on [`Self::search`].
+    pub(in crate::partition) fn wait_for_search(&self, target: Timestamp) -> Result<Option<OffsetAndTimestamp>> {
+        if self.partition.log_start_offset() >= self.partition.local_log_start_offset() {
             return Ok(None);
         }
-        self.block_on_download(self.search_remote(target))
+        self.block_on_download(self.search(target))
     }
 
     /// Returns the first remote record whose timestamp is at or after `target`.
     ///
     /// Search the segments first. In the opposite order, records that leave the disk in between would be missed.
-    pub(crate) async fn search_remote(&self, target: Timestamp) -> Result<Option<OffsetAndTimestamp>> {
-        let end = self.local_log_start_offset();
+    pub(crate) async fn search(&self, target: Timestamp) -> Result<Option<OffsetAndTimestamp>> {
+        let end = self.partition.local_log_start_offset();
         let mut from = Offset::ZERO;
         loop {
-            from = from.max(self.log_start_offset());
-            if from >= end.min(self.local_log_start_offset()) {
+            from = from.max(self.partition.log_start_offset());
+            if from >= end.min(self.partition.local_log_start_offset()) {
                 return Ok(None);
             }
             let Some(range) = self.remote_range(from)? else { continue };
             let source = self.chunk_source()?;
-            from = source.skip_older(self, &range, target).await?;
+            from = source.skip_older(self.partition, &range, target).await?;
             if from >= end {
                 return Ok(None);
             }
             let Availability::Cached(range, chunk) = self.downloaded_chunk(from, RemoteReadMode::Lookup).await? else {
                 continue;
             };
-            let found = chunk.search(&range.offsets, target, self.inner.settings.max_decompressed_bytes());
+            let found = chunk.search(&range.offsets, target, self.partition.inner.settings.max_decompressed_bytes());
             source.release(&range, RemoteReadMode::Lookup);
             if let Some(found) = found? {
                 return Ok(Some(found));
@@ -202,10 +195,10 @@ impl Partition {
     }
 
     /// Reads the first batches at or after `offset`. After a gap in the offsets, they can be local.
-    fn fetch_remote(&self, offset: Offset, options: ReadOptions, mode: RemoteReadMode) -> Result<RemoteFetch> {
+    fn fetch(&self, offset: Offset, options: ReadOptions, mode: RemoteReadMode) -> Result<RemoteFetch> {
         let mut raw = RawFetch { next_offset: offset, ..RawFetch::default() };
         let mut last_chunk = None;
-        let max_offset = options.max_offset(self.inner.published.offsets());
+        let max_offset = options.max_offset(self.partition.inner.published.offsets());
         while raw.records.is_empty() && raw.next_offset < max_offset {
             match self.request_chunk(raw.next_offset, mode)? {
                 Availability::Cached(range, chunk) => {
@@ -218,15 +211,15 @@ impl Partition {
                 }
                 Availability::Downloading => break,
                 Availability::NotRemote => {
-                    let result = self.read_local_raw(raw.next_offset, None, options);
-                    if Self::remote_offset(&result).is_none() {
+                    let result = self.partition.read_local_raw(raw.next_offset, None, options);
+                    if remote_offset(&result).is_none() {
                         return Ok(RemoteFetch { raw: result?, chunk: None });
                     }
                 }
             }
         }
 
-        let (view, offsets) = self.inner.published.load();
+        let (view, offsets) = self.partition.inner.published.load();
         raw.high_watermark = offsets.high_watermark;
         raw.last_stable_offset = offsets.last_stable;
         raw.log_start_offset = view.log_start();
@@ -239,11 +232,11 @@ impl Partition {
         Ok(RemoteFetch { raw, chunk: last_chunk })
     }
 
-    fn decode_remote(&self, fetched: RemoteFetch, offset: Offset, options: ReadOptions) -> Result<FetchData> {
+    fn decode(&self, fetched: RemoteFetch, offset: Offset, options: ReadOptions) -> Result<FetchData> {
         let RemoteFetch { mut raw, chunk } = fetched;
         // The read has applied its own limit, which can be the log end offset.
         raw.last_stable_offset = Offset::MAX;
-        let max_decompressed_bytes = self.inner.settings.max_decompressed_bytes();
+        let max_decompressed_bytes = self.partition.inner.settings.max_decompressed_bytes();
         let result = FetchData::from_raw(raw, offset, options.isolation_level, max_decompressed_bytes);
         match (result, chunk) {
             (Err(Error::InvalidBatch { reason, .. }), Some(chunk)) => Err(chunk.corrupt_batch(offset, reason)),
@@ -266,23 +259,23 @@ impl Partition {
             Ok(Availability::Downloading) => None,
             result => Some(result),
         };
-        self.inner.remote_reads.downloaded.until(check).await
+        self.partition.inner.remote_reads.downloaded.until(check).await
     }
 
     fn poll_chunk(&self, offset: Offset, mode: RemoteReadMode) -> Result<Availability> {
         let Some(range) = self.remote_range(offset)? else { return Ok(Availability::NotRemote) };
-        match self.chunk_source()?.chunk(self, &range, mode)? {
+        match self.chunk_source()?.chunk(self.partition, &range, mode)? {
             Some(chunk) => Ok(Availability::Cached(range, chunk)),
             None => Ok(Availability::Downloading),
         }
     }
 
     fn block_on_download<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
-        self.inner.health.check_readable()?;
+        self.partition.inner.health.check_readable()?;
         let mut future = pin!(future);
         let mut output = None;
         self.chunk_source()?.block_on(&mut |context| {
-            self.inner.health.check_readable()?;
+            self.partition.inner.health.check_readable()?;
             output = Some(ready!(future.as_mut().poll(context)));
             Poll::Ready(Ok(()))
         })?;
@@ -291,19 +284,19 @@ impl Partition {
 
     /// Returns the remote offsets from `offset` on, or `None` if it is not one of them.
     fn remote_range(&self, offset: Offset) -> Result<Option<RemoteRange>> {
-        self.inner.health.check_readable()?;
-        self.inner.dir.check_online()?;
-        let tiering = self.tiering();
-        let view = self.inner.published.view();
+        self.partition.inner.health.check_readable()?;
+        self.partition.dir().check_online()?;
+        let tiering = self.partition.tier().config();
+        let view = self.partition.inner.published.view();
         if offset < view.log_start() || offset >= view.local_log_start {
             return Ok(None);
         }
         // Without a tier, the view is about to be replaced by one that starts at the local records.
         let Some(tiering) = tiering else { return Ok(None) };
-        let prefix = PartitionPrefix { tier: tiering.id, partition: self.name().partition };
+        let prefix = PartitionPrefix { tier: tiering.id, partition: self.partition.name().partition };
         let mut log = RemoteLog { prefix, first_entry: None };
-        if self.inner.settings.is_compacted()
-            && let Some(manifest) = self.manifest()
+        if self.partition.inner.settings.is_compacted()
+            && let Some(manifest) = self.partition.tier().manifest()
         {
             log.first_entry = manifest.first_entry_id();
         }
@@ -311,15 +304,11 @@ impl Partition {
     }
 
     fn chunk_source(&self) -> Result<Arc<dyn ChunkSource>> {
-        let source = self.inner.remote_reads.source.get().ok_or_else(|| self.no_store_error())?;
-        source.upgrade().ok_or_else(|| Error::closed(self.path(), CloseReason::LogClosed))
-    }
-
-    fn no_store_error(&self) -> Error {
-        Error::Tier {
-            location: self.path().display().to_string(),
+        let source = self.partition.inner.remote_reads.source.get().ok_or_else(|| Error::Tier {
+            location: self.partition.path().display().to_string(),
             problem: TierProblem::NoStore,
             detail: "the requested records are only in the object store".to_owned(),
-        }
+        })?;
+        source.upgrade().ok_or_else(|| Error::closed(self.partition.path(), CloseReason::LogClosed))
     }
 }

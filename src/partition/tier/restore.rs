@@ -1,18 +1,22 @@
-//! Fills a partition of a restored log or of a read replica from a manifest.
+//! Fills a partition from a manifest: in a restored log, in a read replica, or on a replica that is too far behind.
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::error::Result;
-use crate::partition::Partition;
+use super::faults::Faults;
+use crate::error::{Error, Result, TierProblem};
 use crate::partition::producers::snapshot_codec;
+use crate::partition::producers::state::ProducerStateEntry;
+use crate::partition::producers::state_manager::ProducerCheck;
+use crate::partition::write::append::{AppendOutcome, AppendPreconditions};
+use crate::partition::{Partition, ProducerState};
 use crate::record::control::{EndTxnMarker, TransactionResult, marker_batch};
-use crate::record::header::{set_base_offset, set_leader_epoch};
+use crate::record::header::{BatchHeader, set_base_offset, set_leader_epoch};
 use crate::tiering::UnreadableObject;
 use crate::tiering::bucket::{Bucket, RestartPoint};
 use crate::tiering::format::{AbortedTransaction, Manifest, ObjectIndex, PartitionPrefix, ProducerSnapshot};
 use crate::tiering::manifest_reader::{ManifestReader, VerifiedChunk};
-use crate::types::{LeaderEpoch, Offset};
+use crate::types::{LeaderEpoch, Offset, ProducerId, TierId, Timestamp};
 
 /// What the bucket has at an offset.
 enum Download {
@@ -20,7 +24,12 @@ enum Download {
     Unreadable { object: UnreadableObject, end: Offset },
 }
 
-impl Partition {
+/// Replaces the log of a partition, or what it knows about its tier, with the state in a manifest.
+pub(crate) struct TierRestore<'a> {
+    pub(in crate::partition) partition: &'a Partition,
+}
+
+impl TierRestore<'_> {
     /// Replaces the log with the batches that `manifest` lists, one chunk at a time. Skips the objects that are missing
     /// or corrupt, and adds them to `unreadable`. After an error or a crash, the log must not be used.
     pub(crate) fn download_from_tier(
@@ -52,27 +61,27 @@ impl Partition {
                 batches.extend_from_slice(batch);
             }
             let any_epoch = LeaderEpoch(i32::MAX);
-            let _unsynced = self.append_from_leader(&batches, any_epoch)?;
+            let _unsynced = self.partition.append_from_leader(&batches, any_epoch)?;
             offset = chunk.offsets.end;
             copied_end = offset;
             aborted.clone_from(&index.aborted);
             aborted.retain(|transaction| transaction.first_offset < offset && offset <= transaction.last_offset);
         }
-        self.inner.lock_writer()?.tier().complete_download(&manifest)?;
-        self.set_manifest(prefix.tier, Arc::clone(&manifest), None);
+        self.partition.inner.lock_writer()?.tier().complete_download(&manifest)?;
+        self.partition.tiered_log().set_manifest(prefix.tier, Arc::clone(&manifest), None);
 
         // A marker that was lost with the last objects will follow them instead.
         for transaction in &mut aborted {
             transaction.last_offset = transaction.last_offset.max(manifest.end);
         }
-        let producers = ProducerSnapshot(snapshot_codec::encode(&self.inner.producers.lock()));
+        let producers = ProducerSnapshot(snapshot_codec::encode(&self.partition.inner.producers.lock()));
         Ok(RestartPoint { prefix, manifest, producers: Some(producers), aborted })
     }
 
     fn download_at(&self, reader: &mut ManifestReader, offset: Offset) -> Result<Download> {
         let prefix = reader.prefix;
         let unreadable = |error, key, end| {
-            let object = UnreadableObject::from_error(error, self.name(), key, Some(offset..end))?;
+            let object = UnreadableObject::from_error(error, self.partition.name(), key, Some(offset..end))?;
             Ok(Download::Unreadable { object, end })
         };
         let object = match reader.object_at(offset) {
@@ -106,15 +115,9 @@ impl Partition {
         }
         let mut aborts = Vec::new();
         let mut commits = Vec::new();
-        let producers = self.inner.producers.lock();
+        let producers = self.partition.inner.producers.lock();
         for (producer_id, producer) in producers.iter().filter(|(_, producer)| producer.txn_first_offset.is_some()) {
-            let marker = |result| EndTxnMarker {
-                result,
-                producer_id,
-                producer_epoch: producer.epoch,
-                coordinator_epoch: producer.coordinator_epoch.unwrap_or(0),
-                timestamp: self.inner.clock.wall(),
-            };
+            let marker = |result| end_marker(producer_id, producer, result, self.partition.inner.clock.wall());
             match aborted.iter().find(|transaction| transaction.producer_id == producer_id) {
                 Some(transaction) if transaction.last_offset >= gap.end => {}
                 Some(_) => aborts.push(marker(TransactionResult::Aborted)),
@@ -170,7 +173,7 @@ impl Partition {
     /// Makes the partition of a read replica an empty log at the end of `manifest`. It has no producer state, so no
     /// transaction is open in it. Writes to the disk only if an offset or an epoch has changed.
     pub(crate) fn follow_manifest(&self, prefix: PartitionPrefix, manifest: &Arc<Manifest>) -> Result<()> {
-        let (view, offsets) = self.inner.published.load();
+        let (view, offsets) = self.partition.inner.published.load();
         let last_epoch = manifest.epochs.last().map(|(epoch, _)| *epoch);
         let has_same_epoch = manifest.objects.is_empty() || view.epoch_before(manifest.end) == last_epoch;
         let has_all_records =
@@ -179,12 +182,119 @@ impl Partition {
         if !has_all_records {
             return self.restart_without_producers(prefix, Arc::clone(manifest));
         }
-        self.adopt_log_start(prefix.tier, manifest.log_start)?;
-        self.set_manifest(prefix.tier, Arc::clone(manifest), None);
+        self.partition.retention().adopt_log_start(prefix.tier, manifest.log_start)?;
+        self.partition.tiered_log().set_manifest(prefix.tier, Arc::clone(manifest), None);
         Ok(())
     }
 
     fn restart_without_producers(&self, prefix: PartitionPrefix, manifest: Arc<Manifest>) -> Result<()> {
         self.restart_from_tier(&RestartPoint { prefix, manifest, producers: None, aborted: Vec::new() })
     }
+
+    /// Durably replaces the log with an empty one at the tiered offset, which has the manifest's log start offset and
+    /// leader epochs, and the stored producer state. A replica must be a follower. A crash leaves either that log, or
+    /// one that is a valid prefix of the old log.
+    pub(crate) fn restart_from_tier(&self, point: &RestartPoint) -> Result<()> {
+        let inner = &*self.partition.inner;
+        let producers = match &point.producers {
+            Some(snapshot) => snapshot_codec::parse(&snapshot.0, point.manifest.end).map_err(|reason| Error::Tier {
+                location: point.prefix.to_string(),
+                problem: TierProblem::Corrupt,
+                detail: format!("the last object is corrupt: {reason}"),
+            })?,
+            None => ProducerState::default(),
+        };
+        let _removal = inner.lock_removals()?;
+        if inner.dir.tier.id() != Some(point.prefix.tier) {
+            return Ok(());
+        }
+        let mut writer = inner.lock_writer()?;
+        writer.check_follower()?;
+        inner.retention.check_unpinned(point.manifest.log_start)?;
+        writer.tier().restart(&point.manifest, producers).map_err(|error| inner.health.poison(error))?;
+        drop(writer);
+        self.partition.tiered_log().set_manifest(point.prefix.tier, Arc::clone(&point.manifest), None);
+        inner.published.notify();
+        Ok(())
+    }
+
+    /// Appends a marker with the recorded outcome for each transaction that starts below the end of `point` and is
+    /// still open, and syncs. A replica must be a follower, and starts `epoch` first. Repeating the call is harmless.
+    pub(crate) fn end_uploaded_transactions(&self, point: &RestartPoint, epoch: LeaderEpoch) -> Result<()> {
+        let inner = &*self.partition.inner;
+        if inner.dir.tier.id() != Some(point.prefix.tier) {
+            return Ok(());
+        }
+        let mut writer = inner.lock_writer()?;
+        writer.check_follower()?;
+        // Until a repair ends, the producer state may show transactions as open that are not.
+        if self.partition.is_replicated() {
+            inner.dir.check_online()?;
+        }
+        if epoch > writer.metadata().epoch {
+            writer.metadata.begin_epoch(epoch)?;
+        }
+        for marker in self.missing_markers(point) {
+            let mut bytes = marker_batch(&marker);
+            let header = BatchHeader::parse(&bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
+            loop {
+                let expected = AppendPreconditions::default();
+                let outcome =
+                    self.partition.append_locked(&mut writer, ProducerCheck::Skip, expected, &header, &mut bytes)?;
+                if !matches!(outcome, AppendOutcome::RollNeedsSync) {
+                    break;
+                }
+                drop(writer);
+                inner.flusher.sync_for_roll()?;
+                writer = inner.lock_writer()?;
+            }
+        }
+        drop(writer);
+        inner.published.notify();
+        inner.flusher.flush()
+    }
+
+    /// Returns the markers that end the open transactions whose outcome `point` records.
+    fn missing_markers(&self, point: &RestartPoint) -> Vec<EndTxnMarker> {
+        let mut markers = Vec::new();
+        if point.producers.is_none() {
+            // Retention has moved the manifest's end, which says nothing about the transactions before it.
+            return markers;
+        }
+        let end = point.manifest.end;
+        let timestamp = self.partition.inner.clock.wall();
+        for (producer_id, producer) in self.partition.inner.producers.lock().iter() {
+            let Some(first_offset) = producer.txn_first_offset else { continue };
+            if first_offset >= end {
+                continue;
+            }
+            let is_aborted =
+                point.aborted.iter().any(|aborted| aborted.producer_id == producer_id && aborted.last_offset >= end);
+            let result = if is_aborted { TransactionResult::Aborted } else { TransactionResult::Committed };
+            markers.push(end_marker(producer_id, producer, result, timestamp));
+        }
+        markers
+    }
+
+    /// Forgets the uploads and the faults that precede a rebuilt manifest, which the leader has yet to claim. Writes to
+    /// the disk.
+    pub(crate) fn adopt_rebuilt_manifest(&self, tier: TierId, manifest: &Manifest) -> Result<()> {
+        self.partition.tiered_log().update_tier(tier, |state| {
+            state.tiered_offset = state.tiered_offset.min(manifest.end);
+            // The next claim must not take this manifest for the work of another copy of the log.
+            state.inherited_end = state.inherited_end.max(manifest.end.min(self.partition.log_end_offset()));
+            state.confirmed_end = Offset::ZERO;
+            state.manifest = None;
+            state.faults = Faults::default();
+        });
+        self.partition.retention().adopt_log_start(tier, manifest.log_start)?;
+        let _removal = self.partition.inner.lock_removals()?;
+        self.partition.tier().save_tiered_offset()
+    }
+}
+
+/// Returns a marker that ends the open transaction of a producer.
+fn end_marker(id: ProducerId, state: &ProducerStateEntry, result: TransactionResult, now: Timestamp) -> EndTxnMarker {
+    let coordinator_epoch = state.coordinator_epoch.unwrap_or(0);
+    EndTxnMarker { result, producer_id: id, producer_epoch: state.epoch, coordinator_epoch, timestamp: now }
 }

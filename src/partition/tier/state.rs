@@ -162,7 +162,8 @@ impl TierTracker {
         self.with_state(|state| state.inherited_end = log_end);
     }
 
-    pub(super) fn set_conflict(&self, location: Option<String>) {
+    /// See [`TierState::conflict`].
+    pub(crate) fn set_conflict(&self, location: Option<String>) {
         self.has_conflict.store(location.is_some(), Ordering::Relaxed);
         self.with_state(|state| state.conflict = location);
     }
@@ -171,6 +172,7 @@ impl TierTracker {
         Arc::strong_count(&self.suspension.0) > 1
     }
 
+    /// Keeps compaction from changing the log until the result is dropped. Unlike a pin, this allows deletions.
     pub(crate) fn suspend_compaction(&self) -> CompactionSuspension {
         self.suspension.clone()
     }
@@ -331,5 +333,58 @@ impl TierTracker {
     pub(super) fn mark_flag_stored(&self) {
         let mut flag = self.flag.lock();
         flag.stored = Some(flag.wanted);
+    }
+
+    /// Returns the partition's tier and its settings. Does not block.
+    pub(crate) fn config(&self) -> Option<PartitionTiering> {
+        self.with_state(|state| state.config)
+    }
+
+    /// Returns the manifest last passed to `TieredLog::set_manifest`, which may be out of date. Does not block.
+    pub(crate) fn manifest(&self) -> Option<Arc<Manifest>> {
+        self.with_state(|state| state.manifest.clone())?
+    }
+
+    /// See [`TierState::confirmed_end`].
+    pub(crate) fn confirmed_end(&self) -> Offset {
+        self.with_state(|state| state.confirmed_end).unwrap_or_default()
+    }
+
+    /// See [`TierState::inherited_end`].
+    pub(crate) fn inherited_end(&self) -> Offset {
+        self.with_state(|state| state.inherited_end).unwrap_or_default()
+    }
+
+    /// See [`TierState::awaits_manifest`].
+    pub(crate) fn awaits_manifest(&self) -> bool {
+        self.with_state(|state| state.awaits_manifest).unwrap_or_default()
+    }
+
+    pub(crate) fn faults(&self) -> Faults {
+        self.with_state(|state| state.faults.clone()).unwrap_or_default()
+    }
+
+    /// See [`UploadStatus::last_error`].
+    pub(crate) fn upload_error(&self) -> Option<Error> {
+        self.with_state(|state| state.upload_status.last_error.clone())?
+    }
+
+    /// Records the progress of the uploader, for statistics and alerts. Does not block.
+    pub(crate) fn set_upload_status(&self, status: UploadStatus) {
+        self.with_state(|state| state.upload_status = status);
+    }
+
+    /// Asks the node to inspect the bucket, and then to call `PartitionRetention::evict`. Does not block.
+    pub(crate) fn request_eviction(&self, end: Offset) {
+        self.with_state(|state| state.requests.eviction = state.requests.eviction.max(end));
+    }
+
+    /// Returns the offset below which records should not wait for the upload interval. Does not block.
+    pub(crate) fn due_offset(&self) -> Offset {
+        self.with_state(|state| state.requests.upload_for_commits).unwrap_or_default()
+    }
+
+    pub(crate) fn set_due_offset(&self, offset: Offset) {
+        self.with_state(|state| state.requests.upload_for_commits = offset);
     }
 }

@@ -119,17 +119,22 @@ impl UploadReader {
         if inner.lock_writer()?.rewind_count() != rewind_count {
             return Err(Error::LogChanged { offset: start });
         }
-        let upload = result.map_err(|error| partition.on_read_error(error))?;
-        partition.save_synced_offset(position.offset)?;
+        let upload = result.map_err(|error| partition.repair().on_read_error(error))?;
+        partition.upload_source().save_synced_offset(position.offset)?;
         self.position = Some(position);
         Ok(upload)
     }
 }
 
-impl Partition {
+/// The segments of a partition, as its uploader sees them. The methods may block on the disk.
+pub(crate) struct UploadSource<'a> {
+    pub(in crate::partition) partition: &'a Partition,
+}
+
+impl UploadSource<'_> {
     /// Records that the batches below `end` are synced, ahead of their upload.
     fn save_synced_offset(&self, end: Offset) -> Result<()> {
-        let inner = &*self.inner;
+        let inner = &*self.partition.inner;
         let _removal = inner.lock_removals()?;
         inner.lock_writer()?.tier().record_sync(end);
         // A failing disk must not hold back the upload. The next maintenance tries again.
@@ -146,9 +151,9 @@ impl Partition {
         let chunk = Chunk { offsets: offsets.clone(), bytes: 0..0, max_timestamp: Chunk::NO_TIMESTAMP, checksum: 0 };
         let mut index = ObjectIndex { chunks: vec![chunk], aborted: Vec::new() };
         let mut producers = ProducerState::default();
-        let view = self.inner.published.view();
+        let view = self.partition.inner.published.view();
         if end == view.local_log_start {
-            (_, producers) = self.inner.lock_writer()?.producers.read_snapshot(end)?;
+            (_, producers) = self.partition.inner.lock_writer()?.producers.read_snapshot(end)?;
             for AbortedRange { producer_id, first_offset, last_offset } in aborted_between(&view, end, end)? {
                 index.aborted.push(AbortedTransaction { producer_id, first_offset, last_offset });
             }
@@ -157,15 +162,9 @@ impl Partition {
         Ok(DataObject { offsets, batches: Vec::new(), index, producers })
     }
 
-    /// Returns the start of each leader epoch, or `None` if the log does not reach `end`.
-    pub(crate) fn epochs_up_to(&self, end: Offset) -> Option<Vec<(LeaderEpoch, Offset)>> {
-        let (view, offsets) = self.inner.published.load();
-        if end <= offsets.log_end { Some(view.epochs.clone()) } else { None }
-    }
-
     /// Returns the size of the local batches from `offset` to the last stable offset. May load an index.
     pub(crate) fn stable_bytes_from(&self, offset: Offset) -> Result<u64> {
-        self.with_consistent_view(|view, offsets| {
+        self.partition.with_consistent_view(|view, offsets| {
             let offset = offset.max(view.local_log_start);
             if offset >= offsets.last_stable {
                 return Ok(0);
@@ -176,49 +175,13 @@ impl Partition {
         })
     }
 
-    /// Returns `true` if the latest maintenance had to keep a sealed segment beyond the local retention, or could not
-    /// free space that the log needs, only because records were not uploaded yet. Does not block.
-    pub(crate) fn is_waiting_for_upload(&self) -> bool {
-        let tier = &self.inner.dir.tier;
-        let Some(mut wanted) = tier.with_state(|state| state.requests.upload_for_space) else { return false };
-        let (view, offsets) = self.inner.published.load();
-        // Compaction waits for the upload of each stable, sealed segment.
-        if self.inner.settings.is_compacted()
-            && let Some(segment) = view.segments.get(view.segment_index(offsets.last_stable))
-        {
-            wanted = wanted.max(segment.base_offset());
-        }
-        wanted > view.log_start().max(self.tiered_offset().unwrap_or_default())
-    }
-
-    /// Returns the first retained offset that is not known to be uploaded. Does not block.
-    pub(crate) fn pending_upload_offset(&self) -> Offset {
-        self.log_start_offset().max(self.tiered_offset().unwrap_or_default())
-    }
-
-    /// Returns the offset below which records should not wait for the upload interval. Does not block.
-    pub(crate) fn due_offset(&self) -> Offset {
-        self.inner.dir.tier.with_state(|state| state.requests.upload_for_commits).unwrap_or_default()
-    }
-
-    pub(crate) fn set_due_offset(&self, offset: Offset) {
-        self.inner.dir.tier.with_state(|state| state.requests.upload_for_commits = offset);
-    }
-
     /// Seals the active segment if it has at least `min_bytes`, and can leave the disk after its upload.
     pub(crate) fn roll_for_eviction(&self, min_bytes: u64) -> Result<()> {
-        if self.tiering().is_none() || self.inner.settings.is_compacted() {
+        if self.partition.tier().config().is_none() || self.partition.inner.settings.is_compacted() {
             return Ok(());
         }
-        let bytes = self.inner.lock_writer()?.active_size();
-        if bytes >= min_bytes { self.roll() } else { Ok(()) }
-    }
-
-    /// Records that the log needs the space of this partition's stable records, until the next maintenance.
-    pub(crate) fn request_upload(&self) {
-        if !self.inner.settings.is_compacted() {
-            self.inner.dir.tier.with_state(|state| state.requests.upload_for_space = self.last_stable_offset());
-        }
+        let bytes = self.partition.inner.lock_writer()?.active_size();
+        if bytes >= min_bytes { self.partition.roll() } else { Ok(()) }
     }
 }
 

@@ -55,8 +55,8 @@ impl StoredTier {
 
     pub(super) fn download_missing(&self, partition: &Partition) -> Result<()> {
         let Some((bucket, _)) = &self.download else { return Ok(()) };
-        partition.set_copy_source(Arc::downgrade(bucket) as _);
-        partition.download_missing()
+        partition.downloader().set_copy_source(Arc::downgrade(bucket) as _);
+        partition.downloader().download_missing()
     }
 }
 

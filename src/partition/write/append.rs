@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use super::condition::AppendCondition;
+use super::flusher::AppendTicket;
 use super::log_validator::{LogValidator, ValidatedBatch};
 use super::roll::{Roll, RollOutcome};
 use super::writer::{OFFSET_OVERFLOW, Writer};
@@ -16,12 +17,16 @@ use crate::partition::producers::state::{AppendOrigin, DuplicateBatch};
 use crate::partition::producers::state_manager::ProducerCheck;
 use crate::partition::replica::role::LeadershipId;
 use crate::record::builder::BatchBuilder;
+use crate::record::control::{EndTxnMarker, TransactionVersion, marker_batch};
 use crate::record::header::{self, BatchHeader};
 use crate::record::rewrite::BatchRewriter;
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 
 /// The most times that an append is retried after the log has freed space. Other appends can take that space first.
 const MAX_DISK_FULL_RETRIES: u32 = 16;
+
+const INVALID_MARKER_PRODUCER: Error =
+    Error::invalid_record("the producer id and epoch of a transaction marker must not be negative");
 
 /// The result of a successful append.
 ///
@@ -96,8 +101,13 @@ impl AppendInfo<'_> {
         if !self.partition.inner.settings.requires_sync() {
             return Ok(());
         }
-        let durable = self.partition.wait_durable(self.ticket());
+        let durable = self.partition.flusher().wait_durable(self.ticket());
         durable.map_err(|error| error.after_append(self.partition.name().clone()))
+    }
+
+    /// Returns a ticket for checking the durability of this append later.
+    pub(crate) fn ticket(&self) -> AppendTicket {
+        AppendTicket { end: self.offsets.end, reset_count: self.reset_count, leadership: self.leadership }
     }
 }
 
@@ -283,7 +293,7 @@ impl Partition {
         // 1. Check the producer's epoch and sequence, and an appender's condition.
         let original = match expected.condition {
             None => writer.producers.check(check, header)?,
-            Some(condition) => self.check_conditional_batch(writer, check, condition, header)?,
+            Some(condition) => condition.check_batch(self, writer, check, header)?,
         };
         if let Some(original) = original {
             return Ok(AppendOutcome::Duplicate(original));
@@ -394,5 +404,45 @@ impl Partition {
             inner.flusher.sync_sealed()?;
         }
         Ok(())
+    }
+
+    /// Appends a marker that commits or aborts a producer's transaction in this partition.
+    ///
+    /// The marker occupies one offset. If the producer has no open transaction, it only updates the producer and
+    /// coordinator epochs. Under [`TransactionVersion::V2`] (KIP-890), a repeated marker is not written and is reported
+    /// as a duplicate with an empty offset range.
+    ///
+    /// A `Log` writes the markers for its own transactions, so this method is for applications that coordinate
+    /// transactions themselves. If the partition belongs to a `Log`, use producer ids that the log never allocates.
+    /// Otherwise the log may end your open transactions when it is next opened, because their producer ids look like
+    /// its own but its coordinators do not know them. The log does not end transactions in a topic that it discovered
+    /// in existing directories, such as a broker's, until that topic's config is set.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::ProducerFenced`] if the producer epoch is stale or, under V2, equals that of the open transaction.
+    /// - A non-retriable error if a newer coordinator has written a marker.
+    /// - [`Error::InvalidTransactionState`] if a commit belongs to a later transaction than the open one.
+    /// - [`Error::InvalidRecord`] if the producer id or epoch is negative.
+    /// - [`Error::NotLeader`] if the partition is a follower in a cluster.
+    /// - [`Error::Io`], [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`], as for [`Partition::append`].
+    #[doc(alias = "WriteTxnMarkers")]
+    pub fn append_marker(&self, marker: &EndTxnMarker, version: TransactionVersion) -> Result<AppendInfo<'_>> {
+        self.append_marker_in_epoch(marker, version, None)
+    }
+
+    /// Appends like [`Self::append_marker`], and checks that the partition is in `leader_epoch`, if one is given.
+    pub(crate) fn append_marker_in_epoch(
+        &self,
+        marker: &EndTxnMarker,
+        version: TransactionVersion,
+        leader_epoch: Option<LeaderEpoch>,
+    ) -> Result<AppendInfo<'_>> {
+        self.inner.ensure_writable()?;
+        let mut bytes = marker_batch(marker);
+        let header = BatchHeader::parse(&bytes).map_err(|_| INVALID_MARKER_PRODUCER)?;
+        let expected = AppendPreconditions::in_epoch(leader_epoch);
+        let check = ProducerCheck::Marker(marker, version);
+        self.append_bytes(check, expected, &header, &mut bytes, /* append_time */ None)
     }
 }

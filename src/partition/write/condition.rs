@@ -43,20 +43,18 @@ impl AppendCondition {
             Self::At { offset, .. } | Self::AfterOwnBatch { offset, .. } => Some(offset),
         }
     }
-}
 
-impl Partition {
     /// Checks the sequence number and the condition of a batch. Returns the original if the batch is a duplicate, or
     /// [`Error::LogEndOffsetMismatch`] if it must not be appended.
-    pub(super) fn check_conditional_batch(
-        &self,
+    pub(super) fn check_batch(
+        self,
+        partition: &Partition,
         writer: &Writer,
         check: ProducerCheck<'_>,
-        condition: AppendCondition,
         header: &BatchHeader,
     ) -> Result<Option<DuplicateBatch>> {
-        let Some(expected) = condition.offset() else { return writer.producers.check(check, header) };
-        let actual = self.inner.published.log_end();
+        let Some(expected) = self.offset() else { return writer.producers.check(check, header) };
+        let actual = partition.inner.published.log_end();
         let mismatch = Error::LogEndOffsetMismatch { expected, actual };
         mutants::inject!(CLUSTER_END_CHECKED_BEFORE_DUPLICATE if expected != actual, return Err(mismatch));
         mutants::inject!(CLUSTER_APPEND_WITHOUT_PREDECESSOR if expected == actual, return Ok(None));
@@ -65,42 +63,42 @@ impl Partition {
         let Ok(original) = writer.producers.check(check, header) else { return Err(mismatch) };
         let is_met = match &original {
             Some(original) => original.offsets.start == expected,
-            None => actual == expected && self.has_predecessor(writer, condition, header),
+            None => actual == expected && self.has_predecessor(partition, writer, header),
         };
         if is_met { Ok(original) } else { Err(mismatch) }
     }
 
-    /// Returns whether the record before the offset of `condition` is the one that the appender expects.
-    fn has_predecessor(&self, writer: &Writer, condition: AppendCondition, header: &BatchHeader) -> bool {
-        match condition {
-            AppendCondition::Takeover => true,
-            AppendCondition::At { offset, last_epoch } => self.has_position(offset, last_epoch),
-            AppendCondition::AfterOwnBatch { offset, kept_in } => {
-                let producer = header.producer_id().and_then(|id| self.producer_state(id));
+    /// Returns whether the record before the condition's offset is the one that the appender expects.
+    fn has_predecessor(self, partition: &Partition, writer: &Writer, header: &BatchHeader) -> bool {
+        match self {
+            Self::Takeover => true,
+            Self::At { offset, last_epoch } => partition.has_position(offset, last_epoch),
+            Self::AfterOwnBatch { offset, kept_in } => {
+                let producer = header.producer_id().and_then(|id| partition.producer_state(id));
                 let previous = producer.as_ref().and_then(|producer| producer.recent_batches.last());
                 match previous {
                     Some(previous) => previous.last_offset.plus(1) == offset,
-                    None => kept_in.is_some_and(|epoch| self.is_unchanged_since(writer, epoch, offset)),
+                    None => kept_in.is_some_and(|epoch| is_unchanged_since(partition, writer, epoch, offset)),
                 }
             }
         }
     }
+}
 
-    /// Returns whether the record before `end` is still the one that the log had there in `epoch`, even if it has been
-    /// deleted since.
-    fn is_unchanged_since(&self, writer: &Writer, epoch: LeaderEpoch, end: Offset) -> bool {
-        let metadata = writer.metadata();
-        let last_epoch = end.0.checked_sub(1).and_then(|last| metadata.epochs.epoch_for_offset(Offset(last)));
-        if last_epoch >= Some(epoch) {
-            // An epoch has one leader, which writes each offset once.
-            return last_epoch == Some(epoch);
-        }
-        // The record is older, or its epoch was deleted with it. Only a loss can have replaced it.
-        let loss_epoch = match &self.inner.role {
-            Some(role) => role.accepted_loss_epoch(),
-            // Without replication, each epoch starts because records may have been lost.
-            None => Some(metadata.epoch),
-        };
-        loss_epoch <= Some(epoch)
+/// Returns whether the record before `end` is still the one that the log had there in `epoch`, even if it has been
+/// deleted since.
+fn is_unchanged_since(partition: &Partition, writer: &Writer, epoch: LeaderEpoch, end: Offset) -> bool {
+    let metadata = writer.metadata();
+    let last_epoch = end.0.checked_sub(1).and_then(|last| metadata.epochs.epoch_for_offset(Offset(last)));
+    if last_epoch >= Some(epoch) {
+        // An epoch has one leader, which writes each offset once.
+        return last_epoch == Some(epoch);
     }
+    // The record is older, or its epoch was deleted with it. Only a loss can have replaced it.
+    let loss_epoch = match &partition.inner.role {
+        Some(role) => role.accepted_loss_epoch(),
+        // Without replication, each epoch starts because records may have been lost.
+        None => Some(metadata.epoch),
+    };
+    loss_epoch <= Some(epoch)
 }

@@ -1,7 +1,8 @@
-//! The API for syncing and closing a partition, and for managing its high watermark and leader epoch.
+//! The API for syncing, closing and reopening a partition, and for managing its high watermark and leader epoch.
 
 use std::sync::Arc;
 
+use crate::config::HighWatermarkMode;
 use crate::error::{CloseReason, Error, OtherError, Result};
 use crate::partition::Partition;
 use crate::types::{LeaderEpoch, Offset};
@@ -33,16 +34,10 @@ impl Partition {
     /// Returns [`Error::LogEndOffsetMismatch`] if `offset` is beyond the log end offset, or [`Error::FlushIncomplete`]
     /// if the log is truncated or reopened during the call. Otherwise fails like [`Partition::sync`].
     pub fn sync_to(&self, offset: Offset) -> Result<()> {
-        match self.sync_log_to(offset) {
+        match self.inner.sync_log_to(offset) {
             Err(error @ Error::LogEndOffsetMismatch { .. }) => Err(error),
             result => result.map_err(Error::during_flush),
         }
-    }
-
-    /// Like [`Self::sync_to`], but does not wrap a retriable error in `Error::FlushIncomplete`.
-    pub(crate) fn sync_log_to(&self, offset: Offset) -> Result<()> {
-        self.inner.ensure_writable()?;
-        self.inner.flusher.sync_to(offset, self.inner.flusher.state().reset_count())
     }
 
     /// Writes and syncs zeros after the records, so that the next `bytes` bytes of appends are faster to sync.
@@ -69,7 +64,7 @@ impl Partition {
         for _ in 0..bytes.div_ceil(STEP_BYTES) {
             let result = self.inner.lock_writer()?.grow_preallocation(bytes, STEP_BYTES);
             if result.is_err() {
-                self.free_preallocation()?;
+                self.maintenance().free_preallocation()?;
             }
             let has_grown = result?;
             if !has_grown {
@@ -80,17 +75,7 @@ impl Partition {
         Ok(())
     }
 
-    /// Durably frees the space that [`Self::preallocate`] has taken.
-    pub(crate) fn free_preallocation(&self) -> Result<()> {
-        let was_trimmed = self.inner.lock_writer()?.trim_large_preallocation()?;
-        if was_trimmed {
-            self.inner.flusher.sync_own_files()?;
-        }
-        Ok(())
-    }
-
-    /// Advances the high watermark to `offset` under
-    /// [`HighWatermarkMode::Manual`](crate::config::HighWatermarkMode::Manual).
+    /// Advances the high watermark to `offset` under [`HighWatermarkMode::Manual`].
     ///
     /// The high watermark never moves backwards. Records that are not yet durable become visible once they are.
     ///
@@ -104,7 +89,7 @@ impl Partition {
         self.check_not_replicated()?;
         let inner = &*self.inner;
         inner.ensure_writable()?;
-        if inner.settings.high_watermark_mode() != crate::config::HighWatermarkMode::Manual {
+        if inner.settings.high_watermark_mode() != HighWatermarkMode::Manual {
             let reason = "advance_high_watermark requires HighWatermarkMode::Manual".to_owned();
             return Err(Error::InvalidConfig { setting: "high_watermark_mode", reason });
         }
@@ -145,12 +130,6 @@ impl Partition {
         self.inner.health.poison_cause()
     }
 
-    /// Poisons the partition because the `Log` that owns it has failed, and wakes all callers that wait on the
-    /// partition. Does not access the storage, which may have caused the failure.
-    pub(crate) fn mark_log_failed(&self, cause: Error) {
-        self.inner.health.mark_log_failed(cause);
-    }
-
     /// Syncs the log, writes the indexes, checkpoints and clean-shutdown file, and unlocks the directory.
     ///
     /// Other handles return [`Error::Closed`] afterwards. Closing a closed partition succeeds.
@@ -173,5 +152,24 @@ impl Partition {
     /// Closes a partition on behalf of the log that owns it.
     pub(crate) fn close_with_reason(&self, reason: CloseReason) -> Result<()> {
         self.inner.close(reason)
+    }
+
+    /// Recovers the partition from disk after a failed write or sync has poisoned it.
+    ///
+    /// Existing handles, readers and pins remain valid. Unacknowledged records may or may not survive.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used. If recovery fails,
+    /// returns [`Error::Poisoned`] with the new cause and leaves the partition poisoned. Returns a non-retriable error
+    /// in a cluster, which recovers its replicas automatically.
+    pub fn reopen(&self) -> Result<()> {
+        self.check_not_replicated()?;
+        self.recover()
+    }
+
+    /// Implements [`Self::reopen`]. A replicated partition becomes a follower, even if recovery fails.
+    pub(crate) fn recover(&self) -> Result<()> {
+        self.inner.reopen_if(|_| true)
     }
 }

@@ -11,22 +11,26 @@
 //! request to sync names both an offset and the reset count at which that offset was observed.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 use super::flush_scheduler::JournalHandle;
 use super::flush_state::FlushState;
 use super::pending_sync::PendingSync;
 use super::writer::Writer;
+use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
-use crate::partition::journal::{JournalClient, UnsyncedTail};
+use crate::partition::journal::{Journal, JournalClient, UnsyncedTail};
 use crate::partition::metadata::partition_dir::PartitionDir;
+use crate::partition::metadata::synced_marker;
 use crate::partition::producers::snapshot_files;
 use crate::partition::published::PublishedState;
 use crate::partition::replica::high_watermark::HighWatermark;
+use crate::partition::replica::role::LeadershipId;
 use crate::partition::settings::AtomicSettings;
+use crate::segment::SegmentReader;
 use crate::types::Offset;
 use crate::util::sync::{Mutex, MutexGuard};
 
@@ -40,6 +44,30 @@ pub(crate) struct Flusher {
     published: Arc<PublishedState>,
     health: Arc<Health>,
     high_watermark: Arc<HighWatermark>,
+}
+
+/// Identifies an append so that its durability can be checked later, without borrowing the partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct AppendTicket {
+    pub(in crate::partition) end: Offset,
+    /// The value, at the time of the append, of a counter that changes on each truncation or reopen. After such a
+    /// change, `end` may refer to different records.
+    pub(in crate::partition) reset_count: u64,
+    /// `None` unless the partition was the leader in a cluster.
+    pub(in crate::partition) leadership: Option<LeadershipId>,
+}
+
+impl AppendTicket {
+    /// Returns the offset after the append's last record.
+    pub(crate) fn end(self) -> Offset {
+        self.end
+    }
+
+    /// Returns whether the log was truncated or reopened, or its leader resigned, between the appends of the two
+    /// tickets. If so, the outcome of either append implies nothing about the other.
+    pub(crate) fn is_independent_of(self, other: Self) -> bool {
+        self.reset_count != other.reset_count || self.leadership != other.leadership
+    }
 }
 
 /// The offset that a flush must reach, and the state of the log in which that offset was observed.
@@ -68,6 +96,7 @@ impl Flusher {
         &self.state
     }
 
+    /// Returns the number of syncs since the partition was opened.
     pub(crate) fn sync_count(&self) -> u64 {
         self.sync_count.load(Ordering::Relaxed)
     }
@@ -77,17 +106,61 @@ impl Flusher {
         self.settings.requires_sync() && self.state.synced_offset() < self.published.log_end()
     }
 
-    /// Returns the outcome of an append that ended at `end` at `reset_count`, or `None` if it still needs a sync.
-    pub(crate) fn poll_durable(&self, end: Offset, reset_count: u64) -> Option<Result<()>> {
-        if self.settings.requires_sync() { self.poll_synced(end, reset_count) } else { Some(Ok(())) }
+    /// Returns the time of the next periodic flush, or `None` if none is needed.
+    pub(crate) fn deadline(&self) -> Option<MonotonicTime> {
+        self.state.scheduler.deadline()
+    }
+
+    /// Asks the log's flush threads to sync now if any record is not durable. Does not block.
+    pub(crate) fn request_flush(&self) {
+        if self.needs_flush() && self.health.is_writable() {
+            self.state.scheduler.request_flush();
+        }
+    }
+
+    /// Requests the next periodic flush now instead of at its deadline. Called when a reader has run out of visible
+    /// records. Does not block.
+    pub(crate) fn expedite_flush(&self) {
+        if self.deadline().is_some() && self.needs_flush() && self.health.is_writable() {
+            self.state.scheduler.request_flush_for_reader();
+        }
+    }
+
+    /// Blocks until the append is durable, like `AppendInfo::wait`.
+    #[inline]
+    pub(crate) fn wait_durable(&self, ticket: AppendTicket) -> Result<()> {
+        match self.poll_durable(ticket) {
+            Some(result) => result,
+            None => self.wait_synced(ticket),
+        }
+    }
+
+    /// Blocks until the append is synced, even if the partition's durability requires no syncs.
+    pub(crate) fn wait_synced(&self, ticket: AppendTicket) -> Result<()> {
+        self.sync_to(ticket.end, ticket.reset_count)
+    }
+
+    /// Returns the result of [`Self::wait_synced`]. If that would block, asks the log's flush threads for a sync and
+    /// returns `None`.
+    pub(crate) fn poll_synced(&self, ticket: AppendTicket) -> Option<Result<()>> {
+        let result = self.sync_result(ticket);
+        if result.is_none() {
+            self.state.scheduler.request_flush();
+        }
+        result
+    }
+
+    /// Returns the result of [`Self::wait_durable`], or `None` if it would block.
+    pub(crate) fn poll_durable(&self, ticket: AppendTicket) -> Option<Result<()>> {
+        if self.settings.requires_sync() { self.sync_result(ticket) } else { Some(Ok(())) }
     }
 
     /// Like [`Self::poll_durable`], but requires a sync even if the partition's durability does not.
-    pub(crate) fn poll_synced(&self, end: Offset, reset_count: u64) -> Option<Result<()>> {
+    fn sync_result(&self, ticket: AppendTicket) -> Option<Result<()>> {
         // Check the health before the synced offset, so that records synced by a concurrent close are reported as
         // durable.
         let readable = self.health.check_readable();
-        let outcome = self.state.group_commit().try_result(end.0, reset_count);
+        let outcome = self.state.group_commit().try_result(ticket.end.0, ticket.reset_count);
         let is_synced = matches!(outcome, Some(Ok(())));
         if !is_synced && let Err(error) = readable {
             return Some(Err(error));
@@ -329,6 +402,32 @@ impl Flusher {
             self.dir.sync_directory().map_err(|error| self.health.fail_sync(error))?;
         }
         Ok(())
+    }
+
+    /// Returns whether the partition was reopened after the append, and recovery has kept the append.
+    pub(crate) fn was_recovered(&self, ticket: AppendTicket) -> bool {
+        self.state.reopens.recovered_end(ticket.reset_count).is_some_and(|end| ticket.end <= end)
+    }
+
+    /// Durably records the synced offset, so that recovery takes no damage below it for a torn write. The partition
+    /// must never be truncated.
+    pub(crate) fn persist_synced_offset(&self) -> Result<()> {
+        synced_marker::write(&self.dir, self.state.synced_offset())
+    }
+
+    /// Lets the log's journal (a write-ahead log that all its partitions share) make the partition's appends durable.
+    pub(crate) fn set_journal(self: &Arc<Self>, journal: &Arc<Journal>) {
+        self.state.scheduler.set_journal(Arc::clone(journal), Arc::downgrade(self) as _);
+    }
+
+    /// Returns the segments with new bytes that no sync is about to write to the disk.
+    pub(crate) fn segments_for_writeback(&self) -> Vec<Weak<SegmentReader>> {
+        if self.settings.requires_sync() {
+            return Vec::new();
+        }
+        let view = self.published.view();
+        let unsynced = view.segments.range(view.segment_index(self.state.synced_offset())..view.segments.len());
+        unsynced.filter(|segment| segment.needs_writeback()).map(Arc::downgrade).collect()
     }
 }
 

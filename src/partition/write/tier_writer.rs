@@ -25,7 +25,7 @@ impl Writer {
 }
 
 impl TierWriter<'_> {
-    /// Implements [`Partition::restart_from_tier`](crate::Partition::restart_from_tier). The caller must poison the
+    /// Implements `TierRestore::restart_from_tier`. The caller must poison the
     /// partition if this fails.
     pub(crate) fn restart(&mut self, manifest: &Manifest, producers: ProducerState) -> Result<()> {
         let start = manifest.end;

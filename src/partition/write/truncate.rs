@@ -158,6 +158,15 @@ impl Partition {
         self.inner.ensure_writable()?;
         self.truncate_fully_and_start_at(offset)
     }
+
+    /// Durably discards a follower's records, leader epochs and producer state, and continues with an empty log at
+    /// `offset`. A crash leaves either that log or a prefix of the old one.
+    pub(crate) fn truncate_fully_and_start_at(&self, offset: Offset) -> Result<()> {
+        let _removal = self.inner.lock_removals()?;
+        Truncation::remove_all(&mut *self.inner.lock_writer()?, offset, ProducerState::default())?;
+        self.inner.published.notify();
+        Ok(())
+    }
 }
 
 /// One truncation or restart of the log, under the removal lock and the writer lock.

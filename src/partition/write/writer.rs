@@ -189,7 +189,7 @@ impl Writer {
 
     // Roles
 
-    /// Implements [`Partition::become_leader`](crate::Partition::become_leader).
+    /// Implements `Replication::become_leader`.
     pub(crate) fn become_leader(&mut self, epoch: LeaderEpoch) -> Result<Offset> {
         let role = self.role.as_ref().ok_or(Error::Internal { reason: "only a replicated partition has a role" })?;
         let start = self.metadata.begin_leadership(epoch)?;
@@ -219,10 +219,6 @@ impl Writer {
 
     pub(crate) fn raise_tombstone_horizon(&mut self, offset: Offset) -> Result<()> {
         self.update_replica_history(|history| history.tombstone_horizon = history.tombstone_horizon.max(offset))
-    }
-
-    pub(crate) fn lower_tombstone_horizon(&mut self, offset: Offset) -> Result<()> {
-        self.update_replica_history(|history| history.tombstone_horizon = history.tombstone_horizon.min(offset))
     }
 
     pub(crate) fn is_follower(&self) -> bool {
@@ -336,7 +332,7 @@ impl Writer {
         }
     }
 
-    /// Implements [`Partition::probe_write`](crate::Partition::probe_write).
+    /// Implements `Replication::probe_write`.
     pub(crate) fn probe_write(&mut self, bytes: u64) -> Result<()> {
         /// Covers the other files that an append may write, for example when it rolls.
         const MARGIN_BYTES: u64 = 16 << 10;

@@ -216,7 +216,7 @@ impl Handle for AttachStore {
 
 fn replica_status(partition: &Partition) -> ReplicaStatus {
     if partition.is_replicated() {
-        let progress = partition.repair_progress();
+        let progress = partition.corruption().repair_progress();
         let has_loss = !progress.lost_offsets.is_empty();
         return ReplicaStatus { is_repairing: progress.is_repairing, has_loss, lost_offsets: progress.lost_offsets };
     }

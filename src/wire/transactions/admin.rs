@@ -67,7 +67,8 @@ pub(in crate::wire) async fn describe_producers(
 
 fn active_producers(partition: &Partition) -> Vec<ActiveProducer> {
     let mut producers = Vec::new();
-    for (producer_id, state) in partition.producer_states() {
+    let states: Vec<_> = partition.with_producers(|all| all.iter().map(|(id, state)| (id, state.clone())).collect());
+    for (producer_id, state) in states {
         let last_sequence = state.recent_batches.last().and_then(|batch| batch.last_sequence);
         producers.push(ActiveProducer {
             producer_id,

@@ -314,10 +314,10 @@ fn find_offset(partition: &Partition, spec: OffsetSpec, isolation: IsolationLeve
     match spec {
         OffsetSpec::Earliest => Ok(start),
         OffsetSpec::Latest => Ok(end),
-        OffsetSpec::PendingUpload => Ok(partition.pending_upload_offset()),
+        OffsetSpec::PendingUpload => Ok(partition.tiered_log().pending_upload_offset()),
         OffsetSpec::StartUpload => {
-            partition.set_due_offset(end);
-            Ok(partition.pending_upload_offset())
+            partition.tier().set_due_offset(end);
+            Ok(partition.tiered_log().pending_upload_offset())
         }
         OffsetSpec::Time(time) => match partition.offset_for_timestamp_with(time, isolation)? {
             Some(found) => Ok(found.offset),

@@ -52,7 +52,7 @@ impl ReadService {
     ) -> Vec<Result<Offset>> {
         let start_search = |partition: Partition, spec, _: &Offset| -> Option<RemoteSearch> {
             let OffsetSpec::Time(time) = spec else { return None };
-            Some(Box::pin(async move { partition.search_remote(time).await }))
+            Some(Box::pin(async move { partition.remote().search(time).await }))
         };
         self.search_remote(queries, results, start_search, |found| found.offset).await
     }

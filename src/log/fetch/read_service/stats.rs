@@ -49,17 +49,17 @@ impl LeaderStats {
             Some(spec) => Self::locate(partition, spec),
             None => Ok(Self {
                 stats: partition.stats(),
-                appended: partition.append_totals(),
+                appended: partition.maintenance().append_totals(),
                 compaction_error: partition.compaction_error(),
-                upload_error: partition.upload_error(),
-                awaits_manifest: partition.awaits_manifest(),
+                upload_error: partition.tier().upload_error(),
+                awaits_manifest: partition.tier().awaits_manifest(),
                 ..Self::default()
             }),
         }
     }
 
     fn locate(partition: &Partition, LocateSpec { offset, last_epoch, cached_offset }: LocateSpec) -> Result<Self> {
-        let location = partition.locate(offset, last_epoch)?;
+        let location = OffsetLocation::find(partition, offset, last_epoch)?;
         // The group resumes at its committed offset, unless truncation or retention has removed that offset.
         let resume_offset = location.truncated_at.unwrap_or(offset).max(location.log_start_offset);
         if resume_offset < partition.local_log_start_offset() {

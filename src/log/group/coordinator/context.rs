@@ -18,7 +18,6 @@ use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::internal_topics::STANDALONE_PARTITIONS;
 use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, TopicImage, is_internal};
 use crate::log::state_machine::StateMachine;
-use crate::partition::Partition;
 use crate::types::ProducerId;
 use crate::util::collections::SortedSet;
 use crate::util::sync::{self, Mutex};
@@ -128,7 +127,7 @@ impl GroupContext {
     /// Loads the shard if necessary, and supplies the configuration and topic metadata. Returns that metadata.
     pub(super) fn ensure_ready(&mut self, metadata: &ShardMetadata, now: ClockReading) -> Arc<TopicsSnapshot> {
         let driver = &self.inner.driver;
-        if !driver.is_loaded() || driver.partition().is_some_and(Partition::is_poisoned) {
+        if !driver.is_loaded() || driver.partition().is_some_and(|partition| partition.health().is_poisoned()) {
             self.inner.step(now, Input::Load);
         }
         self.update_metadata(metadata, now)

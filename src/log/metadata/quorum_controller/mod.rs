@@ -207,7 +207,7 @@ impl QuorumController {
     pub(crate) fn has_failed(&self) -> bool {
         // Check the partition too, because an error during maintenance or a snapshot can poison it without setting
         // `failure`.
-        self.failure.is_some() || self.partition().is_poisoned()
+        self.failure.is_some() || self.partition().health().is_poisoned()
     }
 
     /// Returns the time at which [`Self::process`] must be called even without inputs.
@@ -268,7 +268,7 @@ impl QuorumController {
     }
 
     fn reload(&mut self) -> Result<()> {
-        if self.partition().is_poisoned() {
+        if self.partition().health().is_poisoned() {
             self.partition().reopen()?;
         } else {
             // The quorum takes the loaded entries to be durable, but a shortage may have prevented their sync.

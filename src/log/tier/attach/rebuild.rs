@@ -31,7 +31,7 @@ pub(super) async fn run(controller: &ControllerLink, led: &Arc<LedPartition>, su
     if let Replacement::Conflict(_) = remote.replace_manifest(prefix, manifest.clone(), expected).await? {
         return Err(remote.bucket.changed_meanwhile(&prefix.manifest_key()));
     }
-    let adopt = move |partition: &Partition| partition.adopt_rebuilt_manifest(prefix.tier, &manifest);
+    let adopt = move |partition: &Partition| partition.restore().adopt_rebuilt_manifest(prefix.tier, &manifest);
     led.with_partition(adopt).await
 }
 
@@ -75,7 +75,7 @@ impl ManifestBuilder {
         let mut manifest = self.draft.manifest;
         let Some(last) = manifest.objects.last().copied() else { return Ok(manifest) };
         manifest.end = last.end;
-        manifest.epochs = self.led.partition().epochs_up_to(last.end).unwrap_or(survey.epochs);
+        manifest.epochs = self.led.partition().tiered_log().epochs_up_to(last.end).unwrap_or(survey.epochs);
         manifest.epochs.retain(|(_, start)| *start < last.end);
         if let Some(previous) = survey.previous.value
             && previous.end == last.end
@@ -104,7 +104,7 @@ impl ManifestBuilder {
             self.draft.advance_log_start(offsets.end);
             return Ok(());
         };
-        let object = self.led.partition().empty_object(offsets)?;
+        let object = self.led.partition().upload_source().empty_object(offsets)?;
         self.write(object, previous.max_timestamp)
     }
 

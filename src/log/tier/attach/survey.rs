@@ -125,7 +125,7 @@ impl<'a> Surveyor<'a> {
             local.end = matching_end;
         }
         let stored = bucket.list_data_objects(led.prefix)?.into_iter().collect();
-        let is_incomplete = !led.is_leading() || partition.awaits_download() || local.end == Offset::ZERO;
+        let is_incomplete = !led.is_leading() || partition.dir().awaits_download() || local.end == Offset::ZERO;
         let local_state = if is_incomplete { LocalState::Incomplete } else { LocalState::Authoritative };
         let uploaded = partition.log_start_offset().max(manifest.log_start)..manifest.end.max(tiered_offset);
         let is_manifest_current = found.is_some() && manifest.end >= tiered_offset;
@@ -168,7 +168,7 @@ impl<'a> Surveyor<'a> {
         }
         listed.extend_from_slice(&self.manifest.objects);
         listed.retain(|object| object.end > self.uploaded.start && self.stored.contains(&object.id));
-        let has_damage = self.led.partition().faults().damaged_offset().is_some();
+        let has_damage = self.led.partition().tier().faults().damaged_offset().is_some();
         let mut intact = Vec::new();
         for object in listed {
             let is_trusted = self.verify == Verify::Replaceable && !has_damage && object.end <= self.local.start;
@@ -216,7 +216,7 @@ impl<'a> Surveyor<'a> {
         // A log that has lost both its directory and its manifest counts its epochs from zero again.
         let partition = self.led.partition();
         let last_epoch = scanned.headers.last().and_then(BatchHeader::leader_epoch);
-        if self.led.is_leading() && partition.continues_before_epoch(entry.end, last_epoch)? {
+        if self.led.is_leading() && partition.downloader().continues_before_epoch(entry.end, last_epoch)? {
             let detail = format!("the log of {} continues these objects in an earlier leader epoch", partition.name());
             return Err(self.bucket.raise(&self.led.prefix.to_string(), TierProblem::Diverged, detail));
         }
@@ -236,7 +236,7 @@ impl<'a> Surveyor<'a> {
             return Ok(());
         }
         let partition = self.led.partition();
-        let contradiction = match partition.contradiction_with(manifest) {
+        let contradiction = match partition.downloader().contradiction_with(manifest) {
             // This log has uploaded the batch itself, and can download it once a manifest lists it.
             Err(Error::Corrupt { .. }) if Some(manifest.end) <= partition.tiered_offset() => None,
             result => result?,

@@ -68,7 +68,7 @@ impl Downloader {
             self.scheduler.env().background_errors().report("download records", error);
         }
         for partition in effects.partitions_to_wake.iter().filter_map(WeakPartition::upgrade) {
-            partition.wake_remote_readers();
+            partition.remote().wake_readers();
         }
         if has_new_deadline {
             self.scheduler.wake();

@@ -146,7 +146,7 @@ impl ObjectReader {
         // A read never deletes local records. After a restore with `RestoreMode::Rehearsal`, the manifest still belongs
         // to the original log, so its log start offset does not apply to records that were appended here.
         let log_start = log_start.min(partition.local_log_start_offset());
-        partition.adopt_log_start(query.range.log.prefix.tier, log_start)?;
+        partition.retention().adopt_log_start(query.range.log.prefix.tier, log_start)?;
         if partition.log_start_offset() < log_start {
             let detail = "the records were deleted, but this replica cannot advance its log start offset yet";
             return Err(self.bucket.raise(&key, TierProblem::Unavailable, detail));
@@ -199,8 +199,8 @@ impl ObjectReader {
 
 /// Returns the partition's manifest, unless it has another tier by now.
 fn manifest_of(partition: &Partition, prefix: PartitionPrefix) -> Option<Arc<Manifest>> {
-    let manifest = partition.manifest();
-    if partition.tiering()?.id == prefix.tier { manifest } else { None }
+    let manifest = partition.tier().manifest();
+    if partition.tier().config()?.id == prefix.tier { manifest } else { None }
 }
 
 fn index_memory(index: &ObjectIndex) -> usize {

@@ -173,7 +173,7 @@ impl BucketFollower {
         let manifest = self.read_manifest(prefix, &partition).await?;
         // The local records are the rehearsal's own.
         let log_start = manifest.log_start.min(local_start);
-        self.remote.call(move |_| partition.adopt_log_start(prefix.tier, log_start)).await
+        self.remote.call(move |_| partition.retention().adopt_log_start(prefix.tier, log_start)).await
     }
 
     /// Returns an empty manifest if the owner has yet to create it.
@@ -203,7 +203,7 @@ fn apply_manifest(bucket: &Bucket, prefix: PartitionPrefix, partition: &Partitio
             return Err(bucket.raise(&prefix.manifest_key(), TierProblem::Diverged, detail));
         }
     }
-    partition.follow_manifest(prefix, &Arc::new(manifest))
+    partition.restore().follow_manifest(prefix, &Arc::new(manifest))
 }
 
 /// Reads the catalog of the log `identity`, or of one that has taken over from it.

@@ -246,7 +246,7 @@ impl Restore<'_> {
         }
         if self.mode != RestoreMode::ReadReplica {
             match &origin.point {
-                Some(point) => partition.end_uploaded_transactions(point, catalog.first_leader_epoch)?,
+                Some(point) => partition.restore().end_uploaded_transactions(point, catalog.first_leader_epoch)?,
                 None => partition.begin_leader_epoch(catalog.first_leader_epoch)?,
             }
         }

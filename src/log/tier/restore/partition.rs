@@ -76,7 +76,7 @@ impl PartitionRestore<'_> {
         let point = if mode == RestoreMode::ReadReplica || manifest.objects.is_empty() {
             self.restart_without_producers(manifest)?
         } else if partition.config().cleanup_policy.compacts() {
-            partition.download_from_tier(&source.bucket, prefix, manifest, &mut damage.needed)?
+            partition.restore().download_from_tier(&source.bucket, prefix, manifest, &mut damage.needed)?
         } else {
             damage.others = self.check_older_objects(&manifest)?;
             self.restart_after_last_object(manifest, damage)?
@@ -87,7 +87,7 @@ impl PartitionRestore<'_> {
     fn restart_after_last_object(&self, manifest: Arc<Manifest>, damage: &mut Damage) -> Result<RestartPoint> {
         match self.source.bucket.restart_point(self.prefix, Arc::clone(&manifest)) {
             Ok(point) => {
-                self.partition.restart_from_tier(&point)?;
+                self.partition.restore().restart_from_tier(&point)?;
                 Ok(point)
             }
             Err(error) => {
@@ -101,7 +101,7 @@ impl PartitionRestore<'_> {
 
     fn restart_without_producers(&self, manifest: Arc<Manifest>) -> Result<RestartPoint> {
         let point = RestartPoint { prefix: self.prefix, manifest, producers: None, aborted: Vec::new() };
-        self.partition.restart_from_tier(&point)?;
+        self.partition.restore().restart_from_tier(&point)?;
         Ok(point)
     }
 

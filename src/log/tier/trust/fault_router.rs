@@ -46,8 +46,8 @@ impl fmt::Debug for FaultRouter {
 
 fn report(replica: &WeakPartition, prefix: PartitionPrefix, fault: Fault) {
     let Some(partition) = replica.upgrade() else { return };
-    partition.update_faults(prefix.tier, |faults| faults.add_seen(fault));
+    partition.tiered_log().update_faults(prefix.tier, |faults| faults.add_seen(fault));
     if fault != Fault::Manifest {
-        partition.save_faults();
+        partition.tiered_log().save_faults();
     }
 }

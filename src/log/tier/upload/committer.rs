@@ -56,7 +56,7 @@ impl Committer {
             self.led.changed.until_true(|| self.has_changes()).await;
             self.update_draft().await;
         }
-        if !self.led.partition().permits(Destruction::Replace) {
+        if !self.led.partition().tier().permits(Destruction::Replace) {
             return Err(Error::LogChanged { offset: start });
         }
         self.commit().await
@@ -100,7 +100,8 @@ impl Committer {
         let partition = self.led.partition();
         let manifest = &self.draft.manifest;
         // A partition forgets the manifest when it is reopened, and its high watermark limits its log start offset.
-        let is_partition_behind = partition.manifest().is_none() || partition.log_start_offset() < manifest.log_start;
+        let is_partition_behind =
+            partition.tier().manifest().is_none() || partition.log_start_offset() < manifest.log_start;
         is_partition_behind || is_worth_replacing(&self.led, manifest)
     }
 
@@ -115,7 +116,7 @@ impl Committer {
     /// Returns the offset below which objects may leave the manifest.
     fn expired_end(&self) -> Offset {
         let partition = self.led.partition();
-        partition.log_start_offset().min(partition.permitted_end(Destruction::Expire))
+        partition.log_start_offset().min(partition.tier().permitted_end(Destruction::Expire))
     }
 
     /// Tells the partition about the committed manifest.
@@ -125,7 +126,7 @@ impl Committer {
         }
         let manifest = Arc::new(self.draft.manifest.clone());
         let offsets = manifest.log_start..manifest.end;
-        self.led.partition().set_manifest(self.led.prefix.tier, manifest, self.draft.first_page.clone());
+        self.led.partition().tiered_log().set_manifest(self.led.prefix.tier, manifest, self.draft.first_page.clone());
         self.led.set_committed(if self.draft.manifest.may_be_ahead_of_output { None } else { Some(offsets) });
         self.output.notify_commit();
     }
@@ -135,7 +136,7 @@ impl Committer {
         let prefix = self.led.prefix;
         let log_start = self.draft.manifest.log_start;
         if self.led.partition().log_start_offset() < log_start {
-            self.led.with_partition(move |partition| partition.adopt_log_start(prefix.tier, log_start)).await?;
+            self.led.with_partition(move |local| local.retention().adopt_log_start(prefix.tier, log_start)).await?;
         }
         if let Some(entry) = self.draft.unread_first_page() {
             let page = self.led.remote.call(move |bucket| bucket.page(prefix, &entry)).await?;
@@ -228,6 +229,6 @@ impl Committer {
 pub(crate) fn is_worth_replacing(led: &LedPartition, manifest: &Manifest) -> bool {
     let partition = led.partition();
     // The next claim compares the two.
-    let may_replace = partition.permits(Destruction::Replace) || partition.is_comparison_due();
+    let may_replace = partition.tier().permits(Destruction::Replace) || partition.downloader().is_comparison_due();
     led.is_compacted && may_replace && manifest.bytes() / 2 > partition.stats().bytes
 }

@@ -127,12 +127,13 @@ impl Copier {
             return None;
         }
         // If earlier objects are still on their way, they may be all that the partition waits for.
-        let is_awaited = self.led.partition().is_waiting_for_upload() && !self.objects.lock().has_uncommitted();
+        let is_awaited =
+            self.led.partition().tiered_log().is_waiting_for_upload() && !self.objects.lock().has_uncommitted();
         if is_awaited || now.since(since) >= settings.upload_interval {
             self.due_end = self.due_end.max(waiting.end);
         }
         self.due_end = self.due_end.max(self.led.requested().end);
-        self.due_end = self.due_end.max(self.led.partition().due_offset().min(waiting.end));
+        self.due_end = self.due_end.max(self.led.partition().tier().due_offset().min(waiting.end));
         let is_due = waiting.start < self.due_end;
         let may_fill_object = waiting != self.too_few;
         if is_due || may_fill_object { Some(waiting) } else { None }
@@ -149,7 +150,8 @@ impl Copier {
         let start = waiting.start;
         let mut config = self.led.remote.config;
         if start >= self.due_end {
-            let bytes = self.led.with_partition(move |partition| partition.stable_bytes_from(start)).await?;
+            let bytes =
+                self.led.with_partition(move |partition| partition.upload_source().stable_bytes_from(start)).await?;
             if bytes < config.object_bytes {
                 self.too_few = waiting;
                 self.pause().await;

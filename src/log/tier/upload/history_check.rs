@@ -67,7 +67,7 @@ impl HistoryCheck<'_> {
 
     async fn find_contradiction(&self) -> Result<Option<String>> {
         let compared = Arc::clone(self.manifest);
-        match self.led.with_partition(move |partition| partition.contradiction_with(&compared)).await {
+        match self.led.with_partition(move |partition| partition.downloader().contradiction_with(&compared)).await {
             // A standalone log may be unable to repair the batch, which need not hold back later ones.
             Err(Error::Corrupt { .. }) if self.led.replica.is_standalone() => {
                 self.check_last_writer().await?;
@@ -86,7 +86,7 @@ impl HistoryCheck<'_> {
             LastRecords::Comparable | LastRecords::DeletedLocally => {}
         }
         let is_own = self.has_written().await?;
-        let is_beyond_log = !is_own && self.manifest.end > partition.inherited_end();
+        let is_beyond_log = !is_own && self.manifest.end > partition.tier().inherited_end();
         let was_foreign = self.led.remote.conflicts.foreign_keys().contains(&self.led.prefix.manifest_key());
         if is_beyond_log || was_foreign {
             let end = self.manifest.end;

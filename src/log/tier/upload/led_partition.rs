@@ -106,7 +106,7 @@ impl LedPartition {
 
     /// Returns the topic's settings, or `None` if no more records should be uploaded.
     pub(crate) fn copy_settings(&self) -> Option<TopicTiering> {
-        let tiering = self.partition().tiering()?;
+        let tiering = self.partition().tier().config()?;
         if tiering.id != self.prefix.tier || tiering.settings.is_copy_disabled {
             return None;
         }
@@ -140,14 +140,14 @@ impl LedPartition {
         let pending_since = progress.backlog.update(tiered.max(wanted.start)..wanted.end, now);
         let last_error = progress.failures.values().next().map(|failure| failure.error.clone());
         drop(progress);
-        self.partition().set_upload_status(UploadStatus { pending_since, last_error });
+        self.partition().tier().set_upload_status(UploadStatus { pending_since, last_error });
         self.changed.notify();
     }
 
     /// Records that this node no longer leads the partition in this epoch.
     pub(crate) fn end(&self) {
         self.progress.lock().has_ended = true;
-        self.partition().set_upload_status(UploadStatus::default());
+        self.partition().tier().set_upload_status(UploadStatus::default());
         self.changed.notify();
     }
 

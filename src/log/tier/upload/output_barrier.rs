@@ -116,7 +116,8 @@ impl OutputWait {
         self.awaited_round = Some(round);
         // The output normally has the same interval, so starting its uploads sooner would only add requests.
         let hasten = async {
-            let is_urgent = || is_first || led.is_upload_requested() || led.partition().is_waiting_for_upload();
+            let is_urgent =
+                || is_first || led.is_upload_requested() || led.partition().tiered_log().is_waiting_for_upload();
             executor.timeout_at(started.after(interval), led.changed.until_true(is_urgent)).await;
             self.barrier.make_urgent(round);
             pending::<()>().await;
@@ -233,7 +234,7 @@ impl RoundRunner {
     /// Returns whether this node leads the partition and has uploaded the output. That needs no polling.
     fn is_uploaded_here(&self, output: &Output) -> bool {
         let query = output.query(OffsetSpec::PendingUpload);
-        let uploaded = query.read(&self.topics, |leader| Ok(leader.partition().pending_upload_offset()));
+        let uploaded = query.read(&self.topics, |leader| Ok(leader.partition().tiered_log().pending_upload_offset()));
         uploaded.is_ok_and(|offset| offset >= output.end)
     }
 }

@@ -49,7 +49,7 @@ impl Sweeper {
 
     /// Waits while a fault suggests that an unlisted object could be the last copy. Retention continues meanwhile.
     async fn wait_until_permitted(&self) {
-        while !self.led.partition().permits(Destruction::Sweep) {
+        while !self.led.partition().tier().permits(Destruction::Sweep) {
             let count = self.led.poll_count();
             self.led.changed.until_true(|| self.led.poll_count() != count).await;
             let expired = self.objects.lock().take_expired_keys();

@@ -86,7 +86,7 @@ impl Uploader {
     /// Lets the nodes that have just started stop waiting for this partition.
     fn end_comparison(&self) {
         if self.led.is_leading() {
-            self.led.partition().mark_manifest_seen(self.led.prefix.tier);
+            self.led.partition().tiered_log().mark_manifest_seen(self.led.prefix.tier);
             self.gate.startup.progress.fire();
         }
     }
@@ -94,7 +94,7 @@ impl Uploader {
     /// Ends the comparison once any conflict is stored, unless it was the catalog that failed. The next failed claim
     /// tries again.
     async fn end_failed_comparison(&self) {
-        if !self.led.partition().awaits_manifest() {
+        if !self.led.partition().tier().awaits_manifest() {
             return;
         }
         let authorization = self.gate.authorize(self.led.prefix, catalog_gate::MAX_AGE).await;
@@ -135,27 +135,28 @@ impl Uploader {
         self.end_comparison();
         self.compare_with_copy(manifest).await?;
         // Another replica may have uploaded records whose tombstones this one had removed before it was tiered.
-        let may_lack_tombstones =
-            led.is_compacted && !manifest.objects.is_empty() && manifest.end < led.partition().tombstone_horizon();
+        let may_lack_tombstones = led.is_compacted
+            && !manifest.objects.is_empty()
+            && manifest.end < led.partition().replication().tombstone_horizon();
         if may_lack_tombstones || is_worth_replacing(led, manifest) { Ok(Plan::Replace) } else { Ok(Plan::Extend) }
     }
 
     /// Keeps a standalone log from taking its own loss for a contradiction.
     async fn download_before_claim(&self, manifest: &Manifest) -> Result<()> {
         let partition = self.led.partition();
-        let may_have_lost_end = !self.has_matched_manifest && partition.is_behind(manifest);
-        if !self.led.replica.is_standalone() || !(partition.awaits_download() || may_have_lost_end) {
+        let may_have_lost_end = !self.has_matched_manifest && partition.tiered_log().is_behind(manifest);
+        if !self.led.replica.is_standalone() || !(partition.dir().awaits_download() || may_have_lost_end) {
             return Ok(());
         }
-        match self.led.remote.read_copy(partition, Partition::download_missing).await {
+        match self.led.remote.read_copy(partition, |local| local.downloader().download_missing()).await {
             // The plan explains the contradiction.
-            Err(Error::Tier { problem: TierProblem::Diverged, .. }) if !partition.awaits_download() => Ok(()),
+            Err(Error::Tier { problem: TierProblem::Diverged, .. }) if !partition.dir().awaits_download() => Ok(()),
             result => result,
         }
     }
 
     async fn compare_with_copy(&self, manifest: &Arc<Manifest>) -> Result<()> {
-        if !self.led.partition().may_have_gaps() {
+        if !self.led.partition().tiered_log().may_have_gaps() {
             return Ok(());
         }
         let is_large = self.led.is_compacted && manifest.bytes() > SMALL_COPY_BYTES;
@@ -163,7 +164,7 @@ impl Uploader {
         let bucket = self.led.remote.bucket.clone();
         let prefix = self.led.prefix;
         let manifest = Arc::clone(manifest);
-        let compare = move |partition: &Partition| partition.compare_with_copy(&bucket, prefix, manifest);
+        let compare = move |partition: &Partition| partition.downloader().compare_with_copy(&bucket, prefix, manifest);
         self.led.remote.read_copy(self.led.partition(), compare).await
     }
 
@@ -191,7 +192,7 @@ impl Uploader {
         }
 
         // Compaction could remove a tombstone after the record that it deletes has been uploaded.
-        let suspension = led.partition().suspend_compaction();
+        let suspension = led.partition().tier().suspend_compaction();
         let start = led.partition().log_start_offset();
         let log_end = led.partition().log_end_offset();
         let _copier = start_copier(start..log_end);
@@ -208,8 +209,8 @@ async fn download_when_due(led: Arc<LedPartition>) {
     }
     let mut backoff = StoreBackoff::default();
     loop {
-        led.changed.until_true(|| led.partition().is_download_due()).await;
-        match led.remote.read_copy(led.partition(), Partition::download_missing).await {
+        led.changed.until_true(|| led.partition().downloader().is_download_due()).await;
+        match led.remote.read_copy(led.partition(), |local| local.downloader().download_missing()).await {
             Ok(()) => backoff = StoreBackoff::default(),
             Err(error) => led.remote.back_off("download lost records", &error, &mut backoff).await,
         }

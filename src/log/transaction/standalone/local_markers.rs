@@ -89,8 +89,8 @@ impl LocalMarkers {
             WriteState::Skipped => return,
         };
         let result = match self.marker.version {
-            TransactionVersion::V1 => partition.poll_synced(ticket),
-            TransactionVersion::V2 => partition.poll_durable(ticket),
+            TransactionVersion::V1 => partition.flusher().poll_synced(ticket),
+            TransactionVersion::V2 => partition.flusher().poll_durable(ticket),
         };
         match result {
             Some(Ok(())) => {}

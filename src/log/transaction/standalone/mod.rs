@@ -82,7 +82,7 @@ impl StandaloneTransactions {
         for write in &writes {
             if let WriteState::Appended(ticket) = write.state {
                 // If the sync fails, the next `LocalMarkers::poll` sees the error and writes the marker again.
-                let _ = write.replica.partition().wait_synced(ticket);
+                let _ = write.replica.partition().flusher().wait_synced(ticket);
             }
         }
         coordinator.runtime().schedule_context(context);

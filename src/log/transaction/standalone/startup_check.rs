@@ -180,7 +180,7 @@ pub(super) fn wait_for_hanging_markers(context: &Mutex<TransactionContext>) {
     for write in writes {
         if let WriteState::Appended(ticket) = write.state {
             // If the sync fails, the next poll sees the error and writes the marker again.
-            let _ = write.replica.partition().wait_durable(ticket);
+            let _ = write.replica.partition().flusher().wait_durable(ticket);
         }
     }
 }

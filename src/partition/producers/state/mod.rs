@@ -30,7 +30,7 @@ use crate::record::batches::Batches;
 use crate::record::control::{ControlRecord, EndTxnMarker, TransactionResult, TransactionVersion};
 use crate::record::header::BatchHeader;
 use crate::segment::AbortedTransaction;
-use crate::types::{Offset, ProducerEpoch, ProducerId, Sequence, Timestamp};
+use crate::types::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence, Timestamp};
 use crate::util::collections::SortedMap;
 use crate::util::sort::sort_by_key;
 
@@ -181,8 +181,11 @@ impl ProducerState {
         Ok(())
     }
 
-    /// Allows the producer to open a transaction until its next marker. Must be called before asking the coordinator
-    /// whether the transaction is ongoing.
+    /// Sets a verification guard that lets the producer open a transaction until its next marker arrives (KIP-890).
+    ///
+    /// After this call and before the first append, the caller must confirm with the coordinator that the transaction
+    /// is ongoing and includes this partition. That order ensures that the transaction's marker arrives after the guard
+    /// is set, and so clears it.
     pub(crate) fn set_verification_guard(&mut self, id: ProducerId, epoch: ProducerEpoch) {
         // A fenced producer must not overwrite its successor's guard.
         let guard_epoch = self.verification_guards.entry(id).or_insert(epoch);
@@ -441,6 +444,12 @@ impl ProducerState {
     /// Stops tracking the transactions whose marker is below `high_watermark`, and returns the last stable offset.
     pub(crate) fn update_last_stable(&mut self, high_watermark: Offset) -> Offset {
         self.transactions.update_last_stable(high_watermark)
+    }
+
+    /// Returns the highest coordinator epoch among the latest markers of the producers, or 0 if there are none.
+    pub(crate) fn max_coordinator_epoch(&self) -> LeaderEpoch {
+        let epochs = self.iter().filter_map(|(_, entry)| entry.coordinator_epoch);
+        LeaderEpoch(epochs.max().unwrap_or(0))
     }
 }
 

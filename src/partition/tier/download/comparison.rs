@@ -14,10 +14,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::Downloader;
 use super::damage::RETRY_INTERVAL;
 use super::sources::{LocalCopy, Piece, UploadedCopy};
 use crate::error::{Error, Result};
-use crate::partition::Partition;
 use crate::partition::read::fetch::aborted_between;
 use crate::partition::read::raw_fetch::AbortedRange;
 use crate::partition::tier::download_state::Comparison;
@@ -33,17 +33,12 @@ use crate::util::collections::{SortedMap, SortedSet};
 const MAX_MEMORY_BYTES: usize = 128 << 20;
 const BYTES_PER_ENTRY: usize = 64;
 
-impl Partition {
-    /// Returns `false` if reads report every missing offset, so that the log needs no comparison.
-    pub(crate) fn may_have_gaps(&self) -> bool {
-        !self.inner.published.view().contiguous
-    }
-
+impl Downloader<'_> {
     /// Returns whether only a call to [`Self::compare_with_copy`] can show that the log is complete. Does not block.
     pub(crate) fn is_comparison_due(&self) -> bool {
-        match self.inner.dir.tier.with_state(|state| state.download.comparison) {
+        match self.partition.tier().with_state(|state| state.download.comparison) {
             Some(Comparison::Due) => true,
-            Some(Comparison::Inconclusive { retry_at }) => retry_at <= self.inner.clock.monotonic(),
+            Some(Comparison::Inconclusive { retry_at }) => retry_at <= self.partition.inner.clock.monotonic(),
             Some(Comparison::Complete) | None => false,
         }
     }
@@ -56,10 +51,10 @@ impl Partition {
         prefix: PartitionPrefix,
         manifest: Arc<Manifest>,
     ) -> Result<()> {
-        let inner = &*self.inner;
+        let inner = &*self.partition.inner;
         let rewind_count = inner.lock_writer()?.rewind_count();
         inner.dir.check_online()?;
-        let local = LocalCopy::new(self);
+        let local = LocalCopy::new(self.partition);
         let mut copy = UploadedCopy::new(bucket, prefix, manifest);
         copy.offsets.start = copy.offsets.start.max(local.view.log_start());
         let verdict = if inner.settings.is_compacted() {
@@ -72,7 +67,7 @@ impl Partition {
             return Err(Error::LogChanged { offset: copy.offsets.start });
         }
         let comparison = match verdict {
-            Verdict::Complete if !self.needs_repair() => Comparison::Complete,
+            Verdict::Complete if !self.partition.corruption().needs_repair() => Comparison::Complete,
             _ => Comparison::Inconclusive { retry_at: inner.clock.monotonic().after(RETRY_INTERVAL) },
         };
         inner.dir.tier.with_state(|state| state.download.comparison = comparison);
@@ -87,7 +82,7 @@ impl Partition {
     /// Compares a log that is not compacted, but may have been earlier.
     fn compare_gaps(&self, local: &LocalCopy, copy: &mut UploadedCopy) -> Result<Verdict> {
         let Some(gap) = last_uploaded_gap(local, copy)? else { return Ok(Verdict::Complete) };
-        let cleaned_offset = self.inner.lock_writer()?.metadata().cleaned_offset.unwrap_or(Offset::ZERO);
+        let cleaned_offset = self.partition.inner.lock_writer()?.metadata().cleaned_offset.unwrap_or(Offset::ZERO);
         if gap >= cleaned_offset {
             return Ok(Verdict::Lacks(gap));
         }
@@ -100,7 +95,7 @@ impl Partition {
         if start >= end {
             return Ok(Verdict::Complete);
         }
-        if end < self.tombstone_horizon() {
+        if end < self.partition.replication().tombstone_horizon() {
             // A replica has removed later tombstones before the topic was tiered. The copy then has deleted records,
             // and must be replaced.
             return Ok(Verdict::Complete);
@@ -108,11 +103,11 @@ impl Partition {
         if start < local.view.local_log_start {
             return Ok(if copy.covers_any(&(start..start))? { Verdict::Lacks(start) } else { Verdict::Inconclusive });
         }
-        let cleaned_offset = self.inner.lock_writer()?.metadata().cleaned_offset.unwrap_or(Offset::ZERO);
-        let stable_end = self.last_stable_offset().max(end).min(local.log_end);
+        let cleaned_offset = self.partition.inner.lock_writer()?.metadata().cleaned_offset.unwrap_or(Offset::ZERO);
+        let stable_end = self.partition.last_stable_offset().max(end).min(local.log_end);
         let mut next_key = Some(Vec::new());
         while let Some(first_key) = next_key {
-            let mut pass = KeyPass::new(first_key, self.inner.settings.max_decompressed_bytes());
+            let mut pass = KeyPass::new(first_key, self.partition.inner.settings.max_decompressed_bytes());
             let mut markers = MarkerCheck::default();
             let mut position = start;
             while position < end {
@@ -131,7 +126,8 @@ impl Partition {
             if let Some(offset) = pass.last_missing() {
                 // The record may have a tombstone that neither copy shows.
                 let may_be_deleted = offset < pass.unreadable_end || end < cleaned_offset;
-                let is_uncertain = may_be_deleted && offset < cleaned_offset.max(self.tombstone_horizon());
+                let is_uncertain =
+                    may_be_deleted && offset < cleaned_offset.max(self.partition.replication().tombstone_horizon());
                 return Ok(if is_uncertain { Verdict::Inconclusive } else { Verdict::Lacks(offset) });
             }
             next_key = pass.end_key;

@@ -69,7 +69,8 @@ impl PartitionDir {
         outside.min_by_key(|offsets| offsets.start)
     }
 
-    pub(super) fn awaits_download(&self) -> bool {
+    /// Returns whether the partition has damage that was not looked up in the bucket yet. Does not block.
+    pub(crate) fn awaits_download(&self) -> bool {
         let unavailable = self.tier.with_state(|state| state.download.unavailable.clone()).unwrap_or_default();
         let has_new_damage = self.damaged_offsets().iter().any(|offsets| !is_within_any(offsets, &unavailable));
         has_new_damage || self.corruption.is_incomplete()

@@ -154,7 +154,9 @@ impl UploadedCopy {
 
     /// Reads the current manifest. Returns `None` if the partition has no bucket, or has uploaded nothing.
     pub(super) fn load(partition: &Partition) -> Result<Option<Self>> {
-        let Some(tier) = partition.tiering().filter(|tier| tier.access == BucketAccess::Owner) else { return Ok(None) };
+        let Some(tier) = partition.tier().config().filter(|tier| tier.access == BucketAccess::Owner) else {
+            return Ok(None);
+        };
         let Some(source) = partition.inner.downloads.source.get() else { return Ok(None) };
         let source = source.upgrade().ok_or_else(|| Error::closed(partition.path(), CloseReason::LogClosed))?;
         let bucket = source.bucket();

@@ -1,0 +1,199 @@
+//! Records what a partition's tier holds, and relates that to the local log.
+//!
+//! A method that takes a tier id does nothing if the partition has another one by then.
+
+use std::sync::Arc;
+
+use super::evidence::Destruction;
+use super::faults::Faults;
+use super::remote_spans::remote_spans;
+use super::state::TierState;
+use crate::error::Result;
+use crate::partition::health::Health;
+use crate::partition::metadata::partition_dir::PartitionDir;
+use crate::partition::published::{LogSegments, PublishedState};
+use crate::partition::settings::AtomicSettings;
+use crate::partition::{Components, OffsetLocation};
+use crate::tiering::format::{Manifest, Page};
+use crate::types::{LeaderEpoch, Offset, TierId, Timestamp};
+use crate::util::trace;
+
+/// Relates the state of a partition's tier to the offsets of its log. It cannot take the writer lock.
+pub(crate) struct TieredLog<'a> {
+    dir: &'a PartitionDir,
+    published: &'a PublishedState,
+    settings: &'a AtomicSettings,
+    health: &'a Health,
+}
+
+impl<'a> TieredLog<'a> {
+    pub(in crate::partition) fn new(inner: &'a Components) -> Self {
+        Self { dir: &inner.dir, published: &inner.published, settings: &inner.settings, health: &inner.health }
+    }
+
+    /// Records a committed manifest that matches the log, and makes its end the tiered offset. Retention uses its
+    /// entries and those of `first_page`. Does not block.
+    pub(crate) fn set_manifest(&self, tier: TierId, manifest: Arc<Manifest>, first_page: Option<Arc<Page>>) {
+        self.update_tier(tier, |state| {
+            state.tiered_offset = manifest.end.min(self.published.log_end());
+            state.manifest = Some(manifest);
+            state.first_page = first_page;
+            state.awaits_manifest = false;
+            state.confirmed_end = state.tiered_offset;
+        });
+    }
+
+    /// Sets the offset below which a follower's leader permits evictions. Does not block.
+    pub(crate) fn follow_confirmed_end(&self, tier: TierId, offset: Offset) {
+        self.update_tier(tier, |state| state.confirmed_end = offset);
+    }
+
+    pub(crate) fn mark_manifest_seen(&self, tier: TierId) {
+        self.update_tier(tier, |state| state.awaits_manifest = false);
+    }
+
+    /// Changes the faults in memory. The next maintenance stores them.
+    pub(crate) fn update_faults(&self, tier: TierId, change: impl FnOnce(&mut Faults)) {
+        self.update_tier(tier, |state| change(&mut state.faults));
+    }
+
+    /// Stores the faults ahead of the next maintenance, which tries again if this fails.
+    pub(crate) fn save_faults(&self) {
+        if self.health.check_writable().is_err() {
+            return;
+        }
+        if let Err(error) = self.dir.tier.save_faults() {
+            trace::warn(&self.dir.path, || format!("failed to record a damaged object: {error}"));
+        }
+    }
+
+    /// Fails with the error that appends get during a conflict.
+    pub(crate) fn check_no_conflict(&self) -> Result<()> {
+        self.dir.tier.check_no_conflict(self.published.log_end())
+    }
+
+    /// Advances a follower's tiered offset to that of its leader, as far as its high watermark allows. Does not block.
+    pub(crate) fn follow_tiered_offset(&self, tier: TierId, offset: Offset) {
+        self.update_tier(tier, |state| {
+            let reached = offset.min(self.published.high_watermark());
+            state.tiered_offset = state.tiered_offset.max(reached);
+        });
+    }
+
+    /// Changes the state of `tier`, and tells the replica's observer if the other replicas should hear about it.
+    pub(super) fn update_tier(&self, tier: TierId, change: impl FnOnce(&mut TierState)) {
+        let announcement = |state: &TierState| {
+            (state.tiered_offset, state.permitted_end(Destruction::Evict), state.faults.announced())
+        };
+        let has_changed = self.dir.tier.with_state(|state| {
+            let previous = announcement(state);
+            if state.config.id == tier {
+                change(state);
+            }
+            announcement(state) != previous
+        });
+        if has_changed == Some(true) {
+            self.published.notify_observer();
+        }
+    }
+
+    /// Returns the end of the segments that wait for an inspection of the bucket. Does not block.
+    pub(crate) fn requested_eviction(&self) -> Option<Offset> {
+        let end = self.dir.tier.with_state(|state| state.requests.eviction)?;
+        if end > self.published.view().local_log_start { Some(end) } else { None }
+    }
+
+    /// Returns the start of each leader epoch, or `None` if the log does not reach `end`.
+    pub(crate) fn epochs_up_to(&self, end: Offset) -> Option<Vec<(LeaderEpoch, Offset)>> {
+        let (view, offsets) = self.published.load();
+        if end <= offsets.log_end { Some(view.epochs.clone()) } else { None }
+    }
+
+    /// Returns `true` if the latest maintenance had to keep a sealed segment beyond the local retention, or could not
+    /// free space that the log needs, only because records were not uploaded yet. Does not block.
+    pub(crate) fn is_waiting_for_upload(&self) -> bool {
+        let tier = &self.dir.tier;
+        let Some(mut wanted) = tier.with_state(|state| state.requests.upload_for_space) else { return false };
+        let (view, offsets) = self.published.load();
+        // Compaction waits for the upload of each stable, sealed segment.
+        if self.settings.is_compacted()
+            && let Some(segment) = view.segments.get(view.segment_index(offsets.last_stable))
+        {
+            wanted = wanted.max(segment.base_offset());
+        }
+        wanted > view.log_start().max(self.dir.tier.with_state(|state| state.tiered_offset).unwrap_or_default())
+    }
+
+    /// Returns the first retained offset that is not known to be uploaded. Does not block.
+    pub(crate) fn pending_upload_offset(&self) -> Offset {
+        self.published.view().log_start().max(self.dir.tier.with_state(|state| state.tiered_offset).unwrap_or_default())
+    }
+
+    /// Records that the log needs the space of this partition's stable records, until the next maintenance.
+    pub(crate) fn request_upload(&self) {
+        if !self.settings.is_compacted() {
+            self.dir.tier.with_state(|state| state.requests.upload_for_space = self.published.last_stable());
+        }
+    }
+
+    /// Returns whether the log lacks the last offsets or leader epochs of `manifest`. Does not block.
+    pub(crate) fn is_behind(&self, manifest: &Manifest) -> bool {
+        let (view, offsets) = self.published.load();
+        let local_epoch = view.epochs.last().map(|(epoch, _)| *epoch);
+        offsets.log_end < manifest.end || local_epoch < manifest.epochs.last().map(|(epoch, _)| *epoch)
+    }
+
+    /// Returns `false` if reads report every missing offset, so that the log needs no comparison.
+    pub(crate) fn may_have_gaps(&self) -> bool {
+        !self.published.view().contiguous
+    }
+
+    /// Extends `local`, the location of the local log start offset, back to the remote `offset`.
+    ///
+    /// Sizes and times are interpolated within the manifest's entry, and the result describes an empty segment at
+    /// `offset`. Without a manifest, only the local bytes count.
+    pub(crate) fn locate_remote(
+        &self,
+        view: &LogSegments,
+        offset: Offset,
+        local: OffsetLocation,
+    ) -> Result<OffsetLocation> {
+        let Some(tier) = self.dir.tier.state() else { return Ok(local) };
+        let mut bytes = 0_u64;
+        let mut timestamp = None;
+        for span in remote_spans(&tier, view, local.log_end_offset)?.unwrap_or_default() {
+            let summary = span.summary;
+            let count = summary.end_offset.0 - summary.base_offset.0;
+            let unread_count = summary.end_offset.0.saturating_sub(offset.0).min(count);
+            bytes = bytes.saturating_add(scale(summary.bytes, unread_count, count));
+            if summary.base_offset <= offset {
+                let newest = span.max_timestamp;
+                // The previous span is fully read, so `timestamp` is still its largest one.
+                let oldest = timestamp.unwrap_or(newest).min(newest);
+                let later_millis = scale(newest.0.abs_diff(oldest.0), unread_count.saturating_sub(1), count);
+                timestamp = Some(Timestamp(newest.0.saturating_sub_unsigned(later_millis)));
+            }
+        }
+        Ok(OffsetLocation {
+            lag_bytes: local.lag_bytes.saturating_add(bytes),
+            bytes_after_segment: view.size_bytes().saturating_add(bytes),
+            segment_bytes: 0,
+            segment_max_timestamp: timestamp,
+            ..local
+        })
+    }
+
+    /// Returns the base offset and the largest timestamp of the oldest object whose records have left the disk.
+    pub(crate) fn oldest_remote_timestamp(&self) -> Option<(Offset, Timestamp)> {
+        let tier = self.dir.tier.state()?;
+        let (view, offsets) = self.published.load();
+        // Retention makes the same call, and reports its errors.
+        let Ok(Some(spans)) = remote_spans(&tier, &view, offsets.log_end) else { return None };
+        spans.first().map(|span| (span.summary.base_offset, span.max_timestamp))
+    }
+}
+
+/// Returns `value * part / whole`, for a `part` of at most `whole`.
+fn scale(value: u64, part: u64, whole: u64) -> u64 {
+    u64::try_from(u128::from(value) * u128::from(part) / u128::from(whole)).unwrap_or(value)
+}
