@@ -181,7 +181,7 @@ pub use types::{Acks, Compression, IsolationLevel, NodeId, Offset, Timestamp, To
 pub use self::{
     config::TopicConfig,
     consumer::{Consumer, ConsumerRecord, ConsumerRecords, Reader, StartOffset},
-    log::handle::{Log, LogBuilder},
+    log::log::{Log, LogBuilder},
     producer::{Appender, Delivery, Producer, RecordMetadata, TransactionalProducer},
 };
 

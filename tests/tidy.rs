@@ -30,7 +30,7 @@ const LAYERS: &[&[&str]] = &[
     &["log"],
     &["producer", "consumer", "lag"],
     &["log::admin::groups", "log::admin::stats"],
-    &["log::handle"],
+    &["log::log"],
     &["cluster", "tools", "log::tier::api"],
     &["cluster::admin"],
     &["cluster::builder"],

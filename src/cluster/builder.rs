@@ -15,7 +15,7 @@ use crate::config::ClusterConfig;
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
-use crate::log::handle::{Log, LogBuilder, NodeOpener};
+use crate::log::log::{Log, LogBuilder, NodeOpener};
 use crate::log::metadata::quorum::{MetadataQuorum, QuorumContext};
 use crate::log::node::Node;
 use crate::log::startup::NodeOptions;

@@ -1,13 +1,14 @@
 //! A log: the topics, coordinators and background work of one directory.
 //!
-//! [`handle`] has the public entry point. [`node`] creates the components, and lists them with their lock order.
+//! [`log`] has the public entry point. [`node`] creates the components, and lists them with their lock order.
 
 pub(crate) mod admin;
 pub(crate) mod coordinator;
 pub(crate) mod fetch;
 pub(crate) mod group;
-pub(crate) mod handle;
 pub(crate) mod leader;
+#[expect(clippy::module_inception, reason = "the file is named after its type")]
+pub(crate) mod log;
 pub(crate) mod manager;
 pub(crate) mod metadata;
 pub(crate) mod node;

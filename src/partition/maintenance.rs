@@ -290,7 +290,7 @@ impl Maintenance<'_> {
         let wall = inner.clock_monitor.observe(now);
         inner.settings.clear_cached_wall_time();
         let mut report = MaintenanceReport::default();
-        if inner.flusher.state().scheduler.deadline().is_some_and(|deadline| deadline <= now.monotonic) {
+        if inner.flusher.deadline().is_some_and(|deadline| deadline <= now.monotonic) {
             report.synced = skip_if_disk_full(inner.flusher.flush())?;
         }
         let mut writer = inner.writer.lock();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::config::SegmentConfig;
 use super::file_name::SegmentFileName;
 use super::files::FileKind;
-use super::writer::Segment;
+use super::segment::Segment;
 use crate::error::{Error, Result};
 use crate::storage::checkpoint::parent_directory;
 use crate::storage::directory::{list_or_create, sync_directory};

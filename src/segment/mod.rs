@@ -45,11 +45,12 @@ mod recovery;
 mod resume;
 mod roll;
 mod scan;
+#[expect(clippy::module_inception, reason = "the file is named after its type")]
+mod segment;
 #[cfg(all(test, not(loom)))]
 mod tests;
 mod timestamp_search;
 mod validator;
-mod writer;
 
 pub(crate) use bounds::Decoding;
 pub use bounds::{ReadBounds, SegmentBatches};
@@ -69,5 +70,5 @@ pub(crate) use recovery::{
     InvalidTail, RecoveryChecks, RecoveryMode, RecoveryOptions, SegmentCorruption, SegmentRecovery, TailCause,
 };
 pub(crate) use roll::RollParams;
-pub(crate) use writer::DiskSpace;
-pub use writer::Segment;
+pub(crate) use segment::DiskSpace;
+pub use segment::Segment;

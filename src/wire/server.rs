@@ -17,7 +17,7 @@ use crate::cluster::membership::ClusterMember;
 use crate::cluster::rpc::consumer_sessions::SessionCache;
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
-use crate::log::handle::Log;
+use crate::log::log::Log;
 use crate::log::node::Node;
 use crate::util::sync::RwLock;
 

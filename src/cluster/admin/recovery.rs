@@ -8,7 +8,7 @@ use super::takeover::Takeover;
 use crate::clock::Clock;
 use crate::cluster::membership::Survivor;
 use crate::error::{Error, LogDirProblem, Result};
-use crate::log::handle::LogBuilder;
+use crate::log::log::LogBuilder;
 use crate::log::manager::backup_dir;
 use crate::log::manager::log_dir::LogDir;
 use crate::log::metadata::state_machine::{MetadataImage, PartitionImage};

@@ -2,7 +2,7 @@
 
 use crate::cluster::transport::InProcessNetwork;
 use crate::config::{ClusterConfig, Durability, TopicConfig};
-use crate::log::handle::Log;
+use crate::log::log::Log;
 use crate::record::builder::{BatchBuilder, Record};
 use crate::storage::MemoryStorage;
 use crate::types::NodeId;

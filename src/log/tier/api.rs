@@ -7,7 +7,7 @@ use super::manager::UploadManager;
 use super::restore::OnDamage;
 use crate::config::TieringConfig;
 use crate::error::{Error, Result, TierProblem};
-use crate::log::handle::{Log, LogBuilder};
+use crate::log::log::{Log, LogBuilder};
 use crate::log::node::Node;
 use crate::tiering::{AttachMode, AttachReport, ObjectStore, RestoreMode, RestoreReport};
 

@@ -42,7 +42,7 @@ pub(crate) struct PartitionRetention {
 }
 
 impl PartitionRetention {
-    pub(crate) fn new(handles: &Handles, writer: &Arc<Mutex<Writer>>, flusher: &Arc<Flusher>) -> Self {
+    pub(in crate::partition) fn new(handles: &Handles, writer: &Arc<Mutex<Writer>>, flusher: &Arc<Flusher>) -> Self {
         Self {
             pins: Arc::clone(&handles.pins),
             pending_deletes: Arc::clone(&handles.pending_deletes),

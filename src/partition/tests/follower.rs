@@ -290,13 +290,13 @@ fn compaction_stops_at_high_watermark_and_preserves_epochs() {
     let leader = leader(compacted());
     let follower = follower(compacted());
     for epoch in 0..4 {
-        leader.become_leader(LeaderEpoch(epoch)).unwrap();
+        leader.replication().become_leader(LeaderEpoch(epoch)).unwrap();
         append(&leader, batch(1));
         append(&leader, batch(1));
         leader.roll().unwrap();
     }
     leader.replication().update_high_watermark(Offset(7));
-    leader.compact_all_at(after_days(0)).unwrap();
+    leader.maintenance().compact_all_at(after_days(0)).unwrap();
     catch_up(&follower, &leader);
     assert_eq!(read_offsets(&follower, TO_LOG_END), [5, 6, 7]);
     assert_eq!(follower.log_state().epochs(), leader.log_state().epochs());

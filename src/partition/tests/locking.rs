@@ -70,7 +70,7 @@ fn follower_append_stops_if_the_log_is_truncated_during_its_roll() {
     let partition = builder(&MemoryStorage::new(1), config).open().unwrap();
     // The observer first runs when the append releases the writer lock to sync its first segment.
     let pending = Mutex::new(Some(partition.clone()));
-    partition.inner.published.replication().set_observer(Box::new(move || {
+    partition.inner.published.set_observer(Box::new(move || {
         let Some(partition) = pending.lock().take() else { return };
         partition.truncate_to(Offset(2), TruncateMode::Force).unwrap();
     }));

@@ -46,7 +46,7 @@ pub(crate) trait FlushListener: Send + Sync + fmt::Debug {
 }
 
 impl FlushScheduler {
-    pub(crate) fn new(
+    pub(in crate::partition) fn new(
         listener: Option<Arc<dyn FlushListener>>,
         clock: Arc<dyn Clock>,
         settings: Arc<AtomicSettings>,

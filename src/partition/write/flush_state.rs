@@ -22,7 +22,7 @@ pub(crate) struct FlushState {
 }
 
 impl FlushState {
-    pub(crate) fn new(
+    pub(in crate::partition) fn new(
         synced_offset: Offset,
         scheduler: FlushScheduler,
         settings: &Arc<AtomicSettings>,

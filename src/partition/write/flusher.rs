@@ -79,7 +79,7 @@ struct FlushTarget {
 }
 
 impl Flusher {
-    pub(crate) fn new(handles: &Handles, writer: &Arc<Mutex<Writer>>) -> Self {
+    pub(in crate::partition) fn new(handles: &Handles, writer: &Arc<Mutex<Writer>>) -> Self {
         Self {
             state: Arc::clone(&handles.flush),
             sync_count: AtomicU64::new(0),
@@ -279,7 +279,7 @@ impl Flusher {
     ///
     /// During a roll, appends go to a *pending* segment, which has a temporary file name. If there is one, this method
     /// syncs the earlier segments outside the lock, and then gives the pending segment its final name.
-    pub(crate) fn finish_roll_and_lock(&self) -> Result<MutexGuard<'_, Writer>> {
+    pub(in crate::partition) fn finish_roll_and_lock(&self) -> Result<MutexGuard<'_, Writer>> {
         let mut writer = self.writer.lock();
         self.health.check_writable()?;
         while writer.has_pending_segment() {

@@ -9,7 +9,7 @@ use crate::clock::{ManualClock, MonotonicTime};
 use crate::cluster::transport::InProcessNetwork;
 use crate::config::{ClusterConfig, TopicConfig};
 use crate::error::Error;
-use crate::log::handle::{Log, LogBuilder};
+use crate::log::log::{Log, LogBuilder};
 use crate::log::metadata::state_machine::Command;
 use crate::storage::{Fault, MemoryStorage};
 use crate::types::NodeId;

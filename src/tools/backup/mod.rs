@@ -36,7 +36,7 @@ use std::sync::Arc;
 
 use super::read_only::stored_log::StoredLog;
 use crate::error::{Error, LogDirProblem, Result};
-use crate::log::handle::Log;
+use crate::log::log::Log;
 use crate::log::manager::backup_dir::{BackupDir, BackupFile, FileList};
 use crate::log::manager::log_dir::{META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE};
 use crate::log::metadata::metadata_log::has_credentials;

@@ -9,7 +9,7 @@ use crate::error::{Error, Result};
 use crate::lag::GroupLag;
 use crate::log::admin::groups::{GroupDescription, GroupListing, GroupOffset, group_description, group_offset};
 use crate::log::group::state_machine::{AssignableTopic, Command, OFFSETS_TOPIC, TopicsSnapshot};
-use crate::log::handle::{Log, LogBuilder};
+use crate::log::log::{Log, LogBuilder};
 use crate::log::manager::backup_dir::{BackupInfo, backup_info};
 use crate::log::manager::local_topics::TopicNames;
 use crate::log::state_machine::partition_for::partition_for;

@@ -112,7 +112,7 @@ mod tests {
     use crate::cluster::transport::InProcessNetwork;
     use crate::config::{ClusterConfig, TopicConfig};
     use crate::error::OtherError;
-    use crate::log::handle::Log;
+    use crate::log::log::Log;
     use crate::log::node::Node;
     use crate::protocol::{FetchPartition, FetchTopic, ListOffsetsTopic, ReplicaState, Request};
     use crate::storage::MemoryStorage;

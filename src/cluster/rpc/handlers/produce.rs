@@ -237,7 +237,7 @@ mod tests {
     use crate::cluster::peers::testing::router_of;
     use crate::cluster::transport::InProcessNetwork;
     use crate::config::{ClusterConfig, TopicConfig};
-    use crate::log::handle::Log;
+    use crate::log::log::Log;
     use crate::protocol::ProduceCondition;
     use crate::record::builder::{BatchBuilder, Record};
     use crate::storage::MemoryStorage;

@@ -1,4 +1,4 @@
-//! The write side of a segment.
+//! [`Segment`], the write side of a segment.
 //!
 //! An append writes the batches in one call, adds any index entries (see `indexer.rs`), and then publishes the new size
 //! to readers. A failed write is durably rolled back to the published size before the error is returned.
