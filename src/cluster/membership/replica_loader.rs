@@ -33,7 +33,9 @@ use crate::ids::{NodeEpoch, PartitionId};
 use crate::log::manager::local_topics::{Route, Topic, Topics};
 use crate::log::manager::log_manager::{LogManager, PartitionToOpen};
 use crate::log::metadata::cache::MetadataCache;
-use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, ReplicaCondition, ReplicaReport, TopicImage};
+use crate::log::metadata::state_machine::{
+    MetadataImage, PartitionImage, PartitionOrigin, ReplicaCondition, ReplicaReport, TopicImage,
+};
 use crate::log::replica::Replica;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Scheduler;
@@ -133,8 +135,8 @@ impl ReplicaLoader {
         }
         if self.state.is_newly_recovered() {
             let is_assigned = self.assignment_test();
-            self.log_manager
-                .set_aside_unless(image, &|partition| partition.is_recovered() && is_assigned(partition))?;
+            let is_recovered = |image: &PartitionImage| PartitionOrigin::of(image) == PartitionOrigin::Recovered;
+            self.log_manager.set_aside_unless(image, &|partition| is_recovered(partition) && is_assigned(partition))?;
             return self.store_position(image, voters);
         }
         if self.state.log_id.is_none() {

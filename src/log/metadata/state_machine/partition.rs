@@ -73,10 +73,25 @@ pub(crate) enum PendingRemoval {
     Replicas,
 }
 
-impl PartitionImage {
+/// How a partition came to be in a recovered cluster. This is stored only as the range of its leader epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PartitionOrigin {
+    /// It was created after the recovery, so its leader epochs started at zero.
+    Created,
+    /// The recovery took it over from the former cluster, and skipped [`Self::SKIPPED_LEADER_EPOCHS`].
+    Recovered,
+}
+
+impl PartitionOrigin {
     /// The recovery of a cluster allows for this many elections per partition that the survivor has not seen.
     pub(super) const SKIPPED_LEADER_EPOCHS: i32 = 1_000_000;
 
+    pub(crate) const fn of(partition: &PartitionImage) -> Self {
+        if partition.state.leader_epoch.0 >= Self::SKIPPED_LEADER_EPOCHS { Self::Recovered } else { Self::Created }
+    }
+}
+
+impl PartitionImage {
     /// Creates a partition whose replicas are all in sync.
     pub(super) fn new(leader: NodeId, followers: &[NodeId], leader_epoch: LeaderEpoch) -> Self {
         let mut replicas = vec![leader];
@@ -118,11 +133,6 @@ impl PartitionImage {
     pub(crate) fn was_added_after(&self, node: NodeId, version: u64) -> bool {
         let Some(reassignment) = &self.reassignment else { return false };
         reassignment.added.get(&node).is_some_and(|added_version| *added_version > version)
-    }
-
-    /// In a recovered cluster, returns `false` for a partition that was created after the recovery.
-    pub(crate) const fn is_recovered(&self) -> bool {
-        self.state.leader_epoch.0 >= Self::SKIPPED_LEADER_EPOCHS
     }
 
     /// Returns `true` if `node` is in the ISR or the ELR, or is an untrusted replica.

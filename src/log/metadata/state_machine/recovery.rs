@@ -5,7 +5,7 @@
 //!
 //! `src/guide/design/replica_trust.md` explains the design.
 
-use super::{Event, MetadataImage, NodeStatus, PartitionImage, TopicImage};
+use super::{Event, MetadataImage, NodeStatus, PartitionImage, PartitionOrigin, TopicImage};
 use crate::error::{Error, OtherError, Result};
 use crate::ids::MetadataLogId;
 use crate::types::{LeaderEpoch, NodeId, PartitionState, ProducerId};
@@ -107,7 +107,7 @@ fn recover_partition(topic: &TopicImage, index: u32, data_nodes: &[NodeId]) -> R
     let Some((&first, others)) = replicas.split_first() else {
         return Err(invalid("all are client-only, but one must be able to hold replicas".to_owned()));
     };
-    let Some(epoch) = previous.leader_epoch.0.checked_add(PartitionImage::SKIPPED_LEADER_EPOCHS) else {
+    let Some(epoch) = previous.leader_epoch.0.checked_add(PartitionOrigin::SKIPPED_LEADER_EPOCHS) else {
         return Err(invalid(format!("the leader epochs of {}-{index} are exhausted", topic.name)));
     };
     let mut partition = PartitionImage::new(first, others, LeaderEpoch(epoch));
