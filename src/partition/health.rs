@@ -160,7 +160,7 @@ impl Health {
     }
 
     /// If `error` is an I/O error, keeps it for [`Self::take_failed_write`] and calls the function that was passed to
-    /// `Replication::set_observer`.
+    /// `PartitionReplication::set_observer`.
     #[cold]
     pub(super) fn record_failed_write(&self, bytes: u64, error: &Error) {
         if matches!(error, Error::Io { .. }) {

@@ -179,7 +179,7 @@ impl Partition {
     /// serialized.
     ///
     /// The active segment is never compacted; use [`Partition::roll`] to seal it. Compaction also stops at the first
-    /// segment protected by an open transaction, a [`RetentionPin`](crate::partition::RetentionPin) or
+    /// segment protected by an open transaction, a [`RetentionPin`] or
     /// `min.compaction.lag.ms`.
     ///
     /// # Errors
@@ -268,11 +268,11 @@ impl Partition {
 }
 
 /// The periodic work that a log does for a partition, and the accounting of its disk space.
-pub(crate) struct Maintenance<'a> {
+pub(crate) struct PartitionMaintenance<'a> {
     pub(super) inner: &'a Components,
 }
 
-impl Maintenance<'_> {
+impl PartitionMaintenance<'_> {
     /// Runs [`Partition::maintain`] with a reading of the partition's clock that the caller has already taken.
     pub(crate) fn run_at(&self, now: ClockReading) -> Result<MaintenanceReport> {
         self.run_with_group_progress(now, None, AgeLimit::Apply)

@@ -61,19 +61,19 @@ use compaction::Cleaner;
 use corruption::{api::Repair, tracker::CorruptionTracker};
 use handles::Handles;
 use health::{Health, Status};
-use maintenance::Maintenance;
+use maintenance::PartitionMaintenance;
 use metadata::partition_dir::PartitionDir;
 use metadata::timestamp_cache;
 use metadata::user_metadata::UserMetadata;
 use published::PublishedState;
 use read::offset_location::AppendCounter;
-use replica::api::Replication;
+use replica::api::PartitionReplication;
 use replica::high_watermark::HighWatermark;
 use replica::role::Role;
 use retention::cleanup_stall::StallTracker;
 use retention::manager::PartitionRetention;
 use settings::AtomicSettings;
-use tier::{download::Downloader, remote_read::RemoteReader, state::TierTracker, tiered_log::TieredLog};
+use tier::{download::CopyDownloader, remote_read::RemoteReader, state::TierTracker, tiered_log::TieredLog};
 use write::flusher::Flusher;
 use write::writer::Writer;
 
@@ -350,13 +350,13 @@ impl Partition {
         &self.inner.dir.tier
     }
 
-    pub(crate) fn maintenance(&self) -> Maintenance<'_> {
-        Maintenance { inner: &self.inner }
+    pub(crate) fn maintenance(&self) -> PartitionMaintenance<'_> {
+        PartitionMaintenance { inner: &self.inner }
     }
 
     #[inline]
-    pub(crate) fn replication(&self) -> Replication<'_> {
-        Replication { inner: &self.inner }
+    pub(crate) fn replication(&self) -> PartitionReplication<'_> {
+        PartitionReplication { inner: &self.inner }
     }
 
     pub(crate) fn repair(&self) -> Repair<'_> {
@@ -371,8 +371,8 @@ impl Partition {
         RemoteReader { partition: self }
     }
 
-    pub(crate) fn downloader(&self) -> Downloader<'_> {
-        Downloader { partition: self }
+    pub(crate) fn downloader(&self) -> CopyDownloader<'_> {
+        CopyDownloader { partition: self }
     }
 
     #[cfg(feature = "tiering")]

@@ -1148,7 +1148,7 @@ impl State {
     }
 
     /// Replaces the role, unless the replica has failed. A leader that steps down without having failed must call
-    /// [`Replication::become_follower`] first.
+    /// `PartitionReplication::become_follower` first.
     fn set_role(&mut self, role: Role) {
         self.tier_claim = None;
         if !matches!(self.role, Role::Failed) {

@@ -70,11 +70,11 @@ impl LogState {
 }
 
 /// A partition as its node's replica. Outside a cluster, it has no role, and a durable append counts as committed.
-pub(crate) struct Replication<'a> {
+pub(crate) struct PartitionReplication<'a> {
     pub(in crate::partition) inner: &'a Components,
 }
 
-impl Replication<'_> {
+impl PartitionReplication<'_> {
     /// Durably starts `epoch` at the log end offset, unless it has already started, and accepts leader appends. Returns
     /// the epoch's start offset. If this replica is already the leader, appends that are pending from its earlier epoch
     /// can still be committed. On a full disk, the epoch is stored before its first record instead.

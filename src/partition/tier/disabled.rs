@@ -21,7 +21,7 @@ impl PartitionRetention {
     }
 }
 
-impl download::Downloader<'_> {
+impl download::CopyDownloader<'_> {
     pub(crate) fn download_if_possible(&self) -> Result<()> {
         Ok(())
     }
@@ -175,7 +175,7 @@ pub(super) mod download {
     #[derive(Default)]
     pub(crate) struct Downloads {}
 
-    pub(crate) struct Downloader<'a> {
+    pub(crate) struct CopyDownloader<'a> {
         pub(crate) partition: &'a super::Partition,
     }
 }

@@ -189,7 +189,7 @@ impl Writer {
 
     // Roles
 
-    /// Implements `Replication::become_leader`.
+    /// Implements `PartitionReplication::become_leader`.
     pub(crate) fn become_leader(&mut self, epoch: LeaderEpoch) -> Result<Offset> {
         let role = self.role.as_ref().ok_or(Error::Internal { reason: "only a replicated partition has a role" })?;
         let start = self.metadata.begin_leadership(epoch)?;
@@ -332,7 +332,7 @@ impl Writer {
         }
     }
 
-    /// Implements `Replication::probe_write`.
+    /// Implements `PartitionReplication::probe_write`.
     pub(crate) fn probe_write(&mut self, bytes: u64) -> Result<()> {
         /// Covers the other files that an append may write, for example when it rolls.
         const MARGIN_BYTES: u64 = 16 << 10;

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::Downloader;
+use super::CopyDownloader;
 use super::damage::RETRY_INTERVAL;
 use super::sources::{LocalCopy, Piece, UploadedCopy};
 use crate::error::{Error, Result};
@@ -33,7 +33,7 @@ use crate::util::collections::{SortedMap, SortedSet};
 const MAX_MEMORY_BYTES: usize = 128 << 20;
 const BYTES_PER_ENTRY: usize = 64;
 
-impl Downloader<'_> {
+impl CopyDownloader<'_> {
     /// Returns whether only a call to [`Self::compare_with_copy`] can show that the log is complete. Does not block.
     pub(crate) fn is_comparison_due(&self) -> bool {
         match self.partition.tier().with_state(|state| state.download.comparison) {

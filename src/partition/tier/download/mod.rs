@@ -1,7 +1,7 @@
 //! Downloads the uploaded records that a partition has lost, and keeps its newer ones.
 //!
 //! Recovery, reads and scrubs find most damage. A gap can also pass for compaction, so a leader compares its log with
-//! the bucket's copy too (`comparison.rs`). [`Downloader::download_missing`] then rewrites the affected segments
+//! the bucket's copy too (`comparison.rs`). [`CopyDownloader::download_missing`] then rewrites the affected segments
 //! (`rewrite.rs`). Whatever the bucket lacks stays in the findings, for other replicas or an operator to resolve.
 
 mod comparison;
@@ -25,11 +25,11 @@ use crate::tiering::format::Manifest;
 use crate::types::{LeaderEpoch, Offset};
 
 /// Compares a partition with its copy in the bucket, and restores what it lacks.
-pub(crate) struct Downloader<'a> {
+pub(crate) struct CopyDownloader<'a> {
     pub(in crate::partition) partition: &'a Partition,
 }
 
-impl Downloader<'_> {
+impl CopyDownloader<'_> {
     pub(crate) fn set_copy_source(&self, source: Weak<dyn CopySource>) {
         self.partition.inner.downloads.source.get_or_init(|| source);
     }
