@@ -6,7 +6,8 @@ use std::time::Duration;
 use super::memory_budget::MemoryBudget;
 use crate::clock::MonotonicTime;
 use crate::log::runtime::job_queue::{Job, JobQueue};
-use crate::log::runtime::partition_workers::{PartitionWorkers, Speed};
+use crate::log::runtime::partition_workers::PartitionWorkers;
+use crate::log::runtime::worker_pool::Speed;
 use crate::types::Offset;
 use crate::util::sync::Mutex;
 

@@ -210,7 +210,8 @@ fn size(result: &Result<RawFetch>) -> usize {
 mod tests {
     use super::*;
     use crate::clock::ManualClock;
-    use crate::log::runtime::partition_workers::{PartitionWorkers, Speed};
+    use crate::log::runtime::partition_workers::PartitionWorkers;
+    use crate::log::runtime::worker_pool::Speed;
 
     #[test]
     fn session_reads_no_more_than_one_response_and_drops_what_nobody_collects() {

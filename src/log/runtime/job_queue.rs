@@ -10,7 +10,8 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use super::executor::Executor;
-use super::partition_workers::{PartitionWorkers, SerialJobs, Speed};
+use super::partition_workers::PartitionWorkers;
+use super::worker_pool::{SerialJobs, Speed};
 use crate::util::sync::{Mutex, disk_waits};
 
 /// The longest that a message for many partitions waits for the last of them. The rest follow in a later message.

@@ -50,4 +50,4 @@ pub(crate) mod scheduled_task;
 pub(crate) mod scheduler;
 pub(crate) mod thread_wait;
 pub(crate) mod throttle;
-mod worker_pool;
+pub(crate) mod worker_pool;

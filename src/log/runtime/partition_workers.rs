@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::executor::{BlockingJob, Executor, MAX_SCANS, stop_deferring, yield_now};
-use super::worker_pool::{WorkerHost, WorkerPool};
+use super::worker_pool::{SerialJobs, Speed, WorkerHost, WorkerPool};
 use crate::error::Result;
 use crate::util::random::Random;
 use crate::util::sync::Mutex;
@@ -18,26 +18,6 @@ use crate::util::sync::Mutex;
 const SLOW_POOL_SIZE: usize = 16;
 /// One thread each for applying metadata, syncing the metadata log and recovering replicas, plus those for scans.
 const BLOCKING_POOL_SIZE: usize = 3 + MAX_SCANS;
-
-/// Whether jobs wait for the disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Speed {
-    /// Reads of old records, and opening and closing replicas. Clients decide how many there are, so no write may
-    /// queue behind them.
-    Cold,
-    Slow,
-    Fast,
-}
-
-/// A queue whose jobs run one at a time.
-pub(super) trait SerialJobs: Send + Sync {
-    /// Runs the oldest job. `elapsed` returns the time since this call. If there are more jobs, returns the speed with
-    /// which the caller must schedule the queue again.
-    fn run_next(&self, elapsed: &dyn Fn() -> Duration) -> Option<Speed>;
-
-    /// Passes the queue to [`PartitionWorkers::schedule`].
-    fn schedule(self: Arc<Self>, speed: Speed);
-}
 
 /// A blocking job is a queue of one job.
 impl SerialJobs for Mutex<Option<BlockingJob>> {

@@ -22,7 +22,6 @@ use std::time::Duration;
 
 use self::state::{JobResult, PoolState, Recruit, Role, Step, WATCH_INTERVAL};
 use super::executor::defer_polling;
-use super::partition_workers::{SerialJobs, Speed};
 use crate::clock::{Clock, MonotonicTime, SystemClock};
 use crate::error::{Error, Result};
 use crate::util::sync::{Mutex, MutexGuard, Signal};
@@ -32,6 +31,26 @@ const MAX_IDLE_TIME: Duration = Duration::from_secs(2);
 
 pub(super) type WorkerLoop = Box<dyn FnOnce(&dyn WorkerHost) + Send>;
 type Queue = Arc<dyn SerialJobs>;
+
+/// Whether jobs wait for the disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Speed {
+    /// Reads of old records, and opening and closing replicas. Clients decide how many there are, so no write may
+    /// queue behind them.
+    Cold,
+    Slow,
+    Fast,
+}
+
+/// A queue whose jobs run one at a time.
+pub(super) trait SerialJobs: Send + Sync {
+    /// Runs the oldest job. `elapsed` returns the time since this call. If there are more jobs, returns the speed with
+    /// which the caller must schedule the queue again.
+    fn run_next(&self, elapsed: &dyn Fn() -> Duration) -> Option<Speed>;
+
+    /// Passes the queue to the pool for `speed`.
+    fn schedule(self: Arc<Self>, speed: Speed);
+}
 
 /// What the workers need from their node.
 pub(super) trait WorkerHost: Send + Sync {

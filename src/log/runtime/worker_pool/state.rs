@@ -6,8 +6,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::Speed;
 use crate::clock::MonotonicTime;
-use crate::log::runtime::partition_workers::Speed;
 use crate::util::sync::Signal;
 
 /// The number of blocked threads that a pool replaces. Beyond that, the whole disk has probably stalled.
