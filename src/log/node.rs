@@ -56,6 +56,7 @@
 //! 8. That replica's role (`ClusterReplica::state`).
 //! 9. A decompression slot of the `LeaderAppender`, `SpaceReclaimer::pass_lock` or the `scrub_lock` in
 //!    `cluster/replica_manager/repairer.rs`, and then a partition's locks. No thread waits for `scrub_lock`.
+//!    `RetentionManager::quota_lock` comes before `pass_lock`.
 //! 10. `DiskReserve::resize_lock`.
 //!
 //! The remaining locks are held only briefly, and never while acquiring one of these. The only exception to the order

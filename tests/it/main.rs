@@ -14,6 +14,7 @@ mod conventions;
 mod disk_full;
 mod error_messages;
 mod footprint;
+mod hangs;
 mod idle;
 mod kafka_compat;
 mod large_records;

@@ -14,23 +14,29 @@ use std::time::Duration;
 
 use crate::clock::{Clock, MonotonicTime};
 use crate::error::Result;
+use crate::log::runtime::thread_group::{DiskJob, ThreadGroup};
 use crate::partition::journal::Journal;
-use crate::partition::{FlushListener, Partition, WeakPartition};
+use crate::partition::{AppendTicket, FlushListener, Partition, WeakPartition};
 use crate::util::collections::SortedMap;
 use crate::util::sync::{Condvar, Mutex, Signal, wait_for};
 
+const FLUSH_THREADS: usize = 2;
 /// The pause after a round for readers is as long as the round, but at most this long.
 const MAX_ROUND_PAUSE: Duration = Duration::from_millis(1);
 /// After a flush thread has scheduled or run flushes, it waits this long for more of them to accumulate. Otherwise,
 /// each partition would wake the thread twice per flush interval, which costs more than an append.
 const COALESCE_DELAY: Duration = Duration::from_millis(1);
 
-/// The queue of partitions with unsynced data.
+/// The queue of partitions with unsynced data. A thread takes one sync at a time, so one that hangs keeps no other
+/// work from the thread that replaces it.
 #[derive(Debug)]
 pub(crate) struct FlushQueue {
     channel: Arc<FlushChannel>,
-    /// Flushes that [`Self::tick`] received before their deadline.
+    threads: ThreadGroup,
+    /// The flushes that wait for their deadline.
     pending: Mutex<PendingFlushes>,
+    /// The syncs of the current round that have yet to start.
+    round_syncs: Mutex<VecDeque<(Arc<PartitionFlusher>, AppendTicket)>>,
     next_round: Arc<Mutex<Round>>,
 }
 
@@ -40,15 +46,23 @@ struct Round {
     flushers: Vec<Weak<PartitionFlusher>>,
     /// Whether a [`FlushMessage::Round`] is queued or being handled.
     is_requested: bool,
+    /// Counts the rounds. If one overtakes another that has hung, only the later one queues the next.
+    number: u64,
 }
 
 impl FlushQueue {
     pub(crate) fn new() -> Self {
         Self {
             channel: Arc::new(FlushChannel::new()),
+            threads: ThreadGroup::new(FLUSH_THREADS),
             pending: Mutex::new(PendingFlushes::default()),
+            round_syncs: Mutex::default(),
             next_round: Arc::default(),
         }
+    }
+
+    pub(crate) const fn threads(&self) -> &ThreadGroup {
+        &self.threads
     }
 
     /// Returns a function that queues a checkpoint of `journal`.
@@ -60,42 +74,55 @@ impl FlushQueue {
     }
 
     /// Runs the steps of the journal's checkpoint that are due.
-    fn continue_checkpoint(journal: &Weak<Journal>) {
-        if let Some(journal) = journal.upgrade() {
-            while journal.checkpoint_step() {}
+    fn continue_checkpoint(&self, journal: &Weak<Journal>) {
+        let Some(journal) = journal.upgrade() else { return };
+        let mut has_more_steps = true;
+        while has_more_steps {
+            let _job = self.threads.begin(DiskJob::Flush);
+            has_more_steps = journal.checkpoint_step();
         }
     }
 
     /// Syncs the records that readers are waiting for. Later appends are left to the next round, so that a single sync
-    /// of the journal can cover the whole round.
-    fn sync_round(&self) {
-        let flushers = std::mem::take(&mut self.next_round.lock().flushers);
-        let mut targets = Vec::new();
-        for flusher in &flushers {
+    /// of the journal can cover the whole round. Returns the round's number.
+    fn sync_round(&self) -> u64 {
+        let mut round = self.next_round.lock();
+        round.number += 1;
+        let number = round.number;
+        let flushers = std::mem::take(&mut round.flushers);
+        drop(round);
+        for flusher in flushers {
             let Some(flusher) = flusher.upgrade() else { continue };
             // Clear the flag first, so that a reader can request the records that this round misses.
             flusher.is_in_next_round.swap(false, Ordering::AcqRel);
             if let Some(partition) = flusher.partition() {
-                targets.push((flusher, partition.log_end_ticket(), partition));
+                let ticket = partition.log_end_ticket();
+                self.round_syncs.lock().push_back((flusher, ticket));
             }
         }
-        for (flusher, ticket, partition) in &targets {
-            flusher.sync_or_defer(&|| partition.flusher().wait_durable(*ticket));
+        loop {
+            let Some((flusher, ticket)) = self.round_syncs.lock().pop_front() else { return number };
+            let Some(partition) = flusher.partition() else { continue };
+            let _job = self.threads.begin(DiskJob::Flush);
+            flusher.sync_or_defer(&|| partition.flusher().wait_durable(ticket));
         }
     }
 
     /// Syncs a round, and calls `sleep` with the pause before the next round can start.
     fn run_round(&self, clock: &dyn Clock, sleep: impl FnOnce(Duration)) {
         let started = clock.monotonic();
-        self.sync_round();
+        let number = self.sync_round();
         let elapsed = clock.monotonic().since(started);
         sleep(elapsed.min(MAX_ROUND_PAUSE));
-        self.finish_round();
+        self.finish_round(number);
     }
 
     /// Queues the next round if a reader is waiting for it.
-    fn finish_round(&self) {
+    fn finish_round(&self, number: u64) {
         let mut round = self.next_round.lock();
+        if round.number != number {
+            return;
+        }
         round.is_requested = !round.flushers.is_empty();
         if round.is_requested {
             self.channel.send(FlushMessage::Round);
@@ -110,17 +137,35 @@ impl FlushQueue {
                     FlushMessage::Partition(flusher) => self.pending.lock().schedule(flusher, now),
                     FlushMessage::Request(flusher) => flusher.run_request(),
                     FlushMessage::Round => {
-                        self.sync_round();
-                        self.finish_round();
+                        let number = self.sync_round();
+                        self.finish_round(number);
                     }
-                    FlushMessage::Checkpoint(journal) => Self::continue_checkpoint(&journal),
+                    FlushMessage::Checkpoint(journal) => self.continue_checkpoint(&journal),
                     FlushMessage::Stop => break,
                 }
             }
-            let Some(flusher) = self.pending.lock().pop_expired(now) else { return };
-            if let Some(deadline) = flusher.run(now) {
-                self.pending.lock().schedule_at(flusher, deadline);
+            let has_run = self.run_next_expired(now);
+            if !has_run {
+                return;
             }
+        }
+    }
+
+    /// Runs the earliest flush if its deadline has passed. Returns `false` if there is none.
+    fn run_next_expired(&self, now: MonotonicTime) -> bool {
+        let Some(flusher) = self.pending.lock().pop_expired(now) else { return false };
+        let _job = self.threads.begin(DiskJob::Flush);
+        if let Some(deadline) = flusher.run(now) {
+            self.pending.lock().schedule_at(flusher, deadline);
+        }
+        true
+    }
+
+    /// Makes another thread wait for the deadlines of the scheduled flushes.
+    fn hand_over_deadlines(&self) {
+        let earliest = self.pending.lock().by_deadline.pop_first();
+        if let Some((_, flusher)) = earliest {
+            self.channel.send(FlushMessage::Partition(flusher));
         }
     }
 
@@ -133,27 +178,32 @@ impl FlushQueue {
         self.pending.lock().next_deadline()
     }
 
-    /// Makes one thread return from [`Self::run`].
-    pub(crate) fn stop_one_thread(&self) {
+    /// Makes all threads return from [`Self::run`].
+    pub(crate) fn stop_threads(&self) {
         self.channel.send(FlushMessage::Stop);
     }
 
-    /// Runs a flush thread until it is stopped.
+    /// Runs a flush thread until it is stopped, or no longer needed.
     pub(crate) fn run(&self, clock: &dyn Clock) {
-        let mut pending = PendingFlushes::default();
+        // The thread that this one replaces may hang in a round.
+        if self.next_round.lock().is_requested {
+            self.channel.send(FlushMessage::Round);
+        }
         let mut has_handled_deadlines = false;
         loop {
             let now = clock.monotonic();
-            while let Some(flusher) = pending.pop_expired(now) {
+            while self.run_next_expired(now) {
                 has_handled_deadlines = true;
-                if let Some(deadline) = flusher.run(now) {
-                    pending.schedule_at(flusher, deadline);
-                }
+            }
+            let has_left = self.threads.leave_if_surplus();
+            if has_left {
+                return self.hand_over_deadlines();
             }
             if has_handled_deadlines {
                 self.channel.wait_for_urgent(COALESCE_DELAY);
             } else {
-                let timeout = pending.next_deadline().map(|deadline| deadline.since(clock.monotonic()));
+                let deadline = self.pending.lock().next_deadline();
+                let timeout = deadline.map(|deadline| deadline.since(clock.monotonic()));
                 self.channel.wait(timeout);
             }
             has_handled_deadlines = false;
@@ -163,26 +213,27 @@ impl FlushQueue {
             // messages behind them would wait for too long.
             while let Some(FlushMessage::Partition(flusher)) = message {
                 has_handled_deadlines = true;
-                pending.schedule(flusher, clock.monotonic());
+                self.pending.lock().schedule(flusher, clock.monotonic());
                 message = self.channel.try_receive();
             }
             match message {
-                Some(FlushMessage::Request(flusher)) => flusher.run_request(),
+                Some(FlushMessage::Request(flusher)) => {
+                    let _job = self.threads.begin(DiskJob::Flush);
+                    flusher.run_request();
+                }
                 Some(FlushMessage::Round) => {
                     self.run_round(clock, |pause| {
                         Signal::new().wait(pause);
                     });
                 }
                 Some(FlushMessage::Checkpoint(journal)) => {
-                    // Hand this thread's scheduled flushes to the other of the two flush threads. If this thread
-                    // alternated between flushes and the checkpoint, the journal could fill up before the checkpoint
-                    // ends, and every partition would have to sync its own segment.
-                    while let Some((_, flusher)) = pending.by_deadline.pop_first() {
-                        self.channel.send(FlushMessage::Partition(flusher));
-                    }
-                    Self::continue_checkpoint(&journal);
+                    // If this thread alternated between flushes and the checkpoint, the journal could fill up before
+                    // the checkpoint ends, and every partition would have to sync its own segment.
+                    self.hand_over_deadlines();
+                    self.continue_checkpoint(&journal);
                 }
-                Some(FlushMessage::Stop) => return,
+                // Pass the message on to the next thread.
+                Some(FlushMessage::Stop) => return self.stop_threads(),
                 Some(FlushMessage::Partition(_)) | None => {}
             }
         }
@@ -195,7 +246,7 @@ enum FlushMessage {
     Partition(Arc<PartitionFlusher>),
     /// A request to sync the partition immediately. At most one request per partition is queued.
     Request(Arc<PartitionFlusher>),
-    /// A request to sync the partitions that readers wait for. At most one is queued.
+    /// A request to sync the partitions that readers wait for.
     Round,
     /// A request to continue the journal's checkpoint. At most one is queued.
     Checkpoint(Weak<Journal>),
@@ -337,8 +388,8 @@ impl PartitionFlusher {
         }
     }
 
-    /// Calls `sync`, unless the other flush thread is syncing the partition. That thread then requests another sync
-    /// when it is done. Otherwise, one sync that hangs would block both threads.
+    /// Calls `sync`, unless another flush thread is syncing the partition. That thread then requests another sync
+    /// when it is done. Otherwise, one sync that hangs would block every thread.
     fn sync_or_defer(&self, sync: &dyn Fn() -> Result<()>) {
         let mut state = self.sync_state.lock();
         if *state != SyncState::Idle {

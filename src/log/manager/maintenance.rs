@@ -19,6 +19,7 @@ use crate::log::metadata::controller_client::ControllerClient;
 use crate::log::metadata::state_machine::is_internal;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Worker;
+use crate::log::runtime::thread_group::{DiskJob, ThreadGroup};
 use crate::util::metrics;
 use crate::util::sync::Mutex;
 
@@ -153,7 +154,9 @@ impl Maintenance {
             errors.report("maintain the metadata log", &error);
         }
         self.log_manager.report_journal_errors();
+        let job = self.retention.threads().begin(DiskJob::Scrub);
         let progress = self.scrubber.run(now.wall);
+        drop(job);
         if let Some(progress) = progress
             && let Err(error) = self.run_if_open(|| self.scrubber.save(&progress))
         {
@@ -181,6 +184,10 @@ impl Maintenance {
 impl Worker for Maintenance {
     fn thread_name(&self) -> &'static str {
         "taffrail-maint"
+    }
+
+    fn threads(&self) -> Option<&ThreadGroup> {
+        Some(self.retention.threads())
     }
 
     fn next_run(&self) -> MonotonicTime {

@@ -11,7 +11,9 @@ use super::space_reclaimer::SpaceReclaimer;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::QuotaPolicy;
 use crate::error::Error;
+use crate::ids::PartitionId;
 use crate::log::runtime::environment::Environment;
+use crate::log::runtime::thread_group::{DiskJob, ThreadGroup};
 use crate::partition::{AgeLimit, DeletedSegment, Partition, SegmentSummary};
 use crate::types::Timestamp;
 use crate::util::collections::{SortedMap, SortedSet};
@@ -25,11 +27,26 @@ pub(crate) struct RetentionManager {
     topics: Arc<LocalTopics>,
     groups: Box<dyn HoldingGroups>,
     age_checks: Mutex<AgeChecks>,
+    threads: ThreadGroup,
+    /// Keeps two passes from deleting records for the same excess over the quota.
+    quota_lock: Mutex<()>,
 }
 
 impl RetentionManager {
     pub(crate) fn new(env: Arc<Environment>, topics: Arc<LocalTopics>, groups: Box<dyn HoldingGroups>) -> Self {
-        Self { env, topics, groups, age_checks: Mutex::default() }
+        Self {
+            env,
+            topics,
+            groups,
+            age_checks: Mutex::default(),
+            threads: ThreadGroup::new(1),
+            quota_lock: Mutex::new(()),
+        }
+    }
+
+    /// Returns the maintenance threads. A pass skips the partitions in which an earlier one is blocked.
+    pub(crate) const fn threads(&self) -> &ThreadGroup {
+        &self.threads
     }
 
     /// Implements [`LogBuilder::retention_check_interval`](crate::LogBuilder::retention_check_interval).
@@ -123,7 +140,9 @@ impl Pass<'_> {
                 self.maintain_partition(topic, partition, age_limit);
             }
         }
+        let Some(_job) = self.manager.threads.begin_unless_blocked(DiskJob::FreeSpace) else { return };
         reclaimer.evict(self.now);
+        let _quota_guard = self.manager.quota_lock.lock();
         let excess_bytes = reclaimer.maintain(self.now);
         if let Some(usage) = reclaimer.quota()
             && usage.quota().policy == QuotaPolicy::DeleteOldest
@@ -135,6 +154,8 @@ impl Pass<'_> {
     }
 
     fn maintain_partition(&self, topic: &Topic, partition: &Partition, age_limit: AgeLimit) {
+        let job = DiskJob::Maintain(PartitionId::new(topic.id, partition.name().partition));
+        let Some(_job) = self.manager.threads.begin_unless_blocked(job) else { return };
         let errors = self.manager.env.background_errors();
         // Report a failed producer snapshot first, because the maintenance below retries it and clears the error.
         if let Some(error) = partition.maintenance().snapshot_error() {

@@ -48,6 +48,7 @@ pub(crate) mod partition_workers;
 pub(crate) mod request_pool;
 pub(crate) mod scheduled_task;
 pub(crate) mod scheduler;
+pub(crate) mod thread_group;
 pub(crate) mod thread_wait;
 pub(crate) mod throttle;
 pub(crate) mod worker_pool;

@@ -42,6 +42,7 @@ use super::executor::{Executor, join_all};
 use super::next_deadline::earlier;
 use super::partition_workers::PartitionWorkers;
 use super::scheduled_task::ScheduledTask;
+use super::thread_group::ThreadGroup;
 use super::thread_wait::ThreadWait;
 use super::worker_pool::{WorkerHost, WorkerLoop};
 use crate::clock::{Clock, ClockReading, MonotonicTime, Tick};
@@ -53,7 +54,6 @@ use crate::util::trace;
 /// The interval at which a task checks on a write or a response that no thread waits for.
 pub(crate) const COMPLETION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const PANICKED: &str = "the node stopped because a background task panicked; close the log and open it again";
-const FLUSH_THREADS: usize = 2;
 /// The longest that the network thread waits for a frame before it checks for shutdown.
 const NETWORK_THREAD_WAIT: Duration = Duration::from_millis(100);
 /// The interval at which the standby thread runs. A stalled task delays control tasks by up to two intervals.
@@ -86,6 +86,11 @@ pub(crate) trait Worker: Send + Sync {
     /// Returns the signal on which the worker's thread sleeps. The worker raises it if its next run becomes earlier.
     fn signal(&self) -> Arc<Signal> {
         Arc::new(Signal::new())
+    }
+
+    /// Returns the worker's threads, if a blocked one can be replaced.
+    fn threads(&self) -> Option<&ThreadGroup> {
+        None
     }
 
     /// Does the work whose deadline has passed, if there is any.
@@ -597,7 +602,7 @@ impl Scheduler {
 
     /// Runs the control tasks that other threads have left waiting, and receives frames while the network thread is
     /// stuck in a task.
-    fn standby_loop(&self, network: &dyn NetworkPoller, stop: &Signal) {
+    fn standby_loop(self: &Arc<Self>, network: &dyn NetworkPoller, stop: &Signal) {
         let mut previous_dispatch = None;
         while !stop.wait(STANDBY_INTERVAL) {
             self.executor.run_control_tasks();
@@ -608,49 +613,85 @@ impl Scheduler {
                     self.executor.run_control_tasks();
                 }
             }
+            self.replace_blocked_threads();
             previous_dispatch = network.current_dispatch();
         }
     }
 
     fn start_threads(self: &Arc<Self>, tasks: &NodeTasks) -> Result<()> {
-        for _ in 0..FLUSH_THREADS {
-            let queue = Arc::clone(&tasks.flush_queue);
-            self.spawn("taffrail-flush", move |scheduler| queue.run(&**scheduler.env.clock()))?;
-        }
+        self.fill_thread_groups(tasks)?;
         if self.network().is_some() {
             let cores = || std::thread::available_parallelism().map_or(1, usize::from);
             let count = self.env.cluster().and_then(|cluster| cluster.io_threads).unwrap_or_else(cores);
             let host: Arc<dyn WorkerHost> = Arc::clone(self) as _;
             self.partition_workers.start_threads(&host, count)?;
         }
-        self.spawn("taffrail-timer", Self::timer_loop)?;
+        self.spawn("taffrail-timer", |scheduler| scheduler.timer_loop())?;
         if let Some(network) = self.network() {
             let stop = Arc::new(Signal::new());
             self.threads.lock().stop_signals.push(Arc::clone(&stop));
             self.spawn("taffrail-standby", move |scheduler| scheduler.standby_loop(&*network, &stop))?;
         }
         for worker in tasks.workers.iter().filter_map(Weak::upgrade) {
-            let signal = worker.signal();
-            self.threads.lock().stop_signals.push(Arc::clone(&signal));
-            self.spawn(worker.thread_name(), move |scheduler| {
-                let clock = &**scheduler.env.clock();
-                loop {
-                    signal.wait(worker.sleep_duration(clock));
-                    if scheduler.stopping.load(Ordering::Acquire) {
-                        break;
-                    }
-                    worker.run(clock.now());
-                }
-            })?;
+            if worker.threads().is_none() {
+                self.start_worker(worker)?;
+            }
         }
         Ok(())
     }
 
-    pub(crate) fn spawn(self: &Arc<Self>, name: &str, run: impl FnOnce(&Self) + Send + 'static) -> Result<()> {
+    fn start_worker(self: &Arc<Self>, worker: Arc<dyn Worker>) -> Result<()> {
+        let signal = worker.signal();
+        let mut threads = self.threads.lock();
+        // Forget the signals of the threads that have exited.
+        threads.stop_signals.retain(|signal| Arc::strong_count(signal) > 1);
+        threads.stop_signals.push(Arc::clone(&signal));
+        drop(threads);
+        self.spawn(worker.thread_name(), move |scheduler| {
+            let clock = &**scheduler.env.clock();
+            loop {
+                signal.wait(worker.sleep_duration(clock));
+                let has_left = worker.threads().is_some_and(ThreadGroup::leave_if_surplus);
+                if has_left || scheduler.stopping.load(Ordering::Acquire) {
+                    break;
+                }
+                scheduler.replace_blocked_threads();
+                worker.run(clock.now());
+            }
+        })
+    }
+
+    /// Starts the threads that each [`ThreadGroup`] lacks.
+    fn fill_thread_groups(self: &Arc<Self>, tasks: &NodeTasks) -> Result<()> {
+        tasks.flush_queue.threads().fill(&|| {
+            let queue = Arc::clone(&tasks.flush_queue);
+            self.spawn("taffrail-flush", move |scheduler| {
+                // A thread that starts during the shutdown may not be joined.
+                if !scheduler.stopping.load(Ordering::Acquire) {
+                    queue.run(&**scheduler.env.clock());
+                }
+            })
+        })?;
+        for worker in tasks.workers.iter().filter_map(Weak::upgrade) {
+            if let Some(threads) = worker.threads() {
+                threads.fill(&|| self.start_worker(Arc::clone(&worker)))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn replace_blocked_threads(self: &Arc<Self>) {
+        let Some(tasks) = self.node_tasks.get() else { return };
+        if let Err(error) = self.fill_thread_groups(tasks) {
+            self.report_failed_spawn(&error);
+        }
+    }
+
+    pub(crate) fn spawn(self: &Arc<Self>, name: &str, run: impl FnOnce(&Arc<Self>) + Send + 'static) -> Result<()> {
         self.spawn_boxed(name, Box::new(run))
     }
 
-    fn spawn_boxed(self: &Arc<Self>, name: &str, run: Box<dyn FnOnce(&Self) + Send>) -> Result<()> {
+    fn spawn_boxed(self: &Arc<Self>, name: &str, run: Box<dyn FnOnce(&Arc<Self>) + Send>) -> Result<()> {
         let scheduler = Arc::clone(self);
         // Lock first, so that the new thread is known as a background thread from its start.
         let threads = &mut *self.threads.lock();
@@ -686,9 +727,7 @@ impl Scheduler {
             }
             std::mem::take(&mut threads.handles)
         };
-        for _ in 0..FLUSH_THREADS {
-            tasks.flush_queue.stop_one_thread();
-        }
+        tasks.flush_queue.stop_threads();
         self.timer_waker.force_wake();
         for handle in handles {
             // A lag monitor's callback can close the log, or wait for the thread that is closing it. Joining that
@@ -703,7 +742,7 @@ impl Scheduler {
 
 impl WorkerHost for Scheduler {
     fn spawn_worker(self: Arc<Self>, name: &str, run: WorkerLoop) -> Result<()> {
-        self.spawn(name, |scheduler| run(scheduler))
+        self.spawn(name, |scheduler| run(&**scheduler))
     }
 
     fn run_job(&self, job: &mut dyn FnMut()) {
