@@ -6,17 +6,23 @@
 //! - The log's journal commits them before that, with one fsync for many partitions.
 
 use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use crate::clock::{Clock, MonotonicTime};
 use crate::partition::journal::{Journal, JournalClient};
 use crate::partition::settings::AtomicSettings;
 
+/// The longest time after which a failed flush is due again. The partition's maintenance then repeats it.
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(100);
+
 /// Times a partition's next flush, and announces it to the log's flusher and journal. Performs no I/O.
 pub(crate) struct FlushScheduler {
     /// Runs while a flush is scheduled.
     timer: Timer,
+    /// Whether the scheduled flush repeats one that has failed.
+    is_retry: AtomicBool,
     listener: Option<Arc<dyn FlushListener>>,
     journal: OnceLock<JournalHandle>,
     clock: Arc<dyn Clock>,
@@ -51,13 +57,22 @@ impl FlushScheduler {
         clock: Arc<dyn Clock>,
         settings: Arc<AtomicSettings>,
     ) -> Self {
-        Self { timer: Timer::stopped(), listener, journal: OnceLock::new(), clock, settings }
+        Self {
+            timer: Timer::stopped(),
+            is_retry: AtomicBool::new(false),
+            listener,
+            journal: OnceLock::new(),
+            clock,
+            settings,
+        }
     }
 
     /// Returns the time at which the flush is due, or `None` if none is scheduled.
     pub(crate) fn deadline(&self) -> Option<MonotonicTime> {
         let started_at = self.timer.started_at()?;
-        Some(started_at.after(self.settings.flush_interval()))
+        let interval = self.settings.flush_interval();
+        let delay = if self.is_retry.load(Ordering::Relaxed) { interval.min(MAX_RETRY_DELAY) } else { interval };
+        Some(started_at.after(delay))
     }
 
     /// Schedules a flush after an append, unless one is scheduled already.
@@ -65,6 +80,7 @@ impl FlushScheduler {
         if self.timer.is_running() {
             return;
         }
+        self.is_retry.store(false, Ordering::Relaxed);
         self.timer.start(self.clock.monotonic());
         self.offer_to_journal();
         if let Some(listener) = &self.listener {
@@ -72,9 +88,10 @@ impl FlushScheduler {
         }
     }
 
-    /// Restarts the interval of a scheduled flush, so that a failed one is not retried immediately.
-    pub(super) fn postpone(&self) {
+    /// Makes a scheduled flush due soon, but not immediately, because a sync has failed.
+    pub(super) fn retry_soon(&self) {
         if self.timer.is_running() {
+            self.is_retry.store(true, Ordering::Relaxed);
             self.timer.start(self.clock.monotonic());
         }
     }

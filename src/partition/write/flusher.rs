@@ -229,11 +229,11 @@ impl Flusher {
     /// Schedules another flush after one has failed without poisoning the partition.
     fn retry_later(&self, _writer: &Writer, error: &Error) {
         self.health.record_failed_write(0, error);
-        self.state.scheduler.postpone();
         if self.needs_flush() {
             // A sync cancels the flush, and records appended before syncs became required have not scheduled one.
             self.state.scheduler.schedule();
         }
+        self.state.scheduler.retry_soon();
     }
 
     /// Syncs all records appended before this call, unless they are truncated in the meantime. Later appends are not

@@ -7,10 +7,12 @@ use std::time::Duration;
 use taffrail::clock::ManualClock;
 use taffrail::config::{CleanerConfig, JournalConfig};
 use taffrail::storage::{MemoryStorage, Storage};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{Log, LogBuilder, Result, Timestamp, TopicConfig};
 
 use super::workload::{self, Workload};
 use super::{Call, Shortage, Subject, assert_transient, retry, try_shortages};
+use crate::support::wal;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -195,4 +197,27 @@ fn tiered_log_outlasts_any_shortage_of_descriptors() {
         log.set_topic_config(workload::ORDERS, config.remote_storage(true).local_retention_bytes(Some(0))).unwrap();
         this
     });
+}
+
+#[test]
+fn sync_that_a_shortage_prevents_is_repeated_before_the_flush_interval() {
+    let shortage = Arc::new(Shortage::new());
+    let clock = Arc::new(ManualClock::at(Timestamp(0)));
+    let builder = Log::builder("/log").storage(shortage.limit_descriptors(MemoryStorage::new(1).shared()));
+    let log = builder.clock(Arc::clone(&clock) as _).background_threads(false).open().unwrap();
+    log.create_topic("t", TopicConfig::new().flush_interval(Duration::from_secs(3600))).unwrap();
+    let partition = log.raw_partition("t", 0).unwrap();
+    let synced_after_a_second = || {
+        clock.advance(Duration::from_secs(1));
+        log.tick();
+        partition.synced_offset().0
+    };
+    wal::append_unsynced(&partition, 1, "value");
+    shortage.begin(0, u64::MAX);
+    partition.sync().unwrap_err();
+    shortage.end();
+    assert_eq!(synced_after_a_second(), 1);
+
+    wal::append_unsynced(&partition, 1, "value");
+    assert_eq!(synced_after_a_second(), 1);
 }
