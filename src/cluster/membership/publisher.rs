@@ -160,6 +160,7 @@ impl MetadataPublisher {
             is_offline: condition == ReplicaCondition::Offline,
             is_corrupt: condition == ReplicaCondition::Corrupt,
             is_unwritable: condition == ReplicaCondition::Unwritable,
+            is_intact: condition == ReplicaCondition::Intact,
             confirmed_epoch: match condition {
                 ReplicaCondition::ConfirmsRemoval { partition_epoch } => Some(partition_epoch),
                 _ => None,

@@ -68,6 +68,8 @@ pub(super) struct ReplicaLoader {
     /// The directories that were last seen being removed in the background. One that is left after that is a stray.
     removals: SortedSet<String>,
     opening: ReplicaJobs<Result<Partition>>,
+    /// The replicas of the partitions that were created while this node ran, until the first attempt to open each ends.
+    creating: SortedSet<PartitionId>,
     /// The replicas that `opening` has opened since the latest round began.
     opened: Arc<WorkQueue>,
     /// The running time at which each replica that waits for its directory began to wait.
@@ -87,6 +89,8 @@ struct Withheld {
     opened: Option<Partition>,
     /// Whether the controller has yet to record the replica's current condition.
     needs_report: bool,
+    /// Whether a shortage has interrupted the creation of this replica, which therefore has no records to lose.
+    is_new: bool,
 }
 
 impl ReplicaLoader {
@@ -109,6 +113,7 @@ impl ReplicaLoader {
             has_strays: true,
             removals: SortedSet::new(),
             opening: ReplicaJobs::new(scheduler),
+            creating: SortedSet::new(),
             opened: Arc::default(),
             waiting_since: SortedMap::new(),
             configuring: ReplicaJobs::new(scheduler),
@@ -179,6 +184,7 @@ impl ReplicaLoader {
             }
             let condition = match replica.opened {
                 None => ReplicaCondition::Offline,
+                Some(_) if replica.is_new && !self.state.incomplete.contains(id) => ReplicaCondition::Intact,
                 Some(_) => ReplicaCondition::Incomplete,
             };
             reports.push(ReplicaReport { topic_id: id.topic_id, partition: id.index, condition });
@@ -242,6 +248,11 @@ impl ReplicaLoader {
         let is_first_image = previous.version() == 0;
         self.unfinished_topics.clear();
         let unopened = self.find_unopened(&changed, &current);
+        if !is_first_image {
+            let ids = unopened.iter().map(PartitionToOpen::id);
+            self.creating.extend(ids.filter(|id| previous.partition(id.topic_id, id.index).is_none()));
+            self.creating.retain(|id| image.topic_by_id(id.topic_id).is_some());
+        }
         let unopened = self.defer_busy(unopened);
         let opened = if is_first_image {
             // A starting node must find all its losses before it is unfenced.
@@ -558,7 +569,7 @@ impl ReplicaLoader {
         // Opening a replica recreates its missing files, which hides that it lost data. Persist the loss first.
         let mut suspect = SortedSet::new();
         for request in &requests {
-            if self.log_manager.is_suspect(request) {
+            if !self.is_new(request.id()) && self.log_manager.is_suspect(request) {
                 suspect.insert(request.id());
             }
         }
@@ -608,6 +619,7 @@ impl ReplicaLoader {
         let is_assigned = self.assignment_test();
         let (ids, results): (Vec<_>, Vec<_>) = opened.into_iter().unzip();
         for (id, result) in ids.into_iter().zip(self.log_manager.persist_replicas(results)) {
+            let was_created = self.creating.remove(&id);
             let is_wanted = image.partition(id.topic_id, id.index).is_some_and(&is_assigned);
             let Some(metadata) = image.topic_by_id(id.topic_id).filter(|_| is_wanted) else {
                 match result {
@@ -621,7 +633,8 @@ impl ReplicaLoader {
                 Ok(()) => self.poll_backoff.reset(),
                 Err(error) => {
                     self.env.background_errors().report(&format!("open {}", request.name()), &error);
-                    self.set_offline(id);
+                    let is_new = error.is_shortage() && was_created;
+                    self.withheld.entry(id).or_insert(Withheld { opened: None, needs_report: true, is_new });
                 }
             }
         }
@@ -656,12 +669,17 @@ impl ReplicaLoader {
         opened.maintenance().stage_checkpoints()?;
         // A replica that is already withheld was offline, so the controller must learn that it is back.
         let needs_report = self.state.incomplete.contains(&request.id()) || self.withheld.contains_key(&request.id());
-        self.withheld.insert(request.id(), Withheld { opened: Some(opened), needs_report });
+        let is_new = self.is_new(request.id());
+        self.withheld.insert(request.id(), Withheld { opened: Some(opened), needs_report, is_new });
         Ok(())
     }
 
     fn set_offline(&mut self, id: PartitionId) {
-        self.withheld.entry(id).or_insert(Withheld { opened: None, needs_report: true });
+        self.withheld.entry(id).or_insert(Withheld { opened: None, needs_report: true, is_new: false });
+    }
+
+    fn is_new(&self, id: PartitionId) -> bool {
+        self.withheld.get(&id).is_some_and(|replica| replica.is_new)
     }
 
     /// Lists a replica that was just opened as incomplete in `node.taffrail`, if it may lack committed records.

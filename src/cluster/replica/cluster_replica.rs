@@ -60,7 +60,7 @@ use crate::cluster::disk_monitor::ReplicaDisk;
 use crate::cluster::replication::{IsrChange, IsrOutcome, PartitionMetadata, Replication};
 use crate::error::{Error, OtherError, Result};
 use crate::ids::PartitionId;
-use crate::log::metadata::state_machine::PendingRemoval;
+use crate::log::metadata::state_machine::{PendingRemoval, ReplicaCondition};
 use crate::log::replica::{Replica, ReplicaRole};
 use crate::log::runtime::executor::{Executor, LazyTimer, current_waker};
 use crate::log::runtime::job_queue::{Job, JobQueue};
@@ -186,6 +186,8 @@ struct State {
     is_replaying: bool,
     /// Whether the next recovery should discard the log.
     should_discard: bool,
+    /// The log end offset at which a trusted replica failed, for as long as only a shortage is to blame.
+    interrupted_at: Option<Offset>,
     /// The latest partition epoch in which the replica has asked to leave the ISR, because its writes fail.
     reported_unwritable_in: Option<u32>,
     /// Set while the replica is elected, but stays inactive until it has the uploaded records.
@@ -245,6 +247,7 @@ impl ClusterReplica {
             has_given_up_leadership: false,
             is_replaying: false,
             should_discard: false,
+            interrupted_at: None,
             reported_unwritable_in: None,
             tier_claim: None,
         });
@@ -520,6 +523,8 @@ impl ClusterReplica {
     fn fail(&self, state: &mut State, cause: &Error) {
         if !matches!(state.role, Role::Failed) {
             trace::warn(self.partition.path(), || format!("taking the replica offline to recover it: {cause}"));
+            let is_trusted = state.assignment.as_ref().is_some_and(Assignment::is_trusted);
+            state.interrupted_at = (is_trusted && cause.is_shortage()).then(|| self.partition.log_end_offset());
             self.controller.failures.push(self.id);
             self.wake();
         }
@@ -538,12 +543,12 @@ impl ClusterReplica {
     }
 
     /// Reopens a failed replica, which takes a role again with the next metadata. This node must already have applied
-    /// metadata that reflects the failure.
-    pub(crate) fn recover(&self) -> Result<()> {
+    /// metadata that reflects the failure. Returns the condition to report.
+    pub(crate) fn recover(&self) -> Result<ReplicaCondition> {
         self.finish_role_change();
         let state = self.state.lock();
         if !matches!(state.role, Role::Failed) {
-            return Ok(());
+            return Ok(ReplicaCondition::Incomplete);
         }
         if let Some(cause) = state.log.writes.lost_files() {
             return Err(cause.clone());
@@ -553,6 +558,9 @@ impl ClusterReplica {
         drop(state);
         // Wait for the jobs that began before the failure.
         drop(self.write_gate.write());
+        if self.partition.poison_cause().is_some_and(|cause| !cause.is_shortage()) {
+            self.state.lock().interrupted_at = None;
+        }
         if let Err(error) = self.partition.recover() {
             if error.is_not_found() {
                 let mut state = self.state.lock();
@@ -568,10 +576,15 @@ impl ClusterReplica {
             }
             return Err(error);
         }
+        let report = self.partition.recovery();
+        let interrupted_at = self.state.lock().interrupted_at.take();
+        let has_kept_end = interrupted_at.is_some_and(|end| end <= self.partition.log_end_offset());
+        let shows_loss =
+            !report.is_intact() || report.may_lack_synced_tail() || self.partition.corruption().is_discarding_log();
         // A compacted log that lost its end cannot just fetch that part again, because the other replicas may have
         // removed tombstones from it.
         let should_discard = should_discard || self.partition.repair().has_lost_compacted_tail();
-        let corrupt_offset = self.partition.recovery().first_corrupt_offset();
+        let corrupt_offset = report.first_corrupt_offset();
         // Start a discard or truncation only if there is a leader to fetch from. Without one, this replica may have the
         // only copy of the records after the corrupt batch.
         if (should_discard && has_leader) || self.partition.corruption().is_discarding_log() {
@@ -585,7 +598,8 @@ impl ClusterReplica {
         state.assignment = None;
         state.should_discard = false;
         self.wake();
-        Ok(())
+        let is_intact = has_kept_end && !shows_loss && !should_discard;
+        Ok(if is_intact { ReplicaCondition::Intact } else { ReplicaCondition::Incomplete })
     }
 
     // Failed writes. See `write_health.rs`.

@@ -187,7 +187,9 @@ impl Reporter {
                 let Some(replica) = self.registry.get(id) else { continue };
                 let path = replica.partition().path().to_owned();
                 match self.executor.run_blocking(move || replica.recover()).await {
-                    Ok(()) => recovered.push(id),
+                    Ok(condition) => {
+                        recovered.push(ReplicaReport { topic_id: id.topic_id, partition: id.index, condition })
+                    }
                     Err(error) => {
                         // Log only the first attempt after each failure.
                         if failed.contains(&id) {
@@ -197,8 +199,7 @@ impl Reporter {
                     }
                 }
             }
-            // These replicas are online again, but may lack records that they had before.
-            self.report(&recovered, ReplicaCondition::Incomplete).await;
+            self.send_reports(&recovered).await;
             self.executor.sleep(RECOVERY_INTERVAL).await;
         }
     }

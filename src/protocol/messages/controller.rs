@@ -161,6 +161,8 @@ structs! {
         /// Reports no failure. The replica leads, and confirms that it is safe to remove the replicas or election
         /// candidates whose removal is pending in this partition epoch.
         confirmed_epoch: Option<u32> [tag 10021],
+        /// The replica is usable again after a shortage, and has lost nothing.
+        is_intact: bool [tag 10022],
     }
 
     struct ReportReplicasResponse {

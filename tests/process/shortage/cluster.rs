@@ -90,13 +90,7 @@ impl Subject for Nodes {
             (0..4).all(|node| cluster.log(node).stats().unwrap().poisoned_partitions == 0)
         });
         assert!(active_nodes(&cluster.log(0)).ends_with(&[1, 2, 3]));
-        let mut losses = cluster.log(0).cluster().unwrap().describe().unwrap().possible_loss;
-        if self.shortages.len() > 1 {
-            // A replica goes offline if it cannot be opened, or is interrupted while it replaces files. If that happens
-            // to all of a partition's replicas, the controller cannot rule out a loss. Mere sends must not cause this.
-            losses.retain(|loss| loss.partition.topic == ORDERS);
-        }
-        assert_eq!(losses, []);
+        assert_eq!(cluster.log(0).cluster().unwrap().describe().unwrap().possible_loss, []);
         retry(self, |this| this.workload.check());
     }
 }

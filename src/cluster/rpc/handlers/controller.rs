@@ -179,6 +179,8 @@ impl Handler {
                 ReplicaCondition::Corrupt
             } else if replica.is_unwritable {
                 ReplicaCondition::Unwritable
+            } else if replica.is_intact {
+                ReplicaCondition::Intact
             } else {
                 ReplicaCondition::Incomplete
             };

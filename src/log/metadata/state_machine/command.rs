@@ -273,15 +273,18 @@ pub(crate) struct ReplicaReport {
     pub(crate) condition: ReplicaCondition,
 }
 
-/// The condition of a reported replica. `Offline` and `Incomplete` remove the replica from the ISR and from the
-/// eligible leader replicas.
+/// The condition of a reported replica. `Offline`, `Incomplete` and `Intact` remove the replica from the ISR and from
+/// the eligible leader replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReplicaCondition {
-    /// The replica is unusable. It can neither lead nor join the ISR until it is reported as `Incomplete`, or its node
-    /// registers again.
+    /// The replica is unusable. It can neither lead nor join the ISR until it is reported as `Incomplete` or
+    /// `Intact`, or its node registers again.
     Offline,
     /// The replica may lack records at the end of its log.
     Incomplete,
+    /// The replica was trusted until a shortage took it offline, and has every record that it had then. It stays
+    /// untrusted, as after a crash, but is no longer suspect.
+    Intact,
     /// The replica is repairing a corrupt range of its log. If it is the leader, another replica takes over if
     /// possible.
     Corrupt,

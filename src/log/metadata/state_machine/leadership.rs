@@ -170,8 +170,12 @@ fn apply_condition(change: &mut PartitionChange<'_>, node: NodeId, condition: Re
         ReplicaCondition::ConfirmsRemoval { partition_epoch } => change.confirm_removal(node, partition_epoch),
         ReplicaCondition::Corrupt => change.hand_over_leadership(node),
         ReplicaCondition::Unwritable => change.remove_unwritable(node),
-        ReplicaCondition::Offline | ReplicaCondition::Incomplete => {
-            change.mark_suspect(node);
+        ReplicaCondition::Offline | ReplicaCondition::Incomplete | ReplicaCondition::Intact => {
+            if condition == ReplicaCondition::Intact {
+                change.mark_intact(node);
+            } else {
+                change.mark_suspect(node);
+            }
             if condition == ReplicaCondition::Offline {
                 change.mark_offline(node);
             } else {

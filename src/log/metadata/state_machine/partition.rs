@@ -383,6 +383,15 @@ impl<'a> PartitionChange<'a> {
         }
     }
 
+    /// Like [`Self::distrust`], but an offline replica stops being suspect. If the replica is online, the report may be
+    /// older than a sign of loss.
+    pub(super) fn mark_intact(&mut self, node: NodeId) {
+        self.distrust(node);
+        if self.next.offline_replicas.contains(&node) {
+            self.next.suspect_replicas.retain(|other| *other != node);
+        }
+    }
+
     /// Makes a replica an eligible leader, because its log is known to have all committed records.
     pub(super) fn trust(&mut self, node: NodeId) {
         self.next.untrusted_replicas.retain(|other| *other != node);
