@@ -179,14 +179,9 @@ fn to_metadata_broker(broker: DescribeClusterBroker) -> MetadataResponseBroker {
 /// another connection keeps asking this node. If the guess is wrong, the client has a second node to ask.
 fn leader_for_clients(context: &RequestContext, route: &Route) -> Option<NodeId> {
     let replica = route.replica.as_deref().and_then(Replica::cluster);
-    if !replica.is_some_and(ClusterReplica::is_stranded) {
-        return route.state.leader;
-    }
-    let env = context.node().env();
-    let mut successors = route.state.isr.clone();
-    successors.extend(&route.state.eligible_leaders);
-    successors.retain(|node| *node != env.node_id());
-    successors.into_iter().max_by_key(|_| env.next_seed())
+    let successors = replica.map(ClusterReplica::successors).unwrap_or_default();
+    let guess = successors.into_iter().max_by_key(|_| context.node().env().next_seed());
+    guess.or(route.state.leader)
 }
 
 fn describe_partition(

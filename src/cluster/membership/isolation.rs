@@ -1,8 +1,8 @@
 //! Makes the leaders of a node give up their clients if it is cut from its peers.
 //!
-//! Such a node does not learn that it was replaced. A leader is *stranded* while it hears from neither a controller
-//! nor any replica that could replace it. It then rejects whatever waits for a commit, and all requests of Kafka
-//! clients. Nothing is lost if it has not been replaced, because it could not commit anyway.
+//! Such a node does not learn that it was replaced. A leader is *stranded* while it hears from no controller, and has
+//! lost a follower that could replace it. It then rejects whatever waits for a commit, and all requests of Kafka
+//! clients. If it has not been replaced, it could not commit anyway, because only a controller can shrink the ISR.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -802,16 +802,18 @@ impl ClusterReplica {
     pub(crate) fn update_stranded(&self, no_controller_since: Option<MonotonicTime>) {
         let mut state = self.state.lock();
         let Role::Leader(leader) = &mut state.role else { return };
-        let is_stranded = no_controller_since.is_some_and(|time| leader.has_lost_followers_since(time));
-        if leader.is_stranded != is_stranded {
-            leader.is_stranded = is_stranded;
+        let successors = no_controller_since.map(|time| leader.followers_lost_since(time)).unwrap_or_default();
+        if leader.successors != successors {
+            leader.successors = successors;
             drop(state);
             self.changed.notify();
         }
     }
 
-    pub(crate) fn is_stranded(&self) -> bool {
-        matches!(&self.state.lock().role, Role::Leader(leader) if leader.is_stranded)
+    /// Returns the replicas that may have replaced this one if it is a stranded leader, and otherwise none.
+    pub(crate) fn successors(&self) -> Vec<NodeId> {
+        let Role::Leader(leader) = &self.state.lock().role else { return Vec::new() };
+        leader.successors.clone()
     }
 
     /// Returns the latest partition epoch whose pending removal this leader has confirmed.
@@ -1336,7 +1338,7 @@ impl Replica {
     pub(crate) fn check_serves_kafka_clients(&self) -> Result<()> {
         let Some(replica) = self.cluster() else { return Ok(()) };
         let disk = replica.state.lock().latest_assignment().map(|assignment| assignment.disk);
-        if disk == Some(ReplicaDisk::Hung) || replica.is_stranded() {
+        if disk == Some(ReplicaDisk::Hung) || !replica.successors().is_empty() {
             return Err(Error::NotLeader { partition: self.partition().name().clone() });
         }
         Ok(())

@@ -66,8 +66,8 @@ pub(super) struct LeaderReplica {
     confirmed_epoch: Option<u32>,
     /// The reason why the latest output of the replication protocol was rejected, if it was.
     violation: Option<&'static str>,
-    /// Whether this leader hears from neither a controller nor a possible successor (`membership/isolation.rs`).
-    pub(super) is_stranded: bool,
+    /// The replicas that may have replaced this leader. Empty unless it is stranded (`membership/isolation.rs`).
+    pub(super) successors: Vec<NodeId>,
     pub(super) tail: TailCache,
 }
 
@@ -143,7 +143,7 @@ impl LeaderReplica {
             remaining_isr: Vec::new(),
             confirmed_epoch: None,
             violation: None,
-            is_stranded: false,
+            successors: Vec::new(),
             tail: TailCache::default(),
         }
     }
@@ -250,7 +250,7 @@ impl LeaderReplica {
     }
 
     pub(super) fn check_min_isr(&self, partition: &Partition) -> Result<()> {
-        if self.is_stranded {
+        if !self.successors.is_empty() {
             return Err(Error::NotLeader { partition: partition.name().clone() });
         }
         let in_sync = self.isr_size();
@@ -293,21 +293,26 @@ impl LeaderReplica {
     /// Returns the latest time at which every replica that can be elected was still following this leader.
     pub(super) fn confirmed_at(&self, now: MonotonicTime) -> Option<MonotonicTime> {
         let mut earliest = now;
-        for follower in self.electable_followers() {
+        for (_, follower) in self.electable_followers() {
             earliest = earliest.min(follower.confirmed_at()?);
         }
         Some(earliest)
     }
 
-    /// Returns `true` if other replicas can be elected, and none is known to have followed this leader since `time`.
-    pub(super) fn has_lost_followers_since(&self, time: MonotonicTime) -> bool {
-        let latest = self.electable_followers().map(RemoteReplica::confirmed_at).max();
-        latest.is_some_and(|confirmed_at| confirmed_at < Some(time))
+    /// Returns the replicas that can be elected, and are not known to have followed this leader since `time`.
+    pub(super) fn followers_lost_since(&self, time: MonotonicTime) -> Vec<NodeId> {
+        let lost = self.electable_followers().filter(|(_, follower)| follower.confirmed_at() < Some(time));
+        let mut lost: Vec<_> = lost.map(|(node, _)| node).collect();
+        if lost.len() < self.electable_followers().count() {
+            // Commits may continue without a replica that was only proposed for the ISR.
+            lost.retain(|node| self.state.isr.contains(node) || self.state.eligible_leaders.contains(node));
+        }
+        lost
     }
 
-    fn electable_followers(&self) -> impl Iterator<Item = &RemoteReplica> {
+    fn electable_followers(&self) -> impl Iterator<Item = (NodeId, &RemoteReplica)> {
         let electable = self.state.isr.iter().chain(&self.state.eligible_leaders).chain(&self.proposed_members);
-        electable.filter_map(|node| self.followers.get(node))
+        electable.filter_map(|node| Some((*node, self.followers.get(node)?)))
     }
 
     /// Polls the protocol and wakes the sessions that have something to send. Returns the next time to poll.

@@ -35,6 +35,25 @@ fn isolated_leader_sends_its_clients_to_its_followers() {
 }
 
 #[test]
+fn leader_that_is_cut_off_with_one_follower_sends_its_clients_to_the_other() {
+    let cluster = start();
+    let leader = cluster.leader("t", 0);
+    let followers = cluster.followers("t", 0);
+    let mut client = WireClient::connect(&cluster, leader);
+    for inside in [leader, followers[0]] {
+        for outside in [0, followers[1]] {
+            cluster.block(inside, outside);
+            cluster.block(outside, inside);
+        }
+    }
+    cluster.run_for(7 * SECOND);
+    for _ in 0..20 {
+        assert_eq!(client.leaders("t"), [i32::try_from(followers[1]).unwrap()]);
+    }
+    assert_eq!(client.produce("t", 0, ACKS_ALL), NOT_LEADER_OR_FOLLOWER);
+}
+
+#[test]
 fn isolated_coordinator_sends_its_clients_away() {
     let cluster = start();
     cluster.log(0).consumer("g").assign([("t", 0)]).open().unwrap().commit_offsets([(("t", 0), Offset::ZERO)]).unwrap();
