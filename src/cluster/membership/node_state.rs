@@ -43,6 +43,8 @@ stored_struct! {
         pub(super) nodes: Vec<NodeId>,
         pub(super) addresses: Addresses,
         pub(super) recovery: Option<Recovery>,
+        /// The replicas that were added by `applied`, but whose earlier copies have yet to be deleted.
+        pub(super) earlier_copies: Vec<PartitionId> [tag 0],
     }
 }
 

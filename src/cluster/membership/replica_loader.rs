@@ -11,7 +11,8 @@
 //! A replica that is moved off this node and later moved back must start empty, even if this node saw neither change.
 //! The earlier copy may be partly deleted, or lack tombstones that the leader has compacted away. A newly assigned
 //! replica is therefore set up in three steps: delete any earlier copy, store the new metadata position in
-//! `node.taffrail`, and open the replica.
+//! `node.taffrail`, and open the replica. Other replicas do not wait for the first step, because the position is stored
+//! with a list of the copies that remain.
 //!
 //! A round does not wait for a replica's disk for long. [`ReplicaJobs`] open, reconfigure and close the replicas, and
 //! the removal thread deletes their files. A directory is *busy* meanwhile, and a replica of that name waits for a
@@ -139,31 +140,32 @@ impl ReplicaLoader {
             self.unfinished_topics.extend(image.topics().map(|topic| topic.id));
         }
         if self.state.is_newly_recovered() {
-            let is_assigned = self.assignment_test();
+            let is_assigned = self.position_test();
             let is_recovered = |image: &PartitionImage| PartitionOrigin::of(image) == PartitionOrigin::Recovered;
             self.log_manager.set_aside_unless(image, &|partition| is_recovered(partition) && is_assigned(partition))?;
-            return self.store_position(image, voters);
+            return self.store_position(image, voters, self.state.earlier_copies.clone());
         }
         if self.state.log_id.is_none() {
-            return self.store_position(image, voters);
+            return self.store_position(image, voters, Vec::new());
         }
-        let are_copies_removed = self.remove_earlier_copies(image);
-        if !are_copies_removed {
+        self.unfinished_topics.extend(self.state.earlier_copies.iter().map(|id| id.topic_id));
+        let Some(earlier_copies) = self.remove_earlier_copies(image) else {
             self.has_stale_position = true;
             return Ok(());
-        }
-        let result = self.store_position(image, voters);
+        };
+        let result = self.store_position(image, voters, earlier_copies);
         self.has_stale_position = result.is_err();
         self.report_if_failed("record the metadata version", result);
         Ok(())
     }
 
-    fn store_position(&mut self, image: &MetadataImage, voters: Vec<NodeId>) -> Result<()> {
+    fn store_position(&mut self, image: &MetadataImage, voters: Vec<NodeId>, copies: Vec<PartitionId>) -> Result<()> {
         self.state.update(self.log_manager.log_dir(), |state| {
             if state.log_id.is_none() {
                 state.log_id = image.log_id();
             }
             state.applied = image.position();
+            state.earlier_copies = copies;
             state.voters = voters;
             state.addresses = registered_addresses(image);
             state.nodes = image.nodes().map(|node| node.registration.id).collect();
@@ -207,7 +209,7 @@ impl ReplicaLoader {
 
     /// Returns when to apply the same image again, or `None` if that could make no progress.
     pub(super) fn next_round_in(&mut self) -> Option<Duration> {
-        let awaits_removal = self.has_stale_position && !self.removals.is_empty();
+        let awaits_removal = !self.state.earlier_copies.is_empty();
         if awaits_removal || !self.unfinished_topics.is_empty() || self.closing.pending().len() > 0 {
             return Some(self.poll_backoff.next_delay());
         }
@@ -402,9 +404,16 @@ impl ReplicaLoader {
         }
     }
 
-    /// Returns the test whether this node may keep or create a directory for a partition. A replica that was added
-    /// after the position stored in `node.taffrail` does not count yet, because any earlier copy must be deleted first.
-    fn assignment_test(&self) -> impl Fn(&PartitionImage) -> bool + use<> {
+    /// Returns the test whether this node may keep or create a directory for a partition.
+    fn assignment_test(&self) -> impl Fn(PartitionId, &PartitionImage) -> bool + use<> {
+        let is_assigned = self.position_test();
+        let earlier_copies: SortedSet<_> = self.state.earlier_copies.iter().copied().collect();
+        move |id, partition| is_assigned(partition) && !earlier_copies.contains(&id)
+    }
+
+    /// Returns the test whether a partition has a replica on this node. One that was added after the position stored in
+    /// `node.taffrail` does not count yet, because any earlier copy must be deleted first.
+    fn position_test(&self) -> impl Fn(&PartitionImage) -> bool + use<> {
         let node = self.env.node_id();
         let stored_version = self.state.applied.version;
         move |partition| partition.state.replicas.contains(&node) && !partition.was_added_after(node, stored_version)
@@ -413,8 +422,9 @@ impl ReplicaLoader {
     /// Closes the replicas that were moved off this node, and removes them from the routes.
     fn close_unassigned(&mut self, image: &MetadataImage) {
         let is_assigned = self.assignment_test();
-        let is_unassigned =
-            |id: PartitionId| image.partition(id.topic_id, id.index).is_some_and(|partition| !is_assigned(partition));
+        let is_unassigned = |id: PartitionId| {
+            image.partition(id.topic_id, id.index).is_some_and(|partition| !is_assigned(id, partition))
+        };
         self.close_withheld(CloseReason::ReplicaRemoved, |id| is_unassigned(*id));
         for (_, path) in self.close_replicas(&|id, _| is_unassigned(id)) {
             trace::info(&path, || "deleting the replica, because it was moved off this node");
@@ -495,34 +505,36 @@ impl ReplicaLoader {
         let result = self.log_manager.remove_strays(image, &busy, &mut self.removals, &|id, name| {
             let Some(topic) = image.topic_by_id(id) else { return true };
             let partition = image.partition(id, name.partition);
-            topic.name == name.topic && partition.is_some_and(|partition| !is_assigned(partition))
+            let id = PartitionId::new(id, name.partition);
+            topic.name == name.topic && partition.is_some_and(|partition| !is_assigned(id, partition))
         });
         self.has_strays = result.is_err();
         self.report_if_failed("delete a replica", result);
     }
 
-    /// Deletes any earlier copies of the replicas that were added since the stored position. Returns `true` once they
-    /// are gone.
-    fn remove_earlier_copies(&mut self, image: &MetadataImage) -> bool {
+    /// Starts to delete any earlier copies of the added replicas. Returns those that are not gone yet, or `None` if an
+    /// error has left that unknown.
+    fn remove_earlier_copies(&mut self, image: &MetadataImage) -> Option<Vec<PartitionId>> {
         let node = self.env.node_id();
         let stored_version = self.state.applied.version;
         let is_added = |partition: &PartitionImage| partition.was_added_after(node, stored_version);
-        if image.count_partitions(&is_added) == 0 {
-            return true;
+        if image.count_partitions(&is_added) == 0 && self.state.earlier_copies.is_empty() {
+            return Some(Vec::new());
         }
         self.close_unassigned(image);
         self.finish_closing();
         self.remove_strays(image);
-        let mut are_gone = !self.has_strays;
+        let mut remaining = Vec::new();
         for directory in self.busy_directories() {
             let Ok(name) = TopicPartition::from_directory_name(&directory) else { continue };
-            let partition = image.topic(&name.topic).and_then(|topic| image.partition(topic.id, name.partition));
-            if partition.is_some_and(is_added) {
+            let Some(topic) = image.topic(&name.topic) else { continue };
+            let id = PartitionId::new(topic.id, name.partition);
+            if image.partition(topic.id, id.index).is_some_and(is_added) || self.state.earlier_copies.contains(&id) {
                 self.log_manager.removals().free_name(&directory);
-                are_gone = false;
+                remaining.push(id);
             }
         }
-        are_gone
+        if self.has_strays { None } else { Some(remaining) }
     }
 
     /// Returns the replicas whose directories are not busy. Notes the topics of the rest, and reports a replica that
@@ -620,7 +632,7 @@ impl ReplicaLoader {
         let (ids, results): (Vec<_>, Vec<_>) = opened.into_iter().unzip();
         for (id, result) in ids.into_iter().zip(self.log_manager.persist_replicas(results)) {
             let was_created = self.creating.remove(&id);
-            let is_wanted = image.partition(id.topic_id, id.index).is_some_and(&is_assigned);
+            let is_wanted = image.partition(id.topic_id, id.index).is_some_and(|partition| is_assigned(id, partition));
             let Some(metadata) = image.topic_by_id(id.topic_id).filter(|_| is_wanted) else {
                 match result {
                     Ok(partition) => self.start_closing(id, partition, None, CloseReason::ReplicaRemoved),
@@ -647,11 +659,11 @@ impl ReplicaLoader {
         for &metadata in topics {
             let existing = current.get(metadata.name.as_str());
             for (index, partition) in (0..).zip(&metadata.partitions) {
-                if !is_assigned(partition) {
+                let id = PartitionId::new(metadata.id, index);
+                if !is_assigned(id, partition) {
                     continue;
                 }
                 let is_in_use = existing.is_some_and(|topic| topic.replica(index).is_ok());
-                let id = PartitionId::new(metadata.id, index);
                 let is_open_but_withheld = self.withheld.get(&id).is_some_and(|replica| replica.opened.is_some());
                 if !is_in_use && !is_open_but_withheld {
                     requests.push(PartitionToOpen { metadata, index });

@@ -268,6 +268,29 @@ fn blocked_sync_of_one_partition_delays_no_sync_of_another() {
 }
 
 #[test]
+fn blocked_syncs_on_all_flush_threads_stop_no_other_partition() {
+    let cluster = Cluster::start();
+    let synced = TopicConfig::new().durability(Durability::Sync).partitions(PARTITIONS);
+    let producer = cluster.producer(CLIENT);
+    for topic in ["stuck", "synced"] {
+        cluster.logs[CLIENT].create_topic(topic, synced.clone()).unwrap();
+        write(&producer, topic);
+    }
+    let blockade = cluster.block_topic("stuck", &[1], HookPoint::BeforeSync);
+    for index in 0..2 {
+        producer.send("stuck", Record::new("a").partition(index)).unwrap();
+        wait_until(|| blockade.blocked.load(Ordering::SeqCst) > index as usize);
+    }
+    blockade.outlast(2, || {
+        // The maintenance thread syncs too, but only once a second.
+        let producer = cluster.producer(CLIENT);
+        for _ in 0..50 {
+            write(&producer, "synced");
+        }
+    });
+}
+
+#[test]
 fn blocked_transaction_markers_delay_no_other_partition() {
     let cluster = Cluster::start();
     let mut producer = cluster.logs[CLIENT].transactional_producer("id").open().unwrap();
@@ -359,6 +382,30 @@ fn blocked_removal_of_a_moved_replica_delays_no_metadata() {
     let blockade = cluster.block(&[1], HookPoint::BeforeRemove);
     move_history_away(&cluster);
     blockade.outlast(1, || use_new_topic(&cluster));
+}
+
+#[test]
+fn blocked_close_of_a_replica_that_is_moved_back_delays_no_other_move() {
+    let cluster = Cluster::start();
+    let log = &cluster.logs[CLIENT];
+    let assign = |topic, nodes: &[u32]| {
+        let plan = ReassignmentPlan::new().assign((topic, 0), nodes.iter().copied().map(NodeId));
+        log.cluster().unwrap().reassign(&plan).unwrap();
+    };
+    let isr_size = |topic| cluster.logs[1].partition_states(topic).unwrap()[0].isr.len();
+    write(&cluster.producer(CLIENT), "history");
+    let blockade = cluster.block(&[1], HookPoint::BeforeSync);
+    for topic in ["history", "live"] {
+        assign(topic, &[0, 2]);
+        wait_until(|| isr_size(topic) == 2);
+    }
+    blockade.outlast(1, || {
+        assign("history", &[0, 2, 1]);
+        assign("live", &[0, 2, 1]);
+        wait_until(|| isr_size("live") == 3);
+        assert_eq!(isr_size("history"), 2);
+    });
+    wait_until(|| isr_size("history") == 3);
 }
 
 #[test]
