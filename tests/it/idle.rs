@@ -4,6 +4,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use taffrail::config::{Durability, Retention};
+use taffrail::lag::LagAlert;
 use taffrail::producer::{Appender, TransactionalProducer};
 use taffrail::{Error, Offset, Record, Result, TopicConfig};
 
@@ -20,6 +21,7 @@ local_and_remote!(
     offsets_expire_only_after_their_consumer_is_dropped,
     consumer_that_has_left_its_group_continues_at_its_committed_offset,
     queued_commit_succeeds_after_an_idle_period,
+    lag_monitor_is_quiet_while_idle_and_alerts_afterwards,
 );
 
 /// Lets more than a week pass twice: in one jump, and a day at a time.
@@ -139,4 +141,29 @@ fn queued_commit_succeeds_after_an_idle_period(mode: Mode) {
     fixture.advance(HOUR);
     consumer.commit().unwrap();
     assert_eq!(results.try_iter().map(Result::unwrap).count(), 2);
+}
+
+fn lag_monitor_is_quiet_while_idle_and_alerts_afterwards(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "t", 1);
+    fixture.send("t", 0, 1);
+    let mut consumer = fixture.log.consumer("g").assign([TOPIC]).open().unwrap();
+    consumer.commit_offsets([(TOPIC, Offset(1))]).unwrap();
+    let (sender, receiver) = mpsc::channel();
+    let builder = fixture.log.monitor().interval(Duration::from_secs(1));
+    let _monitor = builder.on_alert(move |alert| sender.send(alert.clone()).unwrap()).start().unwrap();
+    let next_alerts = || {
+        for _ in 0..5 {
+            fixture.advance(Duration::from_secs(1));
+        }
+        receiver.try_iter().collect::<Vec<_>>()
+    };
+    idle_for_weeks(&fixture);
+    fixture.advance(100 * DAY);
+    fixture.send("t", 0, 1);
+    let alerts = next_alerts();
+    assert!(alerts.is_empty(), "{alerts:?}");
+
+    fixture.log.delete_records(TOPIC, Offset(2)).unwrap();
+    let alerts = next_alerts();
+    assert!(matches!(alerts[..], [LagAlert::UnreadRecordsDeleted { .. }]), "{alerts:?}");
 }
