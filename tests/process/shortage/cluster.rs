@@ -6,12 +6,15 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
+use taffrail::config::CleanupPolicy;
 use taffrail::storage::Storage;
-use taffrail::{Result, TopicConfig};
+use taffrail::testkit::LogTestExt as _;
+use taffrail::{Record, Result, TopicConfig};
 
 use super::workload::{self, ORDER_PARTITIONS, ORDERS, Workload};
 use super::{Call, Shortage, Subject, retry, try_shortages};
 use crate::support::cluster::{TestCluster, active_nodes};
+use crate::support::damage::files_in;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -103,4 +106,54 @@ fn cluster_outlasts_a_shortage_of_descriptors_on_one_node() {
 #[test]
 fn cluster_outlasts_a_shortage_of_descriptors_on_all_nodes() {
     try_shortages(&Nodes::calls(), /* stride */ 10, || Nodes::start(&[0, 1, 2, 3]));
+}
+
+#[test]
+fn topic_that_is_created_during_a_shortage_reports_no_loss() {
+    let mut nodes = Nodes::start(&[1, 2, 3]);
+    nodes.begin_shortage(0, u64::MAX);
+    let cluster = &nodes.cluster;
+    cluster.log(0).create_topic("new", TopicConfig::new().replication_factor(3)).unwrap();
+    cluster.run_until("all replicas are offline", || cluster.isr("new", 0).is_empty());
+    nodes.end_shortage();
+    cluster.run_until("all replicas are in sync", || cluster.isr("new", 0).len() == 3);
+    nodes.check_recovered();
+}
+
+#[test]
+fn replica_that_a_shortage_takes_offline_reports_only_a_real_loss() {
+    for loses_records in [false, true] {
+        let nodes = Nodes::start(&[1, 2, 3]);
+        let cluster = &nodes.cluster;
+        cluster.create_topic("t", TopicConfig::new().replication_factor(1).cleanup_policy(CleanupPolicy::Compact));
+        let node = cluster.leader("t", 0);
+        let replica = cluster.log(node).raw_partition("t", 0).unwrap();
+        let producer = cluster.log(node).producer().open().unwrap();
+        // Find the use at which a shortage interrupts the replacement of a segment.
+        for first in 0..1000 {
+            for _ in 0..3 {
+                replica.roll().unwrap();
+                producer.send("t", Record::new("value").key("key")).unwrap().wait().unwrap();
+            }
+            nodes.begin_shortage(first, u64::MAX / 2);
+            let result = cluster.log(node).compact(("t", 0));
+            nodes.end_shortage();
+            if result.is_err() && replica.poison_cause().is_some() {
+                break;
+            }
+            cluster.log(node).compact(("t", 0)).unwrap();
+        }
+        if loses_records {
+            let storage = cluster.storage(node);
+            let mut segments = files_in(&storage, "/log/t-0");
+            segments.retain(|path| path.extension().is_some_and(|extension| extension == "log"));
+            storage.open(segments.iter().max().unwrap(), 0).unwrap().truncate(0).unwrap();
+        }
+        cluster.run_until("the replica leads again", || {
+            let state = cluster.state("t", 0);
+            state.leader.is_some() && state.leader_epoch.0 > 0
+        });
+        let losses = cluster.log(0).cluster().unwrap().describe().unwrap().possible_loss;
+        assert_eq!(losses.len(), usize::from(loses_records));
+    }
 }
