@@ -188,7 +188,7 @@ impl Reporter {
                 let path = replica.partition().path().to_owned();
                 match self.executor.run_blocking(move || replica.recover()).await {
                     Ok(condition) => {
-                        recovered.push(ReplicaReport { topic_id: id.topic_id, partition: id.index, condition })
+                        recovered.push(ReplicaReport { topic_id: id.topic_id, partition: id.index, condition });
                     }
                     Err(error) => {
                         // Log only the first attempt after each failure.

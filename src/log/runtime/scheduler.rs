@@ -71,6 +71,8 @@ const MAX_FRAMES_PER_TICK: usize = 1024;
 /// need not wake it. This matters because a wake-up costs more than appending a record.
 const COALESCE_DELAY: Duration = Duration::from_micros(200);
 
+type ThreadBody = Box<dyn FnOnce(&Arc<Scheduler>) + Send>;
+
 /// Recurring work that blocks on I/O, and therefore has its own thread.
 pub(crate) trait Worker: Send + Sync {
     fn thread_name(&self) -> &'static str;
@@ -691,7 +693,7 @@ impl Scheduler {
         self.spawn_boxed(name, Box::new(run))
     }
 
-    fn spawn_boxed(self: &Arc<Self>, name: &str, run: Box<dyn FnOnce(&Arc<Self>) + Send>) -> Result<()> {
+    fn spawn_boxed(self: &Arc<Self>, name: &str, run: ThreadBody) -> Result<()> {
         let scheduler = Arc::clone(self);
         // Lock first, so that the new thread is known as a background thread from its start.
         let threads = &mut *self.threads.lock();
