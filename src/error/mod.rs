@@ -184,9 +184,6 @@ pub enum LogDirProblem {
         /// The rule that it violates.
         reason: &'static str,
     },
-    /// The directory contains an interrupted export, so records are missing.
-    #[error("it contains an unfinished export; remove the directory and export again")]
-    UnfinishedExport,
     /// A repair of the metadata log was interrupted.
     #[error("its repair was interrupted; call `Verifier::repair` again")]
     UnfinishedRepair,
@@ -311,9 +308,6 @@ pub enum LogDirProblem {
     /// A partition's directory is a symbolic link whose target is missing, for example because a disk is not mounted.
     #[error("it is a link whose target is missing; mount or restore the target, and then open the log again")]
     DanglingLink,
-    /// The target of a partition's export already contains files.
-    #[error("the export directory must be empty")]
-    ExportTargetNotEmpty,
     /// The target of a backup is inside a log directory.
     #[error("a backup cannot be stored inside a log directory; choose another path")]
     BackupInsideLog,
@@ -543,7 +537,7 @@ pub enum Error {
         /// partition has forgotten the appender, as it does after `producer_id_expiration` without a write.
         log_end_offset: Offset,
     },
-    /// The log was truncated or reopened during a sync, an export or the iteration of a range. It is unknown whether
+    /// The log was truncated or reopened during a sync or the iteration of a range. It is unknown whether
     /// the records are durable, or still in the log.
     #[error("the log was truncated or reopened while being synced or read up to offset {offset}")]
     #[non_exhaustive]

@@ -10,7 +10,7 @@ use super::compaction::{CompactionReport, CompactionStatus};
 use super::metadata::offset_checkpoints::CheckpointKind;
 use super::read::offset_location::AppendTotals;
 use super::retention::cleanup_stall::CleanupStall;
-use super::retention::pins::{PinScope, RetentionPin};
+use super::retention::pins::RetentionPin;
 use super::retention::rules::{AgeLimit, DeletedSegment, GroupProgress, RetentionPolicy, SegmentSummary};
 use super::tier::tiered_log::TieredLog;
 use super::write::quota::{DiskFullHandler, QuotaShare};
@@ -386,7 +386,7 @@ impl PartitionMaintenance<'_> {
     pub(crate) fn pin_new_records(&self) -> RetentionPin {
         let end = self.inner.published.log_end();
         let first_new = Offset(end.0.saturating_sub(self.append_totals().records));
-        self.inner.retention.pins.add(first_new, PinScope::DiskOrObjectStore)
+        self.inner.retention.pins.add(first_new)
     }
 
     /// Takes a sample and returns the totals since the partition was opened. The log calls this once per second.

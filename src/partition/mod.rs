@@ -19,8 +19,6 @@
 
 mod compaction;
 mod corruption;
-#[cfg(feature = "tools")]
-mod export;
 mod handles;
 mod health;
 mod internal_api;
@@ -216,7 +214,7 @@ impl Partition {
     /// - [`Error::InvalidName`] if the path does not end in a name, such as `.`.
     /// - A non-retriable error if a file has an unsupported format.
     /// - [`Error::Tier`] if the partition belongs to a tiered topic, which only its `Log` can open.
-    /// - [`Error::InvalidLogDir`] if the directory holds a whole log or an incomplete export.
+    /// - [`Error::InvalidLogDir`] if the directory holds a whole log.
     /// - [`Error::Io`] if a file operation fails.
     pub fn open(directory: impl AsRef<Path>, config: PartitionConfig) -> Result<Self> {
         Self::builder(directory).config(config).open()

@@ -261,12 +261,13 @@ fn error_details_are_bounded() {
     ));
 }
 
-/// Asserts that the variants in `names` have consecutive codes from 100, and that there are no other variants.
+/// Asserts that the variants in `names` have consecutive codes from 100, and that there are no other variants. A `-`
+/// stands for the code of a removed variant.
 #[track_caller]
 fn assert_variant_codes(codes: &[(i64, &str)], names: &str) {
     let mut codes = codes.to_vec();
     codes.sort_unstable();
-    let expected: Vec<_> = (100..).zip(names.split_whitespace()).collect();
+    let expected: Vec<_> = (100..).zip(names.split_whitespace()).filter(|(_, name)| *name != "-").collect();
     assert_eq!(codes, expected);
 }
 
@@ -281,11 +282,11 @@ fn variant_codes_are_stable() {
     );
     assert_variant_codes(
         LogDirProblem::VARIANT_CODES,
-        "PathExists IsPartition NotAPartition UnfinishedExport NotFormatted AlreadyFormatted InCluster Standalone
+        "PathExists IsPartition NotAPartition - NotFormatted AlreadyFormatted InCluster Standalone
          WrongNodeId MetadataLogReplaced MetadataLogRolledBack OutdatedVoter UnfinishedConversion NothingToConvert
          KafkaBroker UnfinishedImport NothingToImport InvalidImportTarget ChangedDuringImport InvalidExportTarget
          NodeNotExportable IncompletePartition NotALog NotABackup UnfinishedBackup PendingBackup UnreplayedJournal
-         UnfinishedRepair NoPartitions IsLog DanglingLink ExportTargetNotEmpty BackupInsideLog NoTopicConfigs
+         UnfinishedRepair NoPartitions IsLog DanglingLink - BackupInsideLog NoTopicConfigs
          IdsTooHighToExport NoReplica IsBackup NoMetadataLog PartitionOfLog NothingToRestore InvalidRestoreTarget
          UnfinishedRestore NothingToRecover UnfinishedRecovery Superseded OlderFormat",
     );

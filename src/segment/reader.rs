@@ -1,6 +1,5 @@
 //! The read side of a segment, which combines its `.log` file and its indexes.
 
-use std::io::IoSlice;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -522,18 +521,6 @@ impl SegmentReader {
         storage: &Arc<dyn Storage>,
     ) -> Result<()> {
         self.log.copy_range(range, destination, storage, read_or_zeros)
-    }
-
-    /// Copies the transaction index entries whose marker is before `end` to a new file and syncs it. Creates no file if
-    /// there are none.
-    pub(crate) fn copy_txn_index(&self, end: Offset, destination: &Path, storage: &Arc<dyn Storage>) -> Result<()> {
-        let index = self.txn_index()?.truncated(end);
-        if index.is_empty() {
-            return Ok(());
-        }
-        let copy = storage.create(destination, 0).map_err(|e| Error::io("create", destination, e))?;
-        copy.write(0, &[IoSlice::new(&index.to_bytes())]).map_err(|e| Error::io("write", destination, e))?;
-        copy.sync().map_err(|e| Error::io(Error::SYNC, destination, e))
     }
 
     /// Returns the offset index, loading or rebuilding it on first use.

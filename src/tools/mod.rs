@@ -4,7 +4,6 @@
 //! |---|---|
 //! | Read a log that another process has open | [`Log::open_read_only`](crate::Log::open_read_only) |
 //! | Back up a running log | [`Log::backup`](crate::Log::backup), [`ReadOnlyLog::backup`] |
-//! | Copy one open partition | [`Partition::export`](crate::Partition::export) |
 //! | Restore a backup | [`ReadOnlyLog::restore`] |
 //! | Find and repair corruption | [`verify::Verifier`] |
 //! | Move from or to a Kafka broker | [`KafkaImport`], [`KafkaExport`] |

@@ -128,17 +128,17 @@ fn check_log(original_dir: &Path, other_dir: &Path) {
     }
     let partition = log.raw_partition("orders", 0).unwrap();
     partition.advance_log_start_offset(Offset(6)).unwrap();
-    partition.export("copy-0").unwrap();
+    log.backup("backup").unwrap();
     log.create_topic("invoices", config()).unwrap();
     let error = Log::open(original_dir.join("data")).unwrap_err();
     assert!(matches!(error, Error::Locked { .. }), "{error}");
     // Error messages show the path as the application supplied it.
-    let message = partition.export("copy-0").unwrap_err().to_string();
+    let message = log.backup("data/backup").unwrap_err().to_string();
     assert!(!message.contains(&*original_dir.to_string_lossy()), "{message}");
     log.close().unwrap();
 
     assert_eq!(list_recursively(other_dir), before, "the new working directory must be unchanged");
-    assert!(original_dir.join("copy-0").is_dir() && original_dir.join("data/invoices-0").is_dir());
+    assert!(original_dir.join("backup").is_dir() && original_dir.join("data/invoices-0").is_dir());
     let log = Log::open(original_dir.join("data")).unwrap();
     assert_eq!((log.list_topics().len(), offsets(&log)), (2, (Offset(6), Offset(9))));
     let other = Log::open("data").unwrap();

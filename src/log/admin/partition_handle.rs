@@ -1,7 +1,6 @@
 //! [`PartitionHandle`], the operations that are safe on a partition that a log manages.
 
 use std::ops::RangeBounds;
-use std::path::Path;
 use std::sync::Arc;
 
 use crate::config::PartitionConfig;
@@ -250,16 +249,6 @@ impl PartitionHandle {
     /// See [`Partition::maintain`] for the details and errors.
     pub fn maintain(&self) -> Result<MaintenanceReport> {
         self.partition.maintain()
-    }
-
-    /// Exports the current contents of the partition and returns the export's log end offset.
-    ///
-    /// # Errors
-    ///
-    /// See [`Partition::export`] for the details and errors.
-    #[cfg(feature = "tools")]
-    pub fn export(&self, directory: impl AsRef<Path>) -> Result<Offset> {
-        self.partition.export(directory)
     }
 
     /// Deletes the records below `offset`, or below the high watermark if it is `None`. Returns the new log start

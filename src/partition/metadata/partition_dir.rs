@@ -24,7 +24,6 @@
 //!     tier-<id>-*.taffrail        present if the partition is tiered; prevents opening it without its log
 //!     synced-<offset>.taffrail    the synced offset of the metadata log
 //!     sync-failed.taffrail        present after a failed fsync
-//!     export-unfinished.taffrail  present until an export completes; prevents opening
 //! ```
 //!
 //! Inside a log, the lock file, clean-shutdown file and [`OffsetCheckpoints`] belong to the log. A local `.lock` shows that
@@ -100,9 +99,6 @@ pub(crate) const EPOCH_CHECKPOINT_FILE: &str = "leader-epoch-checkpoint";
 pub(crate) const FLAGS_FILE: &str = "flags.taffrail";
 pub(crate) const USER_METADATA_FILE: &str = "user-metadata.taffrail";
 pub(crate) const SYNC_FAILED_FILE: &str = "sync-failed.taffrail";
-/// Exists in an export directory until all other files are durable.
-pub(crate) const EXPORT_MARKER_FILE: &str = "export-unfinished.taffrail";
-const EXPORT_VERSION: u16 = 1;
 pub(crate) const FLAGS_VERSION: u16 = 1;
 /// Larger than the current format needs, so that a newer file is reported as unsupported rather than corrupt.
 pub(crate) const MAX_FLAGS_BYTES: u64 = 4096;
@@ -505,7 +501,7 @@ impl PartitionDir {
     }
 
     /// Durably records that `findings.taffrail` must exist.
-    pub(crate) fn require_findings_file(&self) -> Result<()> {
+    fn require_findings_file(&self) -> Result<()> {
         if requires_findings_file(&*self.storage, &self.path)? {
             return Ok(());
         }
@@ -648,25 +644,6 @@ impl PartitionDir {
     /// Removes `sync-failed.taffrail`. Everything above the recovery point must have been rewritten.
     pub(crate) fn clear_failed_sync(&self) -> Result<()> {
         self.remove(SYNC_FAILED_FILE)
-    }
-
-    /// Prevents the directory from being opened until [`Self::end_export`].
-    pub(crate) fn begin_export(&self) -> Result<()> {
-        checkpoint::write_framed(&*self.storage, &self.join(EXPORT_MARKER_FILE), EXPORT_VERSION, &[])
-    }
-
-    /// Marks the export as complete. All its files must be durable.
-    pub(crate) fn end_export(&self) -> Result<()> {
-        self.remove(EXPORT_MARKER_FILE)?;
-        self.sync_directory()
-    }
-
-    /// Rejects a directory that holds an unfinished export.
-    pub(crate) fn check_no_unfinished_export(&self, entries: &[DirEntry]) -> Result<()> {
-        if entries.iter().any(|entry| entry.name == EXPORT_MARKER_FILE) {
-            return Err(Error::InvalidLogDir { path: self.path.clone(), reason: LogDirProblem::UnfinishedExport });
-        }
-        Ok(())
     }
 
     /// Returns whether the last shutdown was clean, and durably removes the local clean-shutdown file.
@@ -854,17 +831,6 @@ impl PartitionDir {
 
     pub(crate) fn read_topic_id(&self) -> Result<Option<TopicId>> {
         partition_metadata::read(&*self.storage, &self.join(partition_metadata::NAME))
-    }
-
-    /// Reads the topic id for an export, where it is optional. A corrupt or unsupported file counts as missing.
-    pub(crate) fn read_topic_id_if_valid(&self) -> Result<Option<TopicId>> {
-        match self.read_topic_id() {
-            Err(error @ (Error::CorruptFile { .. } | Error::Other(OtherError::UnsupportedVersion { .. }))) => {
-                trace::warn(&self.path, || format!("exporting without a topic id: {error}"));
-                Ok(None)
-            }
-            other => other,
-        }
     }
 
     /// Checks that the directory belongs to topic `id`, and writes the id if it is missing or corrupt.

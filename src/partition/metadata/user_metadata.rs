@@ -89,7 +89,7 @@ impl Partition {
     /// has either the old value or the new one.
     ///
     /// The value is independent of the records. This call does not sync them, and truncation, retention and
-    /// [`Partition::reset_to`] do not change the value. `Partition::export` copies it.
+    /// [`Partition::reset_to`] do not change the value.
     ///
     /// ```
     /// use taffrail::{Partition, PartitionConfig};

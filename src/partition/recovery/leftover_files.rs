@@ -67,7 +67,6 @@ pub(crate) fn clean_up_directory(
     open_segment: OpenSegment<'_>,
 ) -> Result<DirectoryContents> {
     let entries = dir.take_listing()?;
-    dir.check_no_unfinished_export(&entries)?;
     if entries.iter().any(|entry| is_compaction_file(&entry.name)) {
         // The previous process may not have synced its renames. Make them durable before acting on them.
         dir.sync_directory()?;

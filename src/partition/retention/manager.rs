@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use super::pending_deletes::PendingDeletes;
-use super::pins::{PinRegistry, PinScope, RetentionPin};
+use super::pins::{PinRegistry, RetentionPin};
 use super::rules::{
     self, AgeLimit, DeletedSegment, DeletionLimits, DeletionReason, GroupHold, GroupProgress, RetentionPolicy,
     SegmentSummary,
@@ -59,18 +59,13 @@ impl PartitionRetention {
         &self.pending_deletes
     }
 
-    /// Pins the whole log, and keeps its segments on the disk. The caller must hold the removal and writer locks.
-    pub(crate) fn pin_log_start(&self) -> RetentionPin {
-        self.pins.add(self.published.view().log_start(), PinScope::Disk)
-    }
-
     /// Implements [`crate::Partition::pin`].
     pub(crate) fn pin(&self, offset: Offset) -> Result<RetentionPin> {
         self.health.check_readable()?;
         let _removal = self.removal_lock.lock();
         let _writer = self.writer.lock();
         self.check_offset_in_range(offset)?;
-        Ok(self.pins.add(offset, PinScope::DiskOrObjectStore))
+        Ok(self.pins.add(offset))
     }
 
     /// Implements [`crate::Partition::advance_log_start_offset`].

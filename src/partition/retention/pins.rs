@@ -45,17 +45,9 @@ pub(crate) struct PinRegistry {
 #[derive(Debug, Default)]
 struct PinTable {
     next_id: u64,
-    pins: SortedMap<u64, (Offset, PinScope)>,
+    pins: SortedMap<u64, Offset>,
     /// The lowest offset of the pins that were dropped since retention last ran.
     min_released: Option<Offset>,
-}
-
-/// Where a pin keeps the records of a tiered partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PinScope {
-    DiskOrObjectStore,
-    /// All segments stay on the disk, even if they are uploaded.
-    Disk,
 }
 
 impl PinRegistry {
@@ -63,22 +55,18 @@ impl PinRegistry {
         Self { table: Mutex::new(PinTable::default()) }
     }
 
-    pub(crate) fn add(self: &Arc<Self>, offset: Offset, scope: PinScope) -> RetentionPin {
+    pub(crate) fn add(self: &Arc<Self>, offset: Offset) -> RetentionPin {
         let mut table = self.table.lock();
         let id = table.next_id;
         table.next_id += 1;
-        table.pins.insert(id, (offset, scope));
+        table.pins.insert(id, offset);
         RetentionPin { id, offset, registry: ProcessLocal::new(Arc::clone(self)) }
-    }
-
-    pub(crate) fn has_local_pin(&self) -> bool {
-        self.table.lock().pins.values().any(|(_, scope)| *scope == PinScope::Disk)
     }
 
     /// Returns a pin that replaces those that were dropped since [`Self::forget_released`].
     pub(crate) fn renew_released(self: &Arc<Self>) -> Option<RetentionPin> {
         let offset = self.table.lock().min_released?;
-        Some(self.add(offset, PinScope::DiskOrObjectStore))
+        Some(self.add(offset))
     }
 
     pub(crate) fn forget_released(&self) {
@@ -86,6 +74,6 @@ impl PinRegistry {
     }
 
     pub(crate) fn min_offset(&self) -> Option<Offset> {
-        self.table.lock().pins.values().map(|(offset, _)| *offset).min()
+        self.table.lock().pins.values().copied().min()
     }
 }

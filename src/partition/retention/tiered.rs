@@ -147,11 +147,10 @@ impl<'a> TieredRetention<'a> {
     /// Returns the limits for evicting the segments below `end`.
     fn eviction_limits(&self, end: Offset) -> Result<DeletionLimits> {
         let is_compacted = self.local.lock_writer()?.settings().is_compacted();
-        let keeps_all = is_compacted || self.local.pins.has_local_pin();
         Ok(DeletionLimits {
             log_start: Offset::ZERO,
             high_watermark: end.min(self.local.published.last_stable()),
-            pinned: if keeps_all { Some(Offset::ZERO) } else { None },
+            pinned: if is_compacted { Some(Offset::ZERO) } else { None },
             group_hold: None,
         })
     }

@@ -15,8 +15,8 @@ use crate::partition::metadata::inventory::Inventory;
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::{
-    CheckpointedOffsets, EPOCH_CHECKPOINT_FILE, EXPORT_MARKER_FILE, FLAGS_FILE, FLAGS_VERSION, MAX_FLAGS_BYTES,
-    PartitionFlags, SYNC_FAILED_FILE, check_tier_supported, local_entry, read_findings,
+    CheckpointedOffsets, EPOCH_CHECKPOINT_FILE, FLAGS_FILE, FLAGS_VERSION, MAX_FLAGS_BYTES, PartitionFlags,
+    SYNC_FAILED_FILE, check_tier_supported, local_entry, read_findings,
 };
 use crate::partition::metadata::{synced_marker, user_metadata};
 use crate::partition::producers::snapshot_codec;
@@ -149,7 +149,6 @@ impl StoredState {
         let is_imported = !files.exists(FLAGS_FILE);
 
         // Read the other metadata files.
-        files.check_export();
         let flags = files.read_flags()?;
         files.check_user_metadata(flags.unwrap_or(PartitionFlags::UNKNOWN))?;
         let boot_start = inventory.boot_start(storage);
@@ -293,13 +292,6 @@ impl FileChecker<'_> {
         let Err(Error::CorruptFile { path, reason }) = &result else { return result };
         self.problems.push(Problem::new(kind, path, reason.to_string()));
         Ok(())
-    }
-
-    fn check_export(&mut self) {
-        if self.exists(EXPORT_MARKER_FILE) {
-            let description = "an export into this directory was not finished";
-            self.problems.push(Problem::new(ProblemKind::Directory, &self.path.join(EXPORT_MARKER_FILE), description));
-        }
     }
 
     /// Reads the partition's flags as recovery does. An invalid file is reported, even if it can be corrected.

@@ -196,7 +196,6 @@ fn unmanaged_partition_cannot_be_created_in_open_log() {
     let log = Log::open(temp_dir.path()).unwrap();
     log.create_topic("orders", TopicConfig::new()).unwrap();
     let path_in_log = temp_dir.path().join("copy-0");
-    assert!(matches!(log.partition(("orders", 0)).unwrap().export(&path_in_log), Err(Error::Locked { .. })));
     assert!(matches!(Partition::open(&path_in_log, PartitionConfig::default()), Err(Error::Locked { .. })));
     assert!(!path_in_log.exists());
 }

@@ -1,13 +1,18 @@
-//! Tests exporting a partition whose segments are symlinks. `Partition::export` hard-links sealed segments into the
-//! copy. If it linked the symlinks instead of their targets, truncating the source would change the copy.
+//! Tests that a hard link to a sealed segment, which a backup can have, keeps its content when the partition changes.
 
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 
 use taffrail::partition::TruncateMode;
+use taffrail::storage::{FileStorage, MemoryStorage, Storage};
+use taffrail::types::LeaderEpoch;
 use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
 use crate::support::platform::symlink;
+use crate::support::wal;
+
+const FIRST_SEGMENT: &str = "00000000000000000000.log";
 
 fn open(path: &Path) -> Partition {
     Partition::open(path, PartitionConfig::new().segment_bytes(1_500).index_interval_bytes(200)).unwrap()
@@ -35,7 +40,7 @@ fn letters(partition: &Partition) -> String {
 
 #[test]
 #[cfg_attr(windows, ignore = "needs symbolic links")]
-fn export_resolves_symlinked_segments() {
+fn hard_link_resolves_symlinked_segments() {
     let temp_dir = tempfile::tempdir().unwrap();
     let path = temp_dir.path().join("wal-0");
     let target_directory = temp_dir.path().join("far");
@@ -53,14 +58,38 @@ fn export_resolves_symlinked_segments() {
     }
     let partition = open(&path);
     append(&partition, "b", 1);
-    let copy = temp_dir.path().join("copy-0");
-    partition.export(&copy).unwrap();
-    for entry in fs::read_dir(&copy).unwrap() {
-        let entry = entry.unwrap();
-        assert!(entry.file_type().unwrap().is_file(), "{} is a link", entry.path().display());
-    }
-    partition.truncate_to(Offset(7), TruncateMode::Force).unwrap();
+    let link = temp_dir.path().join("link");
+    FileStorage::new().link(&path.join(FIRST_SEGMENT), &link).unwrap();
+    assert!(!link.is_symlink());
+    let before = fs::read(&link).unwrap();
+    partition.truncate_to(Offset(2), TruncateMode::Force).unwrap();
     append(&partition, "c", 4);
-    assert_eq!(letters(&partition), "aaaaaaacccc");
-    assert_eq!(letters(&open(&copy)), format!("{}b", "a".repeat(20)));
+    assert_eq!(letters(&partition), "aacccc");
+    assert_eq!(fs::read(&link).unwrap(), before);
+}
+
+/// A truncation into a gap makes a sealed segment active again without shortening it.
+#[test]
+fn appends_do_not_modify_linked_segment() {
+    let check = |storage: Arc<dyn Storage>, root: &Path| {
+        let path = root.join("wal-0");
+        let partition = Partition::builder(&path).config(wal::config()).storage(storage.clone()).open().unwrap();
+        for base in [0, 1, 1 << 33] {
+            let _ = partition.append_as_follower(&wal::leader_batch(base, "old", 0), LeaderEpoch(0)).unwrap();
+        }
+        let link = root.join("link");
+        storage.link(&path.join(FIRST_SEGMENT), &link).unwrap();
+        let read_link = || {
+            let file = storage.open_read_only(&link).unwrap();
+            file.read(0..file.len().unwrap()).unwrap().to_vec()
+        };
+        let before = read_link();
+        partition.truncate_to(Offset(15), TruncateMode::Force).unwrap();
+        for _ in 0..3 {
+            wal::append(&partition, 1, "new");
+        }
+        assert_eq!(read_link(), before);
+    };
+    check(MemoryStorage::new(1).shared(), Path::new("data"));
+    check(Arc::new(FileStorage::new()), tempfile::tempdir().unwrap().path());
 }

@@ -9,8 +9,6 @@ mod deletion_failures;
 mod directory_names;
 mod epoch_assignment;
 mod exact_truncation;
-mod export;
-mod export_without_metadata;
 mod failed_operations;
 mod fetch_lifetime;
 mod follower_append;

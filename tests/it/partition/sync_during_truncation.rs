@@ -11,7 +11,7 @@ use std::time::Duration;
 use taffrail::config::Durability;
 use taffrail::partition::TruncateMode;
 use taffrail::storage::MemoryStorage;
-use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, Record};
+use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record};
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 
@@ -71,12 +71,8 @@ fn sync_completes_despite_repeated_truncations() {
     const MAX_TRUNCATIONS: u32 = 100;
     for durability in [Durability::Os, Durability::Sync] {
         type Call = fn(&Partition);
-        let calls: [(&str, Call); 3] = [
+        let calls: [(&str, Call); 2] = [
             ("sync", |partition| partition.sync().unwrap()),
-            ("export", |partition| match partition.export("data/copy-0") {
-                Ok(end) => assert!(end >= Offset(2)),
-                Err(error) => assert!(matches!(error, Error::LogChanged { .. }), "{error}"),
-            }),
             ("sync_to", |partition| partition.sync_to(Offset(2)).unwrap()),
         ];
         for (name, call) in calls {

@@ -8,14 +8,15 @@ use taffrail::{Error, Offset, Partition, PartitionConfig};
 
 use crate::support::clients::ClientFixture;
 use crate::support::damage::Damage;
-use crate::support::wal::{DIRECTORY, append, config, open, try_open};
+use crate::support::trees::copy_tree;
+use crate::support::wal::{DIRECTORY, append, config, open};
 
 fn value(partition: &Partition) -> Option<String> {
     partition.user_metadata().unwrap().map(|value| String::from_utf8(value.to_vec()).unwrap())
 }
 
 #[test]
-fn value_is_independent_of_the_records_and_is_exported() {
+fn value_is_independent_of_the_records_and_is_copied_with_the_directory() {
     let root = tempfile::tempdir().unwrap();
     let open = |name| Partition::open(root.path().join(name), PartitionConfig::new()).unwrap();
     let partition = open("wal");
@@ -26,10 +27,10 @@ fn value_is_independent_of_the_records_and_is_exported() {
     append(&partition, 3, "v");
     partition.truncate_to(Offset(1), TruncateMode::Force).unwrap();
     partition.reset_to(Offset(9)).unwrap();
-    partition.export(root.path().join("copy")).unwrap();
     partition.clone().close().unwrap();
     assert!(matches!(partition.user_metadata(), Err(Error::Closed { .. })));
     assert!(matches!(partition.set_user_metadata(b"late"), Err(Error::Closed { .. })));
+    copy_tree(&root.path().join("wal"), &root.path().join("copy"));
     assert_eq!([value(&open("wal")).unwrap(), value(&open("copy")).unwrap()], ["vote"; 2]);
 }
 
@@ -95,23 +96,19 @@ fn corrupt_value_is_reported_until_it_is_replaced() {
 
 #[test]
 fn deleted_value_is_reported_until_it_is_replaced() {
-    for directory in [DIRECTORY, "copy"] {
-        let storage = MemoryStorage::new(1);
-        let partition = open(&storage, config());
-        partition.set_user_metadata(b"vote").unwrap();
-        partition.export("copy").unwrap();
-        let storage = storage.crash(1);
-        Damage::Delete.apply(&storage, format!("{directory}/user-metadata.taffrail"));
-        let partition = try_open(&storage, directory, config()).unwrap();
-        let error = partition.user_metadata().unwrap_err();
-        assert!(matches!(error, Error::CorruptFile { .. }), "{error}");
-        assert!(error.to_string().contains("set_user_metadata"), "{error}");
-        assert!(matches!(partition.export("other"), Err(Error::CorruptFile { .. })));
-        let problems = Verifier::new(directory).storage(storage.shared()).verify().unwrap().problems;
-        assert_eq!(problems.iter().map(|problem| problem.kind).collect::<Vec<_>>(), [ProblemKind::UserMetadata]);
-        partition.set_user_metadata(b"new").unwrap();
-        assert_eq!(value(&partition).unwrap(), "new");
-    }
+    let storage = MemoryStorage::new(1);
+    let partition = open(&storage, config());
+    partition.set_user_metadata(b"vote").unwrap();
+    let storage = storage.crash(1);
+    Damage::Delete.apply(&storage, format!("{DIRECTORY}/user-metadata.taffrail"));
+    let partition = open(&storage, config());
+    let error = partition.user_metadata().unwrap_err();
+    assert!(matches!(error, Error::CorruptFile { .. }), "{error}");
+    assert!(error.to_string().contains("set_user_metadata"), "{error}");
+    let problems = Verifier::new(DIRECTORY).storage(storage.shared()).verify().unwrap().problems;
+    assert_eq!(problems.iter().map(|problem| problem.kind).collect::<Vec<_>>(), [ProblemKind::UserMetadata]);
+    partition.set_user_metadata(b"new").unwrap();
+    assert_eq!(value(&partition).unwrap(), "new");
 }
 
 /// An interrupted write may not have recorded that a value exists.

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::{Durability, HighWatermarkMode, Retention};
-use taffrail::error::LogDirProblem;
 use taffrail::partition::{ReadLimit, TruncateMode};
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::{OtherError, PartitionTestExt as _};
@@ -354,35 +353,23 @@ fn read_finds_segment_for_offset() {
     );
 }
 
-/// An export opens as a partition with the same content, regardless of later changes to the source.
 #[test]
-fn export_is_independent_of_source() {
+fn copy_of_a_closed_partition_opens_under_another_name() {
     let directory = tempfile::tempdir().unwrap();
+    let [source, target] = ["wal-0", "copy"].map(|name| directory.path().join(name));
     let config = PartitionConfig::new().segment_bytes(500);
-    let partition = Partition::open(directory.path().join("wal-0"), config.clone()).unwrap();
+    let partition = Partition::open(&source, config.clone()).unwrap();
     for _ in 0..9 {
         append(&partition, 2, 100);
     }
     partition.advance_log_start_offset(Offset(3)).unwrap();
     let before = read_content(&partition);
-    let copy = directory.path().join("backup").join("wal-0");
-    assert_eq!(partition.export(&copy).unwrap(), Offset(18));
-    assert!(
-        matches!(
-            partition.export(&copy),
-            Err(Error::InvalidLogDir { reason: LogDirProblem::ExportTargetNotEmpty, .. })
-        ),
-        "an export must not overwrite another"
-    );
-    // Append to the source, truncate it and advance its log start offset.
-    append(&partition, 3, 100);
-    partition.truncate_to(Offset(7), TruncateMode::Force).unwrap();
-    append(&partition, 3, 100);
-    partition.advance_log_start_offset(Offset(8)).unwrap();
-    let exported = Partition::open(&copy, config).unwrap();
-    assert!(exported.recovery().clean_shutdown && !exported.recovery().imported);
-    assert_eq!(read_content(&exported), before);
-    assert_eq!(append(&exported, 1, 10), Offset(18));
+    partition.close().unwrap();
+    crate::support::trees::copy_tree(&source, &target);
+    let copy = Partition::open(&target, config).unwrap();
+    assert!(copy.recovery().clean_shutdown && !copy.recovery().imported);
+    assert_eq!((copy.log_start_offset(), read_content(&copy)), (Offset(3), before));
+    assert_eq!(append(&copy, 1, 10), Offset(18));
 }
 
 #[test]

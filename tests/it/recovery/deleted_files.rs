@@ -16,7 +16,7 @@ use taffrail::{BatchBuilder, Log, LogBuilder, Offset, Partition, ReadOptions, Re
 
 use crate::support::compacted::append_marker;
 use crate::support::damage::files_in;
-use crate::support::{sample, wal};
+use crate::support::sample;
 
 const NOW: Timestamp = Timestamp(1_000_000);
 const TOPICS: [&str; 2] = ["orders", "state"];
@@ -136,23 +136,6 @@ fn no_file_of_a_backup_is_lost_in_silence() {
     let (storage, log) = filled_log();
     log.backup("backup").unwrap();
     check_each_file(&storage, "backup");
-}
-
-#[test]
-fn no_file_of_an_exported_partition_is_lost_in_silence() {
-    for topic in TOPICS {
-        let (intact, log) = filled_log();
-        let source = log.raw_partition(topic, 0).unwrap();
-        source.export("copy").unwrap();
-        for path in files_in(&intact, "copy") {
-            let storage = intact.snapshot();
-            storage.remove(&path).unwrap();
-            let copy = wal::try_open(&storage, "copy", wal::config()).unwrap();
-            if copy.recovery().is_intact() {
-                assert_eq!(read_partition(&copy).unwrap(), read_partition(&source).unwrap(), "{}", path.display());
-            }
-        }
-    }
 }
 
 /// A missing transaction index looks like a segment without aborted transactions, unless its checksum is known.

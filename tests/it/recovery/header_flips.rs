@@ -196,10 +196,6 @@ impl Case<'_> {
         for start in self.starts() {
             self.check_read("an open log", start, read_live(&partition, start));
         }
-        if partition.export("exported").is_ok() {
-            let copy = Partition::builder("exported").storage(storage.shared()).open().unwrap();
-            self.check_read("an exported partition", 0, read_live(&copy, 0));
-        }
         // The keys that are not compacted yet are unique, so a compaction has nothing to remove.
         // The flipped bit may make either call fail.
         let _ = partition.roll();

@@ -774,12 +774,10 @@ fn running_log_can_be_read_verified_and_backed_up() {
     assert_eq!(partition.read(ReadOptions::default()).unwrap().records().count(), 2);
     assert_eq!(Verifier::new("data").storage(storage.shared()).verify().unwrap().problems, []);
     log.backup("backup").unwrap();
-    log.partition(("t", 1)).unwrap().export("t-1").unwrap();
 
     let storage = lose_unsynced_records(&storage);
-    for path in ["backup/t-0", "t-1"] {
-        model.check_partition(&Partition::builder(path).storage(storage.shared()).open().unwrap(), path);
-    }
+    let path = "backup/t-0";
+    model.check_partition(&Partition::builder(path).storage(storage.shared()).open().unwrap(), path);
 }
 
 #[test]

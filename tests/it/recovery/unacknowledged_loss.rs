@@ -97,12 +97,3 @@ fn read_only_groups_fail_until_the_loss_is_repaired() {
     Verifier::new("data").storage(storage.shared()).repair(RepairMode::Write).unwrap();
     assert!(log.list_groups().unwrap().is_empty());
 }
-
-#[test]
-fn exported_partition_reports_the_loss_of_its_source() {
-    let (storage, _) = log_with_loss("t");
-    let log = builder(&storage).open().unwrap();
-    log.partition(("t", 0)).unwrap().export("copy").unwrap();
-    let copy = wal::try_open(&storage, "copy", wal::config()).unwrap();
-    assert_eq!(copy.recovery().lost_offsets, Some(Offset(2)..Offset(3)));
-}

@@ -123,17 +123,6 @@ fn configured_mode_applies_to_new_files_but_does_not_widen_copies() {
 }
 
 #[test]
-fn exported_partition_is_as_private_as_the_source() {
-    let root = tempfile::tempdir().unwrap();
-    let partition = open_partition(&root.path().join("wal")).unwrap();
-    wal::append(&partition, 1, SECRET);
-    partition.set_user_metadata(SECRET.as_bytes()).unwrap();
-    set_mode(&root.path().join("wal"), 0o700);
-    partition.export(root.path().join("copy")).unwrap();
-    assert_private(&root.path().join("copy"));
-}
-
-#[test]
 fn export_to_kafka_and_import_are_as_private_as_the_source() {
     let root = tempfile::tempdir().unwrap();
     let path = root.path().join("data");
