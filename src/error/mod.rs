@@ -353,12 +353,6 @@ pub enum LogDirProblem {
          id, and keep this one, which may hold the last copy of its records"
     )]
     Superseded,
-    /// A build from before the first release wrote the directory. Nothing in it was changed.
-    #[error(
-        "it has an older format, from before the first release; open it with the build that wrote it, and copy its \
-         records to a new log"
-    )]
-    OlderFormat,
 }
 
 /// The reason for an [`Error::Closed`].

@@ -211,7 +211,6 @@ variants! {
         NothingToRecover = 142,
         UnfinishedRecovery = 143,
         Superseded = 144,
-        OlderFormat = 145,
     }
 }
 

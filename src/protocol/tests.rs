@@ -288,7 +288,7 @@ fn variant_codes_are_stable() {
          NodeNotExportable IncompletePartition NotALog NotABackup UnfinishedBackup PendingBackup UnreplayedJournal
          UnfinishedRepair NoPartitions IsLog DanglingLink - BackupInsideLog NoTopicConfigs
          IdsTooHighToExport NoReplica IsBackup NoMetadataLog PartitionOfLog NothingToRestore InvalidRestoreTarget
-         UnfinishedRestore NothingToRecover UnfinishedRecovery Superseded OlderFormat",
+         UnfinishedRestore NothingToRecover UnfinishedRecovery Superseded -",
     );
     assert_variant_codes(
         MembershipProblem::VARIANT_CODES,

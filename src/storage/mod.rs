@@ -31,7 +31,6 @@ mod loan;
 #[cfg(any(test, feature = "testkit"))]
 mod memory;
 mod mmap;
-pub(crate) mod older_format;
 #[cfg(any(windows, test, feature = "testkit"))]
 mod pending_removals;
 mod platform;

@@ -24,7 +24,7 @@ use crate::storage::directory::{
 };
 use crate::storage::directory_names::DirectoryNames;
 use crate::storage::untrusted::{check_no_links, is_plain_name};
-use crate::storage::{DirEntry, LockMode, Storage, StorageFile, StorageLock, older_format};
+use crate::storage::{DirEntry, LockMode, Storage, StorageFile, StorageLock};
 use crate::types::{Offset, Timestamp};
 use crate::util::collections::SortedSet;
 use crate::util::field_reader::{FieldReader, put_string};
@@ -473,7 +473,6 @@ fn truncate_if_longer(storage: &dyn Storage, path: &Path, len: u64) -> io::Resul
 /// Fails unless `root` is empty or holds a backup. Creates the directory if necessary.
 fn check_empty_or_backup(storage: &dyn Storage, root: &Path) -> Result<()> {
     let entries = list_or_create(storage, root)?;
-    older_format::check_log(storage, root, &entries)?;
     let is_empty = entries.iter().all(|entry| entry.name == LOCK_FILE_NAME || entry.name == "lost+found");
     if is_empty || is_backup(&entries) { Ok(()) } else { Err(invalid(root, LogDirProblem::NotABackup)) }
 }

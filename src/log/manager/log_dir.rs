@@ -40,7 +40,7 @@ use crate::storage::directory::{
 };
 pub(crate) use crate::storage::directory::{METADATA_DIR, NODE_STATE_FILE};
 use crate::storage::directory_names::DirectoryNames;
-use crate::storage::{DirEntry, LockMode, Storage, StorageLock, older_format};
+use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
 use crate::types::{NodeId, Offset, TopicId, TopicPartition};
 use crate::util::sync::Mutex;
 use crate::util::trace;
@@ -120,7 +120,6 @@ impl LogDir {
     ) -> Result<Self> {
         let parent_lock = lock_parent_log(&*storage, directory)?;
         let mut entries = list_or_create(&*storage, directory)?;
-        older_format::check_log(&*storage, directory, &entries)?;
         check_no_import_needed(directory, &entries)?;
         if backup_dir::is_backup(&entries) {
             if cluster_backup == ClusterBackup::Reject && contains(&entries, NODE_STATE_FILE) {

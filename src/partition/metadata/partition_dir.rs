@@ -88,7 +88,7 @@ use crate::storage::directory::{
     list_or_create_unsynced, lock_if_log, lock_partition_in_log, lock_unmanaged_partition, parent_of, sync_ancestors,
     sync_directory,
 };
-use crate::storage::{DirEntry, LockMode, Storage, StorageLock, older_format};
+use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
@@ -324,7 +324,6 @@ impl PartitionDir {
             None => None,
         };
         let entries = list_or_create(&*storage, directory)?;
-        older_format::check_partition(directory, &entries)?;
         if entries.iter().any(|entry| entry.name == META_PROPERTIES_FILE || entry.name.starts_with("__taffrail_")) {
             return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::IsLog });
         }
@@ -370,7 +369,6 @@ impl PartitionDir {
         let file_name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let name = TopicPartition::from_directory_name(file_name)?;
         let entries = list_or_create_unsynced(&*storage, directory)?;
-        older_format::check_partition(directory, &entries)?;
         check_tier_supported(directory, &entries)?;
         let had_lock_file = entries.iter().any(|entry| entry.name == LOCK_FILE_NAME);
         if had_lock_file {

@@ -28,7 +28,7 @@ use crate::partition::recovery::unsynced_tail::find_torn_segment;
 use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, read_epochs};
 use crate::storage::directory::{LOCK_FILE_NAME, file_exists, list_partition};
-use crate::storage::{DirEntry, Storage, older_format};
+use crate::storage::{DirEntry, Storage};
 #[cfg(feature = "tiering")]
 use crate::tiering::bucket::Bucket;
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
@@ -208,7 +208,6 @@ impl PartitionSource {
 
         // List the segment files.
         let entries = list_partition(storage, &directory)?;
-        older_format::check_partition(&directory, &entries)?;
         self.check_journal_exists(&directory, &entries, &inventory)?;
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
         let has_flags = exists(FLAGS_FILE);

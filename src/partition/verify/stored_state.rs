@@ -31,7 +31,7 @@ use crate::storage::checkpoint::{
     OffsetCheckpoint, clean_shutdown_file, partition_metadata, read_all, read_epochs, read_framed,
 };
 use crate::storage::directory::{LOCK_FILE_NAME, NODE_STATE_FILE, file_exists, list_partition, parent_of};
-use crate::storage::{DirEntry, Storage, older_format};
+use crate::storage::{DirEntry, Storage};
 use crate::types::{Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
 
@@ -139,7 +139,6 @@ impl StoredState {
         let local = StoredCheckpoints::read(storage, path)?;
         let inventory = Inventory::read(storage, path)?;
         let entries = list_partition(storage, path)?;
-        older_format::check_partition(path, &entries)?;
         check_tier_supported(path, &entries)?;
         let checkpoints = local.offsets(name, parent);
         let mut files = FileChecker { storage, path, entries: &entries, problems: local.problems };

@@ -20,7 +20,6 @@ use crate::log::metadata::state_machine::{MetadataImage, TopicImage, check_allow
 use crate::log::state_machine::StateMachine;
 use crate::partition::{LogSource, PartitionSource, ReadOnlyPartition, ReadOptions, Visibility};
 use crate::storage::directory::list;
-use crate::storage::older_format;
 use crate::tools::metadata_files::read_image;
 use crate::types::{IsolationLevel, Offset, TopicId, TopicPartition};
 use crate::util::collections::{Entry, SortedMap};
@@ -86,7 +85,6 @@ impl StoredLog {
     pub(crate) fn open(source: LogSource) -> Result<Self> {
         let directory = &source.directory;
         let entries = list(&*source.storage, directory)?;
-        older_format::check_log(&*source.storage, directory, &entries)?;
         check_no_import_needed(directory, &entries)?;
         reject_partition_dir(directory, &entries)?;
         backup_dir::check_readable(&*source.storage, directory, &entries)?;

@@ -24,7 +24,7 @@ use crate::partition::journal::PendingReplays;
 use crate::partition::{PartitionVerifier, Problem, ProblemKind, StoredCheckpoints, VerifiedPartition, enclosing_log};
 use crate::storage::checkpoint::{partition_metadata, properties};
 use crate::storage::directory::{file_exists, list, parent_of};
-use crate::storage::{DirEntry, Storage, older_format};
+use crate::storage::{DirEntry, Storage};
 use crate::tools::progress::Progress;
 use crate::types::{NodeId, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
@@ -111,8 +111,6 @@ pub(crate) struct Scanner<'a> {
 impl<'a> Scanner<'a> {
     pub(crate) fn new(storage: &'a dyn Storage, path: &Path, decode_records: bool) -> Result<Self> {
         let entries = list(storage, path)?;
-        older_format::check_log(storage, path, &entries)?;
-        older_format::check_partition(path, &entries)?;
         backup_dir::check_readable(storage, path, &entries)?;
         let checkpoints = StoredCheckpoints::read(storage, path)?;
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
@@ -190,9 +188,7 @@ impl<'a> Scanner<'a> {
             }
             match checked {
                 Ok(partition) => partitions.push(partition),
-                Err(error @ (Error::Tier { .. } | Error::InvalidLogDir { reason: LogDirProblem::OlderFormat, .. })) => {
-                    return Err(error);
-                }
+                Err(error @ Error::Tier { .. }) => return Err(error),
                 Err(error) => problems.push(Problem::new(ProblemKind::Directory, &path, error.to_string())),
             }
             progress.done = end;
