@@ -2,7 +2,11 @@
 //! log.
 #![no_main]
 
-use taffrail::testkit::fuzzing::forged_quorum_messages;
+#[path = "../../tests/conformance/quorum/multi_voter/mod.rs"]
+#[expect(dead_code, reason = "the suite without forged messages is only for the tests")]
+mod multi_voter;
+
+use multi_voter::forged_quorum_messages;
 use taffrail::testkit::quorum::RaftQuorum;
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {

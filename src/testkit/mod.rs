@@ -76,21 +76,15 @@ mod hooks;
 #[doc(hidden)]
 #[cfg(all(feature = "internals", feature = "wire"))]
 pub mod messages;
-#[cfg(feature = "internals")]
-mod multi_voter;
 #[doc(hidden)]
 #[cfg(feature = "internals")]
 pub mod quorum;
-#[cfg(feature = "internals")]
-mod single_voter;
 
 #[doc(hidden)]
 #[cfg(feature = "internals")]
 pub use self::{
     cluster::{network::Faults, network::Network, nodes::Nodes, world::World},
     hooks::{LogTestExt, PartitionTestExt},
-    multi_voter::multi_voter_quorum_suite,
-    single_voter::quorum_suite,
 };
 #[doc(hidden)]
 #[cfg(feature = "internals")]

@@ -10,23 +10,15 @@
 //! the node calls it and acts on the outputs of [`poll`](MetadataQuorum::poll). Its state is stored in a [`RaftLog`],
 //! whose format does not depend on the implementation.
 //!
-//! [`SingleNodeQuorum`] is the implementation for one voter, and `RaftQuorum` (feature `raft`) for any number. Other
-//! implementations can be tested with `taffrail::testkit::quorum_suite` and `multi_voter_quorum_suite`:
-//!
-//! ```
-//! use taffrail::testkit::quorum::SingleNodeQuorum;
-//! use taffrail::{NodeId, testkit};
-//!
-//! testkit::quorum_suite(0..10, &|raft_log, _seed| {
-//!     Box::new(SingleNodeQuorum::restore(NodeId(0), raft_log).expect("failed to restore the quorum"))
-//! });
-//! ```
+//! [`SingleNodeQuorum`] is the implementation for one voter, and `RaftQuorum` (feature `raft`) for any number. The suites in
+//! `tests/conformance/quorum` test both.
 
 #[cfg(feature = "raft")]
 pub use crate::cluster::quorum::RaftQuorum;
 pub use crate::ids::{DirectoryId, QuorumId};
+pub use crate::log::metadata::quorum::record::RaftRecord;
 pub use crate::log::metadata::quorum::{
     Entry, EntryId, HardState, InvalidMessage, MetadataQuorum, NotLeader, Output, Persist, PersistSeq, QuorumContext,
-    QuorumFactory, QuorumStatus, RaftLog, ReplicaKey, ReplicaStatus, Role, SingleNodeQuorum, VoterChange,
-    VoterChangeError, VoterSet,
+    QuorumFactory, QuorumStatus, RaftLog, RaftLogLoader, ReplicaKey, ReplicaStatus, Role, SingleNodeQuorum,
+    VoterChange, VoterChangeError, VoterSet,
 };

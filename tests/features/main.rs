@@ -19,7 +19,6 @@ mod tiered_objects;
 mod tls;
 mod wire;
 
-mod raft_quorum;
 mod readiness;
 mod recovery;
 mod scaling;

@@ -12,7 +12,6 @@ mod wire_nodes;
 
 use bytes::Bytes;
 
-pub use super::multi_voter::forged_quorum_messages;
 pub use crate::protocol::sampler::FieldValues;
 pub use groups::group_state;
 pub use journal::journal;

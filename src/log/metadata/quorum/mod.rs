@@ -17,8 +17,7 @@ use crate::ids::{DirectoryId, QuorumId};
 use crate::protocol::stored_struct;
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
-pub use raft_log::RaftLog;
-pub(crate) use raft_log::RaftLogLoader;
+pub use raft_log::{RaftLog, RaftLogLoader};
 pub use single_node::SingleNodeQuorum;
 pub(crate) use voter_set::MAX_VOTERS;
 pub use voter_set::{ReplicaKey, VoterChange, VoterChangeError, VoterSet};

@@ -99,21 +99,26 @@ impl RaftLog {
     }
 
     /// Returns the snapshot marker: the record which states that a snapshot covers the entries up to `last_included`.
-    pub(crate) fn snapshot_marker(&self, last_included: EntryId) -> RaftRecord {
+    #[must_use]
+    pub fn snapshot_marker(&self, last_included: EntryId) -> RaftRecord {
         let voter_set = self.voter_set_before(last_included.index.plus(1));
         RaftRecord::Snapshot(last_included, voter_set.cloned())
     }
 
     /// Returns the records that reproduce this log, for rewriting it after a snapshot. The records need not be written
     /// in one atomic batch, because a partial rewrite is harmless.
-    pub(crate) fn records(&self) -> impl Iterator<Item = RaftRecord> {
+    pub fn records(&self) -> impl Iterator<Item = RaftRecord> {
         let entries = self.entries.iter().cloned().map(RaftRecord::Entry);
         let snapshot = self.snapshot.map(|last_included| self.snapshot_marker(last_included));
         std::iter::once(RaftRecord::HardState(self.hard_state)).chain(snapshot).chain(entries)
     }
 
     /// Applies a write requested by the quorum. After an error, the quorum must be stopped.
-    pub(crate) fn apply_write(&mut self, persist: &Persist) -> Result<(), String> {
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if the write leaves a gap, or one of its records is rejected.
+    pub fn apply_write(&mut self, persist: &Persist) -> Result<(), String> {
         if let Some(first) = persist.entries.first()
             && first.index > self.end_index()
         {
@@ -126,7 +131,11 @@ impl RaftLog {
     }
 
     /// Applies one record. A rejected record changes nothing.
-    pub(crate) fn apply(&mut self, record: RaftRecord) -> Result<(), String> {
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if the record cannot follow the earlier ones.
+    pub fn apply(&mut self, record: RaftRecord) -> Result<(), String> {
         match record {
             RaftRecord::Entry(entry) => self.append(entry),
             RaftRecord::HardState(state) => self.set_hard_state(state),
@@ -265,19 +274,27 @@ impl RaftLog {
 
 /// Rebuilds a [`RaftLog`] from the records of the metadata partition, in order.
 #[derive(Debug, Default)]
-pub(crate) struct RaftLogLoader {
+pub struct RaftLogLoader {
     raft_log: RaftLog,
 }
 
 impl RaftLogLoader {
     /// Decodes and applies the value of the next record.
-    pub(crate) fn replay_record(&mut self, value: &[u8]) -> Result<(), String> {
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if the record is invalid, or cannot follow the earlier ones.
+    pub fn replay_record(&mut self, value: &[u8]) -> Result<(), String> {
         let record = RaftRecord::decode(value)?;
         self.raft_log.apply(record)
     }
 
-    /// Returns the log, or describes why it is incomplete.
-    pub(crate) fn finish(self) -> Result<RaftLog, String> {
+    /// Returns the log.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if the log is incomplete.
+    pub fn finish(self) -> Result<RaftLog, String> {
         self.raft_log.validate()?;
         Ok(self.raft_log)
     }

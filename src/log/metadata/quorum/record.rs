@@ -23,8 +23,10 @@ const CHECKSUM_BYTES: usize = 4;
 stored_enum! {
     /// A record in the metadata partition.
     #[derive(Clone, Debug, PartialEq, Eq)]
-    pub(crate) enum RaftRecord {
+    pub enum RaftRecord {
+        /// An entry of the log.
         Entry(entry: Entry) = 0,
+        /// The latest epoch and vote.
         HardState(state: HardState) = 1,
         /// A durable snapshot includes all entries up to this one. The voter set is the latest among those entries.
         Snapshot(last_included: EntryId, voter_set: Option<VoterSet>) = 2,
@@ -33,7 +35,8 @@ stored_enum! {
 
 impl RaftRecord {
     /// Returns the records of a [`Persist`] in append order.
-    pub(crate) fn from_persist(persist: &Persist) -> Vec<Self> {
+    #[must_use]
+    pub fn from_persist(persist: &Persist) -> Vec<Self> {
         let mut records = Vec::with_capacity(persist.entries.len() + 1);
         if let Some(hard_state) = persist.hard_state {
             records.push(Self::HardState(hard_state));
@@ -44,7 +47,9 @@ impl RaftRecord {
         records
     }
 
-    pub(crate) fn encode(&self) -> Vec<u8> {
+    /// Returns the value of the record.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![0; CHECKSUM_BYTES];
         bytes.push(VERSION);
         bytes.extend(stored::encode(self));

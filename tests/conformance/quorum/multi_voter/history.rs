@@ -2,10 +2,10 @@
 //!
 //! The numbers in failure messages refer to the rules documented on `MetadataQuorum`.
 
-use crate::log::metadata::quorum::record::RaftRecord;
-use crate::log::metadata::quorum::{Entry, EntryId, Persist, RaftLog, ReplicaKey, VoterSet};
-use crate::types::{LeaderEpoch, NodeId, Offset};
-use crate::util::collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
+use taffrail::testkit::quorum::{Entry, EntryId, Persist, RaftLog, RaftRecord, ReplicaKey, VoterSet};
+use taffrail::types::{LeaderEpoch, NodeId, Offset};
 
 /// The size of each entry's checksum in the simulated state machine.
 const CHECKSUM_BYTES: usize = 4;
@@ -19,18 +19,18 @@ pub(super) struct History {
     /// prefix of this state.
     state: Vec<u8>,
     /// Proposals that a leader has accepted.
-    proposals: SortedMap<EntryId, Entry>,
+    proposals: BTreeMap<EntryId, Entry>,
     /// The committed voter sets, by index.
-    voter_sets: SortedMap<Offset, VoterSet>,
+    voter_sets: BTreeMap<Offset, VoterSet>,
     /// The voter sets that any node has written, whether or not they are committed.
-    written_voter_sets: SortedMap<EntryId, VoterSet>,
+    written_voter_sets: BTreeMap<EntryId, VoterSet>,
     /// The durable entries, as (entry, node that synced it).
-    synced_entries: SortedSet<(EntryId, ReplicaKey)>,
+    synced_entries: BTreeSet<(EntryId, ReplicaKey)>,
     /// The durable votes.
-    synced_votes: SortedSet<Vote>,
+    synced_votes: BTreeSet<Vote>,
     /// The epochs whose leader has announced itself.
-    led_epochs: SortedSet<LeaderEpoch>,
-    leaders: SortedMap<LeaderEpoch, NodeId>,
+    led_epochs: BTreeSet<LeaderEpoch>,
+    leaders: BTreeMap<LeaderEpoch, NodeId>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]

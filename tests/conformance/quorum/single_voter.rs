@@ -13,14 +13,13 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use bytes::Bytes;
-
-use crate::clock::MonotonicTime;
-use crate::error::Error;
-use crate::log::metadata::quorum::raft_log::RaftLogLoader;
-use crate::log::metadata::quorum::record::RaftRecord;
-use crate::log::metadata::quorum::{Entry, EntryId, MetadataQuorum, Output, Persist, PersistSeq, RaftLog, Role};
-use crate::types::{LeaderEpoch, NodeId, Offset};
-use crate::util::random::Random;
+use fastrand::Rng;
+use taffrail::clock::MonotonicTime;
+use taffrail::error::Error;
+use taffrail::testkit::quorum::{
+    Entry, EntryId, MetadataQuorum, Output, Persist, PersistSeq, RaftLog, RaftLogLoader, RaftRecord, Role,
+};
+use taffrail::types::{LeaderEpoch, NodeId, Offset};
 
 /// Creates an engine from a recovered log and a random seed.
 type RestoreFn<'a> = &'a dyn Fn(&RaftLog, u64) -> Box<dyn MetadataQuorum>;
@@ -39,7 +38,7 @@ const MAX_ROUNDS: u32 = 10_000;
 /// # Panics
 ///
 /// Panics at the first violation, naming the rule and the seed.
-pub fn quorum_suite(seeds: Range<u64>, restore: &dyn Fn(&RaftLog, u64) -> Box<dyn MetadataQuorum>) {
+pub(super) fn quorum_suite(seeds: Range<u64>, restore: &dyn Fn(&RaftLog, u64) -> Box<dyn MetadataQuorum>) {
     for seed in seeds {
         let mut harness = Harness::new(seed, restore);
         for _ in 0..STEPS {
@@ -53,7 +52,7 @@ pub fn quorum_suite(seeds: Range<u64>, restore: &dyn Fn(&RaftLog, u64) -> Box<dy
 struct Harness<'a> {
     restore: RestoreFn<'a>,
     seed: u64,
-    random: Random,
+    random: Rng,
     now: MonotonicTime,
     engine: Box<dyn MetadataQuorum>,
     node: NodeId,
@@ -92,7 +91,7 @@ impl<'a> Harness<'a> {
         let harness = Self {
             restore,
             seed,
-            random: Random::seeded(seed),
+            random: Rng::with_seed(seed),
             now: MonotonicTime::default(),
             engine,
             node,
@@ -120,7 +119,7 @@ impl<'a> Harness<'a> {
     }
 
     fn random_step(&mut self) {
-        match self.random.below(16) {
+        match self.random.u64(..16) {
             0..=4 => self.propose(),
             5..=7 => self.handle_outputs(),
             8..=10 => self.sync(),
@@ -146,7 +145,7 @@ impl<'a> Harness<'a> {
                     None => self.requested_log.end_index(),
                 };
                 self.check(index == expected_index, "7: a proposal must get the next index");
-                self.proposed.push_back(Entry { index, epoch, payload, voter_set: None });
+                self.proposed.push_back(Entry::new(index, epoch, payload));
             }
             Err(_) => self.check(false, "7: a leader must accept proposals for its epoch"),
         }
@@ -164,8 +163,8 @@ impl<'a> Harness<'a> {
         while let Some(output) = self.engine.poll() {
             match output {
                 Output::Persist(persist) => self.on_persist(persist),
-                Output::Committed { range } => self.on_committed(range),
-                Output::Leadership { epoch, leader } => self.on_leadership(epoch, leader),
+                Output::Committed { range, .. } => self.on_committed(range),
+                Output::Leadership { epoch, leader, .. } => self.on_leadership(epoch, leader),
                 other => panic!("seed {}: unexpected output from a single voter: {other:?}", self.seed),
             }
         }
@@ -231,8 +230,8 @@ impl<'a> Harness<'a> {
 
     /// Makes some pending writes durable. Then either notifies the engine or, sometimes, crashes without notifying it.
     fn sync(&mut self) {
-        let count = self.random.below(self.pending_writes.len() as u64 + 1);
-        let crashes = self.random.one_in(8);
+        let count = self.random.u64(..=self.pending_writes.len() as u64);
+        let crashes = self.random.u64(..8) == 0;
         for _ in 0..count {
             let Some(persist) = self.pending_writes.pop_front() else { break };
             self.write_to_disk(&persist);
@@ -269,14 +268,14 @@ impl<'a> Harness<'a> {
     /// Delivers an earlier sync notification out of order.
     fn report_stale_sync(&mut self) {
         let first_unsynced = self.first_unsynced_seq();
-        let stale_seq = self.random.below(first_unsynced);
+        let stale_seq = self.random.u64(..first_unsynced.max(1));
         self.engine.on_synced(PersistSeq(stale_seq));
         self.handle_outputs();
     }
 
     fn send_garbage(&mut self) {
-        let length = self.random.below(40);
-        let message: Vec<u8> = (0..length).map(|_| self.random.below(256).to_le_bytes()[0]).collect();
+        let length = self.random.u64(..40);
+        let message: Vec<u8> = (0..length).map(|_| self.random.u64(..256).to_le_bytes()[0]).collect();
         let before = format!("{:?}", self.engine.status());
         // The engine may reject a message from an unknown node or ignore it as stale, but its state must not change.
         let unknown_node = NodeId(self.node.0.wrapping_add(1));
@@ -290,7 +289,7 @@ impl<'a> Harness<'a> {
 
     fn tick(&mut self) {
         let deadline = self.engine.deadline().unwrap_or_default();
-        self.now = MonotonicTime(self.now.0.max(deadline.0) + self.random.below(1_000_000));
+        self.now = MonotonicTime(self.now.0.max(deadline.0) + self.random.u64(..1_000_000));
         self.engine.tick(self.now);
     }
 
@@ -299,12 +298,12 @@ impl<'a> Harness<'a> {
         if committed == 0 {
             return;
         }
-        let index = Offset(self.synced_log.start_index().0 + self.random.below(committed));
+        let index = Offset(self.synced_log.start_index().0 + self.random.u64(..committed));
         let Some(entry) = self.synced_log.entry(index) else { return };
         let entry_id = entry.id();
         self.record_snapshot(entry_id);
         // Sometimes also drop the records that the snapshot has made obsolete, as a real node does.
-        if self.pending_writes.is_empty() && self.random.one_in(2) {
+        if self.pending_writes.is_empty() && self.random.u64(..2) == 0 {
             self.disk = self.synced_log.records().map(|record| record.encode()).collect();
         }
         self.engine.on_snapshot_created(entry_id, Bytes::new());
@@ -319,7 +318,7 @@ impl<'a> Harness<'a> {
     }
 
     fn resign_or_fail(&mut self) {
-        if self.random.one_in(3) {
+        if self.random.u64(..3) == 0 {
             self.inject_storage_fault();
             return;
         }
@@ -347,7 +346,7 @@ impl<'a> Harness<'a> {
 
     /// Restarts after a random prefix of the pending writes has reached the disk.
     fn crash(&mut self) {
-        let surviving = self.random.below(self.pending_writes.len() as u64 + 1);
+        let surviving = self.random.u64(..=self.pending_writes.len() as u64);
         for _ in 0..surviving {
             let Some(persist) = self.pending_writes.pop_front() else { break };
             self.write_to_disk(&persist);
@@ -379,7 +378,7 @@ impl<'a> Harness<'a> {
         self.recovered_end = self.synced_log.end_index();
         self.leader_epoch = None;
         self.announced = None;
-        let engine_seed = self.random.below(u64::MAX);
+        let engine_seed = self.random.u64(..u64::MAX);
         self.engine = (self.restore)(&self.synced_log, engine_seed);
     }
 

@@ -2,11 +2,11 @@
 
 use std::ops::Range;
 
-use taffrail::testkit::fuzzing::forged_quorum_messages;
 use taffrail::testkit::quorum::{DirectoryId, MetadataQuorum, QuorumContext, RaftQuorum, ReplicaKey};
-use taffrail::testkit::{multi_voter_quorum_suite, quorum_suite};
 use taffrail::types::NodeId;
 
+use super::multi_voter::{forged_quorum_messages, multi_voter_quorum_suite};
+use super::single_voter::quorum_suite;
 use crate::support::counts;
 
 /// Returns a quarter of the usual seeds, for the slower tests that simulate five nodes per seed.

@@ -10,10 +10,10 @@ use taffrail::testkit::quorum::{
     Entry, EntryId, InvalidMessage, MetadataQuorum, NotLeader, Output, Persist, PersistSeq, QuorumStatus, RaftLog,
     Role, SingleNodeQuorum,
 };
-use taffrail::testkit::quorum_suite;
 use taffrail::types::{LeaderEpoch, NodeId};
 use taffrail::{Error, Offset};
 
+use super::single_voter::quorum_suite;
 use crate::support::seeds;
 
 fn single_node(raft_log: &RaftLog) -> SingleNodeQuorum {

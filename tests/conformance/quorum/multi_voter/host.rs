@@ -8,14 +8,14 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
+use taffrail::error::{Error, LogDirProblem};
+use taffrail::testkit::quorum::{
+    MetadataQuorum, Output, Persist, PersistSeq, QuorumContext, QuorumFactory, RaftLog, RaftLogLoader, RaftRecord,
+    ReplicaKey,
+};
+use taffrail::types::{LeaderEpoch, NodeId, Offset};
 
 use super::history::{History, check};
-use crate::error::{Error, LogDirProblem};
-use crate::log::metadata::quorum::record::RaftRecord;
-use crate::log::metadata::quorum::{
-    MetadataQuorum, Output, Persist, PersistSeq, QuorumContext, QuorumFactory, RaftLog, RaftLogLoader, ReplicaKey,
-};
-use crate::types::{LeaderEpoch, NodeId, Offset};
 
 pub(super) const ELECTION_TIMEOUT: Duration = Duration::from_millis(100);
 /// Small enough that snapshots and some entries need several messages.
@@ -63,15 +63,11 @@ impl Host {
             loader.replay_record(record)?;
         }
         let log = loader.finish()?;
-        let quorum = factory(&QuorumContext {
-            local: disk.key,
-            initial_voters: &disk.initial_voters,
-            log: &log,
-            snapshot: disk.snapshot.clone(),
-            election_timeout: ELECTION_TIMEOUT,
-            max_message_bytes: MAX_MESSAGE_BYTES,
-            seed,
-        })?;
+        let mut context = QuorumContext::new(disk.key, &disk.initial_voters, &log, seed);
+        context.snapshot = disk.snapshot.clone();
+        context.election_timeout = ELECTION_TIMEOUT;
+        context.max_message_bytes = MAX_MESSAGE_BYTES;
+        let quorum = factory(&context)?;
         Ok(Self {
             quorum,
             disk,
@@ -133,18 +129,19 @@ impl Host {
                     history.on_written(&persist);
                     self.unsynced.push_back(persist);
                 }
-                Output::Send { to, message } => {
+                Output::Send { to, message, .. } => {
                     check(message.len() <= MAX_MESSAGE_BYTES, "5: a message must not exceed the maximum size")?;
                     messages.push((to, message));
                 }
-                Output::Committed { range } => self.on_committed(range, history)?,
-                Output::Restore { last_included, voter_set, snapshot } => {
+                Output::Committed { range, .. } => self.on_committed(range, history)?,
+                Output::Restore { last_included, voter_set, snapshot, .. } => {
                     check(last_included.index >= self.next_commit, "2: a snapshot must not undo a commit")?;
                     history.check_snapshot(last_included.index, voter_set.as_ref(), &snapshot)?;
                     self.store_snapshot(RaftRecord::Snapshot(last_included, voter_set), snapshot, history)?;
                     self.next_commit = last_included.index.plus(1);
                 }
-                Output::Leadership { epoch, leader } => self.on_leadership(epoch, leader, history)?,
+                Output::Leadership { epoch, leader, .. } => self.on_leadership(epoch, leader, history)?,
+                other => return Err(format!("unknown output {other:?}")),
             }
         }
         Ok(messages)

@@ -1,4 +1,4 @@
-//! Conformance suite for a [`MetadataQuorum`](crate::testkit::quorum::MetadataQuorum) with several voters.
+//! Conformance suite for a `MetadataQuorum` with several voters.
 //!
 //! The numbers in failure messages refer to the rules documented on that trait.
 //!
@@ -9,22 +9,21 @@
 mod history;
 mod host;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
+use fastrand::Rng;
+use taffrail::clock::MonotonicTime;
+use taffrail::error::Error;
+use taffrail::testkit::quorum::{
+    DirectoryId, Entry, HardState, QuorumFactory, RaftRecord, ReplicaKey, VoterChange, VoterSet,
+};
+use taffrail::types::{LeaderEpoch, NodeId, Offset};
 
 use self::history::{History, check};
 use self::host::{Disk, Host, MAX_MESSAGE_BYTES};
-use crate::clock::MonotonicTime;
-use crate::error::Error;
-use crate::ids::DirectoryId;
-use crate::log::metadata::quorum::record::RaftRecord;
-use crate::log::metadata::quorum::{Entry, HardState, QuorumFactory, ReplicaKey, VoterChange, VoterSet};
-use crate::types::{LeaderEpoch, NodeId, Offset};
-use crate::util::collections::SortedSet;
-use crate::util::random::Random;
 
 const NODES: usize = 5;
 /// Each seed draws its number of initial voters from this list.
@@ -37,7 +36,7 @@ const MAX_RECOVERY_STEPS: usize = 1000;
 /// The number of sent messages that are kept as templates for forged messages.
 const MAX_RECENT_MESSAGES: usize = 32;
 
-/// Checks that a quorum with several voters satisfies the [`MetadataQuorum`](crate::testkit::quorum::MetadataQuorum)
+/// Checks that a quorum with several voters satisfies the `MetadataQuorum`
 /// contract.
 ///
 /// Each seed runs five nodes in virtual time. One to five are initial voters, and one of those may start with the log
@@ -53,7 +52,7 @@ const MAX_RECENT_MESSAGES: usize = 32;
 /// # Panics
 ///
 /// Panics at the first violation, naming the rule and the seed.
-pub fn multi_voter_quorum_suite(seeds: Range<u64>, factory: &QuorumFactory) {
+pub(super) fn multi_voter_quorum_suite(seeds: Range<u64>, factory: &QuorumFactory) {
     for seed in seeds {
         Simulation::run(seed, factory, |simulation| {
             for _ in 0..STEPS_WITH_FAULTS {
@@ -69,7 +68,7 @@ pub fn multi_voter_quorum_suite(seeds: Range<u64>, factory: &QuorumFactory) {
 ///
 /// The first byte of `script` is the seed. Each following group of six bytes selects a recent message, an operation,
 /// and two pairs of a position and a value.
-pub fn forged_quorum_messages(script: &[u8], factory: &QuorumFactory) {
+pub(super) fn forged_quorum_messages(script: &[u8], factory: &QuorumFactory) {
     let Some((&seed, script)) = script.split_first() else { return };
     Simulation::run(seed.into(), factory, |simulation| {
         simulation.history.has_forged_messages = true;
@@ -103,7 +102,7 @@ struct PacketInFlight {
 /// The nodes and their network. A node's id is its position in `hosts`.
 struct Simulation<'a> {
     factory: &'a QuorumFactory,
-    random: Random,
+    random: Rng,
     now: MonotonicTime,
     step: usize,
     initial_voters: Vec<NodeId>,
@@ -114,7 +113,7 @@ struct Simulation<'a> {
     /// The latest packets sent, newest first. `forge` alters copies of them.
     recent: VecDeque<Packet>,
     /// The links that drop all messages, as (sender, recipient).
-    cut_links: SortedSet<(usize, usize)>,
+    cut_links: BTreeSet<(usize, usize)>,
     /// The probability, in percent, of each message fault (loss, duplication or delay) and of a slow sync.
     fault_percent: usize,
     history: History,
@@ -122,9 +121,9 @@ struct Simulation<'a> {
 
 impl<'a> Simulation<'a> {
     fn run(seed: u64, factory: &'a QuorumFactory, scenario: impl FnOnce(&mut Self) -> Result<(), String>) {
-        let mut random = Random::seeded(seed);
-        let voter_count = INITIAL_VOTER_COUNTS[below(&mut random, INITIAL_VOTER_COUNTS.len())];
-        let fault_percent = below(&mut random, 20);
+        let mut random = Rng::with_seed(seed);
+        let voter_count = INITIAL_VOTER_COUNTS[random.usize(..INITIAL_VOTER_COUNTS.len())];
+        let fault_percent = random.usize(..20);
         let mut simulation = Self {
             factory,
             now: MonotonicTime::default(),
@@ -134,7 +133,7 @@ impl<'a> Simulation<'a> {
             down_until: [0; NODES],
             in_flight: Vec::new(),
             recent: VecDeque::new(),
-            cut_links: SortedSet::new(),
+            cut_links: BTreeSet::new(),
             fault_percent,
             history: History::default(),
             random,
@@ -149,7 +148,7 @@ impl<'a> Simulation<'a> {
     fn start(&mut self) -> Result<(), String> {
         // Pick the voter that starts with the log of a single-node quorum. The index is deliberately often out of
         // range, in which case every node starts with an empty log.
-        let choice = self.random_below(2 * NODES);
+        let choice = self.random.usize(..2 * NODES);
         let former_single_node = self.initial_voters.get(choice).copied();
         for node_id in (0..).map(NodeId).take(NODES) {
             let voters = if self.initial_voters.contains(&node_id) { self.initial_voters.clone() } else { Vec::new() };
@@ -166,31 +165,29 @@ impl<'a> Simulation<'a> {
     /// Writes the log of a former single-node quorum to `disk`, and records its entries as committed.
     fn write_single_node_log(&mut self, disk: &mut Disk) {
         let epoch = LeaderEpoch(3);
-        let hard_state = HardState { epoch, vote: Some(disk.key.node_id), quorum_id: None };
+        let mut hard_state = HardState::default();
+        hard_state.epoch = epoch;
+        hard_state.vote = Some(disk.key.node_id);
         disk.append(&RaftRecord::HardState(hard_state));
         for index in (0..20).map(Offset) {
-            let entry = Entry { index, epoch, payload: Bytes::from_static(b"existing"), voter_set: None };
+            let entry = Entry::new(index, epoch, Bytes::from_static(b"existing"));
             self.history.push(&entry);
             disk.append(&RaftRecord::Entry(entry));
         }
     }
 
     fn start_host(&mut self, disk: Disk) -> Result<Host, String> {
-        let seed = self.random.below(u64::MAX);
+        let seed = self.random.u64(..u64::MAX);
         Host::start(disk, self.factory, seed)
     }
 
     fn new_key(&mut self, node_id: NodeId) -> ReplicaKey {
-        ReplicaKey { node_id, directory_id: DirectoryId(self.random.uuid()) }
-    }
-
-    fn random_below(&mut self, bound: usize) -> usize {
-        below(&mut self.random, bound)
+        ReplicaKey { node_id, directory_id: DirectoryId(self.random.u128(..).to_be_bytes()) }
     }
 
     /// Decides at random whether to inject a fault.
     fn draw_fault(&mut self) -> bool {
-        self.random_below(100) < self.fault_percent
+        self.random.usize(..100) < self.fault_percent
     }
 
     fn is_up(&self, node: usize) -> bool {
@@ -238,7 +235,7 @@ impl<'a> Simulation<'a> {
         let copies = if is_duplicated { 2 } else { 1 };
         for _ in 0..copies {
             let is_delayed = self.draw_fault();
-            let delay = if is_delayed { self.random_below(30) } else { 0 };
+            let delay = if is_delayed { self.random.usize(..30) } else { 0 };
             self.in_flight.push(PacketInFlight { arrival_step: self.step + delay, packet: packet.clone() });
         }
     }
@@ -258,7 +255,7 @@ impl<'a> Simulation<'a> {
             }
             if self.is_up(node) {
                 let is_slow = self.draw_fault();
-                let count = if is_slow { self.random_below(2) } else { usize::MAX };
+                let count = if is_slow { self.random.usize(..2) } else { usize::MAX };
                 self.hosts[node].sync(count, &mut self.history);
                 self.poll(node)?;
             }
@@ -276,14 +273,14 @@ impl<'a> Simulation<'a> {
     /// Runs one step with a random action. The width of each range below is the action's frequency per 300 steps.
     fn step_with_faults(&mut self) -> Result<(), String> {
         let leaders: Vec<_> = (0..NODES).filter(|node| self.hosts[*node].led_epoch().is_some()).collect();
-        let node = self.random_below(NODES);
-        let choice = self.random_below(leaders.len().max(1));
+        let node = self.random.usize(..NODES);
+        let choice = self.random.usize(..leaders.len().max(1));
         let leader = leaders.get(choice).copied().unwrap_or(node);
         let key = self.hosts[node].disk.key;
-        match self.random_below(300) {
+        match self.random.usize(..300) {
             0..80 => self.propose(leader)?,
             80..92 => {
-                let retained = self.random.below(8);
+                let retained = self.random.u64(..8);
                 self.call(node, |host, history| host.take_snapshot(retained, history))?;
             }
             92..112 => self.change_voters(leader, VoterChange::Add(key))?,
@@ -296,7 +293,7 @@ impl<'a> Simulation<'a> {
             120..123 => self.partition_network(),
             123..130 => self.cut_links.clear(),
             130..132 => {
-                let steps = self.random_below(60);
+                let steps = self.random.usize(..60);
                 self.restart(node, steps)?;
             }
             132 => self.restart_most_nodes()?,
@@ -311,12 +308,12 @@ impl<'a> Simulation<'a> {
 
     fn propose(&mut self, node: usize) -> Result<(), String> {
         // Sometimes pad the payload, so that the entry needs several messages.
-        let width = if self.random.one_in(20) { 2 * MAX_MESSAGE_BYTES } else { 1 };
+        let width = if self.random.u64(..20) == 0 { 2 * MAX_MESSAGE_BYTES } else { 1 };
         let payload = Bytes::from(format!("{:width$}", self.step));
         self.call(node, |host, history| {
             let epoch = host.led_epoch().unwrap_or_else(|| host.quorum.status().epoch);
             let Ok(index) = host.quorum.propose(epoch, payload.clone()) else { return Ok(()) };
-            history.on_proposed(Entry { index, epoch, payload, voter_set: None });
+            history.on_proposed(Entry::new(index, epoch, payload));
             check(host.led_epoch().is_some(), "4: a proposal must be rejected unless this node leads its epoch")
         })
     }
@@ -338,8 +335,8 @@ impl<'a> Simulation<'a> {
     }
 
     fn partition_network(&mut self) {
-        let is_two_way = !self.random.one_in(3);
-        let (left, right): (Vec<_>, Vec<_>) = (0..NODES).partition(|_| self.random.one_in(2));
+        let is_two_way = self.random.u64(..3) != 0;
+        let (left, right): (Vec<_>, Vec<_>) = (0..NODES).partition(|_| self.random.u64(..2) == 0);
         self.cut_links.clear();
         for from in left {
             for &to in &right {
@@ -354,7 +351,7 @@ impl<'a> Simulation<'a> {
     /// Simulates a power failure that stops each node briefly, with a probability of 80%.
     fn restart_most_nodes(&mut self) -> Result<(), String> {
         for node in 0..NODES {
-            let steps = self.random_below(5);
+            let steps = self.random.usize(..5);
             if steps < 4 {
                 self.restart(node, steps)?;
             }
@@ -364,7 +361,7 @@ impl<'a> Simulation<'a> {
 
     /// Stops a node for the given number of steps. Only some of its unsynced writes survive.
     fn restart(&mut self, node: usize, steps: usize) -> Result<(), String> {
-        let surviving = self.random_below(2);
+        let surviving = self.random.usize(..2);
         let host = &mut self.hosts[node];
         host.check_running(&self.history)?;
         host.quorum.on_storage_error(Error::TimedOut);
@@ -405,10 +402,10 @@ impl<'a> Simulation<'a> {
 
     fn send_garbage(&mut self, node: usize) -> Result<(), String> {
         let from = self.hosts[(node + 1) % NODES].disk.key.node_id;
-        let blocks = self.random_below(10);
+        let blocks = self.random.usize(..10);
         let mut message = Vec::new();
         for _ in 0..blocks {
-            message.extend(self.random.uuid());
+            message.extend(self.random.u128(..).to_be_bytes());
         }
         self.call(node, |host, _| {
             // The quorum may either reject the message or ignore it.
@@ -470,8 +467,4 @@ fn alter_message(message: &mut Vec<u8>, operation: u8, position: usize, value: u
         4 | 5 => byte.wrapping_add(value),
         _ => byte.wrapping_sub(value),
     };
-}
-
-fn below(random: &mut Random, bound: usize) -> usize {
-    usize::try_from(random.below(bound as u64)).unwrap_or(0)
 }
