@@ -2,8 +2,7 @@
 
 use bytes::BufMut;
 
-use super::codec::{Encoded, put_count, read_bounded};
-use super::manifest::read_epoch;
+use super::codec::{Encoded, check_bounded, put_count};
 use crate::config::{StoredTopicConfig, TopicConfig};
 use crate::ids::TieredLogId;
 use crate::types::{LeaderEpoch, ProducerId, TierId, Timestamp, TopicId};
@@ -70,14 +69,16 @@ impl Encoded for Catalog {
     fn read(reader: &mut FieldReader<'_>) -> Result<Self, String> {
         let mut catalog = Self {
             log_id: TieredLogId(reader.array("the log id")?),
-            owner_epoch: read_bounded(reader, "the owner epoch")?,
+            owner_epoch: reader.u64("the owner epoch")?,
             metadata_version: reader.u64("the metadata version")?,
             write_id: reader.u64("the write id")?,
             next_producer_id: ProducerId(reader.i64("the next producer id")?),
-            first_leader_epoch: read_epoch(reader)?,
+            first_leader_epoch: LeaderEpoch::from_i32(reader.i32("the leader epoch")?)
+                .ok_or("the leader epoch is negative")?,
             topics: Vec::new(),
             deleted: Vec::new(),
         };
+        check_bounded(catalog.owner_epoch, "the owner epoch")?;
         for _ in 0..reader.u32("the topic count")? {
             catalog.topics.push(read_topic(reader)?);
         }

@@ -1,7 +1,11 @@
 //! The frame and the fields that all objects share. Integers are big-endian.
+//!
+//! Most fields are encoded as in a Kafka message that is not flexible, so their structs cannot have tagged fields. The
+//! exceptions are flags, checksums, the ranges of an index, and strings, which can exceed Kafka's limit.
 
 use bytes::{BufMut, Bytes};
 
+use crate::protocol::{Encoder, Field, decode_prefix};
 use crate::storage::checkpoint::{ParseError, framed};
 use crate::types::Offset;
 use crate::util::field_reader::{FieldReader, put_string};
@@ -36,6 +40,25 @@ pub(crate) trait Encoded: Sized {
     }
 }
 
+pub(super) fn put_fields(fields: &[&dyn Field], out: &mut Vec<u8>) {
+    let mut encoder = Encoder::for_record(0, /* is_flexible */ false);
+    for field in fields {
+        field.write(&mut encoder);
+    }
+    out.extend(encoder.finish_record());
+}
+
+/// Overwrites `fields`, and rejects negative offsets and epochs. Copies the remaining input, so it is not for loops.
+pub(super) fn read_fields(fields: &mut [&mut dyn Field], reader: &mut FieldReader<'_>) -> Result<(), String> {
+    let input = reader.remaining();
+    let mut rest = Bytes::copy_from_slice(input);
+    for field in fields {
+        decode_prefix(*field, 0, /* is_flexible */ false, &mut rest)?;
+    }
+    *reader = FieldReader::new(&input[input.len() - rest.len()..]);
+    Ok(())
+}
+
 pub(super) fn put_count(count: usize, out: &mut Vec<u8>) {
     out.put_u32(u32::try_from(count).expect("a list in an object has fewer than 2^32 entries"));
 }
@@ -48,11 +71,10 @@ pub(super) fn read_offset(reader: &mut FieldReader<'_>, field: &str) -> Result<O
     Ok(offset)
 }
 
-/// Reads a size or a counter. Its limit keeps sums and increments from overflowing.
-pub(super) fn read_bounded(reader: &mut FieldReader<'_>, field: &str) -> Result<u64, String> {
-    let value = reader.u64(field)?;
+/// Checks a size or a counter. Its limit keeps sums and increments from overflowing.
+pub(super) fn check_bounded(value: u64, field: &str) -> Result<(), String> {
     if value > 1 << 48 {
         return Err(format!("{field} is out of range"));
     }
-    Ok(value)
+    Ok(())
 }

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::{BufMut, Bytes};
 
-use super::codec::{Encoded, put_count, read_bounded, read_offset};
+use super::codec::{Encoded, check_bounded, put_count, read_offset};
 use super::keys::{ObjectId, PartitionPrefix};
 use super::manifest::ObjectEntry;
 use crate::error::Corruption;
@@ -36,8 +36,10 @@ impl DataObject {
             id,
             end: self.offsets.end,
             bytes: self.index.bytes(),
-            index_bytes: u32::try_from(index.len()).expect("an index is smaller than 4 GiB"),
-            snapshot_bytes: u32::try_from(snapshot.len()).expect("a producer snapshot is smaller than 4 GiB"),
+            index_bytes: i32::try_from(index.len()).expect("an index is smaller than 2 GiB").cast_unsigned(),
+            snapshot_bytes: i32::try_from(snapshot.len())
+                .expect("a producer snapshot is smaller than 2 GiB")
+                .cast_unsigned(),
             max_timestamp,
         };
         let mut parts = self.batches;
@@ -182,10 +184,11 @@ impl Encoded for ObjectIndex {
         for _ in 0..reader.u32("the chunk count")? {
             let chunk = Chunk {
                 offsets: start..read_offset(reader, "the end offset of a chunk")?,
-                bytes: index.bytes()..read_bounded(reader, "the end position of a chunk")?,
+                bytes: index.bytes()..reader.u64("the end position of a chunk")?,
                 max_timestamp: Timestamp(reader.i64("the timestamp of a chunk")?),
                 checksum: reader.u32("the checksum of a chunk")?,
             };
+            check_bounded(chunk.bytes.end, "the end position of a chunk")?;
             if chunk.offsets.is_empty() || chunk.bytes.end < chunk.bytes.start {
                 return Err("its chunks are out of order".to_owned());
             }

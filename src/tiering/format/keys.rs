@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use crate::protocol::stored_struct;
 use crate::types::{Offset, TierId};
 
 pub(crate) const CATALOG_KEY: &str = "metadata";
@@ -58,15 +59,17 @@ impl fmt::Display for PartitionPrefix {
     }
 }
 
-/// Identifies a page or a data object within its partition. An id is never used for different bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct ObjectId {
-    /// The first offset that the object covers.
-    pub(crate) start: Offset,
-    /// The claim under which the object was written.
-    pub(crate) claim: u64,
-    /// Counts the pages and data objects of that claim.
-    pub(crate) number: u64,
+stored_struct! {
+    /// Identifies a page or a data object within its partition. An id is never used for different bytes.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub(crate) struct ObjectId {
+        /// The first offset that the object covers.
+        pub(crate) start: Offset,
+        /// The claim under which the object was written.
+        pub(crate) claim: u64,
+        /// Counts the pages and data objects of that claim.
+        pub(crate) number: u64,
+    }
 }
 
 impl fmt::Display for ObjectId {

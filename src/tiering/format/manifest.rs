@@ -2,8 +2,9 @@
 
 use bytes::BufMut;
 
-use super::codec::{Encoded, put_count, read_bounded, read_offset};
+use super::codec::{Encoded, check_bounded, put_fields, read_fields};
 use super::keys::ObjectId;
+use crate::protocol::stored_struct;
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 use crate::util::field_reader::FieldReader;
 
@@ -37,15 +38,17 @@ pub(crate) struct Manifest {
     pub(crate) objects: Vec<ObjectEntry>,
 }
 
-/// One term of one leader.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Writer {
-    /// The number of restores that have taken over the bucket.
-    pub(crate) owner_epoch: u64,
-    /// The leader epoch in the cluster's metadata. It is always 0 in a standalone log.
-    pub(crate) leader_epoch: LeaderEpoch,
-    /// A random id, by which a writer recognizes its own claim after a lost reply.
-    pub(crate) id: u64,
+stored_struct! {
+    /// One term of one leader.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub(crate) struct Writer {
+        /// The number of restores that have taken over the bucket.
+        pub(crate) owner_epoch: u64,
+        /// The leader epoch in the cluster's metadata. It is always 0 in a standalone log.
+        pub(crate) leader_epoch: LeaderEpoch,
+        /// A random id, by which a writer recognizes its own claim after a lost reply.
+        pub(crate) id: u64,
+    }
 }
 
 impl Writer {
@@ -54,27 +57,31 @@ impl Writer {
     }
 }
 
-/// A data object, which covers the offsets `id.start..end`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ObjectEntry {
-    pub(crate) id: ObjectId,
-    pub(crate) end: Offset,
-    /// The size of the batches, which is also the position of the index.
-    pub(crate) bytes: u64,
-    pub(crate) index_bytes: u32,
-    /// The size of the producer snapshot, which follows the index and ends the object.
-    pub(crate) snapshot_bytes: u32,
-    /// The largest timestamp, or the time of the upload if no record has one.
-    pub(crate) max_timestamp: Timestamp,
+stored_struct! {
+    /// A data object, which covers the offsets `id.start..end`.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(crate) struct ObjectEntry {
+        pub(crate) id: ObjectId,
+        pub(crate) end: Offset,
+        /// The size of the batches, which is also the position of the index.
+        pub(crate) bytes: u64,
+        pub(crate) index_bytes: u32,
+        /// The size of the producer snapshot, which follows the index and ends the object.
+        pub(crate) snapshot_bytes: u32,
+        /// The largest timestamp, or the time of the upload if no record has one.
+        pub(crate) max_timestamp: Timestamp,
+    }
 }
 
-/// A page, which covers the offsets `id.start..end`. The size and the timestamp describe its listed objects.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct PageEntry {
-    pub(crate) id: ObjectId,
-    pub(crate) end: Offset,
-    pub(crate) bytes: u64,
-    pub(crate) max_timestamp: Timestamp,
+stored_struct! {
+    /// A page, which covers the offsets `id.start..end`. The size and the timestamp describe its listed objects.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(crate) struct PageEntry {
+        pub(crate) id: ObjectId,
+        pub(crate) end: Offset,
+        pub(crate) bytes: u64,
+        pub(crate) max_timestamp: Timestamp,
+    }
 }
 
 /// Consecutive entries that were moved out of the manifest to keep it small.
@@ -116,11 +123,16 @@ impl Manifest {
     }
 
     fn validate(&self) -> Result<(), String> {
+        check_bounded(self.writer.owner_epoch, "the owner epoch")?;
+        check_bounded(self.claim, "the claim")?;
+        check_bounded(self.sequence, "the sequence")?;
         let mut ranges = Vec::new();
         for page in &self.pages {
+            check_entry(page.id, page.end, page.bytes)?;
             ranges.push(page.id.start..page.end);
         }
         for object in &self.objects {
+            check_entry(object.id, object.end, object.bytes)?;
             ranges.push(object.id.start..object.end);
         }
         let is_covered = match (ranges.first(), self.objects.last()) {
@@ -141,47 +153,20 @@ impl Manifest {
 
 impl Encoded for Manifest {
     fn write(&self, out: &mut Vec<u8>) {
-        out.put_u64(self.writer.owner_epoch);
-        out.put_i32(self.writer.leader_epoch.0);
-        out.put_u64(self.writer.id);
-        out.put_u64(self.claim);
-        out.put_u64(self.sequence);
-        out.put_u64(self.log_start.0);
-        out.put_u64(self.end.0);
+        put_fields(&[&self.writer, &self.claim, &self.sequence, &self.log_start, &self.end], out);
         let checksum_flag = if self.last_batch_checksum.is_some() { HAS_CHECKSUM } else { 0 };
         let output_flag = if self.may_be_ahead_of_output { MAY_BE_AHEAD_OF_OUTPUT } else { 0 };
         out.put_u8(checksum_flag | output_flag);
         if let Some(checksum) = self.last_batch_checksum {
             out.put_u32(checksum);
         }
-        put_count(self.epochs.len(), out);
-        for (epoch, start) in &self.epochs {
-            out.put_i32(epoch.0);
-            out.put_u64(start.0);
-        }
-        put_count(self.pages.len(), out);
-        for page in &self.pages {
-            put_id(page.id, out);
-            out.put_u64(page.end.0);
-            out.put_u64(page.bytes);
-            out.put_i64(page.max_timestamp.0);
-        }
-        put_objects(&self.objects, out);
+        put_fields(&[&self.epochs, &self.pages, &self.objects], out);
     }
 
     fn read(reader: &mut FieldReader<'_>) -> Result<Self, String> {
-        let mut manifest = Self {
-            writer: Writer {
-                owner_epoch: read_bounded(reader, "the owner epoch")?,
-                leader_epoch: read_epoch(reader)?,
-                id: reader.u64("the writer id")?,
-            },
-            claim: read_bounded(reader, "the claim")?,
-            sequence: read_bounded(reader, "the sequence")?,
-            log_start: read_offset(reader, "the log start offset")?,
-            end: read_offset(reader, "the tiered offset")?,
-            ..Self::default()
-        };
+        let mut manifest = Self::default();
+        let Self { writer, claim, sequence, log_start, end, .. } = &mut manifest;
+        read_fields(&mut [writer, claim, sequence, log_start, end], reader)?;
         let flags = reader.u8("the flags")?;
         if flags & !(HAS_CHECKSUM | MAY_BE_AHEAD_OF_OUTPUT) != 0 {
             return Err("it has unknown flags".to_owned());
@@ -190,21 +175,7 @@ impl Encoded for Manifest {
         if flags & HAS_CHECKSUM != 0 {
             manifest.last_batch_checksum = Some(reader.u32("the checksum of the last batch")?);
         }
-        for _ in 0..reader.u32("the epoch count")? {
-            let epoch = read_epoch(reader)?;
-            let start = read_offset(reader, "the start of an epoch")?;
-            manifest.epochs.push((epoch, start));
-        }
-        for _ in 0..reader.u32("the page count")? {
-            let id = read_id(reader)?;
-            manifest.pages.push(PageEntry {
-                id,
-                end: read_end(reader, id)?,
-                bytes: read_bounded(reader, "the size of a page")?,
-                max_timestamp: Timestamp(reader.i64("the timestamp of a page")?),
-            });
-        }
-        manifest.objects = read_objects(reader)?;
+        read_fields(&mut [&mut manifest.epochs, &mut manifest.pages, &mut manifest.objects], reader)?;
         manifest.validate()?;
         Ok(manifest)
     }
@@ -233,11 +204,15 @@ impl Page {
 
 impl Encoded for Page {
     fn write(&self, out: &mut Vec<u8>) {
-        put_objects(&self.objects, out);
+        put_fields(&[&self.objects], out);
     }
 
     fn read(reader: &mut FieldReader<'_>) -> Result<Self, String> {
-        let objects = read_objects(reader)?;
+        let mut objects = Vec::<ObjectEntry>::new();
+        read_fields(&mut [&mut objects], reader)?;
+        for object in &objects {
+            check_entry(object.id, object.end, object.bytes)?;
+        }
         if !objects.is_sorted_by(|previous, next| previous.end == next.id.start) {
             return Err("its entries are not consecutive".to_owned());
         }
@@ -245,57 +220,9 @@ impl Encoded for Page {
     }
 }
 
-fn put_objects(objects: &[ObjectEntry], out: &mut Vec<u8>) {
-    put_count(objects.len(), out);
-    for object in objects {
-        put_id(object.id, out);
-        out.put_u64(object.end.0);
-        out.put_u64(object.bytes);
-        out.put_u32(object.index_bytes);
-        out.put_u32(object.snapshot_bytes);
-        out.put_i64(object.max_timestamp.0);
-    }
-}
-
-fn read_objects(reader: &mut FieldReader<'_>) -> Result<Vec<ObjectEntry>, String> {
-    let mut objects = Vec::new();
-    for _ in 0..reader.u32("the object count")? {
-        let id = read_id(reader)?;
-        objects.push(ObjectEntry {
-            id,
-            end: read_end(reader, id)?,
-            bytes: read_bounded(reader, "the size of an object")?,
-            index_bytes: reader.u32("the size of an index")?,
-            snapshot_bytes: reader.u32("the size of a producer snapshot")?,
-            max_timestamp: Timestamp(reader.i64("the timestamp of an object")?),
-        });
-    }
-    Ok(objects)
-}
-
-fn put_id(id: ObjectId, out: &mut Vec<u8>) {
-    out.put_u64(id.start.0);
-    out.put_u64(id.claim);
-    out.put_u64(id.number);
-}
-
-fn read_id(reader: &mut FieldReader<'_>) -> Result<ObjectId, String> {
-    Ok(ObjectId {
-        start: read_offset(reader, "the start of an entry")?,
-        claim: reader.u64("the claim of an entry")?,
-        number: reader.u64("the number of an entry")?,
-    })
-}
-
-fn read_end(reader: &mut FieldReader<'_>, id: ObjectId) -> Result<Offset, String> {
-    let end = read_offset(reader, "the end of an entry")?;
+fn check_entry(id: ObjectId, end: Offset, bytes: u64) -> Result<(), String> {
     if end <= id.start {
         return Err(format!("the entry {id} covers no offsets"));
     }
-    Ok(end)
-}
-
-pub(super) fn read_epoch(reader: &mut FieldReader<'_>) -> Result<LeaderEpoch, String> {
-    let epoch = reader.i32("a leader epoch")?;
-    LeaderEpoch::from_i32(epoch).ok_or_else(|| "a leader epoch is negative".to_owned())
+    check_bounded(bytes, "the size of an entry")
 }
