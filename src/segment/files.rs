@@ -20,6 +20,7 @@ use super::config::SegmentConfig;
 use super::file_name::SegmentFileName;
 use crate::error::{Error, Result};
 use crate::record::header::HEADER_BYTES;
+use crate::storage::directory::ignore_not_found;
 use crate::storage::{Storage, StorageFile};
 use crate::types::Offset;
 use crate::util::sync::Mutex;
@@ -121,14 +122,6 @@ fn file_name_in_state(base_offset: Offset, kind: FileKind, state: FileState) -> 
         FileState::Cleaned => format!("{name}.cleaned"),
         FileState::Swap => format!("{name}.swap"),
         FileState::Deleted(serial) => format!("{name}.{serial}.deleted"),
-    }
-}
-
-/// Treats a missing file as success.
-fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other,
     }
 }
 

@@ -234,6 +234,19 @@ pub(crate) fn sync_ancestors(storage: &dyn Storage, directory: &Path) -> Result<
     Ok(())
 }
 
+/// Treats a missing file as success.
+pub(crate) fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
+}
+
+/// Removes a file if it exists. The caller must sync the directory.
+pub(crate) fn remove_if_exists(storage: &dyn Storage, path: &Path) -> Result<()> {
+    ignore_not_found(storage.remove(path)).map_err(|error| Error::io("remove", path, error))
+}
+
 /// Returns whether a file exists. Errors other than `NotFound` are returned, so that a failing disk is not mistaken for
 /// a missing file.
 pub(crate) fn file_exists(storage: &dyn Storage, path: &Path) -> Result<bool> {

@@ -19,8 +19,8 @@ use crate::error::{Corruption, Error, LogDirProblem, OtherError, Result};
 use crate::partition::is_own_file;
 use crate::storage::checkpoint::{check_readable_size, read_framed, write_framed};
 use crate::storage::directory::{
-    LOCK_FILE_NAME, acquire_lock, list, list_or_create, make_private, remove_if_unused, restrict_access,
-    sync_ancestors, sync_directory,
+    LOCK_FILE_NAME, acquire_lock, ignore_not_found, list, list_or_create, make_private, remove_if_unused,
+    restrict_access, sync_ancestors, sync_directory,
 };
 use crate::storage::directory_names::DirectoryNames;
 use crate::storage::untrusted::{check_no_links, is_plain_name};
@@ -488,11 +488,4 @@ fn contains(entries: &[DirEntry], name: &str) -> bool {
 
 fn invalid(root: &Path, reason: LogDirProblem) -> Error {
     Error::InvalidLogDir { path: root.to_owned(), reason }
-}
-
-fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other,
-    }
 }

@@ -23,9 +23,9 @@ use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
 
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::storage::checkpoint::framed;
-use crate::storage::directory::sync_directory;
+use crate::storage::directory::{remove_if_exists, sync_directory};
 use crate::storage::{DirEntry, Storage};
 use crate::types::Offset;
 
@@ -168,10 +168,8 @@ impl JournalStamp {
     /// Durably removes the file, which needs no free space. The data of the stamp's entries must already be synced in
     /// the segments.
     pub(crate) fn remove(&self, storage: &dyn Storage) -> Result<()> {
-        match storage.remove(&self.path()) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Error::io("remove", self.path(), error)),
-            _ => sync_directory(storage, &self.directory),
-        }
+        remove_if_exists(storage, &self.path())?;
+        sync_directory(storage, &self.directory)
     }
 }
 

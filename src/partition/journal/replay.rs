@@ -15,7 +15,7 @@ use super::format::{Entry, FILE_NAMES, JournalStamp, VERSION};
 use crate::error::{Corruption, Error, LogDirProblem, OtherError, Result};
 use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::{framed, read_all};
-use crate::storage::directory::{list, list_partition, sync_directory};
+use crate::storage::directory::{list, list_partition, remove_if_exists, sync_directory};
 use crate::storage::rewriter::Rewriter;
 use crate::storage::unreadable::read_or_zeros;
 use crate::storage::{DirEntry, Storage, StorageFile};
@@ -236,12 +236,7 @@ pub(crate) fn check_exists(storage: &dyn Storage, log_directory: &Path, stamps: 
 /// Durably removes the journal's files. The entries of all stamps must have been replayed.
 pub(crate) fn remove_files(storage: &dyn Storage, directory: &Path) -> Result<()> {
     for name in FILE_NAMES {
-        let path = directory.join(name);
-        if let Err(error) = storage.remove(&path)
-            && error.kind() != io::ErrorKind::NotFound
-        {
-            return Err(Error::io("remove", path, error));
-        }
+        remove_if_exists(storage, &directory.join(name))?;
     }
     sync_directory(storage, directory)
 }

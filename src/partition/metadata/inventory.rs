@@ -40,7 +40,7 @@ use crate::error::{Error, Result};
 use crate::partition::corruption::findings::{Findings, read_offset};
 use crate::segment::SegmentReader;
 use crate::storage::checkpoint::{framed, read_all, write_and_rename};
-use crate::storage::directory::sync_directory;
+use crate::storage::directory::{remove_if_exists, sync_directory};
 use crate::storage::{Storage, StorageFile};
 use crate::types::Offset;
 use crate::util::field_reader::{FieldReader, put_string};
@@ -480,11 +480,7 @@ impl InventoryWriter {
 
     /// Removes a file if it exists. The caller must sync the directory.
     fn remove(&self, name: &str) -> Result<()> {
-        let path = self.directory.join(name);
-        match self.storage.remove(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Error::io("remove", path, error)),
-            _ => Ok(()),
-        }
+        remove_if_exists(&*self.storage, &self.directory.join(name))
     }
 
     fn path(&self) -> PathBuf {

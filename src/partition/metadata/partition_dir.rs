@@ -85,8 +85,8 @@ use crate::storage::checkpoint::{
 };
 use crate::storage::directory::{
     LOCK_FILE_NAME, META_PROPERTIES_FILE, PROBE_FILE_NAME, acquire_lock, file_exists, list, list_or_create,
-    list_or_create_unsynced, lock_if_log, lock_partition_in_log, lock_unmanaged_partition, parent_of, sync_ancestors,
-    sync_directory,
+    list_or_create_unsynced, lock_if_log, lock_partition_in_log, lock_unmanaged_partition, parent_of, remove_if_exists,
+    sync_ancestors, sync_directory,
 };
 use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
@@ -609,11 +609,7 @@ impl PartitionDir {
     }
 
     pub(crate) fn remove(&self, name: &str) -> Result<()> {
-        let path = self.join(name);
-        match self.storage.remove(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Error::io("remove", path, error)),
-            _ => Ok(()),
-        }
+        remove_if_exists(&*self.storage, &self.join(name))
     }
 
     /// Removes the `.log` file and the indexes of a segment that is not part of the open log.

@@ -4,7 +4,6 @@
 //! starts from. [`Target::begin`] renames `meta.properties`, so that Kafka cannot start on a partial copy.
 //! [`Target::finish`] adds the exported topics to the snapshot, and restores the name.
 
-use std::io;
 use std::path::{Path, PathBuf};
 
 use super::bootstrap::starts_exported_records;
@@ -15,7 +14,9 @@ use crate::partition::CheckpointKind;
 use crate::record::{BatchBuilder, ControlRecord, Record, set_base_offset};
 use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::{OffsetCheckpoint, partition_metadata, properties, write_atomically};
-use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock, file_exists, list, restrict_access, sync_directory};
+use crate::storage::directory::{
+    LOCK_FILE_NAME, acquire_lock, file_exists, list, list_if_exists, restrict_access, sync_directory,
+};
 use crate::storage::directory_names::DirectoryNames;
 use crate::storage::untrusted::check_no_links;
 use crate::storage::{LockMode, Storage, StorageLock};
@@ -195,13 +196,9 @@ enum TargetState {
 
 /// Fails if Kafka has used `directory`, or if it has a finished export.
 fn read_state(storage: &dyn Storage, directory: &Path) -> Result<TargetState> {
-    let list_if_exists = |path: &Path| match storage.list(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        entries => entries.map_err(|error| Error::io("list", path, error)),
-    };
-    let entries = list_if_exists(directory)?;
+    let entries = list_if_exists(storage, directory)?.unwrap_or_default();
     let contains = |name| entries.iter().any(|entry| entry.name == name);
-    let metadata_files = list_if_exists(&directory.join(KAFKA_METADATA_DIR))?;
+    let metadata_files = list_if_exists(storage, &directory.join(KAFKA_METADATA_DIR))?.unwrap_or_default();
     let has_kafka_started = !metadata_files.iter().all(|file| file.name.starts_with(SNAPSHOT_FILE));
     let has_unfinished_export = contains(UNFINISHED_FILE) && !contains(META_PROPERTIES_FILE);
     let is_newly_formatted = entries.iter().all(|entry| FORMATTED_ENTRIES.contains(&entry.name.as_str()));
