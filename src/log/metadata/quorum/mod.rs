@@ -187,22 +187,10 @@ pub enum Output {
 }
 
 impl Output {
-    /// Creates an [`Output::Send`].
-    #[must_use]
-    pub fn send(to: NodeId, message: Bytes) -> Self {
-        Self::Send { to, message }
-    }
-
     /// Creates an [`Output::Committed`].
     #[must_use]
     pub fn committed(range: Range<Offset>) -> Self {
         Self::Committed { range }
-    }
-
-    /// Creates an [`Output::Restore`].
-    #[must_use]
-    pub fn restore(last_included: EntryId, voter_set: Option<VoterSet>, snapshot: Bytes) -> Self {
-        Self::Restore { last_included, voter_set, snapshot }
     }
 
     /// Creates an [`Output::Leadership`].
@@ -222,14 +210,6 @@ pub struct Persist {
     pub hard_state: Option<HardState>,
     /// New entries with consecutive indexes. They replace all existing entries from the first index onwards.
     pub entries: Vec<Entry>,
-}
-
-impl Persist {
-    /// Creates a write of `entries`, and of the hard state if it changed.
-    #[must_use]
-    pub const fn new(seq: PersistSeq, hard_state: Option<HardState>, entries: Vec<Entry>) -> Self {
-        Self { seq, hard_state, entries }
-    }
 }
 
 /// The sequence number of a [`Persist`].
@@ -319,14 +299,6 @@ pub struct QuorumStatus {
     pub error: Option<Error>,
 }
 
-impl QuorumStatus {
-    /// Creates a status with no voters, no learners and no error.
-    #[must_use]
-    pub const fn new(epoch: LeaderEpoch, leader: Option<NodeId>, role: Role, high_watermark: Offset) -> Self {
-        Self { epoch, leader, role, high_watermark, voters: Vec::new(), learners: Vec::new(), error: None }
-    }
-}
-
 /// The identity and progress of a voter or learner. Equivalent to Kafka's `QuorumInfo.ReplicaState`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -373,14 +345,6 @@ pub struct NotLeader {
     pub leader: Option<NodeId>,
 }
 
-impl NotLeader {
-    /// Creates the error from the latest epoch and leader that this node knows.
-    #[must_use]
-    pub const fn new(epoch: LeaderEpoch, leader: Option<NodeId>) -> Self {
-        Self { epoch, leader }
-    }
-}
-
 /// The error returned for a message that is malformed or does not belong to this quorum.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid quorum message from node {from}: {reason}")]
@@ -390,12 +354,4 @@ pub struct InvalidMessage {
     pub from: NodeId,
     /// The reason that the message was rejected.
     pub reason: String,
-}
-
-impl InvalidMessage {
-    /// Creates the error for a message that the node `from` sent.
-    #[must_use]
-    pub const fn new(from: NodeId, reason: String) -> Self {
-        Self { from, reason }
-    }
 }
