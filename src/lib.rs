@@ -70,13 +70,13 @@
 //! - `serde`: reads [`TopicConfig`] and `config::Settings` from configuration files, and serializes ids, offsets,
 //!   positions and enums.
 //! - `metrics`: topic and consumer group statistics through the `metrics` crate.
-//! - `cli`: the `taffrail` [command-line tool][guide::cli].
 //! - `testkit`: in-memory storage with fault injection, a cluster in virtual time, and conformance suites for
 //!   [`storage::Storage`], [`Transport`], [`Replication`] and object stores.
 //!
-//! All features enable `log`, except the codecs, `tracing`, `serde` and `testkit`.
+//! All features enable `log`, except the codecs, `tracing`, `serde` and `testkit`. The `taffrail`
+//! [command-line tool][guide::cli] is a package of its own.
 //!
-//! Only `zstd`, `tls` and `cli` compile C code. To build without a C compiler, set `default-features = false` and
+//! Only `zstd` and `tls` compile C code. To build without a C compiler, set `default-features = false` and
 //! choose from the other features, for example `features = ["log", "tracing", "gzip", "snappy", "lz4"]`.
 // Links to the items of a disabled feature lead to the list of features.
 #![cfg_attr(
@@ -116,7 +116,16 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 // Features select modules and public items. Their fields and small helpers in other modules are always compiled.
 #![cfg_attr(
-    not(all(feature = "async", feature = "cli", feature = "internals", feature = "raft")),
+    not(all(
+        feature = "async",
+        feature = "cloud",
+        feature = "internals",
+        feature = "metrics",
+        feature = "raft",
+        feature = "tcp",
+        feature = "tools",
+        feature = "wire"
+    )),
     allow(
         dead_code,
         unreachable_pub,

@@ -45,7 +45,7 @@ const RESTRICTED: &[(&str, &[&str])] = &[
     (
         "unsafe",
         &[
-            "bin/taffrail/serve/memory.rs",
+            "cli/serve/memory.rs",
             "storage/mmap.rs",
             "storage/platform/unix/mod.rs",
             "storage/platform/windows/win32.rs",
@@ -63,10 +63,10 @@ const RESTRICTED: &[(&str, &[&str])] = &[
     ("Instant", &["clock.rs"]),
     ("getrandom", &["util/random.rs"]),
     ("fastrand", &["util/random.rs"]),
-    ("tracing", &["util/trace.rs", "bin/taffrail/serve/"]),
+    ("tracing", &["util/trace.rs", "cli/serve/"]),
     ("::metrics", &["util/metrics.rs", "lag/tests/metrics.rs"]),
-    ("use metrics", &["util/metrics.rs", "bin/taffrail/serve/monitoring/"]),
-    ("parking_lot", &["util/sync/mod.rs", "util/sync/disk_waits.rs", "bin/taffrail/serve/"]),
+    ("use metrics", &["util/metrics.rs", "cli/serve/monitoring/"]),
+    ("parking_lot", &["util/sync/mod.rs", "util/sync/disk_waits.rs", "cli/serve/"]),
     ("std::sync::Mutex", &["util/sync/mod.rs"]),
     ("std::sync::RwLock", &["util/sync/mod.rs"]),
     ("HashMap", &["storage/file/mod.rs"]),
@@ -76,7 +76,7 @@ const RESTRICTED: &[(&str, &[&str])] = &[
 ];
 
 /// The command-line tool. It is a separate crate, so the layers do not apply to it.
-const CLI: &str = "bin/taffrail/";
+const CLI: &str = "cli/";
 /// The restricted names that the command-line tool may use.
 const ALLOWED_IN_CLI: &[&str] =
     &["std::fs", "std::net", "rustls", "thread::spawn", "thread::Builder", "SystemTime", "Instant"];

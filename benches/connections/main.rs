@@ -1,8 +1,9 @@
 //! Measures `taffrail serve` with busy and idle connections. Needs Linux, and a hard limit of 20,000 open files.
 //!
 //! ```text
-//! cargo bench --features cli --bench connections                 # this build
-//! cargo bench --features cli --bench connections -- OLD NEW      # alternates between these executables
+//! cargo build --release -p taffrail-cli
+//! cargo bench --bench connections -- target/release/taffrail
+//! cargo bench --bench connections -- OLD NEW      # alternates between these executables
 //! ```
 //!
 //! Each busy connection produces one batch at a time to the same partition, with `acks=all`. Each idle one has sent one
@@ -57,9 +58,9 @@ fn main() -> Result<()> {
         let limit = getrlimit(Resource::Nofile);
         setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?;
     }
-    let mut programs: Vec<_> = std::env::args().skip(1).filter(|argument| argument != "--bench").collect();
+    let programs: Vec<_> = std::env::args().skip(1).filter(|argument| argument != "--bench").collect();
     if programs.is_empty() {
-        programs.push(env!("CARGO_BIN_EXE_taffrail").to_owned());
+        return Err("expected the path of a `taffrail` executable".into());
     }
     println!("| Build | Busy | Idle | Bytes | Durability | Requests/s | p50, µs | p99, µs | Threads | Memory, MiB |");
     println!("|--:|--:|--:|--:|---|--:|--:|--:|--:|--:|");

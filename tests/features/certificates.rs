@@ -9,7 +9,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 pub(crate) fn file(name: &str) -> Vec<u8> {
-    std::fs::read(format!("{}/tests/data/tls/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap()
+    std::fs::read(format!("{}/../../tests/data/tls/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap()
 }
 
 /// Returns an authority that has the key of node 0. Nobody checks an authority's own signature.

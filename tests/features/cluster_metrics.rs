@@ -1,7 +1,5 @@
 //! The metrics that the nodes of a cluster report.
 
-#![cfg(feature = "metrics")]
-
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -108,7 +106,6 @@ fn metrics_follow_failures_and_elections() {
     values.assert_all_emitted(PREFIX);
 }
 
-#[cfg(feature = "tiering")]
 #[test]
 fn uploads_appear_in_metrics_and_on_other_nodes() {
     use taffrail::tiering::{MemoryObjectStore, StoreFault};

@@ -1,4 +1,4 @@
-//! Tests of the optional features. Run them with `cargo test --all-features --test features`.
+//! Tests of the optional features and the command. Run them with `cargo test -p taffrail-cli`.
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 mod addresses;
@@ -10,7 +10,6 @@ mod examples;
 mod failing_voters;
 mod futures;
 mod operations;
-#[cfg(feature = "serde")]
 mod serialization;
 #[path = "../support/mod.rs"]
 mod support;

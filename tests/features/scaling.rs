@@ -2,8 +2,6 @@
 //!
 //! A *cordoned* node gets no new replicas. *Draining* a node cordons it and moves its replicas to other nodes.
 
-#![cfg(feature = "raft")]
-
 use std::time::Duration;
 
 use taffrail::cluster::ReassignmentPlan;

@@ -1,6 +1,6 @@
 //! Tests of `taffrail serve` with many connections.
 
-#[path = "../../../src/bin/taffrail/serve/connections/queue.rs"]
+#[path = "../../../src/cli/serve/connections/queue.rs"]
 mod queue;
 
 use std::io::Write;

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use super::{Run, Workspace, command};
 
-const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/kafka-partition-a");
+const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/kafka-partition-a");
 
 /// Returns the contents of the fixture as Kafka reads them.
 fn expected() -> Value {

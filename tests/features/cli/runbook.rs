@@ -19,7 +19,7 @@ const BATCH_BYTES: usize = 75;
 impl Workspace {
     /// Extracts the directory of a real broker to `broker`.
     pub(super) fn extract_broker(&self) {
-        let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/kafka-broker/broker.tar.gz");
+        let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/kafka-broker/broker.tar.gz");
         unpack(archive, self.path(""));
     }
 

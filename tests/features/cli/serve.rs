@@ -147,7 +147,7 @@ fn serves_tls_with_passwords() {
 }
 
 fn tls_file(name: &str) -> String {
-    format!("{}/tests/data/tls/{name}", env!("CARGO_MANIFEST_DIR"))
+    format!("{}/../../tests/data/tls/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
 /// Copies a certificate to the workspace, and returns the options that serve it.

@@ -1,5 +1,9 @@
 //! Tests of `CloudStore`, with the real clients of the three providers. `tests/minio` uses a real server too.
 
+#[expect(dead_code, reason = "the example of `CloudStore` must compile, but needs a bucket to run")]
+#[allow(deprecated, reason = "the build has only this TLS provider")]
+#[path = "../../../examples/snippets/s3.rs"]
+mod s3_example;
 pub(crate) mod server;
 
 use std::io::{self, ErrorKind};

@@ -1,6 +1,6 @@
 """Compares `taffrail serve` with Apache Kafka, using Kafka's performance tools. Needs Linux and an idle machine.
 
-    cargo build --release --features cli,raft,tcp
+    cargo build --release -p taffrail-cli
     tests/interop/drivers/install --plot
     export TAFFRAIL_BIN=target/release/taffrail
     target/interop/venv/bin/python tests/interop/drivers/benchmark.py run 1-sync-default 3-os-batched   # or: all

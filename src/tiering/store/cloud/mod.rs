@@ -27,27 +27,9 @@ const MAX_THREADS: usize = 4;
 /// your dependencies with the feature of your provider: `aws`, `gcp` or `azure`. The log has its own retries and time
 /// limits. Turn off the crate's retries, and raise its limit of 30 s, which a large upload on a slow link exceeds:
 ///
-/// ```no_run
-/// # #[cfg(feature = "cli")] {
-/// use std::sync::Arc;
-/// use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
-/// use object_store::prefix::PrefixStore;
-/// use object_store::{ClientConfigKey, RetryConfig};
-/// use taffrail::Log;
-/// use taffrail::tiering::CloudStore;
-///
-/// // Required if the build has no default TLS provider, as with taffrail's feature `cli`.
-/// # #[allow(deprecated)]
-/// let _ = rustls::crypto::ring::default_provider().install_default();
-/// let bucket = AmazonS3Builder::from_env()
-///     .with_bucket_name("logs")
-///     .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() })
-///     .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "1day")
-///     .build()?;
-/// let store = CloudStore::new(Arc::new(PrefixStore::new(bucket, "orders")))?.name("s3://logs/orders");
-/// let log = Log::builder("data").object_store(Arc::new(store)).open()?;
-/// # }
-/// # Ok::<(), Box<dyn std::error::Error>>(())
+// This crate enables no provider, so `tests/features/cloud` compiles the example.
+/// ```ignore
+#[doc = include_str!("../../../../examples/snippets/s3.rs")]
 /// ```
 ///
 /// The requests run on a private tokio runtime with up to four worker threads. The application needs no runtime, and

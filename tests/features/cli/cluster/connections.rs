@@ -15,7 +15,8 @@ const TRUST: &str = "--tls-ca ca.pem --tls-server-name taffrail-node-0";
 
 fn workspace_with_certificates() -> Workspace {
     let workspace = Workspace::with_orders(1);
-    for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/tls")).unwrap().map(Result::unwrap) {
+    for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/tls")).unwrap().map(Result::unwrap)
+    {
         fs::copy(entry.path(), workspace.path("").join(entry.file_name())).unwrap();
     }
     workspace

@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use taffrail::cluster::transport::{TcpTransport, TcpTransportBuilder};
+use taffrail::cluster::transport::{TcpTransport, TcpTransportBuilder, TlsConfig};
 use taffrail::config::{ClusterConfig, Durability};
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, LogBuilder};
 
-use super::reload::Reloader;
+use super::file::read;
+use super::reload::{Reloader, Validities};
 use super::security::SecurityArguments;
 use crate::Result;
 use crate::directory;
@@ -215,7 +216,6 @@ fn bind(builder: TcpTransportBuilder, address: &str) -> Result<Arc<TcpTransport>
     Ok(Arc::new(transport))
 }
 
-#[cfg(feature = "tls")]
 fn bind_with_tls(
     builder: TcpTransportBuilder,
     address: &str,
@@ -223,11 +223,6 @@ fn bind_with_tls(
     id: NodeId,
     reloader: &mut Reloader,
 ) -> Result<Arc<TcpTransport>> {
-    use taffrail::cluster::transport::TlsConfig;
-
-    use super::file::read;
-    use super::reload::Validities;
-
     let dir = dir.to_owned();
     let load = move || -> Result<(TlsConfig, Validities)> {
         let mut validities = Validities::default();
@@ -245,11 +240,6 @@ fn bind_with_tls(
         Ok(validities)
     });
     Ok(transport)
-}
-
-#[cfg(not(feature = "tls"))]
-fn bind_with_tls(_: TcpTransportBuilder, _: &str, _: &Path, _: NodeId, _: &mut Reloader) -> Result<Arc<TcpTransport>> {
-    Err("--peer-tls needs a build with the tls feature".into())
 }
 
 /// Returns `false` for an address such as `0.0.0.0:7400`, which does not tell other nodes where to connect.

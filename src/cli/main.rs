@@ -25,7 +25,6 @@ mod output;
 mod produce;
 mod record_json;
 mod recovery;
-mod repair;
 mod selection;
 mod serve;
 mod settings;
@@ -39,7 +38,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use output::Output;
-use recovery::{attach, restore};
+use recovery::{attach, repair, restore};
 
 type Result<T, E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
 

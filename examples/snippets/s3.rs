@@ -1,0 +1,19 @@
+use std::sync::Arc;
+
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::prefix::PrefixStore;
+use object_store::{ClientConfigKey, RetryConfig};
+use taffrail::Log;
+use taffrail::tiering::CloudStore;
+
+fn open_log() -> Result<Log, Box<dyn std::error::Error>> {
+    // Required if the build has no default TLS provider.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let bucket = AmazonS3Builder::from_env()
+        .with_bucket_name("logs")
+        .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() })
+        .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "1day")
+        .build()?;
+    let store = CloudStore::new(Arc::new(PrefixStore::new(bucket, "orders")))?.name("s3://logs/orders");
+    Ok(Log::builder("data").object_store(Arc::new(store)).open()?)
+}

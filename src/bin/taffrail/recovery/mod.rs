@@ -1,4 +1,0 @@
-//! The commands that bring a log back after the loss of its disks or of its objects.
-
-pub(crate) mod attach;
-pub(crate) mod restore;
