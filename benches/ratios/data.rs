@@ -1,5 +1,7 @@
 //! Record data and parameters shared by the workloads and their baselines.
 
+pub(crate) const RECORD_BYTES: usize = 1024;
+
 /// Yields fixed-size records from 1 MiB of random bytes, so that a workload and its baseline both copy from warm
 /// memory.
 pub(crate) struct RecordSource {
@@ -47,14 +49,10 @@ pub(crate) struct AppendParams {
 /// offset deltas, key and value lengths, value, and header count.
 pub(crate) fn batch_bytes(record_bytes: usize, batch_records: usize) -> usize {
     // The length of a zigzag varint, for values below 2^20.
-    let varint_bytes = |value: usize| {
-        if value < 64 {
-            1
-        } else if value < 8192 {
-            2
-        } else {
-            3
-        }
+    let varint_bytes = |value: usize| match value {
+        0..64 => 1,
+        64..8192 => 2,
+        _ => 3,
     };
     let record = |index: usize| {
         let body = 1 + 1 + varint_bytes(index) + 1 + varint_bytes(record_bytes) + record_bytes + 1;
@@ -64,9 +62,13 @@ pub(crate) fn batch_bytes(record_bytes: usize, batch_records: usize) -> usize {
 }
 
 impl AppendParams {
+    pub(crate) fn new(record_bytes: usize, batch_records: usize, bytes: usize) -> Self {
+        Self { record_bytes, batch_records, batches: bytes / (record_bytes * batch_records) }
+    }
+
     /// Returns the value bytes written per round.
-    pub(crate) fn payload_bytes(&self) -> u64 {
-        (self.record_bytes * self.batch_records * self.batches) as u64
+    pub(crate) fn payload_bytes(&self) -> usize {
+        self.record_bytes * self.batch_records * self.batches
     }
 }
 

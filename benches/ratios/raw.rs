@@ -9,20 +9,18 @@
 use std::fs::File;
 use std::hint::black_box;
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::path::Path;
+use std::time::{Duration, Instant};
 
-use crc_fast::{CrcAlgorithm, checksum};
+use anyhow::Result;
+use support::raw::crc;
 
 use crate::data::{AppendParams, RecordSource, batch_bytes, touch};
 use crate::measure::Workload;
 use crate::positional::FileExt as _;
 
-/// Computes a CRC-32C with the same library as taffrail.
-#[inline]
-pub(crate) fn crc(bytes: &[u8]) -> u64 {
-    checksum(CrcAlgorithm::Crc32Iscsi, bytes)
-}
+/// The size of a buffered read.
+pub(crate) const BLOCK_BYTES: usize = 1 << 20;
 
 /// A buffer for consecutive records, with the size of the equivalent batch including its framing.
 pub(crate) struct Block {
@@ -49,55 +47,42 @@ impl Block {
 }
 
 /// Appends to a new file. Removing the file is not timed.
-pub(crate) fn append(directory: PathBuf, params: AppendParams) -> Workload {
+pub(crate) fn append(params: AppendParams) -> Result<Duration> {
     let mut source = RecordSource::new(params.record_bytes);
     let mut block = Block::new(params.record_bytes, params.batch_records);
-    Box::new(move || {
-        let path = directory.join("raw");
-        let mut file = File::create_new(&path).expect("failed to create the file");
-        let started = Instant::now();
-        for _ in 0..params.batches {
-            file.write_all(block.fill(&mut source)).expect("failed to write the file");
-        }
-        let elapsed = started.elapsed();
-        std::fs::remove_file(&path).expect("failed to remove the file");
-        elapsed
-    })
+    let directory = tempfile::tempdir()?;
+    let mut file = File::create_new(directory.path().join("raw"))?;
+    let started = Instant::now();
+    for _ in 0..params.batches {
+        file.write_all(block.fill(&mut source))?;
+    }
+    Ok(started.elapsed())
 }
 
 /// Touches every byte of the mapped file. The mapping is created once and warmed up by the first run.
-pub(crate) fn scan_mapped(path: &Path) -> Workload {
-    let file = File::open(path).expect("failed to open the file");
+pub(crate) fn scan_mapped(path: &Path) -> Result<Workload> {
+    let file = File::open(path)?;
     // SAFETY: the file is in a directory private to this run, and is not modified while it is mapped.
-    let map = unsafe { memmap2::Mmap::map(&file) }.expect("failed to map the file");
-    Box::new(move || {
+    let map = unsafe { memmap2::Mmap::map(&file) }?;
+    Ok(Box::new(move || {
         let started = Instant::now();
         black_box(touch(&map));
-        started.elapsed()
-    })
+        Ok(started.elapsed())
+    }))
 }
 
-/// Reads the file in blocks into one buffer and touches every byte.
-pub(crate) fn scan_buffered(path: &Path, block_bytes: usize) -> Workload {
-    read_blocks(path, block_bytes, touch)
-}
-
-/// Reads the file in 1 MiB blocks and checksums each block.
-pub(crate) fn checksum_file(path: &Path) -> Workload {
-    read_blocks(path, 1 << 20, crc)
-}
-
-fn read_blocks(path: &Path, block_bytes: usize, mut visit: impl FnMut(&[u8]) -> u64 + 'static) -> Workload {
+/// Reads the file in blocks into one buffer, and calls `visit` for each.
+pub(crate) fn read_blocks(path: &Path, mut visit: impl FnMut(&[u8]) -> u64 + 'static) -> Workload {
     let path = path.to_owned();
-    let mut buffer = vec![0; block_bytes];
+    let mut buffer = vec![0; BLOCK_BYTES];
     Box::new(move || {
         let started = Instant::now();
-        let file = File::open(&path).expect("failed to open the file");
+        let file = File::open(&path)?;
         let mut position = 0;
         loop {
-            let count = file.read_at(&mut buffer, position).expect("failed to read the file");
+            let count = file.read_at(&mut buffer, position)?;
             if count == 0 {
-                return started.elapsed();
+                return Ok(started.elapsed());
             }
             black_box(visit(&buffer[..count]));
             position += count as u64;

@@ -11,16 +11,16 @@
 //! same bytes. With `--filled`, the whole file is preallocated even with several threads. A real log cannot do that,
 //! because it does not know its final size.
 
-use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::fs::File;
+use std::path::Path;
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use anyhow::Result;
 use parking_lot::{Condvar, Mutex};
 
 use crate::data::{RecordSource, SyncParams, batch_bytes};
-use crate::measure::Workload;
 use crate::positional::FileExt as _;
 use crate::raw::Block;
 
@@ -114,42 +114,40 @@ fn write_zeros(file: &File, from: u64, to: u64) {
 }
 
 /// Appends one record at a time from each thread, and waits for each to be synced.
-pub(crate) fn synced_appends(directory: PathBuf, params: SyncParams) -> Workload {
-    Box::new(move || {
-        let len = (batch_bytes(params.record_bytes, 1) * params.operations) as u64;
-        let paths: Vec<_> = (0..params.files).map(|index| directory.join(format!("raw-{index}"))).collect();
-        let files: Vec<_> = paths.iter().map(|path| SharedFile::create(path, len, params.preallocation)).collect();
-        let elapsed = time_concurrently(params.threads, |thread| {
-            let file = &files[thread % files.len()];
-            let mut source = RecordSource::new(params.record_bytes);
-            let mut block = Block::new(params.record_bytes, 1);
-            move || {
-                for _ in 0..params.operations / params.threads {
-                    file.sync_to(file.append(block.fill(&mut source)));
-                }
+pub(crate) fn synced_appends(params: SyncParams) -> Result<Duration> {
+    let directory = tempfile::tempdir()?;
+    let len = (batch_bytes(params.record_bytes, 1) * params.operations) as u64;
+    let paths = (0..params.files).map(|index| directory.path().join(format!("raw-{index}")));
+    let files: Vec<_> = paths.map(|path| SharedFile::create(&path, len, params.preallocation)).collect();
+    time_concurrently(params.threads, |thread| {
+        let file = &files[thread % files.len()];
+        let mut source = RecordSource::new(params.record_bytes);
+        let mut block = Block::new(params.record_bytes, 1);
+        Ok(move || {
+            for _ in 0..params.operations / params.threads {
+                file.sync_to(file.append(block.fill(&mut source)));
             }
-        });
-        for path in &paths {
-            fs::remove_file(path).expect("failed to remove the file");
-        }
-        elapsed
+            Ok(())
+        })
     })
 }
 
 /// Starts one closure per thread simultaneously, and returns the time until the last one finishes.
-pub(crate) fn time_concurrently<W: FnOnce() + Send>(threads: usize, prepare: impl Fn(usize) -> W) -> Duration {
+pub(crate) fn time_concurrently<W>(threads: usize, prepare: impl Fn(usize) -> Result<W>) -> Result<Duration>
+where
+    W: FnOnce() -> Result<()> + Send,
+{
+    let works = (0..threads).map(prepare).collect::<Result<Vec<_>>>()?;
     let ready = Barrier::new(threads + 1);
-    std::thread::scope(|scope| {
-        for thread in 0..threads {
-            let work = prepare(thread);
-            let ready = &ready;
-            scope.spawn(move || {
+    let started = std::thread::scope(|scope| {
+        for work in works {
+            scope.spawn(|| {
                 ready.wait();
-                work();
+                work().expect("a thread failed");
             });
         }
         ready.wait();
         Instant::now()
-    })
-    .elapsed()
+    });
+    Ok(started.elapsed())
 }

@@ -1,87 +1,83 @@
 //! Async tasks that each wait for durable acknowledgements, compared with one thread that sends in bulk and flushes.
 
-use std::path::Path;
 use std::time::Instant;
 
+use anyhow::Result;
+use support::nodes::{Nodes, TOPIC};
 use taffrail::producer::AsyncProducer;
-use taffrail::{Log, Record, TopicConfig};
+use taffrail::{Record, TopicConfig};
 use tokio::runtime::Runtime;
 
 use crate::measure::Workload;
 
 pub(crate) const ROW: &str = "1000 tasks 1 KiB, synced";
 pub(crate) const TASKS: usize = 1000;
-const TOPIC: &str = "events";
 const VALUE: [u8; 1024] = [b'x'; 1024];
 
-fn open_log(directory: &Path) -> Log {
-    let log = Log::open(directory).expect("failed to open the log");
-    log.create_topic(TOPIC, TopicConfig::new()).expect("failed to create the topic");
-    log
-}
-
-fn start_service(directory: &Path) -> (Runtime, AsyncProducer, Log) {
-    let runtime = Runtime::new().expect("failed to start the runtime");
-    let log = open_log(directory);
-    let producer = runtime.block_on(log.producer().open_async()).expect("failed to open the producer");
-    (runtime, producer, log)
+fn start_service() -> Result<(Runtime, AsyncProducer, Nodes)> {
+    let runtime = Runtime::new()?;
+    let nodes = Nodes::with_topic(1, TopicConfig::new())?;
+    let producer = runtime.block_on(nodes.logs[0].producer().open_async())?;
+    Ok((runtime, producer, nodes))
 }
 
 /// Runs `tasks` tasks that each send `rounds` records, one at a time. Calls `on_finish` once for each finished task.
-async fn publish(producer: &AsyncProducer, tasks: usize, rounds: usize, mut on_finish: impl FnMut()) {
+async fn publish(producer: &AsyncProducer, tasks: usize, rounds: usize, mut on_finish: impl FnMut()) -> Result<()> {
     let spawn = |producer: AsyncProducer| {
         tokio::spawn(async move {
             for _ in 0..rounds {
-                let delivery = producer.send(TOPIC, Record::new(&VALUE)).await.expect("failed to send a record");
-                delivery.await.expect("failed to deliver a record");
+                let delivery = producer.send(TOPIC, Record::new(&VALUE)).await?;
+                delivery.await?;
             }
+            anyhow::Ok(())
         })
     };
     for task in std::iter::repeat_n(producer.clone(), tasks).map(spawn).collect::<Vec<_>>() {
-        task.await.expect("a task panicked");
+        task.await??;
         on_finish();
     }
+    Ok(())
 }
 
 /// Returns the workload under test: `TASKS` tasks that each send `rounds` records.
-pub(crate) fn subject(directory: &Path, rounds: usize) -> Workload {
-    let (runtime, producer, log) = start_service(directory);
-    Box::new(move || {
+pub(crate) fn subject(rounds: usize) -> Result<Workload> {
+    let (runtime, producer, nodes) = start_service()?;
+    Ok(Box::new(move || {
         // Moves the log into the closure, so that it stays open.
-        let _log = &log;
+        let _nodes = &nodes;
         let started = Instant::now();
-        runtime.block_on(publish(&producer, TASKS, rounds, || {}));
-        started.elapsed()
-    })
+        runtime.block_on(publish(&producer, TASKS, rounds, || {}))?;
+        Ok(started.elapsed())
+    }))
 }
 
 /// Sends as many records as there are tasks and then flushes, `rounds` times.
-pub(crate) fn baseline(directory: &Path, rounds: usize) -> Workload {
-    let log = open_log(directory);
-    let producer = log.producer().open().expect("failed to open the producer");
-    Box::new(move || {
+pub(crate) fn baseline(rounds: usize) -> Result<Workload> {
+    let nodes = Nodes::with_topic(1, TopicConfig::new())?;
+    let producer = nodes.logs[0].producer().open()?;
+    Ok(Box::new(move || {
         // Moves the log into the closure, so that it stays open.
-        let _log = &log;
+        let _nodes = &nodes;
         let started = Instant::now();
         for _ in 0..rounds {
             for _ in 0..TASKS {
-                producer.send(TOPIC, Record::new(&VALUE)).expect("failed to send a record");
+                producer.send(TOPIC, Record::new(&VALUE))?;
             }
-            producer.flush().expect("failed to flush the producer");
+            producer.flush()?;
         }
-        started.elapsed()
-    })
+        Ok(started.elapsed())
+    }))
 }
 
 /// Reports the largest number of threads in the process for several numbers of tasks. Needs Linux.
-pub(crate) fn thread_summary() -> String {
-    let directory = tempfile::tempdir().expect("failed to create a temporary directory");
-    let (runtime, producer, _log) = start_service(directory.path());
-    let counts = [1, TASKS, 10 * TASKS].map(|tasks| {
+pub(crate) fn thread_summary() -> Result<String> {
+    let (runtime, producer, _nodes) = start_service()?;
+    let mut counts = Vec::new();
+    for tasks in [1, TASKS, 10 * TASKS] {
         let mut peak = None;
         let sample = || peak = peak.max(std::fs::read_dir("/proc/self/task").map(Iterator::count).ok());
-        runtime.block_on(publish(&producer, tasks, 2, sample));
-        format!("{} with {tasks}", peak.map_or("unknown".to_owned(), |threads| threads.to_string()))
-    });
-    format!("  threads in the process: {} tasks", counts.join(", "))
+        runtime.block_on(publish(&producer, tasks, 2, sample))?;
+        counts.push(format!("{} with {tasks}", peak.map_or("unknown".to_owned(), |threads| threads.to_string())));
+    }
+    Ok(format!("  threads in the process: {} tasks", counts.join(", ")))
 }

@@ -11,7 +11,7 @@ mod stores;
 
 use std::env;
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
@@ -21,31 +21,30 @@ use report::{Outcome, RowResult};
 use rows::{Operation, ROWS, Row};
 use stores::{Library, PEERS, TAFFRAIL, TAFFRAIL_FORWARDS};
 
-const USAGE: &str = "\
-Usage: cargo run --release --manifest-path benches/peers/Cargo.toml -- [OPTIONS]
-
-  --row TEXT      run only the rows whose names contain TEXT; can be repeated
-  --quick         run once with an eighth of the records, instead of five times
-  --output DIR    where to write the report and the plots (default: benches/peers/target/results)
-  --library NAME  run one library once in this process and print its sample, for use with a profiler
-
-Set TMPDIR to choose the file system. Durable results on tmpfs are meaningless.";
 const ROUNDS: usize = 5;
 
-fn main() -> Result<()> {
-    let mut arguments = pico_args::Arguments::from_env();
-    if arguments.contains(["-h", "--help"]) {
-        println!("{USAGE}");
-        return Ok(());
-    }
-    let is_quick = arguments.contains("--quick");
-    let filters: Vec<String> = arguments.values_from_str("--row")?;
-    let library: Option<String> = arguments.opt_value_from_str("--library")?;
-    let output: Option<PathBuf> = arguments.opt_value_from_str("--output")?;
-    let unknown = arguments.finish();
-    ensure!(unknown.is_empty(), "unknown arguments {unknown:?}\n\n{USAGE}");
+/// Compares embedded logs. Set TMPDIR to choose the file system. Durable results on tmpfs are meaningless.
+#[derive(clap::Parser)]
+struct Arguments {
+    /// Run only the row with this name, or else those whose names contain it; can be repeated
+    #[arg(long)]
+    row: Vec<String>,
+    /// Run once with an eighth of the records, instead of five times
+    #[arg(long)]
+    quick: bool,
+    /// Where to write the report and the plots
+    #[arg(long, default_value = concat!(env!("CARGO_MANIFEST_DIR"), "/target/results"))]
+    output: PathBuf,
+    /// Run one library once in this process and print its sample, for use with a profiler
+    #[arg(long)]
+    library: Option<String>,
+}
 
-    let rows = select_rows(&filters)?.into_iter().map(|row| if is_quick { row.quick() } else { row });
+fn main() -> Result<()> {
+    let Arguments { row: filters, quick: is_quick, output, library } = support::parse_arguments();
+    let selected = support::select(&ROWS.map(|row| row.name), &filters)?;
+    let rows = ROWS.into_iter().filter(|row| selected.contains(&row.name));
+    let rows = rows.map(|row| if is_quick { row.quick() } else { row });
     if let Some(library) = library {
         return rows.into_iter().try_for_each(|row| run_in_process(&row, &library));
     }
@@ -53,24 +52,11 @@ fn main() -> Result<()> {
     let report = report::markdown(&results)?;
     print!("{report}");
 
-    let output = output.unwrap_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join("target/results"));
     fs::create_dir_all(&output)?;
     fs::write(output.join("peers.md"), report)?;
     plot::write_all(&output, &results)?;
     eprintln!("wrote the report and the plots to {}", output.display());
     Ok(())
-}
-
-/// Returns the rows that match any of `filters`, or all rows if there are none. A complete name matches only itself.
-fn select_rows(filters: &[String]) -> Result<Vec<Row>> {
-    let names = ROWS.map(|row| row.name);
-    let matches =
-        |name: &str, filter: &str| if names.contains(&filter) { name == filter } else { name.contains(filter) };
-    for filter in filters {
-        ensure!(names.iter().any(|name| matches(name, filter)), "no row matches {filter:?}; the rows are {names:?}");
-    }
-    let is_selected = |row: &Row| filters.is_empty() || filters.iter().any(|filter| matches(row.name, filter));
-    Ok(ROWS.into_iter().filter(is_selected).collect())
 }
 
 /// Returns taffrail, followed by the other libraries that take part in `row`.

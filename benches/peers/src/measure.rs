@@ -9,11 +9,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use support::process_counter;
 
 use crate::rows::{Operation, Row};
 use crate::stores::Store;
 
-/// The result of one run. Memory and bytes written are zero on systems without Linux's `/proc`.
+/// The result of one run. Memory and bytes written are NaN on systems without Linux's `/proc`.
 #[derive(Clone, Copy)]
 pub struct Sample {
     pub records_per_second: f64,
@@ -70,7 +71,7 @@ pub fn measure<S: Store>(directory: &Path, row: &Row) -> Result<Sample> {
     let mut store = S::open(directory, row)?;
     // Reset the peak resident size, so that it excludes memory that was needed only while opening the store.
     let _ = fs::write("/proc/self/clear_refs", "5");
-    let written_before = process_counter("io", "wchar:");
+    let written_before = process_counter("self", "io", "wchar:");
     let mut elapsed = if row.threads > 1 { write_concurrently(&store, row)? } else { write(&mut store, row, || ())? };
     if !row.is_write() {
         store.settle()?;
@@ -83,8 +84,8 @@ pub fn measure<S: Store>(directory: &Path, row: &Row) -> Result<Sample> {
     drop(store);
     Ok(Sample {
         records_per_second: row.records as f64 / elapsed.as_secs_f64(),
-        peak_memory_mib: process_counter("status", "VmHWM:") / 1024.0,
-        write_amplification: (process_counter("io", "wchar:") - written_before) / row.payload_bytes() as f64,
+        peak_memory_mib: process_counter("self", "status", "VmHWM:") / 1024.0,
+        write_amplification: (process_counter("self", "io", "wchar:") - written_before) / row.payload_bytes() as f64,
     })
 }
 
@@ -145,11 +146,4 @@ fn read(store: &impl Store, row: &Row) -> Result<Duration> {
     order.iter().for_each(|number| expected.add_parts(*number as u64, row.record_bytes));
     ensure!(tally == expected, "read the wrong records: {tally:?}, expected {expected:?}");
     Ok(elapsed)
-}
-
-/// Returns the number after `label` in `/proc/self/<file>`, or zero if there is none.
-fn process_counter(file: &str, label: &str) -> f64 {
-    let text = fs::read_to_string(Path::new("/proc/self").join(file)).unwrap_or_default();
-    let value = text.lines().find_map(|line| line.strip_prefix(label)?.split_whitespace().next()?.parse().ok());
-    value.unwrap_or(0.0)
 }

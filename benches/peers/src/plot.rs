@@ -1,15 +1,13 @@
-//! Draws the results as SVG bar charts. Backgrounds are opaque, so that the plots are legible on a dark page.
+//! Draws the results as SVG bar charts.
 
 use std::path::Path;
 
 use anyhow::Result;
-use plotters::coord::Shift;
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
+use support::plot::{Area, canvas};
 
 use crate::report::{RowResult, format_rate, machine};
-
-type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
 const WIDTH: u32 = 880;
 const HEADER_HEIGHT: u32 = 60;
@@ -95,8 +93,7 @@ fn draw_panel(panel: &Area<'_>, result: &RowResult) -> Result<()> {
 
 /// Starts a plot, and returns the area of the given height below its titles.
 fn create<'a>(path: &'a Path, height: u32, title: &str, subtitle: &str) -> Result<Area<'a>> {
-    let area = SVGBackend::new(path, (WIDTH, HEADER_HEIGHT + height)).into_drawing_area();
-    area.fill(&WHITE)?;
+    let area = canvas(path, (WIDTH, HEADER_HEIGHT + height))?;
     area.draw_text(title, &("sans-serif", 21, FontStyle::Bold, &TEXT_COLOR).into_text_style(&area), (20, 12))?;
     area.draw_text(subtitle, &("sans-serif", 15, &TEXT_COLOR).into_text_style(&area), (20, 36))?;
     Ok(area.margin(HEADER_HEIGHT, 0, 0, 0))

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 use std::fs;
 
 use anyhow::Result;
+use support::quantile;
 
 use crate::measure::Sample;
 use crate::rows::Row;
@@ -21,19 +22,13 @@ pub struct Outcome {
 impl Outcome {
     /// Summarizes an odd number of samples.
     pub fn new(library: &'static str, samples: &[Sample]) -> Self {
-        let nth_smallest = |index: usize, field: fn(&Sample) -> f64| {
-            let mut values: Vec<f64> = samples.iter().map(field).collect();
-            values.sort_by(f64::total_cmp);
-            values[index]
-        };
-        let rate = |index| nth_smallest(index, |sample| sample.records_per_second);
-        let middle = samples.len() / 2;
+        let rate = |fraction| quantile(samples.iter().map(|sample| sample.records_per_second), fraction);
         let median = Sample {
-            records_per_second: rate(middle),
-            peak_memory_mib: nth_smallest(middle, |sample| sample.peak_memory_mib),
-            write_amplification: nth_smallest(middle, |sample| sample.write_amplification),
+            records_per_second: rate(0.5),
+            peak_memory_mib: quantile(samples.iter().map(|sample| sample.peak_memory_mib), 0.5),
+            write_amplification: quantile(samples.iter().map(|sample| sample.write_amplification), 0.5),
         };
-        Self { library, median, min_rate: rate(0), max_rate: rate(samples.len() - 1) }
+        Self { library, median, min_rate: rate(0.0), max_rate: rate(1.0) }
     }
 
     pub fn rate(&self) -> f64 {

@@ -1,0 +1,166 @@
+//! Paces the producer, and polls until the groups have every event.
+
+use std::num::ParseIntError;
+use std::str::FromStr;
+use std::sync::OnceLock;
+use std::thread::ScopedJoinHandle;
+use std::time::{Duration, Instant};
+use std::{fmt, thread};
+
+use anyhow::{Result, ensure};
+use support::nodes::{TIMEOUT, TOPIC, send_to_each};
+use taffrail::consumer::ConsumerRecords;
+use taffrail::{Consumer, Log, Producer, Record};
+
+use super::EVENT_BYTES;
+
+pub(super) const POLL_TIMEOUT: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rate {
+    PerSecond(u32),
+    Unlimited,
+}
+
+impl FromStr for Rate {
+    type Err = ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text {
+            "unlimited" => Ok(Self::Unlimited),
+            number => Ok(Self::PerSecond(number.parse()?)),
+        }
+    }
+}
+
+impl fmt::Display for Rate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::PerSecond(events) => events.fmt(f),
+            Self::Unlimited => f.write_str("unlimited"),
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Load {
+    pub(super) rate: Rate,
+    pub(super) partitions: u32,
+    pub(super) duration: Duration,
+}
+
+impl Load {
+    /// Returns the time at which the event with this index should be sent.
+    pub(super) fn send_time(&self, index: u64, now: Duration) -> Duration {
+        match self.rate {
+            Rate::PerSecond(rate) => Duration::from_secs(index) / rate,
+            Rate::Unlimited => now,
+        }
+    }
+
+    /// Opens a group, and waits until it has read a first record from each partition.
+    pub(super) fn open_group(&self, log: &Log, name: &str) -> Result<Consumer> {
+        let mut consumer = log.consumer(name).subscribe([TOPIC]).open()?;
+        let driver = Driver { total: u64::from(self.partitions).into(), ..Driver::start(*self) };
+        driver.consume(&mut consumer, |_, _| ())?;
+        Ok(consumer)
+    }
+}
+
+/// What the producer does when the duration of the load has passed.
+#[derive(Clone, Copy)]
+pub(super) enum Ending {
+    /// It sends the events that are overdue.
+    CatchUp,
+    /// It stops, and sends an end mark, which is a record without a key, to each partition.
+    Marks,
+}
+
+/// One run of a load. All times are relative to its start.
+pub(super) struct Driver {
+    load: Load,
+    started: Instant,
+    /// The number of records that each group must read, once it is known. It is zero if sending has failed.
+    total: OnceLock<u64>,
+}
+
+impl Driver {
+    pub(super) fn start(load: Load) -> Self {
+        Self { load, started: Instant::now(), total: OnceLock::new() }
+    }
+
+    pub(super) fn now(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    /// Calls `publish` when each event is due, with its value, its send time and the time before waiting for that.
+    /// Returns the number of events once all are acknowledged.
+    pub(super) fn produce(
+        &self,
+        producer: &Producer,
+        ending: Ending,
+        mut publish: impl FnMut(&mut [u8], Duration, Duration) -> Result<()>,
+    ) -> Result<u64> {
+        let mut value = [0; EVENT_BYTES];
+        fastrand::Rng::with_seed(1).fill(&mut value);
+        let mut sent = 0;
+        let marks = loop {
+            let now = self.now();
+            let send_time = self.load.send_time(sent, now);
+            match ending {
+                Ending::CatchUp if send_time >= self.load.duration => break 0,
+                Ending::Marks if now >= self.load.duration => break self.load.partitions,
+                _ => thread::sleep(send_time.saturating_sub(now)),
+            }
+            if let Err(error) = publish(&mut value, send_time, now) {
+                self.total.get_or_init(|| 0);
+                return Err(error);
+            }
+            sent += 1;
+        };
+        self.total.get_or_init(|| sent + u64::from(marks));
+        send_to_each(producer, marks, b"end")?;
+        Ok(sent)
+    }
+
+    /// Polls for a group that has `received` records so far. Returns `None` if it has all of them.
+    pub(super) fn poll(&self, consumer: &mut Consumer, received: u64) -> Result<Option<ConsumerRecords>> {
+        if self.total.get().is_some_and(|total| received >= *total) {
+            return Ok(None);
+        }
+        let records = consumer.poll(POLL_TIMEOUT)?;
+        let is_stuck = records.is_empty() && self.now() > self.load.duration + TIMEOUT;
+        ensure!(!is_stuck, "the last events did not arrive");
+        Ok(Some(records))
+    }
+
+    /// Reads all events of [`send_timed`], and calls `receive` with the send time and the arrival time of each.
+    pub(super) fn consume(&self, consumer: &mut Consumer, mut receive: impl FnMut(Duration, Duration)) -> Result<()> {
+        let mut received = 0;
+        while let Some(records) = self.poll(consumer, received)? {
+            let now = self.now();
+            for record in &records {
+                received += 1;
+                if let Some(key) = record.key() {
+                    receive(decode_time(key)?, now);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Sends an event whose key is its send time.
+pub(super) fn send_timed(producer: &Producer, value: &[u8], send_time: Duration) -> Result<()> {
+    let key = u64::try_from(send_time.as_nanos())?.to_be_bytes();
+    producer.send(TOPIC, Record::new(value).key(&key))?;
+    Ok(())
+}
+
+pub(super) fn decode_time(key: &[u8]) -> Result<Duration> {
+    Ok(Duration::from_nanos(u64::from_be_bytes(key.try_into()?)))
+}
+
+pub(super) fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
