@@ -86,6 +86,35 @@ const ALLOWED_IN_CLI: &[&str] =
 const EXHAUSTIVE_STRUCTS: &[&str] =
     &["ClockReading", "EndTxnMarker", "EntryId", "Faults", "Position", "ReplicaKey", "TopicPartition"];
 
+/// The most production lines that each entry of `src` may have. Comments, blank lines and tests do not count. A commit
+/// that raises a budget must give the reason.
+const LINE_BUDGETS: &[(&str, usize)] = &[
+    ("admin.rs", 8),
+    ("cli", 7_780),
+    ("clock.rs", 217),
+    ("cluster", 23_373),
+    ("config", 2_612),
+    ("consumer", 4_682),
+    ("error", 1_340),
+    ("guide", 58),
+    ("ids.rs", 40),
+    ("lag", 1_612),
+    ("lib.rs", 120),
+    ("log", 33_133),
+    ("partition", 23_838),
+    ("producer", 3_952),
+    ("protocol", 4_382),
+    ("record", 2_873),
+    ("segment", 5_495),
+    ("storage", 6_166),
+    ("testkit", 3_579),
+    ("tiering", 2_231),
+    ("tools", 5_009),
+    ("types.rs", 422),
+    ("util", 2_084),
+    ("wire", 8_009),
+];
+
 const MAX_ROOT_EXPORTS: usize = 40;
 const MAX_FOLDER_ENTRIES: usize = 25;
 
@@ -416,6 +445,28 @@ fn folders_have_few_entries() {
         // The index of the guide groups its pages.
         if count > MAX_FOLDER_ENTRIES && folder != Path::new("guide") {
             violations.push(format!("src/{} has {count} entries; group them by subject", folder.display()));
+        }
+    }
+    assert_no_violations(violations);
+}
+
+#[test]
+fn modules_stay_within_their_line_budgets() {
+    let mut sizes = BTreeMap::<String, usize>::new();
+    for source in sources() {
+        if source.module().contains(&"tests") {
+            continue;
+        }
+        let entry = source.path.split('/').next().unwrap();
+        let lines = source.code.lines().filter(|line| !line.trim().is_empty()).count();
+        *sizes.entry(entry.to_owned()).or_default() += lines;
+    }
+    let budgets: BTreeMap<_, _> = LINE_BUDGETS.iter().copied().collect();
+    let mut violations = Vec::new();
+    for (entry, lines) in sizes {
+        let budget = budgets.get(entry.as_str()).copied().unwrap_or(0);
+        if lines > budget {
+            violations.push(format!("src/{entry} has {lines} production lines, but its budget is {budget}"));
         }
     }
     assert_no_violations(violations);
