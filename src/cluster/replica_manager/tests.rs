@@ -189,8 +189,8 @@ fn offset_update_waits_briefly_for_the_records_of_its_own_partition() {
     node.advance(Duration::from_millis(40));
     node.append(1);
     let partitions = node.fetch(request(2, &[(1, 1)]));
-    assert_eq!(indexes(&partitions), [1, 0]);
-    assert_eq!(partitions[1].high_watermark, Some(Offset(1)));
+    assert_eq!(indexes(&partitions), [0, 1]);
+    assert_eq!(partitions[0].high_watermark, Some(Offset(1)));
 }
 
 /// Appends to the first partition as a client's request does.

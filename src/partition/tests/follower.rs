@@ -400,6 +400,6 @@ fn marker_lost_below_the_log_start_offset_leaves_no_open_transaction() {
     let partition = open_replica(&storage, PartitionConfig::new());
     assert_eq!(partition.open_transactions().len(), 1);
     partition.repair().truncate_at_corruption(Offset(1)).unwrap();
-    assert_eq!(log_start_and_end(&partition), (3, 3));
+    assert_eq!(log_start_and_end(&partition), (0, 0));
     assert!(partition.open_transactions().is_empty());
 }

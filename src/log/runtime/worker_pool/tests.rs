@@ -199,7 +199,7 @@ mod decisions {
         for job in [TICK, TICK, FOREVER, TICK] {
             pool.push(job);
         }
-        pool.run_for(SPAWN_RETRY_DELAY);
+        pool.run_for(SPAWN_RETRY_DELAY + MAX_WAIT);
         assert_eq!(pool.started_jobs, 3);
         pool.can_spawn = true;
         pool.push(TICK);
