@@ -22,7 +22,7 @@
 //! | Kind | May block on | Used for |
 //! |---|---|---|
 //! | control task | nothing | futures that must continue while the disk stalls: heartbeats and the quorum |
-//! | `Task` | a coordinator's append | all other futures, such as requests to other nodes |
+//! | `Task` | a replica's lock | all other futures, such as requests to other nodes |
 //! | `JobQueue` job | one partition | the appends and reads that tasks need in a cluster |
 //! | blocking job | the disk | the slow steps of a task. A *scan* is a job of which only a few run at once |
 //! | `ScheduledTask` | an append | deadlines: linger times, group heartbeats and the coordinators' timers |

@@ -11,7 +11,7 @@
 //! | lag (one per lag monitor) | its interval or a response | checks and alert callbacks |
 //! | network (one of io) | a frame | dispatches it, then runs the [`Executor`] |
 //! | standby (in a cluster) | a fixed interval | runs control tasks if the timer or network thread waits for the disk |
-//! | block (on demand, in a cluster) | [`Executor::run_blocking`] | slow disk operations |
+//! | block (in a cluster) | [`Executor::run_blocking`] | slow disk operations |
 //! | io, slow, cold (in a cluster) | a job | the appends and reads of the [`PartitionWorkers`], then the [`Executor`] |
 //!
 //! *Control tasks* handle heartbeats and the metadata quorum, so they must keep running while the disk stalls.
