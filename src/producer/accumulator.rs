@@ -215,11 +215,13 @@ impl RecordAccumulator {
     /// acknowledged or has failed.
     pub(super) fn send_all(&self) -> impl Future<Output = ()> + use<> {
         let mut completions = Vec::new();
-        for queue in self.linger_queue.incomplete_queues() {
-            // A failure is reported through the batch's deliveries and the next `flush`.
-            let _ = queue.flush_all();
-            completions.push(queue.sender.completion());
-        }
+        self.context.send_together(|| {
+            for queue in self.linger_queue.incomplete_queues() {
+                // A failure is reported through the batch's deliveries and the next `flush`.
+                let _ = queue.flush_all();
+                completions.push(queue.sender.completion());
+            }
+        });
         async move {
             for completion in completions {
                 completion.await;
@@ -269,9 +271,8 @@ impl ScheduledTask for RecordAccumulator {
 
     fn run(&self, now: ClockReading) {
         if self.context.sends_in_background() {
-            // Queue all expired batches before the sender tasks run, so that the batches can share requests. Otherwise,
-            // another thread could send a request as soon as the first batch is queued.
-            self.context.node.scheduler().executor().call_then_poll_tasks(|| self.flush_expired(now));
+            let send = || self.context.send_together(|| self.flush_expired(now));
+            self.context.node.scheduler().executor().call_then_poll_tasks(send);
             return;
         }
         if !self.context.is_async() {

@@ -139,6 +139,14 @@ impl ProducerContext {
         self.batch_sender.is_some()
     }
 
+    /// Calls `send`. In a cluster, the batches that it sends share requests.
+    pub(super) fn send_together(&self, mut send: impl FnMut()) {
+        match &self.batch_sender {
+            Some(sender) => sender.send_together(&mut send),
+            None => send(),
+        }
+    }
+
     #[cold]
     pub(super) fn closed_error(&self) -> Error {
         self.node.env().client_closed_error(CloseReason::ProducerClosed)

@@ -1,7 +1,7 @@
 //! Sends one producer's batches to their leaders. Batches that are ready for the same node share a request.
 
 use std::future::ready;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -36,8 +36,17 @@ pub(crate) struct ProduceClient {
     request_timeout: Duration,
     acks: Acks,
     transactional_id: Option<Arc<str>>,
+    requests: Mutex<Requests>,
+}
+
+#[derive(Default)]
+struct Requests {
     /// The latest request to each node, to which batches can be added until it is sent.
-    latest: Mutex<SortedMap<NodeId, Weak<PendingRequest>>>,
+    latest: SortedMap<NodeId, Weak<PendingRequest>>,
+    /// The number of [`Hold`] guards.
+    holds: usize,
+    /// The requests that wait for one of them to be dropped, oldest first.
+    held: Vec<Weak<PendingRequest>>,
 }
 
 /// Where and how to send a batch.
@@ -60,7 +69,13 @@ impl ProduceClient {
         acks: Acks,
         transactional_id: Option<Arc<str>>,
     ) -> Self {
-        Self { executor, router, appender, request_timeout, acks, transactional_id, latest: Mutex::default() }
+        Self { executor, router, appender, request_timeout, acks, transactional_id, requests: Mutex::default() }
+    }
+
+    /// Holds back new requests until the guard is dropped.
+    pub(super) fn hold_requests(&self) -> Hold<'_> {
+        self.requests.lock().holds += 1;
+        Hold(self)
     }
 
     fn send_remote(&self, to: Destination<'_>, batch: &mut BatchBuilder) -> Result<Attempt> {
@@ -71,8 +86,8 @@ impl ProduceClient {
             is_pipelined: to.is_pipelined,
             condition: to.condition.map(encode_condition),
         };
-        let mut latest = self.latest.lock();
-        let latest = latest.entry(to.leader.node).or_default();
+        let mut requests = self.requests.lock();
+        let latest = requests.latest.entry(to.leader.node).or_default();
         if let Some(request) = latest.upgrade() {
             let mut unsent = request.exchange.unsent.lock();
             if let Some(batches) = unsent.as_mut()
@@ -84,15 +99,21 @@ impl ProduceClient {
         }
         let mut batches = RequestBatches::default();
         let position = batches.push(to.topic_id, data);
-        let request = self.start_request(to.leader.node, batches);
+        let exchange = Arc::new(Exchange { unsent: Mutex::new(Some(batches)), ..Exchange::default() });
+        let request = Arc::new(PendingRequest { to: to.leader.node, exchange, task: OnceLock::new() });
         *latest = Arc::downgrade(&request);
+        if requests.holds > 0 {
+            requests.held.push(Arc::downgrade(&request));
+        } else {
+            self.start_request(&request);
+        }
         Ok(request.attempt(position))
     }
 
-    /// Spawns a task that sends `batches`, and any that are added before it runs.
-    fn start_request(&self, to: NodeId, batches: RequestBatches) -> Arc<PendingRequest> {
-        let exchange = Arc::new(Exchange { unsent: Mutex::new(Some(batches)), ..Exchange::default() });
-        let shared = Arc::clone(&exchange);
+    /// Spawns a task that sends the batches of `request`, and any that are added before it runs.
+    fn start_request(&self, request: &PendingRequest) {
+        let to = request.to;
+        let shared = Arc::clone(&request.exchange);
         let router = Arc::clone(&self.router);
         let transactional_id = self.transactional_id.as_deref().map(str::to_owned);
         let acks = self.acks;
@@ -118,7 +139,7 @@ impl ProduceClient {
                 next = shared.publish(Ok(results.produce));
             }
         });
-        Arc::new(PendingRequest { exchange, _task: task })
+        request.task.get_or_init(|| task);
     }
 
     /// Queues a batch for its leader. Never waits for the disk or another node.
@@ -144,11 +165,27 @@ impl ProduceClient {
     }
 }
 
+/// Keeps another thread from sending a request while its batches are still being added.
+pub(super) struct Hold<'a>(&'a ProduceClient);
+
+impl Drop for Hold<'_> {
+    /// Starts all held requests, so that they keep their order, and overlapping holds cannot delay them forever.
+    fn drop(&mut self) {
+        let mut requests = self.0.requests.lock();
+        requests.holds -= 1;
+        for request in requests.held.drain(..).filter_map(|request| request.upgrade()) {
+            self.0.start_request(&request);
+        }
+    }
+}
+
 /// A produce request in flight. The [`Attempt`] of each of its batches holds a reference, so the request is cancelled
 /// once all of them are dropped.
 struct PendingRequest {
+    to: NodeId,
     exchange: Arc<Exchange>,
-    _task: Task<()>,
+    /// Unset while the request is held back.
+    task: OnceLock<Task<()>>,
 }
 
 /// The state that a request's task shares with the attempts of its batches.

@@ -39,6 +39,11 @@ impl BatchSender for SendContext {
         let state = Mutex::new(State { window, task: None, task_waker: Waker::noop().clone(), timer_deadline: None });
         Arc::new(BackgroundSender { context: self, state, progressed: Notify::default() })
     }
+
+    fn send_together(&self, send: &mut dyn FnMut()) {
+        let _hold = self.client.hold_requests();
+        send();
+    }
 }
 
 impl PartitionSender for BackgroundSender {

@@ -17,6 +17,9 @@ use crate::util::sync::Notify;
 pub(crate) trait BatchSender: Send + Sync {
     /// Creates the sender for one partition.
     fn for_partition(self: Arc<Self>, topic_id: TopicId, partition: TopicPartition) -> Arc<dyn PartitionSender>;
+
+    /// Calls `send`, and lets the batches that it sends share requests. It must not wait for their results.
+    fn send_together(&self, send: &mut dyn FnMut());
 }
 
 /// Sends one producer's batches for one partition, and completes them in order.
