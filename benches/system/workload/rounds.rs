@@ -10,6 +10,9 @@
 //! | Each follower's append | 3 | | |
 //! | Each follower's next fetch | 2 | 1 | 1 |
 //! | The acknowledgement | 2 | | |
+//!
+//! That makes 16 visits, but a batch takes about 24. The others check the leadership again, poll a pending
+//! acknowledgement, send offset updates and serve the reader.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::Arc;
