@@ -14,6 +14,8 @@ pub(crate) struct Assignment {
     /// The id of this node.
     pub(crate) node_id: NodeId,
     pub(crate) state: PartitionState,
+    /// The replicas that the controller may elect: the ISR, the ELR and the untrusted replicas.
+    pub(crate) candidates: Vec<NodeId>,
     pub(crate) min_isr: u32,
     /// The leader epoch of the latest unclean election or acknowledged loss. A follower that has not caught up since
     /// may truncate committed records.

@@ -43,6 +43,8 @@ const CATCH_UP_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(super) struct LeaderReplica {
     state: PartitionState,
+    /// See [`Assignment::candidates`].
+    candidates: Vec<NodeId>,
     min_isr: u32,
     epoch_start_offset: Offset,
     /// The latest epoch in which this replica had caught up when it began to lead.
@@ -129,6 +131,7 @@ impl LeaderReplica {
     fn new(epoch_start_offset: Offset, caught_up_epoch: Option<LeaderEpoch>) -> Self {
         Self {
             state: PartitionState::default(),
+            candidates: Vec::new(),
             min_isr: 1,
             epoch_start_offset,
             caught_up_epoch,
@@ -162,6 +165,7 @@ impl LeaderReplica {
             self.followers.entry(node).or_default();
         }
         self.state = state.clone();
+        self.candidates.clone_from(&assignment.candidates);
         self.min_isr = assignment.min_isr;
         self.pending_removal = assignment.pending_removal;
         self.added_followers.clear();
@@ -305,13 +309,13 @@ impl LeaderReplica {
         let mut lost: Vec<_> = lost.map(|(node, _)| node).collect();
         if lost.len() < self.electable_followers().count() {
             // Commits may continue without a replica that was only proposed for the ISR.
-            lost.retain(|node| self.state.isr.contains(node) || self.state.eligible_leaders.contains(node));
+            lost.retain(|node| self.candidates.contains(node));
         }
         lost
     }
 
     fn electable_followers(&self) -> impl Iterator<Item = (NodeId, &RemoteReplica)> {
-        let electable = self.state.isr.iter().chain(&self.state.eligible_leaders).chain(&self.proposed_members);
+        let electable = self.candidates.iter().chain(&self.proposed_members);
         electable.filter_map(|node| Some((*node, self.followers.get(node)?)))
     }
 

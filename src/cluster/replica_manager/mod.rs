@@ -334,6 +334,7 @@ impl ReplicaManager {
         Some(Assignment {
             node_id,
             state: partition.state.clone(),
+            candidates: partition.candidates(),
             min_isr: topic.min_insync_replicas().min(topic.replication_factor()),
             accepted_loss_epoch: topic.accepted_loss_epoch(index),
             reassignment: partition.reassignment.clone(),

@@ -126,6 +126,7 @@ fn assignment(change: impl FnOnce(&mut PartitionState)) -> Assignment {
     let active_nodes = Arc::new([(LEADER, NODE_EPOCH), (FOLLOWER, NODE_EPOCH)].into_iter().collect());
     Assignment {
         node_id: LEADER,
+        candidates: [&state.isr[..], &state.eligible_leaders].concat(),
         state,
         min_isr: 2,
         accepted_loss_epoch: None,
@@ -342,6 +343,18 @@ fn fetch_confirms_leadership_as_of_the_previous_response() {
     request.forgotten_topics_data = vec![ForgottenTopic { topic_id: TOPIC, partitions: vec![0], ..Default::default() }];
     node.fetch(request);
     assert_eq!(confirmed(), [Some(first), Some(first), Some(second)]);
+}
+
+#[test]
+fn untrusted_candidate_must_confirm_the_leadership_too() {
+    let node = Fixture::new();
+    let replica = &node.replicas[0];
+    let now = node.advance(SECOND);
+    let alone = assignment(|state| state.isr = vec![LEADER]);
+    assign(replica.cluster().unwrap(), Assignment { candidates: vec![LEADER, FOLLOWER], ..alone.clone() }, None);
+    assert_eq!(replica.leadership_confirmed_at(now), None);
+    assign(replica.cluster().unwrap(), alone, None);
+    assert_eq!(replica.leadership_confirmed_at(now), Some(now));
 }
 
 #[test]
