@@ -71,7 +71,7 @@ pub(super) struct ReplicaLoader {
     opening: ReplicaJobs<Result<Partition>>,
     /// The replicas of the partitions that were created while this node ran, until the first attempt to open each ends.
     creating: SortedSet<PartitionId>,
-    /// The replicas that `opening` has opened since the latest round began.
+    /// The replicas that `opening` has opened at the first attempt, since the latest round began.
     opened: Arc<WorkQueue>,
     /// The running time at which each replica that waits for its directory began to wait.
     waiting_since: SortedMap<PartitionId, MonotonicTime>,
@@ -614,10 +614,14 @@ impl ReplicaLoader {
             let image = sync::Arc::clone(image);
             let log_manager = Arc::clone(&self.log_manager);
             let opened = Arc::clone(&self.opened);
+            // A step after the open can fail too. If each retry started the next round, they would never pause.
+            let is_retry = self.withheld.contains_key(&id);
             self.opening.start(id, &request.name(), move || {
                 let metadata = image.topic_by_id(id.topic_id).ok_or(Error::Internal { reason: "unknown topic id" })?;
                 let partition = log_manager.open_partition(&PartitionToOpen { metadata, index: id.index })?;
-                opened.push(id);
+                if !is_retry {
+                    opened.push(id);
+                }
                 Ok(partition)
             });
         }
