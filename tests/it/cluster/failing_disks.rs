@@ -3,7 +3,7 @@
 //! Node 0 is the controller and runs the clients. Nodes 1 to 3 hold the replicas.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use taffrail::config::{DiskQuota, Durability, QuotaPolicy, Retention};
@@ -361,5 +361,30 @@ fn transactions_and_offset_commits_continue_when_a_coordinator_cannot_write() {
             reader.seek((TOPIC, 0), Offset::ZERO).unwrap();
             assert_eq!(reader.poll(SECOND).unwrap().iter().count(), 1);
         }
+    }
+}
+
+#[test]
+fn replica_whose_setup_fails_is_retried_with_pauses() {
+    const MAX_FAILURES: usize = 300;
+    for failing_path in ["/log", "/log/t-0", "/log/recovery-point-offset-checkpoint.tmp"] {
+        let cluster = TestCluster::builder(3).interleave_workers(false).start();
+        let failures = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&failures);
+        cluster.storage(1).fail_when(move |operation| {
+            if operation.path.as_os_str() != failing_path {
+                return None;
+            }
+            // The fault must end, because no time passes during a busy loop.
+            let count = counter.fetch_add(1, Ordering::Relaxed);
+            (count < MAX_FAILURES).then_some(Fault::NoSpace)
+        });
+        cluster.log(0).create_topic(TOPIC, TopicConfig::new()).unwrap();
+        cluster.run_for(2 * SECOND);
+        let count = failures.load(Ordering::Relaxed);
+        assert!((1..MAX_FAILURES).contains(&count), "{failing_path} was used {count} times");
+
+        cluster.storage(1).clear_faults();
+        cluster.run_until("the replica is in sync", || cluster.isr(TOPIC, 0).len() == 3);
     }
 }
