@@ -614,6 +614,10 @@ impl LogLoader<'_> {
         let unsynced_from =
             if epochs_are_unknown { LogPosition::start_of_segment(0) } else { state.verification_start()? };
         let mut from = unsynced_from;
+        // A torn entry of the transaction index can look like an earlier abort, so no entry proves that it was synced.
+        if from.byte > 0 && last_indexed_abort(&state.segments[from.segment])?.is_some() {
+            from = LogPosition::start_of_segment(from.segment);
+        }
         if let Some(offset) = state.replay_from {
             from = from.min(LogPosition::start_of_segment(state.segment_index(offset)));
         }
@@ -1004,21 +1008,19 @@ fn confirmed_clean_end(state: &RecoveryState, active: &Segment, has_txn_index: b
     if was_recorded_on_close && end != state.expected.end {
         return Ok(None);
     }
-    if has_txn_index && !txn_index_ends_before(active, end)? {
+    // An index that is newer than the segment would hide the records that get those offsets next.
+    if has_txn_index && last_indexed_abort(active)?.is_some_and(|marker| marker >= end) {
         return Ok(None);
     }
     Ok(Some(end))
 }
 
-/// Returns whether all abort markers in the segment's transaction index are below `end`, the log end offset. Otherwise
-/// the index is newer than the segment, and would hide the records that get those offsets next.
-fn txn_index_ends_before(segment: &Segment, end: Offset) -> Result<bool> {
-    let index = match segment.reader().txn_index() {
-        Ok(index) => index,
+/// Returns the offset of the last abort marker that the segment's transaction index lists.
+fn last_indexed_abort(segment: &Segment) -> Result<Option<Offset>> {
+    match segment.reader().txn_index() {
+        Ok(index) => Ok(index.last().map(|entry| entry.last_offset)),
         // Recovery rebuilds a corrupt index when it loads the producer state.
-        Err(Error::CorruptFile { .. }) => return Ok(true),
-        Err(error) => return Err(error),
-    };
-    let Some(last) = index.last() else { return Ok(true) };
-    Ok(last.last_offset < end)
+        Err(Error::CorruptFile { .. }) => Ok(None),
+        Err(error) => Err(error),
+    }
 }

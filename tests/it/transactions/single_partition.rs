@@ -541,3 +541,37 @@ fn rebuilt_transaction_index_keeps_aborts_before_snapshot() {
     let _recovered = open(&storage);
     assert_eq!(txn_index_entries(&storage), [[7, 100, 102, 103], [7, 103, 105, 106]]);
 }
+
+/// A power loss can leave zeros in any part of an unsynced entry. What remains may be a valid entry with lower offsets.
+#[test]
+fn torn_transaction_index_entry_is_replaced() {
+    const ENTRY_BYTES: usize = 34;
+    let open_with_dense_index = |storage: &MemoryStorage| {
+        Partition::builder(DIRECTORY).config(config().index_interval_bytes(0)).storage(storage.shared()).open().unwrap()
+    };
+    let path = format!("{DIRECTORY}/00000000000000000000.txnindex");
+    let lost_starts = (1..=ENTRY_BYTES).map(|end| 0..end);
+    let lost_ends = (1..ENTRY_BYTES).map(|start| start..ENTRY_BYTES);
+    for lost in lost_starts.chain(lost_ends) {
+        let storage = MemoryStorage::new(1);
+        let partition = open_with_dense_index(&storage);
+        append_data(&partition, 0, 0, 0, /* transactional */ true).unwrap();
+        // The marker's offset needs two bytes, and the recovery point is in the middle of the segment.
+        for count in [260, 1, 1] {
+            partition.append(&mut batch(count)).unwrap().wait().unwrap();
+        }
+        partition.sync().unwrap();
+        assert!(partition.maintain_at(crate::support::wal::far_future()).unwrap().checkpointed);
+        append_marker(&partition, TransactionResult::Aborted, 1, 3, TransactionVersion::V2).unwrap();
+        let storage = storage.kill();
+        let mut entry = storage.contents(&path).unwrap().to_vec();
+        entry[lost.clone()].fill(0);
+        storage.set_contents(&path, &entry).unwrap();
+
+        let partition = open_with_dense_index(&storage);
+        partition.advance_high_watermark(partition.log_end_offset()).unwrap();
+        let first_batch = partition.read(Offset::ZERO, ReadOptions::new().max_bytes(1)).unwrap();
+        assert_eq!(first_batch.records().count(), 0, "bytes {lost:?}");
+        assert_eq!(txn_index_entries(&storage), [[7, 0, 263, 264]], "bytes {lost:?}");
+    }
+}
