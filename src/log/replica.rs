@@ -139,6 +139,9 @@ impl Replica {
 pub(crate) trait ReplicaRole: Any + fmt::Debug + Send + Sync {
     fn write_queue(&self) -> &Arc<JobQueue>;
 
+    /// Returns the queue for the requests of clients other than appends and fetches.
+    fn request_queue(&self) -> &Arc<JobQueue>;
+
     fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<()>;
 
     fn check_readable_follower(&self, expected: Option<LeaderEpoch>) -> Result<()>;

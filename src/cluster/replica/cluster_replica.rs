@@ -1256,6 +1256,10 @@ impl ReplicaRole for ClusterReplica {
         &self.io.writes
     }
 
+    fn request_queue(&self) -> &Arc<JobQueue> {
+        &self.io.requests
+    }
+
     fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<()> {
         // Callers rely on this check to reflect all metadata that the node has applied.
         let mut state = self.state.lock();

@@ -25,6 +25,8 @@ pub(crate) struct ReplicaIo {
     /// A follower's advances of its log start offset.
     pub(super) deletions: Arc<JobQueue>,
     pub(crate) role_changes: Arc<JobQueue>,
+    /// A leader's searches, statistics and deletions on behalf of clients.
+    pub(super) requests: Arc<JobQueue>,
     followers: ReadQueues,
     consumers: ReadQueues,
     queued_bytes: Arc<MemoryBudget>,
@@ -37,6 +39,7 @@ impl ReplicaIo {
             writes: JobQueue::new(workers, Speed::Fast),
             deletions: JobQueue::new(workers, Speed::Slow),
             role_changes: JobQueue::new(workers, Speed::Slow),
+            requests: JobQueue::new(workers, Speed::Cold),
             followers: ReadQueues::new(workers),
             consumers: ReadQueues::new(workers),
             queued_bytes: MemoryBudget::new(MAX_QUEUED_BYTES),

@@ -56,14 +56,12 @@ impl Mismatch {
     /// Returns the result for the appender, once it is certain that no other leader would accept the batch.
     pub(super) async fn resolve(self, reads: &ReadService) -> Result<Acknowledgement> {
         let Self { expected, actual, .. } = self;
-        let partition = self.replica.partition().clone();
-        let name = partition.name().clone();
-        let confirmation = self.confirm_log_end(reads).await;
-        if confirmation.is_err() {
+        let name = self.replica.partition().name().clone();
+        let Ok(stored) = self.read_final_header(reads).await else {
             // The appender retries after this error, and knows that nothing was written.
             return Err(Error::NotLeader { partition: name });
-        }
-        match reads.executor().run_scan(move || committed_header(&partition, expected)).await {
+        };
+        match stored {
             Some(stored) if stored.producer_id() != self.header.producer_id() => {
                 Err(Error::AppendConflict { partition: name, expected, log_end_offset: actual })
             }
@@ -84,14 +82,16 @@ impl Mismatch {
             && stored.base_sequence() == self.header.base_sequence()
     }
 
-    async fn confirm_log_end(&self, reads: &ReadService) -> Result<()> {
+    /// Returns the [`committed_header`] at the expected offset, once the end of the log is committed and confirmed.
+    async fn read_final_header(&self, reads: &ReadService) -> Result<Option<BatchHeader>> {
         // The records that are in the way could still be truncated, and the appender could not read them yet.
         self.replica.committed(self.replica.partition().log_end_ticket()).await?;
         if self.expected >= self.actual {
             // The appender may have read from a newer leader.
             reads.confirm_end(self.query).await?;
         }
-        Ok(())
+        let offset = self.expected;
+        reads.submit(self.query, move |leader| Ok(committed_header(leader.partition(), offset))).await
     }
 }
 

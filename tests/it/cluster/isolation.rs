@@ -319,16 +319,25 @@ fn blocked_first_batch_of_a_transaction_delays_no_other_partition() {
 }
 
 #[test]
-fn blocked_searches_by_time_keep_no_other_reader_from_starting() {
+fn blocked_searches_by_time_delay_no_request_for_another_partition() {
     let cluster = Cluster::start();
+    cluster.logs[CLIENT].create_topic("more-history", TopicConfig::new().partitions(PARTITIONS)).unwrap();
     write(&cluster.producer(CLIENT), "history");
+    write(&cluster.producer(CLIENT), "more-history");
     let blockade = cluster.block(&SERVERS, HookPoint::BeforeRead);
     thread::scope(|scope| {
-        for _ in 0..2 {
-            let mut reader = cluster.logs[CLIENT].reader().topics(["history"]).open().unwrap();
-            scope.spawn(move || reader.seek_to_time(("history", 0), Timestamp(1)).unwrap());
+        for topic in ["history", "more-history"] {
+            for index in 0..PARTITIONS {
+                let mut reader = cluster.logs[CLIENT].reader().topics([topic]).open().unwrap();
+                scope.spawn(move || reader.seek_to_time((topic, index), Timestamp(1)).unwrap());
+            }
         }
-        blockade.outlast(2, || cluster.use_live_topic());
+        blockade.outlast(6, || {
+            cluster.use_live_topic();
+            let mut reader = cluster.logs[CLIENT].reader().topics(["live"]).open().unwrap();
+            reader.seek_to_time(("live", 0), Timestamp(1)).unwrap();
+            assert_eq!(cluster.logs[CLIENT].delete_records(("live", 0), Offset(1)).unwrap(), Offset(1));
+        });
     });
 }
 

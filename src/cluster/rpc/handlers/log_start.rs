@@ -21,10 +21,8 @@ async fn advance(reads: Arc<ReadService>, request: AdvanceLogStartRequest) -> Re
         // Another leader may have committed that offset.
         reads.confirm_end(query).await?;
     }
-    let topics = Arc::clone(reads.topics());
     let handle = PartitionHandle::new(replica.partition().clone());
-    let delete = move || query.read(&topics, |_| handle.delete_records(Some(offset)));
-    let log_start_offset = reads.executor().run_scan(delete).await?;
+    let log_start_offset = reads.submit(query, move |_| handle.delete_records(Some(offset))).await?;
     if let Some(replica) = replica.cluster() {
         replica.until_deleted(offset).await?;
     }

@@ -8,6 +8,7 @@
 pub(crate) mod remote_search;
 mod stats;
 
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use crate::log::manager::retention_loss::LossHistory;
 use crate::log::metadata::controller_client::{ConfirmationWait, ControllerClient};
 use crate::log::replica::Replica;
 use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::Executor;
+use crate::log::runtime::executor::{BoxFuture, Executor};
 use crate::partition::Partition;
 use crate::types::{IsolationLevel, LeaderEpoch, Offset, Timestamp, TopicId};
 use crate::util::mutants;
@@ -226,23 +227,40 @@ impl ReadService {
         results
     }
 
-    /// Calls `read` with the local leader of each query. Uses the blocking pool, because a read may have to load
-    /// indexes or decompress batches.
+    /// Calls `read` with the local leader of each query. A read may have to load indexes or decompress batches.
     async fn read_each<T: Copy + Send + Sync + 'static, R: Send + 'static>(
         &self,
         queries: &[PartitionQuery<T>],
-        read: impl Fn(&Replica, T) -> Result<R> + Send + 'static,
+        read: impl Fn(&Replica, T) -> Result<R> + Copy + Send + 'static,
     ) -> Vec<Result<R>> {
-        let topics = Arc::clone(&self.topics);
-        let queries = queries.to_vec();
-        let read_all = move || {
-            let mut results = Vec::with_capacity(queries.len());
-            for query in &queries {
-                results.push(query.read(&topics, |replica| read(replica, query.spec)));
-            }
-            results
+        let mut jobs = Vec::with_capacity(queries.len());
+        for &query in queries {
+            jobs.push(self.submit(query, move |replica| read(replica, query.spec)));
+        }
+        let mut results = Vec::with_capacity(jobs.len());
+        for job in jobs {
+            results.push(job.await);
+        }
+        results
+    }
+
+    /// Like [`PartitionQuery::read`], for `work` that can wait for the disk. In a cluster, it runs in a queue of the
+    /// replica, so that it delays no other partition.
+    pub(crate) fn submit<T: Send + 'static, R: Send + 'static>(
+        &self,
+        query: PartitionQuery<T>,
+        work: impl FnOnce(&Replica) -> Result<R> + Send + 'static,
+    ) -> BoxFuture<'_, Result<R>> {
+        let leader = match query.leader(&self.topics) {
+            Ok(leader) => leader,
+            Err(error) => return Box::pin(ready(Err(error))),
         };
-        self.executor.run_scan(read_all).await
+        let topics = Arc::clone(&self.topics);
+        let job = move || query.read(&topics, work);
+        match leader.role() {
+            Some(role) => Box::pin(role.request_queue().submit_or_run(job)),
+            None => Box::pin(self.executor.run_scan(job)),
+        }
     }
 
     /// Confirms that this node was still the leader when it read the results that satisfy `needs_confirmation`.
