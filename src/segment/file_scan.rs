@@ -2,6 +2,8 @@
 //! builds and searches all use this scan, so that they agree on which batches are valid. Only reads by offset have
 //! their own loops (`read_batches.rs` and `plain_records.rs`), which return the buffer that they read.
 //!
+//! Start with `next_region` and `verify`. The other methods are single steps, for callers with a loop of their own.
+//!
 //! `src/guide/design/durability_and_recovery.md` explains the design.
 
 use std::io;
@@ -406,7 +408,8 @@ impl<'a> FileScan<'a> {
         Ok(Ok(header))
     }
 
-    /// Returns whether the length in the next `header` is damaged, although a sender has made the checksum fit it.
+    /// Returns whether the records of the next batch extend past the length in its `header`. The checksum does not rule
+    /// that out, because a sender can choose a value that makes it fit a shorter, damaged length too.
     fn is_longer_than_declared(&mut self, header: &BatchHeader) -> io::Result<bool> {
         if header.compression() != Compression::None
             || holds_records(self.peek_bytes(header.size())?, header.record_count())

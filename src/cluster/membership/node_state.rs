@@ -30,6 +30,7 @@ stored_struct! {
         /// The position of the last image that the node applied. The node rejects a metadata log that does not include
         /// it.
         pub(super) applied: MetadataPosition,
+        /// Mixed into the random seed, so that the runs of a node differ even if its seed is fixed.
         pub(super) start_count: u64,
         /// Whether unsynced writes may have been lost, and the controller may not know yet.
         pub(super) may_have_lost_data: bool,
@@ -43,7 +44,8 @@ stored_struct! {
         pub(super) nodes: Vec<NodeId>,
         pub(super) addresses: Addresses,
         pub(super) recovery: Option<Recovery>,
-        /// The replicas that were added by `applied`, but whose earlier copies have yet to be deleted.
+        /// The replicas that have been moved to this node, and cannot be opened until the files from an earlier
+        /// assignment are deleted.
         pub(super) earlier_copies: Vec<PartitionId> [tag 0],
     }
 }
@@ -54,6 +56,7 @@ stored_struct! {
     pub(super) struct Recovery {
         pub(super) former_cluster_id: String,
         pub(super) former_log_id: MetadataLogId,
+        /// Set while the recovery changes the directory. The node does not start until the recovery is complete.
         pub(super) is_unfinished: bool,
         /// The metadata logs that the directory left in earlier recoveries.
         pub(super) earlier_log_ids: Vec<MetadataLogId>,

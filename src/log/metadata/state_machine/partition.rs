@@ -6,7 +6,8 @@
 //!
 //! The controller notices failures late and one at a time, so the replicas that it still counts on may be gone too. It
 //! therefore keeps a replica electable until the leader has confirmed its removal (see [`PendingRemoval`]). The
-//! exceptions are a controlled shutdown, a follower's report of divergence, and an unclean election.
+//! exceptions are a controlled shutdown, a follower's report of divergence, and an unclean election. An ISR change
+//! that the leader requests counts as its confirmation, if the new ISR includes a follower.
 //!
 //! A member of the ISR or the ELR that may have lost data, as in a crash, becomes an *untrusted* replica. It is
 //! also *suspect* if there are signs of an actual loss, such as a new directory. If no member of the ISR or the ELR is
@@ -383,8 +384,8 @@ impl<'a> PartitionChange<'a> {
         }
     }
 
-    /// Like [`Self::distrust`], but an offline replica stops being suspect. If the replica is online, the report may be
-    /// older than a sign of loss.
+    /// Applies a node's report that its replica has reopened without a loss. This withdraws the suspicion that going
+    /// offline has caused. A suspect replica that is online stays suspect, because the report may predate the reason.
     pub(super) fn mark_intact(&mut self, node: NodeId) {
         self.distrust(node);
         if self.next.offline_replicas.contains(&node) {
@@ -472,6 +473,7 @@ impl<'a> PartitionChange<'a> {
     pub(super) fn finish(mut self) -> PartitionImage {
         self.update_leader();
         self.try_complete_reassignment();
+        // The leader must confirm the deletion of replicas in a new epoch (see `PendingRemoval::Replicas`).
         let starts_deletion =
             self.next.pending_removal(self.min_isr) == Some(PendingRemoval::Replicas) && self.next != *self.current;
         if starts_deletion || self.next.state.leader != self.current.state.leader {

@@ -1,6 +1,10 @@
 //! Decides what the threads of a pool do. It starts and wakes none itself, and receives the time as an argument.
 //!
 //! Invariant: while work waits, some thread is arriving or watching, unless no more threads can be started.
+//! A thread is *arriving* from when it is started or woken until it looks for work.
+//!
+//! A running job is *active* at first, and then *blocked*, which lets another job start. After [`STALLED_AFTER`] it is
+//! also *stalled*, and no longer counts towards the pool's size. Only its age decides this.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -179,6 +183,7 @@ impl<J> PoolState<J> {
                     None => self.begin_wait(signal, now),
                 }
             }
+            // The network thread runs a job itself only if no worker is active, and another thread can take its place.
             Role::Network => {
                 let can_be_replaced = self.is_watched || self.arriving > 0;
                 let may_work = self.active_jobs(now) == 0 && can_be_replaced;
@@ -250,6 +255,7 @@ impl<J> PoolState<J> {
         self.running.iter().filter(|start| now.since(**start) < STALLED_AFTER).count() < self.size
     }
 
+    /// Returns whether an idle thread should join in. A missing network thread comes before any job.
     fn needs_another_worker(&self, now: MonotonicTime) -> bool {
         if let Some(since) = self.network_unattended_since {
             return now.since(since) >= RAMP_UP_DELAY;

@@ -73,6 +73,7 @@ impl CopyDownloader<'_> {
         inner.dir.tier.with_state(|state| state.download.comparison = comparison);
         drop(writer);
         let Verdict::Lacks(offset) = verdict else { return Ok(()) };
+        // Record the loss, which makes `check_downloaded` fail.
         inner.dir.suspect(offset..offset.plus(1));
         inner.dir.corruption.mark_incomplete();
         inner.published.notify();
@@ -90,6 +91,7 @@ impl CopyDownloader<'_> {
         self.compare_keys(local, copy)
     }
 
+    /// Compares the latest state of each key. The design note draws the offsets, and lists the cases in this order.
     fn compare_keys(&self, local: &LocalCopy, copy: &mut UploadedCopy) -> Result<Verdict> {
         let Range { start, end } = copy.offsets;
         if start >= end {
@@ -101,10 +103,12 @@ impl CopyDownloader<'_> {
             return Ok(Verdict::Complete);
         }
         if start < local.view.local_log_start {
+            // The log has lost its beginning. The empty range asks whether the copy is readable at `start`.
             return Ok(if copy.covers_any(&(start..start))? { Verdict::Lacks(start) } else { Verdict::Inconclusive });
         }
         let cleaned_offset = self.partition.inner.lock_writer()?.metadata().cleaned_offset.unwrap_or(Offset::ZERO);
         let stable_end = self.partition.last_stable_offset().max(end).min(local.log_end);
+        // Each pass reads both sides, and compares as many keys as fit in memory. The empty key is the lowest.
         let mut next_key = Some(Vec::new());
         while let Some(first_key) = next_key {
             let mut pass = KeyPass::new(first_key, self.partition.inner.settings.max_decompressed_bytes());
@@ -273,6 +277,7 @@ impl KeyPass {
         if key < self.first_key.as_slice() || self.end_key.as_deref().is_some_and(|end| key >= end) {
             return;
         }
+        // A deleted key may be absent. It counts as missing only if the log still ends in an older record of it.
         let latest = Latest { offset: record.offset(), is_missing: record.value().is_some() };
         let previous = self.latest.insert(key.to_vec(), latest);
         if previous.is_none() {
