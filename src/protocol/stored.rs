@@ -6,6 +6,15 @@
 //! Released data must stay readable, so a new field needs a `[tag n]`, and a new variant needs an unused kind. A tagged
 //! field is omitted while it is zero, empty or `None`, and until then the previous release can still read the data.
 //! Unlike in a request, an unknown tag is an error, because skipping it would silently drop state.
+//!
+//! | Value | Encoding |
+//! |---|---|
+//! | Number, flag or id | Fixed size |
+//! | String, bytes or list | The length plus one as an unsigned varint, and then the content |
+//! | Set or map | A list, in ascending order of its keys |
+//! | Struct | Its fields; then a varint count of tagged fields, each with a varint tag, a varint size and its value |
+//! | Enum | A kind (1), and then the fields of that kind as a struct |
+//! | Absent value | −1 for a number, zeros for an id, or 0 for a length. An optional struct starts with −1 or 1 (1). |
 
 use bytes::Bytes;
 

@@ -31,11 +31,20 @@ pub use fetch::{Fetch, FetchDecision, FetchPosition, FetchResponse, FollowerActi
 pub use isr::IsrReplication;
 pub use log_view::LogView;
 
-/// A replication protocol, as a state machine without I/O. Each replica of each partition has its own instance.
+/// Decides which replicas are in the ISR and when records are committed, but not which replica is elected.
 ///
-/// The controller elects leaders. The node owns the log, the network and the fetch sessions. The implementation makes
-/// the decisions, and the node carries them out. The provided methods implement Kafka's follower, so most
-/// implementations only need to write the leader.
+/// The controller elects any in-sync or eligible replica without comparing logs. **Committing on a majority therefore
+/// loses acknowledged records**, because the next leader may be outside that majority. Use one of these instead:
+///
+/// - To stop waiting for a slow follower, remove it from the ISR sooner. Lower
+///   [`max_replica_lag`](crate::ClusterConfig::max_replica_lag()), or propose an [`IsrChange`] without the follower,
+///   and keep waiting for it until it can no longer be elected. Set the topic's `min_insync_replicas` to a majority, so
+///   that every commit still reaches one.
+/// - For Raft's commit rule and its elections, run Raft over [unmanaged partitions](crate::guide::write_ahead_logs).
+///
+/// An implementation is a state machine without I/O, with one instance for each replica of each partition. The node
+/// owns the log, the network and the fetch sessions, and carries out the decisions. The provided methods implement
+/// Kafka's follower, so most implementations only need to write the leader.
 ///
 /// # What the node guarantees
 ///

@@ -10,6 +10,20 @@
 //! Creating `backup-pending.taffrail` is the commit point. Until then, the previous backup stays valid: its segments
 //! are only extended with zeros, which reserves the space for their new bytes. If an update is interrupted after the
 //! commit point, the next backup or restore completes it.
+//!
+//! Version 1 of `backup.taffrail` has the cluster id (string), the start time (8) and a file count (8), followed by
+//! these fields for each file:
+//!
+//! ```text
+//! size  field
+//!   ..  partition directory (string), empty for a file in the log directory
+//!   ..  file name (string)
+//!    8  number of leading bytes that were kept from the previous backup
+//!    8  number of the file backup-<n>.staged that held the remaining bytes
+//!    8  file size
+//!    8  for a segment: byte position of its last batch
+//!    8  for a segment: offset after its last batch
+//! ```
 
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};

@@ -2,6 +2,11 @@
 //!
 //! A *pass* visits the partitions in the order of their names. The maintenance thread continues it once per second.
 //! Its progress is kept in `scrub.taffrail`, which is only a hint: without that file, a new pass starts.
+//!
+//! In version 1 of that file, the first byte is 1 if scrubbing has found errors that another pass must report again. If
+//! the second byte is 0, the time at which the last pass ended (8) follows. Otherwise a pass is running, and its place
+//! follows: the topic as a string, the partition (4), the last offset (8) and the position (8) of the next batch, and
+//! the offset at which to stop (8).
 
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU64, Ordering};

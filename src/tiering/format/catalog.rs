@@ -1,4 +1,20 @@
 //! The catalog: the object `metadata`, from which a restore learns the topics.
+//!
+//! ```text
+//! size  field
+//!   16  log id, which survives a restore
+//!    8  owner epoch: the number of restores that have taken over the bucket
+//!    8  catalog version of the metadata, or 0 just after a restore
+//!    8  a random value for each write
+//!    8  first unallocated producer id at the time of the write
+//!    4  leader epoch with which the latest restore has continued, or 0
+//!   ..  list of topics: name (string), topic id (16), optional tier id (16), config
+//!   ..  list of deleted tiers: tier id (16), optional time since which it has been empty (8)
+//! ```
+//!
+//! All topics but `__transaction_state` are listed. A *config* is the partition count (4), the replication factor or 0
+//! (4), the minimum ISR size or 0 (4), and two lists of key (string) and value (string): the defaults and the explicit
+//! settings.
 
 use bytes::BufMut;
 

@@ -1,4 +1,17 @@
 //! A data object: unchanged batches, followed by their index and by a producer snapshot.
+//!
+//! The batches have no frame. The index has this layout:
+//!
+//! ```text
+//! size  field
+//!    8  first offset
+//!   ..  list of chunks: end offset (8), end position (8), largest timestamp (8), CRC-32C of the chunk (4)
+//!   ..  list of aborted transactions that overlap the object: producer id (8), first offset (8),
+//!       offset of the marker (8)
+//! ```
+//!
+//! A chunk is a run of batches that are downloaded together. A second frame ends the object. It holds the state of the
+//! producers at the end offset, in the format of a `.snapshot` file.
 
 use std::ops::Range;
 

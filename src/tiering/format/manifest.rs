@@ -1,4 +1,26 @@
 //! The manifest, which lists the data objects of a partition, and the pages that hold its older entries.
+//!
+//! ```text
+//! size  field
+//!    8  owner epoch of the writer
+//!    4  leader epoch of the writer
+//!    8  random id of the writer
+//!    8  claim
+//!    8  sequence, which counts all changes
+//!    8  log start offset
+//!    8  tiered offset
+//!    1  flags: 1 if the checksum follows, 2 if these committed offsets may be ahead of the uploaded records
+//!   ..  checksum of the batch that ends at the tiered offset (4)
+//!   ..  list of leader epochs: epoch (4), start offset (8)
+//!   ..  list of pages: id, end offset (8), size of the batches (8), largest timestamp (8)
+//!   ..  list of entries
+//!
+//! id = first offset (8), claim (8), n (8)
+//! entry = id, end offset (8), size of the batches (8), size of the index (4), size of the producer snapshot (4),
+//!         largest timestamp (8)
+//! ```
+//!
+//! A page is a list of entries.
 
 use bytes::BufMut;
 

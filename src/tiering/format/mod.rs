@@ -10,6 +10,9 @@
 //! ```
 //!
 //! Apart from the probe, only the catalog and the manifests are ever replaced, and always conditionally.
+//!
+//! Each layout is in a "TAFF" frame of version 2, after the object's own key as a string. A *list* is a count (4)
+//! followed by its elements. An *optional* field follows a byte that is 1 if it is present. End offsets are exclusive.
 
 mod catalog;
 mod codec;

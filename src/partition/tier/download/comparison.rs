@@ -80,7 +80,8 @@ impl CopyDownloader<'_> {
         inner.dir.check_downloaded()
     }
 
-    /// Compares a log that is not compacted, but may have been earlier.
+    /// Compares a log that is not compacted, but may have been earlier. A gap that compaction has not reached is a
+    /// loss. For any other, the keys decide.
     fn compare_gaps(&self, local: &LocalCopy, copy: &mut UploadedCopy) -> Result<Verdict> {
         let Some(gap) = last_uploaded_gap(local, copy)? else { return Ok(Verdict::Complete) };
         let cleaned_offset = self.partition.inner.lock_writer()?.metadata().cleaned_offset.unwrap_or(Offset::ZERO);
