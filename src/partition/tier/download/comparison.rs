@@ -104,8 +104,9 @@ impl CopyDownloader<'_> {
             return Ok(Verdict::Complete);
         }
         if start < local.view.local_log_start {
-            // The log has lost its beginning. The empty range asks whether the copy is readable at `start`.
-            return Ok(if copy.covers_any(&(start..start))? { Verdict::Lacks(start) } else { Verdict::Inconclusive });
+            // The log has lost its beginning.
+            let is_copy_readable_at_start = copy.covers_any(&(start..start))?;
+            return Ok(if is_copy_readable_at_start { Verdict::Lacks(start) } else { Verdict::Inconclusive });
         }
         let cleaned_offset = self.partition.inner.lock_writer()?.metadata().cleaned_offset.unwrap_or(Offset::ZERO);
         let stable_end = self.partition.last_stable_offset().max(end).min(local.log_end);
@@ -113,17 +114,8 @@ impl CopyDownloader<'_> {
         let mut next_key = Some(Vec::new());
         while let Some(first_key) = next_key {
             let mut pass = KeyPass::new(first_key, self.partition.inner.settings.max_decompressed_bytes());
-            let mut markers = MarkerCheck::default();
-            let mut position = start;
-            while position < end {
-                let piece = copy.read(position)?;
-                markers.add(local, &piece)?;
-                match piece.batches {
-                    Ok(batches) => pass.visit(position, batches, &copy.aborted_around(position)?, Side::Uploaded),
-                    Err(_) => pass.unreadable_end = piece.end,
-                }
-                position = piece.end;
-            }
+            let mut markers = MarkerCheck::new(local);
+            pass.read_uploaded(copy, &mut markers)?;
             if let Some(offset) = markers.missing {
                 return Ok(Verdict::Lacks(offset));
             }
@@ -131,8 +123,8 @@ impl CopyDownloader<'_> {
             if let Some(offset) = pass.last_missing() {
                 // The record may have a tombstone that neither copy shows.
                 let may_be_deleted = offset < pass.unreadable_end || end < cleaned_offset;
-                let is_uncertain =
-                    may_be_deleted && offset < cleaned_offset.max(self.partition.replication().tombstone_horizon());
+                let compacted_end = cleaned_offset.max(self.partition.replication().tombstone_horizon());
+                let is_uncertain = may_be_deleted && offset < compacted_end;
                 return Ok(if is_uncertain { Verdict::Inconclusive } else { Verdict::Lacks(offset) });
             }
             next_key = pass.end_key;
@@ -165,22 +157,26 @@ fn last_uploaded_gap(local: &LocalCopy, copy: &mut UploadedCopy) -> Result<Optio
 }
 
 /// Looks for a lost transaction marker. Compaction removes one only after all records of its transaction.
-#[derive(Default)]
-struct MarkerCheck {
+struct MarkerCheck<'a> {
+    local: &'a LocalCopy,
     /// The producers whose current transaction has records in the local log.
     open: SortedSet<ProducerId>,
     missing: Option<Offset>,
 }
 
-impl MarkerCheck {
-    fn add(&mut self, local: &LocalCopy, uploaded: &Piece) -> Result<()> {
+impl<'a> MarkerCheck<'a> {
+    fn new(local: &'a LocalCopy) -> Self {
+        Self { local, open: SortedSet::new(), missing: None }
+    }
+
+    fn add(&mut self, uploaded: &Piece) -> Result<()> {
         let Ok(batches) = &uploaded.batches else {
             self.open = SortedSet::new();
             return Ok(());
         };
         let transactional = || batches.iter().map(|(header, _)| header).filter(|header| header.is_transactional());
         let Some(first) = transactional().next() else { return Ok(()) };
-        let retained = nonempty_batches(local, first.last_offset()..uploaded.end)?;
+        let retained = nonempty_batches(self.local, first.last_offset()..uploaded.end)?;
         for header in transactional() {
             let Some(producer) = header.producer_id() else { continue };
             let is_retained = retained.contains(&header.last_offset());
@@ -239,6 +235,20 @@ impl KeyPass {
     const fn new(first_key: Vec<u8>, max_decompressed_bytes: usize) -> Self {
         let latest = SortedMap::new();
         Self { first_key, end_key: None, latest, memory_bytes: 0, max_decompressed_bytes, unreadable_end: Offset::ZERO }
+    }
+
+    fn read_uploaded(&mut self, copy: &mut UploadedCopy, markers: &mut MarkerCheck<'_>) -> Result<()> {
+        let Range { start: mut offset, end } = copy.offsets;
+        while offset < end {
+            let piece = copy.read(offset)?;
+            markers.add(&piece)?;
+            match piece.batches {
+                Ok(batches) => self.visit(offset, batches, &copy.aborted_around(offset)?, Side::Uploaded),
+                Err(_) => self.unreadable_end = piece.end,
+            }
+            offset = piece.end;
+        }
+        Ok(())
     }
 
     fn read_local(&mut self, local: &LocalCopy, end: Offset) -> Result<()> {
