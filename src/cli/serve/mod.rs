@@ -165,6 +165,7 @@ impl Arguments {
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
+    memory::limit_arenas();
     let logger = arguments.logging.start(out)?;
     match open_and_serve(arguments, out) {
         Ok(exit_code) => Ok(exit_code),
