@@ -185,7 +185,7 @@ pub enum LogDirProblem {
         reason: &'static str,
     },
     /// A repair of the metadata log was interrupted.
-    #[error("its repair was interrupted; call `Verifier::repair` again")]
+    #[error("its repair was interrupted; call `Verifier::repair` (Cargo feature `tools`) again")]
     UnfinishedRepair,
     /// A directory without partitions was verified or repaired.
     #[error("it contains neither a log nor a partition; check the path")]
@@ -477,7 +477,8 @@ pub enum Error {
     },
     /// A record in the metadata log cannot be read. Nothing was changed.
     #[error(
-        "metadata log in {} is corrupt at offset {offset}: {reason}; repair it with `Verifier::repair`",
+        "metadata log in {} is corrupt at offset {offset}: {reason}; repair it with `Verifier::repair` \
+         (Cargo feature `tools`)",
         path.display()
     )]
     #[non_exhaustive]

@@ -48,7 +48,7 @@ impl QuorumProtocol {
         if self.multi_voter.is_some() {
             return Ok(());
         }
-        let reason = "several voters need the `raft` feature, or a quorum set with `LogBuilder::quorum`";
+        let reason = "several voters need the `raft` feature; enable it for taffrail in Cargo.toml";
         Err(Error::InvalidConfig { setting: "voters", reason: reason.to_owned() })
     }
 

@@ -96,7 +96,8 @@ fn voter_must_be_formatted_exactly_once() {
     let two_voters = ClusterConfig::new("test", [NodeId(0), NodeId(1)]);
     if cfg!(not(feature = "raft")) {
         let error = builder(&storage).format(NodeId(0), &two_voters).unwrap_err();
-        assert!(matches!(error, Error::InvalidConfig { .. }) && error.to_string().contains("`raft` feature"));
+        assert!(matches!(error, Error::InvalidConfig { .. }));
+        assert!(error.to_string().ends_with("`raft` feature; enable it for taffrail in Cargo.toml"), "{error}");
     }
     builder(&storage).format(NodeId(0), &config()).unwrap();
     assert_eq!(expect_log_dir_problem(builder(&storage).format(NodeId(0), &config())), LogDirProblem::AlreadyFormatted);

@@ -120,7 +120,7 @@ pub trait MetadataQuorum: fmt::Debug + Send {
     ///
     /// Returns a [`VoterChangeError`] if the change was not started. The default implementation rejects every change.
     fn change_voters(&mut self, _epoch: LeaderEpoch, _change: VoterChange) -> Result<(), VoterChangeError> {
-        let reason = "this metadata quorum cannot change its voters; use `RaftQuorum`, from the `raft` feature";
+        let reason = "the active controller cannot change the voters; build it with the `raft` feature";
         Err(VoterChangeError::Rejected(reason.to_owned()))
     }
 
