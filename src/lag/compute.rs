@@ -236,14 +236,20 @@ fn millis_between(start: Timestamp, end: Timestamp) -> u64 {
     end.0.saturating_sub(start.0).max(0).unsigned_abs()
 }
 
-/// Estimates the time to consume the backlog. Returns zero if all of it was produced recently, which is normal for a
-/// group that keeps up.
+/// Estimates the time to consume the backlog. Returns zero for a group that keeps up: all of its backlog was produced
+/// recently, and it consumes about as fast as records arrive.
 fn estimate_catch_up(records: u64, throughput: Throughput) -> Option<Duration> {
-    if records <= throughput.recent_records {
+    /// Commits advance in steps, so the measured rate of a group that keeps up can be a little low.
+    const MIN_RATE_RATIO: f64 = 0.9;
+
+    if records == 0 {
         return Some(Duration::ZERO);
     }
     let consume_rate = throughput.consume_rate?;
     let produce_rate = throughput.produce_rate?;
+    if records <= throughput.recent_records && consume_rate.records >= MIN_RATE_RATIO * produce_rate.records {
+        return Some(Duration::ZERO);
+    }
     time_at_rate(to_f64(records), consume_rate.records - produce_rate.records)
 }
 

@@ -99,9 +99,9 @@ pub struct PartitionLag {
     /// `None` if the lag is not shrinking, the rates are unknown or the committed offset is
     /// [invalid](Self::invalid_offset).
     ///
-    /// Zero if the lag does not exceed the records produced in the last two sampling periods, which is normal for a
-    /// group that keeps up. A sampling period is a twelfth of the monitor's [`window`](LagMonitorBuilder::window), or
-    /// the monitor's check interval if that is longer.
+    /// Zero if the group keeps up: it has no lag, or it consumes at 90% of the produce rate or more, and lags only by
+    /// records of the last two sampling periods. A sampling period is a twelfth of the monitor's
+    /// [`window`](LagMonitorBuilder::window), or the monitor's check interval if that is longer.
     pub time_to_catch_up: Option<Duration>,
     /// Estimated time until retention can delete the next unread record.
     ///

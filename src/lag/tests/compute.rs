@@ -99,6 +99,16 @@ fn catch_up_time_follows_rate_difference() {
     assert_eq!(lag(&caught_up, None, None).time_to_catch_up, Some(Duration::ZERO));
 }
 
+/// Soon after a group has stopped or slowed down, all of its backlog is still recent.
+#[test]
+fn growing_backlog_of_recent_records_has_no_catch_up_time() {
+    for consume_rate in [None, Some(rate(0.0, 0.0)), Some(rate(500.0, 0.0))] {
+        let throughput = Throughput { produce_rate: Some(rate(600.0, 0.0)), consume_rate, recent_records: 6_000 };
+        let (lag, _) = compute_partition_lag(&base_inputs(), throughput, NOW);
+        assert_eq!(lag.time_to_catch_up, None, "{consume_rate:?}");
+    }
+}
+
 /// A group keeps up if all of its 6,000 unread records were produced recently. With only 5,999 recent records, it does
 /// not.
 #[test]
