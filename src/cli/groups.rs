@@ -223,14 +223,21 @@ fn reset(arguments: &Arguments, group: &str, target: Target, out: Output) -> Res
 /// Returns the offset that a reset to `target` would commit, limited to the readable offsets of the partition.
 fn resolve_target(target: Target, partition: &mut ReadOnlyPartition, committed: Option<Offset>) -> Result<Offset> {
     let status = partition.status()?;
-    let offset = match target {
-        Target::Position(position) => position.resolve(partition)?,
+    let (start, end) = (status.log_start_offset, status.last_stable_offset);
+    let wanted = match target {
+        Target::Position(position) => i128::from(position.resolve(partition)?.0),
         Target::Shift(delta) => {
             let current = committed.ok_or_else(|| format!("{} has no committed offset to shift", partition.name()))?;
-            Offset(current.0.saturating_add_signed(delta))
+            i128::from(current.0) + i128::from(delta)
         }
     };
-    Ok(offset.min(status.last_stable_offset).max(status.log_start_offset))
+    let offset = wanted.min(end.0.into()).max(start.0.into());
+    // Other targets are outside only if a writer has moved the bounds, or a transaction is open.
+    if offset != wanted && matches!(target, Target::Shift(_) | Target::Position(Position::Offset(_))) {
+        let name = partition.name();
+        note(format_args!("warning: offset {wanted} is outside {name} ({start}..{end}), so the reset uses {offset}"));
+    }
+    Ok(Offset(offset.try_into()?))
 }
 
 /// Opens the log for writing, resets the offsets, and returns the new ones.

@@ -74,7 +74,8 @@ impl ConsumerBuilder {
 
     /// Adds `topics` to the subscription. The group distributes their partitions among its members.
     ///
-    /// The topics need not exist yet. Topics and partitions that are created later are assigned automatically.
+    /// The topics need not exist yet. Topics and partitions that are created later are assigned automatically. The
+    /// first poll emits a `tracing` warning for each unknown topic.
     pub fn subscribe(mut self, topics: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.details.subscription.topics.extend(topics.into_iter().map(Into::into));
         self

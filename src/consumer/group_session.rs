@@ -5,13 +5,17 @@ use std::time::Duration;
 
 use super::fetcher::Fetcher;
 use super::membership::MembershipManager;
+use crate::config::settings::closest_name;
 use crate::error::{Error, MembershipProblem, OtherError, Result};
 use crate::log::coordinator::keep_alive::KeepAlive;
 use crate::log::group::state_machine::{
     Epoch, MemberConfig, MemberDetails, MemberIdentity, PartitionSet, Subscription, check_details, check_timeout,
 };
+use crate::log::metadata::state_machine::is_internal;
+use crate::log::node::Node;
 use crate::types::TopicPartition;
 use crate::util::sort::sort_by;
+use crate::util::trace;
 
 /// The group that a consumer commits to, and its membership if it subscribes to topics.
 pub(super) struct GroupSession {
@@ -31,12 +35,31 @@ struct GroupSubscription {
     unresolved: PartitionSet,
     /// The topic metadata version at which `unresolved` was last checked.
     metadata_version: u64,
+    /// Whether the current subscription has been checked for unknown topics.
+    has_checked_topics: bool,
 }
 
 impl GroupSubscription {
     /// Returns `None` if the consumer is not currently a member.
     fn identity(&self) -> Option<MemberIdentity> {
         self.membership.as_ref()?.identity()
+    }
+
+    /// Warns once per subscription. An unknown topic is no error, because it may be created later.
+    fn warn_about_unknown_topics(&mut self, node: &Node, group: &str) {
+        if self.has_checked_topics || node.check_metadata_loaded().is_err() {
+            return;
+        }
+        self.has_checked_topics = true;
+        let known = node.local_topics().snapshot();
+        let subscribed = &self.settings.details.subscription.topics;
+        for topic in subscribed.iter().filter(|topic| !known.contains_key(topic.as_str())) {
+            trace::warn(node.directory(), || {
+                let names = known.keys().map(|name| &**name).filter(|name| !is_internal(name));
+                let hint = closest_name(topic, names).map(|name| format!("; the closest name is {name:?}"));
+                format!("group {group:?} waits for the unknown topic {topic:?}{}", hint.unwrap_or_default())
+            });
+        }
     }
 }
 
@@ -49,6 +72,7 @@ impl GroupSession {
             member_id: String::new(),
             unresolved: PartitionSet::default(),
             metadata_version: 0,
+            has_checked_topics: false,
         });
         Self { group, subscription, _keep_alive: keep_alive }
     }
@@ -71,6 +95,7 @@ impl GroupSession {
     /// consumer has unsubscribed.
     pub(super) fn ensure_joined(&mut self, fetcher: &mut Fetcher) -> Result<Option<Arc<MembershipManager>>> {
         let Some(subscription) = &mut self.subscription else { return Ok(None) };
+        subscription.warn_about_unknown_topics(fetcher.node(), &self.group);
         if let Some(membership) = &subscription.membership {
             return Ok(Some(Arc::clone(membership)));
         }
@@ -140,6 +165,7 @@ impl GroupSession {
             membership.subscribe(details.subscription.clone());
         }
         group_subscription.settings.details = details;
+        group_subscription.has_checked_topics = false;
         Ok(())
     }
 

@@ -16,6 +16,7 @@ mod support;
 mod tcp;
 mod tiered_objects;
 mod tls;
+mod warnings;
 mod wire;
 
 mod readiness;

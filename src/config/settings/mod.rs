@@ -185,19 +185,25 @@ impl<'a> Lookup<'a> {
     }
 }
 
-/// Returns an error that names the valid key that is most similar to `key`. The first one wins a tie.
+/// Returns an error that names the valid key that is most similar to `key`.
 fn unknown_setting(kind: &'static str, key: &str, valid_keys: &[&'static str]) -> Error {
     let normalized = key.to_ascii_lowercase().replace(['_', '-'], ".");
-    let mut closest = "";
+    let closest = closest_name(&normalized, valid_keys.iter().copied()).unwrap_or_default();
+    Error::Other(OtherError::UnknownSetting { kind, name: key.to_owned(), closest })
+}
+
+/// Returns the candidate that is most similar to `name`. The first one wins a tie.
+pub(crate) fn closest_name<'a>(name: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    let mut closest = None;
     let mut best_score = f64::NEG_INFINITY;
-    for &valid_key in valid_keys {
-        let score = similarity(&normalized, valid_key);
+    for candidate in candidates {
+        let score = similarity(name, candidate);
         if score > best_score {
-            closest = valid_key;
+            closest = Some(candidate);
             best_score = score;
         }
     }
-    Error::Other(OtherError::UnknownSetting { kind, name: key.to_owned(), closest })
+    closest
 }
 
 /// Scores how similar `key` is to `valid_key`. Shared pairs of letters detect missing and reordered words, and the edit

@@ -11,6 +11,7 @@ use crate::log::manager::local_topics::TopicNames;
 use crate::log::node::Node;
 use crate::types::{IsolationLevel, Offset, Timestamp, TopicId, TopicPartition, named_variants};
 use crate::util::collections::SortedMap;
+use crate::util::trace;
 
 /// A summary of a consumer group, returned by [`Log::list_groups`](crate::Log::list_groups).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -174,16 +175,22 @@ pub(crate) fn reset_offsets(
     let mut new_offsets = Vec::new();
     for (partition, (start, end)) in selected.into_iter().zip(ranges) {
         let wanted = match target {
-            OffsetResetTarget::Earliest | OffsetResetTarget::Latest | OffsetResetTarget::Time(_) => end,
-            OffsetResetTarget::Offset(offset) => offset,
+            OffsetResetTarget::Earliest | OffsetResetTarget::Latest | OffsetResetTarget::Time(_) => i128::from(end.0),
+            OffsetResetTarget::Offset(offset) => i128::from(offset.0),
             OffsetResetTarget::Shift(delta) => {
                 let Some(current) = current_offsets.get(&partition) else {
                     return Err(Error::Other(OtherError::NoCommittedOffset { group: name.to_owned(), partition }));
                 };
-                Offset(current.0.saturating_add_signed(delta))
+                i128::from(current.0) + i128::from(delta)
             }
         };
-        new_offsets.push((partition, wanted.clamp(start, end)));
+        let offset = u64::try_from(wanted.max(0)).map_or(end, Offset).clamp(start, end);
+        if i128::from(offset.0) != wanted {
+            trace::warn(node.directory(), || {
+                format!("offset {wanted} is outside {partition}, so the reset of group {name:?} uses {offset}")
+            });
+        }
+        new_offsets.push((partition, offset));
     }
     let mut commits = Vec::with_capacity(new_offsets.len());
     for (partition, offset) in &new_offsets {

@@ -72,6 +72,19 @@ fn dry_run_of_a_reset_matches_the_reset() {
 }
 
 #[test]
+fn reset_warns_about_an_offset_outside_the_partition() {
+    let workspace = Workspace::with_orders(3);
+    let reset = |target| workspace.run(&format!("groups data billing --topic orders --reset {target}")).success();
+    for (target, wanted, used) in [("1000", 1000, 3), ("1000 --write", 1000, 3), ("+1", 4, 3), ("-5", -2, 0)] {
+        let warning = format!("warning: offset {wanted} is outside orders-0 (0..3), so the reset uses {used}\n");
+        assert!(reset(target).stderr.contains(&warning), "{target}");
+    }
+    for target in ["3", "-3", "latest"] {
+        assert!(!reset(target).stderr.contains("warning"), "{target}");
+    }
+}
+
+#[test]
 fn groups_report_lag_time_to_deletion_and_lost_records() {
     let workspace = Workspace::with_orders(10);
     workspace.ok("groups data billing --reset 2 --topic orders --write");
