@@ -84,6 +84,21 @@ enum Command {
     Export(export::Arguments),
 }
 
+impl Command {
+    /// Returns Kafka's tool that makes the same change through a running server.
+    const fn kafka_tool(&self) -> Option<&'static str> {
+        match self {
+            Self::Groups(_) => Some("kafka-consumer-groups.sh --reset-offsets"),
+            Self::Produce(_) => Some("kafka-console-producer.sh"),
+            Self::CreateTopic(_) => Some("kafka-topics.sh --create"),
+            Self::Configure(_) => Some("kafka-configs.sh --alter"),
+            Self::DeleteRecords(_) => Some("kafka-delete-records.sh"),
+            Self::DeleteTopic(_) => Some("kafka-topics.sh --delete"),
+            _ => None,
+        }
+    }
+}
+
 fn main() -> ExitCode {
     let Cli { json, command } = Cli::parse();
     let out = Output { json };
@@ -110,5 +125,5 @@ fn main() -> ExitCode {
         Command::Import(arguments) => import::run(arguments, out),
         Command::Export(arguments) => export::run(arguments, out),
     };
-    result.unwrap_or_else(|error| output::report_error(&*error))
+    result.unwrap_or_else(|error| output::report_error(&*error, command.kafka_tool()))
 }

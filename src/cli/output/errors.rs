@@ -10,11 +10,15 @@ use super::note;
 use crate::interrupt::{self, Interrupted};
 
 /// Prints the error that ended a command. A closed pipe, as in `taffrail consume ... | head`, counts as success.
-pub(crate) fn report_error(error: &(dyn std::error::Error + 'static)) -> ExitCode {
+/// If the log is locked, this suggests `kafka_tool`.
+pub(crate) fn report_error(error: &(dyn std::error::Error + 'static), kafka_tool: Option<&str>) -> ExitCode {
     if error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe) {
         return ExitCode::SUCCESS;
     }
     note(format_args!("error: {}", describe_error(error)));
+    if let (Some(Error::Locked { .. }), Some(tool)) = (error.downcast_ref(), kafka_tool) {
+        note(format_args!("note: if it is `taffrail serve`, you can instead use a Kafka client, or `{tool}`"));
+    }
     if error.is::<Interrupted>() { interrupt::EXIT_STATUS.into() } else { ExitCode::FAILURE }
 }
 

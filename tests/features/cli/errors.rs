@@ -121,6 +121,17 @@ fn running_log_can_be_read_but_not_changed() {
 }
 
 #[test]
+fn locked_log_names_the_tool_that_works_while_it_is_served() {
+    let workspace = Workspace::with_orders(2);
+    let _log = workspace.open();
+    for line in WRITING {
+        let run = workspace.run(&line.replace("DIR", "data"));
+        assert!(run.stderr.contains("you can instead use a Kafka client, or `kafka-"), "{run:?}");
+    }
+    assert!(!workspace.run("repair data --write").stderr.contains("Kafka"));
+}
+
+#[test]
 fn backups_cluster_nodes_and_brokers_are_not_opened_for_writing() {
     let workspace = Workspace::with_orders(2);
     workspace.ok("backup data copy");
