@@ -35,6 +35,9 @@ pub mod tiered_storage {}
 #[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("transports.md"))]
 pub mod transports {}
 
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("segments.md"))]
+pub mod segments {}
+
 #[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("kafka_clients.md"))]
 pub mod kafka_clients {}
 

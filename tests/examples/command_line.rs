@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::{ExitCode, Stdio};
 
-use crate::programs::{latest_state, quickstart};
+use crate::programs::{kafka_segment, latest_state, quickstart};
 use crate::support::child;
 
 pub(crate) const FLIGHTS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.jsonl");
@@ -13,6 +13,7 @@ pub(crate) const FLIGHTS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/exam
 fn child_main() {
     let Some(example) = child::enter() else { return };
     let code = match example.as_str() {
+        "kafka_segment" => kafka_segment::main(),
         "latest_state" => latest_state::main(),
         "quickstart" => quickstart::main(),
         other => panic!("unknown example {other}"),

@@ -8,6 +8,7 @@ mod command_line;
 mod custom_replication;
 mod exactly_once;
 mod fan_out;
+mod kafka_segment;
 mod latest_state;
 mod programs;
 mod quickstart;

@@ -7,6 +7,8 @@ pub(crate) mod custom_replication;
 pub(crate) mod exactly_once;
 #[path = "../../examples/fan_out.rs"]
 pub(crate) mod fan_out;
+#[path = "../../examples/kafka_segment.rs"]
+pub(crate) mod kafka_segment;
 #[path = "../../examples/latest_state.rs"]
 pub(crate) mod latest_state;
 #[path = "../../examples/quickstart.rs"]
