@@ -23,10 +23,14 @@ pub fn canvas(path: &Path, size: (u32, u32)) -> Result<Area<'_>> {
     Ok(area)
 }
 
-/// Writes a file with the charts below each other.
-pub fn write_charts(path: &Path, charts: &[LineChart]) -> Result<()> {
-    let root = canvas(path, (900, 400 * u32::try_from(charts.len())?))?;
-    for (panel, chart) in root.split_evenly((charts.len(), 1)).iter().zip(charts) {
+/// Writes a file with a title, the main caveat of the measurement, and the charts below each other.
+pub fn write_charts(path: &Path, title: &str, caveat: &str, charts: &[LineChart]) -> Result<()> {
+    const HEADER_HEIGHT: u32 = 60;
+    let root = canvas(path, (1100, HEADER_HEIGHT + 400 * u32::try_from(charts.len())?))?;
+    root.draw_text(title, &("sans-serif", 21, FontStyle::Bold).into_text_style(&root), (20, 12))?;
+    root.draw_text(caveat, &("sans-serif", 16).into_text_style(&root), (20, 38))?;
+    let body = root.margin(HEADER_HEIGHT, 0, 0, 0);
+    for (panel, chart) in body.split_evenly((charts.len(), 1)).iter().zip(charts) {
         chart.draw(panel)?;
     }
     eprintln!("plot: {}", path.display());
@@ -70,6 +74,7 @@ impl LineChart {
         let top = 2.0 * points().map(|(_, y)| *y).fold(10.0, f64::max);
         let mut builder = ChartBuilder::on(panel);
         builder.caption(&self.title, ("sans-serif", 20)).margin(12).x_label_area_size(40).y_label_area_size(75);
+        builder.margin_right(330); // The legend goes there, so that it hides no line.
         let mut chart = builder.build_cartesian_2d(0.0..right, (self.bottom..top).log_scale())?;
         let label = |value: &f64| format!("{value:.1}").replace(".0", "");
         let mut mesh = chart.configure_mesh();
@@ -84,8 +89,9 @@ impl LineChart {
             let legend = move |(x, y)| PathElement::new([(x, y), (x + 20, y)], *style);
             chart.draw_series(LineSeries::new(points.clone(), *style))?.label(name).legend(legend);
         }
+        let legend_x = i32::try_from(chart.plotting_area().dim_in_pixel().0)? + 10;
         let mut legend = chart.configure_series_labels();
-        legend.position(SeriesLabelPosition::UpperLeft).label_font(("sans-serif", 15));
-        Ok(legend.background_style(WHITE.mix(0.85)).draw()?)
+        legend.position(SeriesLabelPosition::Coordinate(legend_x, 0)).label_font(("sans-serif", 15));
+        Ok(legend.draw()?)
     }
 }

@@ -9,8 +9,12 @@ use support::plot::{Area, canvas};
 
 use crate::report::{RowResult, format_rate, machine};
 
-const WIDTH: u32 = 880;
-const HEADER_HEIGHT: u32 = 60;
+const WIDTH: u32 = 1100;
+const HEADER_HEIGHT: u32 = 104;
+const KEY: &str =
+    "100 × 1024 B means batches of 100 records of that size. A * marks an option of taffrail that is off by default.";
+const CAVEAT: &str =
+    "These are short runs on one machine, so a small difference is a tie. All reads are served from memory.";
 /// The vertical distance between the centers of adjacent bars, in pixels.
 const BAR_PITCH: u32 = 22;
 /// Fits a title and six bars.
@@ -25,16 +29,16 @@ const TEXT_COLOR: RGBColor = RGBColor(0x24, 0x29, 0x2f);
 pub fn write_all(directory: &Path, results: &[RowResult]) -> Result<()> {
     write_summary(&directory.join("summary.svg"), results)?;
     let (writes, reads): (Vec<_>, Vec<_>) = results.iter().partition(|result| result.row.is_write());
-    write_panels(&directory.join("writes.svg"), "Writes", &writes)?;
-    write_panels(&directory.join("reads.svg"), "Reads", &reads)
+    write_panels(&directory.join("writes.svg"), "Write rates of taffrail and other embedded logs", &writes)?;
+    write_panels(&directory.join("reads.svg"), "Read rates of taffrail and other embedded logs", &reads)
 }
 
 /// Draws taffrail's rate relative to the best peer in each row, on a logarithmic axis.
 fn write_summary(path: &Path, results: &[RowResult]) -> Result<()> {
-    const AXIS_X: i32 = 480;
-    const PIXELS_PER_DOUBLING: f64 = 90.0;
+    const AXIS_X: i32 = 750;
+    const PIXELS_PER_DOUBLING: f64 = 75.0;
     let bars_height = u32::try_from(results.len())? * BAR_PITCH;
-    let subtitle = format!("Ratio of median records per second, on a logarithmic scale. {}", machine());
+    let subtitle = format!("Ratio of median records per second; above 1×, taffrail is faster. {}", machine());
     let area = create(path, bars_height + 36, "taffrail against the fastest other library in each row", &subtitle)?;
     let x_of = |ratio: f64| AXIS_X + (ratio.clamp(0.125, 8.0).log2() * PIXELS_PER_DOUBLING) as i32;
     let bottom = i32::try_from(bars_height)? + 4;
@@ -47,7 +51,7 @@ fn write_summary(path: &Path, results: &[RowResult]) -> Result<()> {
         let ratio = result.ratio();
         let end = x_of(result.ratio());
         let color = if ratio < 1.0 { LOSS_COLOR } else { TAFFRAIL_COLOR };
-        draw_text(&area, result.row.name, (20, y), HPos::Left)?;
+        draw_text(&area, &result.row.description(), (20, y), HPos::Left)?;
         area.draw(&Rectangle::new([(AXIS_X.min(end), y - 8), (AXIS_X.max(end), y + 8)], color.filled()))?;
         let label = format!("{ratio:.2}× {}", result.best_peer().library);
         draw_text(&area, &label, (end.max(AXIS_X) + 8, y), HPos::Left)?;
@@ -71,14 +75,14 @@ fn write_panels(path: &Path, title: &str, results: &[&RowResult]) -> Result<()> 
 
 fn draw_panel(panel: &Area<'_>, result: &RowResult) -> Result<()> {
     const AXIS_X: i32 = 140;
-    const MAX_BAR_PIXELS: f64 = 235.0;
+    const MAX_BAR_PIXELS: f64 = 330.0;
     let mut outcomes: Vec<_> = result.outcomes.iter().collect();
     outcomes.sort_by(|a, b| b.rate().total_cmp(&a.rate()));
     let max_rate = outcomes.iter().map(|outcome| outcome.max_rate).fold(0.0, f64::max);
     let x_of = |rate: f64| AXIS_X + (rate / max_rate * MAX_BAR_PIXELS).ceil() as i32;
     panel.draw_text(
-        result.row.name,
-        &("sans-serif", 18, FontStyle::Bold, &TEXT_COLOR).into_text_style(panel),
+        &result.row.description(),
+        &("sans-serif", 15, FontStyle::Bold, &TEXT_COLOR).into_text_style(panel),
         (20, 6),
     )?;
     for (outcome, y) in outcomes.into_iter().zip(bar_centers(40)) {
@@ -95,7 +99,9 @@ fn draw_panel(panel: &Area<'_>, result: &RowResult) -> Result<()> {
 fn create<'a>(path: &'a Path, height: u32, title: &str, subtitle: &str) -> Result<Area<'a>> {
     let area = canvas(path, (WIDTH, HEADER_HEIGHT + height))?;
     area.draw_text(title, &("sans-serif", 21, FontStyle::Bold, &TEXT_COLOR).into_text_style(&area), (20, 12))?;
-    area.draw_text(subtitle, &("sans-serif", 15, &TEXT_COLOR).into_text_style(&area), (20, 36))?;
+    for (line, y) in [(subtitle, 44), (KEY, 64), (CAVEAT, 84)] {
+        draw_text(&area, line, (20, y), HPos::Left)?;
+    }
     Ok(area.margin(HEADER_HEIGHT, 0, 0, 0))
 }
 

@@ -95,6 +95,28 @@ impl Row {
         Self { records: self.records / 8, ..self }
     }
 
+    /// Describes the workload for the plots, where the name would need an explanation.
+    pub fn description(&self) -> String {
+        let operation = match self.operation {
+            Append => "Unsynced append",
+            DurableAppend => "Synced append",
+            Iterate => "Forward scan",
+            Reverse => "Backward scan",
+            Get => "Random read",
+        };
+        let mut parts = vec![format!("{operation}, {} × {} B", self.batch_records, self.record_bytes)];
+        let details = [
+            (self.threads > 1, format!("{} threads", self.threads)),
+            (self.logs > 1, format!("over {} logs", self.logs)),
+            (self.is_first_fill, "into new files".to_owned()),
+            (self.preallocates, "space allocated beforehand*".to_owned()),
+            (self.maps_writes, "through a memory map*".to_owned()),
+            (self.reopens, "after a restart".to_owned()),
+        ];
+        parts.extend(details.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text));
+        parts.join(", ")
+    }
+
     pub fn is_write(&self) -> bool {
         matches!(self.operation, Append | DurableAppend)
     }

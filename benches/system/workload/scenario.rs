@@ -112,13 +112,20 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         let unit = if count == 1 { "node" } else { "nodes" };
         let title = format!("{count} {unit}, {PARTITIONS} partitions, {} events of 1 KiB per second", arguments.rate);
         println!("\n{title}");
-        let mut chart = LineChart::new(&title, ["seconds", "lag in events"], 1.0);
+        let mut chart = LineChart::new(&title, ["seconds", "events behind the producer"], 1.0);
         let nodes = Nodes::with_topic(count, TopicConfig::new().partitions(PARTITIONS))?;
         measure(&nodes, arguments, &mut chart)?;
         nodes.close()?;
         charts.push(chart);
     }
-    write_charts(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("scenario-lag.svg"), &charts)
+    let caveat =
+        "One short run with a small backlog. The nodes and their clients share one machine, without a network.";
+    write_charts(
+        &Path::new(env!("CARGO_TARGET_TMPDIR")).join("scenario-lag.svg"),
+        "One of four consumer groups stops, and then catches up",
+        caveat,
+        &charts,
+    )
 }
 
 fn measure(nodes: &Nodes, arguments: &Arguments, chart: &mut LineChart) -> Result<()> {
@@ -164,7 +171,7 @@ fn measure(nodes: &Nodes, arguments: &Arguments, chart: &mut LineChart) -> Resul
     print_latencies("send to acknowledgement (ms)", &progress.acknowledgements.lock());
     print_latencies("send to poll, live groups (ms)", &deliveries);
     for (group, samples) in lags.into_iter().enumerate() {
-        chart.add_line(GROUPS[group], group, 1, samples.into_iter());
+        chart.add_line(&format!("group {:?}", GROUPS[group]), group, 1, samples.into_iter());
     }
     Ok(())
 }

@@ -99,17 +99,30 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     if sweeps.is_empty() {
         return Ok(());
     }
-    let mut chart =
-        LineChart::new("Latency against rate", ["events per second", "milliseconds from send to poll"], 0.1);
+    let mut chart = LineChart::new(
+        "Three copies of each 1 KiB event",
+        ["events per second", "milliseconds from send to poll"],
+        0.1,
+    );
     for (color, (name, subject, partitions)) in sweeps.into_iter().enumerate() {
         let loads = arguments.sweep.iter().map(|&rate| Load { rate, partitions, duration: duration.min(SWEEP_STEP) });
         let steps = loads.map(|load| run_row(name, subject, load, segment_bytes)).collect::<Result<Vec<_>>>()?;
+        let label = match subject {
+            Subject::Nodes(..) => format!("taffrail, {partitions} partitions"),
+            Subject::Raw(_) => format!("file I/O alone, {partitions} partitions"),
+        };
         for (percentile, width) in [(99.0, 3), (50.0, 1)] {
             let points = steps.iter().map(|step| (step.events_per_second, step.latencies.millis(percentile)));
-            chart.add_line(&format!("{name}, p{percentile}"), color, width, points);
+            chart.add_line(&format!("{label}, p{percentile}"), color, width, points);
         }
     }
-    write_charts(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("sustained-latency.svg"), &[chart])
+    let caveat = "Three nodes and their clients share one machine, without a network. Each point is one short run.";
+    write_charts(
+        &Path::new(env!("CARGO_TARGET_TMPDIR")).join("sustained-latency.svg"),
+        "Latency of a cluster as its load grows",
+        caveat,
+        &[chart],
+    )
 }
 
 fn run_row(name: &str, subject: Subject, load: Load, segment_bytes: u32) -> Result<Outcome> {

@@ -150,14 +150,25 @@ def summarize(results):
     return {metric: rows for metric, rows in summary.items() if rows}
 
 
+def plot_label(label):
+    return label.replace("page cache", "unsynced").replace("fsync", "synced").replace(", batched", ",\n256 KiB batches")
+
+
 def plot(summary, path):
     from matplotlib import pyplot
 
     pyplot.rcParams.update({"font.size": 9, "svg.fonttype": "none", "svg.hashsalt": "taffrail"})
     left = [metric for metric in summary if metric in ("produce_rate", "cpu_us")]
     columns = [column for column in (left, [metric for metric in summary if metric not in left]) if column]
-    figure = pyplot.figure(figsize=(11, 8), layout="constrained")
-    for column, area in zip(columns, figure.subfigures(1, len(columns), squeeze=False)[0]):
+    figure = pyplot.figure(figsize=(11, 9), layout="constrained")
+    header, body = figure.subfigures(2, height_ratios=(1, 8))
+    header.text(0.01, 0.7, "taffrail's server against Apache Kafka, with records of 1 KiB", size=15, weight="bold")
+    caveat = (
+        "This comparison favours taffrail: the runs last seconds, so Kafka's JVM may still be warming up, and all\n"
+        "nodes share one machine with the client. Expect smaller differences in longer runs and on larger machines."
+    )
+    header.text(0.01, 0.55, caveat, size=11, color="#a84300", verticalalignment="top")
+    for column, area in zip(columns, body.subfigures(1, len(columns), squeeze=False)[0]):
         heights = [len(summary[metric]) for metric in column]
         for metric, axes in zip(column, area.subplots(len(column), squeeze=False, height_ratios=heights)[:, 0]):
             (title, format, is_more_better), (labels, *series) = METRICS[metric], zip(*summary[metric])
@@ -165,7 +176,7 @@ def plot(summary, path):
                 bars = axes.barh([row + shift for row in range(len(labels))], values, 0.4, label=name, color=color)
                 axes.bar_label(bars, [f"{value:{format}}" for value in values], padding=3, fontsize=8)
             axes.set_title(f"{title} ({'more' if is_more_better else 'less'} is better)", loc="left", fontsize=10)
-            axes.set_yticks(range(len(labels)), labels)
+            axes.set_yticks(range(len(labels)), [plot_label(label) for label in labels])
             axes.set(xticks=[], xmargin=0.15, ylim=(len(labels) - 0.5, -0.5))
             axes.spines[["top", "right", "bottom"]].set_visible(False)
     figure.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=2, frameon=False)
