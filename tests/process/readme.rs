@@ -9,8 +9,8 @@ use crate::support::repository;
 mod first_program {
     include!("first_program.rs");
 
-    pub(super) fn run() -> taffrail::Result<()> {
-        main()
+    pub(super) fn run_main() {
+        main();
     }
 }
 
@@ -48,7 +48,7 @@ fn first_program_resumes_on_second_run() {
         // The program opens `./data`.
         std::env::set_current_dir(directory.path()).unwrap();
         for runs in 1..=2 {
-            first_program::run().unwrap();
+            first_program::run_main();
             let log = taffrail::Log::open(directory.path().join("data")).unwrap();
             let orders = log.describe_topic("orders").unwrap();
             let records: u64 = orders.partitions.iter().map(|partition| partition.log_end_offset.0).sum();
