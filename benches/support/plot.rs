@@ -72,26 +72,28 @@ impl LineChart {
         let points = || self.lines.iter().flat_map(|line| &line.points);
         let right = 1.02 * points().map(|(x, _)| *x).fold(1.0, f64::max);
         let top = 2.0 * points().map(|(_, y)| *y).fold(10.0, f64::max);
-        let mut builder = ChartBuilder::on(panel);
+        let (plot, legend) = panel.split_horizontally(820);
+        let mut builder = ChartBuilder::on(&plot);
         builder.caption(&self.title, ("sans-serif", 20)).margin(12).x_label_area_size(40).y_label_area_size(75);
-        builder.margin_right(330); // The legend goes there, so that it hides no line.
         let mut chart = builder.build_cartesian_2d(0.0..right, (self.bottom..top).log_scale())?;
         let label = |value: &f64| format!("{value:.1}").replace(".0", "");
         let mut mesh = chart.configure_mesh();
         mesh.max_light_lines(0).label_style(("sans-serif", 15)).x_label_formatter(&label).y_label_formatter(&label);
         mesh.x_desc(self.axes[0]).y_desc(self.axes[1]).draw()?;
+        let mut entries = Vec::new();
         for ((name, range), color) in self.bands.iter().zip(BAND_COLORS) {
-            let band = Rectangle::new([(range.start, self.bottom), (range.end, top)], color.filled());
-            let legend = move |(x, y)| Rectangle::new([(x, y - 5), (x + 20, y + 5)], color.filled());
-            chart.draw_series([band])?.label(*name).legend(legend);
+            chart.draw_series([Rectangle::new([(range.start, self.bottom), (range.end, top)], color.filled())])?;
+            entries.push((*name, color.stroke_width(10)));
         }
         for Line { name, style, points } in &self.lines {
-            let legend = move |(x, y)| PathElement::new([(x, y), (x + 20, y)], *style);
-            chart.draw_series(LineSeries::new(points.clone(), *style))?.label(name).legend(legend);
+            chart.draw_series(LineSeries::new(points.clone(), *style))?;
+            entries.push((name, *style));
         }
-        let legend_x = i32::try_from(chart.plotting_area().dim_in_pixel().0)? + 10;
-        let mut legend = chart.configure_series_labels();
-        legend.position(SeriesLabelPosition::Coordinate(legend_x, 0)).label_font(("sans-serif", 15));
-        Ok(legend.draw()?)
+        // The built-in legend would hide lines, because it must be inside the chart.
+        for ((name, style), y) in entries.into_iter().zip((50..).step_by(20)) {
+            legend.draw(&PathElement::new([(10, y), (30, y)], style))?;
+            legend.draw_text(name, &("sans-serif", 15).into_text_style(&legend), (38, y - 5))?;
+        }
+        Ok(())
     }
 }
