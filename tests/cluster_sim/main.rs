@@ -161,7 +161,6 @@ const RARE_EVENTS: &[&str] = &[
     "in-doubt deliveries",
     "in-doubt transaction commits",
     "producers fenced",
-    "mismatches with an unknown outcome",
     "deletions from any node",
     "partitions lost",
     "reader out-of-range errors",
@@ -200,6 +199,8 @@ fn invariants_hold_under_faults() {
         (MIN_SEEDS_FOR_COMMON_EVENTS, COMMON_EVENTS),
         (500, RARE_EVENTS),
         (500, untiered_events),
+        // About one seed in a thousand has this event. `retries` tests it directly.
+        (10_000, &["mismatches with an unknown outcome"]),
         #[cfg(feature = "tiering")]
         (MIN_SEEDS_FOR_COMMON_EVENTS, tier::COMMON_EVENTS),
         #[cfg(feature = "tiering")]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use taffrail::cluster::ReassignmentPlan;
 use taffrail::config::{CleanupPolicy, Retention};
 use taffrail::testkit::LogTestExt as _;
-use taffrail::{ErrorKind, NodeId, Offset, Partition, Record, TopicConfig};
+use taffrail::{Error, ErrorKind, NodeId, Offset, Partition, Record, TopicConfig};
 
 use crate::plan::EVENTS;
 use crate::rng::Rng;
@@ -24,6 +24,29 @@ const BATCH_RECORDS: u64 = 2;
 #[test]
 fn retries_are_recognized_after_any_change_of_replicas() {
     crate::episodes::for_each_seed(run);
+}
+
+#[test]
+fn retry_of_a_deleted_and_forgotten_batch_has_an_unknown_outcome() {
+    let cluster = TestCluster::builder(CLIENT).start();
+    cluster.create_topic(EVENTS, TopicConfig::new().producer_id_expiration(SECOND));
+    move_replicas(&cluster, &mut Rng::seeded(0));
+    let mut appender = cluster.log(CLIENT).appender((EVENTS, 0)).delivery_timeout(10_000 * SECOND).open().unwrap();
+    let end = appender.next_offset().plus(1);
+    let host = cluster.leader(EVENTS, 0);
+    cluster.block(host, CLIENT);
+    let delivery = appender.append(&[Record::new("value")]).unwrap();
+    cluster.run_until("the batch is committed", || leader(&cluster).high_watermark() == end);
+    cluster.block(CLIENT, host);
+    leader(&cluster).delete_records(Some(end)).unwrap();
+    // Until the request times out, the leader would only repeat its response.
+    cluster.run_for(40 * SECOND);
+    cluster.heal();
+
+    let error = delivery.wait().unwrap_err();
+    let Error::DeliveryUnknown { cause, .. } = &error else { panic!("{error}") };
+    assert!(matches!(**cause, Error::LogEndOffsetMismatch { .. }), "{error}");
+    assert_eq!(leader(&cluster).log_end_offset(), end);
 }
 
 fn run(seed: u64) {
