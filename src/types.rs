@@ -597,6 +597,11 @@ impl PartitionState {
     pub fn new(replicas: Vec<NodeId>) -> Self {
         Self { leader: replicas.first().copied(), isr: replicas.clone(), replicas, ..Self::default() }
     }
+
+    /// Returns `true` if `node` is in the ISR or the ELR, and so has all committed records.
+    pub(crate) fn is_trusted(&self, node: NodeId) -> bool {
+        self.isr.contains(&node) || self.eligible_leaders.contains(&node)
+    }
 }
 
 /// Controls which transactional records are visible to a reader (Kafka: `isolation.level`).

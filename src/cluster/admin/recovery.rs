@@ -291,7 +291,7 @@ fn surviving_data(
     let is_intact = |node: NodeId| node != voter || local == LocalReplica::Intact;
     let is_readable = |node: NodeId| node != voter || local != LocalReplica::Unreadable;
     let replicas = &recovered.state.replicas;
-    if replicas.iter().any(|&node| is_intact(node) && former.is_trusted(node)) {
+    if replicas.iter().any(|&node| is_intact(node) && former.state.is_trusted(node)) {
         SurvivingData::InSync
     } else if replicas.iter().any(|&node| is_readable(node) && former.state.replicas.contains(&node)) {
         SurvivingData::OutOfSync

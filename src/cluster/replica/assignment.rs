@@ -42,11 +42,6 @@ pub(crate) struct RoleChange {
 }
 
 impl Assignment {
-    /// Returns `true` if this replica is in the ISR, or is an eligible leader replica.
-    pub(super) fn is_trusted(&self) -> bool {
-        self.state.isr.contains(&self.node_id) || self.state.eligible_leaders.contains(&self.node_id)
-    }
-
     pub(super) fn is_leader(&self) -> bool {
         self.state.leader == Some(self.node_id)
     }

@@ -68,14 +68,12 @@ use crate::log::runtime::next_deadline::earlier;
 use crate::log::runtime::partition_workers::PartitionWorkers;
 use crate::log::tier::catalog_gate::CatalogGate;
 use crate::partition::{
-    AppendInfo, AppendOrigin, AppendPreconditions, AppendTicket, Partition, RawFetch, ReadOptions, ScrubCursor,
-    ScrubStep, ValidatedBatch,
+    AppendInfo, AppendOrigin, AppendPreconditions, AppendTicket, Partition, RawFetch, ReadOptions, ValidatedBatch,
 };
 use crate::record::header::BatchHeader;
 #[cfg(feature = "tiering")]
 use crate::tiering::bucket::RestartPoint;
 use crate::types::{LeaderEpoch, NodeId, Offset};
-use crate::util::sort::sort_by_key;
 use crate::util::sync::{Mutex, MutexGuard, Notify, RwLock};
 use crate::util::{mutants, trace};
 
@@ -112,8 +110,6 @@ pub(crate) struct ClusterReplica {
     cache_budget: Arc<MemoryBudget>,
     write_gate: RwLock<()>,
     state: Mutex<State>,
-    /// The result of the latest scrub by [`Self::is_intact_source`].
-    last_scrub: Mutex<Option<ScrubResult>>,
     changed: Notify,
     /// Wakes [`Self::run`].
     waker: OnceLock<Waker>,
@@ -136,12 +132,6 @@ pub(crate) enum RoleChangeOutcome {
     NeedsFinish,
     /// The change has replaced a pending one, for which that call is already arranged.
     ReplacedPending,
-}
-
-/// A replica from which a repair may copy batches.
-pub(crate) struct RepairSource {
-    pub(crate) node: NodeId,
-    pub(crate) is_active: bool,
 }
 
 /// The replicas that need a request to the controller, a repair or a probe.
@@ -212,12 +202,6 @@ enum Role {
     Failed,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct ScrubResult {
-    is_readable: bool,
-    valid_until: MonotonicTime,
-}
-
 impl ClusterReplica {
     pub(crate) fn new(
         id: PartitionId,
@@ -260,7 +244,6 @@ impl ClusterReplica {
             executor,
             controller,
             state,
-            last_scrub: Mutex::new(None),
             changed: Notify::default(),
             waker: OnceLock::new(),
         }
@@ -278,7 +261,7 @@ impl ClusterReplica {
         &self.io
     }
 
-    pub(super) const fn changed(&self) -> &Notify {
+    pub(crate) const fn changed(&self) -> &Notify {
         &self.changed
     }
 
@@ -382,6 +365,11 @@ impl ClusterReplica {
     }
 
     // Role changes
+
+    /// Returns the assignment that the role reflects.
+    pub(crate) fn assignment(&self) -> Option<Assignment> {
+        self.state.lock().assignment.clone()
+    }
 
     pub(crate) fn has_assignment(&self, assignment: &Assignment) -> bool {
         self.state.lock().latest_assignment() == Some(assignment)
@@ -523,12 +511,16 @@ impl ClusterReplica {
     fn fail(&self, state: &mut State, cause: &Error) {
         if !matches!(state.role, Role::Failed) {
             trace::warn(self.partition.path(), || format!("taking the replica offline to recover it: {cause}"));
-            let is_trusted = state.assignment.as_ref().is_some_and(Assignment::is_trusted);
+            let is_trusted = state.assignment.as_ref().is_some_and(|own| own.state.is_trusted(own.node_id));
             state.interrupted_at = (is_trusted && cause.is_shortage()).then(|| self.partition.log_end_offset());
             self.controller.failures.push(self.id);
             self.wake();
         }
         state.set_role(Role::Failed);
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        matches!(self.state.lock().role, Role::Failed)
     }
 
     /// Returns `true` if the replica has failed, or if the controller lists it as offline.
@@ -671,84 +663,6 @@ impl ClusterReplica {
         }
     }
 
-    /// Returns the partition's replicas, in-sync ones first. Returns `None` if this replica has failed or has no
-    /// assignment, in which case a repair has to wait.
-    pub(crate) fn repair_sources(&self) -> Option<Vec<RepairSource>> {
-        let state = self.state.lock();
-        if matches!(state.role, Role::Failed) {
-            return None;
-        }
-        let assignment = state.assignment.as_ref()?;
-        let mut nodes = assignment.state.replicas.clone();
-        sort_by_key(&mut nodes, |node| !assignment.state.isr.contains(node));
-        let mut sources = Vec::with_capacity(nodes.len());
-        for node in nodes {
-            sources.push(RepairSource { node, is_active: assignment.active_nodes.contains(node) });
-        }
-        Some(sources)
-    }
-
-    /// Returns whether this replica needs no repair itself, for another replica that asks it for corrupt records.
-    ///
-    /// If the log is compacted and the result is `true`, the other replica may discard its whole log and fetch it
-    /// again. A compacted log is therefore scrubbed first, which blocks. The node's `scrub_lock` allows one such scrub
-    /// at a time, so that they cannot occupy every thread. An error means that the other replica should ask again.
-    pub(crate) fn is_intact_source(&self, scrub_lock: &Mutex<()>) -> Result<bool> {
-        /// Scrubbing can outlast the request, so its result also applies to the retries within this time.
-        const VALID_FOR: Duration = Duration::from_secs(60);
-        const STEP_BYTES: u64 = 16 << 20;
-
-        let partition = &self.partition;
-        if partition.corruption().needs_repair() {
-            return Ok(false);
-        }
-        if !partition.config().cleanup_policy.compacts() {
-            return Ok(true);
-        }
-        let last_scrub = *self.last_scrub.lock();
-        if let Some(result) = last_scrub
-            && self.executor.running_time() < result.valid_until
-        {
-            return Ok(result.is_readable);
-        }
-
-        let busy = || Error::Other(OtherError::ReplicaUnderRepair { partition: partition.name().clone() });
-        let _scrubbing = scrub_lock.try_lock().ok_or_else(busy)?;
-        let mut cursor = ScrubCursor::START;
-        let is_readable = loop {
-            if partition.corruption().needs_repair() {
-                return Ok(false);
-            }
-            match cursor.scrub(partition, STEP_BYTES) {
-                Some(ScrubStep { error: Some(error), .. }) => {
-                    // The range that the other replica needs may still be readable.
-                    trace::warn(partition.path(), || format!("failed to verify the replica for a repair: {error}"));
-                    break false;
-                }
-                Some(step) => cursor = step.cursor,
-                None if partition.health().is_writable() => break true,
-                None => return Err(busy()),
-            }
-        };
-        let valid_until = self.executor.running_time().after(VALID_FOR);
-        *self.last_scrub.lock() = Some(ScrubResult { is_readable, valid_until });
-        Ok(is_readable && !partition.corruption().needs_repair())
-    }
-
-    /// Returns `true` if `node` is in the ISR or an eligible leader, and so has all committed records.
-    pub(crate) fn is_electable(&self, node: NodeId) -> bool {
-        let state = self.state.lock();
-        let Some(assignment) = &state.assignment else { return false };
-        assignment.state.isr.contains(&node) || assignment.state.eligible_leaders.contains(&node)
-    }
-
-    /// Returns `true` if the partition has a leader, on any node.
-    pub(crate) fn has_leader(&self) -> bool {
-        let state = self.state.lock();
-        let Some(assignment) = &state.assignment else { return false };
-        assignment.state.leader.is_some()
-    }
-
     /// Marks the replica as failed, so that it leaves the ISR. [`Self::recover`] then discards the log, which is
     /// fetched from the leader again.
     pub(crate) fn copy_log_again(&self) {
@@ -778,11 +692,6 @@ impl ClusterReplica {
             Role::Inactive | Role::Failed => {}
         }
         self.wake();
-    }
-
-    /// Wakes the fetches that wait for a repair.
-    pub(crate) fn notify_readers(&self) {
-        self.changed.notify();
     }
 
     // The leader

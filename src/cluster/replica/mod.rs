@@ -19,7 +19,7 @@ mod work_queue;
 mod write_health;
 
 pub(crate) use assignment::{Assignment, RoleChange};
-pub(crate) use cluster_replica::{ClusterReplica, ControllerQueues, FetchStep, RepairSource, RoleChangeOutcome};
+pub(crate) use cluster_replica::{ClusterReplica, ControllerQueues, FetchStep, RoleChangeOutcome};
 pub(crate) use leader::{ReadPriority, Response, ResponseLimits, SessionLink};
 pub(crate) use memory_budget::MemoryBudget;
 pub(crate) use replicated_log::{Divergence, PartitionFetch, PartitionResponse};

@@ -14,19 +14,21 @@
 //! A tiered replica then downloads what the object store has, before it resorts to a compacted patch or reports a loss.
 
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::registry::Registry;
-use crate::cluster::replica::{ClusterReplica, ControllerQueues, RepairSource};
+use crate::clock::MonotonicTime;
+use crate::cluster::replica::{Assignment, ClusterReplica, ControllerQueues};
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, OtherError, Result};
 use crate::ids::PartitionId;
 use crate::log::runtime::executor::{Executor, Task};
-use crate::partition::{Partition, Patch, RepairStep, SegmentRepair, WantedRange};
+use crate::partition::{Partition, Patch, RepairStep, ScrubCursor, ScrubStep, SegmentRepair, WantedRange};
 use crate::protocol::{RepairFetchRequest, RepairFetchResponse};
 use crate::types::{NodeId, Offset};
 use crate::util::collections::{SortedMap, SortedSet};
+use crate::util::sort::sort_by_key;
 use crate::util::sync::Mutex;
 use crate::util::{metrics, trace};
 
@@ -107,8 +109,7 @@ impl Repairer {
     async fn repair_replica(&mut self, replica: &Arc<ClusterReplica>, mut previous: Stalled) -> Stalled {
         let partition = replica.partition();
         let mut stalled = Stalled::new();
-        // The replica has failed or does not know the other replicas yet, so the repair has to wait.
-        if replica.repair_sources().is_none() {
+        if working_assignment(replica).is_none() {
             return previous;
         }
         if partition.corruption().is_incomplete() || self.downloads.contains_key(&replica.id()) {
@@ -136,7 +137,8 @@ impl Repairer {
             let replica = Arc::clone(replica);
             self.executor.run_blocking(move || replica.replay_after_repair()).await;
         }
-        replica.notify_readers();
+        // Wake the fetches that wait for the repair.
+        replica.changed().notify();
         stalled
     }
 
@@ -215,7 +217,9 @@ impl Repairer {
     /// - A patch from any other source is a last resort. It is used only if every replica that has all committed
     ///   records has responded.
     async fn search(&mut self, replica: &ClusterReplica, base: Offset, wanted: &WantedRange) -> Search {
-        let Some(sources) = replica.repair_sources() else { return Search::NotFound };
+        let Some(assignment) = working_assignment(replica) else { return Search::NotFound };
+        let mut sources = assignment.state.replicas;
+        sort_by_key(&mut sources, |node| !assignment.state.isr.contains(node));
         let log = replica.partition().clone();
         let is_compacted = self.executor.run_blocking(move || log.config().cleanup_policy.compacts()).await;
 
@@ -223,26 +227,29 @@ impl Repairer {
         let mut lost_end = Some(wanted.offsets.end);
         let mut last_resort = None;
         // Whether a replica that has all committed records has failed to respond.
-        let mut awaits_electable = false;
-        for RepairSource { node, is_active } in sources {
+        let mut awaits_trusted = false;
+        for node in sources {
             if node == self.node_id {
                 continue;
             }
+            let is_active = assignment.active_nodes.contains(node);
             let answer = if is_active { self.ask(node, replica.id(), wanted).await } else { Answer::Unavailable };
+            // The metadata may have changed during the request.
+            let state = replica.assignment().map(|latest| latest.state).unwrap_or_default();
             match answer {
                 Answer::Has { patch, .. } if !is_compacted => return Search::Found(patch),
-                Answer::Has { is_intact: true, .. } if replica.is_electable(node) => {
+                Answer::Has { is_intact: true, .. } if state.is_trusted(node) => {
                     replica.copy_log_again();
                     return Search::NotFound;
                 }
                 // Wait for a leader election, which may show that this source has all committed records.
-                Answer::Has { is_intact: true, .. } if !replica.has_leader() => return Search::NotFound,
+                Answer::Has { is_intact: true, .. } if state.leader.is_none() => return Search::NotFound,
                 Answer::Has { patch, .. } => last_resort = last_resort.or(Some(patch)),
                 Answer::LacksUpTo(end) => lost_end = lost_end.map(|previous| previous.min(end)),
                 Answer::InvalidPatch => lost_end = None,
                 Answer::Unavailable => {
                     lost_end = None;
-                    awaits_electable |= replica.is_electable(node);
+                    awaits_trusted |= state.is_trusted(node);
                 }
             }
         }
@@ -250,7 +257,7 @@ impl Repairer {
             return Search::NotFound;
         }
         if let Some(patch) = last_resort {
-            return if awaits_electable { Search::NotFound } else { Search::Found(patch) };
+            return if awaits_trusted { Search::NotFound } else { Search::Found(patch) };
         }
         let Some(lost_end) = lost_end else { return Search::NotFound };
         // A truncation during the search may have removed the range. The rest of its segment can then be repaired.
@@ -294,7 +301,7 @@ impl Repairer {
         let id = replica.id();
         let is_due =
             replica.partition().corruption().needs_repair() && replica.partition().downloader().is_download_due();
-        if !is_due || replica.repair_sources().is_none() || self.downloads.contains_key(&id) {
+        if !is_due || working_assignment(replica).is_none() || self.downloads.contains_key(&id) {
             return;
         }
         // A node without a store keeps its tiered replicas closed.
@@ -311,7 +318,7 @@ impl Repairer {
                 let replayed = Arc::clone(&replica);
                 remote.executor().run_blocking(move || replayed.replay_after_repair()).await;
             }
-            replica.notify_readers();
+            replica.changed().notify();
         };
         self.downloads.insert(id, self.executor.spawn(download));
     }
@@ -324,6 +331,11 @@ impl Repairer {
             }
         }
     }
+}
+
+/// Returns `None` if the replica has failed or does not know the other replicas yet, so that its repair has to wait.
+fn working_assignment(replica: &ClusterReplica) -> Option<Assignment> {
+    if replica.has_failed() { None } else { replica.assignment() }
 }
 
 /// Marks the segment at `base` as unrepairable, because no replica has the `lost` offsets. The repair can skip them
@@ -351,21 +363,84 @@ const fn is_unreachable(error: &Error) -> bool {
 pub(super) fn register_handler(router: &Router, executor: &Arc<Executor>, registry: &Arc<Registry>) {
     let executor = Arc::clone(executor);
     let registry = Arc::clone(registry);
-    let scrub_lock = Arc::new(Mutex::new(()));
+    let scrubber = Arc::new(SourceScrubber { executor, running: Mutex::default(), results: Mutex::default() });
     router.register(move |_, request: RepairFetchRequest| {
-        let scrub_lock = Arc::clone(&scrub_lock);
-        let executor = Arc::clone(&executor);
+        let scrubber = Arc::clone(&scrubber);
+        let executor = Arc::clone(&scrubber.executor);
         let replica = registry.get(PartitionId::new(request.topic_id, request.partition));
         async move {
             let replica = replica.ok_or(Error::Other(OtherError::UnknownTopicId { id: request.topic_id }))?;
             let wanted =
                 WantedRange { offsets: request.start_offset..request.end_offset, leader_epoch: request.leader_epoch };
             let read = move || {
-                let is_intact = replica.is_intact_source(&scrub_lock)?;
+                let is_intact = scrubber.is_intact(&replica)?;
                 let (records, next_offset) = replica.partition().repair().read_for_repair(&wanted)?;
                 Ok(RepairFetchResponse { records, next_offset, is_intact })
             };
             executor.run_scan(read).await
         }
     });
+}
+
+/// Verifies the compacted logs that other replicas ask for records.
+struct SourceScrubber {
+    executor: Arc<Executor>,
+    /// Allows one scrub at a time, so that they cannot occupy every thread.
+    running: Mutex<()>,
+    results: Mutex<Vec<ScrubResult>>,
+}
+
+struct ScrubResult {
+    replica: Weak<ClusterReplica>,
+    is_readable: bool,
+    valid_until: MonotonicTime,
+}
+
+impl SourceScrubber {
+    /// Returns whether `replica` needs no repair itself, for another replica that asks it for corrupt records.
+    ///
+    /// If the log is compacted and the result is `true`, the other replica may discard its whole log and fetch it
+    /// again. A compacted log is therefore scrubbed first, which blocks. An error means that the other replica should
+    /// ask again.
+    fn is_intact(&self, replica: &Arc<ClusterReplica>) -> Result<bool> {
+        /// Scrubbing can outlast the request, so its result also applies to the retries within this time.
+        const VALID_FOR: Duration = Duration::from_secs(60);
+        const STEP_BYTES: u64 = 16 << 20;
+
+        let partition = replica.partition();
+        if partition.corruption().needs_repair() {
+            return Ok(false);
+        }
+        if !partition.config().cleanup_policy.compacts() {
+            return Ok(true);
+        }
+        let replica = Arc::downgrade(replica);
+        let now = self.executor.running_time();
+        self.results.lock().retain(|result| now < result.valid_until);
+        if let Some(result) = self.results.lock().iter().rfind(|result| result.replica.ptr_eq(&replica)) {
+            return Ok(result.is_readable);
+        }
+
+        let busy = || Error::Other(OtherError::ReplicaUnderRepair { partition: partition.name().clone() });
+        let _scrubbing = self.running.try_lock().ok_or_else(busy)?;
+        let mut cursor = ScrubCursor::START;
+        let is_readable = loop {
+            if partition.corruption().needs_repair() {
+                return Ok(false);
+            }
+            match cursor.scrub(partition, STEP_BYTES) {
+                Some(ScrubStep { error: Some(error), .. }) => {
+                    // The range that the other replica needs may still be readable.
+                    trace::warn(partition.path(), || format!("failed to verify the replica for a repair: {error}"));
+                    break false;
+                }
+                Some(step) => cursor = step.cursor,
+                None if partition.health().is_writable() => break true,
+                None => return Err(busy()),
+            }
+        };
+        let valid_until = self.executor.running_time().after(VALID_FOR);
+        self.results.lock().push(ScrubResult { replica, is_readable, valid_until });
+        Ok(is_readable && !partition.corruption().needs_repair())
+    }
 }

@@ -284,7 +284,7 @@ impl<'a> Source<'a> {
     /// Returns whether a node is in the ISR of a partition or is an eligible leader (KIP-966).
     fn is_in_sync(&self, id: NodeId, topic: &TopicImage, partition: u32) -> bool {
         let Some(partition) = self.image.partition(topic.id, partition) else { return false };
-        partition.state.isr.contains(&id) || partition.state.eligible_leaders.contains(&id)
+        partition.state.is_trusted(id)
     }
 }
 

@@ -138,12 +138,7 @@ impl PartitionImage {
 
     /// Returns `true` if `node` is in the ISR or the ELR, or is an untrusted replica.
     fn is_electable(&self, node: NodeId) -> bool {
-        self.is_trusted(node) || self.untrusted_replicas.contains(&node)
-    }
-
-    /// Returns `true` if `node` is in the ISR or the ELR, and so has all committed records.
-    pub(crate) fn is_trusted(&self, node: NodeId) -> bool {
-        self.state.isr.contains(&node) || self.state.eligible_leaders.contains(&node)
+        self.state.is_trusted(node) || self.untrusted_replicas.contains(&node)
     }
 
     pub(super) fn is_suspect(&self, node: NodeId) -> bool {
@@ -251,7 +246,7 @@ impl<'a> PartitionChange<'a> {
         let isr = self.next.filter_replicas(is_member);
 
         self.next.state.eligible_leaders =
-            self.next.filter_replicas(&|node| self.next.is_trusted(*node) && !isr.contains(node));
+            self.next.filter_replicas(&|node| self.next.state.is_trusted(*node) && !isr.contains(node));
         self.next.untrusted_replicas.retain(|node| !isr.contains(node));
         self.next.suspect_replicas.retain(|node| !isr.contains(node));
         self.next.state.isr = isr;
@@ -368,7 +363,7 @@ impl<'a> PartitionChange<'a> {
 
     /// Makes a member of the ISR or the ELR an untrusted replica. Does nothing to any other replica.
     pub(super) fn distrust(&mut self, node: NodeId) {
-        if !self.next.is_trusted(node) {
+        if !self.next.state.is_trusted(node) {
             return;
         }
         self.next.state.isr.retain(|member| *member != node);
@@ -502,7 +497,7 @@ impl<'a> PartitionChange<'a> {
     /// Makes an untrusted replica eligible again if it is the only replica, because there is no log to compare it with.
     fn restore_sole_replica(&mut self) {
         let [node] = self.next.state.replicas[..] else { return };
-        if self.next.is_trusted(node) || !self.is_available(node) {
+        if self.next.state.is_trusted(node) || !self.is_available(node) {
             return;
         }
         if self.next.is_suspect(node) {
