@@ -68,7 +68,8 @@ use crate::log::runtime::next_deadline::earlier;
 use crate::log::runtime::partition_workers::PartitionWorkers;
 use crate::log::tier::catalog_gate::CatalogGate;
 use crate::partition::{
-    AppendInfo, AppendOrigin, AppendPreconditions, AppendTicket, Partition, RawFetch, ReadOptions, ValidatedBatch,
+    AppendInfo, AppendOrigin, AppendPreconditions, AppendTicket, Partition, RawFetch, ReadOptions, RecoveryReport,
+    ValidatedBatch,
 };
 use crate::record::header::BatchHeader;
 #[cfg(feature = "tiering")]
@@ -555,14 +556,7 @@ impl ClusterReplica {
         }
         if let Err(error) = self.partition.recover() {
             if error.is_not_found() {
-                let mut state = self.state.lock();
-                state.log.writes.on_failure(
-                    self.partition.path(),
-                    /* bytes */ 0,
-                    &error,
-                    self.executor.running_time(),
-                );
-                drop(state);
+                self.record_failed_write(&error);
                 // Another report causes new metadata, with which the node replaces this replica.
                 self.controller.failures.push(self.id);
             }
@@ -570,16 +564,15 @@ impl ClusterReplica {
         }
         let report = self.partition.recovery();
         let interrupted_at = self.state.lock().interrupted_at.take();
-        let has_kept_end = interrupted_at.is_some_and(|end| end <= self.partition.log_end_offset());
-        let shows_loss =
-            !report.is_intact() || report.may_lack_synced_tail() || self.partition.corruption().is_discarding_log();
         // A compacted log that lost its end cannot just fetch that part again, because the other replicas may have
         // removed tombstones from it.
         let should_discard = should_discard || self.partition.repair().has_lost_compacted_tail();
+        let is_discarding = self.partition.corruption().is_discarding_log();
+        let kept_end = if should_discard || is_discarding { None } else { Some(self.partition.log_end_offset()) };
         let corrupt_offset = report.first_corrupt_offset();
         // Start a discard or truncation only if there is a leader to fetch from. Without one, this replica may have the
         // only copy of the records after the corrupt batch.
-        if (should_discard && has_leader) || self.partition.corruption().is_discarding_log() {
+        if (should_discard && has_leader) || is_discarding {
             self.partition.repair().discard_log()?;
         } else if has_leader && let Some(corrupt_offset) = corrupt_offset {
             self.partition.repair().truncate_at_corruption(corrupt_offset)?;
@@ -590,8 +583,7 @@ impl ClusterReplica {
         state.assignment = None;
         state.should_discard = false;
         self.wake();
-        let is_intact = has_kept_end && !shows_loss && !should_discard;
-        Ok(if is_intact { ReplicaCondition::Intact } else { ReplicaCondition::Incomplete })
+        Ok(condition_after_recovery(&report, interrupted_at, kept_end))
     }
 
     // Failed writes. See `write_health.rs`.
@@ -627,6 +619,11 @@ impl ClusterReplica {
             state.reported_unwritable_in = partition_epoch;
             self.controller.unwritable.push(self.id);
         }
+    }
+
+    fn record_failed_write(&self, error: &Error) {
+        let mut state = self.state.lock();
+        state.log.writes.on_failure(self.partition.path(), /* bytes */ 0, error, self.executor.running_time());
     }
 
     /// Returns `true` if this is a follower that would have no reason to give up the leadership.
@@ -991,13 +988,7 @@ impl ClusterReplica {
             Ok(first_lost) => Ok(Some(first_lost)),
             Err(error) => {
                 if matches!(error, Error::Io { .. }) {
-                    let mut state = self.state.lock();
-                    state.log.writes.on_failure(
-                        self.partition.path(),
-                        /* bytes */ 0,
-                        &error,
-                        self.executor.running_time(),
-                    );
+                    self.record_failed_write(&error);
                     self.wake();
                 }
                 Err(error)
@@ -1016,6 +1007,20 @@ impl ClusterReplica {
         drop(state);
         self.begin_epoch(&assignment);
         self.publish_role();
+    }
+}
+
+/// A reopened replica is intact if only a shortage interrupted it, and it still has every record that it had then.
+/// `kept_end` is its log end offset now, or `None` if the log has to be discarded.
+fn condition_after_recovery(
+    report: &RecoveryReport,
+    interrupted_at: Option<Offset>,
+    kept_end: Option<Offset>,
+) -> ReplicaCondition {
+    let shows_loss = !report.is_intact() || report.may_lack_synced_tail();
+    match (interrupted_at, kept_end) {
+        (Some(before), Some(after)) if before <= after && !shows_loss => ReplicaCondition::Intact,
+        _ => ReplicaCondition::Incomplete,
     }
 }
 
