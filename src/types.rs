@@ -534,6 +534,15 @@ impl fmt::Display for TierId {
     }
 }
 
+/// The part of the bucket that is missing, corrupt, outdated or another log's. Objects sort before the manifest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Fault {
+    /// The page or data object that covers this offset.
+    Object(Offset),
+    /// The manifest, or the catalog that leads to it.
+    Manifest,
+}
+
 impl FromStr for TopicId {
     type Err = ParseError;
 

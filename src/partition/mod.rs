@@ -101,7 +101,6 @@ pub(crate) use retention::clock_monitor::ClockMonitor;
 pub(crate) use tier::{
     download::CopySource,
     evidence::Destruction,
-    faults::Fault,
     file::TierFile,
     remote_chunk::RemoteChunk,
     remote_read::{ChunkSource, RemoteLog, RemoteRange, RemoteReadMode},

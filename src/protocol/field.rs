@@ -14,7 +14,7 @@ use super::encoder::{Encoder, LengthType};
 use super::sampler::Sampler;
 use crate::ids::{DirectoryId, IncarnationId, MetadataLogId, NodeEpoch, QuorumId, TieredLogId};
 use crate::types::{
-    IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, TierId, Timestamp, TopicId,
+    Fault, IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, TierId, Timestamp, TopicId,
 };
 
 /// The default value of a field. Unlike `Default`, this trait is implemented for all id types, and it provides a
@@ -218,6 +218,11 @@ scalars! {
         null_byte: 0xff,
         encode: |v| v.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(i32::MAX),
         decode: |v| Some(Self::from_millis(v.try_into().unwrap_or(0))),
+    }
+    Fault as i64 {
+        default: Self::Manifest, null_byte: 0xff,
+        encode: |v| match v { Self::Object(offset) => offset.to_i64(), Self::Manifest => i64::MAX },
+        decode: |v| if v == i64::MAX { Some(Self::Manifest) } else { Offset::from_i64(v).map(Self::Object) },
     }
     IsolationLevel as i8 {
         default: Self::ReadUncommitted,

@@ -27,7 +27,7 @@ use crate::ids::PartitionId;
 use crate::log::leader::is_leader_starting;
 use crate::log::runtime::job_queue::Job;
 use crate::partition::LogState;
-use crate::types::{LeaderEpoch, Offset};
+use crate::types::{Fault, LeaderEpoch, Offset};
 use crate::util::backoff::Backoff;
 use crate::util::trace;
 
@@ -75,7 +75,7 @@ struct Report {
     position: FetchPosition,
     synced_offset: Offset,
     stays_out_of_isr: bool,
-    tier_fault: Option<Offset>,
+    tier_fault: Option<Fault>,
 }
 
 impl Report {

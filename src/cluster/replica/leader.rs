@@ -31,7 +31,7 @@ use crate::log::runtime::job_queue::{Job, JobQueue};
 use crate::log::runtime::next_deadline::earlier;
 use crate::partition::{CatchUpPoint, LogState, Partition};
 use crate::storage::checkpoint::lacked_space;
-use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState};
+use crate::types::{Fault, LeaderEpoch, NodeId, Offset, PartitionState};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
 use crate::util::trace;
@@ -664,7 +664,7 @@ struct RemoteReplica {
     /// The offset below which the follower has synced all records, or zero if its log does not match the leader's.
     replicated_offset: Offset,
     /// The fault in the bucket that the follower announced in its latest fetch.
-    tier_fault: Option<Offset>,
+    tier_fault: Option<Fault>,
     /// The value of [`Self::confirmed_at`] when the partition's entry was last replaced or removed.
     last_confirmed_at: Option<MonotonicTime>,
     entry: Option<SessionEntry>,

@@ -10,7 +10,7 @@ use crate::cluster::replication::{FetchDecision, FetchPosition, FetchResponse, L
 use crate::error::Result;
 use crate::ids::PartitionId;
 use crate::partition::{CatchUpPoint, LogState, Partition, ReadLimit, ReadOptions};
-use crate::types::{IsolationLevel, LeaderEpoch, Offset};
+use crate::types::{Fault, IsolationLevel, LeaderEpoch, Offset};
 use crate::util::trace;
 
 /// A partition and the protocol that replicates it.
@@ -109,8 +109,8 @@ pub(crate) struct PartitionFetch {
     pub(crate) max_bytes: u32,
     /// Set if the follower's writes are failing. The leader must then neither wait for it nor add it to the ISR.
     pub(crate) stays_out_of_isr: bool,
-    /// The fault that the follower has seen in the bucket, as the request encodes it.
-    pub(crate) tier_fault: Option<Offset>,
+    /// The fault that the follower has seen in the bucket.
+    pub(crate) tier_fault: Option<Fault>,
 }
 
 impl PartitionFetch {

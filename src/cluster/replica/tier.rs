@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::error::{Error, Result, TierProblem};
 use crate::log::tier::catalog_gate::CatalogGate;
 use crate::partition::Partition;
-use crate::types::{Offset, TierId};
+use crate::types::{Fault, Offset, TierId};
 
 /// The part of a fetch response that describes the leader's tier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,8 +17,8 @@ pub(crate) struct LeaderTier {
     pub(crate) tiered_offset: Offset,
     /// The offset below which the leader permits evictions.
     pub(crate) evictable_end: Offset,
-    /// See `tier_announcements::announced_fault`.
-    pub(crate) fault: Option<Offset>,
+    /// The fault that the leader has seen in the bucket.
+    pub(crate) fault: Option<Fault>,
 }
 
 /// A replica's access to the records that have left the disks.

@@ -1,8 +1,8 @@
 //! Tells the other replicas what this one knows about the bucket.
 
 use super::tier::LeaderTier;
-use crate::partition::{Destruction, Fault, LogState, Partition};
-use crate::types::Offset;
+use crate::partition::{Destruction, LogState, Partition};
+use crate::types::Fault;
 
 impl LeaderTier {
     /// Returns `None` if the partition is not tiered.
@@ -18,21 +18,17 @@ impl LeaderTier {
     }
 }
 
-/// Returns the fault that this replica has seen in the bucket, as fetches and their responses encode it.
-pub(super) fn announced_fault(partition: &Partition) -> Option<Offset> {
-    match partition.tier().faults().announced()? {
-        Fault::Object(offset) => Some(offset),
-        Fault::Manifest => Some(Offset::MAX),
-    }
+/// Returns the fault that this replica has seen in the bucket.
+pub(super) fn announced_fault(partition: &Partition) -> Option<Fault> {
+    partition.tier().faults().announced()
 }
 
 /// Makes this replica inspect the [`announced_fault`] of another one, unless that has announced it before.
-pub(super) fn receive_fault(partition: &Partition, previous: Option<Offset>, announced: Option<Offset>) {
+pub(super) fn receive_fault(partition: &Partition, previous: Option<Fault>, announced: Option<Fault>) {
     if announced != previous
-        && let Some(offset) = announced
+        && let Some(fault) = announced
         && let Some(tier) = partition.tier().config()
     {
-        let fault = if offset == Offset::MAX { Fault::Manifest } else { Fault::Object(offset) };
         partition.tiered_log().update_faults(tier.id, |faults| faults.add_reported(fault));
     }
 }

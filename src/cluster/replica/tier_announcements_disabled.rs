@@ -2,7 +2,7 @@
 
 use super::tier::LeaderTier;
 use crate::partition::{LogState, Partition};
-use crate::types::Offset;
+use crate::types::Fault;
 
 impl LeaderTier {
     pub(super) fn of(_: &Partition, _: &LogState) -> Option<Self> {
@@ -10,8 +10,8 @@ impl LeaderTier {
     }
 }
 
-pub(super) fn announced_fault(_: &Partition) -> Option<Offset> {
+pub(super) fn announced_fault(_: &Partition) -> Option<Fault> {
     None
 }
 
-pub(super) fn receive_fault(_: &Partition, _: Option<Offset>, _: Option<Offset>) {}
+pub(super) fn receive_fault(_: &Partition, _: Option<Fault>, _: Option<Fault>) {}

@@ -16,7 +16,7 @@ use crate::log::tier::restart;
 use crate::partition::{Destruction, LogState, Partition};
 use crate::tiering::bucket::RestartPoint;
 use crate::tiering::format::PartitionPrefix;
-use crate::types::{LeaderEpoch, Offset};
+use crate::types::{Fault, LeaderEpoch, Offset};
 
 /// A follower's state about the tier within one leader epoch.
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ pub(super) struct TierFollower {
     /// The tier in the latest response, if that showed the log to be a prefix of the leader's.
     matching_leader: Option<LeaderTier>,
     /// Identifies the missing or invalid object, if any, that the leader reported in its latest response.
-    leader_fault: Option<Offset>,
+    leader_fault: Option<Fault>,
     download: Option<Box<Download>>,
     /// A restart leaves the log empty, and the tier may have grown meanwhile. That is no reason for another one.
     has_downloaded: bool,

@@ -24,7 +24,7 @@ use crate::partition::{
 use crate::protocol::{FetchPartitionData, FetchRequest, FetchResponse, FetchTopic, ForgottenTopic, ReplicaState};
 use crate::record::{BatchBuilder, Record};
 use crate::storage::MemoryStorage;
-use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState, Timestamp, TopicId};
+use crate::types::{Fault, LeaderEpoch, NodeId, Offset, PartitionState, Timestamp, TopicId};
 
 const TOPIC: TopicId = TopicId([7; 16]);
 const EPOCH: LeaderEpoch = LeaderEpoch(5);
@@ -276,7 +276,6 @@ fn stale_and_future_leader_epochs_fail_only_their_partitions() {
 #[test]
 fn leader_inspects_a_fault_once_while_a_follower_keeps_announcing_it() {
     use crate::config::{BucketAccess, PartitionTiering, TopicTiering};
-    use crate::partition::Fault;
     use crate::types::TierId;
 
     let node = Fixture::new();
@@ -294,11 +293,11 @@ fn leader_inspects_a_fault_once_while_a_follower_keeps_announcing_it() {
     };
 
     let fault = Fault::Object(Offset::ZERO);
-    assert_eq!(announce(0, Some(Offset::ZERO)), Some(fault));
+    assert_eq!(announce(0, Some(fault)), Some(fault));
     partition.tiered_log().update_faults(id, |faults| faults.dismiss(fault));
-    assert_eq!(announce(1, Some(Offset::ZERO)), None);
+    assert_eq!(announce(1, Some(fault)), None);
     assert_eq!(announce(2, None), None);
-    assert_eq!(announce(3, Some(Offset::ZERO)), Some(fault));
+    assert_eq!(announce(3, Some(fault)), Some(fault));
 }
 
 #[test]

@@ -12,11 +12,11 @@ use super::catalog_gate::CatalogGate;
 use super::upload::claim::{manifest_gone, manifest_outdated};
 use crate::error::Error;
 use crate::log::runtime::executor::race;
-use crate::partition::{Fault, Partition};
+use crate::partition::Partition;
 use crate::tiering::bucket::{Bucket, StoreBackoff, is_fault};
 use crate::tiering::format::PartitionPrefix;
 use crate::tiering::manifest_reader::ManifestReader;
-use crate::types::Offset;
+use crate::types::{Fault, Offset};
 use crate::util::sync::Mutex;
 
 /// The longest time for which a slow store delays an eviction.

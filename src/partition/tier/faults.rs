@@ -3,17 +3,8 @@
 //! A failed request only raises a suspicion, because a transfer can end early and retention can overtake a read. The
 //! node then inspects the bucket, and either dismisses or confirms the fault.
 
-use crate::types::Offset;
+use crate::types::{Fault, Offset};
 use crate::util::collections::SortedSet;
-
-/// The part of the bucket that is missing, corrupt, outdated or another log's. Objects sort before the manifest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Fault {
-    /// The page or data object that covers this offset.
-    Object(Offset),
-    /// The manifest, or the catalog that leads to it.
-    Manifest,
-}
 
 /// The faults that keep a replica from relying on the bucket.
 #[derive(Clone, Debug, Default)]

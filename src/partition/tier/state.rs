@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::download_state::DownloadState;
-use super::faults::{Fault, Faults};
+use super::faults::Faults;
 use super::file::{TierFile, TierFiles};
 use crate::clock::MonotonicTime;
 use crate::config::{BucketAccess, PartitionTiering};
 use crate::error::{Error, Result, TierProblem};
 use crate::storage::{DirEntry, Storage};
 use crate::tiering::format::{Manifest, Page};
-use crate::types::{Offset, TierId, Timestamp};
+use crate::types::{Fault, Offset, TierId, Timestamp};
 use crate::util::sync::Mutex;
 
 /// The state of a tiered partition.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::error::Error;
 use crate::ids::NodeEpoch;
 use crate::protocol::structs;
-use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerId, TierId, Timestamp, TopicId};
+use crate::types::{Fault, IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerId, TierId, Timestamp, TopicId};
 
 /// The value of [`ListOffsetsPartition::timestamp`] that requests the offset after the last visible record.
 pub(crate) const LATEST_TIMESTAMP: i64 = -1;
@@ -108,7 +108,7 @@ structs! {
         /// A follower's log start offset, if `log_start_offset` is only the start of its local segments.
         tiered_log_start_offset: Option<Offset> [tag 10021],
         /// An offset whose object a follower has found damaged. The largest offset stands for the manifest.
-        tier_fault: Option<Offset> [tag 10022],
+        tier_fault: Option<Fault> [tag 10022],
         /// Whether a consumer expects this node to be an in-sync follower rather than the leader (KIP-392).
         from_follower: bool [tag 10030],
     }
@@ -166,7 +166,7 @@ structs! {
         /// The offset below which the leader permits evictions.
         evictable_offset: Option<Offset> [tag 10018],
         /// Like the field of the request, for the leader.
-        tier_fault: Option<Offset> [tag 10019],
+        tier_fault: Option<Fault> [tag 10019],
         /// The producer state at the leader's local log start offset, for a follower that must restart there.
         producer_snapshot: Option<Bytes> [tag 10020],
     }

@@ -4,9 +4,10 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::log::replica::Replica;
-use crate::partition::{Fault, WeakPartition};
+use crate::partition::WeakPartition;
 use crate::tiering::bucket::FaultObserver;
 use crate::tiering::format::{CATALOG_KEY, PartitionPrefix};
+use crate::types::Fault;
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 
