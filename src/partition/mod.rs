@@ -112,7 +112,6 @@ pub(crate) use write::{append::AppendPreconditions, condition::AppendCondition};
 
 pub(crate) use self::{
     corruption::segment_repair::{Patch, RepairStep, SegmentRepair, WantedRange},
-    read::raw_fetch::AbortedRange,
     replica::api::LogState,
     replica::history::CatchUpPoint,
 };

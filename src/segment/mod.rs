@@ -62,6 +62,7 @@ pub(crate) use files::{Deletion, PENDING_LOG_SUFFIX};
 pub use index::offset_index::{IndexEntry, OffsetIndex};
 pub(crate) use index::source::IndexSource;
 pub use index::time_index::{TimeIndex, TimeIndexEntry};
+pub(crate) use index::txn_index::AbortedRange;
 pub use index::txn_index::{AbortedTransaction, TxnIndex};
 pub(crate) use plain_records::{RecordRun, is_plain, read_plain_records};
 pub use reader::SegmentReader;

@@ -8,12 +8,13 @@ use std::{fmt, io};
 use bytes::Bytes;
 
 use super::format::{
-    AbortedTransaction, CATALOG_KEY, Catalog, Chunk, Encoded, Manifest, ObjectEntry, ObjectId, ObjectIndex, Page,
-    PageEntry, PartitionPrefix, ProducerSnapshot, ScannedObject,
+    CATALOG_KEY, Catalog, Chunk, Encoded, Manifest, ObjectEntry, ObjectId, ObjectIndex, Page, PageEntry,
+    PartitionPrefix, ProducerSnapshot, ScannedObject,
 };
 use super::store::{Object, ObjectStore, ObjectVersion, PutCondition, PutOutcome};
 use crate::clock::{Clock as _, SystemClock};
 use crate::error::{Error, Result, TierProblem};
+use crate::segment::AbortedRange;
 use crate::storage::checkpoint::ParseError;
 use crate::types::Timestamp;
 use crate::util::backoff::Backoff;
@@ -100,7 +101,7 @@ pub(crate) struct RestartPoint {
     /// `None` if the manifest lists no objects.
     pub(crate) producers: Option<ProducerSnapshot>,
     /// The aborted transactions of the last object. Any other transaction that is open in `producers` was committed.
-    pub(crate) aborted: Vec<AbortedTransaction>,
+    pub(crate) aborted: Vec<AbortedRange>,
 }
 
 impl Bucket {

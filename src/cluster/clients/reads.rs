@@ -13,13 +13,14 @@ use crate::log::leader::is_routing_error;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{BoxFuture, Executor, yield_now};
-use crate::partition::{AbortedRange, RawFetch};
+use crate::partition::RawFetch;
 use crate::protocol::{
     AbortedTransaction, EARLIEST_TIMESTAMP, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse,
     FetchTopic, FetchableTopicResponse, LATEST_TIMESTAMP, ListOffsetsPartition, ListOffsetsRequest,
     ListOffsetsResponse, ListOffsetsTopic, PENDING_UPLOAD_TIMESTAMP, PartitionStatsQuery, PartitionStatsRequest,
     PartitionStatsResponse, START_UPLOAD_TIMESTAMP, group_by_topic,
 };
+use crate::segment::AbortedRange;
 use crate::types::{IsolationLevel, NodeId, Offset, TopicId};
 
 /// The timeout of a fetch from a follower, in addition to the long poll. The consumer then fetches from the leader.

@@ -22,10 +22,11 @@ use crate::log::manager::local_topics::LocalTopics;
 use crate::log::replica::Replica;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{Executor, race};
-use crate::partition::{AbortedRange, RawFetch, ReadOptions};
+use crate::partition::{RawFetch, ReadOptions};
 use crate::protocol::{
     AbortedTransaction, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse, FetchableTopicResponse,
 };
+use crate::segment::AbortedRange;
 use crate::types::{NodeId, Offset, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;

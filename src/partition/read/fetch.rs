@@ -7,7 +7,7 @@ use std::iter::FusedIterator;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::raw_fetch::{AbortedRange, RawFetch};
+use super::raw_fetch::RawFetch;
 use crate::clock::{Clock as _, SystemClock};
 #[cfg(doc)]
 use crate::error::OtherError;
@@ -20,7 +20,7 @@ use crate::record::batches::{Batch, BatchIter, Batches};
 use crate::record::control::ControlRecord;
 use crate::record::decode::{RecordView, Records};
 use crate::record::owned::{OwnedRecord, OwnedRecords};
-use crate::segment::{AbortedTransaction, Decoding, ReadBounds, SegmentReader};
+use crate::segment::{AbortedRange, AbortedTransaction, Decoding, ReadBounds, SegmentReader};
 use crate::types::{IsolationLevel, LeaderEpoch, Offset, ProducerId, Timestamp, TopicPartition};
 use crate::util::sort::sort_by_key;
 use crate::util::sync;

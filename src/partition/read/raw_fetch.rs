@@ -8,7 +8,8 @@ use crate::error::{Corruption, Error, Result};
 use crate::record::BatchError;
 use crate::record::batches::Batches;
 use crate::record::header::BatchHeader;
-use crate::types::{IsolationLevel, LeaderEpoch, Offset, ProducerId};
+use crate::segment::AbortedRange;
+use crate::types::{IsolationLevel, LeaderEpoch, Offset};
 
 /// Batches as they are stored, and the state of the log when they were read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,15 +24,6 @@ pub(crate) struct RawFetch {
     pub(crate) log_start_offset: Offset,
     /// The aborted transactions that overlap the batches. Empty under `ReadUncommitted`.
     pub(crate) aborted: Vec<AbortedRange>,
-}
-
-/// The offsets of an aborted transaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct AbortedRange {
-    pub(crate) producer_id: ProducerId,
-    pub(crate) first_offset: Offset,
-    /// The offset of the abort marker or, if the marker was lost to corruption, of the producer's next batch.
-    pub(crate) last_offset: Offset,
 }
 
 impl RawFetch {

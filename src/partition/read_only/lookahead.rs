@@ -7,8 +7,7 @@ use std::ops::{ControlFlow, Range};
 use super::files::{BatchLocation, PartitionFiles};
 use crate::error::{Error, Result};
 use crate::partition::producers::state::{ProducerState, parse_control_record};
-use crate::partition::read::raw_fetch::AbortedRange;
-use crate::segment::AbortedTransaction;
+use crate::segment::{AbortedRange, AbortedTransaction};
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 
 /// The outcomes of the transactions in a range of offsets. A reader keeps its lookahead between reads, so that a long

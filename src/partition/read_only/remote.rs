@@ -12,12 +12,12 @@ use bytes::Bytes;
 
 use super::Visitor;
 use crate::error::{Error, Result, TierProblem};
-use crate::partition::read::raw_fetch::AbortedRange;
 use crate::partition::verify::stored_tier::read_tier_file;
 use crate::record::header::{BatchHeader, crc32c};
+use crate::segment::AbortedRange;
 use crate::storage::{DirEntry, Storage};
 use crate::tiering::bucket::Bucket;
-use crate::tiering::format::{AbortedTransaction, Manifest, ObjectEntry, PartitionPrefix};
+use crate::tiering::format::{Manifest, ObjectEntry, PartitionPrefix};
 use crate::tiering::manifest_reader::{ManifestReader, VerifiedChunk};
 use crate::types::{Offset, Timestamp, TopicPartition};
 use crate::util::collections::SortedMap;
@@ -182,10 +182,7 @@ impl RemoteRecords {
     pub(super) fn chunk_with_aborted(&self, offset: Offset) -> Result<(Arc<VerifiedChunk>, Vec<AbortedRange>)> {
         self.with_reader(offset, |reader| {
             let object = reader.object_at(offset)?;
-            let mut aborted = Vec::new();
-            for &AbortedTransaction { producer_id, first_offset, last_offset } in &reader.index(&object)?.aborted {
-                aborted.push(AbortedRange { producer_id, first_offset, last_offset });
-            }
+            let aborted = reader.index(&object)?.aborted.clone();
             Ok((reader.chunk_at(offset)?, aborted))
         })
     }

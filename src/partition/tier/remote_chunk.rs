@@ -7,10 +7,11 @@ use bytes::Bytes;
 
 use crate::error::{Corruption, Error, Result};
 use crate::partition::read::fetch::OffsetAndTimestamp;
-use crate::partition::read::raw_fetch::{AbortedRange, RawFetch};
+use crate::partition::read::raw_fetch::RawFetch;
 use crate::record::batches::Batches;
 use crate::record::header::BatchHeader;
-use crate::tiering::format::{AbortedTransaction, Chunk};
+use crate::segment::AbortedRange;
+use crate::tiering::format::Chunk;
 use crate::types::{Offset, Timestamp};
 
 const INDEX_INTERVAL_BYTES: usize = 8 << 10;
@@ -40,7 +41,7 @@ impl RemoteChunk {
         location: String,
         chunk: &Chunk,
         bytes: Bytes,
-        aborted: &[AbortedTransaction],
+        aborted: &[AbortedRange],
     ) -> std::result::Result<Self, Corruption> {
         let offsets = chunk.offsets.clone();
         let mut index = Vec::with_capacity(bytes.len() / INDEX_INTERVAL_BYTES);
@@ -53,9 +54,9 @@ impl RemoteChunk {
             Ok(())
         })?;
         let mut overlapping = Vec::new();
-        for &AbortedTransaction { producer_id, first_offset, last_offset } in aborted {
-            if first_offset < offsets.end && last_offset >= offsets.start {
-                overlapping.push(AbortedRange { producer_id, first_offset, last_offset });
+        for &range in aborted {
+            if range.first_offset < offsets.end && range.last_offset >= offsets.start {
+                overlapping.push(range);
             }
         }
         Ok(Self { location: location.into(), position: chunk.bytes.start, offsets, bytes, index, aborted: overlapping })

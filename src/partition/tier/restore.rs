@@ -12,9 +12,10 @@ use crate::partition::write::append::{AppendOutcome, AppendPreconditions};
 use crate::partition::{Partition, ProducerState};
 use crate::record::control::{EndTxnMarker, TransactionResult, marker_batch};
 use crate::record::header::{BatchHeader, set_base_offset, set_leader_epoch};
+use crate::segment::AbortedRange;
 use crate::tiering::UnreadableObject;
 use crate::tiering::bucket::{Bucket, RestartPoint};
-use crate::tiering::format::{AbortedTransaction, Manifest, ObjectIndex, PartitionPrefix, ProducerSnapshot};
+use crate::tiering::format::{Manifest, ObjectIndex, PartitionPrefix, ProducerSnapshot};
 use crate::tiering::manifest_reader::{ManifestReader, VerifiedChunk};
 use crate::types::{LeaderEpoch, Offset, ProducerId, TierId, Timestamp};
 
@@ -108,7 +109,7 @@ impl TierRestore<'_> {
         &self,
         gap: Range<Offset>,
         reader: &mut ManifestReader,
-        aborted: &[AbortedTransaction],
+        aborted: &[AbortedRange],
     ) -> Result<Vec<u8>> {
         if gap.is_empty() {
             return Ok(Vec::new());

@@ -14,12 +14,11 @@ use crate::partition::producers::snapshot_codec;
 use crate::partition::producers::state::parse_control_record;
 use crate::partition::published::{LogOffsets, LogSegments};
 use crate::partition::read::fetch::aborted_between;
-use crate::partition::read::raw_fetch::AbortedRange;
 use crate::partition::recovery::replay::replay_range;
 use crate::partition::{Partition, ProducerState};
 use crate::record::header::BatchHeader;
 use crate::segment::{Decoding, ReadBounds, SegmentBatches};
-use crate::tiering::format::{AbortedTransaction, Chunk, DataObject, ObjectIndex, ProducerSnapshot};
+use crate::tiering::format::{Chunk, DataObject, ObjectIndex, ProducerSnapshot};
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 use crate::util::trace;
 
@@ -154,9 +153,7 @@ impl UploadSource<'_> {
         let view = self.partition.inner.published.view();
         if end == view.local_log_start {
             (_, producers) = self.partition.inner.lock_writer()?.producers.read_snapshot(end)?;
-            for AbortedRange { producer_id, first_offset, last_offset } in aborted_between(&view, end, end)? {
-                index.aborted.push(AbortedTransaction { producer_id, first_offset, last_offset });
-            }
+            index.aborted.extend(aborted_between(&view, end, end)?);
         }
         let producers = ProducerSnapshot(snapshot_codec::encode(&producers));
         Ok(DataObject { offsets, batches: Vec::new(), index, producers })
@@ -215,9 +212,7 @@ impl ObjectBuilder<'_> {
         if end == start {
             return Ok(None);
         }
-        for AbortedRange { producer_id, first_offset, last_offset } in aborted_between(self.view, start, end)? {
-            self.index.aborted.push(AbortedTransaction { producer_id, first_offset, last_offset });
-        }
+        self.index.aborted.extend(aborted_between(self.view, start, end)?);
         let producers = &mut self.position.producers;
         producers.update_last_stable(end);
         producers.expire_like(&partition.inner.producers.lock());

@@ -46,6 +46,15 @@ pub struct AbortedTransaction {
     pub last_stable_offset: Offset,
 }
 
+/// The offsets of an aborted transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct AbortedRange {
+    pub(crate) producer_id: ProducerId,
+    pub(crate) first_offset: Offset,
+    /// The offset of the abort marker or, if the marker was lost to corruption, of the producer's next batch.
+    pub(crate) last_offset: Offset,
+}
+
 impl AbortedTransaction {
     fn as_words(&self) -> [u64; 4] {
         [self.producer_id.0.cast_unsigned(), self.first_offset.0, self.last_offset.0, self.last_stable_offset.0]

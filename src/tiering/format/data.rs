@@ -22,6 +22,7 @@ use super::keys::{ObjectId, PartitionPrefix};
 use super::manifest::ObjectEntry;
 use crate::error::Corruption;
 use crate::record::header::BatchHeader;
+use crate::segment::AbortedRange;
 use crate::types::{Offset, ProducerId, Timestamp};
 use crate::util::field_reader::FieldReader;
 
@@ -107,7 +108,7 @@ pub(crate) struct ObjectIndex {
     pub(crate) chunks: Vec<Chunk>,
     /// Every aborted transaction that overlaps the object, even if its marker is in a later one. Only stable records
     /// are uploaded, so all other transactions in the object were committed.
-    pub(crate) aborted: Vec<AbortedTransaction>,
+    pub(crate) aborted: Vec<AbortedRange>,
 }
 
 /// Consecutive batches that are downloaded together. It has none if compaction has removed all of its offsets.
@@ -152,14 +153,6 @@ impl Chunk {
         }
         Ok(())
     }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct AbortedTransaction {
-    pub(crate) producer_id: ProducerId,
-    pub(crate) first_offset: Offset,
-    /// The offset of the abort marker.
-    pub(crate) last_offset: Offset,
 }
 
 impl ObjectIndex {
@@ -212,7 +205,7 @@ impl Encoded for ObjectIndex {
             return Err("it has no chunks".to_owned());
         }
         for _ in 0..reader.u32("the transaction count")? {
-            index.aborted.push(AbortedTransaction {
+            index.aborted.push(AbortedRange {
                 producer_id: ProducerId(reader.i64("a producer id")?),
                 first_offset: read_offset(reader, "the first offset of a transaction")?,
                 last_offset: read_offset(reader, "the last offset of a transaction")?,

@@ -22,6 +22,6 @@ mod manifest;
 
 pub(crate) use catalog::{Catalog, CatalogTopic, DeletedTier};
 pub(crate) use codec::Encoded;
-pub(crate) use data::{AbortedTransaction, Chunk, DataObject, ObjectIndex, ProducerSnapshot, ScannedObject};
+pub(crate) use data::{Chunk, DataObject, ObjectIndex, ProducerSnapshot, ScannedObject};
 pub(crate) use keys::{CATALOG_KEY, ObjectId, PROBE_KEY, PartitionPrefix, tier_prefix};
 pub(crate) use manifest::{Manifest, ObjectEntry, Page, PageEntry, Writer};

@@ -10,11 +10,10 @@ use crate::error::{CloseReason, Error, Result, TierProblem};
 use crate::partition::Partition;
 use crate::partition::corruption::segment_repair::CHUNK_BYTES;
 use crate::partition::published::LogSegments;
-use crate::partition::read::raw_fetch::AbortedRange;
 use crate::record::header::BatchHeader;
-use crate::segment::{Decoding, ReadBounds};
+use crate::segment::{AbortedRange, Decoding, ReadBounds};
 use crate::tiering::bucket::{Bucket, CORRUPT_ATTEMPTS, RestartPoint, confirm_damage, is_damage};
-use crate::tiering::format::{AbortedTransaction, Manifest, PartitionPrefix};
+use crate::tiering::format::{Manifest, PartitionPrefix};
 use crate::tiering::manifest_reader::ManifestReader;
 use crate::types::Offset;
 use crate::util::sync;
@@ -233,11 +232,7 @@ impl UploadedCopy {
     /// Returns the aborted transactions of the object that has `offset`.
     pub(super) fn aborted_around(&mut self, offset: Offset) -> Result<Vec<AbortedRange>> {
         let object = self.reader.object_at(offset)?;
-        let mut aborted = Vec::new();
-        for &AbortedTransaction { producer_id, first_offset, last_offset } in &self.reader.index(&object)?.aborted {
-            aborted.push(AbortedRange { producer_id, first_offset, last_offset });
-        }
-        Ok(aborted)
+        Ok(self.reader.index(&object)?.aborted.clone())
     }
 
     /// Fails if retention or a replacement may have removed the object at `offset` since the manifest was read.
