@@ -420,7 +420,7 @@ impl Elections<'_> {
         if matches!(self.election_type, Ok(ElectionType::Unclean))
             && let Some(member) = ClusterMember::of(self.context.node().controller())
         {
-            let election = member.elect_unclean_leader(PartitionId::new(topic_id, index), self.context.deadline());
+            let election = member.elections().elect(PartitionId::new(topic_id, index), self.context.deadline());
             audited(self.context, format!("elect an unclean leader for {topic}-{index}"), election).await?;
             return Ok(());
         }

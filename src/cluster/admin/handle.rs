@@ -96,8 +96,7 @@ impl Cluster {
     pub fn elect_unclean_leader(&self, partition: impl Into<TopicPartition>) -> Result<Option<DataLoss>> {
         let TopicPartition { topic, partition } = partition.into();
         let id = self.node.find_topic(&topic, Some(partition))?.id;
-        let election =
-            self.member.elect_unclean_leader(PartitionId::new(id, partition), self.node.env().api_deadline());
+        let election = self.member.elections().elect(PartitionId::new(id, partition), self.node.env().api_deadline());
         let was_unclean = self.block_on(election)?;
         if !was_unclean {
             return Ok(None);

@@ -35,7 +35,7 @@ impl ClusterOperations {
 
     pub(crate) async fn acknowledge_data_loss(&self, loss: &DataLoss) -> Result<()> {
         let partition = PartitionId::new(loss.topic_id, loss.partition.partition);
-        self.member.acknowledge_loss(partition, loss.leader_epoch, self.deadline).await
+        self.member.elections().acknowledge(partition, loss.leader_epoch, self.deadline).await
     }
 
     pub(crate) async fn elect_preferred_leaders(&self) -> Result<usize> {

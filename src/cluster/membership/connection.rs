@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::MemberContext;
 use super::locator::ControllerLocator;
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::{Call, RawCall, RawRequest, Router};
@@ -24,13 +25,8 @@ pub(super) struct ControllerConnection {
 }
 
 impl ControllerConnection {
-    pub(super) const fn new(
-        config: ClusterConfig,
-        executor: Arc<Executor>,
-        router: Arc<Router>,
-        locator: ControllerLocator,
-    ) -> Self {
-        Self { config, executor, router, locator }
+    pub(super) fn new(context: &MemberContext<'_>, config: ClusterConfig, locator: ControllerLocator) -> Self {
+        Self { config, executor: Arc::clone(context.scheduler.executor()), router: Arc::clone(context.router), locator }
     }
 
     pub(super) const fn config(&self) -> &ClusterConfig {
@@ -52,19 +48,9 @@ impl ControllerConnection {
         }
     }
 
-    /// See [`ControllerLocator::check_voters`].
-    pub(super) fn check_voters(&self) -> Result<()> {
-        self.locator.check_voters(&self.router)
-    }
-
-    /// Returns the other active nodes that refuse connections, according to the transport.
-    pub(super) fn refusing_nodes(&self) -> Vec<NodeId> {
-        self.locator.refusing_nodes(&self.router)
-    }
-
     /// Keeps track of the active controller until the future is dropped.
     pub(super) async fn track_controller(self: Arc<Self>) {
-        self.locator.run(&self.router).await;
+        self.locator.run().await;
     }
 
     /// Returns the deadline for a request that starts now.

@@ -34,7 +34,7 @@ const MAX_PARTITIONS_PER_ELECTION: usize = 1024;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// This node's part in the elections that compare logs.
-pub(super) struct Elections {
+pub(crate) struct Elections {
     pub(super) node_id: NodeId,
     pub(super) connection: Arc<ControllerConnection>,
     pub(super) publisher: Arc<MetadataPublisher>,
@@ -64,7 +64,7 @@ impl Elections {
 
     /// Elects a leader for an offline partition. Returns `false` if no unclean election was needed, because the
     /// partition already had a leader or got one in a clean election.
-    pub(super) async fn elect(&self, partition_id: PartitionId, deadline: MonotonicTime) -> Result<bool> {
+    pub(crate) async fn elect(&self, partition_id: PartitionId, deadline: MonotonicTime) -> Result<bool> {
         let PartitionId { topic_id: id, index } = partition_id;
         // The partition's leader epoch at the start of this call.
         let mut initial_epoch = None;
@@ -90,8 +90,9 @@ impl Elections {
         }
     }
 
-    /// Clears the controller's report of the loss in `epoch`, and waits until this node has applied the change.
-    pub(super) async fn acknowledge(
+    /// Clears the controller's report of the loss in `epoch`, and waits until this node has applied the change. Does
+    /// nothing unless `epoch` is the leader epoch of the partition's latest loss.
+    pub(crate) async fn acknowledge(
         &self,
         PartitionId { topic_id, index: partition }: PartitionId,
         epoch: LeaderEpoch,

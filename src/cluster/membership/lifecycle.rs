@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use super::MemberContext;
 use super::connection::{ControllerConnection, check_error_field, invalid_response, is_unavailable};
 use super::publisher::MetadataPublisher;
 use crate::clock::MonotonicTime;
@@ -41,19 +42,17 @@ pub(super) struct Lifecycle {
 
 impl Lifecycle {
     pub(super) fn new(
-        env: Arc<Environment>,
+        context: &MemberContext<'_>,
         connection: Arc<ControllerConnection>,
         publisher: Arc<MetadataPublisher>,
-        log_manager: Arc<LogManager>,
-        disk: Arc<DiskMonitor>,
         registration: Registration,
     ) -> Self {
         Self {
-            env,
+            env: Arc::clone(context.env),
             connection,
             publisher,
-            log_manager,
-            disk,
+            log_manager: Arc::clone(context.log_manager),
+            disk: Arc::clone(context.disk),
             registration,
             node_epoch: Mutex::new(None),
             slow_node: Mutex::new(None),
@@ -238,7 +237,7 @@ impl Lifecycle {
             stored_version: self.publisher.stored_version(),
             want_fence: self.wants_fence(),
             want_shut_down: self.is_shutting_down.load(Ordering::Acquire),
-            refusing_nodes: self.connection.refusing_nodes(),
+            refusing_nodes: self.connection.locator().refusing_nodes(),
             disk_speed: self.disk.speed() as i8,
         };
         let mut response = self.connection.call(&request, deadline).await?;

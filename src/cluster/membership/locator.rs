@@ -13,6 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::MemberContext;
 use super::address_book::AddressBook;
 use super::node_state::NodeState;
 use crate::clock::MonotonicTime;
@@ -37,6 +38,7 @@ const OTHER_NODES_PER_ROUND: usize = 3;
 pub(super) struct ControllerLocator {
     env: Arc<Environment>,
     executor: Arc<Executor>,
+    router: Arc<Router>,
     config: ClusterConfig,
     feed: Arc<MetadataFeed>,
     /// The id of the metadata log that this node followed when it last ran.
@@ -108,27 +110,26 @@ impl QuorumSummary {
 
 impl ControllerLocator {
     pub(super) fn new(
-        env: Arc<Environment>,
-        executor: Arc<Executor>,
+        context: &MemberContext<'_>,
         config: ClusterConfig,
         feed: Arc<MetadataFeed>,
-        router: &Router,
         stored: &NodeState,
     ) -> Self {
         let voters = stored.known_voters(&config);
         let state = Mutex::new(LocatorState {
             quorum: quorum_of(voters),
-            last_contact: executor.running_time(),
+            last_contact: context.scheduler.executor().running_time(),
             confirmed_voters: voters.to_vec(),
         });
         Self {
-            env,
-            executor,
+            env: Arc::clone(context.env),
+            executor: Arc::clone(context.scheduler.executor()),
+            router: Arc::clone(context.router),
             config,
             feed,
             stored_log_id: stored.log_id,
             stored_nodes: stored.nodes.clone(),
-            addresses: AddressBook::new(Arc::clone(router.transport()), stored.addresses.clone()),
+            addresses: AddressBook::new(Arc::clone(context.router.transport()), stored.addresses.clone()),
             state,
             changed: Notify::default(),
         }
@@ -311,27 +312,27 @@ impl ControllerLocator {
     }
 
     /// Searches for the controller whenever it is not known to be active.
-    pub(super) async fn run(&self, router: &Router) {
+    pub(super) async fn run(&self) {
         loop {
             // Search until a controller is active, and then watch it until it is not.
-            race(self.until(&|quorum| quorum.is_active), self.search(router)).await;
-            race(self.until(&|quorum| !quorum.is_active), self.detect_silence(router)).await;
+            race(self.until(&|quorum| quorum.is_active), self.search()).await;
+            race(self.until(&|quorum| !quorum.is_active), self.detect_silence()).await;
         }
     }
 
     /// Stops the node if the other nodes are connected to another process with its id.
-    fn fail_if_duplicate(&self, router: &Router) {
-        if router.transport().is_duplicate() {
+    fn fail_if_duplicate(&self) {
+        if self.router.transport().is_duplicate() {
             self.fail(Error::Other(OtherError::DuplicateNodeId { node: self.env.node_id() }));
         }
     }
 
     /// Fails if nodes of other clusters have responded for so many voters that the rest are no majority.
-    pub(super) fn check_voters(&self, router: &Router) -> Result<()> {
+    pub(super) fn check_voters(&self) -> Result<()> {
         let voters = self.voters();
         let mut foreign_count = 0;
         for &voter in &voters {
-            let Err(error) = router.check_same_cluster(voter) else { continue };
+            let Err(error) = self.router.check_same_cluster(voter) else { continue };
             foreign_count += 1;
             if 2 * foreign_count >= voters.len() {
                 return Err(error);
@@ -342,8 +343,8 @@ impl ControllerLocator {
 
     /// Stops a new node whose voters are foreign, because its configuration is wrong. A node that has joined its
     /// cluster waits for the real voters to return.
-    fn report_foreign_voters(&self, router: &Router) {
-        let Err(error) = self.check_voters(router) else { return };
+    fn report_foreign_voters(&self) {
+        let Err(error) = self.check_voters() else { return };
         if self.log_id().is_none() {
             self.fail(error);
         } else {
@@ -357,9 +358,9 @@ impl ControllerLocator {
     }
 
     /// Marks a controller on another node as unavailable once it has not responded for an election timeout.
-    async fn detect_silence(&self, router: &Router) {
+    async fn detect_silence(&self) {
         loop {
-            self.fail_if_duplicate(router);
+            self.fail_if_duplicate();
             self.report_metrics();
             let now = self.executor.running_time();
             let controller = self.controller();
@@ -374,12 +375,12 @@ impl ControllerLocator {
     }
 
     /// Asks other nodes for the controller, in rounds of one election timeout, until the future is dropped.
-    async fn search(&self, router: &Router) {
+    async fn search(&self) {
         let executor = &*self.executor;
         let timeout = self.config.election_timeout;
         for round in 0_usize.. {
-            self.report_foreign_voters(router);
-            self.fail_if_duplicate(router);
+            self.report_foreign_voters();
+            self.fail_if_duplicate();
             self.report_metrics();
             let deadline = executor.now().after(timeout);
             let voters = self.voters();
@@ -395,7 +396,7 @@ impl ControllerLocator {
             }
             let ask_repeatedly = |node: NodeId, interval: Duration| async move {
                 loop {
-                    if let Ok(response) = router.call(node, &FindControllerRequest::default(), deadline).await {
+                    if let Ok(response) = self.router.call(node, &FindControllerRequest::default(), deadline).await {
                         if !self.is_unrelated(&response.quorum) {
                             self.addresses.merge(response.addresses);
                         }
@@ -427,9 +428,9 @@ impl ControllerLocator {
         known
     }
 
-    pub(super) fn refusing_nodes(&self, router: &Router) -> Vec<NodeId> {
+    pub(super) fn refusing_nodes(&self) -> Vec<NodeId> {
         let mut nodes = self.feed.image().active_nodes();
-        nodes.retain(|&node| node != self.env.node_id() && router.transport().is_refusing(node));
+        nodes.retain(|&node| node != self.env.node_id() && self.router.transport().is_refusing(node));
         nodes
     }
 

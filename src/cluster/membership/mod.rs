@@ -147,7 +147,7 @@ impl ClusterMember {
     /// Spawns the member's tasks, which run once the scheduler has started.
     pub(crate) fn start(context: &MemberContext<'_>, loaded: LoadedMember) -> Arc<Self> {
         let LoadedMember { options, directory, voter_storage, voter } = loaded;
-        let MemberContext { env, scheduler, router, metadata, log_manager, replicas, disk } = *context;
+        let MemberContext { env, scheduler, router, log_manager, replicas, disk, .. } = *context;
         let MemberOptions { node_id: id, config, rack, client_only, client_address, .. } = options;
         let executor = scheduler.executor();
         let state = directory.state.clone();
@@ -166,28 +166,14 @@ impl ClusterMember {
         executor.discount_pauses(config.pause_check_interval());
         disk.start(executor, config.max_replica_lag);
         let feed = Arc::clone(&voter_storage.feed);
-        let locator = ControllerLocator::new(
-            Arc::clone(env),
-            Arc::clone(executor),
-            config.clone(),
-            Arc::clone(&feed),
-            router,
-            &state,
-        );
+        let locator = ControllerLocator::new(context, config.clone(), Arc::clone(&feed), &state);
         match locator.log_id() {
             Some(log_id) => router.join_cluster(log_id),
             None => router.transport().learn_cluster(&config.id, None),
         }
-        let connection = Arc::new(ControllerConnection::new(config, Arc::clone(executor), Arc::clone(router), locator));
+        let connection = Arc::new(ControllerConnection::new(context, config, locator));
         executor.spawn(isolation::watch(Arc::clone(&connection), Arc::clone(replicas))).detach();
-        let host = QuorumHost::start(
-            Arc::clone(env),
-            Arc::clone(&connection),
-            Arc::clone(log_manager),
-            Arc::clone(disk),
-            voter_storage,
-            voter,
-        );
+        let host = QuorumHost::start(context, Arc::clone(&connection), voter_storage, voter);
         #[cfg(feature = "tiering")]
         catalog_host::CatalogHost::start(context, &host, &feed);
         let service = Arc::new(ControllerService::new(id, Arc::clone(&connection), host, Arc::clone(&feed)));
@@ -201,23 +187,10 @@ impl ClusterMember {
             router.set_former_log_ids(recovery.superseded_log_ids());
         }
         let retirement = Retirement::new(context, Arc::clone(&connection));
-        let replica_loader = ReplicaLoader::new(scheduler, Arc::clone(log_manager), Arc::clone(replicas), state);
-        let publisher = Arc::new(MetadataPublisher::new(
-            Arc::clone(env),
-            Arc::clone(&connection),
-            feed,
-            Arc::clone(metadata),
-            incarnation_id,
-            replica_loader,
-        ));
-        let lifecycle = Lifecycle::new(
-            Arc::clone(env),
-            Arc::clone(&connection),
-            Arc::clone(&publisher),
-            Arc::clone(log_manager),
-            Arc::clone(disk),
-            registration,
-        );
+        let replica_loader = ReplicaLoader::new(context, state);
+        let publisher =
+            Arc::new(MetadataPublisher::new(context, Arc::clone(&connection), feed, incarnation_id, replica_loader));
+        let lifecycle = Lifecycle::new(context, Arc::clone(&connection), Arc::clone(&publisher), registration);
         let elections = Elections {
             node_id: id,
             connection: Arc::clone(&connection),
@@ -308,6 +281,10 @@ impl ClusterMember {
 
     pub(crate) const fn service(&self) -> &Arc<ControllerService> {
         &self.service
+    }
+
+    pub(crate) fn elections(&self) -> &Elections {
+        &self.elections
     }
 
     /// Returns `true` while other nodes replace this one, and a thread is still waiting for the disk.
@@ -404,7 +381,7 @@ impl ClusterMember {
         let deadline = self.env.clock().monotonic().after(timeout);
         let result = self.scheduler.block_on(self.wait_for_active_nodes(count, deadline))?;
         if result.is_err() {
-            self.connection.check_voters()?;
+            self.connection.locator().check_voters()?;
         }
         result.map_err(|_| Error::WaitTimedOut { condition: self.describe_missing_nodes(count) })
     }
@@ -463,23 +440,6 @@ impl ClusterMember {
                 && image.nodes().filter(|node| node.is_active()).count() >= count
         };
         self.publisher.wait_for(deadline, &is_ready).await
-    }
-
-    /// Elects a leader for an offline partition. Returns `false` if no unclean election was needed, because the
-    /// partition already had a leader or got one in a clean election.
-    pub(crate) async fn elect_unclean_leader(&self, partition: PartitionId, deadline: MonotonicTime) -> Result<bool> {
-        self.elections.elect(partition, deadline).await
-    }
-
-    /// Clears a partition's report of possible data loss. Does nothing unless `epoch` is the leader epoch of the
-    /// partition's latest loss.
-    pub(crate) async fn acknowledge_loss(
-        &self,
-        partition: PartitionId,
-        epoch: LeaderEpoch,
-        deadline: MonotonicTime,
-    ) -> Result<()> {
-        self.elections.acknowledge(partition, epoch, deadline).await
     }
 }
 

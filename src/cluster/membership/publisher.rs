@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use super::MemberContext;
 use super::address_book::registered_addresses;
 use super::connection::ControllerConnection;
 use super::replica_loader::{RETRY_INTERVAL, ReplicaLoader};
@@ -62,18 +63,17 @@ struct Remaining {
 
 impl MetadataPublisher {
     pub(super) fn new(
-        env: Arc<Environment>,
+        context: &MemberContext<'_>,
         connection: Arc<ControllerConnection>,
         feed: Arc<MetadataFeed>,
-        cache: Arc<MetadataCache>,
         incarnation_id: IncarnationId,
         loader: ReplicaLoader,
     ) -> Self {
         Self {
-            env,
+            env: Arc::clone(context.env),
             connection,
             feed,
-            cache,
+            cache: Arc::clone(context.metadata),
             incarnation_id,
             silence: Arc::clone(loader.replicas().silence()),
             opened: Arc::clone(loader.opened()),

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::MemberContext;
 use super::connection::ControllerConnection;
 use super::voter_storage::{LocalVoter, MAX_QUORUM_MESSAGE_BYTES, VoterStorage};
 use crate::clock::{ClockReading, MonotonicTime};
@@ -76,18 +77,16 @@ struct HostState {
 
 impl QuorumHost {
     pub(super) fn start(
-        env: Arc<Environment>,
+        context: &MemberContext<'_>,
         connection: Arc<ControllerConnection>,
-        log_manager: Arc<LogManager>,
-        disk: Arc<DiskMonitor>,
         storage: VoterStorage,
         voter: Option<LocalVoter>,
     ) -> Arc<Self> {
         let host = Arc::new(Self {
-            env,
+            env: Arc::clone(context.env),
             connection,
-            log_manager,
-            disk,
+            log_manager: Arc::clone(context.log_manager),
+            disk: Arc::clone(context.disk),
             has_resigned: AtomicBool::new(false),
             storage: Mutex::new(storage),
             inputs: Mutex::default(),

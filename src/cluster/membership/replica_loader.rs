@@ -22,6 +22,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::MemberContext;
 use super::address_book::registered_addresses;
 use super::events::report_changes;
 use super::node_state::NodeState;
@@ -95,21 +96,16 @@ struct Withheld {
 }
 
 impl ReplicaLoader {
-    pub(super) fn new(
-        scheduler: &Arc<Scheduler>,
-        log_manager: Arc<LogManager>,
-        replicas: Arc<ReplicaManager>,
-        state: NodeState,
-    ) -> Self {
-        let withheld = SortedMap::new();
+    pub(super) fn new(context: &MemberContext<'_>, state: NodeState) -> Self {
+        let scheduler = context.scheduler;
         Self {
             env: Arc::clone(scheduler.env()),
             scheduler: Arc::clone(scheduler),
-            log_manager,
-            replicas,
+            log_manager: Arc::clone(context.log_manager),
+            replicas: Arc::clone(context.replicas),
             state,
             node_epoch: None,
-            withheld,
+            withheld: SortedMap::new(),
             unfinished_topics: SortedSet::new(),
             has_strays: true,
             removals: SortedSet::new(),

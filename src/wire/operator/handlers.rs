@@ -158,7 +158,7 @@ impl Handle for ElectUncleanLeader {
         let index = self.partition.partition;
         let topic = context.node().local_topics().get(&self.partition.topic)?;
         topic.route(index)?;
-        let was_elected = member.elect_unclean_leader(PartitionId::new(topic.id, index), context.deadline()).await?;
+        let was_elected = member.elections().elect(PartitionId::new(topic.id, index), context.deadline()).await?;
         if !was_elected {
             return Ok(None);
         }
