@@ -17,6 +17,7 @@ use super::rpc::handlers::produce::{Continuations, ProduceHandler};
 use super::rpc::router::Router;
 use super::transaction::routing::ClusterTransactions;
 use crate::cluster::rpc::appender::LeaderAppender;
+use crate::cluster::transaction::marker_channel::MarkerChannel;
 use crate::config::ClusterConfig;
 use crate::log::fetch::partition_client::PartitionClient;
 use crate::log::fetch::read_service::ReadService;
@@ -58,21 +59,14 @@ impl Peers for ClusterPeers {
     fn connect_reads(&self, reads: &Arc<ReadService>) -> Arc<dyn PartitionClient> {
         handlers::fetch::register(&self.router, self.scheduler.env(), reads);
         handlers::log_start::register(&self.router, reads);
-        let executor = self.scheduler.executor();
         let client = ReadClient {
             local: Arc::clone(reads),
             env: Arc::clone(&self.env),
-            executor: Arc::clone(executor),
+            executor: Arc::clone(self.scheduler.executor()),
             router: Arc::clone(&self.router),
             topics: Arc::clone(&self.topics),
         };
-        Arc::new(ClusterPartitionClient {
-            config: self.config.clone(),
-            env: Arc::clone(&self.env),
-            executor: Arc::clone(executor),
-            reads: Arc::new(client),
-            topics: Arc::clone(&self.topics),
-        })
+        Arc::new(ClusterPartitionClient { config: self.config.clone(), reads: Arc::new(client) })
     }
 
     fn connect_groups(
@@ -93,14 +87,21 @@ impl Peers for ClusterPeers {
     }
 
     fn connect_transactions(&self, groups: &Arc<GroupCoordinator>) -> Box<dyn TransactionMode> {
-        Box::new(ClusterTransactions::new(
-            Arc::clone(&self.env),
-            Arc::clone(self.scheduler.executor()),
-            Arc::clone(&self.router),
-            Arc::clone(&self.metadata),
-            Arc::clone(&self.topics),
-            Arc::clone(groups),
-        ))
+        let markers = Arc::new(MarkerChannel {
+            env: Arc::clone(&self.env),
+            executor: Arc::clone(self.scheduler.executor()),
+            router: Arc::clone(&self.router),
+            topics: Arc::clone(&self.topics),
+            groups: Arc::clone(groups),
+        });
+        Box::new(ClusterTransactions {
+            env: Arc::clone(&self.env),
+            executor: Arc::clone(self.scheduler.executor()),
+            router: Arc::clone(&self.router),
+            topics: Arc::clone(&self.topics),
+            metadata: Arc::clone(&self.metadata),
+            markers,
+        })
     }
 
     fn serve_appends(&self, reads: &Arc<ReadService>, transactions: &Arc<TransactionClient>) {

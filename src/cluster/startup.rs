@@ -93,15 +93,8 @@ fn start_member(
 ) -> Arc<ClusterMember> {
     let BaseComponents { env, scheduler, metadata, log_manager, .. } = base;
     log_manager.set_needs_recovery(!base.was_clean);
-    let replicas = ReplicaManager::new(
-        Arc::clone(env),
-        loaded.options.config.clone(),
-        Arc::clone(scheduler),
-        Arc::clone(router),
-        Arc::clone(disk),
-        loaded.options.replication.clone(),
-        Arc::clone(log_manager),
-    );
+    let MemberOptions { config, replication, .. } = &loaded.options;
+    let replicas = ReplicaManager::new(base, config.clone(), Arc::clone(router), Arc::clone(disk), replication.clone());
     handlers::replica_fetch::register(router, &replicas);
     let context = MemberContext { env, scheduler, router, metadata, log_manager, replicas: &replicas, disk };
     let member = ClusterMember::start(&context, loaded);

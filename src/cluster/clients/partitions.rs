@@ -13,9 +13,7 @@ use crate::log::fetch::partition_client::{PartitionClient, RetryPolicy};
 use crate::log::fetch::prefetcher::{PrefetchOptions, Prefetcher};
 use crate::log::fetch::read_service::{LeaderStats, LocateSpec, OffsetSpec, PartitionQuery};
 use crate::log::leader::{Leader, LeaderCall, is_routing_error};
-use crate::log::manager::local_topics::LocalTopics;
-use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::{BoxFuture, Executor, join_all, race};
+use crate::log::runtime::executor::{BoxFuture, join_all, race};
 use crate::protocol::AdvanceLogStartRequest;
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset};
 use crate::util::collections::SortedMap;
@@ -37,10 +35,7 @@ struct PendingQuery<T> {
 /// Routes each query to the leader of its partition, and follows leader changes.
 pub(crate) struct ClusterPartitionClient {
     pub(crate) config: ClusterConfig,
-    pub(crate) env: Arc<Environment>,
-    pub(crate) executor: Arc<Executor>,
     pub(crate) reads: Arc<ReadClient>,
-    pub(crate) topics: Arc<LocalTopics>,
 }
 
 impl PartitionClient for ClusterPartitionClient {
@@ -72,11 +67,17 @@ impl PartitionClient for ClusterPartitionClient {
         let PartitionQuery { topic_id, partition, spec, .. } = query;
         let offset = spec.min(Offset::MAX);
         let deadline = self.deadline(RetryPolicy::UntilApiTimeout);
-        let call = LeaderCall { executor: &self.executor, topics: &self.topics, topic: topic_id, partition, deadline };
-        call.run(self.env.backoff(), move |leader| async move {
+        let call = LeaderCall {
+            executor: &self.reads.executor,
+            topics: &self.reads.topics,
+            topic: topic_id,
+            partition,
+            deadline,
+        };
+        call.run(self.reads.env.backoff(), move |leader| async move {
             let current_leader_epoch = Some(leader.epoch);
             let request = AdvanceLogStartRequest { topic_id, partition, current_leader_epoch, offset };
-            let response = self.reads.router.call(leader.node, &request, self.env.request_deadline()).await?;
+            let response = self.reads.router.call(leader.node, &request, self.reads.env.request_deadline()).await?;
             Ok(response.log_start_offset)
         })
     }
@@ -86,7 +87,7 @@ impl PartitionClient for ClusterPartitionClient {
             RetryPolicy::UntilApiTimeout => self.config.api_timeout,
             RetryPolicy::BestEffort => self.config.api_timeout.min(BEST_EFFORT_TIMEOUT),
         };
-        self.executor.now().after(timeout)
+        self.reads.executor.now().after(timeout)
     }
 
     fn prefetcher(&self, options: PrefetchOptions) -> Option<Box<dyn Prefetcher>> {
@@ -130,7 +131,7 @@ impl ClusterPartitionClient {
         attempt: &Attempt<'_, T, R>,
     ) -> SortedMap<usize, Result<R>> {
         let deadline = self.deadline(policy);
-        let mut backoff = self.env.backoff();
+        let mut backoff = self.reads.env.backoff();
         let mut results = SortedMap::new();
         loop {
             // Group the pending queries by their current leader.
@@ -155,7 +156,7 @@ impl ClusterPartitionClient {
             for (node, entries) in by_leader {
                 let queries: Vec<_> = entries.iter().map(|entry| entry.query).collect();
                 let abandoned = async {
-                    self.executor.timeout_at(deadline, self.leader_change(&queries)).await;
+                    self.reads.executor.timeout_at(deadline, self.leader_change(&queries)).await;
                     vec![Err(Error::Other(OtherError::RequestTimedOut { node })); queries.len()]
                 };
                 let attempted = race(attempt(node, queries.clone()), abandoned).await;
@@ -166,11 +167,11 @@ impl ClusterPartitionClient {
                     results.insert(entry.index, result);
                 }
             }
-            let retry_at = self.executor.now().after(backoff.next_delay());
+            let retry_at = self.reads.executor.now().after(backoff.next_delay());
             if pending.is_empty() || retry_at >= deadline {
                 return results;
             }
-            self.executor.sleep_until(retry_at).await;
+            self.reads.executor.sleep_until(retry_at).await;
         }
     }
 
@@ -180,11 +181,11 @@ impl ClusterPartitionClient {
             let current_epoch = self.leader(query).ok().map(|(_, epoch)| epoch);
             current_epoch != query.leader_epoch
         };
-        self.topics.changed().until_true(|| queries.iter().any(is_stale)).await;
+        self.reads.topics.changed().until_true(|| queries.iter().any(is_stale)).await;
     }
 
     fn leader<T>(&self, query: &PartitionQuery<T>) -> Result<(NodeId, LeaderEpoch)> {
-        let leader = Leader::find(&self.topics, query.topic_id, query.partition)?;
+        let leader = Leader::find(&self.reads.topics, query.topic_id, query.partition)?;
         Ok((leader.node, leader.epoch))
     }
 }

@@ -45,6 +45,7 @@ use crate::log::metadata::state_machine::MetadataImage;
 use crate::log::replica::Replica;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Scheduler;
+use crate::log::startup::BaseComponents;
 use crate::partition::Partition;
 use crate::types::{NodeId, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
@@ -99,20 +100,19 @@ pub(crate) struct ReplicaManager {
 
 impl ReplicaManager {
     pub(crate) fn new(
-        env: Arc<Environment>,
+        base: &BaseComponents,
         config: ClusterConfig,
-        scheduler: Arc<Scheduler>,
         router: Arc<Router>,
         disk: Arc<DiskMonitor>,
         factory: ReplicationFactory,
-        log_manager: Arc<LogManager>,
     ) -> Arc<Self> {
         let registry = Arc::new(Registry::default());
-        let sessions = Arc::new(FetchSessions::new(Arc::clone(scheduler.executor()), Arc::clone(&registry), &config));
+        let sessions =
+            Arc::new(FetchSessions::new(Arc::clone(base.scheduler.executor()), Arc::clone(&registry), &config));
         Arc::new(Self {
-            env,
+            env: Arc::clone(&base.env),
             config,
-            scheduler,
+            scheduler: Arc::clone(&base.scheduler),
             router,
             disk,
             factory,
@@ -122,7 +122,7 @@ impl ReplicaManager {
             sessions,
             silence: Arc::default(),
             fetchers: Mutex::default(),
-            log_manager,
+            log_manager: Arc::clone(&base.log_manager),
         })
     }
 

@@ -9,16 +9,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::marker_channel::MarkerChannel;
-use crate::cluster::rpc::router::Router;
+use super::routing::ClusterTransactions;
 use crate::error::{Error, OtherError, Result};
 use crate::ids::PartitionId;
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
-use crate::log::manager::local_topics::LocalTopics;
-use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::state_machine::MetadataImage;
-use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::{Executor, join_all};
+use crate::log::runtime::executor::join_all;
 use crate::log::state_machine::ProducerIdentity;
 use crate::log::transaction::coordinator::Resolution;
 use crate::log::transaction::state_machine::STATE_TOPIC;
@@ -32,16 +28,6 @@ use crate::util::trace;
 /// The delay before each check. Most transactions end normally in this time, and then need no request.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Finds and ends the hanging transactions in the partitions that this node leads.
-pub(super) struct HangingTransactions {
-    pub(super) env: Arc<Environment>,
-    pub(super) executor: Arc<Executor>,
-    pub(super) router: Arc<Router>,
-    pub(super) metadata: Arc<MetadataCache>,
-    pub(super) topics: Arc<LocalTopics>,
-    pub(super) markers: Arc<MarkerChannel>,
-}
-
 /// The transactions that may be hanging in one partition.
 struct Suspects {
     /// The leader epoch in which the transactions were listed.
@@ -49,8 +35,9 @@ struct Suspects {
     transactions: Vec<OpenTransaction>,
 }
 
-impl HangingTransactions {
-    pub(super) async fn run(self) {
+impl ClusterTransactions {
+    /// Finds and ends the hanging transactions in the partitions that this node leads.
+    pub(super) async fn end_hanging_transactions(self) {
         let mut suspects = SortedMap::new();
         let mut state_topic_unclean_epochs = Vec::new();
         loop {
@@ -143,14 +130,14 @@ impl HangingTransactions {
         let producer = ProducerIdentity { id: producer_id, epoch: ProducerEpoch(epoch.0.saturating_add(1)) };
         let mut marker =
             TxnMarkerEntry { producer, result, version: TransactionVersion::V2, coordinator_epoch: LeaderEpoch(0) };
-        match self.write(marker, id.topic_id, &partition).await {
+        match self.write_marker(marker, id.topic_id, &partition).await {
             Ok(()) => {}
             // This node is not the coordinator, so it first tried the lowest coordinator epoch. Retry with exactly the
             // coordinator epoch of the producer's previous marker, because a higher epoch could fence the real
             // coordinator.
             Err(Error::Other(OtherError::CoordinatorFenced { current, .. })) => {
                 marker.coordinator_epoch = LeaderEpoch(current);
-                self.write(marker, id.topic_id, &partition).await?;
+                self.write_marker(marker, id.topic_id, &partition).await?;
             }
             Err(error) => return Err(error),
         }
@@ -201,7 +188,7 @@ impl HangingTransactions {
         Ok(resolution)
     }
 
-    async fn write(&self, marker: TxnMarkerEntry, topic_id: TopicId, partition: &Partition) -> Result<()> {
+    async fn write_marker(&self, marker: TxnMarkerEntry, topic_id: TopicId, partition: &Partition) -> Result<()> {
         let write = self.markers.write(marker, vec![(topic_id, partition.name().clone())]);
         let results = self.executor.timeout_at(self.env.request_deadline(), write).await.ok_or(Error::TimedOut)?;
         for (_, result) in results {

@@ -33,24 +33,14 @@ type MarkerResults = Vec<(TopicPartition, Result<()>)>;
 /// Sends the markers of this node's coordinator. Also writes markers from any coordinator to the partitions that this
 /// node leads.
 pub(crate) struct MarkerChannel {
-    env: Arc<Environment>,
-    executor: Arc<Executor>,
-    topics: Arc<LocalTopics>,
-    router: Arc<Router>,
-    groups: Arc<GroupCoordinator>,
+    pub(crate) env: Arc<Environment>,
+    pub(crate) executor: Arc<Executor>,
+    pub(crate) topics: Arc<LocalTopics>,
+    pub(crate) router: Arc<Router>,
+    pub(crate) groups: Arc<GroupCoordinator>,
 }
 
 impl MarkerChannel {
-    pub(super) fn new(
-        env: Arc<Environment>,
-        executor: Arc<Executor>,
-        topics: Arc<LocalTopics>,
-        router: Arc<Router>,
-        groups: Arc<GroupCoordinator>,
-    ) -> Arc<Self> {
-        Arc::new(Self { env, executor, topics, router, groups })
-    }
-
     /// Waits briefly until this node's metadata has all the partitions that `request` adds to a transaction. Fails if
     /// one is still missing.
     ///

@@ -8,7 +8,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::hanging::HangingTransactions;
 use super::marker_channel::MarkerChannel;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::cluster::rpc::handlers::transactions as handlers;
@@ -38,45 +37,17 @@ use crate::util::sync::Mutex;
 use crate::util::trace;
 
 /// The mode of a node in a cluster. It retries each request until it reaches the right coordinator.
+#[derive(Clone)]
 pub(crate) struct ClusterTransactions {
-    env: Arc<Environment>,
-    executor: Arc<Executor>,
-    router: Arc<Router>,
-    metadata: Arc<MetadataCache>,
-    topics: Arc<LocalTopics>,
-    markers: Arc<MarkerChannel>,
+    pub(crate) env: Arc<Environment>,
+    pub(crate) executor: Arc<Executor>,
+    pub(crate) router: Arc<Router>,
+    pub(crate) metadata: Arc<MetadataCache>,
+    pub(crate) topics: Arc<LocalTopics>,
+    pub(crate) markers: Arc<MarkerChannel>,
 }
 
 impl ClusterTransactions {
-    pub(crate) fn new(
-        env: Arc<Environment>,
-        executor: Arc<Executor>,
-        router: Arc<Router>,
-        metadata: Arc<MetadataCache>,
-        topics: Arc<LocalTopics>,
-        groups: Arc<GroupCoordinator>,
-    ) -> Self {
-        let markers = MarkerChannel::new(
-            Arc::clone(&env),
-            Arc::clone(&executor),
-            Arc::clone(&topics),
-            Arc::clone(&router),
-            groups,
-        );
-        Self { env, executor, router, metadata, topics, markers }
-    }
-
-    fn hanging_transactions(&self) -> HangingTransactions {
-        HangingTransactions {
-            env: Arc::clone(&self.env),
-            executor: Arc::clone(&self.executor),
-            router: Arc::clone(&self.router),
-            metadata: Arc::clone(&self.metadata),
-            topics: Arc::clone(&self.topics),
-            markers: Arc::clone(&self.markers),
-        }
-    }
-
     /// Sends `request` to the coordinator of the transactional id `id`. Retries until `deadline` if the coordinator
     /// moves, or the previous transaction is still completing. Counts each attempt in `attempts`, from which the caller
     /// can tell whether an earlier one may have taken effect.
@@ -199,8 +170,7 @@ impl ClusterTransactions {
 
 impl TransactionMode for ClusterTransactions {
     fn start(&self, coordinator: &Arc<TransactionCoordinator>) {
-        let hanging = self.hanging_transactions();
-        self.executor.spawn(hanging.run()).detach();
+        self.executor.spawn(self.clone().end_hanging_transactions()).detach();
         let listener = Arc::clone(coordinator);
         coordinator.runtime().start_shards(move |context| listener.advance(context));
         handlers::register(&self.router, coordinator, &self.markers);
@@ -227,7 +197,7 @@ impl TransactionMode for ClusterTransactions {
         producer: ProducerIdentity,
         partition: &'a TopicPartition,
     ) -> BoxFuture<'a, Result<Resolution>> {
-        Box::pin(async move { self.hanging_transactions().ask_coordinators(producer, partition).await })
+        Box::pin(self.ask_coordinators(producer, partition))
     }
 
     fn prepare_context<'a>(
