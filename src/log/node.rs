@@ -87,6 +87,7 @@ use super::manager::scrubber::Scrubber;
 use super::metadata::cache::MetadataCache;
 use super::metadata::controller_client::{ControllerClient, ControllerMode};
 use super::metadata::producer_ids::ProducerIdManager;
+use super::metadata::standalone_controller::StandaloneController;
 use super::peers::Peers;
 use super::produce::{BatchSender, SenderOptions};
 use super::runtime::environment::Environment;
@@ -144,18 +145,20 @@ impl Node {
     /// recovery.
     pub(crate) fn open(mut options: NodeOptions) -> Result<Arc<Self>> {
         let (base, controller) = open_standalone(&mut options)?;
+        let controller = StandaloneController::new(&base, controller);
         Self::start(options, base, ControllerMode::Standalone(Box::new(controller)), None)
     }
 
     /// Creates the remaining components and starts them. `peers` is `None` for a standalone log.
     pub(crate) fn start(
         options: NodeOptions,
-        base: BaseComponents,
+        mut base: BaseComponents,
         mode: ControllerMode,
         peers: Option<Box<dyn Peers>>,
     ) -> Result<Arc<Self>> {
-        let BaseComponents { env, scheduler, metadata, log_manager, meta, was_clean } = base;
-        let node = Self::assemble(env, scheduler, peers, metadata, log_manager, mode, &options);
+        let meta = base.meta.take();
+        let was_clean = base.was_clean;
+        let node = Self::assemble(base, peers, mode, &options);
         if let Err(error) = node.start_components(meta.as_ref(), options.cluster_id, was_clean) {
             node.env.mark_closed(CloseReason::LogClosed);
             node.scheduler.executor().shut_down();
@@ -170,53 +173,32 @@ impl Node {
 
     /// Creates the components that build on the log manager and the controller. Performs no I/O.
     fn assemble(
-        env: Arc<Environment>,
-        scheduler: Arc<Scheduler>,
+        base: BaseComponents,
         peers: Option<Box<dyn Peers>>,
-        metadata: Arc<MetadataCache>,
-        log_manager: Arc<LogManager>,
         mode: ControllerMode,
         options: &NodeOptions,
     ) -> Self {
-        let topics = log_manager.topics();
-        let controller = Arc::new(ControllerClient::new(Arc::clone(&env), mode));
-        let reads = Arc::new(ReadService::new(&env, scheduler.executor(), topics, &controller));
+        let topics = base.log_manager.topics();
+        let controller = Arc::new(ControllerClient::new(Arc::clone(&base.env), mode));
+        let reads = Arc::new(ReadService::new(&base.scheduler, topics, &controller));
         let partitions = match &peers {
             Some(peers) => peers.connect_reads(&reads),
             None => Arc::new(LocalPartitionClient(Arc::clone(&reads))),
         };
-        let producer_ids = Arc::new(ProducerIdManager::new(
-            Arc::clone(&env),
-            Arc::clone(&scheduler),
-            Arc::clone(topics),
-            Arc::clone(&controller),
-        ));
-        let group_coordinator = Arc::new(GroupCoordinator::new(
-            Arc::clone(&env),
-            Arc::clone(&scheduler),
-            Arc::clone(&metadata),
-            &log_manager,
-            Arc::clone(&controller),
-            options.groups,
-        ));
+        let producer_ids = Arc::new(ProducerIdManager::new(&base, Arc::clone(&controller)));
+        let group_coordinator = Arc::new(GroupCoordinator::new(&base, Arc::clone(&controller), options.groups));
         let transaction_mode = match &peers {
             Some(peers) => peers.connect_transactions(&group_coordinator),
-            None => Box::new(StandaloneTransactions::new(&env, &metadata, topics, &group_coordinator)),
+            None => Box::new(StandaloneTransactions::new(&base, &group_coordinator)),
         };
-        let coordinator = TransactionCoordinator::new(
-            Arc::clone(&env),
-            Arc::clone(scheduler.executor()),
-            Arc::clone(&producer_ids),
-            CoordinatorRuntime::new(Arc::clone(&env), Arc::clone(&scheduler), &log_manager, Arc::clone(&controller)),
-            transaction_mode,
-        );
-        let transactions = Arc::new(TransactionClient::new(Arc::clone(&env), Arc::clone(&scheduler), coordinator));
+        let runtime = CoordinatorRuntime::new(&base, Arc::clone(&controller));
+        let coordinator = TransactionCoordinator::new(&base, Arc::clone(&producer_ids), runtime, transaction_mode);
+        let transactions = Arc::new(TransactionClient::new(&base, coordinator));
         let route = match &peers {
             Some(peers) => peers.connect_groups(&group_coordinator, &controller),
             None => Box::new(LocalRoute { coordinator: Arc::clone(&group_coordinator) }),
         };
-        let groups =
-            GroupClient::new(Arc::clone(&env), Arc::clone(&scheduler), Arc::clone(topics), route, group_coordinator);
+        let groups = GroupClient::new(&base, route, group_coordinator);
         if let Some(peers) = &peers {
             peers.serve_appends(&reads, &transactions);
         }
@@ -224,22 +206,16 @@ impl Node {
             Some(peers) => peers.holding_groups(Arc::clone(&groups), Arc::clone(reads.losses())),
             None => Box::new(LocalHoldingGroups::new(Arc::clone(&groups))),
         };
-        let retention = RetentionManager::new(Arc::clone(&env), Arc::clone(topics), holding_groups);
-        let maintenance = Arc::new(Maintenance::new(
-            Arc::clone(&env),
-            Arc::clone(&controller),
-            Arc::clone(&log_manager),
-            retention,
-            options.scrub,
-        ));
+        let retention = RetentionManager::new(Arc::clone(&base.env), Arc::clone(topics), holding_groups);
+        let maintenance = Arc::new(Maintenance::new(&base, Arc::clone(&controller), retention, options.scrub));
         let uploads =
-            log_manager.tier().map(|tier| UploadManager::start(tier.gate(), topics, &controller, &partitions));
+            base.log_manager.tier().map(|tier| UploadManager::start(tier.gate(), topics, &controller, &partitions));
         Self {
-            env,
-            scheduler,
+            env: base.env,
+            scheduler: base.scheduler,
             peers,
-            metadata,
-            log_manager,
+            metadata: base.metadata,
+            log_manager: base.log_manager,
             reads,
             partitions,
             controller,

@@ -17,7 +17,6 @@ use super::manager::log_manager::{LogManager, LogManagerOptions};
 use super::metadata::cache::MetadataCache;
 use super::metadata::metadata_log::MetadataLog;
 use super::metadata::quorum_controller::QuorumController;
-use super::metadata::standalone_controller::StandaloneController;
 use super::runtime::environment::{Environment, mix_seed};
 use super::runtime::scheduler::Scheduler;
 use crate::clock::Clock;
@@ -129,21 +128,15 @@ impl<'a> Startup<'a> {
     ) -> BaseComponents {
         let Self { options, checkpoints, log_dir, meta, was_clean } = self;
         let metadata = Arc::new(MetadataCache::new());
-        let log_manager = LogManager::new(
-            Arc::clone(&env),
-            Arc::clone(&scheduler),
-            log_dir,
-            checkpoints,
-            metadata_partition,
-            LogManagerOptions {
-                cleaner: options.cleaner,
-                corruption_policy: options.corruption_policy,
-                journal: options.journal,
-                quota: options.disk_quota,
-                reserve,
-                tier: NodeTier::new(&scheduler, &options.tier, &metadata),
-            },
-        );
+        let settings = LogManagerOptions {
+            cleaner: options.cleaner,
+            corruption_policy: options.corruption_policy,
+            journal: options.journal,
+            quota: options.disk_quota,
+            reserve,
+            tier: NodeTier::new(&scheduler, &options.tier, &metadata),
+        };
+        let log_manager = LogManager::new(Arc::clone(&scheduler), log_dir, checkpoints, metadata_partition, settings);
         log_manager.start_journal();
         BaseComponents { env, scheduler, metadata, log_manager: Arc::new(log_manager), meta, was_clean }
     }
@@ -182,7 +175,7 @@ pub(crate) struct BaseComponents {
 }
 
 /// Locks the directory of a standalone log, and loads its controller.
-pub(super) fn open_standalone(options: &mut NodeOptions) -> Result<(BaseComponents, StandaloneController)> {
+pub(super) fn open_standalone(options: &mut NodeOptions) -> Result<(BaseComponents, QuorumController)> {
     let reserve = options.install_disk_reserve();
     options.validate()?;
     let cluster_id = options.cluster_id.as_deref();
@@ -204,12 +197,6 @@ pub(super) fn open_standalone(options: &mut NodeOptions) -> Result<(BaseComponen
     let env = options.environment(node_id, None, seed);
     let scheduler = Arc::new(Scheduler::new(Arc::clone(&env), options.background_threads));
     let base = startup.finish(env, scheduler, Some(controller.partition().clone()), reserve);
-    let controller = StandaloneController::new(
-        Arc::clone(&base.env),
-        controller,
-        Arc::clone(&base.metadata),
-        Arc::clone(&base.log_manager),
-    );
     Ok((base, controller))
 }
 

@@ -31,7 +31,6 @@ use crate::error::{Error, OtherError, Result};
 use crate::log::leader::{Leader, LeaderCall};
 use crate::log::manager::local_topics::{LocalTopics, Target, Topic};
 use crate::log::manager::log_cleaner::LogCleaner;
-use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::controller_client::ControllerClient;
 use crate::log::metadata::internal_topics::internal_topic_config;
 use crate::log::replica::Replica;
@@ -40,6 +39,7 @@ use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::race;
 use crate::log::runtime::next_deadline::NextDeadline;
 use crate::log::runtime::scheduler::{COMPLETION_POLL_INTERVAL, Scheduler};
+use crate::log::startup::BaseComponents;
 use crate::log::state_machine::CoordinatorShard;
 use crate::log::state_machine::partition_for::partition_for;
 use crate::types::LeaderEpoch;
@@ -62,17 +62,12 @@ pub(crate) struct CoordinatorRuntime<K> {
 }
 
 impl<K: CoordinatorKind> CoordinatorRuntime<K> {
-    pub(crate) fn new(
-        env: Arc<Environment>,
-        scheduler: Arc<Scheduler>,
-        log_manager: &LogManager,
-        controller: Arc<ControllerClient>,
-    ) -> Arc<Self> {
+    pub(crate) fn new(base: &BaseComponents, controller: Arc<ControllerClient>) -> Arc<Self> {
         Arc::new(Self {
-            env,
-            scheduler,
-            topics: Arc::clone(log_manager.topics()),
-            cleaner: Arc::clone(log_manager.cleaner()),
+            env: Arc::clone(&base.env),
+            scheduler: Arc::clone(&base.scheduler),
+            topics: Arc::clone(base.log_manager.topics()),
+            cleaner: Arc::clone(base.log_manager.cleaner()),
             controller,
             contexts: OnceLock::new(),
             next_deadline: NextDeadline::never(),

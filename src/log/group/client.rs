@@ -30,6 +30,7 @@ use crate::log::runtime::executor::{BoxFuture, Task, join_all};
 use crate::log::runtime::next_deadline::earlier;
 use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::log::runtime::scheduler::Scheduler;
+use crate::log::startup::BaseComponents;
 use crate::log::state_machine::ProducerIdentity;
 use crate::types::{Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
@@ -55,18 +56,16 @@ pub(crate) struct GroupClient {
 
 impl GroupClient {
     pub(crate) fn new(
-        env: Arc<Environment>,
-        scheduler: Arc<Scheduler>,
-        topics: Arc<LocalTopics>,
+        base: &BaseComponents,
         route: Box<dyn CoordinatorRoute>,
         coordinator: Arc<GroupCoordinator>,
     ) -> Arc<Self> {
         let interval = (coordinator.offsets_retention() / 4).clamp(MIN_KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL);
         Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
-            env,
-            scheduler,
-            topics,
+            env: Arc::clone(&base.env),
+            scheduler: Arc::clone(&base.scheduler),
+            topics: Arc::clone(base.log_manager.topics()),
             route_properties: route.properties(),
             route,
             coordinator,

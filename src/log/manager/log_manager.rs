@@ -94,7 +94,6 @@ enum DirectoryOutcome {
 
 impl LogManager {
     pub(crate) fn new(
-        env: Arc<Environment>,
         scheduler: Arc<Scheduler>,
         log_dir: LogDir,
         checkpoints: Arc<OffsetCheckpoints>,
@@ -102,6 +101,7 @@ impl LogManager {
         options: LogManagerOptions,
     ) -> Self {
         let LogManagerOptions { cleaner, corruption_policy, journal, quota, reserve, tier } = options;
+        let env = Arc::clone(scheduler.env());
         let topics = Arc::new(LocalTopics::new(Arc::clone(&env), Arc::clone(&scheduler)));
         let flush_queue = Arc::new(FlushQueue::new());
         let writeback = Arc::new(Writeback::new(Arc::clone(&topics), env.clock().monotonic()));

@@ -20,6 +20,7 @@ use crate::log::metadata::state_machine::is_internal;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Worker;
 use crate::log::runtime::thread_group::{DiskJob, ThreadGroup};
+use crate::log::startup::BaseComponents;
 use crate::util::metrics;
 use crate::util::sync::Mutex;
 
@@ -70,23 +71,22 @@ impl Timer {
 
 impl Maintenance {
     pub(crate) fn new(
-        env: Arc<Environment>,
+        base: &BaseComponents,
         controller: Arc<ControllerClient>,
-        log_manager: Arc<LogManager>,
         retention: RetentionManager,
         scrub: ScrubOptions,
     ) -> Self {
-        let now = env.clock().monotonic();
+        let now = base.env.clock().monotonic();
         let timers = Mutex::new(Timers {
             maintenance: Timer::start(MAINTENANCE_INTERVAL, now),
             checkpoint: Timer::start(CHECKPOINT_INTERVAL, now),
             metrics: Timer::start(METRICS_INTERVAL, now),
         });
-        let scrubber = Scrubber::new(Arc::clone(&env), Arc::clone(log_manager.topics()), scrub);
+        let scrubber = Scrubber::new(Arc::clone(&base.env), Arc::clone(base.log_manager.topics()), scrub);
         Self {
-            env,
+            env: Arc::clone(&base.env),
             controller,
-            log_manager,
+            log_manager: Arc::clone(&base.log_manager),
             retention,
             scrubber,
             timers,

@@ -16,6 +16,7 @@ use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::state_machine::{Command, PRODUCER_ID_BLOCK_SIZE, Reply};
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Scheduler;
+use crate::log::startup::BaseComponents;
 use crate::types::ProducerId;
 use crate::util::sync::{Mutex, Notify};
 
@@ -52,13 +53,15 @@ impl AvailableIds {
 }
 
 impl ProducerIdManager {
-    pub(crate) fn new(
-        env: Arc<Environment>,
-        scheduler: Arc<Scheduler>,
-        topics: Arc<LocalTopics>,
-        controller: Arc<ControllerClient>,
-    ) -> Self {
-        Self { env, scheduler, topics, controller, available: Mutex::default(), id_taken: Notify::default() }
+    pub(crate) fn new(base: &BaseComponents, controller: Arc<ControllerClient>) -> Self {
+        Self {
+            env: Arc::clone(&base.env),
+            scheduler: Arc::clone(&base.scheduler),
+            topics: Arc::clone(base.log_manager.topics()),
+            controller,
+            available: Mutex::default(),
+            id_taken: Notify::default(),
+        }
     }
 
     /// Returns an id that this log has never assigned. Once per [`PRODUCER_ID_BLOCK_SIZE`] calls, waits for the

@@ -18,6 +18,7 @@ use crate::log::manager::log_manager::{LogManager, TopicErrors};
 use crate::log::manager::topic_import::{TopicImport, find_imports};
 use crate::log::metadata::state_machine::{Action, Command, MetadataImage, Reply, is_internal};
 use crate::log::runtime::environment::Environment;
+use crate::log::startup::BaseComponents;
 use crate::log::state_machine::StateMachine;
 use crate::partition::DiskFullHandler as _;
 use crate::storage::checkpoint::properties::MetaProperties;
@@ -42,17 +43,12 @@ pub(crate) struct StandaloneController {
 }
 
 impl StandaloneController {
-    pub(crate) fn new(
-        env: Arc<Environment>,
-        controller: QuorumController,
-        metadata: Arc<MetadataCache>,
-        log_manager: Arc<LogManager>,
-    ) -> Self {
-        metadata.publish(controller.image());
+    pub(crate) fn new(base: &BaseComponents, controller: QuorumController) -> Self {
+        base.metadata.publish(controller.image());
         Self {
-            env,
-            metadata,
-            log_manager,
+            env: Arc::clone(&base.env),
+            metadata: Arc::clone(&base.metadata),
+            log_manager: Arc::clone(&base.log_manager),
             admin_lock: Mutex::new(None),
             controller: Mutex::new(controller),
             absent_partitions: Mutex::default(),

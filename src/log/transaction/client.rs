@@ -25,6 +25,7 @@ use crate::log::runtime::executor::BoxFuture;
 use crate::log::runtime::next_deadline::earlier;
 use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::log::runtime::scheduler::Scheduler;
+use crate::log::startup::BaseComponents;
 use crate::log::state_machine::ProducerIdentity;
 use crate::log::transaction::state_machine::{Reply, validate_id, validate_timeout};
 use crate::partition::Partition;
@@ -49,15 +50,11 @@ pub(crate) struct TransactionClient {
 }
 
 impl TransactionClient {
-    pub(crate) fn new(
-        env: Arc<Environment>,
-        scheduler: Arc<Scheduler>,
-        coordinator: Arc<TransactionCoordinator>,
-    ) -> Self {
+    pub(crate) fn new(base: &BaseComponents, coordinator: Arc<TransactionCoordinator>) -> Self {
         let keep_alives = KeepAlives::new(KEEP_ALIVE_INTERVAL);
         Self {
-            env,
-            scheduler,
+            env: Arc::clone(&base.env),
+            scheduler: Arc::clone(&base.scheduler),
             coordinator,
             pending_aborts: AtomicUsize::new(0),
             abort_finished: Notify::default(),

@@ -18,6 +18,7 @@ use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::metadata::producer_ids::ProducerIdManager;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{BoxFuture, Executor};
+use crate::log::startup::BaseComponents;
 use crate::log::state_machine::ProducerIdentity;
 use crate::record::control::TransactionResult;
 use crate::types::{LeaderEpoch, TopicPartition};
@@ -40,13 +41,13 @@ pub(crate) struct TransactionCoordinator {
 
 impl TransactionCoordinator {
     pub(crate) fn new(
-        env: Arc<Environment>,
-        executor: Arc<Executor>,
+        base: &BaseComponents,
         producer_ids: Arc<ProducerIdManager>,
         runtime: Arc<CoordinatorRuntime<TransactionContext>>,
         mode: Box<dyn TransactionMode>,
     ) -> Arc<Self> {
-        Arc::new(Self { env, executor, producer_ids, runtime, mode })
+        let executor = Arc::clone(base.scheduler.executor());
+        Arc::new(Self { env: Arc::clone(&base.env), executor, producer_ids, runtime, mode })
     }
 
     pub(crate) const fn runtime(&self) -> &Arc<CoordinatorRuntime<TransactionContext>> {

@@ -124,8 +124,7 @@ mod tests {
         let node = Node::new(Arc::new(ManualClock::default()));
         let router = new_router(&node);
         let scheduler = node.scheduler();
-        let reads =
-            ReadService::new(scheduler.env(), scheduler.executor(), node.log_manager().topics(), node.controller());
+        let reads = ReadService::new(scheduler, node.log_manager().topics(), node.controller());
         register(&router, scheduler.env(), &Arc::new(reads));
         node.scheduler().block_on(router.call(NodeId(0), request, MonotonicTime(u64::MAX))).unwrap()
     }

@@ -20,8 +20,8 @@ use crate::log::manager::local_topics::LocalTopics;
 use crate::log::manager::retention_loss::LossHistory;
 use crate::log::metadata::controller_client::{ConfirmationWait, ControllerClient};
 use crate::log::replica::Replica;
-use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{BoxFuture, Executor};
+use crate::log::runtime::scheduler::Scheduler;
 use crate::partition::Partition;
 use crate::types::{IsolationLevel, LeaderEpoch, Offset, Timestamp, TopicId};
 use crate::util::mutants;
@@ -130,17 +130,12 @@ pub(crate) struct ReadService {
 }
 
 impl ReadService {
-    pub(crate) fn new(
-        env: &Environment,
-        executor: &Arc<Executor>,
-        topics: &Arc<LocalTopics>,
-        controller: &Arc<ControllerClient>,
-    ) -> Self {
+    pub(crate) fn new(scheduler: &Scheduler, topics: &Arc<LocalTopics>, controller: &Arc<ControllerClient>) -> Self {
         Self {
-            executor: Arc::clone(executor),
+            executor: Arc::clone(scheduler.executor()),
             topics: Arc::clone(topics),
             controller: Arc::clone(controller),
-            confirmation_timeout: env.cluster().map(confirmation_timeout),
+            confirmation_timeout: scheduler.env().cluster().map(confirmation_timeout),
             losses: Arc::default(),
         }
     }

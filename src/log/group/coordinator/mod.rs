@@ -28,13 +28,11 @@ use crate::log::group::state_machine::{
     Command, GroupCoordinatorShard, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberDetails,
     MemberReport, OFFSETS_TOPIC, OffsetAndMetadata, Reply, TopicsSnapshot,
 };
-use crate::log::manager::log_manager::LogManager;
-use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::controller_client::ControllerClient;
 use crate::log::runtime::completion::Completion;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::BoxFuture;
-use crate::log::runtime::scheduler::Scheduler;
+use crate::log::startup::BaseComponents;
 use crate::log::state_machine::ProducerIdentity;
 use crate::partition::Partition;
 use crate::types::{LeaderEpoch, Offset, ProducerId, TopicId, TopicPartition};
@@ -60,21 +58,12 @@ pub(crate) struct GroupCoordinator {
 }
 
 impl GroupCoordinator {
-    pub(crate) fn new(
-        env: Arc<Environment>,
-        scheduler: Arc<Scheduler>,
-        metadata: Arc<MetadataCache>,
-        log_manager: &LogManager,
-        controller: Arc<ControllerClient>,
-        config: GroupConfig,
-    ) -> Self {
-        let runtime = CoordinatorRuntime::new(Arc::clone(&env), Arc::clone(&scheduler), log_manager, controller);
-        let shard_metadata = ShardMetadata::new(config, metadata);
+    pub(crate) fn new(base: &BaseComponents, controller: Arc<ControllerClient>, config: GroupConfig) -> Self {
         Self {
-            env,
-            runtime,
-            shard_metadata,
-            members: LocalMembers::new(scheduler),
+            env: Arc::clone(&base.env),
+            runtime: CoordinatorRuntime::new(base, controller),
+            shard_metadata: ShardMetadata::new(config, Arc::clone(&base.metadata)),
+            members: LocalMembers::new(Arc::clone(&base.scheduler)),
             classic_progress: Notify::default(),
             txn_verifier: OnceLock::new(),
         }

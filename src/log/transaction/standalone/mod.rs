@@ -21,10 +21,8 @@ use crate::clock::MonotonicTime;
 use crate::error::Result;
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::group::coordinator::GroupCoordinator;
-use crate::log::manager::local_topics::LocalTopics;
-use crate::log::metadata::cache::MetadataCache;
-use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::BoxFuture;
+use crate::log::startup::BaseComponents;
 use crate::log::state_machine::ProducerIdentity;
 use crate::record::control::TransactionResult;
 use crate::types::{ProducerId, TopicPartition};
@@ -37,15 +35,10 @@ pub(crate) struct StandaloneTransactions {
 }
 
 impl StandaloneTransactions {
-    pub(crate) fn new(
-        env: &Arc<Environment>,
-        metadata: &Arc<MetadataCache>,
-        topics: &Arc<LocalTopics>,
-        groups: &Arc<GroupCoordinator>,
-    ) -> Self {
-        let targets =
-            Arc::new(MarkerTargets { env: Arc::clone(env), topics: Arc::clone(topics), groups: Arc::clone(groups) });
-        let startup_check = StartupCheck::new(Arc::clone(&targets), Arc::clone(metadata));
+    pub(crate) fn new(base: &BaseComponents, groups: &Arc<GroupCoordinator>) -> Self {
+        let topics = Arc::clone(base.log_manager.topics());
+        let targets = Arc::new(MarkerTargets { env: Arc::clone(&base.env), topics, groups: Arc::clone(groups) });
+        let startup_check = StartupCheck::new(Arc::clone(&targets), Arc::clone(&base.metadata));
         Self { targets, startup_check }
     }
 
