@@ -51,7 +51,8 @@ pub(super) struct ClusterPeers {
 
 impl ClusterPeers {
     fn appender(&self, reads: &Arc<ReadService>, transactions: &Arc<TransactionClient>) -> LeaderAppender {
-        LeaderAppender::new(Arc::clone(reads), Arc::clone(transactions), Arc::clone(&self.decompression_slots))
+        let decompression_slots = Arc::clone(&self.decompression_slots);
+        LeaderAppender { reads: Arc::clone(reads), transactions: Arc::clone(transactions), decompression_slots }
     }
 }
 

@@ -741,7 +741,7 @@ impl Fetcher {
             Err(Error::Other(OtherError::ReplicaUnderRepair { .. })) => Ok(None),
             // The store's errors do not depend on the leadership. Ignoring one would repeat the download at once.
             Err(error) if is_from_object_store(&error, replica) => Err(error),
-            Err(error) if replica.can_lose_leadership() => {
+            Err(error) if !replica.is_standalone() => {
                 // If the replica is no longer the leader, ignore the error, because new metadata will redirect the
                 // fetch. Otherwise, buffer the error like one from another node. If a stale leader could have caused
                 // the error, `take_buffered` withholds it until the leadership is confirmed.

@@ -38,7 +38,7 @@ impl Leader {
 
     /// Returns `true` in a standalone log, where the leader never changes.
     fn is_permanent(&self) -> bool {
-        self.replica.as_ref().is_some_and(|replica| !replica.can_lose_leadership())
+        self.replica.as_ref().is_some_and(|replica| replica.is_standalone())
     }
 }
 

@@ -51,12 +51,6 @@ impl Replica {
         self.role.is_none()
     }
 
-    /// Returns `true` if another replica can become the leader, possibly before this one learns of it.
-    #[inline]
-    pub(crate) const fn can_lose_leadership(&self) -> bool {
-        self.role.is_some()
-    }
-
     /// Returns the queue through which tasks write to the partition, or `None` in a standalone log.
     pub(crate) fn write_queue(&self) -> Option<&Arc<JobQueue>> {
         self.role().map(ReplicaRole::write_queue)

@@ -58,8 +58,6 @@ impl Handles {
         let high_watermark =
             Arc::new(HighWatermark::new(settings.high_watermark_mode(), &published, &flush, &producers));
         let role = if settings.is_replicated() { Some(Arc::new(Role::new(&published))) } else { None };
-        let pins = Arc::new(PinRegistry::new());
-        let pending_deletes = Arc::new(PendingDeletes::new());
         let clock_monitor = Arc::new(ClockMonitor::new(&dir.path, clock.now()));
         Self {
             dir,
@@ -73,8 +71,8 @@ impl Handles {
             role,
             producers,
             removal_lock: Arc::new(Mutex::new(())),
-            pins,
-            pending_deletes,
+            pins: Arc::default(),
+            pending_deletes: Arc::default(),
         }
     }
 }

@@ -387,8 +387,8 @@ impl SegmentFiles {
         *self.state.lock() == FileState::Pending
     }
 
-    /// Gives the `.log.pending` file its final name.
-    pub(super) fn install_pending(&self) -> Result<()> {
+    /// Gives the `.log.pending` file its final name, without syncing the directory.
+    pub(crate) fn install_pending(&self) -> Result<()> {
         let mut state = self.state.lock();
         let path = self.path_in_state(FileKind::Log, FileState::Live);
         self.log.rename(&path).map_err(|e| Error::io("rename a pending segment to", path, e))?;
@@ -396,8 +396,8 @@ impl SegmentFiles {
         Ok(())
     }
 
-    /// Renames the files from `.cleaned` to `.swap`, starting with the `.log`.
-    pub(super) fn rename_to_swap(&self) -> Result<()> {
+    /// Renames the files from `.cleaned` to `.swap`, starting with the `.log`. The segment must be sealed and synced.
+    pub(crate) fn rename_to_swap(&self) -> Result<()> {
         let mut state = self.state.lock();
         for kind in FileKind::ALL {
             self.rename_if_exists(kind, FileState::Cleaned, FileState::Swap)?;
@@ -408,7 +408,7 @@ impl SegmentFiles {
 
     /// Abandons the swap by renaming `.log.swap` back to `.log.cleaned`, so that recovery treats all of the files as
     /// incomplete.
-    pub(super) fn revert_to_cleaned(&self) -> Result<()> {
+    pub(crate) fn revert_to_cleaned(&self) -> Result<()> {
         let mut state = self.state.lock();
         self.rename_if_exists(FileKind::Log, FileState::Swap, FileState::Cleaned)?;
         *state = FileState::Cleaned;
@@ -417,12 +417,12 @@ impl SegmentFiles {
 
     /// Gives the `.log` its final name. This must be durable before [`Self::install_indexes`] runs: if recovery finds a
     /// `.log.swap`, it assumes that indexes without a suffix belong to the replaced segment.
-    pub(super) fn install_log(&self) -> Result<()> {
+    pub(crate) fn install_log(&self) -> Result<()> {
         self.rename_if_exists(FileKind::Log, FileState::Swap, FileState::Live)
     }
 
     /// Gives the index files their final names.
-    pub(super) fn install_indexes(&self) -> Result<()> {
+    pub(crate) fn install_indexes(&self) -> Result<()> {
         let mut state = self.state.lock();
         for kind in FileKind::INDEXES {
             self.rename_if_exists(kind, FileState::Swap, FileState::Live)?;

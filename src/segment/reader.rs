@@ -396,7 +396,7 @@ impl SegmentReader {
 
     /// Returns the end offset of a cleanly closed segment, or `None` if the headers after the last index entry do not
     /// lead exactly to the end of the file.
-    pub(super) fn clean_end_offset(&self) -> Result<Option<Offset>> {
+    pub(crate) fn clean_end_offset(&self) -> Result<Option<Offset>> {
         let validator = BatchValidator::new(self.base_offset());
         let start = self.indexed_position(Offset::MAX)?;
         let size = self.size();

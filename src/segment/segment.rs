@@ -120,7 +120,7 @@ impl Segment {
         Ok(Self::from_files(files, base_offset, 0, config).init_empty(created))
     }
 
-    /// Like [`Self::create_unsynced`], but names the file `.log.pending` until [`Self::install_pending`] is called.
+    /// Like [`Self::create_unsynced`], but names the file `.log.pending` until [`SegmentFiles::install_pending`].
     pub(crate) fn create_pending(
         storage: &Arc<dyn Storage>,
         directory: &Path,
@@ -193,7 +193,7 @@ impl Segment {
         match &self.last_append {
             LastAppend::EndedAt(offset) => Ok(*offset),
             LastAppend::Poisoned(error) => Err(Error::clone(error)),
-            LastAppend::None => self.clean_end_offset()?.ok_or_else(|| {
+            LastAppend::None => self.reader.clean_end_offset()?.ok_or_else(|| {
                 let reason = "it does not end with a complete batch; open the directory as a partition to recover it";
                 Error::CorruptFile {
                     path: self.reader.path(),
@@ -358,8 +358,8 @@ impl Segment {
 
     /// Creates a `.cleaned` segment to hold the output of compaction. Dropping it deletes its files.
     ///
-    /// As in Kafka's `LogCleaner`, [`Self::rename_to_swap`] marks it as complete. [`Self::install_log`] and
-    /// [`Self::install_indexes`] then give the files their final names.
+    /// As in Kafka's `LogCleaner`, [`SegmentFiles::rename_to_swap`] marks it as complete.
+    /// [`SegmentFiles::install_log`] and [`SegmentFiles::install_indexes`] then give the files their final names.
     pub(crate) fn create_cleaned(
         storage: &Arc<dyn Storage>,
         directory: &Path,
@@ -695,12 +695,6 @@ impl Segment {
         Ok(report)
     }
 
-    /// Returns the end offset of a cleanly closed segment, or `None` if the headers after the last index entry do not
-    /// lead exactly to the end of the file.
-    pub(crate) fn clean_end_offset(&self) -> Result<Option<Offset>> {
-        self.reader.clean_end_offset()
-    }
-
     /// Appends an entry to the transaction index and writes it to the file, without syncing.
     ///
     /// # Errors
@@ -726,31 +720,6 @@ impl Segment {
         self.txn_writer.trim_file(&self.reader.log, &self.reader.txn_cache)
     }
 
-    /// Gives the `.log.pending` file its final name, without syncing the directory.
-    pub(crate) fn install_pending(&self) -> Result<()> {
-        self.files().install_pending()
-    }
-
-    /// Renames the files to `.swap`. The segment must be sealed and synced.
-    pub(crate) fn rename_to_swap(&self) -> Result<()> {
-        self.files().rename_to_swap()
-    }
-
-    /// Abandons the swap by renaming the `.log` back to `.cleaned`.
-    pub(crate) fn revert_to_cleaned(&self) -> Result<()> {
-        self.files().revert_to_cleaned()
-    }
-
-    /// Gives the `.log` its final name. The caller must sync the directory before installing the indexes.
-    pub(crate) fn install_log(&self) -> Result<()> {
-        self.files().install_log()
-    }
-
-    /// Gives the index files their final names.
-    pub(crate) fn install_indexes(&self) -> Result<()> {
-        self.files().install_indexes()
-    }
-
     /// Sets the modification time of the `.log` to that of `other`.
     pub(crate) fn copy_modified_time(&self, other: &SegmentReader) -> Result<()> {
         let time = other.modified()?;
@@ -759,7 +728,7 @@ impl Segment {
         storage.set_modified(&path, time).map_err(|e| Error::io("set the modification time of", path, e))
     }
 
-    fn files(&self) -> &SegmentFiles {
+    pub(crate) fn files(&self) -> &SegmentFiles {
         &self.reader.log.files
     }
 }

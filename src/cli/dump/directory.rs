@@ -15,9 +15,9 @@ use std::path::{Path, PathBuf};
 
 use taffrail::segment::SegmentFileName;
 use taffrail::types::{LeaderEpoch, TopicId};
-use taffrail::{Offset, Result, TopicPartition};
+use taffrail::{Error, Offset, Result, TopicPartition};
 
-use super::{io_error, unless_deleted};
+use super::unless_deleted;
 
 /// A segment's `.log` file.
 #[derive(Clone, Debug)]
@@ -95,7 +95,7 @@ const IGNORED_FILES: [&str; 2] = [CLEAN_SHUTDOWN_FILE, ".lock"];
 impl PartitionFiles {
     /// Reads the directory. A corrupt metadata file is treated as missing.
     pub(super) fn read(directory: &Path) -> Result<Self> {
-        let path = fs::canonicalize(directory).map_err(|error| io_error("open", directory, error))?;
+        let path = fs::canonicalize(directory).map_err(|error| Error::io("open", directory, error))?;
         let directory_name = path.file_name().unwrap_or_default().to_string_lossy();
         let file_names = list_files(&path)?;
         let name = match TopicPartition::from_directory_name(&directory_name) {
@@ -131,7 +131,7 @@ impl PartitionFiles {
         let path = self.path.join(name);
         match SegmentFileName::parse(name) {
             Some(SegmentFileName { offset: base, suffix: ".log", .. }) => {
-                let len = fs::metadata(&path).map_err(|error| io_error("stat", &path, error))?.len();
+                let len = fs::metadata(&path).map_err(|error| Error::io("stat", &path, error))?.len();
                 self.segments.push(SegmentFile { name: name.to_owned(), path, base, len });
             }
             Some(SegmentFileName { suffix: ".snapshot", .. }) => {
@@ -185,7 +185,7 @@ impl PartitionFiles {
 
 /// Returns the sorted file names in `directory`.
 fn list_files(directory: &Path) -> Result<Vec<String>> {
-    let wrap = |error| io_error("list", directory, error);
+    let wrap = |error| Error::io("list", directory, error);
     let mut names = Vec::new();
     for entry in fs::read_dir(directory).map_err(wrap)? {
         let entry = entry.map_err(wrap)?;
@@ -196,7 +196,7 @@ fn list_files(directory: &Path) -> Result<Vec<String>> {
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>> {
-    fs::read(path).map_err(|error| io_error("read", path, error))
+    fs::read(path).map_err(|error| Error::io("read", path, error))
 }
 
 fn is_segment_file(name: &str) -> bool {

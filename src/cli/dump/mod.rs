@@ -17,7 +17,7 @@ use taffrail::segment::{
     AbortedTransaction, FileScan, IndexEntry, ReadBounds, Region, TimeIndex, TimeIndexEntry, TxnIndex,
 };
 use taffrail::storage::{FileStorage, Storage as _, StorageFile};
-use taffrail::{Offset, OffsetIndex};
+use taffrail::{Error, Offset, OffsetIndex};
 
 use crate::output::{Output, exit_code, note};
 use crate::selection::Selector;
@@ -126,7 +126,7 @@ fn scan(directory: &Path, on_event: &mut OnEvent<'_>) -> Result<Summary> {
     let mut summary = Summary::default();
     on_event(Event::Directory(&files))?;
     for segment in &files.segments {
-        let opened = storage.open_read_only(&segment.path).map_err(|error| io_error("open", &segment.path, error));
+        let opened = storage.open_read_only(&segment.path).map_err(|error| Error::io("open", &segment.path, error));
         let Some(log) = unless_deleted(opened, &segment.path)? else { continue };
         summary.segments += 1;
         on_event(Event::Segment(segment))?;
@@ -178,7 +178,7 @@ fn scan_segment(
     summary: &mut Summary,
     on_event: &mut OnEvent<'_>,
 ) -> Result<()> {
-    let read_error = |error| io_error("read", &segment.path, error);
+    let read_error = |error| Error::io("read", &segment.path, error);
     let index = OffsetIndex::from_bytes(segment.base, &read_index_file(segment, "index", OFFSET_ENTRY_BYTES));
     let mut scan = FileScan::new(log, segment.base, &ReadBounds::default()).map_err(read_error)?;
     // Old Kafka brokers could write offsets more than 2^31 − 1 above the segment's base offset.
@@ -196,7 +196,7 @@ fn scan_segment(
                         on_event(Event::Batch { segment, position, batch })?;
                     }
                 }
-                Err(taffrail::Error::InvalidBatch { reason, .. }) => {
+                Err(Error::InvalidBatch { reason, .. }) => {
                     on_event(Event::Corrupt { bytes, reason: reason.to_string() })?;
                 }
                 Err(error) => {
@@ -224,8 +224,4 @@ impl Summary {
         };
         self.offsets = Some(start..header.next_offset());
     }
-}
-
-fn io_error(operation: &'static str, path: &Path, source: io::Error) -> taffrail::Error {
-    taffrail::Error::io(operation, path, source)
 }

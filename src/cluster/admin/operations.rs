@@ -11,7 +11,7 @@ use crate::cluster::membership::ClusterMember;
 use crate::error::{Error, Result};
 use crate::ids::PartitionId;
 use crate::log::metadata::controller_client::Membership as _;
-use crate::log::metadata::state_machine::{self, Command, MetadataImage, Reply, Targets};
+use crate::log::metadata::state_machine::{self, Command, Reply, Targets};
 use crate::types::NodeId;
 
 /// Operations that share one deadline. `Cluster` documents their effects and errors.
@@ -46,17 +46,17 @@ impl ClusterOperations {
     }
 
     pub(crate) async fn plan_rebalance(&self) -> Result<ReassignmentPlan> {
-        let image = self.latest_image().await?;
+        let image = self.member.latest_image(self.deadline).await?;
         Ok(ReassignmentPlan::computed(state_machine::plan_rebalance(&image), None))
     }
 
     pub(crate) async fn plan_replication_factor(&self, topic: &str, replicas: u32) -> Result<ReassignmentPlan> {
-        let image = self.latest_image().await?;
+        let image = self.member.latest_image(self.deadline).await?;
         Ok(ReassignmentPlan::computed(state_machine::plan_replication_factor(&image, topic, replicas)?, None))
     }
 
     pub(crate) async fn plan_drain(&self, node: NodeId) -> Result<ReassignmentPlan> {
-        let image = self.latest_image().await?;
+        let image = self.member.latest_image(self.deadline).await?;
         Ok(ReassignmentPlan::computed(state_machine::plan_drain(&image, node)?, Some(node)))
     }
 
@@ -76,11 +76,6 @@ impl ClusterOperations {
     async fn start_moves(&self, targets: Targets, throttle: Option<NonZeroU64>) -> Result<()> {
         let targets = targets.into_iter().map(|(name, target)| (name, Some(target))).collect();
         self.execute(Command::AlterReassignments { targets, throttle }).await
-    }
-
-    /// Returns metadata that includes everything committed before the call.
-    pub(crate) async fn latest_image(&self) -> Result<crate::util::sync::Arc<MetadataImage>> {
-        self.member.latest_image(self.deadline).await
     }
 
     /// Runs a command on the controller, and waits until this node has applied it.

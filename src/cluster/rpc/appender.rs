@@ -35,9 +35,9 @@ use crate::types::{Acks, LeaderEpoch, Sequence, TopicId};
 /// its partition first waits for the transaction coordinator. For Kafka clients, see [`super::kafka_append`].
 #[derive(Clone)]
 pub(crate) struct LeaderAppender {
-    reads: Arc<ReadService>,
-    transactions: Arc<TransactionClient>,
-    decompression_slots: Arc<DecompressionSlots>,
+    pub(crate) reads: Arc<ReadService>,
+    pub(crate) transactions: Arc<TransactionClient>,
+    pub(crate) decompression_slots: Arc<DecompressionSlots>,
 }
 
 /// The conditions of an append.
@@ -82,16 +82,6 @@ impl AppendOptions {
 pub(crate) type Attempt = BoxFuture<'static, Result<Acknowledgement>>;
 
 impl LeaderAppender {
-    /// Creates an appender. `decompression_slots` limits how many batches are decompressed at once, across all
-    /// appenders that share it.
-    pub(crate) const fn new(
-        reads: Arc<ReadService>,
-        transactions: Arc<TransactionClient>,
-        decompression_slots: Arc<DecompressionSlots>,
-    ) -> Self {
-        Self { reads, transactions, decompression_slots }
-    }
-
     /// Queues the append of a batch. `is_pipelined` means that the producer sent it before its previous batch was
     /// acknowledged.
     pub(crate) fn append(

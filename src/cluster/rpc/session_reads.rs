@@ -107,7 +107,7 @@ impl<K: Copy + Ord + Send + Sync + 'static, Q: Send + Sync + 'static> SessionRea
         read: impl FnOnce(usize) -> Option<Result<RawFetch>> + Send + 'static,
     ) {
         let budget = Arc::clone(&self.budget);
-        let job = queue.submit_skippable(move || {
+        let work = move || {
             let max_bytes = budget.remaining();
             if max_bytes == 0 {
                 return None;
@@ -115,7 +115,8 @@ impl<K: Copy + Ord + Send + Sync + 'static, Q: Send + Sync + 'static> SessionRea
             let result = read(max_bytes)?;
             budget.spend(size(&result));
             Some(result)
-        });
+        };
+        let job = queue.submit_with(work, Option::is_some);
         self.keys.insert(key);
         self.reads.push(Read { key, query, job });
     }

@@ -33,8 +33,8 @@ use crate::error::{Corruption, Error, LogDirProblem, OtherError, Result};
 use crate::partition::is_own_file;
 use crate::storage::checkpoint::{check_readable_size, read_framed, write_framed};
 use crate::storage::directory::{
-    LOCK_FILE_NAME, acquire_lock, ignore_not_found, list, list_or_create, make_private, remove_if_unused,
-    restrict_access, sync_ancestors, sync_directory,
+    LOCK_FILE_NAME, acquire_lock, ignore_not_found, list, list_or_create, make_private, remove_if_exists,
+    remove_if_unused, restrict_access, sync_ancestors, sync_directory,
 };
 use crate::storage::directory_names::DirectoryNames;
 use crate::storage::untrusted::{check_no_links, is_plain_name};
@@ -286,7 +286,7 @@ impl BackupDir {
         for DirEntry { name, .. } in list(&*self.storage, &self.root)? {
             let is_temporary = name.ends_with(".staged") || name.ends_with(".tmp");
             if name.starts_with("backup-") && is_temporary {
-                self.remove(&self.root.join(name))?;
+                remove_if_exists(&*self.storage, &self.root.join(name))?;
             }
         }
         Ok(current)
@@ -397,18 +397,14 @@ impl BackupDir {
         for entry in entries.into_iter().filter(is_own_file) {
             let path = directory.join(entry.name);
             if !wanted.contains(&path) {
-                self.remove(&path)?;
+                remove_if_exists(&*self.storage, &path)?;
             }
         }
         sync_directory(&*self.storage, directory)
     }
 
-    fn remove(&self, path: &Path) -> Result<()> {
-        ignore_not_found(self.storage.remove(path)).map_err(|error| Error::io("remove", path, error))
-    }
-
     fn remove_durably(&self, name: &str) -> Result<()> {
-        self.remove(&self.root.join(name))?;
+        remove_if_exists(&*self.storage, &self.root.join(name))?;
         self.sync()
     }
 

@@ -92,7 +92,7 @@ struct Locks {
 
 /// What opening does with the backup of a cluster's node.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ClusterBackup {
+pub(crate) enum ClusterBackup {
     Restore,
     Reject,
 }
@@ -103,16 +103,8 @@ impl LogDir {
         Self::open_with(storage, directory, cluster_id, ClusterBackup::Restore)
     }
 
-    /// Like [`Self::open`], but rejects a backup that belongs to a cluster instead of restoring it.
-    pub(crate) fn open_standalone(
-        storage: Arc<dyn Storage>,
-        directory: &Path,
-        cluster_id: Option<&str>,
-    ) -> Result<Self> {
-        Self::open_with(storage, directory, cluster_id, ClusterBackup::Reject)
-    }
-
-    fn open_with(
+    /// Like [`Self::open`], but can reject a backup that belongs to a cluster instead of restoring it.
+    pub(crate) fn open_with(
         storage: Arc<dyn Storage>,
         directory: &Path,
         cluster_id: Option<&str>,

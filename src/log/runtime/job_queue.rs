@@ -64,15 +64,8 @@ impl JobQueue {
         job
     }
 
-    /// Like [`Self::submit`], for work that returns `None` if it has skipped its I/O, and so says nothing about speed.
-    pub(crate) fn submit_skippable<T: Send + 'static>(
-        self: &Arc<Self>,
-        work: impl FnOnce() -> Option<T> + Send + 'static,
-    ) -> Job<Option<T>> {
-        self.submit_with(work, Option::is_some)
-    }
-
-    fn submit_with<T: Send + 'static>(
+    /// Like [`Self::submit`], for work that may skip its I/O, and then says nothing about speed.
+    pub(crate) fn submit_with<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce() -> T + Send + 'static,
         has_done_io: fn(&T) -> bool,

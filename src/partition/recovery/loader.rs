@@ -1000,7 +1000,7 @@ fn split_off_obsolete(files: &mut Vec<(Offset, u64)>, log_start: Offset) -> Vec<
 /// Returns the log end offset after a clean shutdown, or `None` if the active segment seems to have changed since. The
 /// offset is read from unverified batch headers, so the other files must confirm it.
 fn confirmed_clean_end(state: &RecoveryState, active: &Segment, has_txn_index: bool) -> Result<Option<Offset>> {
-    let Some(end) = active.clean_end_offset()? else { return Ok(None) };
+    let Some(end) = active.reader().clean_end_offset()? else { return Ok(None) };
     if end < state.recovery_point {
         return Ok(None);
     }

@@ -204,7 +204,7 @@ impl LocalLog {
 
     /// Gives the pending segment its final name. A failure counts as one of the sync.
     pub(crate) fn install_pending_segment(&mut self) -> Result<()> {
-        self.files.active.install_pending().map_err(|error| self.health.fail_sync(error))?;
+        self.files.active.files().install_pending().map_err(|error| self.health.fail_sync(error))?;
         self.mark_directory_changed();
         Ok(())
     }

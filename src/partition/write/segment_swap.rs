@@ -64,11 +64,11 @@ pub(crate) fn commit(dir: &PartitionDir, new: &[Segment]) -> Result<()> {
     let Some((first, others)) = new.split_first() else { return Ok(()) };
     if !others.is_empty() {
         for segment in others.iter().rev() {
-            segment.rename_to_swap()?;
+            segment.files().rename_to_swap()?;
         }
         dir.sync_directory()?;
     }
-    first.rename_to_swap()?;
+    first.files().rename_to_swap()?;
     dir.sync_directory()
 }
 
@@ -76,7 +76,7 @@ pub(crate) fn commit(dir: &PartitionDir, new: &[Segment]) -> Result<()> {
 /// partial set for a committed swap.
 pub(crate) fn roll_back(dir: &PartitionDir, new: &[Segment]) -> Result<()> {
     if let Some(first) = new.first() {
-        first.revert_to_cleaned()?;
+        first.files().revert_to_cleaned()?;
     }
     dir.sync_directory()?;
     for entry in dir.list()? {
@@ -92,14 +92,14 @@ pub(crate) fn install(dir: &PartitionDir, new: &[Segment]) -> Result<()> {
     dir.sync_directory()?;
     let batch_renames = can_batch_renames(dir, new)?;
     for segment in new {
-        segment.install_log()?;
+        segment.files().install_log()?;
         if !batch_renames {
             dir.sync_directory()?;
         }
     }
     dir.sync_directory()?;
     for segment in new {
-        segment.install_indexes()?;
+        segment.files().install_indexes()?;
     }
     dir.cleaned_segments.store(0, Ordering::Relaxed);
     dir.sync_directory()

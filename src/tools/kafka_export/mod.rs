@@ -166,7 +166,25 @@ impl<'a> KafkaExport<'a> {
     /// Returns [`Error::Io`] if a file cannot be read or written. Kafka does not start on an unfinished export. Run the
     /// export again to start it over.
     pub fn run(mut self) -> Result<ExportReport> {
-        export_to_kafka(&self.options, &mut *self.on_progress)
+        let Self { options, on_progress } = &mut self;
+        let storage = &*options.storage;
+        let files = LogSource::new(Arc::clone(&options.storage), &options.source);
+        #[cfg(feature = "tiering")]
+        let files = files.with_bucket(options.bucket.clone());
+        let log = StoredLog::open(files)?;
+        // Check before locking too, to avoid writing a lock file in a directory that is rejected.
+        read_image(&log, options)?;
+        let _lock = acquire_lock(storage, &options.source.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
+        let image = read_image(&log, options)?;
+        let source = Source::new(&log, &image)?;
+        let target = Target::read(storage, &options.target)?;
+        let replicas = options.replicas(target.node_id)?;
+        let export = Export::plan(&source, options, replicas, options.clock.now())?;
+        let report = export.write(&options.source, &target, on_progress)?;
+        trace::info(&options.source, || {
+            format!("exported {} topics to {}", report.topics.len(), target.directory.display())
+        });
+        Ok(report)
     }
 }
 
@@ -177,27 +195,6 @@ impl fmt::Debug for KafkaExport<'_> {
             .field("target", &self.options.target)
             .finish_non_exhaustive()
     }
-}
-
-fn export_to_kafka(options: &ExportOptions, on_progress: &mut dyn FnMut(Progress)) -> Result<ExportReport> {
-    let storage = &*options.storage;
-    let files = LogSource::new(Arc::clone(&options.storage), &options.source);
-    #[cfg(feature = "tiering")]
-    let files = files.with_bucket(options.bucket.clone());
-    let log = StoredLog::open(files)?;
-    // Check before locking too, to avoid writing a lock file in a directory that is rejected.
-    read_image(&log, options)?;
-    let _lock = acquire_lock(storage, &options.source.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
-    let image = read_image(&log, options)?;
-    let source = Source::new(&log, &image)?;
-    let target = Target::read(storage, &options.target)?;
-    let replicas = options.replicas(target.node_id)?;
-    let export = Export::plan(&source, options, replicas, options.clock.now())?;
-    let report = export.write(&options.source, &target, on_progress)?;
-    trace::info(&options.source, || {
-        format!("exported {} topics to {}", report.topics.len(), target.directory.display())
-    });
-    Ok(report)
 }
 
 /// Returns the log's metadata, after checking that it has the selected topics.

@@ -121,7 +121,53 @@ impl<'a> KafkaImport<'a> {
     /// - [`Error::Locked`] if another import into the target is running.
     /// - [`Error::Io`] if a file cannot be read or written, or is a symbolic link or a special file.
     pub fn run(mut self) -> Result<ImportReport> {
-        import_from_kafka(&self.options, &mut *self.on_progress)
+        let Self { options, on_progress } = &mut self;
+        let storage = &*options.storage;
+        let (source, mut report) = Source::read(storage, &options.source)?;
+        check_outside_broker(storage, &options.target)?;
+        let not_empty = LogDirProblem::InvalidImportTarget;
+        let mut target =
+            NewLog::begin(&options.storage, &options.clock, &options.target, IMPORT_MARKER_FILE, not_empty)?;
+        restrict_access(storage, &options.target, &source.directory.join(KAFKA_METADATA_DIR))?;
+        OffsetCheckpoints::copy(storage, source.directory, &options.target, &|name| {
+            source.partitions.contains_key(name)
+        })?;
+        target.load_checkpoints(source.was_clean)?;
+        let total_bytes = source.partitions.keys().flat_map(|name| source.files(name)).map(|file| file.len).sum();
+        let progress = Progress::new(total_bytes);
+        on_progress(progress);
+
+        let mut import = Import { options, source: &source, target, progress, on_progress };
+        import.write_metadata(&report.topics)?;
+        let mut names = DirectoryNames::read(storage, &options.target)?;
+        for topic in &report.topics {
+            for partition in 0..topic.config.partitions {
+                let name = TopicPartition { topic: topic.name.clone(), partition };
+                names.insert(&name.to_string())?;
+                if source.partitions.contains_key(&name) {
+                    let copied = import.copy_partition(&name, topic.id);
+                    if let Err(error) = copied {
+                        // If the copy fails, first check whether the source has changed, and report that instead. A
+                        // running broker is the most likely reason for a file to disappear.
+                        source.check_unchanged()?;
+                        return Err(error);
+                    }
+                }
+                let recovery = import.recover_partition(&name, topic)?;
+                if !recovery.is_intact() {
+                    report.recovery_problems.push((name, recovery));
+                }
+            }
+        }
+        source.check_unchanged()?;
+        import.target.finish()?;
+        report.copied_bytes = total_bytes;
+        trace::info(&options.target, || {
+            let topics = report.topics.len();
+            let absent = report.absent_partitions.len();
+            format!("imported {topics} topics from {}, with {absent} absent partitions", source.directory.display())
+        });
+        Ok(report)
     }
 }
 
@@ -142,52 +188,6 @@ struct ImportOptions {
     clock: Arc<dyn Clock>,
     cluster_id: Option<String>,
     seed: u64,
-}
-
-fn import_from_kafka(options: &ImportOptions, on_progress: &mut dyn FnMut(Progress)) -> Result<ImportReport> {
-    let storage = &*options.storage;
-    let (source, mut report) = Source::read(storage, &options.source)?;
-    check_outside_broker(storage, &options.target)?;
-    let not_empty = LogDirProblem::InvalidImportTarget;
-    let mut target = NewLog::begin(&options.storage, &options.clock, &options.target, IMPORT_MARKER_FILE, not_empty)?;
-    restrict_access(storage, &options.target, &source.directory.join(KAFKA_METADATA_DIR))?;
-    OffsetCheckpoints::copy(storage, source.directory, &options.target, &|name| source.partitions.contains_key(name))?;
-    target.load_checkpoints(source.was_clean)?;
-    let total_bytes = source.partitions.keys().flat_map(|name| source.files(name)).map(|file| file.len).sum();
-    let progress = Progress::new(total_bytes);
-    on_progress(progress);
-
-    let mut import = Import { options, source: &source, target, progress, on_progress };
-    import.write_metadata(&report.topics)?;
-    let mut names = DirectoryNames::read(storage, &options.target)?;
-    for topic in &report.topics {
-        for partition in 0..topic.config.partitions {
-            let name = TopicPartition { topic: topic.name.clone(), partition };
-            names.insert(&name.to_string())?;
-            if source.partitions.contains_key(&name) {
-                let copied = import.copy_partition(&name, topic.id);
-                if let Err(error) = copied {
-                    // If the copy fails, first check whether the source has changed, and report that instead. A running
-                    // broker is the most likely reason for a file to disappear.
-                    source.check_unchanged()?;
-                    return Err(error);
-                }
-            }
-            let recovery = import.recover_partition(&name, topic)?;
-            if !recovery.is_intact() {
-                report.recovery_problems.push((name, recovery));
-            }
-        }
-    }
-    source.check_unchanged()?;
-    import.target.finish()?;
-    report.copied_bytes = total_bytes;
-    trace::info(&options.target, || {
-        let topics = report.topics.len();
-        let absent = report.absent_partitions.len();
-        format!("imported {topics} topics from {}, with {absent} absent partitions", source.directory.display())
-    });
-    Ok(report)
 }
 
 /// An import whose target is locked and marked as unfinished.
