@@ -341,7 +341,7 @@ impl OffsetsOwner for Ownership {
             }
             // Sleep on a new signal, because waiting on the membership's signal could consume a wake-up meant for the
             // consumer's thread.
-            node.scheduler().wait(&Signal::new(), now.after(COMPLETION_POLL_INTERVAL));
+            node.scheduler().wait(&Signal::default(), now.after(COMPLETION_POLL_INTERVAL));
         }
     }
 }
@@ -390,7 +390,7 @@ mod tests {
                     Subscription { topics: SortedSet::from(["t".to_owned()]), ..Subscription::default() };
                 let details = MemberDetails { subscription, ..MemberDetails::default() };
                 let settings = MemberConfig::new("g".to_owned(), details);
-                members.push(MembershipManager::join(&node, settings, &sync::Arc::new(Signal::new())).unwrap());
+                members.push(MembershipManager::join(&node, settings, &sync::Arc::new(Signal::default())).unwrap());
                 assert_deadlines_scheduled(&node, &members);
             }
             clock.advance(Duration::from_millis(7));

@@ -394,7 +394,7 @@ impl TopicPartitionState {
 }
 
 /// The partitions assigned to a consumer or reader.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct SubscriptionState {
     states: Vec<TopicPartitionState>,
     /// Topics assigned as a whole, including partitions that are added later.
@@ -413,15 +413,7 @@ pub(super) struct SubscriptionState {
 
 impl SubscriptionState {
     pub(super) fn new(metadata_version: u64) -> Self {
-        Self {
-            states: Vec::new(),
-            assigned_topics: SortedSet::new(),
-            next_fetch_index: 0,
-            metadata_version,
-            revision: 0,
-            received: Vec::new(),
-            maybe_uncommitted: None,
-        }
+        Self { metadata_version, ..Self::default() }
     }
 
     pub(super) fn metadata_version(&self) -> u64 {

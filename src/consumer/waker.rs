@@ -47,7 +47,7 @@ pub struct PollWaker {
 
 impl PollWaker {
     pub(super) fn new() -> Self {
-        Self { signal: sync::Arc::new(Signal::new()), is_woken: Arc::default() }
+        Self { signal: sync::Arc::new(Signal::default()), is_woken: Arc::default() }
     }
 
     /// Interrupts one poll without blocking. Repeated calls before that poll returns count as one.

@@ -261,15 +261,9 @@ fn time_at_rate(amount: f64, rate: f64) -> Option<Duration> {
 /// Aggregates the lag of a group's partitions.
 pub(crate) fn aggregate_group_lag(group: &str, partitions: Vec<PartitionLag>) -> GroupLag {
     let mut total = TotalLag {
-        records: 0,
-        bytes: 0,
-        time: None,
-        produce_rate: None,
-        consume_rate: None,
         time_to_catch_up: longest_time_to_catch_up(&partitions),
         time_to_deletion: partitions.iter().filter_map(|lag| lag.time_to_deletion).min(),
-        lost: 0,
-        invalid_offsets: 0,
+        ..TotalLag::default()
     };
     for lag in &partitions {
         total.records = total.records.saturating_add(lag.records);

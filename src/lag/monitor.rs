@@ -125,7 +125,7 @@ impl LagMonitorBuilder {
     pub fn start(self) -> Result<LagMonitor> {
         self.settings.validate()?;
         self.node.check_open()?;
-        let signal = sync::Arc::new(Signal::new());
+        let signal = sync::Arc::new(Signal::default());
         let scheduler = Arc::downgrade(self.node.scheduler());
         let started_at = self.node.clock().monotonic();
         let task = Arc::new(MonitorTask {

@@ -114,7 +114,7 @@ impl RecordAccumulator {
 
     /// Reclaims or waits for memory until the allocation succeeds. Returns `None` if `deadline` passes first.
     fn wait_for_buffer(&self, bytes: usize, batch_size: usize, deadline: MonotonicTime) -> Result<Option<Buffer>> {
-        let signal = sync::Arc::new(Signal::new());
+        let signal = sync::Arc::new(Signal::default());
         // Until these guards are dropped, both the pool and the scheduler raise the signal.
         let _listeners = (self.context.buffer_pool.listen(&signal), self.context.node.scheduler().listen(&signal));
         let mut driver = ClockDriver::until(deadline);

@@ -377,7 +377,7 @@ mod tests {
     #[test]
     fn listener_is_notified_on_release() {
         let pool = BufferPool::new(40);
-        let signal = Arc::new(Signal::new());
+        let signal = Arc::new(Signal::default());
         let buffer = pool.try_allocate(1, 40);
         let listener = pool.listen(&signal);
         assert!(!signal.wait(Duration::ZERO));

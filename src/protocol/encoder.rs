@@ -25,7 +25,7 @@ pub(crate) enum LengthType {
 }
 
 /// Encodes one message.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Encoder {
     version: i16,
     is_flexible: bool,
@@ -37,8 +37,9 @@ pub(crate) struct Encoder {
     error_details: Vec<u8>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Destination {
+    #[default]
     Node,
     Client,
     /// See [`Encoder::for_record`].
@@ -64,30 +65,14 @@ pub(super) struct Prefix {
 
 impl Encoder {
     pub(super) fn new(version: i16, is_flexible: bool) -> Self {
-        Self {
-            version,
-            is_flexible,
-            destination: Destination::Node,
-            is_lossy: false,
-            buffer: Vec::with_capacity(256),
-            shared: Vec::new(),
-            error_details: Vec::new(),
-        }
+        Self { version, is_flexible, buffer: Vec::with_capacity(256), ..Self::default() }
     }
 
     /// Creates an encoder for the key or value of a record. It copies all byte strings, and truncates a string that is
     /// too long for its length prefix, so that the record stays readable.
     pub(crate) fn for_record(version: i16, is_flexible: bool) -> Self {
         let buffer = Vec::with_capacity(64);
-        Self {
-            version,
-            is_flexible,
-            destination: Destination::Record,
-            is_lossy: false,
-            buffer,
-            shared: Vec::new(),
-            error_details: Vec::new(),
-        }
+        Self { version, is_flexible, destination: Destination::Record, buffer, ..Self::default() }
     }
 
     /// Creates an encoder for a response to a Kafka client.

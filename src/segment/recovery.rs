@@ -107,14 +107,7 @@ impl RecoveryOptions {
     /// Returns options for verifying an entire sealed segment whose successor starts at `next_base_offset`. Offset gaps
     /// are allowed.
     pub(crate) const fn sealed(next_base_offset: Offset) -> Self {
-        Self {
-            mode: RecoveryMode::Sealed,
-            start_position: 0,
-            contiguous: false,
-            holes_possible_from: Offset::ZERO,
-            synced_offset: Offset::ZERO,
-            next_base_offset: Some(next_base_offset),
-        }
+        Self { mode: RecoveryMode::Sealed, next_base_offset: Some(next_base_offset), ..Self::active() }
     }
 }
 

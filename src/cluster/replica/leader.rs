@@ -40,7 +40,7 @@ use crate::util::trace;
 const CATCH_UP_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The leader's state within one leader epoch.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct LeaderReplica {
     state: PartitionState,
     /// See [`Assignment::candidates`].
@@ -129,26 +129,7 @@ impl LeaderReplica {
     }
 
     fn new(epoch_start_offset: Offset, caught_up_epoch: Option<LeaderEpoch>) -> Self {
-        Self {
-            state: PartitionState::default(),
-            candidates: Vec::new(),
-            min_isr: 1,
-            epoch_start_offset,
-            caught_up_epoch,
-            catch_up_retry: None,
-            high_watermark: Offset::ZERO,
-            fully_replicated_offset: Offset::ZERO,
-            followers: SortedMap::new(),
-            proposed_members: SortedSet::new(),
-            unsent_change: None,
-            pending_removal: None,
-            added_followers: SortedMap::new(),
-            remaining_isr: Vec::new(),
-            confirmed_epoch: None,
-            violation: None,
-            successors: Vec::new(),
-            tail: TailCache::default(),
-        }
+        Self { min_isr: 1, epoch_start_offset, caught_up_epoch, ..Self::default() }
     }
 
     pub(super) const fn epoch(&self) -> LeaderEpoch {

@@ -149,7 +149,7 @@ fn includes_assigned_partitions_without_commits() {
     fixture.append("t", 1, 4);
     let subscription = Subscription { topics: SortedSet::from(["t".to_owned()]), ..Subscription::default() };
     let settings = MemberConfig::new("billing".to_owned(), MemberDetails { subscription, ..MemberDetails::default() });
-    let _member = MembershipManager::join(&fixture.node, settings, &sync::Arc::new(Signal::new())).unwrap();
+    let _member = MembershipManager::join(&fixture.node, settings, &sync::Arc::new(Signal::default())).unwrap();
     fixture.advance(2 * SECOND, SECOND);
     let lag = fixture.lag("billing").unwrap();
     let reported: Vec<_> =

@@ -19,7 +19,7 @@ use crate::types::{Offset, ProducerEpoch, ProducerId};
 use crate::util::collections::SortedMap;
 
 /// The result of replaying a coordinator's partition.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct LoadedShard<M> {
     pub(crate) shard: M,
     pub(crate) end_offset: Offset,
@@ -82,13 +82,7 @@ fn replay_partition<M: CoordinatorShard + Default>(partition: &Partition) -> Res
 
 impl<M: CoordinatorShard + Default> LoadedShard<M> {
     pub(crate) fn new(end_offset: Offset) -> Self {
-        Self {
-            shard: M::default(),
-            end_offset,
-            load_errors: Vec::new(),
-            repair_version: 0,
-            open_transactions: SortedMap::new(),
-        }
+        Self { end_offset, ..Self::default() }
     }
 
     pub(crate) fn replay_batch(&mut self, directory: &Path, batch: &Batch<'_>) -> Result<()> {

@@ -562,7 +562,7 @@ impl GroupClient {
         member: Option<MemberIdentity>,
         offsets: NewOffsets<'_>,
     ) -> Result<PendingReply<()>> {
-        self.begin_commit(group, member, offsets, self.env.api_deadline(), &sync::Arc::new(Signal::new()))
+        self.begin_commit(group, member, offsets, self.env.api_deadline(), &sync::Arc::new(Signal::default()))
     }
 
     pub(crate) fn commit_offsets(

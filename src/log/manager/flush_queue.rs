@@ -53,7 +53,7 @@ struct Round {
 impl FlushQueue {
     pub(crate) fn new() -> Self {
         Self {
-            channel: Arc::new(FlushChannel::new()),
+            channel: Arc::new(FlushChannel::default()),
             threads: ThreadGroup::new(FLUSH_THREADS),
             pending: Mutex::new(PendingFlushes::default()),
             round_syncs: Mutex::default(),
@@ -223,7 +223,7 @@ impl FlushQueue {
                 }
                 Some(FlushMessage::Round) => {
                     self.run_round(clock, |pause| {
-                        Signal::new().wait(pause);
+                        Signal::default().wait(pause);
                     });
                 }
                 Some(FlushMessage::Checkpoint(journal)) => {
@@ -260,7 +260,7 @@ impl FlushMessage {
 }
 
 /// Passes messages to the flush threads. Unlike a general channel, it does not wake a thread for each message.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct FlushChannel {
     state: Mutex<ChannelState>,
     has_messages: Condvar,
@@ -274,10 +274,6 @@ struct ChannelState {
 }
 
 impl FlushChannel {
-    fn new() -> Self {
-        Self { state: Mutex::new(ChannelState::default()), has_messages: Condvar::new() }
-    }
-
     fn send(&self, message: FlushMessage) {
         let mut state = self.state.lock();
         let must_wake = message.is_urgent() || state.coalescing_threads == 0;
@@ -330,7 +326,7 @@ impl FlushChannel {
 ///
 /// A partition is queued at most once, from its first unsynced append until its flush deadline. If callers sync all
 /// appends themselves, the partition therefore wakes a flush thread only once per flush interval.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct PartitionFlusher {
     weak_self: Weak<Self>,
     partition: OnceLock<WeakPartition>,
@@ -344,8 +340,9 @@ pub(crate) struct PartitionFlusher {
 }
 
 /// Whether a flush thread is syncing a partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum SyncState {
+    #[default]
     Idle,
     Running,
     /// Another sync must follow the running one.
@@ -356,13 +353,9 @@ impl PartitionFlusher {
     pub(crate) fn new(queue: &FlushQueue) -> Arc<Self> {
         Arc::new_cyclic(|weak_self| Self {
             weak_self: Weak::clone(weak_self),
-            partition: OnceLock::new(),
-            is_queued: AtomicBool::new(false),
-            is_requested: AtomicBool::new(false),
-            is_in_next_round: AtomicBool::new(false),
-            sync_state: Mutex::new(SyncState::Idle),
             next_round: Arc::clone(&queue.next_round),
             channel: Arc::downgrade(&queue.channel),
+            ..Self::default()
         })
     }
 

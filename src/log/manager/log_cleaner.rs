@@ -77,7 +77,7 @@ impl LogCleaner {
             in_progress: Mutex::new(None),
             next_run: Mutex::new(NextRun::At(now)),
             internal_bytes: AtomicU64::new(0),
-            signal: Arc::new(Signal::new()),
+            signal: Arc::new(Signal::default()),
         }
     }
 

@@ -112,7 +112,7 @@ impl LogManager {
         let cleaner = Arc::new(LogCleaner::new(Arc::clone(&env), Arc::clone(&topics), cleaner));
         let metrics = LogMetrics::new(Arc::clone(&topics));
         let quota = quota.map(|quota| Arc::new(QuotaUsage::new(quota)));
-        let removals = Arc::new(RemovalQueue::new());
+        let removals = Arc::new(RemovalQueue::default());
         let reclaimer = SpaceReclaimer::new(
             Arc::clone(&env),
             Arc::clone(&topics),

@@ -15,6 +15,7 @@ use crate::types::{TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::{Condvar, Mutex};
 
+#[derive(Default)]
 pub(crate) struct RemovalQueue {
     state: Mutex<State>,
     shortened: Condvar,
@@ -37,10 +38,6 @@ pub(super) enum Removal {
 }
 
 impl RemovalQueue {
-    pub(super) fn new() -> Self {
-        Self { state: Mutex::default(), shortened: Condvar::new() }
-    }
-
     /// Adds directories. Returns `true` if the caller must have a thread call [`Self::remove_next`] until it is done.
     pub(super) fn add(&self, removals: Vec<(String, Removal)>) -> bool {
         let mut state = self.state.lock();

@@ -81,7 +81,7 @@ impl<T: 'static> ClientThread<T> {
             return false;
         }
         let Some(_wait) = ThreadWait::begin(self.id) else { return false };
-        let signal = sync::Arc::new(Signal::new());
+        let signal = sync::Arc::new(Signal::default());
         let guard = RaiseOnDrop(sync::Arc::clone(&signal));
         self.submit(move |_| drop(guard));
         let was_raised = signal.wait(timeout);

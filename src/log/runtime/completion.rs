@@ -16,7 +16,7 @@ pub(crate) struct Completion<T> {
 
 impl<T> Completion<T> {
     pub(crate) fn new() -> Self {
-        Self { value: Mutex::new(None), waiter: Waiter::new() }
+        Self { value: Mutex::new(None), waiter: Waiter::default() }
     }
 
     pub(crate) fn complete(&self, value: T) {
@@ -81,7 +81,7 @@ impl<T> Completion<T> {
 
 /// The thread or task that waits for a [`Completion`]. A waker may belong to the application, so it is never cloned,
 /// woken or dropped under the lock.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Waiter {
     signal: Signal,
     waker: Mutex<Option<Waker>>,
@@ -91,15 +91,6 @@ struct Waiter {
 }
 
 impl Waiter {
-    fn new() -> Self {
-        Self {
-            signal: Signal::new(),
-            waker: Mutex::new(None),
-            completed: AtomicBool::new(false),
-            awaited: AtomicBool::new(false),
-        }
-    }
-
     fn set_waker(&self, waker: &Waker) {
         let waker = waker.clone();
         let _dropped_after_unlock = self.waker.lock().replace(waker);

@@ -87,7 +87,7 @@ pub(crate) trait Worker: Send + Sync {
 
     /// Returns the signal on which the worker's thread sleeps. The worker raises it if its next run becomes earlier.
     fn signal(&self) -> Arc<Signal> {
-        Arc::new(Signal::new())
+        Arc::new(Signal::default())
     }
 
     /// Returns the worker's threads, if a blocked one can be replaced.
@@ -430,7 +430,7 @@ impl Scheduler {
         if poll(&mut Context::from_waker(Waker::noop())).is_ready() {
             return Ok(());
         }
-        let signal = sync::Arc::new(Signal::new());
+        let signal = sync::Arc::new(Signal::default());
         let waker = signal_waker(&signal);
         let _listener = self.listen(&signal);
         let mut driver = ClockDriver::new();
@@ -630,7 +630,7 @@ impl Scheduler {
         }
         self.spawn("taffrail-timer", |scheduler| scheduler.timer_loop())?;
         if let Some(network) = self.network() {
-            let stop = Arc::new(Signal::new());
+            let stop = Arc::new(Signal::default());
             self.threads.lock().stop_signals.push(Arc::clone(&stop));
             self.spawn("taffrail-standby", move |scheduler| scheduler.standby_loop(&*network, &stop))?;
         }
@@ -800,7 +800,7 @@ struct TimerWaker {
 
 impl TimerWaker {
     fn new() -> Self {
-        Self { awake: AtomicBool::new(true), signal: Signal::new() }
+        Self { awake: AtomicBool::new(true), signal: Signal::default() }
     }
 
     /// Wakes the thread if it is asleep. Call this after publishing the new deadline.

@@ -36,7 +36,7 @@ const MIN_DIRECT_WRITE_BYTES: usize = 64 << 10;
 const MAX_BUFFERED_BYTES: usize = 1 << 20;
 
 /// State of the copy pass.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct CopyPass {
     map: OffsetMap,
     /// For each batch, the number of records that no later record supersedes.
@@ -100,17 +100,7 @@ pub(super) struct CleanedGroup<'p> {
 impl CopyPass {
     pub(super) fn new(map: OffsetMap, live_counts: LiveRecordCounts, map_end: Offset, plan: &CompactionPlan) -> Self {
         let source_count = plan.sources.partition_point(|source| source.base_offset() < map_end);
-        Self {
-            map,
-            live_counts,
-            map_end,
-            transactions: TransactionTracker::default(),
-            deferred: DeferredBytes::default(),
-            rewriter: BatchRewriter::default(),
-            next_source: 0,
-            source_count,
-            group: None,
-        }
+        Self { map, live_counts, map_end, source_count, ..Self::default() }
     }
 
     /// Copies one chunk, or returns the current group if it is complete.

@@ -7,6 +7,7 @@ use crate::segment::SegmentReader;
 use crate::util::sync::Mutex;
 
 /// The deleted segments of a partition that may not have been unlinked yet.
+#[derive(Default)]
 pub(crate) struct PendingDeletes {
     segments: Mutex<Vec<PendingDelete>>,
 }
@@ -24,10 +25,6 @@ impl PendingDelete {
 }
 
 impl PendingDeletes {
-    pub(crate) fn new() -> Self {
-        Self { segments: Mutex::new(Vec::new()) }
-    }
-
     pub(crate) fn add(&self, segment: &Arc<SegmentReader>, now: MonotonicTime) {
         let pending = PendingDelete { reader: Arc::downgrade(segment), bytes: segment.size(), deleted_at: now };
         let mut segments = self.segments.lock();

@@ -37,7 +37,7 @@ impl Drop for RetentionPin {
 }
 
 /// The live retention pins of a partition.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct PinRegistry {
     table: Mutex<PinTable>,
 }
@@ -51,10 +51,6 @@ struct PinTable {
 }
 
 impl PinRegistry {
-    pub(crate) fn new() -> Self {
-        Self { table: Mutex::new(PinTable::default()) }
-    }
-
     pub(crate) fn add(self: &Arc<Self>, offset: Offset) -> RetentionPin {
         let mut table = self.table.lock();
         let id = table.next_id;

@@ -80,7 +80,7 @@ fn deleted_topic_is_evicted() {
 fn earlier_deadline_wakes_waiters_without_background_threads() {
     let fixture = Fixture::unsynced(1);
     let producer = fixture.lingering_producer();
-    let signal = crate::util::sync::Arc::new(crate::util::sync::Signal::new());
+    let signal = crate::util::sync::Arc::new(crate::util::sync::Signal::default());
     let _listener = fixture.node.scheduler().listen(&signal);
     assert!(!signal.wait(std::time::Duration::ZERO));
     send_without_waiting(&producer, "orders");

@@ -195,7 +195,7 @@ mod loom_tests {
                     publisher.0.notify();
                 }
             });
-            let signal = Arc::new(Signal::new());
+            let signal = Arc::new(Signal::default());
             let listener = Arc::clone(&shared);
             shared.0.listen_with_handshake(&signal, 0, move || listener.2.try_lock().is_some());
             while shared.1.load(Ordering::Acquire) == 0 {
@@ -215,7 +215,7 @@ mod loom_tests {
                 publisher.2.store(1, Ordering::Release);
                 publisher.1.notify();
             });
-            let signal = Arc::new(Signal::new());
+            let signal = Arc::new(Signal::default());
             shared.0.listen(&signal);
             shared.1.listen(&signal);
             while shared.2.load(Ordering::Acquire) == 0 {

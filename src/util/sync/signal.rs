@@ -13,6 +13,7 @@ use crate::util::collections::SortedSet;
 const HANDSHAKE_BACKOFF: Duration = Duration::from_millis(1);
 
 /// An auto-resetting flag that one thread waits on and any thread can raise.
+#[derive(Default)]
 pub(crate) struct Signal {
     raised: Mutex<bool>,
     pending_handshakes: Mutex<Vec<PendingHandshake>>,
@@ -28,15 +29,6 @@ impl fmt::Debug for Signal {
 }
 
 impl Signal {
-    pub(crate) fn new() -> Self {
-        Self {
-            raised: Mutex::new(false),
-            pending_handshakes: Mutex::new(Vec::new()),
-            listener_ids: Mutex::new(SortedSet::new()),
-            changed: Condvar::new(),
-        }
-    }
-
     /// Wakes the waiting thread, or makes its next wait return immediately.
     pub(crate) fn raise(&self) {
         *self.raised.lock() = true;

@@ -31,7 +31,7 @@ const MAX_ELECTION_TIMEOUTS: u32 = 10;
 const MAX_ASKED_VOTERS: usize = 64;
 
 /// The term and the Raft index of a log's last entry. A greater value is a more up-to-date log.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(super) struct LogEnd {
     // The derived ordering compares the fields in this order.
     pub(super) term: u64,
@@ -39,6 +39,7 @@ pub(super) struct LogEnd {
 }
 
 /// Restricts a voter's votes, based on the responses of the other voters since it started.
+#[derive(Default)]
 pub(super) struct VoteGuard {
     node_id: NodeId,
     /// Identifies this run of the node, so that responses to requests from before a restart are ignored.
@@ -67,18 +68,7 @@ struct Peer {
 
 impl VoteGuard {
     pub(super) fn new(node_id: NodeId, round: u64, election_timeout: Duration) -> Self {
-        Self {
-            node_id,
-            round,
-            election_timeout,
-            peers: Vec::new(),
-            asked: Vec::new(),
-            has_ended: false,
-            highest_term: 0,
-            committed: LogEnd { term: 0, index: 0 },
-            started_at: None,
-            next_request_at: MonotonicTime::default(),
-        }
+        Self { node_id, round, election_timeout, ..Self::default() }
     }
 
     /// Adds those of `voters` that have not been asked yet to the peers whose responses the guard requires.

@@ -22,6 +22,7 @@ const MIN_PROBE_DELAY: Duration = Duration::from_millis(20);
 const MAX_PROBE_DELAY: Duration = Duration::from_millis(300);
 
 /// The outstanding calls to one peer.
+#[derive(Default)]
 pub(super) struct Outbound {
     /// This node's incarnation: a random id that changes each time it starts.
     incarnation: u64,
@@ -69,17 +70,8 @@ pub(super) struct Effects {
 }
 
 impl Outbound {
-    pub(super) const fn new(incarnation: u64) -> Self {
-        Self {
-            incarnation,
-            version: *VERSIONS.end(),
-            session: NO_SESSION,
-            next_id: 0,
-            calls: SortedMap::new(),
-            durations: SortedMap::new(),
-            foreign_cluster: None,
-            reply_count: 0,
-        }
+    pub(super) fn new(incarnation: u64) -> Self {
+        Self { incarnation, version: *VERSIONS.end(), session: NO_SESSION, ..Self::default() }
     }
 
     /// Switches to another protocol version. The outstanding calls continue as if their frames had been lost.

@@ -57,7 +57,7 @@ impl Fixture {
         let instance_id = instance.map(str::to_owned);
         let details = MemberDetails { instance_id, subscription, ..MemberDetails::default() };
         let settings = MemberConfig::new(group.to_owned(), details);
-        MembershipManager::join(&self.node, settings, &sync::Arc::new(Signal::new())).unwrap()
+        MembershipManager::join(&self.node, settings, &sync::Arc::new(Signal::default())).unwrap()
     }
 
     /// Advances the clock while polling all members, and checks that no partition has two owners.

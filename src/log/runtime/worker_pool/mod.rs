@@ -139,7 +139,7 @@ impl WorkerPool {
     /// The lock is held from the end of one step until the next is chosen, so that this thread can take the work that
     /// follows from its own without another being woken.
     fn run_thread(self: &Arc<Self>, host: &dyn WorkerHost) {
-        let signal = Arc::new(Signal::new());
+        let signal = Arc::new(Signal::default());
         let mut state = self.state.lock();
         state.on_thread_start();
         let mut role = Role::Idle;

@@ -54,7 +54,7 @@ mod decisions {
 
         fn spawn(&mut self) {
             self.state.on_spawn();
-            self.threads.push(Thread { signal: Arc::new(Signal::new()), step: None, since: self.now });
+            self.threads.push(Thread { signal: Arc::new(Signal::default()), step: None, since: self.now });
         }
 
         fn push(&mut self, job: Duration) {
@@ -288,7 +288,7 @@ mod loom_tests {
                 threads: Mutex::new(Vec::new()),
                 pool: std::sync::OnceLock::new(),
                 frame: Mutex::new(None),
-                frame_arrived: Signal::new(),
+                frame_arrived: Signal::default(),
             });
             let shared: Arc<dyn WorkerHost> = Arc::clone(&host) as _;
             let state = Mutex::new(PoolState::new(speed, /* size */ 1));
@@ -297,7 +297,7 @@ mod loom_tests {
             host.pool.get_or_init(|| Arc::clone(&pool));
             pool.start(&shared).unwrap();
             for _ in 0..2 {
-                let job = Arc::new(Signal::new());
+                let job = Arc::new(Signal::default());
                 submit(&host, Arc::clone(&job) as _);
                 while !job.wait(Duration::MAX) {}
             }

@@ -37,6 +37,7 @@ impl Position {
     }
 }
 
+#[derive(Default)]
 pub(super) struct ChunkCache {
     capacity: u64,
     used_bytes: u64,

@@ -168,7 +168,7 @@ impl ChunkSource for Downloader {
 
     /// Unlike [`Scheduler::block_on`], this runs no background work other than downloads.
     fn block_on(&self, poll: &mut dyn FnMut(&mut Context<'_>) -> Poll<Result<()>>) -> Result<()> {
-        let signal = sync::Arc::new(Signal::new());
+        let signal = sync::Arc::new(Signal::default());
         let waker = signal_waker(&signal);
         // This raises the signal at shutdown and, without background threads, for each new job.
         let _listener = self.scheduler.listen(&signal);

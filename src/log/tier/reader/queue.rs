@@ -36,6 +36,7 @@ const REQUEST_LIFETIME: Duration = Duration::from_secs(60);
 /// The largest prefetch, in chunks per thread. It keeps the threads busy while the next index is downloaded.
 const MAX_WINDOW_PER_THREAD: usize = 3;
 
+#[derive(Default)]
 pub(super) struct DownloadQueue {
     cache: ChunkCache,
     requests: SortedMap<Position, Request>,
@@ -128,18 +129,9 @@ impl DownloadQueue {
     pub(super) fn new(config: &TieringConfig, cache_bytes: u64) -> Self {
         Self {
             cache: ChunkCache::new(cache_bytes),
-            requests: SortedMap::new(),
-            due: SortedSet::new(),
-            waiting_for_room: VecDeque::new(),
-            awaited_chunks: VecDeque::new(),
-            prefetched_chunks: VecDeque::new(),
             threads: config.reader_threads,
-            running_jobs: 0,
             max_rate: config.max_fetch_bytes_per_second.and_then(NonZeroU64::new),
-            throttle: Throttle::default(),
-            throttled_until: None,
-            stall: Stall::default(),
-            effects: Effects::default(),
+            ..Self::default()
         }
     }
 
