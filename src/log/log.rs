@@ -976,10 +976,7 @@ impl Log {
     /// Returns the id of the cluster that this log belongs to.
     #[must_use]
     pub fn cluster_id(&self) -> String {
-        match self.node().env().cluster() {
-            Some(cluster) => cluster.id.clone(),
-            None => self.node().metadata().image().cluster_id().unwrap_or_default().to_owned(),
-        }
+        self.node().cluster_id()
     }
 
     /// Checks that the log is still running. This never waits for the disk or for another node.

@@ -387,6 +387,13 @@ impl Node {
         &self.metadata
     }
 
+    pub(crate) fn cluster_id(&self) -> String {
+        match self.env.cluster() {
+            Some(cluster) => cluster.id.clone(),
+            None => self.metadata.image().cluster_id().unwrap_or_default().to_owned(),
+        }
+    }
+
     pub(crate) fn local_topics(&self) -> &LocalTopics {
         self.log_manager.topics()
     }

@@ -138,11 +138,8 @@ pub(crate) fn lock_partition_in_log(storage: &dyn Storage, directory: &Path) -> 
 
 /// Makes `copy` no more readable than `source`. Call this before writing to it.
 pub(crate) fn restrict_access(storage: &dyn Storage, copy: &Path, source: &Path) -> Result<()> {
-    match storage.restrict_access(copy, source) {
-        // A source that does not exist has nothing to protect.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result.map_err(|error| Error::io("restrict the permissions of", copy, error)),
-    }
+    ignore_not_found(storage.restrict_access(copy, source))
+        .map_err(|error| Error::io("restrict the permissions of", copy, error))
 }
 
 /// Denies everyone but the owner access to a directory and its files. Returns whether that changed the directory.
@@ -240,6 +237,11 @@ pub(crate) fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     }
+}
+
+/// Removes a file. The caller must sync the directory.
+pub(crate) fn remove(storage: &dyn Storage, path: &Path) -> Result<()> {
+    storage.remove(path).map_err(|error| Error::io("remove", path, error))
 }
 
 /// Removes a file if it exists. The caller must sync the directory.

@@ -48,7 +48,7 @@ pub(super) async fn metadata(context: RequestContext, request: MetadataRequest) 
     }
     MetadataResponse {
         topics,
-        cluster_id: Some(cluster_id(&context)),
+        cluster_id: Some(context.node().cluster_id()),
         controller_id: Some(controller(&context, &brokers)),
         cluster_authorized_operations: context
             .authorized_operations(request.include_cluster_authorized_operations, Resource::Cluster),
@@ -222,7 +222,7 @@ pub(super) async fn describe_cluster(
     }
     let brokers = if request.include_fenced_brokers { all_brokers(&context) } else { active_brokers(&context) };
     DescribeClusterResponse {
-        cluster_id: cluster_id(&context),
+        cluster_id: context.node().cluster_id(),
         controller_id: Some(controller(&context, &brokers)),
         brokers,
         cluster_authorized_operations: context
@@ -318,11 +318,4 @@ fn controller(context: &RequestContext, brokers: &[DescribeClusterBroker]) -> No
         }
     }
     context.node().env().node_id()
-}
-
-pub(super) fn cluster_id(context: &RequestContext) -> String {
-    match context.node().env().cluster() {
-        Some(cluster) => cluster.id.clone(),
-        None => context.node().metadata().image().cluster_id().unwrap_or_default().to_owned(),
-    }
 }

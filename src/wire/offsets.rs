@@ -226,15 +226,8 @@ async fn poll_in_slots(context: RequestContext, mut search: RemoteSearch) -> Res
 #[cfg(feature = "tiering")]
 async fn find_remote_max_timestamp(partition: Partition, min: Timestamp) -> Result<Option<OffsetAndTimestamp>> {
     // The manifest usually has the answer. Trying it first saves the downloads of the other steps.
-    let mut likely = min;
-    if let Some(manifest) = partition.tier().manifest() {
-        for page in &manifest.pages {
-            likely = likely.max(page.max_timestamp);
-        }
-        for object in &manifest.objects {
-            likely = likely.max(object.max_timestamp);
-        }
-    }
+    let listed = partition.tier().manifest().and_then(|manifest| manifest.max_timestamp());
+    let likely = listed.unwrap_or(min).max(min);
     let mut search = MaxTimestampSearch::at_least(min);
     search.record(likely, partition.remote().search(likely).await?);
     while let Some(target) = search.next_target() {
@@ -286,12 +279,7 @@ pub(super) async fn offset_for_leader_epoch(
             let found = with_leader(&topic, query.partition, query.current_leader_epoch, |partition| {
                 Ok(query.leader_epoch.and_then(|epoch| find_end_of_epoch(partition, epoch)))
             });
-            let mut result = OffsetForLeaderPartitionResult {
-                error: None,
-                partition: query.partition,
-                leader_epoch: None,
-                end_offset: None,
-            };
+            let mut result = OffsetForLeaderPartitionResult { partition: query.partition, ..Default::default() };
             match found {
                 Ok(Some((leader_epoch, end_offset))) => {
                     result.leader_epoch = Some(leader_epoch);

@@ -17,7 +17,7 @@ use crate::protocol::{
     Assignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, CoordinatorIncarnation,
     DescribedAssignment, DescribedGroup, DescribedMember, DescribedTopicPartitions, ListedGroup,
     OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetFetchResponsePartition, OffsetFetchResponseTopic,
-    TopicPartitions, group_by_topic,
+    TopicPartitions, group_by_topic, round_down_to_millis,
 };
 use crate::types::{TopicId, TopicPartition, check_topic_name};
 
@@ -57,15 +57,8 @@ pub(crate) fn encode_heartbeat(heartbeat: HeartbeatRequest) -> ConsumerGroupHear
 }
 
 pub(crate) fn decode_heartbeat(request: ConsumerGroupHeartbeatRequest) -> Result<HeartbeatRequest> {
-    let intent = match request.member_epoch {
-        JOIN_EPOCH => HeartbeatIntent::Join,
-        LEAVE_EPOCH => HeartbeatIntent::Leave,
-        STATIC_LEAVE_EPOCH => HeartbeatIntent::LeaveTemporarily,
-        epoch => {
-            let epoch = decode_epoch(epoch).ok_or_else(|| Error::invalid_request("the member epoch is below -2"))?;
-            HeartbeatIntent::KeepAlive(epoch)
-        }
-    };
+    let intent =
+        decode_intent(request.member_epoch).ok_or_else(|| Error::invalid_request("the member epoch is below -2"))?;
     // In Kafka, an omitted field means "unchanged". That is not supported here, and treating the field as empty could
     // release partitions that are still in use, so reject the request.
     let (Some(rebalance_timeout), Some(topics), Some(owned)) =
@@ -102,14 +95,13 @@ pub(crate) fn encode_heartbeat_reply(reply: Reply) -> ConsumerGroupHeartbeatResp
     };
     // Round the timeouts down to whole milliseconds, because the codec would round them up. A longer timeout would let
     // the member keep its partitions after the coordinator has reassigned them.
-    let round_down = |lease: Duration| Duration::new(lease.as_secs(), lease.subsec_millis() * 1_000_000);
     ConsumerGroupHeartbeatResponse {
         member_epoch: response.epoch.to_i32(),
         heartbeat_interval: response.heartbeat_interval,
         assignment: response.assignment.map(|assigned| Assignment { topic_partitions: encode_partitions(&assigned) }),
         incarnation: Some(encode_incarnation(response.incarnation)),
-        session_timeout: round_down(response.session_timeout),
-        revocation_timeout: response.revocation_timeout.map(round_down),
+        session_timeout: round_down_to_millis(response.session_timeout),
+        revocation_timeout: response.revocation_timeout.map(round_down_to_millis),
         ..defaults
     }
 }
@@ -326,7 +318,7 @@ pub(crate) fn only_group<T>(groups: Vec<T>) -> Result<T> {
     }
 }
 
-fn encode_partitions(partitions: &PartitionSet) -> Vec<TopicPartitions> {
+pub(crate) fn encode_partitions(partitions: &PartitionSet) -> Vec<TopicPartitions> {
     let mut topics = Vec::new();
     for (topic_id, indexes) in partitions.topics() {
         topics.push(TopicPartitions { topic_id, partitions: indexes.iter().copied().collect() });
@@ -334,7 +326,7 @@ fn encode_partitions(partitions: &PartitionSet) -> Vec<TopicPartitions> {
     topics
 }
 
-fn decode_partitions(topics: &[TopicPartitions]) -> PartitionSet {
+pub(crate) fn decode_partitions(topics: &[TopicPartitions]) -> PartitionSet {
     topics
         .iter()
         .flat_map(|topic| topic.partitions.iter().map(|index| PartitionId::new(topic.topic_id, *index)))
@@ -348,6 +340,15 @@ const fn encode_incarnation(Incarnation(loaded_at): Incarnation) -> CoordinatorI
 
 const fn decode_incarnation(incarnation: &CoordinatorIncarnation) -> Incarnation {
     Incarnation(ClockReading { wall: incarnation.wall, monotonic: MonotonicTime(incarnation.monotonic) })
+}
+
+pub(crate) fn decode_intent(member_epoch: i32) -> Option<HeartbeatIntent> {
+    match member_epoch {
+        JOIN_EPOCH => Some(HeartbeatIntent::Join),
+        LEAVE_EPOCH => Some(HeartbeatIntent::Leave),
+        STATIC_LEAVE_EPOCH => Some(HeartbeatIntent::LeaveTemporarily),
+        epoch => decode_epoch(epoch).map(HeartbeatIntent::KeepAlive),
+    }
 }
 
 fn decode_epoch(epoch: i32) -> Option<Epoch> {

@@ -15,7 +15,8 @@ use crate::log::metadata::quorum_controller::QuorumController;
 use crate::log::metadata::state_machine::{Command, MetadataImage};
 use crate::partition::{CheckpointKind, LogContext, OffsetCheckpoints, Partition, PartitionKind};
 use crate::storage::directory::{
-    LOCK_FILE_NAME, acquire_lock, file_exists, list, list_if_exists, list_or_create, remove_if_unused, sync_directory,
+    LOCK_FILE_NAME, acquire_lock, file_exists, list, list_if_exists, list_or_create, remove, remove_if_unused,
+    sync_directory,
 };
 use crate::storage::untrusted::check_no_links;
 use crate::storage::{DirEntry, LockMode, Storage};
@@ -239,8 +240,4 @@ fn remove_partition(storage: &dyn Storage, path: &Path) -> Result<()> {
     }
     sync_directory(storage, path)?;
     storage.remove_directory(path).map_err(|error| Error::io("remove", path, error))
-}
-
-fn remove(storage: &dyn Storage, path: &Path) -> Result<()> {
-    storage.remove(path).map_err(|error| Error::io("remove", path, error))
 }

@@ -38,6 +38,7 @@ use std::str::FromStr;
 use bytes::Bytes;
 
 use super::Storage;
+use super::directory::ignore_not_found;
 use crate::error::{Corruption, Error, OtherError, Result, is_out_of_space};
 use crate::storage::unreadable::try_read;
 use crate::types::{LeaderEpoch, Offset, TopicPartition, check_topic_name};
@@ -106,12 +107,7 @@ fn write_temporary(
         }
         Err(error) => return Err(error),
     };
-    match storage.restrict_access(path, replaced) {
-        Ok(()) => {}
-        // There is no file to replace yet, and so no permissions to keep.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(error),
-    }
+    ignore_not_found(storage.restrict_access(path, replaced))?;
     file.write(0, &[IoSlice::new(bytes)])?;
     file.sync()?;
     Ok(file)

@@ -30,7 +30,7 @@ use crate::partition::{
     LogContext, OffsetCheckpoints, PartitionKind, PartitionVerifier, Problem, ProblemKind, StoredCheckpoints,
     VerifiedPartition, is_affected_by_repair, repair_partition, schedule_replica_repair,
 };
-use crate::storage::directory::{list, list_or_create, lock_unmanaged_partition, parent_of, sync_directory};
+use crate::storage::directory::{list, list_or_create, lock_unmanaged_partition, parent_of, remove, sync_directory};
 use crate::storage::{Storage, StorageLock};
 use crate::tools::progress::Progress;
 use crate::types::TopicPartition;
@@ -305,8 +305,4 @@ fn replace_metadata(
     log.partition().close_with_reason(CloseReason::LogClosed)?;
     checkpoints.save()?;
     remove(storage, &log_dir.path(REPAIR_MARKER_FILE))
-}
-
-fn remove(storage: &dyn Storage, path: &Path) -> Result<()> {
-    storage.remove(path).map_err(|error| Error::io("remove", path, error))
 }

@@ -11,10 +11,10 @@ use crate::protocol::{
     RemoveRaftVoterResponse, UnregisterBrokerRequest, UnregisterBrokerResponse,
 };
 use crate::types::{NodeId, Offset};
+use crate::wire::codes;
 use crate::wire::context::RequestContext;
 use crate::wire::context::audit::audited;
 use crate::wire::security::{Operation, Resource};
-use crate::wire::{codes, metadata};
 
 /// Kafka's name for the metadata log.
 const METADATA_TOPIC: &str = "__cluster_metadata";
@@ -129,7 +129,7 @@ async fn unregister(context: &RequestContext, node: NodeId) -> Result<()> {
 /// Checks that the client may change the cluster's nodes, and that it means this cluster.
 fn authorize_change(context: &RequestContext, cluster_id: Option<&str>) -> Result<ClusterOperations> {
     context.authorize(Operation::Alter, Resource::Cluster)?;
-    if cluster_id.is_some_and(|id| id != metadata::cluster_id(context)) {
+    if cluster_id.is_some_and(|id| id != context.node().cluster_id()) {
         return Err(codes::INCONSISTENT_CLUSTER_ID);
     }
     match ClusterMember::of(context.node().controller()) {

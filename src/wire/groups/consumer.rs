@@ -3,6 +3,7 @@
 //! The request is checked and converted to a command for this node's group coordinator.
 
 use super::{client_host, execute, new_member_id, reserve_growth, to_code};
+use crate::cluster::rpc::group_messages::{decode_intent, decode_partitions, encode_partitions};
 use crate::error::{Error, Result};
 use crate::ids::PartitionId;
 use crate::log::group::state_machine::{
@@ -34,7 +35,7 @@ pub(in crate::wire) async fn consumer_group_heartbeat(
             member_id,
             member_epoch: reply.epoch.to_i32(),
             heartbeat_interval: reply.heartbeat_interval,
-            assignment: reply.assignment.as_ref().map(encode_assignment),
+            assignment: reply.assignment.map(|assigned| Assignment { topic_partitions: encode_partitions(&assigned) }),
             ..response
         },
         // The member has left the group.
@@ -86,28 +87,12 @@ async fn matching_topics(context: &RequestContext, pattern: &str) -> Result<Sort
     Ok(ids)
 }
 
-fn encode_assignment(assigned: &PartitionSet) -> Assignment {
-    let mut topic_partitions = Vec::new();
-    for (topic_id, indexes) in assigned.topics() {
-        topic_partitions.push(TopicPartitions { topic_id, partitions: indexes.iter().copied().collect() });
-    }
-    Assignment { topic_partitions }
-}
-
 fn decode(context: &RequestContext, request: ConsumerGroupHeartbeatRequest) -> Result<ClientHeartbeat> {
     context.authorize(Operation::Read, Resource::Group(&request.group_id))?;
     for topic in request.subscribed_topic_names.iter().flatten() {
         context.authorize(Operation::Describe, Resource::Topic(topic))?;
     }
-    let intent = match request.member_epoch {
-        0 => HeartbeatIntent::Join,
-        -1 => HeartbeatIntent::Leave,
-        -2 => HeartbeatIntent::LeaveTemporarily,
-        epoch => {
-            let epoch = u32::try_from(epoch).map_err(|_| codes::INVALID_REQUEST)?;
-            HeartbeatIntent::KeepAlive(Epoch(epoch))
-        }
-    };
+    let intent = decode_intent(request.member_epoch).ok_or(codes::INVALID_REQUEST)?;
     // librdkafka 2.16 joins without a rebalance timeout if it subscribes just after leaving. Kafka responds with
     // `INVALID_REQUEST`, which is fatal for the consumer. `UNKNOWN_MEMBER_ID` makes it join again with all fields.
     if intent == HeartbeatIntent::Join && request.rebalance_timeout.is_none() {
@@ -116,12 +101,7 @@ fn decode(context: &RequestContext, request: ConsumerGroupHeartbeatRequest) -> R
     if !has_required_fields(&request, intent) {
         return Err(codes::INVALID_REQUEST);
     }
-    let owned = request.topic_partitions.map(|topics| {
-        topics
-            .iter()
-            .flat_map(|topic| topic.partitions.iter().map(|index| PartitionId::new(topic.topic_id, *index)))
-            .collect()
-    });
+    let owned = request.topic_partitions.as_deref().map(decode_partitions);
     // Ignore an invalid topic name, because subscribing to a topic that does not exist is not an error.
     let topics = request
         .subscribed_topic_names

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, RawMode, Stat};
 
+use crate::storage::checkpoint::parent_directory;
 use crate::storage::platform::{FileId, removed_error};
 use crate::types::Timestamp;
 
@@ -82,11 +83,7 @@ impl Location {
 
     /// Returns the directory that has the path's last component as an entry.
     pub(crate) fn parent(&self) -> Self {
-        let path = match self.path.parent() {
-            Some(parent) if !parent.as_os_str().is_empty() => parent,
-            _ => Path::new("."),
-        };
-        Self { start: self.start.clone(), path: path.to_owned() }
+        Self { start: self.start.clone(), path: parent_directory(&self.path).to_owned() }
     }
 
     pub(crate) fn with_suffix(&self, suffix: &str) -> Self {
