@@ -6,8 +6,8 @@ use std::time::Duration;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::GroupConfig;
 use crate::log::group::state_machine::{
-    AssignableTopic, Command, GroupCoordinatorShard, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, Incarnation,
-    MemberDetails, MemberReport, PartitionSet, Reply, Subscription, TopicsSnapshot,
+    AssignableTopic, Command, GroupCoordinatorShard, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse,
+    MemberDetails, MemberReport, Reply, Subscription, TopicsSnapshot,
 };
 use crate::log::state_machine::{EventContext, StateMachine};
 use crate::types::{Offset, Timestamp, TopicId};
@@ -20,27 +20,38 @@ pub struct SimulatedGroup {
     coordinator: GroupCoordinatorShard,
     now: ClockReading,
     offset: Offset,
-    members: Vec<Member>,
+    members: Vec<SimulatedMember>,
 }
 
-#[derive(Clone, Debug)]
-struct Member {
-    id: String,
-    intent: HeartbeatIntent,
-    sequence: u64,
-    /// Identifies the coordinator instance that responded to the latest heartbeat.
-    incarnation: Option<Incarnation>,
-    owned: PartitionSet,
+/// The state that a client keeps as a member of a group.
+#[derive(Debug)]
+pub(super) struct SimulatedMember {
+    /// The previous heartbeat, updated with its response.
+    pub(super) request: HeartbeatRequest,
 }
 
-impl Member {
-    fn unjoined(index: usize) -> Self {
-        Self {
-            id: format!("member-{index:016}"),
-            intent: HeartbeatIntent::Join,
-            sequence: 0,
-            incarnation: None,
-            owned: PartitionSet::default(),
+impl SimulatedMember {
+    pub(super) fn joining(group: &str, member_id: String) -> Self {
+        let details = MemberDetails {
+            subscription: Subscription { topics: [TOPIC.to_owned()].into(), ..Subscription::default() },
+            rebalance_timeout: Duration::from_secs(60),
+            ..MemberDetails::default()
+        };
+        let group = group.to_owned();
+        let report = MemberReport::default();
+        Self { request: HeartbeatRequest { group, member_id, intent: HeartbeatIntent::Join, details, report } }
+    }
+
+    pub(super) fn next_heartbeat(&mut self) -> Command {
+        self.request.report.sequence += 1;
+        Command::Heartbeat(Box::new(self.request.clone()))
+    }
+
+    pub(super) fn apply(&mut self, response: HeartbeatResponse) {
+        self.request.intent = HeartbeatIntent::KeepAlive(response.epoch);
+        self.request.report.last_incarnation = Some(response.incarnation);
+        if let Some(assignment) = response.assignment {
+            self.request.report.owned = assignment;
         }
     }
 }
@@ -57,7 +68,8 @@ impl SimulatedGroup {
     #[must_use]
     pub fn unjoined(members: usize, partitions: u32) -> Self {
         let now = ClockReading { wall: Timestamp(1), monotonic: MonotonicTime(1) };
-        let members = (0..members).map(Member::unjoined).collect();
+        let members =
+            (0..members).map(|index| SimulatedMember::joining("billing", format!("member-{index:016}"))).collect();
         let mut group = Self { coordinator: GroupCoordinatorShard::default(), now, offset: Offset::ZERO, members };
         group.coordinator.on_loaded(now);
         group.set_max_members(group.members.len() + 1);
@@ -116,17 +128,10 @@ impl SimulatedGroup {
     ///
     /// Panics if `member` is out of range or the heartbeat is rejected.
     pub fn heartbeat(&mut self, member: usize) -> usize {
-        let request = self.next_heartbeat_request(member);
-        let Outcome { records, reply } = self.execute(Command::Heartbeat(Box::new(request)));
-        let Reply::Heartbeat(HeartbeatResponse { epoch, incarnation, assignment, .. }) = reply else {
-            panic!("{reply:?}")
-        };
-        let member = &mut self.members[member];
-        member.intent = HeartbeatIntent::KeepAlive(epoch);
-        member.incarnation = Some(incarnation);
-        if let Some(assignment) = assignment {
-            member.owned = assignment;
-        }
+        let heartbeat = self.members[member].next_heartbeat();
+        let Outcome { records, reply } = self.execute(heartbeat);
+        let Reply::Heartbeat(response) = reply else { panic!("{reply:?}") };
+        self.members[member].apply(response);
         records
     }
 
@@ -137,23 +142,10 @@ impl SimulatedGroup {
     ///
     /// Panics if there are no members or the heartbeat is rejected.
     pub fn compute_target_assignment(&mut self) -> usize {
-        let request = self.next_heartbeat_request(0);
-        let decision = self.coordinator.decide(self.now, Command::Heartbeat(Box::new(request)));
+        let heartbeat = self.members[0].next_heartbeat();
+        let decision = self.coordinator.decide(self.now, heartbeat);
         assert!(decision.reply.is_ok());
         decision.events.len()
-    }
-
-    fn next_heartbeat_request(&mut self, member: usize) -> HeartbeatRequest {
-        let Member { id, intent, sequence, incarnation, owned } = &mut self.members[member];
-        *sequence += 1;
-        let topics = [TOPIC.to_owned()].into();
-        let details = MemberDetails {
-            subscription: Subscription { topics, ..Subscription::default() },
-            rebalance_timeout: Duration::from_secs(60),
-            ..MemberDetails::default()
-        };
-        let report = MemberReport { sequence: *sequence, last_incarnation: *incarnation, owned: owned.clone() };
-        HeartbeatRequest { group: "billing".to_owned(), member_id: id.clone(), intent: *intent, details, report }
     }
 
     /// Runs `command` and applies its events.

@@ -1,7 +1,6 @@
 //! Fuzzes the group coordinator's record format, and checks that groups converge from any replayed state.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::take_up_to;
 use crate::clock::{ClockReading, MonotonicTime};
@@ -10,11 +9,11 @@ use crate::error::Result;
 use crate::ids::PartitionId;
 use crate::log::group::state_machine::{
     Action, AssignableTopic, Command, Epoch, GroupCoordinatorShard, GroupSnapshot, GroupState, HeartbeatIntent,
-    HeartbeatRequest, HeartbeatResponse, Incarnation, MemberDetails, MemberReport, PartitionSet, Reply, Subscription,
-    TopicsSnapshot,
+    HeartbeatRequest, MemberReport, Reply, TopicsSnapshot,
 };
 use crate::log::state_machine::{CoordinatorShard, EventContext, ProducerIdentity, StateMachine};
 use crate::record::control::TransactionResult;
+use crate::testkit::group_bench::SimulatedMember;
 use crate::types::{Offset, ProducerEpoch, ProducerId, Timestamp, TopicId};
 use crate::util::collections::SortedSet;
 
@@ -66,18 +65,6 @@ struct Harness {
     coordinator: GroupCoordinatorShard,
     now: ClockReading,
     offset: Offset,
-}
-
-/// The client side of a replayed or newly joining member.
-struct SimulatedMember {
-    group: String,
-    member_id: String,
-    intent: HeartbeatIntent,
-    details: MemberDetails,
-    sequence: u64,
-    /// Identifies the coordinator instance that responded to the latest heartbeat.
-    incarnation: Option<Incarnation>,
-    owned: PartitionSet,
 }
 
 impl Harness {
@@ -156,7 +143,7 @@ impl Harness {
             if round == 6 {
                 self.set_partition_count(4);
                 for group in groups.iter().filter(|group| !group.is_empty()) {
-                    clients.push(SimulatedMember::joining(group));
+                    clients.push(SimulatedMember::joining(group, "\u{1f6a2} new-member".to_owned()));
                 }
             }
         }
@@ -167,7 +154,7 @@ impl Harness {
             }
         }
         for client in &mut clients {
-            client.intent = HeartbeatIntent::Leave;
+            client.request.intent = HeartbeatIntent::Leave;
             self.heartbeat(client);
         }
         self.end_transaction(TransactionResult::Aborted);
@@ -193,63 +180,24 @@ impl Harness {
             let Some(epoch) = member.epoch else { continue };
             let Some(details) = member.details else { continue };
             let owned = member.assigned.iter().chain(member.revoking.iter()).collect();
-            clients.push(SimulatedMember {
+            let request = HeartbeatRequest {
                 group: group.to_owned(),
                 member_id: member.member_id,
                 intent: HeartbeatIntent::KeepAlive(epoch),
                 details,
-                sequence: 0,
-                incarnation: None,
-                owned,
-            });
+                report: MemberReport { owned, ..MemberReport::default() },
+            };
+            clients.push(SimulatedMember { request });
         }
         clients
     }
 
     /// Sends a heartbeat and applies the assignment immediately. Returns `true` if the client is still a member.
     fn heartbeat(&mut self, client: &mut SimulatedMember) -> bool {
-        client.sequence += 1;
-        let report = MemberReport {
-            sequence: client.sequence,
-            last_incarnation: client.incarnation,
-            owned: client.owned.clone(),
-        };
-        let request = HeartbeatRequest {
-            group: client.group.clone(),
-            member_id: client.member_id.clone(),
-            intent: client.intent,
-            details: client.details.clone(),
-            report,
-        };
-        let reply = self.execute(Command::Heartbeat(Box::new(request)));
-        let Ok(Reply::Heartbeat(HeartbeatResponse { epoch, incarnation, assignment, .. })) = reply else {
-            return false;
-        };
-        client.intent = HeartbeatIntent::KeepAlive(epoch);
-        client.incarnation = Some(incarnation);
-        if let Some(assignment) = assignment {
-            client.owned = assignment;
-        }
+        let reply = self.execute(client.next_heartbeat());
+        let Ok(Reply::Heartbeat(response)) = reply else { return false };
+        client.apply(response);
         true
-    }
-}
-
-impl SimulatedMember {
-    fn joining(group: &str) -> Self {
-        let topics = SortedSet::from(["orders".to_owned()]);
-        Self {
-            group: group.to_owned(),
-            member_id: "\u{1f6a2} new-member".to_owned(),
-            intent: HeartbeatIntent::Join,
-            details: MemberDetails {
-                subscription: Subscription { topics, ..Subscription::default() },
-                rebalance_timeout: Duration::from_secs(60),
-                ..MemberDetails::default()
-            },
-            sequence: 0,
-            incarnation: None,
-            owned: PartitionSet::default(),
-        }
     }
 }
 
