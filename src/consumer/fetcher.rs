@@ -428,10 +428,7 @@ impl Fetcher {
 
     /// Returns `false` if the group could have reassigned the partitions to another member by now.
     fn has_valid_lease(&self) -> bool {
-        match &self.membership {
-            Some(membership) => membership.can_fetch(),
-            None => true,
-        }
+        self.membership.as_ref().is_none_or(|membership| membership.can_fetch())
     }
 
     /// Returns when an idle poll must fetch again even without a signal. Never later than `deadline`.

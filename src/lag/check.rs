@@ -295,9 +295,6 @@ impl LagCheck {
         if let Some(offsets) = self.offsets.get(group) {
             return !offsets.committed.contains_key(partition);
         }
-        match &self.groups {
-            Some(groups) => !groups.contains(group),
-            None => false,
-        }
+        self.groups.as_ref().is_some_and(|groups| !groups.contains(group))
     }
 }

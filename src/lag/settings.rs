@@ -41,10 +41,7 @@ impl MonitorSettings {
     }
 
     pub(super) fn monitors_group(&self, group: &str) -> bool {
-        match &self.groups {
-            Some(groups) => groups.contains(group),
-            None => true,
-        }
+        self.groups.as_ref().is_none_or(|groups| groups.contains(group))
     }
 }
 

@@ -150,10 +150,7 @@ impl KeySpreadPartitioner {
     }
 
     fn spreads_key(&self, key: &[u8]) -> bool {
-        match &self.keys {
-            Some(keys) => keys.contains(key),
-            None => true,
-        }
+        self.keys.as_ref().is_none_or(|keys| keys.contains(key))
     }
 
     /// Increments the key's round-robin counter and returns its previous value.

@@ -51,11 +51,13 @@ impl fmt::Display for DecodeError {
 }
 
 /// The reason why this build cannot read a stored value.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Unreadable {
     /// The value is corrupt, or comes from a newer release.
+    #[error("{0}")]
     Invalid(String),
     /// The value may be valid, but only a build with the feature `tiering` can use it.
+    #[error("the log uses tiered storage, but this build lacks the feature `tiering`")]
     NeedsTiering,
 }
 
@@ -68,15 +70,6 @@ impl From<String> for Unreadable {
 impl From<&str> for Unreadable {
     fn from(reason: &str) -> Self {
         Self::Invalid(reason.to_owned())
-    }
-}
-
-impl fmt::Display for Unreadable {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Invalid(reason) => reason.as_str(),
-            Self::NeedsTiering => "the log uses tiered storage, but this build lacks the feature `tiering`",
-        })
     }
 }
 

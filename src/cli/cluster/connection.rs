@@ -1,11 +1,11 @@
 //! Connects to a node and logs in, and explains the failures of connections.
 
 use std::cell::OnceCell;
+use std::env;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::path::PathBuf;
 use std::time::Duration;
-use std::{env, fmt};
 
 use rustls::{AlertDescription, CertificateError};
 use taffrail::NodeId;
@@ -218,13 +218,6 @@ impl Connection<'_> {
 }
 
 /// The error for a request that the user may not make.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub(super) struct PermissionDenied(String);
-
-impl fmt::Display for PermissionDenied {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for PermissionDenied {}

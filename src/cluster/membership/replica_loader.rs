@@ -755,10 +755,7 @@ impl ReplicaLoader {
         reconfigure: bool,
     ) -> Option<Topic> {
         let existing = current.get(metadata.name.as_str());
-        let has_new_config = match existing {
-            Some(topic) => !topic.has_config_of(metadata),
-            None => true,
-        };
+        let has_new_config = existing.is_none_or(|topic| !topic.has_config_of(metadata));
         let mut is_changed = has_new_config;
         // The uploads must start even if a replica gets its tier only on a later attempt.
         if reconfigure && metadata.tier.is_some() {

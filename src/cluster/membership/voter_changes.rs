@@ -203,8 +203,5 @@ fn directory_ids(quorum: &QuorumState, node_id: NodeId) -> Vec<Option<DirectoryI
 
 /// Returns `true` if `member` has `directory_id`, or if the quorum records no directory id for it.
 fn has_directory(member: &QuorumReplica, directory_id: DirectoryId) -> bool {
-    match member.directory_id {
-        Some(id) => id == directory_id,
-        None => true,
-    }
+    member.directory_id.is_none_or(|id| id == directory_id)
 }

@@ -76,10 +76,7 @@ impl FollowerProgress {
     }
 
     pub(super) fn is_in_sync(&self, now: MonotonicTime) -> bool {
-        match self.lag {
-            Some(lag) => now < lag.deadline,
-            None => true,
-        }
+        self.lag.is_none_or(|lag| now < lag.deadline)
     }
 
     /// Returns the time until which commits wait for this follower to join the ISR, if that is after `now`.

@@ -242,10 +242,7 @@ fn dirtiest_partition(topics: &Topics, now: ClockReading) -> Option<SelectedPart
         for partition in topic.local_partitions() {
             // On failure, the partition records the error itself.
             let Ok(Some(ratio)) = partition.cleaner().dirty_ratio(now) else { continue };
-            let is_dirtiest = match highest_ratio {
-                Some(highest) => ratio.exceeds(highest),
-                None => true,
-            };
+            let is_dirtiest = highest_ratio.is_none_or(|highest| ratio.exceeds(highest));
             if is_dirtiest {
                 highest_ratio = Some(ratio);
                 dirtiest = Some(SelectedPartition { topic, index: partition.name().partition, partition });

@@ -718,9 +718,7 @@ impl LogManager {
     fn all_partitions<'a>(&'a self, topics: &'a Topics) -> Vec<&'a Partition> {
         let mut partitions = Vec::new();
         for topic in topics.values() {
-            for partition in topic.local_partitions() {
-                partitions.push(partition);
-            }
+            partitions.extend(topic.local_partitions());
         }
         if let Some(partition) = self.metadata_partition() {
             partitions.push(partition);

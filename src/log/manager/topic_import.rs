@@ -123,9 +123,7 @@ fn infer_partition_count(log_dir: &LogDir, names: &[TopicPartition], min_count: 
     let preferred = KAFKA_PARTITIONS.max(min_count);
     let max_count = MAX_PARTITIONS.min(min_count + MAX_TRAILING_ABSENT);
     let mut candidates = vec![preferred];
-    for count in min_count..=max_count {
-        candidates.push(count);
-    }
+    candidates.extend(min_count..=max_count);
     for name in names {
         // Each id rules out the counts that would have put it in another partition.
         for_each_id(log_dir, name, &mut |id| candidates.retain(|count| partition_for(id, *count) == name.partition))?;

@@ -227,10 +227,7 @@ impl RecordRange<'_> {
     }
 
     fn has_unfetched_offsets(&self) -> bool {
-        match self.start {
-            Some(start) => start < self.end,
-            None => true,
-        }
+        self.start.is_none_or(|start| start < self.end)
     }
 
     fn buffer(&mut self, side: Side) -> &mut VecDeque<OwnedRecord> {

@@ -60,10 +60,7 @@ impl Indexer {
 
     pub(crate) fn update_max_timestamp(&mut self, header: &BatchHeader) {
         let Some(timestamp) = header.max_timestamp() else { return };
-        let is_new_max = match self.max_time_entry {
-            Some(max) => timestamp > max.timestamp,
-            None => true,
-        };
+        let is_new_max = self.max_time_entry.is_none_or(|max| timestamp > max.timestamp);
         if is_new_max {
             self.max_time_entry = Some(TimeIndexEntry { timestamp, offset: header.last_offset() });
         }

@@ -90,10 +90,7 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
 
     /// Returns whether searches for `min_key` and larger keys read only entries that are known to be in order.
     pub(crate) fn is_checked_from(&self, min_key: E::Key) -> bool {
-        match self.first_checked {
-            Some(entry) => entry.key(self.base_offset) <= min_key,
-            None => true,
-        }
+        self.first_checked.is_none_or(|entry| entry.key(self.base_offset) <= min_key)
     }
 
     pub(crate) fn is_fully_checked(&self) -> bool {

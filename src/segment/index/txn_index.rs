@@ -204,10 +204,7 @@ impl TxnIndex {
     /// Returns `true` if `entry` is valid as the next entry.
     pub(crate) fn accepts(&self, entry: &AbortedTransaction) -> bool {
         let offsets = [entry.first_offset, entry.last_offset, entry.last_stable_offset];
-        let in_order = match self.last() {
-            Some(previous) => previous.last_offset < entry.last_offset,
-            None => true,
-        };
+        let in_order = self.last().is_none_or(|previous| previous.last_offset < entry.last_offset);
         let in_range = entry.last_offset >= self.base_offset && entry.first_offset <= entry.last_offset;
         in_order && in_range && offsets.iter().all(|offset| *offset <= Offset::MAX)
     }

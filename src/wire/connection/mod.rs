@@ -218,9 +218,7 @@ impl Connection {
                 }
                 State::Done(Outcome::NoResponse) => {
                     // An empty output tells the application that a request has finished.
-                    if output.is_none() {
-                        output = Some(Output::default());
-                    }
+                    output.get_or_insert_default();
                 }
                 // The request is unfinished, or it closes the connection and `output` must be sent first.
                 _ => break,

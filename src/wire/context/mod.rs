@@ -262,10 +262,7 @@ impl RequestContext {
 
     pub(super) fn is_allowed(&self, operation: Operation, resource: Resource<'_>) -> bool {
         let access = Access { principal: self.principal(), host: self.client_host(), operation, resource };
-        match &self.config().authorizer {
-            Some(authorizer) => authorizer.authorize(&access),
-            None => true,
-        }
+        self.config().authorizer.as_ref().is_none_or(|authorizer| authorizer.authorize(&access))
     }
 
     /// Like [`Self::is_allowed`], but logs a denial, and returns the error that Kafka has for this kind of resource.

@@ -463,10 +463,8 @@ impl Engine {
         let entries = ready.entries().iter().map(to_entry).collect::<Result<Vec<_>, _>>()?;
         let has_snapshot = !ready.snapshot().is_empty();
         let adds_voter_set = entries.iter().any(|entry| entry.voter_set.is_some());
-        let overwrites_voter_set = match self.voter_set_index {
-            Some(index) => entries.iter().any(|entry| entry.index <= index),
-            None => false,
-        };
+        let overwrites_voter_set =
+            self.voter_set_index.is_some_and(|index| entries.iter().any(|entry| entry.index <= index));
         let may_change_voters = has_snapshot || adds_voter_set || overwrites_voter_set;
 
         let mut hard_state = HardState {

@@ -159,10 +159,7 @@ impl Handler {
         // The results are in the order of the request, so each topic takes the next ones.
         let mut topics = Vec::with_capacity(request.topics.len());
         for topic in &request.topics {
-            let mut partitions = Vec::with_capacity(topic.partitions.len());
-            for result in results.by_ref().take(topic.partitions.len()) {
-                partitions.push(result);
-            }
+            let partitions = results.by_ref().take(topic.partitions.len()).collect();
             topics.push(AlterPartitionTopicResult { topic_id: topic.topic_id, partitions });
         }
         Ok(AlterPartitionResponse { topics, ..Default::default() })

@@ -135,10 +135,7 @@ impl ClientRequests<'_> {
                 if self.coordinator.env.check_open().is_err() {
                     return true;
                 }
-                match context.lock().inner.driver.shard() {
-                    Some(shard) => !shard.is_waiting(group, &ticket),
-                    None => true,
-                }
+                context.lock().inner.driver.shard().is_none_or(|shard| !shard.is_waiting(group, &ticket))
             };
             self.coordinator.classic_progress.until_true(can_resume).await;
             request = ClassicRequest::Resume(ticket);

@@ -235,10 +235,7 @@ impl ShardMetadata {
 
     /// Returns `true` if the cluster metadata has changed since a shard last asked for the topics.
     pub(super) fn is_stale(&self) -> bool {
-        match &*self.topic_cache.lock() {
-            Some(cached) => !self.metadata.is_latest(&cached.image),
-            None => true,
-        }
+        self.topic_cache.lock().as_ref().is_none_or(|cached| !self.metadata.is_latest(&cached.image))
     }
 
     /// Returns the topic metadata for the shards. The same `Arc` is returned until the content changes.

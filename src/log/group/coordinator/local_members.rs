@@ -117,10 +117,7 @@ impl LocalMembers {
 
     /// Ensures that the member's `send_heartbeats` is called no later than `deadline`.
     pub(crate) fn schedule(&self, id: LocalMemberId, deadline: MonotonicTime) {
-        let is_earlier_than = |current: Option<MonotonicTime>| match current {
-            Some(current) => deadline < current,
-            None => true,
-        };
+        let is_earlier_than = |current: Option<MonotonicTime>| current.is_none_or(|current| deadline < current);
         let mut state = self.state.lock();
         let is_earliest = is_earlier_than(state.deadline());
         let Some(entry) = state.members.get_mut(&id) else { return };

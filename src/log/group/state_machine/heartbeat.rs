@@ -530,10 +530,7 @@ fn affects_target(old: &MemberDetails, new: &MemberDetails) -> bool {
 
 /// Returns whether the target assignment can change if a member with the details `new` takes the place of `old`.
 fn rejoin_affects_target(old: &ConsumerGroupMember, new: &MemberDetails) -> bool {
-    match &old.details {
-        Some(old_details) => affects_target(old_details, new),
-        None => true,
-    }
+    old.details.as_ref().is_none_or(|old_details| affects_target(old_details, new))
 }
 
 /// Reduces `details` to what the member record stores: rounds the rebalance timeout down to whole milliseconds, and

@@ -56,10 +56,7 @@ pub(crate) struct OffsetCommit {
 impl OffsetCommit {
     /// Returns `false` if the offset was committed for another topic with the same name.
     pub(crate) fn applies_to(&self, topic: TopicId) -> bool {
-        match self.topic_id {
-            Some(id) => id == topic,
-            None => true,
-        }
+        self.topic_id.is_none_or(|id| id == topic)
     }
 }
 

@@ -53,21 +53,11 @@ impl PartitionSet {
     }
 
     pub(crate) fn is_subset(&self, other: &Self) -> bool {
-        for id in self.iter() {
-            if !other.contains(id.topic_id, id.index) {
-                return false;
-            }
-        }
-        true
+        self.iter().all(|id| other.contains(id.topic_id, id.index))
     }
 
     pub(crate) fn intersects(&self, other: &Self) -> bool {
-        for id in self.iter() {
-            if other.contains(id.topic_id, id.index) {
-                return true;
-            }
-        }
-        false
+        self.iter().any(|id| other.contains(id.topic_id, id.index))
     }
 }
 

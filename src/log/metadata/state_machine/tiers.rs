@@ -53,10 +53,7 @@ impl MetadataImage {
 
     /// Returns `false` for a read replica or a rehearsed restore.
     pub(crate) fn may_write_to_bucket(&self) -> bool {
-        match self.bucket() {
-            Some(identity) => identity.access == BucketAccess::Owner,
-            None => true,
-        }
+        self.bucket().is_none_or(|identity| identity.access == BucketAccess::Owner)
     }
 
     /// Returns the topics whose remote storage is enabled, with or without a tier id.
