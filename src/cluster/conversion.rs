@@ -95,11 +95,8 @@ fn enable_cluster(node: &Node, node_id: NodeId, cluster: &ClusterConfig, log_id:
         return Err(Error::Internal { reason: "only a standalone log can be converted" });
     };
     if !node.metadata().image().may_write_to_bucket() {
-        return Err(Error::Tier {
-            location: node.directory().display().to_string(),
-            problem: crate::error::TierProblem::NotOwner,
-            detail: "a read replica or a rehearsed restore cannot become a cluster".to_owned(),
-        });
+        let detail = "a read replica or a rehearsed restore cannot become a cluster";
+        return Err(Error::local_tier(node.directory(), crate::error::TierProblem::NotOwner, detail));
     }
     // The conversion needs the leader epochs of all partitions.
     for topic in node.metadata().image().topics() {

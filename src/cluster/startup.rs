@@ -9,7 +9,7 @@ use super::replica_manager::ReplicaManager;
 use super::rpc::handlers;
 use super::rpc::router::Router;
 use super::transport::Transport;
-use crate::config::ClusterConfig;
+use crate::config::{ClusterConfig, invalid_setting};
 use crate::error::{Error, LogDirProblem, OtherError, Result};
 use crate::log::manager::backup_dir;
 use crate::log::manager::log_dir::{LogDir, METADATA_DIR, NODE_STATE_FILE, check_meta_properties};
@@ -106,8 +106,7 @@ fn start_member(
 /// Prepares the directory of a new cluster's voter.
 pub(crate) fn format_voter(options: &NodeOptions, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
     if !cluster.voters.contains(&node_id) {
-        let reason = format!("node {node_id} is not a voter, and only voters are formatted");
-        return Err(Error::InvalidConfig { setting: "voters", reason });
+        return Err(invalid_setting("voters", format!("node {node_id} is not a voter, and only voters are formatted")));
     }
     let (log_dir, _) = lock_directory(options, node_id, cluster)?;
     ClusterDirectory::format(&log_dir, node_id, cluster, &options.clock, options.seed)

@@ -1,6 +1,7 @@
 //! The settings of tiered storage for a node.
 
-use crate::error::{Error, Result};
+use super::invalid_setting;
+use crate::error::Result;
 
 const DEFAULT_OBJECT_BYTES: u64 = 64 << 20;
 const MAX_THREADS: usize = 1024;
@@ -119,8 +120,7 @@ impl TieringConfig {
         for (setting, value, max) in limits {
             let Some(value) = value else { continue };
             if !(1..=max).contains(&value) {
-                let reason = format!("must be between 1 and {max}, got {value}");
-                return Err(Error::InvalidConfig { setting, reason });
+                return Err(invalid_setting(setting, format!("must be between 1 and {max}, got {value}")));
             }
         }
         Ok(())

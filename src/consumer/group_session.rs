@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::fetcher::Fetcher;
 use super::membership::MembershipManager;
+use crate::config::invalid_setting;
 use crate::config::settings::closest_name;
 use crate::error::{Error, MembershipProblem, OtherError, Result};
 use crate::log::coordinator::keep_alive::KeepAlive;
@@ -249,8 +250,7 @@ pub(super) fn with_validated_subscription(
         return Err(Error::Other(OtherError::InvalidPattern { pattern: String::new(), reason }));
     }
     if subscription == Subscription::default() {
-        let reason = "subscribe to at least one topic or assign at least one partition".to_owned();
-        return Err(Error::InvalidConfig { setting: "subscribe", reason });
+        return Err(invalid_setting("subscribe", "subscribe to at least one topic or assign at least one partition"));
     }
     let details = MemberDetails { subscription, ..details.clone() };
     check_details(&details)?;

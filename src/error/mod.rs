@@ -10,7 +10,7 @@ mod tier;
 use std::fmt;
 use std::io;
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -1194,6 +1194,15 @@ impl Error {
 
     pub(crate) fn invalid_request(reason: impl Into<String>) -> Self {
         Self::Other(OtherError::InvalidRequest { reason: reason.into() })
+    }
+
+    pub(crate) fn malformed_file(path: impl Into<PathBuf>, reason: impl Into<String>) -> Self {
+        Self::CorruptFile { path: path.into(), reason: Corruption::Malformed { reason: reason.into() } }
+    }
+
+    /// Returns an [`Error::Tier`] about a local directory, not about an object.
+    pub(crate) fn local_tier(directory: &Path, problem: TierProblem, detail: impl Into<String>) -> Self {
+        Self::Tier { location: directory.display().to_string(), problem, detail: detail.into() }
     }
 
     /// Returns `true` if the operation failed because the disk is full, or because it would exceed the log's

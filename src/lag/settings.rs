@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use super::alert::RetentionMargin;
-use crate::error::{Error, Result};
+use crate::config::invalid_setting;
+use crate::error::Result;
 use crate::util::collections::SortedSet;
 
 #[derive(Clone, Debug)]
@@ -43,8 +44,4 @@ impl MonitorSettings {
     pub(super) fn monitors_group(&self, group: &str) -> bool {
         self.groups.as_ref().is_none_or(|groups| groups.contains(group))
     }
-}
-
-fn invalid_setting(setting: &'static str, reason: &str) -> Error {
-    Error::InvalidConfig { setting, reason: reason.to_owned() }
 }

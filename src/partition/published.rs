@@ -60,14 +60,14 @@ impl LogSegments {
     /// Fails if `offset` is below the log start offset.
     pub(super) fn check_not_deleted(&self, partition: &TopicPartition, offset: Offset, log_end: Offset) -> Result<()> {
         if offset < self.log_start() {
-            return Err(Error::OffsetOutOfRange {
-                partition: partition.clone(),
-                requested: offset,
-                log_start_offset: self.log_start(),
-                log_end_offset: log_end,
-            });
+            return Err(self.out_of_range(partition, offset, log_end));
         }
         Ok(())
+    }
+
+    pub(super) fn out_of_range(&self, partition: &TopicPartition, requested: Offset, log_end_offset: Offset) -> Error {
+        let log_start_offset = self.log_start();
+        Error::OffsetOutOfRange { partition: partition.clone(), requested, log_start_offset, log_end_offset }
     }
 
     /// Returns the base offset of the segment after the one at `index`.

@@ -4,8 +4,8 @@ use super::Partition;
 use super::write::writer::ConfigOutcome;
 #[cfg(doc)]
 use crate::config::Durability;
-use crate::config::PartitionConfig;
-use crate::error::{Error, OtherError, Result};
+use crate::config::{PartitionConfig, invalid_setting};
+use crate::error::Result;
 
 impl Partition {
     /// Returns the current configuration.
@@ -20,17 +20,15 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// - [`Error::InvalidConfig`] if the config is invalid, changes the high watermark mode, or uses
-    ///   [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups).
+    /// - [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the config is invalid, changes the high watermark
+    ///   mode, or uses   [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups).
     /// - A non-retriable error if the partition belongs to a `Log`. Set the topic config instead.
     /// - Any error from [`Partition::sync`]. On a poisoned partition, the call fails only if the change needs a sync.
     ///   In that case, the durability is unchanged, but all other settings are applied.
     pub fn set_config(&self, config: PartitionConfig) -> Result<()> {
-        if !self.inner.dir.is_unmanaged() {
-            return Err(Error::Other(OtherError::ManagedPartition {
-                reason: "cannot configure a partition that belongs to a log; use `Log::set_topic_config`",
-            }));
-        }
+        self.inner
+            .dir
+            .check_unmanaged("cannot configure a partition that belongs to a log; use `Log::set_topic_config`")?;
         check_no_group_hold(&config)?;
         self.apply_config(config)
     }
@@ -43,8 +41,7 @@ impl Partition {
             config.high_watermark_mode = inner.settings.high_watermark_mode();
         }
         if config.high_watermark_mode != inner.settings.high_watermark_mode() {
-            let reason = "cannot be changed while the partition is open".to_owned();
-            return Err(Error::InvalidConfig { setting: "high_watermark_mode", reason });
+            return Err(invalid_setting("high_watermark_mode", "cannot be changed while the partition is open"));
         }
         inner.health.check_readable()?;
         // The tier must not change during an eviction.
@@ -70,6 +67,5 @@ pub(super) fn check_no_group_hold(config: &PartitionConfig) -> Result<()> {
     if config.retention.held_groups.is_empty() {
         return Ok(());
     }
-    let reason = "an unmanaged partition has no consumer groups; use hold_for_groups on a topic".to_owned();
-    Err(Error::InvalidConfig { setting: "retention", reason })
+    Err(invalid_setting("retention", "an unmanaged partition has no consumer groups; use hold_for_groups on a topic"))
 }

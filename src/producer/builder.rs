@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::Producer;
 use super::partitioner::{DefaultPartitioner, Partitioner};
+use crate::config::invalid_setting;
 use crate::error::{Error, Result};
 use crate::log::node::Node;
 use crate::types::{Acks, Compression};
@@ -261,8 +262,7 @@ impl ProducerConfig {
             return Err(Error::InvalidConfig { setting: "buffer_memory", reason });
         }
         if self.delivery_timeout.is_zero() {
-            let reason = "must be greater than zero".to_owned();
-            return Err(Error::InvalidConfig { setting: "delivery_timeout", reason });
+            return Err(invalid_setting("delivery_timeout", "must be greater than zero"));
         }
         if let Some(compression) = self.compression {
             compression.check_enabled()?;

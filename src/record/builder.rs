@@ -498,7 +498,7 @@ impl BatchState {
 }
 
 #[cold]
-fn negative_timestamp_error(timestamp: Timestamp) -> Error {
+pub(crate) fn negative_timestamp_error(timestamp: Timestamp) -> Error {
     Error::Other(OtherError::InvalidTimestamp { timestamp, reason: "timestamps must not be negative" })
 }
 

@@ -27,6 +27,7 @@ pub(crate) mod rewrite;
 pub(crate) mod varint;
 
 pub use batches::{Batch, BatchIter, Batches};
+pub(crate) use builder::negative_timestamp_error;
 pub use builder::{BatchBuilder, Record};
 pub use control::{ControlRecord, EndTxnMarker, TransactionResult, TransactionVersion, marker_batch};
 pub use decode::{Header, Headers, RecordView, Records};

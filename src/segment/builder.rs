@@ -8,6 +8,7 @@ use super::config::SegmentConfig;
 use super::file_name::SegmentFileName;
 use super::files::FileKind;
 use super::segment::Segment;
+use crate::config::invalid_setting;
 use crate::error::{Error, Result};
 use crate::storage::checkpoint::parent_directory;
 use crate::storage::directory::{list_or_create, sync_directory};
@@ -115,8 +116,7 @@ impl SegmentBuilder {
 
     fn validate(&self) -> Result<()> {
         if self.base_offset > Offset::MAX {
-            let reason = format!("must be at most {}", Offset::MAX);
-            return Err(Error::InvalidConfig { setting: "base_offset", reason });
+            return Err(invalid_setting("base_offset", format!("must be at most {}", Offset::MAX)));
         }
         Ok(())
     }

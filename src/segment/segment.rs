@@ -36,7 +36,7 @@ use super::records::SegmentRecords;
 use super::recovery::{RecoveryChecks, RecoveryOptions, RecoveryOutput, SegmentRecovery, recover_log};
 use super::roll::{self, RollParams, RollReason, SegmentState};
 use super::validator::{BatchValidator, ExpectedOffset};
-use crate::error::{Corruption, Error, OtherError, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::record::batches::Batches;
 use crate::record::builder::BatchBuilder;
 use crate::record::header::BatchHeader;
@@ -195,10 +195,7 @@ impl Segment {
             LastAppend::Poisoned(error) => Err(Error::clone(error)),
             LastAppend::None => self.reader.clean_end_offset()?.ok_or_else(|| {
                 let reason = "it does not end with a complete batch; open the directory as a partition to recover it";
-                Error::CorruptFile {
-                    path: self.reader.path(),
-                    reason: Corruption::Malformed { reason: reason.to_owned() },
-                }
+                Error::malformed_file(self.reader.path(), reason)
             }),
         }
     }

@@ -6,7 +6,7 @@
 
 use super::address_book::Addresses;
 use crate::config::ClusterConfig;
-use crate::error::{Corruption, Error, LogDirProblem, Result};
+use crate::error::{Error, LogDirProblem, Result};
 use crate::ids::{DirectoryId, MetadataLogId, PartitionId};
 use crate::log::manager::log_dir::{LogDir, NODE_STATE_FILE};
 use crate::log::metadata::state_machine::{MetadataImage, MetadataPosition};
@@ -77,10 +77,8 @@ impl NodeState {
     pub(super) fn read(log_dir: &LogDir) -> Result<Option<Self>> {
         let path = log_dir.path(NODE_STATE_FILE);
         let Some(bytes) = read_correcting(&*log_dir.storage, &path, VERSION, MAX_FILE_BYTES)? else { return Ok(None) };
-        match stored::decode(&bytes) {
-            Ok(state) => Ok(Some(state)),
-            Err(reason) => Err(Error::CorruptFile { path, reason: Corruption::Malformed { reason } }),
-        }
+        let state = stored::decode(&bytes).map_err(|reason| Error::malformed_file(path, reason))?;
+        Ok(Some(state))
     }
 
     /// Reads the file, or creates it if the directory is unused.

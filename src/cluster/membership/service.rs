@@ -197,9 +197,7 @@ impl ControllerService {
         let bytes = match snapshot {
             Some((last, bytes)) if last.index.plus(1) == id.end_offset && position < bytes.len() => bytes,
             _ => {
-                return Err(Error::Other(OtherError::InvalidRequest {
-                    reason: "the snapshot or position does not exist".to_owned(),
-                }));
+                return Err(Error::invalid_request("the snapshot or position does not exist"));
             }
         };
         let end = bytes.len().min(position + max_bytes.min(MAX_RESPONSE_BYTES));

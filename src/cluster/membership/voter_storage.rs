@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use crate::clock::Clock;
 use crate::config::ClusterConfig;
-use crate::error::{Corruption, Error, Result};
+use crate::error::{Error, Result};
 use crate::ids::{DirectoryId, MetadataLogId};
 use crate::log::manager::log_dir::{LogDir, METADATA_DIR, VOTER_FILE};
 use crate::log::metadata::feed::MetadataFeed;
@@ -98,10 +98,8 @@ impl VoterIdentity {
     pub(super) fn read(log_dir: &LogDir) -> Result<Option<Self>> {
         let path = log_dir.path(METADATA_DIR).join(VOTER_FILE);
         let Some(bytes) = read_framed(&*log_dir.storage, &path, VERSION, MAX_FILE_BYTES)? else { return Ok(None) };
-        match stored::decode(&bytes) {
-            Ok(identity) => Ok(Some(identity)),
-            Err(reason) => Err(Error::CorruptFile { path, reason: Corruption::Malformed { reason } }),
-        }
+        let identity = stored::decode(&bytes).map_err(|reason| Error::malformed_file(path, reason))?;
+        Ok(Some(identity))
     }
 
     pub(super) fn write(&self, log_dir: &LogDir) -> Result<()> {
@@ -160,7 +158,7 @@ impl VoterStorage {
         if has_other_identity(voter.controller.raft_log(), founder) {
             let path = log_dir.path(METADATA_DIR).join(VOTER_FILE);
             let reason = "the file is missing, although this node joined the quorum with it".to_owned();
-            return Err(Error::CorruptFile { path, reason: Corruption::Malformed { reason } });
+            return Err(Error::malformed_file(path, reason));
         }
         Ok(Some(voter))
     }

@@ -412,9 +412,7 @@ impl LeaderReplica {
             position.durable_offset = Offset::ZERO;
         }
         let follower = self.followers.get_mut(&node).ok_or_else(|| {
-            Error::Other(OtherError::InvalidRequest {
-                reason: format!("node {node} is not a follower of {}", log.partition.name()),
-            })
+            Error::invalid_request(format!("node {node} is not a follower of {}", log.partition.name()))
         })?;
         let input = Fetch { follower: node, node_epoch: session.node_epoch.0, position };
         let offsets = log.partition.log_state();

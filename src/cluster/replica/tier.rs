@@ -32,11 +32,8 @@ pub(crate) struct TierAccess {
 
 impl TierAccess {
     pub(crate) fn gate(&self, partition: &Partition) -> Result<Arc<CatalogGate>> {
-        self.gate.clone().ok_or_else(|| Error::Tier {
-            location: partition.path().display().to_string(),
-            problem: TierProblem::NoStore,
-            detail: "the replica needs records that may be only in the object store".to_owned(),
-        })
+        let detail = "the replica needs records that may be only in the object store";
+        self.gate.clone().ok_or_else(|| Error::local_tier(partition.path(), TierProblem::NoStore, detail))
     }
 }
 

@@ -15,7 +15,6 @@ use crate::cluster::rpc::router::Router;
 use crate::error::{Error, OtherError, Result};
 use crate::log::coordinator::runtime::shard_index;
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
-use crate::log::group::coordinator::GroupCoordinator;
 use crate::log::leader::Leader;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::cache::MetadataCache;
@@ -276,9 +275,7 @@ fn to_identity(error: Option<Error>, id: Option<ProducerId>, epoch: Option<Produ
         return Err(error);
     }
     let (Some(id), Some(epoch)) = (id, epoch) else {
-        return Err(Error::Other(OtherError::InvalidRequest {
-            reason: "the response has no producer id or epoch".to_owned(),
-        }));
+        return Err(Error::invalid_request("the response has no producer id or epoch"));
     };
     Ok(Reply::Identity(ProducerIdentity { id, epoch }))
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::ParseResult;
-use crate::config::{TopicConfig, TopicTiering};
+use crate::config::{TopicConfig, TopicTiering, invalid_setting};
 use crate::error::{Error, Result};
 
 /// Kafka's value for a local limit that equals the topic's.
@@ -44,8 +44,7 @@ impl TopicConfig {
         let total = total.unwrap_or(u64::MAX);
         let total_key = setting.trim_start_matches("local.");
         if local > total {
-            let reason = format!("must not exceed {total_key}, which is {total}");
-            return Err(Error::InvalidConfig { setting, reason });
+            return Err(invalid_setting(setting, format!("must not exceed {total_key}, which is {total}")));
         }
         if local < total && self.tiering.is_copy_disabled {
             let reason = format!("must be -2 or equal to {total_key} while remote.log.copy.disable is true");

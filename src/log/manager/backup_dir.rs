@@ -29,7 +29,7 @@ use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::error::{Corruption, Error, LogDirProblem, OtherError, Result};
+use crate::error::{Error, LogDirProblem, OtherError, Result};
 use crate::partition::is_own_file;
 use crate::storage::checkpoint::{check_readable_size, read_framed, write_framed};
 use crate::storage::directory::{
@@ -133,10 +133,8 @@ pub(crate) struct FileList {
 impl FileList {
     fn read(storage: &dyn Storage, path: PathBuf) -> Result<Option<Self>> {
         let Some(bytes) = read_framed(storage, &path, VERSION, MAX_LIST_BYTES)? else { return Ok(None) };
-        match Self::decode(&bytes) {
-            Ok(file_list) => Ok(Some(file_list)),
-            Err(text) => Err(Error::CorruptFile { path, reason: Corruption::Malformed { reason: text } }),
-        }
+        let file_list = Self::decode(&bytes).map_err(|reason| Error::malformed_file(path, reason))?;
+        Ok(Some(file_list))
     }
 
     fn decode(bytes: &[u8]) -> std::result::Result<Self, String> {

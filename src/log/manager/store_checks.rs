@@ -23,11 +23,8 @@ impl LogManager {
     pub(crate) fn check_store_for_command(&self, command: &Command, image: &MetadataImage) -> Result<()> {
         let is_read_replica = image.bucket().is_some_and(|identity| identity.access == BucketAccess::ReadReplica);
         if is_read_replica && let Some(topic) = topic_changed_by(command, image) {
-            return Err(Error::Tier {
-                location: self.log_dir().directory.display().to_string(),
-                problem: TierProblem::NotOwner,
-                detail: format!("a read replica cannot create, change or delete topic {topic}"),
-            });
+            let detail = format!("a read replica cannot create, change or delete topic {topic}");
+            return Err(Error::local_tier(&self.log_dir().directory, TierProblem::NotOwner, detail));
         }
         match topic_enabled_by(command, image) {
             Some(topic) => self.require_store(topic),

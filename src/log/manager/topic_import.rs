@@ -60,11 +60,9 @@ fn check_not_tiered(log_dir: &LogDir, name: &TopicPartition) -> Result<()> {
     if !log_dir.is_tiered(name)? {
         return Ok(());
     }
-    Err(Error::Tier {
-        location: log_dir.path(&name.to_string()).display().to_string(),
-        problem: if cfg!(feature = "tiering") { TierProblem::Diverged } else { TierProblem::FeatureDisabled },
-        detail: "the partition has records in an object store, but this log's metadata does not list it".to_owned(),
-    })
+    let problem = if cfg!(feature = "tiering") { TierProblem::Diverged } else { TierProblem::FeatureDisabled };
+    let detail = "the partition has records in an object store, but this log's metadata does not list it";
+    Err(Error::local_tier(&log_dir.path(&name.to_string()), problem, detail))
 }
 
 fn plan_import(

@@ -15,6 +15,7 @@ use crossbeam_channel::{Sender, unbounded};
 use super::environment::Environment;
 use super::scheduler::Scheduler;
 use super::thread_wait::ThreadWait;
+use crate::config::invalid_setting;
 use crate::error::{Error, Result};
 use crate::util::sync::{self, ProcessLocal, Signal};
 
@@ -93,8 +94,7 @@ fn check_background_threads(scheduler: &Scheduler) -> Result<()> {
     if scheduler.has_background_threads() {
         return Ok(());
     }
-    let reason = "must be enabled to use futures or delivery callbacks".to_owned();
-    Err(Error::InvalidConfig { setting: "background_threads", reason })
+    Err(invalid_setting("background_threads", "must be enabled to use futures or delivery callbacks"))
 }
 
 impl<T> ClientThread<T> {

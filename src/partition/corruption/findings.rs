@@ -60,10 +60,8 @@ impl Findings {
     pub(crate) fn read_file(storage: &dyn Storage, directory: &Path) -> Result<Option<Self>> {
         let path = directory.join(FINDINGS_FILE);
         let Some(bytes) = framed::read_correcting(storage, &path, VERSION, MAX_FILE_BYTES)? else { return Ok(None) };
-        match Self::decode(&bytes, directory) {
-            Ok(findings) => Ok(Some(findings)),
-            Err(text) => Err(Error::CorruptFile { path, reason: Corruption::Malformed { reason: text } }),
-        }
+        let findings = Self::decode(&bytes, directory).map_err(|reason| Error::malformed_file(path, reason))?;
+        Ok(Some(findings))
     }
 
     /// Returns the finding that stands in for the content of a corrupt or missing file. It has no offsets, because it

@@ -227,10 +227,7 @@ pub(crate) fn check_exists(storage: &dyn Storage, log_directory: &Path, stamps: 
     }
     let reason = "the journal is missing, and may have held acknowledged records; restore it, or open the log for \
                   writing and acknowledge the loss";
-    Err(Error::CorruptFile {
-        path: log_directory.join(missing),
-        reason: Corruption::Malformed { reason: reason.to_owned() },
-    })
+    Err(Error::malformed_file(log_directory.join(missing), reason))
 }
 
 /// Durably removes the journal's files. The entries of all stamps must have been replayed.

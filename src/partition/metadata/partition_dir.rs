@@ -74,7 +74,7 @@ use std::sync::Arc;
 use super::inventory::{self, InventoryWriter};
 use super::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
 use crate::config::CorruptionPolicy;
-use crate::error::{Corruption, Error, LogDirProblem, OtherError, Result, TierProblem};
+use crate::error::{Error, LogDirProblem, OtherError, Result, TierProblem};
 use crate::partition::corruption::findings::{FINDINGS_FILE, Findings};
 use crate::partition::corruption::tracker::{CorruptionHandling, CorruptionTracker, FindingsFile};
 use crate::partition::replica::history::ReplicaHistory;
@@ -242,8 +242,7 @@ pub(crate) fn read_findings(storage: &dyn Storage, directory: &Path) -> Result<F
 }
 
 fn missing_findings_error(directory: &Path) -> Error {
-    let reason = Corruption::Malformed { reason: "the file is missing".to_owned() };
-    Error::CorruptFile { path: directory.join(FINDINGS_FILE), reason }
+    Error::malformed_file(directory.join(FINDINGS_FILE), "the file is missing")
 }
 
 /// Returns whether the flags in a partition directory show that `findings.taffrail` must exist.
@@ -407,6 +406,11 @@ impl PartitionDir {
 
     pub(crate) fn is_unmanaged(&self) -> bool {
         matches!(self.store, CheckpointStore::Unmanaged)
+    }
+
+    /// Fails with `reason` if the partition belongs to a log.
+    pub(crate) fn check_unmanaged(&self, reason: &'static str) -> Result<()> {
+        if self.is_unmanaged() { Ok(()) } else { Err(Error::Other(OtherError::ManagedPartition { reason })) }
     }
 
     /// Returns whether recovery must fail, rather than truncate, on corruption that a torn write cannot explain.
@@ -876,11 +880,9 @@ pub(crate) fn check_tier_supported(directory: &Path, entries: &[DirEntry]) -> Re
 pub(crate) fn check_not_tiered(directory: &Path, entries: &[DirEntry]) -> Result<()> {
     for entry in entries {
         if is_tier_file(entry) {
-            return Err(Error::Tier {
-                location: directory.display().to_string(),
-                problem: if cfg!(feature = "tiering") { TierProblem::NoStore } else { TierProblem::FeatureDisabled },
-                detail: "the partition keeps records in the object store of its log".to_owned(),
-            });
+            let problem = if cfg!(feature = "tiering") { TierProblem::NoStore } else { TierProblem::FeatureDisabled };
+            let detail = "the partition keeps records in the object store of its log";
+            return Err(Error::local_tier(directory, problem, detail));
         }
     }
     Ok(())

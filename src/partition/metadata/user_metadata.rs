@@ -9,7 +9,7 @@ use std::path::Path;
 use bytes::Bytes;
 
 use super::partition_dir::{PartitionDir, PartitionFlags, USER_METADATA_FILE};
-use crate::error::{Corruption, Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::partition::Partition;
 use crate::storage::Storage;
 use crate::storage::checkpoint::{framed, skip_if_disk_full};
@@ -36,7 +36,7 @@ pub(crate) fn read(storage: &dyn Storage, directory: &Path, flags: PartitionFlag
     let value = framed::read_framed(storage, &path, VERSION, MAX_BYTES as u64)?;
     if value.is_none() && flags.has_user_metadata {
         let reason = "the file is missing; restore it, or replace the value with `Partition::set_user_metadata`";
-        return Err(Error::CorruptFile { path, reason: Corruption::Malformed { reason: reason.to_owned() } });
+        return Err(Error::malformed_file(path, reason));
     }
     // Copy the value, so that it does not keep a memory map alive.
     Ok(value.map(|value| Bytes::copy_from_slice(&value)))
@@ -108,12 +108,10 @@ impl Partition {
     /// - [`Error::Io`] if a file operation fails. The call can be retried.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     pub fn set_user_metadata(&self, value: &[u8]) -> Result<()> {
-        if !self.inner.dir.is_unmanaged() {
-            return Err(Error::Other(OtherError::ManagedPartition {
-                reason: "cannot set user metadata on a partition that belongs to a log; store the value in a \
+        self.inner.dir.check_unmanaged(
+            "cannot set user metadata on a partition that belongs to a log; store the value in a \
                          compacted topic",
-            }));
-        }
+        )?;
         if value.len() > MAX_BYTES {
             let size = value.len() as u64;
             let limit = MAX_BYTES as u64;

@@ -806,12 +806,7 @@ pub(super) fn check_range(
     offset: Offset,
 ) -> Result<()> {
     if offset < view.local_log_start || offset > offsets.log_end {
-        return Err(Error::OffsetOutOfRange {
-            partition: partition.clone(),
-            requested: offset,
-            log_start_offset: view.log_start(),
-            log_end_offset: offsets.log_end,
-        });
+        return Err(view.out_of_range(partition, offset, offsets.log_end));
     }
     Ok(())
 }

@@ -249,14 +249,9 @@ impl PartitionRetention {
 
     fn check_offset_in_range(&self, requested: Offset) -> Result<()> {
         let log_end_offset = self.published.log_end();
-        let log_start_offset = self.published.view().log_start();
-        if requested < log_start_offset || requested > log_end_offset {
-            return Err(Error::OffsetOutOfRange {
-                partition: self.dir.name.clone(),
-                requested,
-                log_start_offset,
-                log_end_offset,
-            });
+        let view = self.published.view();
+        if requested < view.log_start() || requested > log_end_offset {
+            return Err(view.out_of_range(&self.dir.name, requested, log_end_offset));
         }
         Ok(())
     }

@@ -304,11 +304,14 @@ impl RemoteReader<'_> {
     }
 
     fn chunk_source(&self) -> Result<Arc<dyn ChunkSource>> {
-        let source = self.partition.inner.remote_reads.source.get().ok_or_else(|| Error::Tier {
-            location: self.partition.path().display().to_string(),
-            problem: TierProblem::NoStore,
-            detail: "the requested records are only in the object store".to_owned(),
-        })?;
+        let detail = "the requested records are only in the object store";
+        let source = self
+            .partition
+            .inner
+            .remote_reads
+            .source
+            .get()
+            .ok_or_else(|| Error::local_tier(self.partition.path(), TierProblem::NoStore, detail))?;
         source.upgrade().ok_or_else(|| Error::closed(self.partition.path(), CloseReason::LogClosed))
     }
 }

@@ -79,11 +79,8 @@ impl UploadReader {
         }
         let start = start.max(view.log_start());
         if start < view.local_log_start {
-            return Err(Error::Tier {
-                location: inner.dir.path.display().to_string(),
-                problem: TierProblem::Diverged,
-                detail: format!("offset {start} is neither on the disk nor in the manifest"),
-            });
+            let detail = format!("offset {start} is neither on the disk nor in the manifest");
+            return Err(Error::local_tier(&inner.dir.path, TierProblem::Diverged, detail));
         }
         if start >= offsets.last_stable {
             return Ok(None);

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::config::{BucketAccess, CleanupPolicy, PartitionConfig, PartitionTiering, TopicTiering};
-use crate::error::{Corruption, Error, Result};
+use crate::error::{Error, Result};
 use crate::partition::Partition;
 use crate::partition::metadata::partition_dir::{FlagsFile, is_tier_file};
 use crate::partition::tier::file::TierFile;
@@ -80,7 +80,7 @@ pub(crate) fn read_tier_file(
         return Ok(None);
     }
     let reason = "the file tier-*.taffrail is missing; open the log with its object store to recreate it".to_owned();
-    Err(Error::CorruptFile { path: directory.to_owned(), reason: Corruption::Malformed { reason } })
+    Err(Error::malformed_file(directory, reason))
 }
 
 fn requires_tier_file(storage: &dyn Storage, directory: &Path) -> Result<bool> {

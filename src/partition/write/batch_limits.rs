@@ -8,6 +8,7 @@ use crate::error::{Error, OtherError, Result};
 use crate::partition::Partition;
 use crate::partition::settings::AtomicSettings;
 use crate::record::builder::BatchBuilder;
+use crate::record::negative_timestamp_error;
 use crate::types::Timestamp;
 
 /// The limits that a partition puts on client batches. Clones share their state.
@@ -56,10 +57,7 @@ impl BatchLimits {
         }
         let Some(timestamp) = timestamp else { return Ok(()) };
         if timestamp.0 < 0 {
-            return Err(Error::Other(OtherError::InvalidTimestamp {
-                timestamp,
-                reason: "timestamps must not be negative",
-            }));
+            return Err(negative_timestamp_error(timestamp));
         }
         if self.0.uses_log_append_time() {
             return Ok(());

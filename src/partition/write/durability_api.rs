@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::config::HighWatermarkMode;
-use crate::error::{CloseReason, Error, OtherError, Result};
+use crate::error::{CloseReason, Error, Result};
 use crate::partition::Partition;
 use crate::types::{LeaderEpoch, Offset};
 
@@ -141,11 +141,7 @@ impl Partition {
     /// - A non-retriable error if the partition belongs to a `Log`.
     /// - [`Error::Forked`] if called in a forked child process.
     pub fn close(self) -> Result<()> {
-        if !self.inner.dir.is_unmanaged() {
-            return Err(Error::Other(OtherError::ManagedPartition {
-                reason: "cannot close a partition that belongs to a log; close the log instead",
-            }));
-        }
+        self.inner.dir.check_unmanaged("cannot close a partition that belongs to a log; close the log instead")?;
         self.inner.close(CloseReason::PartitionClosed)
     }
 

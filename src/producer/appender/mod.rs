@@ -15,6 +15,7 @@ use super::Producer;
 use super::buffer_pool::Reservation;
 use super::builder::{BufferFullPolicy, ProducerBuilder};
 use super::delivery::Delivery;
+use crate::config::invalid_setting;
 use crate::error::{Error, OtherError, Result};
 use crate::log::fetch::position::Position;
 use crate::log::node::Node;
@@ -75,10 +76,7 @@ impl AppenderBuilder {
         if let Some(offset) = start.offset()
             && offset > Offset::MAX
         {
-            return Err(Error::InvalidConfig {
-                setting: "position",
-                reason: format!("must be below 2^63, got {offset}"),
-            });
+            return Err(invalid_setting("position", format!("must be below 2^63, got {offset}")));
         }
         let topic = builder.node.find_topic(&partition.topic, Some(partition.partition))?;
         let largest_batch = BatchLimits::new(&topic.config.partition_config()).max_batch_bytes();

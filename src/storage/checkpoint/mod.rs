@@ -168,7 +168,7 @@ impl ParseError {
             Self::UnsupportedVersion { found, known: supported } => {
                 Error::Other(OtherError::UnsupportedVersion { path, found, supported })
             }
-            Self::Malformed(message) => Error::CorruptFile { path, reason: Corruption::Malformed { reason: message } },
+            Self::Malformed(message) => Error::malformed_file(path, message),
         }
     }
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use bytes::Bytes;
 
 use crate::config::MAX_PARTITIONS;
-use crate::error::{Corruption, Error, Result};
+use crate::error::{Error, Result};
 use crate::log::manager::batch_file::for_each_batch;
 use crate::protocol::{Field, decode_prefix};
 use crate::record::Batch;
@@ -61,7 +61,7 @@ impl BrokerMetadata {
         }
         let segments: Vec<_> = with_suffix(".log").collect();
         if segments.is_empty() {
-            return Err(corrupt(directory, "the broker's metadata log has no segments"));
+            return Err(Error::malformed_file(directory, "the broker's metadata log has no segments"));
         }
         // Skip the segments that the snapshot covers entirely.
         let first = segments.iter().rposition(|(base, _)| *base <= replay.next_offset).unwrap_or(0);
@@ -70,7 +70,7 @@ impl BrokerMetadata {
             let is_complete = for_each_batch(storage, path, *base, &mut |batch| replay.apply_log_batch(path, batch))?;
             let may_be_torn = index + 1 == segments.len() && !was_clean;
             if !is_complete && !may_be_torn {
-                return Err(corrupt(path, "the last batch is incomplete"));
+                return Err(Error::malformed_file(path, "the last batch is incomplete"));
             }
         }
         // Discard the changes of a metadata transaction that has not ended.
@@ -117,7 +117,11 @@ impl Replay {
             has_footer = batch.header().is_control() && batch.header().base_offset() > Offset(0);
             self.apply_batch(path, batch)
         })?;
-        if has_footer && is_complete { Ok(()) } else { Err(corrupt(path, "the metadata snapshot is incomplete")) }
+        if has_footer && is_complete {
+            Ok(())
+        } else {
+            Err(Error::malformed_file(path, "the metadata snapshot is incomplete"))
+        }
     }
 
     fn apply_log_batch(&mut self, path: &Path, batch: &Batch<'_>) -> Result<()> {
@@ -130,7 +134,7 @@ impl Replay {
     fn check_no_gap(&self, path: &Path, offset: Offset) -> Result<()> {
         if offset > self.next_offset {
             let reason = format!("expected the metadata record at offset {}, found offset {offset}", self.next_offset);
-            return Err(corrupt(path, &reason));
+            return Err(Error::malformed_file(path, reason));
         }
         Ok(())
     }
@@ -143,7 +147,7 @@ impl Replay {
         for record in batch.records().filter(|record| record.offset() >= start) {
             if let Err(reason) = self.apply_record(record.value().unwrap_or_default()) {
                 let reason = format!("cannot read the metadata record at offset {}: {reason}", record.offset());
-                return Err(corrupt(path, &reason));
+                return Err(Error::malformed_file(path, reason));
             }
         }
         Ok(())
@@ -209,8 +213,4 @@ impl Replay {
         }
         Ok(())
     }
-}
-
-fn corrupt(path: &Path, reason: &str) -> Error {
-    Error::CorruptFile { path: path.to_owned(), reason: Corruption::Malformed { reason: reason.to_owned() } }
 }

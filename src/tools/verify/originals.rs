@@ -7,7 +7,7 @@
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 
-use crate::error::{Corruption, Error, Result};
+use crate::error::{Error, Result};
 use crate::log::manager::log_dir::REPAIR_MARKER_FILE;
 use crate::storage::Storage;
 use crate::storage::checkpoint::{read_framed, write_framed};
@@ -44,8 +44,7 @@ impl<'a> Originals<'a> {
         let Some(name) = name else { return Ok(None) };
         let name = String::from_utf8_lossy(&name);
         if !is_plain_name(&name) {
-            let reason = Corruption::Malformed { reason: format!("invalid path {name}") };
-            return Err(Error::CorruptFile { path: root.join(REPAIR_MARKER_FILE), reason });
+            return Err(Error::malformed_file(root.join(REPAIR_MARKER_FILE), format!("invalid path {name}")));
         }
         let path = root.join(&*name);
         // Fail if the directory is missing or unreadable.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::protocol::{MemberDetails, PatternScope, Subscription};
 use super::topics::compile_pattern;
+use crate::config::invalid_setting;
 use crate::error::{Error, Result};
 use crate::types::{TopicId, check_topic_name};
 
@@ -82,6 +83,5 @@ pub(crate) fn check_timeout(setting: &'static str, timeout: Duration) -> Result<
     {
         return Ok(());
     }
-    let reason = format!("{timeout:?} is not between 1 ms and {} ms", i32::MAX);
-    Err(Error::InvalidConfig { setting, reason })
+    Err(invalid_setting(setting, format!("{timeout:?} is not between 1 ms and {} ms", i32::MAX)))
 }

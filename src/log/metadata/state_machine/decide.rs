@@ -8,7 +8,7 @@ use super::{
     TopicImage, election, leadership, loss, membership, reassignment, replicated_topics, tier_commands,
 };
 use crate::clock::MonotonicTime;
-use crate::config::{CleanupPolicy, ConfigDifference, TopicConfig};
+use crate::config::{CleanupPolicy, ConfigDifference, TopicConfig, invalid_setting};
 use crate::error::{Error, OtherError, Result};
 use crate::types::{NodeId, ProducerId, TopicId};
 
@@ -269,8 +269,7 @@ fn set_topic_config(image: &MetadataImage, topic: &TopicImage, config: TopicConf
         config
     };
     if is_internal(&topic.name) && config.partition_config().cleanup_policy != CleanupPolicy::Compact {
-        let reason = "internal topics must use the compact policy".to_owned();
-        return Err(Error::InvalidConfig { setting: "cleanup.policy", reason });
+        return Err(invalid_setting("cleanup.policy", "internal topics must use the compact policy"));
     }
     tier_commands::check_config_change(image, topic, &config)?;
     // An unchanged configuration needs no event, except on a topic that was found on disk: the event clears its

@@ -81,11 +81,8 @@ impl PartitionDir {
         if !self.awaits_download() {
             return Ok(());
         }
-        Err(Error::Tier {
-            location: self.path.display().to_string(),
-            problem: TierProblem::Unavailable,
-            detail: "the partition has lost records, and waits for their download".to_owned(),
-        })
+        let detail = "the partition has lost records, and waits for their download";
+        Err(Error::local_tier(&self.path, TierProblem::Unavailable, detail))
     }
 
     /// Fails in a read replica, and in a log that has lost its end and waits for the download.
@@ -103,11 +100,7 @@ impl PartitionDir {
 
     #[cold]
     fn read_replica_error(&self) -> Error {
-        Error::Tier {
-            location: self.path.display().to_string(),
-            problem: TierProblem::NotOwner,
-            detail: "a read replica cannot append or delete records".to_owned(),
-        }
+        Error::local_tier(&self.path, TierProblem::NotOwner, "a read replica cannot append or delete records")
     }
 
     /// Returns whether a standalone log has lost its last records, and has received none since.

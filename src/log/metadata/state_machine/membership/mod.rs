@@ -26,6 +26,7 @@ use super::{
     Registration, Reply,
 };
 use crate::clock::MonotonicTime;
+use crate::config::invalid_setting;
 use crate::error::{Error, OtherError, Result};
 use crate::ids::NodeEpoch;
 use crate::types::NodeId;
@@ -128,20 +129,17 @@ fn check_previous_process_stopped(image: &MetadataImage, node: NodeId, now: Mono
 fn check_registration(image: &MetadataImage, registration: &Registration) -> Result<()> {
     let id = registration.id;
     if !image.is_cluster() {
-        let reason = "nodes cannot join a standalone log".to_owned();
-        return Err(Error::InvalidConfig { setting: "cluster", reason });
+        return Err(invalid_setting("cluster", "nodes cannot join a standalone log"));
     }
     if image.node(id).is_none() && image.nodes().count() >= MAX_NODES {
-        let reason = format!("the cluster already has the maximum of {MAX_NODES} nodes");
-        return Err(Error::InvalidConfig { setting: "node_id", reason });
+        return Err(invalid_setting("node_id", format!("the cluster already has the maximum of {MAX_NODES} nodes")));
     }
     if image.unregistered_nodes().get(&id) == Some(&registration.directory_id) {
         let reason = format!("node {id} was unregistered; give it a new directory to add it to the cluster again");
         return Err(Error::InvalidConfig { setting: "node_id", reason });
     }
     if registration.rack.as_ref().is_some_and(|rack| rack.len() > MAX_RACK_BYTES) {
-        let reason = format!("must be at most {MAX_RACK_BYTES} bytes long");
-        return Err(Error::InvalidConfig { setting: "rack", reason });
+        return Err(invalid_setting("rack", format!("must be at most {MAX_RACK_BYTES} bytes long")));
     }
     if registration.client_address.as_ref().is_some_and(|(host, _)| host.len() > MAX_HOST_BYTES) {
         let reason = format!("the host must be at most {MAX_HOST_BYTES} bytes long");
@@ -152,12 +150,10 @@ fn check_registration(image: &MetadataImage, registration: &Registration) -> Res
         return Err(Error::InvalidConfig { setting: "transport", reason });
     }
     if registration.session_timeout.is_zero() {
-        let reason = "must not be zero".to_owned();
-        return Err(Error::InvalidConfig { setting: "session_timeout", reason });
+        return Err(invalid_setting("session_timeout", "must not be zero"));
     }
     if registration.client_only && holds_replicas(image, id) {
-        let reason = format!("node {id} holds replicas");
-        return Err(Error::InvalidConfig { setting: "client_only", reason });
+        return Err(invalid_setting("client_only", format!("node {id} holds replicas")));
     }
     Ok(())
 }
