@@ -18,7 +18,6 @@ use crate::log::metadata::metadata_log::{
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{EntryId, HardState, RaftLog, RaftLogLoader};
 use crate::log::metadata::state_machine::MetadataImage;
-use crate::log::state_machine::RaftStateMachine;
 use crate::partition::PartitionSource;
 use crate::record::batches::Batches;
 use crate::record::builder::{BatchBuilder, Record};

@@ -20,7 +20,6 @@ use crate::log::metadata::metadata_log::{MAX_SNAPSHOT_BYTES, tiering_disabled_er
 use crate::log::metadata::quorum::{Entry, EntryId};
 use crate::log::metadata::state_machine::{MetadataImage, MetadataPosition};
 use crate::log::runtime::environment::Environment;
-use crate::log::state_machine::RaftStateMachine;
 use crate::protocol::{
     FetchMetadataRequest, FetchSnapshotPartition, FetchSnapshotRequest, FetchSnapshotTopic, QuorumState, SnapshotId,
     Unreadable,

@@ -21,7 +21,6 @@ use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{EntryId, ReplicaKey, VoterSet};
 use crate::log::metadata::state_machine::{MetadataImage, MetadataPosition};
 use crate::log::startup::check_no_unfinished_repair;
-use crate::log::state_machine::RaftStateMachine;
 use crate::partition::OffsetCheckpoints;
 use crate::types::{NodeId, TopicPartition};
 

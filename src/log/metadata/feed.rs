@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::config::ClusterConfig;
 use crate::log::metadata::quorum::{Entry, EntryId};
 use crate::log::metadata::state_machine::{Event, MetadataImage};
-use crate::log::state_machine::{EventContext, RaftStateMachine, StateMachine};
+use crate::log::state_machine::{EventContext, StateMachine};
 use crate::protocol::Unreadable;
 use crate::types::Offset;
 use crate::util::sync::{Arc, Mutex, Notify};

@@ -13,7 +13,7 @@
 //!
 //! Events are persisted in one of two ways:
 //!
-//! - [`RaftStateMachine`]: as entries in the metadata log, with snapshots to bound the replay.
+//! - The controller's: as entries in the metadata log, with snapshots to bound the replay.
 //! - [`CoordinatorShard`]: as Kafka key-value records in a compacted partition.
 
 pub(crate) mod partition_for;
@@ -69,26 +69,6 @@ pub(crate) trait StateMachine {
 
     /// Returns the next time at which a timer expires, if any.
     fn deadline(&self) -> Option<MonotonicTime>;
-}
-
-/// A state machine that is persisted as Raft log entries and snapshots.
-pub(crate) trait RaftStateMachine: StateMachine {
-    /// The reason why an event or a snapshot cannot be read.
-    type DecodeError;
-
-    /// Appends the encoded event to `into`.
-    fn encode(event: &Self::Event, into: &mut Vec<u8>);
-
-    /// Decodes an event, or describes why it is invalid.
-    fn decode(bytes: &[u8]) -> Result<Self::Event, Self::DecodeError>;
-
-    /// Serializes all persistent state.
-    fn snapshot(&self) -> Vec<u8>;
-
-    /// Rebuilds the state machine from a snapshot, or describes why the snapshot is invalid.
-    fn restore(bytes: &[u8]) -> Result<Self, Self::DecodeError>
-    where
-        Self: Sized;
 }
 
 /// A state machine that is persisted in one partition of a compacted topic, like Kafka's `CoordinatorShard`.

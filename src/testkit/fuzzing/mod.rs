@@ -26,7 +26,7 @@ use crate::clock::ClockReading;
 use crate::log::metadata::quorum::raft_log::RaftLogLoader;
 use crate::log::metadata::quorum::record::{RaftRecord, write_checksum};
 use crate::log::metadata::state_machine::MetadataImage;
-use crate::log::state_machine::{CoordinatorShard, EventContext, RaftStateMachine, StateMachine};
+use crate::log::state_machine::{CoordinatorShard, EventContext, StateMachine};
 use crate::log::transaction::state_machine::{Action, Command, TransactionCoordinatorShard};
 use crate::record::batches::Batches;
 use crate::record::control::{ControlRecord, EndTxnMarker, TransactionResult, marker_batch};

@@ -31,7 +31,7 @@ use crate::log::metadata::quorum::{Entry, EntryId, HardState, RaftLog, RaftLogLo
 use crate::log::metadata::state_machine::{
     BucketImage, Event, MetadataImage, PRODUCER_ID_BLOCK_SIZE, TierEvent, is_internal,
 };
-use crate::log::state_machine::{EventContext, RaftStateMachine, StateMachine};
+use crate::log::state_machine::{EventContext, StateMachine};
 use crate::partition::{Problem, ProblemKind, VerifiedPartition};
 use crate::record::batches::Batches;
 use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};

@@ -36,7 +36,7 @@ use crate::log::metadata::state_machine::{Command, MetadataImage, Reply};
 use crate::log::runtime::background_errors::BackgroundErrors;
 use crate::log::runtime::completion::Completion;
 use crate::log::runtime::next_deadline::earlier;
-use crate::log::state_machine::{Decision, EventContext, RaftStateMachine, StateMachine};
+use crate::log::state_machine::{Decision, EventContext, StateMachine};
 use crate::partition::{AppendTicket, Partition};
 use crate::types::{LeaderEpoch, NodeId, Offset};
 use crate::util::{sync, trace};

@@ -45,35 +45,46 @@ pub(super) fn check_storable(image: &MetadataImage, events: &[Event]) -> Result<
     capacity::check(image, events)
 }
 
-pub(super) fn decode_event(bytes: &[u8]) -> Result<Event, Unreadable> {
-    let mut event = Event::INITIAL;
-    stored::decode_into(&mut event, Bytes::copy_from_slice(bytes))?;
-    if matches!(event, Event::Tier(_)) {
-        require_tiering()?;
+impl MetadataImage {
+    /// Appends the encoded event to `into`.
+    pub(crate) fn encode(event: &Event, into: &mut Vec<u8>) {
+        into.extend(stored::encode(event));
     }
-    validate_event(&event)?;
-    Ok(event)
-}
 
-pub(super) fn encode_snapshot(image: &MetadataImage) -> Vec<u8> {
-    framed::frame(SNAPSHOT_VERSION, &stored::encode(image))
-}
-
-pub(super) fn decode_snapshot(bytes: &[u8]) -> Result<MetadataImage, Unreadable> {
-    let content = framed::unframe(&Bytes::copy_from_slice(bytes), SNAPSHOT_VERSION).map_err(|error| match error {
-        ParseError::UnsupportedVersion { found, known } => {
-            format!("unsupported snapshot version {found}: expected {known}")
+    /// Decodes an event, or describes why it is invalid.
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Event, Unreadable> {
+        let mut event = Event::INITIAL;
+        stored::decode_into(&mut event, Bytes::copy_from_slice(bytes))?;
+        if matches!(event, Event::Tier(_)) {
+            require_tiering()?;
         }
-        ParseError::Malformed(reason) => reason,
-    })?;
-    let mut image = MetadataImage::default();
-    stored::decode_into(&mut image, content)?;
-    image.finish_restore()?;
-    if image.bucket.is_some() {
-        require_tiering()?;
+        validate_event(&event)?;
+        Ok(event)
     }
-    validate_image(&image)?;
-    Ok(image)
+
+    /// Serializes all persistent state.
+    pub(crate) fn snapshot(&self) -> Vec<u8> {
+        framed::frame(SNAPSHOT_VERSION, &stored::encode(self))
+    }
+
+    /// Rebuilds the image from a snapshot, or describes why the snapshot is invalid.
+    pub(crate) fn restore(bytes: &[u8]) -> Result<Self, Unreadable> {
+        let content =
+            framed::unframe(&Bytes::copy_from_slice(bytes), SNAPSHOT_VERSION).map_err(|error| match error {
+                ParseError::UnsupportedVersion { found, known } => {
+                    format!("unsupported snapshot version {found}: expected {known}")
+                }
+                ParseError::Malformed(reason) => reason,
+            })?;
+        let mut image = Self::default();
+        stored::decode_into(&mut image, content)?;
+        image.finish_restore()?;
+        if image.bucket.is_some() {
+            require_tiering()?;
+        }
+        validate_image(&image)?;
+        Ok(image)
+    }
 }
 
 const fn require_tiering() -> Result<(), Unreadable> {

@@ -54,8 +54,8 @@ use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::TopicConfig;
 use crate::error::Result;
 use crate::ids::{DirectoryId, MetadataLogId, NodeEpoch};
-use crate::log::state_machine::{Decision, EventContext, RaftStateMachine, StateMachine};
-use crate::protocol::{Unreadable, stored, stored_enum};
+use crate::log::state_machine::{Decision, EventContext, StateMachine};
+use crate::protocol::stored_enum;
 use crate::types::{NodeId, ProducerId, TopicId};
 
 pub(crate) use bucket::{BucketIdentity, BucketImage, TierEvent};
@@ -164,26 +164,6 @@ impl StateMachine for MetadataImage {
 
     fn deadline(&self) -> Option<MonotonicTime> {
         self.sessions.next_deadline()
-    }
-}
-
-impl RaftStateMachine for MetadataImage {
-    type DecodeError = Unreadable;
-
-    fn encode(event: &Event, into: &mut Vec<u8>) {
-        into.extend(stored::encode(event));
-    }
-
-    fn decode(bytes: &[u8]) -> std::result::Result<Event, Unreadable> {
-        codec::decode_event(bytes)
-    }
-
-    fn snapshot(&self) -> Vec<u8> {
-        codec::encode_snapshot(self)
-    }
-
-    fn restore(bytes: &[u8]) -> std::result::Result<Self, Unreadable> {
-        codec::decode_snapshot(bytes)
     }
 }
 
