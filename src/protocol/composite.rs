@@ -10,10 +10,18 @@ use super::field::Null;
 use super::schema::layout;
 use super::{DecodeError, Decoder, Encoder, Field, Initial, Nullable, structs};
 use crate::ids::PartitionId;
-use crate::types::{PartitionState, TopicPartition};
+use crate::types::{PartitionState, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 
 const OUT_OF_ORDER: DecodeError = DecodeError::new("keys out of order");
+
+structs! {
+    /// Part of an assignment, both in requests and in the records of a group.
+    struct TopicPartitions {
+        topic_id: TopicId,
+        partitions: Vec<u32>,
+    }
+}
 
 layout!(TopicPartition: topic, partition);
 layout!(PartitionState: replicas, isr, eligible_leaders, leader, leader_epoch, partition_epoch);

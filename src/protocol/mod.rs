@@ -44,6 +44,7 @@ mod tests;
 
 #[cfg(feature = "cluster")]
 pub(crate) use apis::is_bulk;
+pub(crate) use composite::TopicPartitions;
 pub(crate) use decoder::{DecodeError, Decoder, Unreadable};
 pub(crate) use encoder::{Encoded, Encoder};
 pub(crate) use errors::{decode_error, encode_error, error_code};

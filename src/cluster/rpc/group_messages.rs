@@ -11,7 +11,8 @@ use crate::ids::PartitionId;
 use crate::log::group::state_machine::{
     Assignor, CommittedOffsets, Epoch, GroupProtocol, GroupSnapshot, GroupState, GroupSummary, HeartbeatIntent,
     HeartbeatRequest, HeartbeatResponse, Incarnation, MemberDescription, MemberDetails, MemberReport,
-    OffsetAndMetadata, OffsetCommit, PartitionSet, ReconciliationPhase, Reply, Subscription,
+    OffsetAndMetadata, OffsetCommit, PartitionSet, ReconciliationPhase, Reply, Subscription, decode_partitions,
+    encode_partitions,
 };
 use crate::protocol::{
     Assignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, CoordinatorIncarnation,
@@ -260,11 +261,7 @@ fn encode_member(member: MemberDescription) -> DescribedMember {
         assignment: encode_described_assignment(&member.assigned),
         target_assignment: encode_described_assignment(&member.target),
         revoking: encode_partitions(&member.revoking),
-        state: match member.phase {
-            ReconciliationPhase::Stable => 0,
-            ReconciliationPhase::Unrevoked => 1,
-            ReconciliationPhase::Unreleased => 2,
-        },
+        state: member.phase as i8,
         is_replaced: member.is_replaced,
         ..DescribedMember::default()
     }
@@ -284,12 +281,8 @@ fn decode_member(member: DescribedMember) -> Result<MemberDescription> {
         member_id: member.member_id,
         details: Some(details),
         epoch: decode_epoch(member.member_epoch),
-        phase: match member.state {
-            0 => ReconciliationPhase::Stable,
-            1 => ReconciliationPhase::Unrevoked,
-            2 => ReconciliationPhase::Unreleased,
-            _ => return Err(Error::invalid_request("unknown member state")),
-        },
+        phase: ReconciliationPhase::from_code(member.state)
+            .ok_or_else(|| Error::invalid_request("unknown member state"))?,
         is_replaced: member.is_replaced,
         assigned: decode_described_assignment(&member.assignment),
         revoking: decode_partitions(&member.revoking),
@@ -316,21 +309,6 @@ pub(crate) fn only_group<T>(groups: Vec<T>) -> Result<T> {
         Ok([group]) => Ok(group),
         Err(_) => Err(Error::invalid_request("expected exactly one group")),
     }
-}
-
-pub(crate) fn encode_partitions(partitions: &PartitionSet) -> Vec<TopicPartitions> {
-    let mut topics = Vec::new();
-    for (topic_id, indexes) in partitions.topics() {
-        topics.push(TopicPartitions { topic_id, partitions: indexes.iter().copied().collect() });
-    }
-    topics
-}
-
-pub(crate) fn decode_partitions(topics: &[TopicPartitions]) -> PartitionSet {
-    topics
-        .iter()
-        .flat_map(|topic| topic.partitions.iter().map(|index| PartitionId::new(topic.topic_id, *index)))
-        .collect()
 }
 
 /// Encodes an *incarnation*, which identifies a coordinator instance by the time at which it was loaded.

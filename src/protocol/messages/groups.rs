@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::common::{OffsetCommitRequestTopic, TopicErrors};
 use crate::error::Error;
-use crate::protocol::structs;
+use crate::protocol::{TopicPartitions, structs};
 use crate::types::{LeaderEpoch, Timestamp, TopicId};
 
 structs! {
@@ -35,11 +35,6 @@ structs! {
         wall: Timestamp,
         /// The time on the monotonic clock, in nanoseconds.
         monotonic: u64,
-    }
-
-    struct TopicPartitions {
-        topic_id: TopicId,
-        partitions: Vec<u32>,
     }
 
     struct ConsumerGroupHeartbeatResponse {

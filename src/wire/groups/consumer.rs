@@ -3,13 +3,12 @@
 //! The request is checked and converted to a command for this node's group coordinator.
 
 use super::{client_host, execute, new_member_id, reserve_growth, to_code};
-use crate::cluster::rpc::group_messages::{decode_intent, decode_partitions, encode_partitions};
+use crate::cluster::rpc::group_messages::decode_intent;
 use crate::error::{Error, Result};
-use crate::ids::PartitionId;
 use crate::log::group::state_machine::{
-    ClientHeartbeat, Command, Epoch, HeartbeatIntent, PartitionSet, PatternScope, Reply,
+    ClientHeartbeat, Command, HeartbeatIntent, PatternScope, Reply, decode_partitions, encode_partitions,
 };
-use crate::protocol::{Assignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, TopicPartitions};
+use crate::protocol::{Assignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse};
 use crate::types::{TopicId, check_topic_name};
 use crate::util::collections::SortedSet;
 use crate::wire::codes;

@@ -30,7 +30,7 @@ use super::protocol::{Assignor, Epoch, MemberDetails, PatternScope, Reconciliati
 use super::reconcile::{CurrentAssignment, Presence};
 use super::{ClassicGroupRecord, Event};
 use crate::log::state_machine::CoordinatorRecord;
-use crate::protocol::{Format, round_down_to_millis, split_version, structs};
+use crate::protocol::{Format, TopicPartitions, round_down_to_millis, split_version, structs};
 use crate::types::{LeaderEpoch, Timestamp, TopicId, TopicPartition};
 
 type DecodeResult<T> = Result<T, String>;
@@ -99,20 +99,15 @@ structs! {
     }
 
     struct TargetAssignmentValue {
-        topics: Vec<AssignedTopic>,
+        topics: Vec<TopicPartitions>,
     }
 
     struct CurrentAssignmentValue {
         member_epoch: i32,
         previous_member_epoch: i32,
         state: i8,
-        assigned: Vec<AssignedTopic>,
-        revoking: Vec<AssignedTopic>,
-    }
-
-    struct AssignedTopic {
-        topic_id: TopicId,
-        partitions: Vec<u32>,
+        assigned: Vec<TopicPartitions>,
+        revoking: Vec<TopicPartitions>,
     }
 }
 
@@ -328,11 +323,7 @@ fn encode_current_assignment(current: &CurrentAssignment) -> Vec<u8> {
         Presence::Active(epoch) => epoch.to_i32(),
         Presence::TemporarilyLeft => STATIC_LEAVE_EPOCH,
     };
-    let state = match current.phase {
-        ReconciliationPhase::Stable => 0,
-        ReconciliationPhase::Unrevoked => 1,
-        ReconciliationPhase::Unreleased => 2,
-    };
+    let state = current.phase as i8;
     let stored = CurrentAssignmentValue {
         member_epoch,
         previous_member_epoch: current.previous_epoch.to_i32(),
@@ -353,26 +344,22 @@ fn decode_current_assignment(value: &[u8]) -> DecodeResult<CurrentAssignment> {
     };
     // Kafka writes -1 if the member has no previous epoch.
     let previous_epoch = Epoch(u32::try_from(stored.previous_member_epoch).unwrap_or(0));
-    let phase = match stored.state {
-        0 => ReconciliationPhase::Stable,
-        1 => ReconciliationPhase::Unrevoked,
-        2 => ReconciliationPhase::Unreleased,
-        other => return Err(format!("unknown member state {other}")),
-    };
+    let phase =
+        ReconciliationPhase::from_code(stored.state).ok_or_else(|| format!("unknown member state {}", stored.state))?;
     let assigned = decode_partitions(&stored.assigned);
     let revoking = decode_partitions(&stored.revoking).difference(&assigned);
     Ok(CurrentAssignment { presence, previous_epoch, phase, assigned, revoking })
 }
 
-fn encode_partitions(partitions: &PartitionSet) -> Vec<AssignedTopic> {
+pub(crate) fn encode_partitions(partitions: &PartitionSet) -> Vec<TopicPartitions> {
     let mut topics = Vec::new();
     for (topic_id, indexes) in partitions.topics() {
-        topics.push(AssignedTopic { topic_id, partitions: indexes.iter().copied().collect() });
+        topics.push(TopicPartitions { topic_id, partitions: indexes.iter().copied().collect() });
     }
     topics
 }
 
-fn decode_partitions(topics: &[AssignedTopic]) -> PartitionSet {
+pub(crate) fn decode_partitions(topics: &[TopicPartitions]) -> PartitionSet {
     let mut partitions = PartitionSet::default();
     for topic in topics {
         for index in &topic.partitions {

@@ -308,11 +308,18 @@ pub enum GroupProtocol {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum ReconciliationPhase {
     #[default]
-    Stable,
+    Stable = 0,
     /// The member must revoke partitions before it can advance.
-    Unrevoked,
+    Unrevoked = 1,
     /// The member is waiting for other members to release partitions.
-    Unreleased,
+    Unreleased = 2,
+}
+
+impl ReconciliationPhase {
+    /// The inverse of `as i8`, which gives Kafka's code.
+    pub(crate) fn from_code(code: i8) -> Option<Self> {
+        [Self::Stable, Self::Unrevoked, Self::Unreleased].into_iter().find(|phase| *phase as i8 == code)
+    }
 }
 
 /// An entry in the list of groups.
