@@ -73,7 +73,7 @@ pub(super) async fn call(context: &RequestContext, topic: &str, command: Command
     if let Some(growth) = growth
         && !may_apply_later
     {
-        context.session.user_state.release(context.principal(), &growth);
+        context.session.server.user_state.release(context.principal(), &growth);
     }
     match result {
         Err(error @ Error::Other(OtherError::NodeUnavailable { .. })) => {

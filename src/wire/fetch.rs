@@ -34,7 +34,7 @@ const MEMORY_BACKOFF: Duration = Duration::from_millis(100);
 const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
 
 pub(super) async fn fetch(context: RequestContext, mut request: FetchRequest) -> Outcome {
-    let sessions = &context.session.fetch_sessions;
+    let sessions = &context.session.server.fetch_sessions;
     let topic_key = if context.version >= FIRST_VERSION_WITH_TOPIC_IDS { TopicKey::Id } else { TopicKey::Name };
     let mut session = match sessions.begin(context.principal().as_bytes(), topic_key, &mut request) {
         Ok(session) => session,
@@ -80,7 +80,7 @@ async fn wait_for_records(
 ) -> (ReadAttempt, Reservation) {
     let max_wait = request.max_wait.min(context.config().idle_timeout);
     let deadline = context.executor().now().after(max_wait);
-    let memory = &context.session.record_memory;
+    let memory = &context.session.server.record_memory;
     let user = context.session.user();
     let mut reservation = Reservation::empty(memory);
     loop {

@@ -5,10 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::connection::{Connection, Shared};
-use super::context::decompression::DecompressionPools;
 use super::context::quotas::QuotaUsage;
 use super::context::user_state::UserState;
-use super::context::{ANONYMOUS, ServerConfig, Session};
+use super::context::{ANONYMOUS, ServerConfig, ServerState, Session};
 use super::disconnect::Disconnect;
 use super::pool::Pool;
 use super::sasl::users::Users;
@@ -19,6 +18,7 @@ use crate::config::TopicConfig;
 use crate::error::{Error, Result};
 use crate::log::log::Log;
 use crate::log::node::Node;
+use crate::partition::{LARGE_SLOTS, SMALL_SLOTS};
 use crate::util::sync::RwLock;
 
 /// The number of requests that may copy or search the log's state at once.
@@ -29,14 +29,7 @@ const SCAN_PERMITS: usize = 9;
 /// A server does not keep its log open. Once the log is closed, all connections end with [`Disconnect::LogStopped`].
 #[derive(Clone)]
 pub struct Server {
-    node: Arc<Node>,
-    config: Arc<ServerConfig>,
-    fetch_sessions: Arc<SessionCache>,
-    record_memory: Arc<Pool>,
-    scan_permits: Arc<Pool>,
-    decompression: Arc<DecompressionPools>,
-    quota_usage: Arc<QuotaUsage>,
-    user_state: Arc<UserState>,
+    state: Arc<ServerState>,
     shared: Arc<Shared>,
 }
 
@@ -80,7 +73,7 @@ impl Server {
     /// The connections of a user who was removed or changed end at their next request, unless an [`Authenticator`]
     /// checked their password. [`Users::set_password`] changes a user even if the password is the same.
     pub fn set_users(&self, users: Users) {
-        *self.config.users.write() = Some(Arc::new(users));
+        *self.state.config.users.write() = Some(Arc::new(users));
     }
 
     /// Returns `true` while other nodes of a cluster take over from this one because its disk does not respond.
@@ -92,20 +85,13 @@ impl Server {
     /// accepted. Clients that reconnect get an error for that partition, and are served for the others.
     #[must_use]
     pub fn is_stalled(&self) -> bool {
-        ClusterMember::of(self.node.controller()).is_some_and(|member| member.has_blocked_clients())
+        ClusterMember::of(self.state.node.controller()).is_some_and(|member| member.has_blocked_clients())
     }
 
     fn session(&self, host: String) -> Session {
         Session {
-            node: Arc::clone(&self.node),
-            config: Arc::clone(&self.config),
-            record_memory: Arc::clone(&self.record_memory),
-            scan_permits: Arc::clone(&self.scan_permits),
-            decompression: Arc::clone(&self.decompression),
-            quota_usage: Arc::clone(&self.quota_usage),
-            user_state: Arc::clone(&self.user_state),
+            server: Arc::clone(&self.state),
             throttled_until: Arc::default(),
-            fetch_sessions: Arc::clone(&self.fetch_sessions),
             principal: ANONYMOUS.to_owned(),
             host,
             rejected_batches: Arc::default(),
@@ -125,7 +111,7 @@ impl Server {
 
 impl fmt::Debug for Server {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Server").field("node", &self.node).finish_non_exhaustive()
+        f.debug_struct("Server").field("node", &self.state.node).finish_non_exhaustive()
     }
 }
 
@@ -249,17 +235,19 @@ impl ServerBuilder {
         config.topic_defaults = config.topic_defaults.to_defaults()?;
         let executor = Arc::clone(node.scheduler().executor());
         let fetch_sessions = Arc::new(SessionCache::new(node.env(), &executor, node.log_manager().topics()));
-        Ok(Server {
+        let shared = Arc::new(Shared::new(&config));
+        let state = Arc::new(ServerState {
             node,
             fetch_sessions,
             record_memory: Pool::new(config.max_buffered_bytes),
             scan_permits: Pool::new(SCAN_PERMITS),
-            decompression: Arc::default(),
-            quota_usage: Arc::default(),
-            user_state: Arc::new(UserState::new(config.max_state_bytes)),
-            shared: Arc::new(Shared::new(&config)),
-            config: Arc::new(config),
-        })
+            small_slots: Pool::new(SMALL_SLOTS),
+            large_slots: Pool::new(LARGE_SLOTS),
+            quota_usage: QuotaUsage::default(),
+            user_state: UserState::new(config.max_state_bytes),
+            config,
+        });
+        Ok(Server { state, shared })
     }
 }
 

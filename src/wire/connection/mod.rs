@@ -127,7 +127,7 @@ impl Connection {
             in_flight: ProcessLocal::new(VecDeque::new()),
             unsent: ProcessLocal::new(Unsent::default()),
             message_memory: ProcessLocal::new(Reservation::empty(&shared.message_memory)),
-            active_at: session.node.clock().monotonic(),
+            active_at: session.server.node.clock().monotonic(),
             large_frame_since: None,
             is_handling: false,
             muted_until: None,
@@ -243,7 +243,7 @@ impl Connection {
     #[must_use]
     pub fn timeout(&self) -> Duration {
         let now = self.now();
-        let idle_timeout = self.session.config.idle_timeout;
+        let idle_timeout = self.session.server.config.idle_timeout;
         let idle_deadline = match self.sasl {
             SaslState::Complete if self.is_handling => now.after(idle_timeout),
             SaslState::Complete => self.active_at.after(idle_timeout),
@@ -255,7 +255,7 @@ impl Connection {
     }
 
     fn now(&self) -> MonotonicTime {
-        self.session.node.clock().monotonic()
+        self.session.server.node.clock().monotonic()
     }
 
     /// Starts or stops the time limit for receiving a request that uses the shared memory pool.
@@ -310,7 +310,7 @@ impl Connection {
         self.slot.check(waker)?;
         let is_subscribed = self.shutdown.as_ref().is_some_and(|subscription| subscription.waker.will_wake(waker));
         if !is_subscribed {
-            let stopped = self.session.node.env().stopped();
+            let stopped = self.session.server.node.env().stopped();
             *self.shutdown =
                 Some(ShutdownSubscription { waker: waker.clone(), _guard: stopped.subscribe(waker.clone()) });
         }
@@ -333,7 +333,7 @@ impl Connection {
 
     /// Returns the size limit of a request. Before authentication, it is too low to need the shared memory pool.
     fn max_frame_bytes(&self) -> usize {
-        let limit = self.session.config.max_request_bytes;
+        let limit = self.session.server.config.max_request_bytes;
         if self.sasl == SaslState::Complete { limit } else { limit.min(FREE_BYTES / 2) }
     }
 
@@ -348,7 +348,7 @@ impl Connection {
             return;
         }
         self.muted_until = Some(until);
-        let executor = Arc::clone(self.session.node.scheduler().executor());
+        let executor = Arc::clone(self.session.server.node.scheduler().executor());
         let pause = Box::pin(async move {
             executor.sleep_until(until).await;
             Outcome::NoResponse

@@ -1,7 +1,6 @@
 //! The server, client and request state that is passed to a handler.
 
 pub(super) mod audit;
-pub(super) mod decompression;
 mod patterns;
 pub(super) mod quotas;
 mod time_limit;
@@ -13,7 +12,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use self::audit::AuditLimits;
-use self::decompression::DecompressionPools;
 use self::patterns::CachedMatches;
 use self::quotas::{Quota, QuotaType, QuotaUsage};
 use self::time_limit::{DEFAULT_TIMEOUT, MAX_TIMEOUT, TimeLimit};
@@ -64,19 +62,27 @@ impl ServerConfig {
     }
 }
 
-/// The state that the requests of one connection share.
-#[derive(Clone)]
-pub(super) struct Session {
+/// What the requests of all connections share.
+pub(super) struct ServerState {
     pub(super) node: Arc<Node>,
-    pub(super) config: Arc<ServerConfig>,
+    pub(super) config: ServerConfig,
     pub(super) fetch_sessions: Arc<SessionCache>,
     /// The memory for the records in fetch responses.
     pub(super) record_memory: Arc<Pool>,
     /// See [`RequestContext::acquire_scan_permit`].
     pub(super) scan_permits: Arc<Pool>,
-    pub(super) decompression: Arc<DecompressionPools>,
-    pub(super) quota_usage: Arc<QuotaUsage>,
-    pub(super) user_state: Arc<UserState>,
+    /// Like the node's `DecompressionSlots`, but each user has a share, and a request that waits occupies no thread.
+    /// No slot is held across an `await`, because a client can keep its connection from being polled.
+    pub(super) small_slots: Arc<Pool>,
+    pub(super) large_slots: Arc<Pool>,
+    pub(super) quota_usage: QuotaUsage,
+    pub(super) user_state: UserState,
+}
+
+/// The state that the requests of one connection share.
+#[derive(Clone)]
+pub(super) struct Session {
+    pub(super) server: Arc<ServerState>,
     /// The [`MonotonicTime`] at which the connection's latest throttle ends.
     pub(super) throttled_until: Arc<AtomicU64>,
     pub(super) principal: String,
@@ -93,16 +99,16 @@ impl Session {
 
     pub(super) fn accounts(&self) -> Accounts<'_> {
         Accounts {
-            authenticator: self.config.authenticator.as_deref(),
-            users: self.config.users.read().clone(),
-            image: self.node.metadata().image(),
+            authenticator: self.server.config.authenticator.as_deref(),
+            users: self.server.config.users.read().clone(),
+            image: self.server.node.metadata().image(),
         }
     }
 
     /// Fails if the node cannot serve clients.
     pub(super) fn check_available(&self) -> std::result::Result<(), Disconnect> {
-        self.node.check_open().map_err(Disconnect::LogStopped)?;
-        match ClusterMember::of(self.node.controller()) {
+        self.server.node.check_open().map_err(Disconnect::LogStopped)?;
+        match ClusterMember::of(self.server.node.controller()) {
             Some(member) if member.is_stalled() => Err(Disconnect::DiskStalled),
             _ => Ok(()),
         }
@@ -122,7 +128,7 @@ pub(super) struct RequestContext {
 
 impl RequestContext {
     pub(super) fn new(session: Arc<Session>, version: i16, client_id: String) -> Self {
-        let started_at = session.node.clock().monotonic();
+        let started_at = session.server.node.clock().monotonic();
         let time_limit = Arc::new(TimeLimit::new(started_at, DEFAULT_TIMEOUT));
         Self { session, version, client_id, started_at, time_limit, scan_permit: Arc::default() }
     }
@@ -135,7 +141,7 @@ impl RequestContext {
     }
 
     pub(super) fn node(&self) -> &Arc<Node> {
-        &self.session.node
+        &self.session.server.node
     }
 
     pub(super) fn executor(&self) -> &Arc<Executor> {
@@ -143,7 +149,7 @@ impl RequestContext {
     }
 
     pub(super) fn config(&self) -> &ServerConfig {
-        &self.session.config
+        &self.session.server.config
     }
 
     pub(super) fn principal(&self) -> &str {
@@ -195,21 +201,21 @@ impl RequestContext {
     /// Such a request can need far more memory than its size suggests. Fails only at the deadline.
     pub(super) async fn acquire_scan_permit(&self) -> Result<()> {
         if self.scan_permit.get().is_none() {
-            let permit = self.acquire_one(&self.session.scan_permits).await?;
+            let permit = self.acquire_one(&self.session.server.scan_permits).await?;
             self.scan_permit.get_or_init(|| permit);
         }
         Ok(())
     }
 
-    /// Waits until the user may decompress a small batch. See [`DecompressionPools`]. Fails only at the deadline.
+    /// Waits until the user may decompress a small batch. Fails only at the deadline.
     pub(super) async fn acquire_small_slot(&self) -> Result<Reservation> {
-        self.acquire_one(&self.session.decompression.small).await
+        self.acquire_one(&self.session.server.small_slots).await
     }
 
     /// Like [`Self::acquire_small_slot`], for a batch of any size.
     pub(super) async fn acquire_large_slot(&self) -> Result<Reservation> {
         self.check_deadline()?;
-        self.acquire_one(&self.session.decompression.large).await
+        self.acquire_one(&self.session.server.large_slots).await
     }
 
     async fn acquire_one(&self, pool: &Arc<Pool>) -> Result<Reservation> {
@@ -219,7 +225,7 @@ impl RequestContext {
 
     /// Fails unless the user has room for `item`, and for it to grow by `growth` bytes.
     pub(super) fn reserve_state(&self, item: Item, growth: usize) -> Result<()> {
-        self.session.user_state.reserve(self.node(), self.principal(), item, growth)
+        self.session.server.user_state.reserve(self.node(), self.principal(), item, growth)
     }
 
     /// Returns whether `pattern` matches each of `names`.
@@ -250,7 +256,7 @@ impl RequestContext {
     /// Counts `bytes` against `quota`. Returns the throttle time, for which the connection starts no other request.
     pub(super) fn charge(&self, quota: Quota, bytes: usize) -> Duration {
         let clock = self.node().clock();
-        let excess = self.session.quota_usage.record(quota, bytes, clock.as_ref());
+        let excess = self.session.server.quota_usage.record(quota, bytes, clock.as_ref());
         // A muted connection may not notice that its client has left, so limit how long it can stay open.
         let throttle_time = excess.min(self.config().idle_timeout);
         if !throttle_time.is_zero() {
