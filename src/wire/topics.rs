@@ -18,7 +18,7 @@ use crate::protocol::{
     CreatableTopic, CreatableTopicConfigs, CreatableTopicResult, CreatePartitionsRequest, CreatePartitionsResponse,
     CreatePartitionsTopic, CreatePartitionsTopicResult, CreateTopicsRequest, CreateTopicsResponse,
     DeletableTopicResult, DeleteTopicState, DeleteTopicsRequest, DeleteTopicsResponse, ElectLeadersRequest,
-    ElectLeadersResponse, ElectLeadersTopic, PartitionElectionResult, ReplicaElectionResult, non_negative,
+    ElectLeadersResponse, PartitionElectionResult, PartitionsOfTopic, ReplicaElectionResult, non_negative,
 };
 use crate::types::{NodeId, PartitionState, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
@@ -369,22 +369,22 @@ impl Elections<'_> {
     }
 
     /// Returns all partitions that need an election.
-    fn all_needed(&self) -> Vec<ElectLeadersTopic> {
+    fn all_needed(&self) -> Vec<PartitionsOfTopic> {
         let topics = self.context.node().local_topics().snapshot();
         let mut needed = Vec::new();
         for topic in topics.values() {
             let indexes = 0..topic.partition_count();
             let partitions: Vec<_> = indexes.filter(|index| self.check_needed(&topic.name, *index).is_ok()).collect();
             if !partitions.is_empty() {
-                needed.push(ElectLeadersTopic { topic: topic.name.to_string(), partitions });
+                needed.push(PartitionsOfTopic { topic: topic.name.to_string(), partitions });
             }
         }
         needed
     }
 
     /// Runs the elections for the requested partitions of one topic.
-    async fn run(&self, requested: &ElectLeadersTopic) -> ReplicaElectionResult {
-        let ElectLeadersTopic { topic, partitions } = requested;
+    async fn run(&self, requested: &PartitionsOfTopic) -> ReplicaElectionResult {
+        let PartitionsOfTopic { topic, partitions } = requested;
         let mut checks = Vec::with_capacity(partitions.len());
         let mut needed = SortedSet::new();
         for &index in partitions {

@@ -9,7 +9,7 @@ use crate::log::group::state_machine::{Command, GroupSummary, Reply, check_offse
 use crate::protocol::{
     ConsumerGroupDescribeRequest, DeleteGroupsRequest, ListGroupsRequest, OffsetCommitRequest, OffsetDeleteRequest,
     OffsetDeleteRequestPartition, OffsetDeleteRequestTopic, OffsetFetchRequest, OffsetFetchRequestGroup,
-    OffsetFetchRequestTopic, TxnOffsetCommitRequest, group_by_topic,
+    RequestedPartitions, TxnOffsetCommitRequest, group_by_topic,
 };
 use crate::types::{NodeId, TopicPartition};
 
@@ -110,10 +110,10 @@ pub(super) async fn list(
     Ok(summaries)
 }
 
-fn offset_fetch_topics(partitions: Vec<TopicPartition>) -> Vec<OffsetFetchRequestTopic> {
+fn offset_fetch_topics(partitions: Vec<TopicPartition>) -> Vec<RequestedPartitions> {
     let mut topics = Vec::new();
     for (name, partition_indexes) in indexes_by_topic(partitions) {
-        topics.push(OffsetFetchRequestTopic { name, partition_indexes });
+        topics.push(RequestedPartitions { name, partition_indexes });
     }
     topics
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::common::PartitionsOfTopic;
 use crate::error::Error;
 use crate::protocol::structs;
 use crate::types::{NodeId, TopicId};
@@ -132,13 +133,8 @@ structs! {
         /// 0 for a preferred election, 1 for an unclean one.
         election_type: i8 [versions 1..=2],
         /// `None` for all partitions.
-        topic_partitions: Option<Vec<ElectLeadersTopic>>,
+        topic_partitions: Option<Vec<PartitionsOfTopic>>,
         timeout: Duration,
-    }
-
-    struct ElectLeadersTopic {
-        topic: String,
-        partitions: Vec<u32>,
     }
 
     struct ElectLeadersResponse {

@@ -15,6 +15,16 @@ structs! {
         error: Option<Error>,
     }
 
+    struct RequestedPartitions {
+        name: String,
+        partition_indexes: Vec<u32>,
+    }
+
+    struct PartitionsOfTopic {
+        topic: String,
+        partitions: Vec<u32>,
+    }
+
     struct OffsetCommitRequestTopic {
         name: String,
         partitions: Vec<OffsetCommitRequestPartition>,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::common::{OffsetCommitRequestTopic, TopicErrors};
+use super::common::{OffsetCommitRequestTopic, RequestedPartitions, TopicErrors};
 use crate::error::Error;
 use crate::protocol::{TopicPartitions, structs};
 use crate::types::{LeaderEpoch, Timestamp, TopicId};
@@ -188,7 +188,7 @@ structs! {
 
     struct OffsetFetchRequest {
         group_id: String [versions 0..=7],
-        topics: Option<Vec<OffsetFetchRequestTopic>> [versions 0..=7],
+        topics: Option<Vec<RequestedPartitions>> [versions 0..=7],
         groups: Vec<OffsetFetchRequestGroup> [versions 8..=i16::MAX],
         require_stable: bool [versions 7..=i16::MAX],
     }
@@ -198,12 +198,7 @@ structs! {
         member_id: Option<String> [versions 9..=i16::MAX],
         member_epoch: Option<u32> [versions 9..=i16::MAX],
         /// `None` for all topics.
-        topics: Option<Vec<OffsetFetchRequestTopic>>,
-    }
-
-    struct OffsetFetchRequestTopic {
-        name: String,
-        partition_indexes: Vec<u32>,
+        topics: Option<Vec<RequestedPartitions>>,
     }
 
     struct OffsetFetchResponse {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::common::PartitionError;
+use super::common::{PartitionError, PartitionsOfTopic, RequestedPartitions};
 use crate::error::Error;
 use crate::ids::DirectoryId;
 use crate::protocol::structs;
@@ -13,11 +13,6 @@ structs! {
     struct ListPartitionReassignmentsRequest {
         timeout: Duration,
         topics: Option<Vec<RequestedPartitions>>,
-    }
-
-    struct RequestedPartitions {
-        name: String,
-        partition_indexes: Vec<u32>,
     }
 
     struct ListPartitionReassignmentsResponse {
@@ -41,11 +36,6 @@ structs! {
 
     struct DescribeLogDirsRequest {
         topics: Option<Vec<PartitionsOfTopic>>,
-    }
-
-    struct PartitionsOfTopic {
-        topic: String,
-        partitions: Vec<u32>,
     }
 
     struct DescribeLogDirsResponse {

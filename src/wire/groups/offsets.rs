@@ -14,8 +14,8 @@ use crate::log::manager::local_topics::Topic;
 use crate::log::state_machine::ProducerIdentity;
 use crate::protocol::{
     OffsetCommitRequest, OffsetCommitRequestTopic, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse,
-    OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchRequestTopic, OffsetFetchResponse,
-    OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponseTopic, PartitionError, TopicErrors,
+    OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchResponse, OffsetFetchResponseGroup,
+    OffsetFetchResponsePartition, OffsetFetchResponseTopic, PartitionError, RequestedPartitions, TopicErrors,
     TxnOffsetCommitRequest, TxnOffsetCommitResponse, non_negative,
 };
 use crate::types::{TopicId, TopicPartition};
@@ -292,7 +292,7 @@ async fn fetch(
     context: &RequestContext,
     group: &str,
     member: Option<MemberIdentity>,
-    topics: Option<&[OffsetFetchRequestTopic]>,
+    topics: Option<&[RequestedPartitions]>,
     require_stable: bool,
 ) -> Result<Vec<OffsetFetchResponseTopic>> {
     check_group(context, Operation::Describe, group)?;
@@ -308,7 +308,7 @@ async fn fetch(
 }
 
 /// Returns the requested partitions that exist and that the client may see, without duplicates.
-fn existing_partitions(context: &RequestContext, topics: &[OffsetFetchRequestTopic]) -> Vec<TopicPartition> {
+fn existing_partitions(context: &RequestContext, topics: &[RequestedPartitions]) -> Vec<TopicPartition> {
     let mut partitions = SortedSet::new();
     for requested in topics {
         let topic = context.topic(Operation::Describe, &requested.name);
@@ -378,7 +378,7 @@ fn visible_topics(context: &RequestContext, offsets: FetchedOffsets) -> Vec<Offs
 /// Returns an entry for each requested partition, in the order of the request.
 fn requested_topics(
     context: &RequestContext,
-    requested: &[OffsetFetchRequestTopic],
+    requested: &[RequestedPartitions],
     offsets: &FetchedOffsets,
 ) -> Vec<OffsetFetchResponseTopic> {
     // A partition that is requested twice is returned once, because its metadata can be large.
@@ -412,7 +412,7 @@ fn failed_group(group_id: String, error: Error) -> OffsetFetchResponseGroup {
 }
 
 /// Reports `error` for each requested partition.
-fn failed_topic(topic: &OffsetFetchRequestTopic, error: &Error) -> OffsetFetchResponseTopic {
+fn failed_topic(topic: &RequestedPartitions, error: &Error) -> OffsetFetchResponseTopic {
     let partitions = topic.partition_indexes.iter().map(|index| no_offset(*index, Some(error.clone()))).collect();
     OffsetFetchResponseTopic { name: topic.name.clone(), partitions, topic_id: None }
 }
