@@ -543,6 +543,29 @@ pub(crate) enum Fault {
     Manifest,
 }
 
+/// The location of an offset relative to the bounds and segments of the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct OffsetLocation {
+    pub(crate) log_start_offset: Offset,
+    pub(crate) last_stable_offset: Offset,
+    pub(crate) high_watermark: Offset,
+    pub(crate) log_end_offset: Offset,
+    /// The offset at which the log diverged, if a truncation removed the record before the requested offset. The fields
+    /// below then describe this offset instead of the requested one.
+    pub(crate) truncated_at: Option<Offset>,
+    /// Approximate bytes between the offset and the last stable offset. The index is sparse, so each of the two byte
+    /// positions can be too low by one index interval plus one batch.
+    pub(crate) lag_bytes: u64,
+    /// Total size of the segments after the one that contains the offset.
+    pub(crate) bytes_after_segment: u64,
+    /// Size of the segment that contains the offset.
+    pub(crate) segment_bytes: u64,
+    /// Largest indexed timestamp of that segment, or its modification time if no record has a timestamp.
+    pub(crate) segment_max_timestamp: Option<Timestamp>,
+    /// Timestamp of the next unread record. `Self::find` reads no records, and leaves this to its caller.
+    pub(crate) next_timestamp: Option<Timestamp>,
+}
+
 impl FromStr for TopicId {
     type Err = ParseError;
 

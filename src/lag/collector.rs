@@ -61,19 +61,19 @@ impl<'a> LagTarget<'a> {
     /// `holds` has the committed offsets of the groups with a retention hold.
     pub(super) fn inputs(&self, response: &LeaderStats, holds: &HeldGroupOffsets, cache: &TimestampCache) -> LagInputs {
         let committed = self.committed.map(|commit| commit.offset);
-        let location = response.location;
+        let mut location = response.location;
         let position = resume_offset(committed, &location);
-        let next_timestamp = match cache.get(&self.cache_key()) {
+        location.next_timestamp = match cache.get(&self.cache_key()) {
             Some(cached) if cached.resume_offset == position => Some(cached.timestamp),
-            _ => response.next_timestamp,
+            _ => location.next_timestamp,
         };
         let limits = RetentionLimits::new(&self.topic.config, self.group, self.is_held(holds, position));
-        LagInputs { partition: self.partition.clone(), committed, location, next_timestamp, limits }
+        LagInputs { partition: self.partition.clone(), committed, location, limits }
     }
 
     /// Caches the timestamp in `inputs`. An absent timestamp is not cached, because a record may be appended later.
     pub(super) fn cache_timestamp(&self, inputs: &LagInputs, cache: &mut TimestampCache) {
-        if let Some(timestamp) = inputs.next_timestamp {
+        if let Some(timestamp) = inputs.location.next_timestamp {
             let resume_offset = resume_offset(inputs.committed, &inputs.location);
             cache.insert(self.cache_key(), CachedTimestamp { resume_offset, timestamp });
         }

@@ -6,8 +6,7 @@ use super::alert_tracker::MarginZone;
 use super::sampler::Throughput;
 use super::{GroupLag, InvalidOffset, PartitionLag, Rate, RetentionMargin, TotalLag};
 use crate::config::TopicConfig;
-use crate::partition::OffsetLocation;
-use crate::types::{Offset, Timestamp, TopicPartition};
+use crate::types::{Offset, OffsetLocation, Timestamp, TopicPartition};
 use crate::util::metrics::to_f64;
 
 /// A group's committed offset and the partition state needed to compute its lag.
@@ -18,8 +17,6 @@ pub(crate) struct LagInputs {
     /// Location of the committed offset. Refers to the log start offset if nothing is committed, or to the truncation
     /// point after a truncation.
     pub(crate) location: OffsetLocation,
-    /// Timestamp of the next unread record, if it exists and is readable.
-    pub(crate) next_timestamp: Option<Timestamp>,
     pub(crate) limits: RetentionLimits,
 }
 
@@ -189,7 +186,7 @@ pub(crate) fn compute_partition_lag(
     } else {
         RetentionHeadroom::new(location, inputs.limits, produce_rate, now)
     };
-    let time = match inputs.next_timestamp {
+    let time = match location.next_timestamp {
         Some(timestamp) if records > 0 => Some(Duration::from_millis(millis_between(timestamp, now))),
         _ => None,
     };

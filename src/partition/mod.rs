@@ -130,7 +130,7 @@ pub(crate) use self::{
     open::{LogContext, PartitionKind},
     producers::state::{AppendOrigin, OpenTransaction},
     read::fetch::FetchSplitter,
-    read::offset_location::{AppendTotals, OffsetLocation},
+    read::offset_location::AppendTotals,
     read::raw_fetch::RawFetch,
     retention::rules::{AgeLimit, GroupProgress},
     write::batch_limits::BatchLimits,

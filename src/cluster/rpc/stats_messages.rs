@@ -5,8 +5,8 @@ use std::time::Duration;
 use crate::error::{Error, Result};
 use crate::log::fetch::read_service::LeaderStats;
 use crate::log::manager::retention_loss::{RecentLoss, RetentionLoss};
-use crate::partition::{AppendTotals, OffsetLocation, PartitionStats};
-use crate::protocol::{LocationData, LossData, PartitionStatsData};
+use crate::partition::{AppendTotals, PartitionStats};
+use crate::protocol::{LossData, PartitionStatsData};
 
 impl From<LeaderStats> for PartitionStatsData {
     fn from(leader: LeaderStats) -> Self {
@@ -18,7 +18,6 @@ impl From<LeaderStats> for PartitionStatsData {
             losses,
             copied_offset,
             location,
-            next_timestamp,
             upload_error,
             awaits_manifest,
         } = leader;
@@ -45,18 +44,7 @@ impl From<LeaderStats> for PartitionStatsData {
             compaction_error,
             losses: losses.collect(),
             copied_offset,
-            location: LocationData {
-                log_start_offset: location.log_start_offset,
-                last_stable_offset: location.last_stable_offset,
-                high_watermark: location.high_watermark,
-                log_end_offset: location.log_end_offset,
-                truncated_at: location.truncated_at,
-                lag_bytes: location.lag_bytes,
-                bytes_after_segment: location.bytes_after_segment,
-                segment_bytes: location.segment_bytes,
-                segment_max_timestamp: location.segment_max_timestamp,
-                next_timestamp,
-            },
+            location,
             upload_error,
             awaits_manifest,
             ..Self::default()
@@ -115,18 +103,7 @@ impl TryFrom<PartitionStatsData> for LeaderStats {
             awaits_manifest: data.awaits_manifest,
             copied_offset: data.copied_offset,
             losses: losses.filter(|recent| !recent.loss.offsets.is_empty()).collect(),
-            location: OffsetLocation {
-                log_start_offset: data.location.log_start_offset,
-                last_stable_offset: data.location.last_stable_offset,
-                high_watermark: data.location.high_watermark,
-                log_end_offset: data.location.log_end_offset,
-                truncated_at: data.location.truncated_at,
-                lag_bytes: data.location.lag_bytes,
-                bytes_after_segment: data.location.bytes_after_segment,
-                segment_bytes: data.location.segment_bytes,
-                segment_max_timestamp: data.location.segment_max_timestamp,
-            },
-            next_timestamp: data.location.next_timestamp,
+            location: data.location,
         })
     }
 }

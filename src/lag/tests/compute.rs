@@ -9,8 +9,7 @@ use crate::lag::alert_tracker::{AlertTracker, MarginZone};
 use crate::lag::compute::{LagInputs, RetentionLimits, aggregate_group_lag, compute_partition_lag};
 use crate::lag::sampler::Throughput;
 use crate::lag::{InvalidOffset, LagAlert, PartitionLag, Rate, RetentionMargin};
-use crate::partition::OffsetLocation;
-use crate::types::{Offset, Timestamp, TopicPartition};
+use crate::types::{Offset, OffsetLocation, Timestamp, TopicPartition};
 use crate::util::collections::SortedSet;
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -39,15 +38,13 @@ fn base_inputs() -> LagInputs {
         bytes_after_segment: 500_000,
         segment_bytes: 300_000,
         segment_max_timestamp: Some(Timestamp(NOW.0 - 3_600_000)),
+        next_timestamp: Some(Timestamp(NOW.0 - 5_400_000)),
     };
-    let next_timestamp = Some(Timestamp(NOW.0 - 5_400_000));
-    LagInputs {
-        partition: partition(),
-        committed: Some(Offset(4_000)),
-        location,
-        next_timestamp,
-        limits: RetentionLimits::default(),
-    }
+    LagInputs { partition: partition(), committed: Some(Offset(4_000)), location, limits: RetentionLimits::default() }
+}
+
+fn location_with(next_timestamp: Option<Timestamp>) -> OffsetLocation {
+    OffsetLocation { next_timestamp, ..base_inputs().location }
 }
 
 fn with_limits(limits: RetentionLimits) -> LagInputs {
@@ -133,7 +130,7 @@ fn catch_up_time_is_zero_when_keeping_up() {
 fn detects_invalid_committed_offsets() {
     let lag_at = |offset| {
         lag(
-            &LagInputs { committed: Some(Offset(offset)), next_timestamp: None, ..with_limits(by_age(DAY)) },
+            &LagInputs { committed: Some(Offset(offset)), location: location_with(None), ..with_limits(by_age(DAY)) },
             None,
             None,
         )
@@ -160,7 +157,8 @@ fn detects_invalid_committed_offsets() {
         (truncated.committed, truncated.time_to_deletion),
         (Some(Offset(4_000)), Some(Duration::from_secs(23 * 3_600)))
     );
-    let at_end = lag(&LagInputs { committed: Some(Offset(10_000)), next_timestamp: None, ..inputs }, None, None);
+    let location = OffsetLocation { next_timestamp: None, ..inputs.location };
+    let at_end = lag(&LagInputs { committed: Some(Offset(10_000)), location, ..inputs }, None, None);
     let uncommitted = lag(&LagInputs { committed: None, ..with_limits(by_age(DAY)) }, None, None);
     assert_eq!(uncommitted.invalid_offset, None);
     let total = aggregate_group_lag("billing", vec![beyond_end, truncated, lag_at(10_000)]).total;
@@ -219,8 +217,11 @@ fn time_to_deletion_with_hold() {
 
 #[test]
 fn caught_up_group_has_no_time_to_deletion() {
-    let caught_up =
-        LagInputs { committed: Some(Offset(10_000)), next_timestamp: None, ..with_limits(by_age(Duration::ZERO)) };
+    let caught_up = LagInputs {
+        committed: Some(Offset(10_000)),
+        location: location_with(None),
+        ..with_limits(by_age(Duration::ZERO))
+    };
     let lag = lag(&caught_up, Some(rate(1.0, 1.0)), None);
     assert_eq!((lag.records, lag.time, lag.time_to_deletion, lag.lost), (0, None, None, None));
 }
@@ -241,7 +242,7 @@ fn lag_without_commit_counts_from_log_start() {
 
 #[test]
 fn future_timestamp_gives_zero_time_lag() {
-    let lag = lag(&LagInputs { next_timestamp: Some(Timestamp(NOW.0 + 1)), ..base_inputs() }, None, None);
+    let lag = lag(&LagInputs { location: location_with(Some(Timestamp(NOW.0 + 1))), ..base_inputs() }, None, None);
     assert_eq!(lag.time, Some(Duration::ZERO));
 }
 
@@ -249,11 +250,12 @@ fn future_timestamp_gives_zero_time_lag() {
 fn total_lag_aggregates_partitions() {
     let lagging = lag(&with_limits(by_age(DAY)), Some(rate(50.0, 10.0)), Some(rate(80.0, 20.0)));
     let deleted = lag(
-        &LagInputs { committed: Some(Offset(400)), next_timestamp: None, ..base_inputs() },
+        &LagInputs { committed: Some(Offset(400)), location: location_with(None), ..base_inputs() },
         None,
         Some(rate(1.0, 2.0)),
     );
-    let at_end = lag(&LagInputs { committed: Some(Offset(10_000)), next_timestamp: None, ..base_inputs() }, None, None);
+    let at_end =
+        lag(&LagInputs { committed: Some(Offset(10_000)), location: location_with(None), ..base_inputs() }, None, None);
     let group = aggregate_group_lag("billing", vec![lagging.clone(), at_end.clone()]).total;
     assert_eq!((group.records, group.time_to_catch_up), (6_000, Some(Duration::from_secs(200))));
     let group = aggregate_group_lag("billing", vec![lagging, deleted, at_end]);

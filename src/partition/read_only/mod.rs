@@ -22,7 +22,6 @@ use bytes::Bytes;
 
 use super::published::{LogOffsets, ReadLimit};
 use super::read::fetch::{FetchData, ReadOptions};
-use super::read::offset_location::OffsetLocation;
 use super::read::raw_fetch::RawFetch;
 use super::retention::rules::SegmentSummary;
 use crate::error::{Error, Result};
@@ -30,7 +29,7 @@ use crate::partition::metadata::leader_epochs::divergent_offset;
 use crate::record::batches::Batches;
 use crate::record::header::BatchHeader;
 use crate::segment::AbortedRange;
-use crate::types::{IsolationLevel, LeaderEpoch, Offset, Timestamp, TopicPartition};
+use crate::types::{IsolationLevel, LeaderEpoch, Offset, OffsetLocation, Timestamp, TopicPartition};
 use files::SegmentFile;
 use lookahead::Lookahead;
 
@@ -294,13 +293,8 @@ impl ReadOnlyPartition {
         self.appended_bytes
     }
 
-    /// Returns the data for computing the lag at a committed `offset` with leader epoch `epoch`, and the timestamp of
-    /// the next unread record.
-    pub(crate) fn locate(
-        &mut self,
-        offset: Offset,
-        epoch: Option<LeaderEpoch>,
-    ) -> Result<(OffsetLocation, Option<Timestamp>)> {
+    /// Returns the data for computing the lag at a committed `offset` with leader epoch `epoch`.
+    pub(crate) fn locate(&mut self, offset: Offset, epoch: Option<LeaderEpoch>) -> Result<OffsetLocation> {
         // Skip the truncation check in a cluster, because a replica that lags behind its leader would look truncated.
         let is_replica = matches!(self.source.visibility, Visibility::Replicated(_));
         let epoch = if is_replica { None } else { epoch };
@@ -309,7 +303,7 @@ impl ReadOnlyPartition {
             let offset = truncated_at.unwrap_or(offset).max(files.log_start()).min(tail.last_stable);
             let unread = this.unread_from(files, tail, offset)?;
             let first_unstable = this.next_record(files, tail, tail.last_stable)?;
-            let location = OffsetLocation {
+            Ok(OffsetLocation {
                 log_start_offset: files.log_start(),
                 last_stable_offset: tail.last_stable,
                 high_watermark: tail.high_watermark,
@@ -319,8 +313,8 @@ impl ReadOnlyPartition {
                 bytes_after_segment: unread.bytes_after_segment,
                 segment_bytes: unread.segment_bytes,
                 segment_max_timestamp: unread.segment_max_timestamp,
-            };
-            Ok((location, unread.first.timestamp))
+                next_timestamp: unread.first.timestamp,
+            })
         })
     }
 

@@ -6,11 +6,10 @@ use std::ops::Range;
 use crate::error::{Error, Result};
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::published::{LogSegments, PublishedState};
-use crate::partition::read::offset_location::OffsetLocation;
 use crate::partition::read::raw_fetch::RawFetch;
 use crate::partition::retention::manager::PartitionRetention;
 use crate::partition::{Components, FetchData, OffsetAndTimestamp, Partition, ReadOptions};
-use crate::types::{Offset, Timestamp};
+use crate::types::{Offset, OffsetLocation, Timestamp};
 use crate::util::sync::Notify;
 
 const NOT_REMOTE: Error = Error::Internal { reason: "a partition without a tier has no remote records" };

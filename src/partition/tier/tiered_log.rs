@@ -9,13 +9,13 @@ use super::faults::Faults;
 use super::remote_spans::remote_spans;
 use super::state::TierState;
 use crate::error::Result;
+use crate::partition::Components;
 use crate::partition::health::Health;
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::published::{LogSegments, PublishedState};
 use crate::partition::settings::AtomicSettings;
-use crate::partition::{Components, OffsetLocation};
 use crate::tiering::format::{Manifest, Page};
-use crate::types::{LeaderEpoch, Offset, TierId, Timestamp};
+use crate::types::{LeaderEpoch, Offset, OffsetLocation, TierId, Timestamp};
 use crate::util::trace;
 
 /// Relates the state of a partition's tier to the offsets of its log. It cannot take the writer lock.

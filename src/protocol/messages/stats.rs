@@ -1,8 +1,9 @@
 //! The request for partition statistics, which supplies topic descriptions and consumer lag. Kafka has no equivalent.
 
 use crate::error::Error;
+use crate::protocol::schema::layout;
 use crate::protocol::structs;
-use crate::types::{LeaderEpoch, Offset, Timestamp, TopicId};
+use crate::types::{LeaderEpoch, Offset, OffsetLocation, TopicId};
 
 structs! {
     struct PartitionStatsRequest {
@@ -13,10 +14,10 @@ structs! {
         topic_id: TopicId,
         partition: u32,
         current_leader_epoch: Option<LeaderEpoch>,
-        /// If set, requests the `LocationData` of this offset instead of the statistics of the whole partition.
+        /// If set, requests the `OffsetLocation` of this offset instead of the statistics of the whole partition.
         committed_offset: Option<Offset>,
         committed_leader_epoch: Option<LeaderEpoch>,
-        /// An offset for which the client has cached `LocationData::next_timestamp`. The leader need not read that
+        /// An offset for which the client has cached `OffsetLocation::next_timestamp`. The leader need not read that
         /// timestamp from its log again.
         cached_offset: Option<Offset>,
     }
@@ -44,7 +45,7 @@ structs! {
         appended_bytes: u64,
         compaction_error: Option<Error>,
         losses: Vec<LossData>,
-        location: LocationData,
+        location: OffsetLocation,
         /// During a reassignment, the offset up to which all target replicas have copied the log.
         copied_offset: Option<Offset> [tag 0],
         /// Set if the partition is tiered. The remaining fields apply only then.
@@ -68,23 +69,7 @@ structs! {
         /// The time since the deletion.
         age_ms: u64,
     }
-
-    /// The location of a committed offset in the log, from which consumer lag is computed.
-    struct LocationData {
-        log_start_offset: Offset,
-        last_stable_offset: Offset,
-        high_watermark: Offset,
-        log_end_offset: Offset,
-        /// The truncation point, if the log was truncated below the committed offset.
-        truncated_at: Option<Offset>,
-        /// The approximate size of the records between the committed offset and the last stable offset.
-        lag_bytes: u64,
-        /// The total size of the segments after the one that contains the committed offset.
-        bytes_after_segment: u64,
-        /// The size of the segment that contains the committed offset.
-        segment_bytes: u64,
-        segment_max_timestamp: Option<Timestamp>,
-        /// The timestamp of the next unread record.
-        next_timestamp: Option<Timestamp>,
-    }
 }
+
+layout!(OffsetLocation: log_start_offset, last_stable_offset, high_watermark, log_end_offset, truncated_at, lag_bytes,
+    bytes_after_segment, segment_bytes, segment_max_timestamp, next_timestamp);

@@ -57,7 +57,7 @@ impl StoredLag {
                 Entry::Occupied(entry) => entry.into_mut(),
                 Entry::Vacant(entry) => entry.insert(log.partition(topic, partition.partition)?),
             };
-            let (location, next_timestamp) = reader.locate(committed.unwrap_or_default(), leader_epoch)?;
+            let location = reader.locate(committed.unwrap_or_default(), leader_epoch)?;
             let totals = AppendTotals { records: location.log_end_offset.0, bytes: reader.appended_bytes() };
             self.sampler.record_produced(now.monotonic, &partition, totals);
             if let Some(committed) = committed {
@@ -66,7 +66,7 @@ impl StoredLag {
             let is_held = held_from.is_some_and(|offset| offset <= resume_offset(committed, &location));
             let limits = RetentionLimits::new(&topic.config, group, is_held);
             let throughput = self.sampler.throughput(group, &partition, now.monotonic);
-            let inputs = LagInputs { partition, committed, location, next_timestamp, limits };
+            let inputs = LagInputs { partition, committed, location, limits };
             let (lag, _headroom) = compute_partition_lag(&inputs, throughput, now.wall);
             lags.push(lag);
         }

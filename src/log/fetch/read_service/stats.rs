@@ -2,8 +2,8 @@
 
 use crate::error::{Error, Result};
 use crate::log::manager::retention_loss::RecentLoss;
-use crate::partition::{AppendTotals, OffsetLocation, Partition, PartitionStats, ReadOptions};
-use crate::types::{LeaderEpoch, Offset, Timestamp};
+use crate::partition::{AppendTotals, Partition, PartitionStats, ReadOptions};
+use crate::types::{LeaderEpoch, Offset, OffsetLocation, Timestamp};
 
 /// The maximum size of the aborted batches and transaction markers to skip when searching for the next visible record.
 /// If the limit is reached, the record's timestamp is estimated.
@@ -15,13 +15,13 @@ pub(crate) struct LocateSpec {
     pub(crate) offset: Offset,
     /// The leader epoch of the record before `offset`, if known. It is used to detect truncation.
     pub(crate) last_epoch: Option<LeaderEpoch>,
-    /// An offset for which the client already knows [`LeaderStats::next_timestamp`], so that it is not read again.
+    /// An offset for which the client already knows [`OffsetLocation::next_timestamp`], so that it is not read again.
     pub(crate) cached_offset: Option<Offset>,
 }
 
 /// The state of a partition on its leader.
 ///
-/// A query with a [`LocateSpec`] fills in `location` and `next_timestamp`. A query without one fills in the rest.
+/// A query with a [`LocateSpec`] fills in `location`. A query without one fills in the rest.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LeaderStats {
     pub(crate) stats: PartitionStats,
@@ -39,8 +39,6 @@ pub(crate) struct LeaderStats {
     /// During a reassignment, the offset up to which all target replicas have copied the log.
     pub(crate) copied_offset: Option<Offset>,
     pub(crate) location: OffsetLocation,
-    /// The timestamp of the first visible record at the location.
-    pub(crate) next_timestamp: Option<Timestamp>,
 }
 
 impl LeaderStats {
@@ -59,18 +57,19 @@ impl LeaderStats {
     }
 
     fn locate(partition: &Partition, LocateSpec { offset, last_epoch, cached_offset }: LocateSpec) -> Result<Self> {
-        let location = OffsetLocation::find(partition, offset, last_epoch)?;
+        let mut location = OffsetLocation::find(partition, offset, last_epoch)?;
         // The group resumes at its committed offset, unless truncation or retention has removed that offset.
         let resume_offset = location.truncated_at.unwrap_or(offset).max(location.log_start_offset);
         if resume_offset < partition.local_log_start_offset() {
             // The record is only in the object store. Estimate its timestamp, to leave the download cache to consumers.
-            return Ok(Self { location, next_timestamp: location.segment_max_timestamp, ..Self::default() });
+            location.next_timestamp = location.segment_max_timestamp;
+            return Ok(Self { location, ..Self::default() });
         }
         let has_unread_records = resume_offset < location.last_stable_offset;
         let is_cached = cached_offset == Some(resume_offset);
-        let next_timestamp =
+        location.next_timestamp =
             if has_unread_records && !is_cached { next_timestamp(partition, resume_offset) } else { None };
-        Ok(Self { location, next_timestamp, ..Self::default() })
+        Ok(Self { location, ..Self::default() })
     }
 }
 
