@@ -50,9 +50,7 @@ impl LogBuilder {
     /// ```
     #[doc(alias = "node.id")]
     pub fn cluster(mut self, node_id: NodeId, config: ClusterConfig, transport: impl Transport) -> Self {
-        let mut settings = self.take_cluster_settings();
-        settings.node = Some((node_id, config, Arc::new(transport)));
-        self.opener = Some(settings);
+        self.cluster_settings().node = Some((node_id, config, Arc::new(transport)));
         self
     }
 
@@ -60,18 +58,14 @@ impl LogBuilder {
     /// partition are spread over as many racks as possible. By default a node has no rack.
     #[doc(alias = "broker.rack")]
     pub fn rack(mut self, rack: impl Into<String>) -> Self {
-        let mut settings = self.take_cluster_settings();
-        settings.rack = Some(rack.into());
-        self.opener = Some(settings);
+        self.cluster_settings().rack = Some(rack.into());
         self
     }
 
     /// Sets whether a node in a cluster holds no replicas. Such a node can still run clients and be a voter. Defaults
     /// to `false`.
     pub fn client_only(mut self, enabled: bool) -> Self {
-        let mut settings = self.take_cluster_settings();
-        settings.client_only = enabled;
-        self.opener = Some(settings);
+        self.cluster_settings().client_only = enabled;
         self
     }
 
@@ -87,9 +81,7 @@ impl LogBuilder {
         mut self,
         factory: impl Fn(&ReplicationContext) -> Box<dyn Replication> + Send + Sync + 'static,
     ) -> Self {
-        let mut settings = self.take_cluster_settings();
-        settings.replication = ReplicationFactory(Arc::new(factory));
-        self.opener = Some(settings);
+        self.cluster_settings().replication = ReplicationFactory(Arc::new(factory));
         self
     }
 
@@ -105,9 +97,7 @@ impl LogBuilder {
     where
         F: Fn(&QuorumContext<'_>) -> std::result::Result<Box<dyn MetadataQuorum>, String> + Send + Sync + 'static,
     {
-        let mut settings = self.take_cluster_settings();
-        settings.quorum = QuorumProtocol { multi_voter: Some(Arc::new(factory)) };
-        self.opener = Some(settings);
+        self.cluster_settings().quorum = QuorumProtocol { multi_voter: Some(Arc::new(factory)) };
         self
     }
 
@@ -117,7 +107,7 @@ impl LogBuilder {
     ///
     /// Returns the same errors as [`Log::format`].
     pub fn format(mut self, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
-        self.take_cluster_settings().quorum.validate(node_id, cluster)?;
+        self.cluster_settings().quorum.validate(node_id, cluster)?;
         format_voter(&self.into_options(), node_id, cluster)
     }
 
@@ -130,12 +120,10 @@ impl LogBuilder {
         convert_to_cluster(self.into_options(), node_id, cluster)
     }
 
-    /// Removes the settings for clusters from the builder. Returns the defaults if none were changed.
-    fn take_cluster_settings(&mut self) -> Box<ClusterSettings> {
-        let Some(opener) = self.opener.take() else { return Box::default() };
+    fn cluster_settings(&mut self) -> &mut ClusterSettings {
         // `LogBuilder` belongs to a lower layer, so it stores `ClusterSettings` as a trait object.
-        let opener: Box<dyn Any> = opener;
-        opener.downcast().unwrap_or_default()
+        let opener: &mut dyn Any = self.opener.get_or_insert_with(|| Box::<ClusterSettings>::default()).as_mut();
+        opener.downcast_mut().expect("`ClusterSettings` is the only opener")
     }
 }
 
