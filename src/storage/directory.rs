@@ -35,11 +35,7 @@ pub(crate) fn list(storage: &dyn Storage, directory: &Path) -> Result<Vec<DirEnt
 }
 
 pub(crate) fn list_if_exists(storage: &dyn Storage, directory: &Path) -> Result<Option<Vec<DirEntry>>> {
-    match storage.list(directory) {
-        Ok(entries) => Ok(Some(entries)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(Error::io("list", directory, error)),
-    }
+    if_exists(storage.list(directory)).map_err(|error| Error::io("list", directory, error))
 }
 
 /// Lists a partition's directory. A missing one counts as empty, unless it is a link, whose target may come back.
@@ -138,6 +134,7 @@ pub(crate) fn lock_partition_in_log(storage: &dyn Storage, directory: &Path) -> 
 
 /// Makes `copy` no more readable than `source`. Call this before writing to it.
 pub(crate) fn restrict_access(storage: &dyn Storage, copy: &Path, source: &Path) -> Result<()> {
+    // A source that does not exist has nothing to protect.
     ignore_not_found(storage.restrict_access(copy, source))
         .map_err(|error| Error::io("restrict the permissions of", copy, error))
 }
@@ -231,6 +228,15 @@ pub(crate) fn sync_ancestors(storage: &dyn Storage, directory: &Path) -> Result<
     Ok(())
 }
 
+/// Returns `None` for a missing file.
+pub(crate) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
 /// Treats a missing file as success.
 pub(crate) fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     match result {
@@ -252,9 +258,6 @@ pub(crate) fn remove_if_exists(storage: &dyn Storage, path: &Path) -> Result<()>
 /// Returns whether a file exists. Errors other than `NotFound` are returned, so that a failing disk is not mistaken for
 /// a missing file.
 pub(crate) fn file_exists(storage: &dyn Storage, path: &Path) -> Result<bool> {
-    match storage.modified(path) {
-        Ok(_) => Ok(true),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(Error::io("look for", path, error)),
-    }
+    let modified = if_exists(storage.modified(path)).map_err(|error| Error::io("look for", path, error))?;
+    Ok(modified.is_some())
 }

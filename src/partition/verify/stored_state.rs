@@ -3,7 +3,6 @@
 //! The verifier calls [`StoredState::read`] to learn what the segments should contain, and then scans them. Besides
 //! Kafka's checkpoints, that information comes from the inventory, the flags and the findings.
 
-use std::io;
 use std::path::Path;
 
 use super::problem::{Problem, ProblemKind};
@@ -30,7 +29,7 @@ use crate::segment::{FileScan, ReadBounds, Region, SegmentFileName};
 use crate::storage::checkpoint::{
     OffsetCheckpoint, clean_shutdown_file, partition_metadata, read_all, read_epochs, read_framed,
 };
-use crate::storage::directory::{LOCK_FILE_NAME, NODE_STATE_FILE, file_exists, list_partition, parent_of};
+use crate::storage::directory::{LOCK_FILE_NAME, NODE_STATE_FILE, file_exists, if_exists, list_partition, parent_of};
 use crate::storage::{DirEntry, Storage};
 use crate::types::{Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
@@ -339,11 +338,8 @@ impl FileChecker<'_> {
 fn check_swap_file(storage: &dyn Storage, directory: &Path, base: Offset) -> Result<Option<Problem>> {
     let path = SegmentFileName::new(base, ".log.swap").path_in(directory);
     let read_error = |error| Error::io("read", &path, error);
-    let file = match storage.open_read_only(&path) {
-        // A running writer has completed the swap.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        result => result.map_err(read_error)?,
-    };
+    // If the file is gone, a running writer has completed the swap.
+    let Some(file) = if_exists(storage.open_read_only(&path)).map_err(read_error)? else { return Ok(None) };
     let mut scan = FileScan::new(&*file, base, &ReadBounds::default()).map_err(read_error)?;
     while let Some((bytes, region)) = scan.next_region().map_err(read_error)? {
         if let Region::Corrupt { reason, .. } = region {

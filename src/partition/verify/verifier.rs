@@ -28,7 +28,7 @@ use crate::record::control::ControlRecord;
 use crate::record::header::BatchHeader;
 use crate::segment::{FileScan, IndexSource, ReadBounds, Region, SegmentFileName};
 use crate::storage::checkpoint::partition_metadata;
-use crate::storage::directory::file_exists;
+use crate::storage::directory::{file_exists, if_exists};
 use crate::storage::{Storage, StorageFile};
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
@@ -194,10 +194,7 @@ impl<'a> Scan<'a> {
         let Range { start: base, end } = segment.offsets;
         self.next_offset = base;
         let read_error = |error| Error::io("read", path, error);
-        let file = match storage.open_read_only(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
-            result => result.map_err(read_error)?,
-        };
+        let Some(file) = if_exists(storage.open_read_only(path)).map_err(read_error)? else { return Ok(0) };
         self.result.summary.segments += 1;
         self.result.segments.push(path.to_owned());
 

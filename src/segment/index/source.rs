@@ -8,6 +8,7 @@ use super::offset_index::{IndexEntry, OffsetIndex, RawEntry};
 use super::sparse_index::RelativeEntry as _;
 use super::table::TableEntry as _;
 use crate::segment::files::{FileKind, SegmentFiles};
+use crate::storage::directory::if_exists;
 use crate::storage::unreadable::read_or_zeros;
 use crate::storage::{Storage, StorageFile};
 use crate::types::Offset;
@@ -40,11 +41,10 @@ impl IndexSource<'_> {
             },
             Self::NextTo(storage, log) => {
                 let name = log.file_name().unwrap_or_default().to_string_lossy().replace(".log", ".index");
-                match storage.open_read_only(&log.with_file_name(name)) {
-                    Ok(file) => read_entries(&*file, base_offset),
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-                    Err(error) => Err(error),
-                }
+                let Some(file) = if_exists(storage.open_read_only(&log.with_file_name(name)))? else {
+                    return Ok(Vec::new());
+                };
+                read_entries(&*file, base_offset)
             }
         }
     }

@@ -38,7 +38,7 @@ use std::str::FromStr;
 use bytes::Bytes;
 
 use super::Storage;
-use super::directory::ignore_not_found;
+use super::directory::{if_exists, ignore_not_found};
 use crate::error::{Corruption, Error, OtherError, Result, is_out_of_space};
 use crate::storage::unreadable::try_read;
 use crate::types::{LeaderEpoch, Offset, TopicPartition, check_topic_name};
@@ -123,11 +123,8 @@ pub(crate) fn parent_directory(path: &Path) -> &Path {
 /// Reads a small file, or returns `None` if it does not exist. A file larger than `max_bytes` is reported as corrupt.
 pub(crate) fn read_all(storage: &dyn Storage, path: &Path, max_bytes: u64) -> Result<Option<Bytes>> {
     let read_error = |error| Error::io("read", path, error);
-    let file = match storage.open_read_only(path) {
-        Ok(file) => file,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(Error::io("open", path, error)),
-    };
+    let opened = if_exists(storage.open_read_only(path)).map_err(|error| Error::io("open", path, error))?;
+    let Some(file) = opened else { return Ok(None) };
     let len = file.len().map_err(read_error)?;
     if len > max_bytes {
         let reason = malformed(format!("file has {len} bytes, above the limit of {max_bytes}"));

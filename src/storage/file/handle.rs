@@ -50,6 +50,7 @@ use super::{
     OpenedFile, allocate_buffer, copy_prefix, failed_sync, open_with_eviction, retry_with_eviction, write_slices,
 };
 use crate::clock::{MonotonicTime, coarse_monotonic};
+use crate::storage::directory::if_exists;
 use crate::util::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::util::sync::{self, Mutex, RwLock};
 
@@ -342,11 +343,7 @@ impl FileHandle {
         } else {
             self.resolver.resolve(&location.path).and_then(|resolved| resolved.id_and_len())
         };
-        let (id, len) = match found {
-            Ok(id_and_len) => id_and_len,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(removed_error()),
-            Err(error) => return Err(error),
-        };
+        let (id, len) = if_exists(found)?.ok_or_else(removed_error)?;
         if id != location.identity.id {
             return Err(removed_error());
         }

@@ -13,6 +13,7 @@ use super::super::{LockMode, StorageLock};
 use super::pool::{DescriptorPool, LockSlot};
 use super::resolver::{LockedDirectory, Resolver};
 use crate::error::is_out_of_space;
+use crate::storage::directory::if_exists;
 use crate::util::sync::ProcessLocal;
 
 /// A lock on a directory, which is held until it is dropped.
@@ -137,11 +138,8 @@ fn write_process_id(file: &fs::File) -> io::Result<()> {
 
 /// Returns whether `location` still refers to `file`.
 fn is_same_file(location: &Location, file: &fs::File) -> io::Result<bool> {
-    match location.id() {
-        Ok(current) => Ok(current == file_info(file)?.id),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(error),
-    }
+    let Some(current) = if_exists(location.id())? else { return Ok(false) };
+    Ok(current == file_info(file)?.id)
 }
 
 /// Makes the resolver treat a directory as locked, until this is dropped.

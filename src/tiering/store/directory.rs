@@ -15,6 +15,7 @@ use crc_fast::{CrcAlgorithm, Digest};
 use super::{MAX_OBJECT_BYTES, OBJECT_TOO_LARGE, Object, ObjectStore, ObjectVersion, PutCondition, PutOutcome};
 use crate::clock::{Clock, MonotonicTime, SystemClock};
 use crate::error::{Error, Result, TierProblem};
+use crate::storage::directory::if_exists;
 use crate::storage::{FileStorage, LockMode, Storage};
 use crate::util::random::Random;
 use crate::util::sync::Mutex;
@@ -375,14 +376,6 @@ fn is_read_only(error: &io::Error) -> bool {
         ErrorKind::ReadOnlyFilesystem | ErrorKind::InvalidInput => true,
         ErrorKind::PermissionDenied => cfg!(windows),
         _ => false,
-    }
-}
-
-fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Ok(value) => Ok(Some(value)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
     }
 }
 

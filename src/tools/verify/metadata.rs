@@ -38,6 +38,7 @@ use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
 use crate::segment::{FileScan, IndexSource, ReadBounds, Region, SegmentFileName};
 use crate::storage::Storage;
 use crate::storage::checkpoint::framed::{read_correcting, read_framed};
+use crate::storage::directory::if_exists;
 use crate::storage::unreadable::read_or_zeros;
 use crate::types::{LeaderEpoch, Offset, ProducerId, TierId, TopicId};
 use crate::util::collections::SortedMap;
@@ -378,10 +379,7 @@ enum UnreadableBytes {
 impl Records {
     /// Adds the batches of a segment, except for any unsynced tail after `log_end`.
     fn read_segment(&mut self, storage: &dyn Storage, path: &Path, log_end: Offset) -> io::Result<()> {
-        let file = match storage.open_read_only(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            result => result?,
-        };
+        let Some(file) = if_exists(storage.open_read_only(path))? else { return Ok(()) };
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let base = SegmentFileName::parse_leading_offset(&name, ".log").unwrap_or_default();
         let mut scan = FileScan::new(&*file, base, &ReadBounds { contiguous: true, ..ReadBounds::default() })?;
