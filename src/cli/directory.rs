@@ -1,4 +1,4 @@
-//! Opens the log directory that a command names.
+//! Opens the log directory that a command names, and reads the files that its options name.
 
 use std::fs;
 use std::path::Path;
@@ -203,4 +203,12 @@ impl PausedLog {
             elapsed += step;
         }
     }
+}
+
+pub(crate) fn read(path: &Path) -> Result<Vec<u8>> {
+    Ok(fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?)
+}
+
+pub(crate) fn read_text(path: &Path) -> Result<String> {
+    Ok(fs::read_to_string(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?)
 }

@@ -11,9 +11,10 @@ use rustls::{AlertDescription, CertificateError};
 use taffrail::NodeId;
 use taffrail::wire::{AdminClient, AdminError, SaslMechanism, ServerStatus};
 
-use super::tls::{self, TlsArguments};
+use super::tls::TlsArguments;
 use super::topology;
 use crate::Result;
+use crate::directory::read_text;
 use crate::output::{escape, format_duration};
 use crate::serve::{parse_timeout, split_address};
 
@@ -101,7 +102,7 @@ impl ConnectionArguments {
             return Ok(password);
         }
         let password = match &self.password_file {
-            Some(path) => tls::read(path)?.lines().next().unwrap_or_default().to_owned(),
+            Some(path) => read_text(path)?.lines().next().unwrap_or_default().to_owned(),
             None => env::var("TAFFRAIL_PASSWORD").map_err(|_| "--user needs --password-file or TAFFRAIL_PASSWORD")?,
         };
         Ok(self.password.get_or_init(|| password))

@@ -1,6 +1,5 @@
 //! The client's side of TLS.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use rustls::pki_types::pem::PemObject as _;
@@ -8,6 +7,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
 use crate::Result;
+use crate::directory::read_text;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct TlsArguments {
@@ -64,12 +64,8 @@ impl TlsArguments {
     }
 }
 
-pub(super) fn read(path: &Path) -> Result<String> {
-    Ok(fs::read_to_string(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?)
-}
-
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    let text = read(path)?;
+    let text = read_text(path)?;
     match CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         _ => Err(format!("{} has no certificates in PEM format", path.display()).into()),
@@ -77,7 +73,7 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
 }
 
 fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>> {
-    let text = read(path)?;
+    let text = read_text(path)?;
     // Replace the parser's error, because it can quote the private key.
     Ok(PrivateKeyDer::from_pem_slice(text.as_bytes())
         .map_err(|_| "--tls-key must be an unencrypted key in PEM format")?)

@@ -12,11 +12,11 @@ use taffrail::config::{ClusterConfig, Durability};
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, LogBuilder};
 
-use super::file::read;
 use super::reload::{Reloader, Validities};
 use super::security::SecurityArguments;
 use crate::Result;
 use crate::directory;
+use crate::directory::read;
 use crate::interrupt::{CHECK_INTERVAL, Interrupt};
 use crate::store::Store;
 

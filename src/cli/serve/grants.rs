@@ -7,8 +7,8 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 use taffrail::wire::{Access, Authorizer, Operation, Resource};
 
-use super::file::read;
 use crate::Result;
+use crate::directory::read;
 
 /// These have the state of all groups and transactions, so no prefix matches them.
 const INTERNAL_TOPICS: [&str; 2] = ["__consumer_offsets", "__transaction_state"];

@@ -5,7 +5,6 @@
 
 mod cluster;
 mod connections;
-mod file;
 mod grants;
 mod logging;
 mod memory;

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 use taffrail::wire::{Server, Users};
 
-use super::file::read;
 use super::grants::{Grants, Permissions};
 use super::reload::{Reloader, Validities};
 use super::tls::Tls;
 use super::users;
 use crate::Result;
+use crate::directory::read;
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("authentication").args(["users", "tls_client_ca"]).multiple(true))]

@@ -3,16 +3,17 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 
 use super::take_up_to;
 use crate::error::{Error, Result, TierProblem};
 use crate::tiering::bucket::Bucket;
-use crate::tiering::format::{CATALOG_KEY, Catalog, Encoded, Manifest, ObjectIndex, Page, PartitionPrefix};
+use crate::tiering::format::{
+    CATALOG_KEY, Catalog, Encoded, Manifest, ObjectIndex, Page, PartitionPrefix, ProducerSnapshot,
+};
 use crate::tiering::manifest_reader::ManifestReader;
 use crate::tiering::{MemoryObjectStore, PutCondition};
 use crate::types::TierId;
-use crate::util::field_reader::FieldReader;
 
 const PREFIX: PartitionPrefix = PartitionPrefix { tier: TierId([1; 16]), partition: 0 };
 
@@ -86,9 +87,10 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn next_piece(&mut self) -> Fields {
+    /// A snapshot's content is opaque, so encoding one frames any bytes.
+    fn next_piece(&mut self) -> ProducerSnapshot {
         let len = take_up_to(&mut self.input, 2).try_into().map_or(0, u16::from_be_bytes);
-        Fields(take_up_to(&mut self.input, len.into()).to_vec())
+        ProducerSnapshot(take_up_to(&mut self.input, len.into()).to_vec())
     }
 
     fn put_next<T: Encoded + Debug + PartialEq>(&mut self, key: &str) -> Result<()> {
@@ -123,18 +125,5 @@ impl Run<'_> {
             assert_eq!(T::decode(key, &encoded).as_ref(), Ok(&value));
         }
         Some(value)
-    }
-}
-
-/// Arbitrary bytes, which `encode` puts in a valid frame.
-struct Fields(Vec<u8>);
-
-impl Encoded for Fields {
-    fn write(&self, out: &mut Vec<u8>) {
-        out.put_slice(&self.0);
-    }
-
-    fn read(_: &mut FieldReader<'_>) -> std::result::Result<Self, String> {
-        unreachable!("the bytes are read as another type")
     }
 }

@@ -10,7 +10,7 @@ use x509_cert::Certificate;
 use x509_cert::der::Decode as _;
 
 use crate::Result;
-use crate::serve::file::read;
+use crate::directory::read;
 
 /// A certificate is reported for this long before it expires.
 const WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);

@@ -2,7 +2,6 @@
 
 mod replacement;
 
-use std::fs;
 use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -14,6 +13,7 @@ use taffrail::wire::Users;
 
 use self::replacement::Replacement;
 use crate::Result;
+use crate::directory::read_text;
 use crate::output::{Output, plural};
 
 /// Edit the file of users for serve --users
@@ -65,7 +65,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 }
 
 pub(super) fn load(path: &Path) -> Result<Users> {
-    let text = read(path)?;
+    let text = read_text(path)?;
     let path = path.display();
     if text.trim().is_empty() {
         return Err(format!("{path} has no users; add one with `taffrail users set {path} NAME`").into());
@@ -79,7 +79,7 @@ pub(super) fn load(path: &Path) -> Result<Users> {
 fn set(path: &Path, name: &str, out: Output) -> Result<()> {
     let password = read_password()?;
     let replacement = Replacement::start(path)?;
-    let is_new = !path.try_exists()? || read(path)?.trim().is_empty();
+    let is_new = !path.try_exists()? || read_text(path)?.trim().is_empty();
     let mut users = if is_new { Users::new() } else { load(path)? };
     users.set_password(name, &password).map_err(reason)?;
     save(replacement, &users, out)
@@ -105,7 +105,7 @@ fn list(path: &Path, out: Output) -> Result<()> {
 
 fn convert(path: &Path, out: Output) -> Result<()> {
     let replacement = Replacement::start(path)?;
-    let text = read(path)?;
+    let text = read_text(path)?;
     let path = path.display();
     if !is_plain_text(&text) {
         return Err(format!("{path} is not a file of plain-text passwords").into());
@@ -138,10 +138,6 @@ fn save(replacement: Replacement, users: &Users, out: Output) -> Result<()> {
 fn is_plain_text(text: &str) -> bool {
     let first_line = text.trim_start().lines().next().unwrap_or_default();
     first_line.contains(':') && !text.lines().any(|line| line.starts_with("SCRAM-SHA-"))
-}
-
-fn read(path: &Path) -> Result<String> {
-    Ok(fs::read_to_string(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?)
 }
 
 fn read_password() -> Result<String> {
