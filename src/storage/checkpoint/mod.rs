@@ -38,7 +38,6 @@ use std::str::FromStr;
 use bytes::Bytes;
 
 use super::Storage;
-use super::directory::{if_exists, ignore_not_found};
 use crate::error::{Corruption, Error, OtherError, Result, is_out_of_space};
 use crate::storage::unreadable::try_read;
 use crate::types::{LeaderEpoch, Offset, TopicPartition, check_topic_name};
@@ -107,7 +106,12 @@ fn write_temporary(
         }
         Err(error) => return Err(error),
     };
-    ignore_not_found(storage.restrict_access(path, replaced))?;
+    match storage.restrict_access(path, replaced) {
+        Ok(()) => {}
+        // There is no file to replace yet, and so no permissions to keep.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => return Err(error),
+    }
     file.write(0, &[IoSlice::new(bytes)])?;
     file.sync()?;
     Ok(file)
@@ -123,8 +127,11 @@ pub(crate) fn parent_directory(path: &Path) -> &Path {
 /// Reads a small file, or returns `None` if it does not exist. A file larger than `max_bytes` is reported as corrupt.
 pub(crate) fn read_all(storage: &dyn Storage, path: &Path, max_bytes: u64) -> Result<Option<Bytes>> {
     let read_error = |error| Error::io("read", path, error);
-    let opened = if_exists(storage.open_read_only(path)).map_err(|error| Error::io("open", path, error))?;
-    let Some(file) = opened else { return Ok(None) };
+    let file = match storage.open_read_only(path) {
+        Ok(file) => file,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(Error::io("open", path, error)),
+    };
     let len = file.len().map_err(read_error)?;
     if len > max_bytes {
         let reason = malformed(format!("file has {len} bytes, above the limit of {max_bytes}"));
