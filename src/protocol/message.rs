@@ -126,19 +126,19 @@ impl Format {
         encoder.finish_record()
     }
 
-    /// Decodes the output of [`Self::encode_record`] into `message`, which must have its default value. Returns the
-    /// version.
-    pub(crate) fn decode_record(&self, message: &mut dyn Field, bytes: &[u8]) -> Result<i16, String> {
+    /// Decodes the output of [`Self::encode_record`].
+    pub(crate) fn decode_record<M: Field + Default>(&self, bytes: &[u8]) -> Result<M, String> {
         let (version, body) = split_version(bytes)?;
         if !self.versions.contains(&version) {
             return Err(format!("unsupported record version {version}: the latest is {}", self.versions.end()));
         }
         let mut body = Bytes::copy_from_slice(body);
-        decode_prefix(message, version, self.is_flexible(version), &mut body)?;
+        let mut message = M::default();
+        decode_prefix(&mut message, version, self.is_flexible(version), &mut body)?;
         if !body.is_empty() {
             return Err(format!("unexpected trailing bytes: {}", body.len()));
         }
-        Ok(version)
+        Ok(message)
     }
 
     pub(crate) fn is_flexible(&self, version: i16) -> bool {

@@ -96,9 +96,7 @@ fn malformed_messages_are_rejected() {
 const RECORD_FORMAT: Format = Format { versions: 0..=1, flexible_since: Some(1) };
 
 fn decode_record(bytes: &[u8]) -> Result<TestRecord, String> {
-    let mut record = TestRecord::default();
-    RECORD_FORMAT.decode_record(&mut record, bytes)?;
-    Ok(record)
+    RECORD_FORMAT.decode_record(bytes)
 }
 
 #[test]

@@ -155,8 +155,7 @@ pub(super) fn decode(key: &[u8], value: Option<&[u8]>) -> DecodeResult<Option<Ev
     let (key_type, _) = split_version(key)?;
     let event = match key_type {
         LEGACY_OFFSET_COMMIT_KEY | OFFSET_COMMIT_KEY => {
-            let mut stored = OffsetCommitKey::default();
-            KEY_FORMAT.decode_record(&mut stored, key)?;
+            let stored: OffsetCommitKey = KEY_FORMAT.decode_record(key)?;
             let partition = TopicPartition { topic: stored.topic, partition: stored.partition };
             let committed = value.map(decode_offset_commit).transpose()?;
             Event::OffsetCommit { group: stored.group, partition, committed }
@@ -180,17 +179,17 @@ pub(super) fn decode(key: &[u8], value: Option<&[u8]>) -> DecodeResult<Option<Ev
             Event::TargetEpoch { group: decode_group_key(key)?, epoch: value.map(decode_epoch).transpose()? }
         }
         MEMBER_METADATA_KEY => {
-            let MemberKey { group, member_id } = decode_member_key(key)?;
+            let MemberKey { group, member_id } = KEY_FORMAT.decode_record(key)?;
             let details = value.map(decode_member).transpose()?;
             Event::MemberMetadata { group, member_id, details: details.map(Arc::new) }
         }
         TARGET_ASSIGNMENT_KEY => {
-            let MemberKey { group, member_id } = decode_member_key(key)?;
+            let MemberKey { group, member_id } = KEY_FORMAT.decode_record(key)?;
             let partitions = value.map(decode_target_assignment).transpose()?;
             Event::TargetAssignment { group, member_id, partitions }
         }
         CURRENT_ASSIGNMENT_KEY => {
-            let MemberKey { group, member_id } = decode_member_key(key)?;
+            let MemberKey { group, member_id } = KEY_FORMAT.decode_record(key)?;
             let current = value.map(decode_current_assignment).transpose()?;
             Event::CurrentAssignment { group, member_id, current }
         }
@@ -204,19 +203,12 @@ fn encode_group_key(key_type: i16, group: &str) -> Vec<u8> {
 }
 
 fn decode_group_key(key: &[u8]) -> DecodeResult<String> {
-    let mut stored = GroupKey::default();
-    KEY_FORMAT.decode_record(&mut stored, key)?;
+    let stored: GroupKey = KEY_FORMAT.decode_record(key)?;
     Ok(stored.group)
 }
 
 fn encode_member_key(key_type: i16, group: &str, member_id: &str) -> Vec<u8> {
     KEY_FORMAT.encode_record(&MemberKey { group: group.to_owned(), member_id: member_id.to_owned() }, key_type)
-}
-
-fn decode_member_key(key: &[u8]) -> DecodeResult<MemberKey> {
-    let mut stored = MemberKey::default();
-    KEY_FORMAT.decode_record(&mut stored, key)?;
-    Ok(stored)
 }
 
 fn encode_offset_commit(committed: &OffsetCommit) -> Vec<u8> {
@@ -243,8 +235,7 @@ fn encode_offset_commit(committed: &OffsetCommit) -> Vec<u8> {
 }
 
 fn decode_offset_commit(value: &[u8]) -> DecodeResult<OffsetCommit> {
-    let mut stored = OffsetCommitValue::default();
-    OFFSET_FORMAT.decode_record(&mut stored, value)?;
+    let stored: OffsetCommitValue = OFFSET_FORMAT.decode_record(value)?;
     let leader_epoch = LeaderEpoch::from_i32(stored.leader_epoch);
     Ok(OffsetCommit {
         value: OffsetAndMetadata::from_kafka(stored.offset, leader_epoch, stored.metadata),
@@ -259,8 +250,7 @@ fn encode_epoch(epoch: Epoch) -> Vec<u8> {
 }
 
 fn decode_epoch(value: &[u8]) -> DecodeResult<Epoch> {
-    let mut stored = EpochValue::default();
-    GROUP_FORMAT.decode_record(&mut stored, value)?;
+    let stored: EpochValue = GROUP_FORMAT.decode_record(value)?;
     Ok(Epoch(stored.epoch))
 }
 
@@ -285,8 +275,7 @@ fn encode_member(details: &MemberDetails) -> Vec<u8> {
 }
 
 fn decode_member(value: &[u8]) -> DecodeResult<MemberDetails> {
-    let mut stored = MemberMetadataValue::default();
-    GROUP_FORMAT.decode_record(&mut stored, value)?;
+    let stored: MemberMetadataValue = GROUP_FORMAT.decode_record(value)?;
     let pattern_scope = match stored.authorized_topics {
         Some(ids) => PatternScope::Authorized(ids.into_iter().collect()),
         None => PatternScope::NonInternal,
@@ -313,8 +302,7 @@ fn encode_target_assignment(partitions: &PartitionSet) -> Vec<u8> {
 }
 
 fn decode_target_assignment(value: &[u8]) -> DecodeResult<PartitionSet> {
-    let mut stored = TargetAssignmentValue::default();
-    GROUP_FORMAT.decode_record(&mut stored, value)?;
+    let stored: TargetAssignmentValue = GROUP_FORMAT.decode_record(value)?;
     Ok(decode_partitions(&stored.topics))
 }
 
@@ -335,8 +323,7 @@ fn encode_current_assignment(current: &CurrentAssignment) -> Vec<u8> {
 }
 
 fn decode_current_assignment(value: &[u8]) -> DecodeResult<CurrentAssignment> {
-    let mut stored = CurrentAssignmentValue::default();
-    GROUP_FORMAT.decode_record(&mut stored, value)?;
+    let stored: CurrentAssignmentValue = GROUP_FORMAT.decode_record(value)?;
     let presence = match stored.member_epoch {
         STATIC_LEAVE_EPOCH => Presence::TemporarilyLeft,
         epoch if epoch < 0 => return Err(format!("the epoch is negative: {epoch}")),

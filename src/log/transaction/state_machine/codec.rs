@@ -59,8 +59,7 @@ pub(super) fn decode(key: &[u8], value: Option<&[u8]>) -> DecodeResult<Option<Ev
     if key_version != KEY_VERSION {
         return Ok(None);
     }
-    let mut stored = TransactionLogKey::default();
-    KEY_FORMAT.decode_record(&mut stored, key)?;
+    let stored: TransactionLogKey = KEY_FORMAT.decode_record(key)?;
     let id = stored.transactional_id;
     let Some(value) = value else { return Ok(Some(Event::Removed { id })) };
     let metadata = decode_value(value)?;
@@ -88,8 +87,7 @@ fn encode_value(metadata: &TransactionMetadata) -> Vec<u8> {
 }
 
 fn decode_value(value: &[u8]) -> DecodeResult<TransactionMetadata> {
-    let mut stored = TransactionLogValue::default();
-    VALUE_FORMAT.decode_record(&mut stored, value)?;
+    let stored: TransactionLogValue = VALUE_FORMAT.decode_record(value)?;
     let state = decode_state(stored.state)?;
     let mut partitions = PartitionsByTopic::new();
     if matches!(state, TransactionState::Ongoing | TransactionState::Prepared(_)) {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::log::group::state_machine::{Epoch, PartitionSet, TopicsSnapshot};
-use crate::protocol::{Format, decode_prefix, round_down_to_millis, structs};
+use crate::protocol::{Format, decode_prefix, round_down_to_millis, split_version, structs};
 use crate::types::Timestamp;
 use crate::util::collections::SortedSet;
 
@@ -87,8 +87,8 @@ impl ClassicGroupRecord {
     }
 
     pub(crate) fn decode(value: &[u8]) -> Result<Self, String> {
-        let mut stored = GroupMetadataValue::default();
-        let version = FORMAT.decode_record(&mut stored, value)?;
+        let mut stored: GroupMetadataValue = FORMAT.decode_record(value)?;
+        let (version, _) = split_version(value)?;
         if version == 0 {
             for member in &mut stored.members {
                 member.rebalance_timeout = member.session_timeout;
