@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 use super::bounds::{Decoding, ReadBounds, SegmentBatches};
 use super::log_file::LogFile;
-use super::scan::{BatchCursor, VERIFY_CHUNK_BYTES, conflicts_with_successors};
+use super::scan::{BaseOffsetCheck, BatchCursor, VERIFY_CHUNK_BYTES, compare_with_successors};
 use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::{Corruption, Error, Result};
 use crate::record::BatchError;
@@ -426,8 +426,9 @@ impl BatchCollector<'_> {
             return Ok(false);
         }
         let mut cursor = self.log.header_cursor(self.request.segment_size);
-        conflicts_with_successors(&mut cursor, self.position, header, &self.request.validator, self.expected)
-            .map_err(|e| StopReason::Io(self.log.read_error(e)))
+        let check = compare_with_successors(&mut cursor, self.position, header, &self.request.validator, self.expected)
+            .map_err(|e| StopReason::Io(self.log.read_error(e)))?;
+        Ok(check != BaseOffsetCheck::Valid)
     }
 }
 

@@ -148,7 +148,7 @@ impl<'a> BatchCursor<'a> {
             Ok(header) => header,
             Err(reason) => return Ok(Err(reason)),
         };
-        if conflicts_with_successors(self, position, &header, validator, expected)? {
+        if compare_with_successors(self, position, &header, validator, expected)? != BaseOffsetCheck::Valid {
             let found = header.base_offset().to_i64();
             return Ok(Err(Corruption::UnexpectedBaseOffset { found, expected: expected.offset }));
         }
@@ -274,20 +274,6 @@ fn is_zeros(bytes: &[u8]) -> bool {
     bytes.chunks(ZEROS.len()).all(|chunk| ZEROS.starts_with(chunk))
 }
 
-/// Returns `true` if the following batches show that the otherwise valid batch at `position` has a wrong base offset.
-///
-/// This is the only way to detect a wrong base offset when `expected` is not exact, that is, in a log with gaps or
-/// after corruption.
-pub(super) fn conflicts_with_successors(
-    cursor: &mut BatchCursor<'_>,
-    position: u64,
-    header: &BatchHeader,
-    validator: &BatchValidator<'_>,
-    expected: ExpectedOffset,
-) -> io::Result<bool> {
-    Ok(compare_with_successors(cursor, position, header, validator, expected)? != BaseOffsetCheck::Valid)
-}
-
 /// The result of checking a batch's base offset against the following batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BaseOffsetCheck {
@@ -297,6 +283,10 @@ pub(super) enum BaseOffsetCheck {
     Ambiguous,
 }
 
+/// Checks the base offset of the otherwise valid batch at `position` against the following batches.
+///
+/// This is the only way to detect a wrong base offset when `expected` is not exact, that is, in a log with gaps or
+/// after corruption.
 pub(super) fn compare_with_successors(
     cursor: &mut BatchCursor<'_>,
     position: u64,
