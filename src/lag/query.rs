@@ -8,12 +8,13 @@ use crate::error::Result;
 use crate::log::manager::local_topics::TopicNames;
 use crate::log::node::Node;
 use crate::types::TopicPartition;
-use crate::util::collections::SortedSet;
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// Computes the current lag of `group`, using the rates sampled by `monitors`.
 pub(crate) fn group_lag(node: &Node, monitors: &MonitorRegistry, group: &str) -> Result<GroupLag> {
     node.check_open()?;
-    let offsets = node.groups().committed_offsets_with_metadata(group)?;
+    let commits = node.groups().fetch_offsets(group, None, /* require_stable */ false)?;
+    let offsets: SortedMap<_, _> = commits.into_iter().map(|(partition, commit)| (partition, commit.value)).collect();
     let is_known = |partition: &TopicPartition| {
         node.local_topics().get(&partition.topic).is_ok_and(|topic| topic.route(partition.partition).is_ok())
     };

@@ -47,50 +47,6 @@ pub(crate) struct ClusterTransactions {
 }
 
 impl ClusterTransactions {
-    /// Sends `request` to the coordinator of the transactional id `id`. Retries until `deadline` if the coordinator
-    /// moves, or the previous transaction is still completing. Counts each attempt in `attempts`, from which the caller
-    /// can tell whether an earlier one may have taken effect.
-    async fn call_with_retries(
-        &self,
-        coordinator: &Arc<TransactionCoordinator>,
-        id: &str,
-        request: TxnRequest<'_>,
-        deadline: MonotonicTime,
-        attempts: &mut u64,
-    ) -> Result<Reply> {
-        let runtime = coordinator.runtime();
-        let executor = &self.executor;
-        let mut backoff = self.router.backoff();
-        let topic = runtime.state_topic(deadline).await?;
-        let index = shard_index(id, topic.routes.len());
-        let mut attempt = |leader: Leader| {
-            *attempts += 1;
-            async move {
-                // A topic that this node no longer knows has been deleted. `call_coordinator` may retry after an outer
-                // error, so return this one as the inner result, which is final.
-                if let Err(error) = request.check_partitions(&self.topics.snapshot()) {
-                    return Ok(Err(error));
-                }
-                let reply = match leader.replica {
-                    Some(_) => coordinator.handle(id, request, None, deadline).await?,
-                    None => self.call_remote(&leader, id, request, deadline).await?,
-                };
-                Ok(Ok(reply))
-            }
-        };
-        loop {
-            let result = runtime.call_coordinator(&topic, index, deadline, &mut attempt).await;
-            let retry_at = executor.now().after(backoff.next_delay());
-            match result {
-                Err(Error::Other(OtherError::ConcurrentTransactions)) if retry_at < deadline => {
-                    executor.sleep_until(retry_at).await;
-                }
-                Err(error) => return Err(error),
-                Ok(final_result) => return final_result,
-            }
-        }
-    }
-
     /// Translates `request` to Kafka's protocol, and sends it once to a coordinator on another node.
     async fn call_remote(
         &self,
@@ -179,6 +135,8 @@ impl TransactionMode for ClusterTransactions {
         true
     }
 
+    /// Retries until `deadline` if the coordinator moves, or the previous transaction is still completing. From
+    /// `attempts`, the caller can tell whether an earlier attempt may have taken effect.
     fn call<'a>(
         &'a self,
         coordinator: &'a Arc<TransactionCoordinator>,
@@ -187,7 +145,39 @@ impl TransactionMode for ClusterTransactions {
         deadline: MonotonicTime,
         attempts: &'a mut u64,
     ) -> BoxFuture<'a, Result<Reply>> {
-        Box::pin(self.call_with_retries(coordinator, id, request, deadline, attempts))
+        Box::pin(async move {
+            let runtime = coordinator.runtime();
+            let executor = &self.executor;
+            let mut backoff = self.router.backoff();
+            let topic = runtime.state_topic(deadline).await?;
+            let index = shard_index(id, topic.routes.len());
+            let mut attempt = |leader: Leader| {
+                *attempts += 1;
+                async move {
+                    // A topic that this node no longer knows has been deleted. `call_coordinator` may retry after an
+                    // outer error, so return this one as the inner result, which is final.
+                    if let Err(error) = request.check_partitions(&self.topics.snapshot()) {
+                        return Ok(Err(error));
+                    }
+                    let reply = match leader.replica {
+                        Some(_) => coordinator.handle(id, request, None, deadline).await?,
+                        None => self.call_remote(&leader, id, request, deadline).await?,
+                    };
+                    Ok(Ok(reply))
+                }
+            };
+            loop {
+                let result = runtime.call_coordinator(&topic, index, deadline, &mut attempt).await;
+                let retry_at = executor.now().after(backoff.next_delay());
+                match result {
+                    Err(Error::Other(OtherError::ConcurrentTransactions)) if retry_at < deadline => {
+                        executor.sleep_until(retry_at).await;
+                    }
+                    Err(error) => return Err(error),
+                    Ok(final_result) => return final_result,
+                }
+            }
+        })
     }
 
     fn resolve<'a>(

@@ -248,19 +248,10 @@ impl GroupClient {
         self.begin(fetch.into(), self.env.api_deadline(), Reply::into_offsets, Box::new(move |_| signal.raise()))
     }
 
-    /// Returns all committed offsets of a group, with their leader epochs and metadata.
-    pub(crate) fn committed_offsets_with_metadata(
-        &self,
-        group: &str,
-    ) -> Result<SortedMap<TopicPartition, OffsetAndMetadata>> {
-        let offsets = self.fetch_offsets(group, None, /* require stable */ false)?;
-        Ok(offsets.into_iter().map(|(partition, committed)| (partition, committed.value)).collect())
-    }
-
     /// Returns all committed offsets of a group.
     pub(crate) fn committed_offsets(&self, group: &str) -> Result<SortedMap<TopicPartition, Offset>> {
-        let offsets = self.committed_offsets_with_metadata(group)?;
-        Ok(offsets.into_iter().map(|(partition, committed)| (partition, committed.offset)).collect())
+        let offsets = self.fetch_offsets(group, None, /* require_stable */ false)?;
+        Ok(offsets.into_iter().map(|(partition, committed)| (partition, committed.value.offset)).collect())
     }
 }
 

@@ -143,20 +143,6 @@ impl TransactionClient {
         Ok(())
     }
 
-    /// Checks that the producer's transaction is ongoing and includes the partitions. Producers that predate KIP-890
-    /// add their partitions themselves.
-    pub(crate) async fn verify_partitions(
-        &self,
-        id: &str,
-        producer: ProducerIdentity,
-        partitions: &[(TopicId, TopicPartition)],
-        deadline: MonotonicTime,
-    ) -> Result<()> {
-        let request = TxnRequest::VerifyPartitions { producer, partitions };
-        self.call(id, request, deadline, /* attempts */ &mut 0).await?;
-        Ok(())
-    }
-
     /// Confirms that partitions which this node leads are part of the producer's transaction, and lets the producer
     /// start the transaction in them (KIP-890). With [`TransactionVersion::V2`], adds them to the transaction.
     pub(crate) async fn verify_for_append<'a>(
@@ -175,10 +161,11 @@ impl TransactionClient {
         for (topic_id, partition) in partitions {
             names.push((*topic_id, partition.name().clone()));
         }
-        match version {
-            TransactionVersion::V1 => self.verify_partitions(id, producer, &names, deadline).await?,
-            TransactionVersion::V2 => self.add_partitions_async(id, producer, &names, deadline).await?,
-        }
+        let request = match version {
+            TransactionVersion::V1 => TxnRequest::VerifyPartitions { producer, partitions: &names },
+            TransactionVersion::V2 => TxnRequest::AddPartitions { producer, partitions: &names },
+        };
+        self.call(id, request, deadline, /* attempts */ &mut 0).await?;
         Ok(guard)
     }
 
@@ -265,7 +252,7 @@ impl TransactionClient {
     }
 
     /// Runs a request, and counts in `attempts` how often it was sent.
-    async fn call(
+    pub(crate) async fn call(
         &self,
         id: &str,
         request: TxnRequest<'_>,

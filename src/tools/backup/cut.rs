@@ -141,6 +141,11 @@ pub(super) struct Boundary {
     pub(super) segment_copy: FileCopy,
 }
 
+// The indexes into `Window::ends`.
+const FIRST_PASS: usize = 0;
+const SECOND_PASS: usize = 1;
+const THIRD_PASS: usize = 2;
+
 /// The batches that a backup copied from one partition in its three final passes.
 #[derive(Debug, Default)]
 pub(super) struct Window {
@@ -148,20 +153,6 @@ pub(super) struct Window {
     pub(super) batches: Vec<(Boundary, Dependencies)>,
     /// The end of the partition in each pass.
     pub(super) ends: [Boundary; 3],
-}
-
-impl Window {
-    const fn first_pass_end(&self) -> Boundary {
-        self.ends[0]
-    }
-
-    const fn second_pass_end(&self) -> Boundary {
-        self.ends[1]
-    }
-
-    const fn third_pass_end(&self) -> Boundary {
-        self.ends[2]
-    }
 }
 
 /// The point at which each partition ends in the backup.
@@ -178,7 +169,7 @@ pub(super) fn find_cut(windows: &SortedMap<TopicPartition, Window>) -> Option<Cu
 /// Starts at the ends of the second pass, and moves the cut back until no included batch depends on an excluded one.
 /// Returns `None` if that would exclude a batch of the first pass.
 fn search(windows: &SortedMap<TopicPartition, Window>, isolation_level: IsolationLevel) -> Option<Cut> {
-    let mut cut: Cut = windows.iter().map(|(name, window)| (name.clone(), window.second_pass_end())).collect();
+    let mut cut: Cut = windows.iter().map(|(name, window)| (name.clone(), window.ends[SECOND_PASS])).collect();
     loop {
         let first_excluded = first_excluded_stages(windows, &cut);
         let mut lowered = Vec::new();
@@ -193,7 +184,7 @@ fn search(windows: &SortedMap<TopicPartition, Window>, isolation_level: Isolatio
                     .iter()
                     .any(|(partition, offset)| is_ahead_of_cut(partition, *offset, windows, &cut, isolation_level));
                 if follows_excluded_stage || commits_excluded_offset {
-                    if start.offset < window.first_pass_end().offset {
+                    if start.offset < window.ends[FIRST_PASS].offset {
                         return None;
                     }
                     // End the partition before this batch.
@@ -233,7 +224,7 @@ fn is_ahead_of_cut(
 ) -> bool {
     let Some(end) = cut.get(partition) else { return false };
     let Some(window) = windows.get(partition) else { return false };
-    let source_end = window.third_pass_end();
+    let source_end = window.ends[THIRD_PASS];
     let needs_records = end.offset < offset && offset <= source_end.offset;
     let needs_markers = end.last_stable < offset && offset <= source_end.last_stable;
     needs_records || (needs_markers && isolation_level == IsolationLevel::ReadCommitted)

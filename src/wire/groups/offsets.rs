@@ -12,6 +12,7 @@ use crate::log::group::state_machine::{
 };
 use crate::log::manager::local_topics::Topic;
 use crate::log::state_machine::ProducerIdentity;
+use crate::log::transaction::request::TxnRequest;
 use crate::protocol::{
     OffsetCommitRequest, OffsetCommitRequestTopic, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse,
     OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchResponse, OffsetFetchResponseGroup,
@@ -210,11 +211,13 @@ async fn verify_transaction(context: &RequestContext, id: &str, producer: Produc
     let deadline = context.deadline();
     let (topic, index) = node.group_partition(group, deadline).await?;
     let partitions = [(topic.id, TopicPartition::from((&*topic.name, index)))];
-    if context.version >= 5 {
-        node.txn_client().add_partitions_async(id, producer, &partitions, deadline).await
+    let request = if context.version >= 5 {
+        TxnRequest::AddPartitions { producer, partitions: &partitions }
     } else {
-        node.txn_client().verify_partitions(id, producer, &partitions, deadline).await
-    }
+        TxnRequest::VerifyPartitions { producer, partitions: &partitions }
+    };
+    node.txn_client().call(id, request, deadline, /* attempts */ &mut 0).await?;
+    Ok(())
 }
 
 pub(in crate::wire) async fn offset_fetch(context: RequestContext, request: OffsetFetchRequest) -> OffsetFetchResponse {

@@ -52,7 +52,11 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
         Command::AddPartitions { name, total, assignments } => add_partitions(image, &name, total, assignments),
         Command::SetTopicConfig { name, config } => set_topic_config(image, existing_topic(image, &name)?, config),
         Command::UpdateTopicConfig { name, fingerprint, config } => {
-            update_topic_config(image, existing_topic(image, &name)?, &fingerprint, config)
+            let topic = existing_topic(image, &name)?;
+            if topic.config.fingerprint() != fingerprint {
+                return Ok((Vec::new(), Reply::Conflict));
+            }
+            set_topic_config(image, topic, config)
         }
         Command::ImportTopic { name, id, partitions } => import_topic(image, name, id, partitions),
         Command::CompleteDeletion { id } => Ok((complete_deletion(image, id), Reply::Done)),
@@ -245,18 +249,6 @@ fn add_partitions(image: &MetadataImage, name: &str, total: u32, assignments: Ve
         events.push(replicated_topics::create_partitions(image, topic.id, &topic.config, indexes, assignments)?);
     }
     Ok((events, Reply::PartitionsAdded { previous_count }))
-}
-
-fn update_topic_config(
-    image: &MetadataImage,
-    topic: &TopicImage,
-    fingerprint: &str,
-    config: TopicConfig,
-) -> ControllerResult {
-    if topic.config.fingerprint() != fingerprint {
-        return Ok((Vec::new(), Reply::Conflict));
-    }
-    set_topic_config(image, topic, config)
 }
 
 fn set_topic_config(image: &MetadataImage, topic: &TopicImage, config: TopicConfig) -> ControllerResult {
