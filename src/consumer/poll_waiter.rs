@@ -25,7 +25,9 @@ pub(super) trait Pollable {
     fn poll_once(&mut self) -> Result<FetchOutcome>;
 
     /// Returns when an idle poll must wake up even if no records arrive. Never later than `deadline`.
-    fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime;
+    fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime {
+        deadline
+    }
 }
 
 impl Pollable for Fetcher {
@@ -35,10 +37,6 @@ impl Pollable for Fetcher {
 
     fn poll_once(&mut self) -> Result<FetchOutcome> {
         self.fetch()
-    }
-
-    fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime {
-        deadline
     }
 }
 
@@ -55,10 +53,6 @@ impl Pollable for BoundedPoll<'_> {
 
     fn poll_once(&mut self) -> Result<FetchOutcome> {
         self.fetcher.fetch_to(self.bound)
-    }
-
-    fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime {
-        deadline
     }
 }
 

@@ -120,11 +120,7 @@ impl AsyncTransaction<'_> {
     pub async fn send(&self, topic: &str, record: Record<'_>) -> Result<DeliveryFuture> {
         let AsyncTransactionalProducer { producer, txn_manager, .. } = &*self.producer;
         txn_manager.check_not_failed()?;
-        let result = producer.send(topic, record).await;
-        if let Err(error) = &result {
-            txn_manager.record_failure(error);
-        }
-        result
+        txn_manager.fail_on_error(producer.send(topic, record).await)
     }
 
     /// Adds a consumer's offsets to the transaction, like [`Transaction::send_offsets`].

@@ -231,8 +231,6 @@ impl ScheduledTask for ProducerMetadata {
     fn run(&self, _now: ClockReading) {
         self.evict_deleted();
     }
-
-    fn close(&self) {}
 }
 
 fn partition_count(queues: &[Arc<PartitionQueue>]) -> u32 {

@@ -118,12 +118,11 @@ impl ProducerBuilder {
     /// # Errors
     ///
     /// Returns the first error from `set`.
-    pub fn set_all(self, settings: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<Self> {
-        let mut builder = self;
+    pub fn set_all(mut self, settings: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<Self> {
         for (key, value) in settings {
-            builder = builder.set(key.as_ref(), value.as_ref())?;
+            self = self.set(key.as_ref(), value.as_ref())?;
         }
-        Ok(builder)
+        Ok(self)
     }
 }
 
@@ -149,11 +148,10 @@ impl TransactionalProducerBuilder {
     /// # Errors
     ///
     /// Returns the first error from `set`.
-    pub fn set_all(self, settings: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<Self> {
-        let mut builder = self;
+    pub fn set_all(mut self, settings: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<Self> {
         for (key, value) in settings {
-            builder = builder.set(key.as_ref(), value.as_ref())?;
+            self = self.set(key.as_ref(), value.as_ref())?;
         }
-        Ok(builder)
+        Ok(self)
     }
 }

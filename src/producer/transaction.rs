@@ -551,11 +551,7 @@ impl Transaction<'_> {
     pub fn send<'r>(&self, topic: &str, record: impl Borrow<Record<'r>>) -> Result<Delivery> {
         let TransactionalProducer { producer, txn_manager, .. } = &*self.producer;
         txn_manager.check_not_failed()?;
-        let result = producer.send(topic, record);
-        if let Err(error) = &result {
-            txn_manager.record_failure(error);
-        }
-        result
+        txn_manager.fail_on_error(producer.send(topic, record))
     }
 
     /// Sends a record as part of the transaction, like [`Producer::send_with_callback`].
@@ -574,11 +570,7 @@ impl Transaction<'_> {
     ) -> Result<()> {
         let TransactionalProducer { producer, txn_manager, .. } = &*self.producer;
         txn_manager.check_not_failed()?;
-        let result = producer.send_with_callback(topic, record, callback);
-        if let Err(error) = &result {
-            txn_manager.record_failure(error);
-        }
-        result
+        txn_manager.fail_on_error(producer.send_with_callback(topic, record, callback))
     }
 
     /// Adds a consumer's offsets to the transaction, like Kafka's `sendOffsetsToTransaction`.

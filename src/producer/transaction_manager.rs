@@ -122,6 +122,14 @@ impl TransactionManager {
         }
     }
 
+    /// Marks the open transaction as failed if `result` is an error. Returns `result`.
+    pub(super) fn fail_on_error<T>(&self, result: Result<T>) -> Result<T> {
+        if let Err(error) = &result {
+            self.record_failure(error);
+        }
+        result
+    }
+
     /// Returns the error that prevents the transaction from committing, if any.
     pub(super) fn failure(&self) -> Option<Error> {
         self.state.lock().failure.clone()

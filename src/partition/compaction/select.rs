@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use crate::config::{PartitionConfig, Ratio};
 use crate::error::Result;
+use crate::partition::retention::rules::age_cutoff;
 use crate::types::{Offset, Timestamp};
 
 /// Base offset and size of a segment.
@@ -149,7 +150,7 @@ fn first_uncleanable_index(
     let next_base = |index: usize| sealed.get(index + 1).map_or(active_base, |segment| segment.base);
     let mut end_index = (0..sealed.len()).find(|index| next_base(*index) > first_protected).unwrap_or(sealed.len());
     if !policy.min_lag.is_zero() {
-        let cutoff = lag_cutoff(now, policy.min_lag);
+        let cutoff = age_cutoff(now, policy.min_lag);
         for index in start_index..end_index {
             if timestamps.largest(index)? > cutoff {
                 end_index = index;
@@ -169,15 +170,11 @@ fn exceeds_max_lag(
 ) -> Result<bool> {
     let Some(lag) = policy.max_lag else { return Ok(false) };
     for index in dirty {
-        if timestamps.first(index)?.is_some_and(|first| first < lag_cutoff(now, lag)) {
+        if timestamps.first(index)?.is_some_and(|first| first < age_cutoff(now, lag)) {
             return Ok(true);
         }
     }
     Ok(false)
-}
-
-fn lag_cutoff(now: Timestamp, lag: Duration) -> Timestamp {
-    Timestamp(now.0.saturating_sub(i64::try_from(lag.as_millis()).unwrap_or(i64::MAX)))
 }
 
 #[cfg(test)]

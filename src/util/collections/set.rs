@@ -94,11 +94,6 @@ impl<T: Ord> SortedSet<T> {
         self.iter().filter(|item| !other.contains(item))
     }
 
-    /// Returns the items that are also in `other`.
-    pub(crate) fn intersection<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a T> {
-        self.iter().filter(|item| other.contains(item))
-    }
-
     pub(crate) fn is_subset(&self, other: &Self) -> bool {
         self.difference(other).next().is_none()
     }

@@ -168,7 +168,7 @@ fn restart_evicts_previous_members() {
     let fixture = Fixture::open(fixture.storage.crash(5));
     let mut other = TestMember::new(fixture.join("h", "orders", None));
     other.poll();
-    assert!(other.owned.intersection(&static_partitions).next().is_none(), "{:?}", other.owned);
+    assert!(!other.owned.iter().any(|partition| static_partitions.contains(partition)), "{:?}", other.owned);
     let mut static_member = TestMember::new(fixture.join("h", "orders", Some("a")));
     static_member.poll();
     assert_eq!(static_member.owned, static_partitions);
