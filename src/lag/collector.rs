@@ -118,9 +118,7 @@ pub(super) async fn collect(node: &Node, targets: &[LagTarget<'_>]) -> Result<Ve
 pub(super) async fn fetch_holds(node: &Node, targets: &[LagTarget<'_>]) -> HeldGroupOffsets {
     let mut groups = SortedSet::new();
     for target in targets {
-        for group in &target.topic.config.partition.retention.held_groups {
-            groups.insert(group.clone());
-        }
+        groups.extend(target.topic.config.partition.retention.held_groups.iter().cloned());
     }
     fetch_offsets(node, &groups).await.into_iter().collect()
 }

@@ -262,10 +262,7 @@ impl PartitionCopy {
         // the segment again. If the source is unreadable, the scan below reports that.
         let previous = self.segments.remove(&base);
         let existing = previous.filter(|copy| self.is_prefix(base, copy, path, dir).unwrap_or(false));
-        let initial = match existing {
-            Some(copy) => copy,
-            None => empty_segment(base, staging),
-        };
+        let initial = existing.unwrap_or_else(|| empty_segment(base, staging));
         let copy = self.segments.entry(base).or_insert(initial);
         let is_sealed = index + 1 < files.segments.len();
         let mut is_linked = false;

@@ -166,10 +166,7 @@ impl OffsetStore {
     }
 
     fn commit_if_newer(&mut self, partition: TopicPartition, entry: OffsetEntry) {
-        let is_newer = match self.committed.get(&partition) {
-            Some(current) => current.record_offset < entry.record_offset,
-            None => true,
-        };
+        let is_newer = self.committed.get(&partition).is_none_or(|current| current.record_offset < entry.record_offset);
         if is_newer {
             self.committed.insert(partition, entry);
         }

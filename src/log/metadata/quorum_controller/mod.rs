@@ -540,9 +540,9 @@ impl QuorumController {
     /// Returns a copy of the Raft log without the entries that the snapshot marker `record` covers.
     fn log_after_snapshot(&self, record: RaftRecord) -> Result<RaftLog> {
         let mut raft_log = self.raft_log.clone();
-        if let Err(reason) = raft_log.apply(record) {
-            return Err(self.metadata_log.corruption_error(self.raft_log.end_index(), reason));
-        }
+        raft_log
+            .apply(record)
+            .map_err(|reason| self.metadata_log.corruption_error(self.raft_log.end_index(), reason))?;
         Ok(raft_log)
     }
 }

@@ -177,10 +177,8 @@ impl LedPartition {
 
     /// Returns whether the manifest starts and ends no earlier than `offsets`.
     pub(crate) fn has_committed(&self, offsets: &Range<Offset>) -> bool {
-        match &self.progress.lock().committed {
-            Some(committed) => committed.start >= offsets.start && committed.end >= offsets.end,
-            None => false,
-        }
+        let progress = self.progress.lock();
+        progress.committed.as_ref().is_some_and(|range| range.start >= offsets.start && range.end >= offsets.end)
     }
 
     pub(crate) fn set_committed(&self, offsets: Option<Range<Offset>>) {
