@@ -67,38 +67,20 @@ impl Sampler {
 
     fn sample_topics(&mut self, errors: &mut Vec<String>) -> Vec<Entry> {
         let mut previous_topics = std::mem::take(&mut self.topics);
-        let topics = match self.log.list_topics() {
-            Ok(topics) => topics,
-            Err(error) => {
-                errors.push(describe_error(&error));
-                return Vec::new();
-            }
-        };
+        let topics = ok_or_record(self.log.list_topics(), errors).unwrap_or_default();
         let mut entries = Vec::new();
         for topic in topics.iter().filter(|topic| !topic.is_internal) {
             let previous = previous_topics.remove(&(topic.name.clone(), topic.id));
-            match self.sample_topic(topic, previous) {
-                Ok(entry) => entries.push(entry),
-                Err(error) => errors.push(describe_error(&error)),
-            }
+            entries.extend(ok_or_record(self.sample_topic(topic, previous), errors));
         }
         entries
     }
 
     fn sample_groups(&self, errors: &mut Vec<String>) -> Vec<Entry> {
-        let groups = match self.log.list_groups() {
-            Ok(groups) => groups,
-            Err(error) => {
-                errors.push(describe_error(&error));
-                return Vec::new();
-            }
-        };
+        let groups = ok_or_record(self.log.list_groups(), errors).unwrap_or_default();
         let mut entries = Vec::new();
         for group in groups {
-            match self.sample_group(group.name) {
-                Ok(entry) => entries.push(entry),
-                Err(error) => errors.push(describe_error(&error)),
-            }
+            entries.extend(ok_or_record(self.sample_group(group.name), errors));
         }
         entries
     }
@@ -158,6 +140,13 @@ impl Sampler {
         ];
         Ok(Entry { name, value: Some(lag.records as f64), row })
     }
+}
+
+fn ok_or_record<T>(result: taffrail::Result<T>, errors: &mut Vec<String>) -> Option<T> {
+    if let Err(error) = &result {
+        errors.push(describe_error(error));
+    }
+    result.ok()
 }
 
 fn sort_highest_first(entries: &mut [Entry]) {
