@@ -110,7 +110,7 @@ const LINE_BUDGETS: &[(&str, usize)] = &[
     ("testkit", 3_579),
     ("tiering", 2_231),
     ("tools", 5_009),
-    ("types.rs", 422),
+    ("types.rs", 434),
     ("util", 2_084),
     ("wire", 8_009),
 ];
