@@ -28,7 +28,6 @@ use crate::util::collections::SortedMap;
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Schedules position initialization and chooses the start offset for each partition.
-#[derive(Debug)]
 pub(super) struct PositionInitializer {
     start_offset: StartOffset,
     /// Partition counts at the time the consumer was opened. Empty unless starting at `Latest`.
@@ -36,7 +35,6 @@ pub(super) struct PositionInitializer {
     progress: Progress,
 }
 
-#[derive(Debug)]
 enum Progress {
     /// All positions are initialized.
     Complete,
@@ -56,7 +54,6 @@ enum StableOffsets {
 }
 
 /// A background request for committed offsets.
-#[derive(Debug)]
 struct OffsetLookup {
     /// The requested partitions, in sorted order.
     partitions: Vec<TopicPartition>,

@@ -10,7 +10,6 @@ use super::builder::ProducerConfig;
 const MAX_BATCH_BYTES: usize = 256 << 10;
 
 /// The size in bytes at which a partition's next batch is full.
-#[derive(Debug)]
 pub(super) struct BatchSize {
     current: AtomicUsize,
     min: usize,

@@ -22,14 +22,13 @@ use crate::util::sync::{self, Event, Mutex, Signal};
 /// The maximum number of compression buffers kept for reuse. More than two threads rarely compress at the same time.
 const MAX_POOLED_COMPRESSION_BUFFERS: usize = 2;
 
-#[derive(Debug)]
 pub(super) struct BufferPool {
     limit: usize,
     state: Mutex<State>,
     freed: Event,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct State {
     /// The total bytes of the buffers in use and of the reservations.
     used: usize,
@@ -43,14 +42,12 @@ struct State {
 }
 
 /// Memory that was set aside for one allocation. It counts as used until it is dropped.
-#[derive(Debug)]
 pub(super) struct Reservation {
     bytes: usize,
     pool: Arc<BufferPool>,
 }
 
 /// A batch buffer whose capacity counts towards the pool's limit.
-#[derive(Debug)]
 pub(super) struct Buffer {
     pub(super) builder: BatchBuilder,
     capacity: usize,
@@ -272,7 +269,6 @@ impl Drop for Buffer {
 }
 
 /// Unregisters a signal from the pool when dropped.
-#[derive(Debug)]
 pub(super) struct ListenerGuard {
     pool: Arc<BufferPool>,
     signal: sync::Arc<Signal>,

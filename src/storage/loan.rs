@@ -33,7 +33,6 @@ use crate::util::sync::atomic::{AtomicU64, Ordering};
 use crate::util::sync::{Arc, RwLock};
 
 /// The length of one inode and the bounds of its loans.
-#[derive(Debug)]
 pub(super) struct Extent {
     length: AtomicU64,
     stable_end: AtomicU64,
@@ -103,7 +102,6 @@ impl Extent {
 }
 
 /// A memory map and the extent of the mapped file.
-#[derive(Debug)]
 pub(super) struct Mapping<M> {
     map: M,
     len: u64,
@@ -111,7 +109,6 @@ pub(super) struct Mapping<M> {
 }
 
 /// A mapped range that stays readable and unchanged while this value lives. Created only by [`Mapping::lend`].
-#[derive(Debug)]
 pub(super) struct MmapLoan<M> {
     mapping: Arc<Mapping<M>>,
     range: Range<u64>,
@@ -135,7 +132,6 @@ impl<M> MmapLoan<M> {
 }
 
 /// The result of [`Mapping::lend`].
-#[derive(Debug)]
 pub(super) enum LoanResult<M> {
     Granted(MmapLoan<M>),
     /// The range extends past the stable end and must be copied.
@@ -174,12 +170,10 @@ impl<M> Drop for Mapping<M> {
 }
 
 /// Publishes a file's current memory map to readers.
-#[derive(Debug)]
 pub(super) struct MmapSlot<M> {
     state: RwLock<SlotState<M>>,
 }
 
-#[derive(Debug)]
 struct SlotState<M> {
     extent: Arc<Extent>,
     map: Option<Arc<Mapping<M>>>,

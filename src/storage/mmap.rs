@@ -41,7 +41,6 @@ use crate::util::collections::{Entry, SortedMap};
 use crate::util::sync::{ProcessLocal, StaticMutex};
 
 /// A file mapped for reading.
-#[derive(Debug)]
 pub(super) struct FileMap {
     raw: MmapRaw,
     #[cfg(target_os = "linux")]
@@ -148,7 +147,6 @@ struct MapUsage {
 }
 
 /// Counts one map in [`MAP_USAGE`] until dropped.
-#[derive(Debug)]
 struct MapReservation {
     bytes: usize,
 }
@@ -188,7 +186,6 @@ pub(super) fn process_map_count(id: FileId) -> u64 {
 }
 
 /// Counts one map in [`MAP_COUNTS`] until dropped.
-#[derive(Debug)]
 struct MapCountGuard(FileId);
 
 impl MapCountGuard {

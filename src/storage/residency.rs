@@ -35,7 +35,6 @@ impl QueryResult {
     }
 }
 
-#[derive(Debug)]
 pub(super) struct Residency {
     /// The latest [`QueryResult`] of each chunk.
     results: Box<[AtomicU64]>,

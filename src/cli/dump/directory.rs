@@ -47,7 +47,6 @@ pub(super) struct Snapshot {
 }
 
 /// The partition's entry in an offset checkpoint file.
-#[derive(Debug)]
 pub(super) struct Checkpoint {
     pub(super) label: &'static str,
     pub(super) offset: Offset,
@@ -64,7 +63,6 @@ pub(super) struct Tier {
 }
 
 /// Everything in a partition directory except the contents of its segments.
-#[derive(Debug)]
 pub(super) struct PartitionFiles {
     pub(super) path: PathBuf,
     pub(super) name: TopicPartition,

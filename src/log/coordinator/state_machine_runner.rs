@@ -31,7 +31,6 @@ use crate::util::mutants;
 const FULL_BATCH_BYTES: usize = 4 << 20;
 
 /// A state machine with its uncommitted events and deferred replies. `A` is the responder returned with each reply.
-#[derive(Debug)]
 pub(crate) struct StateMachineRunner<M: StateMachine, A> {
     state_machine: M,
     next_batch_offset: Offset,
@@ -44,7 +43,6 @@ pub(crate) struct StateMachineRunner<M: StateMachine, A> {
     committed_end: Offset,
 }
 
-#[derive(Debug)]
 struct PendingEvent<E> {
     /// The producer, if the event is transactional.
     producer: Option<ProducerIdentity>,
@@ -53,7 +51,6 @@ struct PendingEvent<E> {
     starts_command: bool,
 }
 
-#[derive(Debug)]
 struct DeferredReply<R, A> {
     required_offset: Offset,
     responder: A,
@@ -61,7 +58,6 @@ struct DeferredReply<R, A> {
 }
 
 /// Events to append atomically.
-#[derive(Debug)]
 pub(crate) struct EventBatch {
     /// The offset at which the batch must be appended.
     pub(crate) base_offset: Offset,

@@ -123,7 +123,6 @@ impl BackupFile {
 }
 
 /// The content of `backup.taffrail` and `backup-pending.taffrail`.
-#[derive(Debug)]
 pub(crate) struct FileList {
     pub(crate) cluster_id: String,
     pub(crate) created: Timestamp,

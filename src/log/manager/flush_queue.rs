@@ -29,7 +29,6 @@ const COALESCE_DELAY: Duration = Duration::from_millis(1);
 
 /// The queue of partitions with unsynced data. A thread takes one sync at a time, so one that hangs keeps no other
 /// work from the thread that replaces it.
-#[derive(Debug)]
 pub(crate) struct FlushQueue {
     channel: Arc<FlushChannel>,
     threads: ThreadGroup,
@@ -240,7 +239,6 @@ impl FlushQueue {
     }
 }
 
-#[derive(Debug)]
 enum FlushMessage {
     /// The partition has unsynced data, and must be synced at its flush deadline.
     Partition(Arc<PartitionFlusher>),
@@ -260,13 +258,13 @@ impl FlushMessage {
 }
 
 /// Passes messages to the flush threads. Unlike a general channel, it does not wake a thread for each message.
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct FlushChannel {
     state: Mutex<ChannelState>,
     has_messages: Condvar,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct ChannelState {
     messages: VecDeque<FlushMessage>,
     /// The number of threads in [`FlushChannel::wait_for_urgent`]. They soon look for messages without being woken.

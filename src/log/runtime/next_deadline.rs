@@ -11,7 +11,6 @@ use crate::clock::MonotonicTime;
 const NEVER: u64 = u64::MAX;
 
 /// The earliest scheduled [`MonotonicTime`], in nanoseconds.
-#[derive(Debug)]
 pub(crate) struct NextDeadline(AtomicU64);
 
 impl NextDeadline {

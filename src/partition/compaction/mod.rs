@@ -107,7 +107,6 @@ pub(crate) struct Cleaner {
 }
 
 /// The state guarded by the cleaner lock.
-#[derive(Debug)]
 pub(super) struct CleanerState {
     config: CleanerConfig,
     random: Random,
@@ -148,7 +147,6 @@ enum RoundTrigger {
 }
 
 /// One execution of a [`CompactionPlan`].
-#[derive(Debug)]
 struct Round {
     id: u64,
     plan: CompactionPlan,
@@ -167,7 +165,6 @@ impl Round {
     }
 }
 
-#[derive(Debug)]
 enum Phase {
     Map(MapPass),
     Copy(Box<CopyPass>),

@@ -33,7 +33,6 @@
 mod format;
 mod replay;
 
-use std::fmt;
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -563,12 +562,6 @@ impl Journal {
             remove_files(&*self.storage, &self.directory)?;
         }
         Ok(())
-    }
-}
-
-impl fmt::Debug for Journal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Journal").field("directory", &self.directory).finish_non_exhaustive()
     }
 }
 

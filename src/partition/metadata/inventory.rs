@@ -281,7 +281,6 @@ impl Inventory {
 }
 
 /// Keeps `inventory.taffrail` up to date. A failed update only weakens the checks of the next recovery.
-#[derive(Debug)]
 pub(crate) struct InventoryWriter {
     storage: Arc<dyn Storage>,
     directory: PathBuf,

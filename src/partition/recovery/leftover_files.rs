@@ -37,7 +37,6 @@ use crate::util::collections::SortedSet;
 type OpenSegment<'a> = &'a dyn Fn(Offset, u64) -> Result<Segment>;
 
 /// The files that remain after the cleanup.
-#[derive(Debug)]
 pub(crate) struct DirectoryContents {
     /// Base offset and file size of each segment, in ascending order.
     pub(crate) segment_files: Vec<(Offset, u64)>,

@@ -87,7 +87,6 @@ impl TierFile {
 }
 
 /// The tier files in a partition's directory.
-#[derive(Debug)]
 pub(super) struct TierFiles {
     storage: Arc<dyn Storage>,
     directory: PathBuf,

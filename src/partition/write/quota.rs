@@ -15,7 +15,6 @@ pub(crate) trait DiskFullHandler: Send + Sync {
 }
 
 /// A disk quota and the number of bytes counted against it, shared by the partitions of a log.
-#[derive(Debug)]
 pub(crate) struct QuotaUsage {
     quota: DiskQuota,
     bytes: AtomicU64,
@@ -55,7 +54,6 @@ impl QuotaUsage {
 }
 
 /// One partition's part of a [`QuotaUsage`], which is released on drop.
-#[derive(Debug)]
 pub(crate) struct QuotaShare {
     usage: Arc<QuotaUsage>,
     bytes: u64,

@@ -26,7 +26,6 @@ enum CrashMode {
 }
 
 /// The random decisions for one crash or failed sync.
-#[derive(Debug)]
 pub(super) struct CrashOutcomes {
     random: Random,
     mode: CrashMode,

@@ -52,7 +52,7 @@ pub(super) enum LockState {
     Shared(u32),
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(super) struct SimulatedMachine {
     seed: u64,
     /// The number of reboots so far. It is part of the boot id.

@@ -27,7 +27,6 @@ use crate::types::{Offset, ProducerId, Timestamp};
 use crate::util::field_reader::FieldReader;
 
 /// The content of a data object that is about to be uploaded.
-#[derive(Debug)]
 pub(crate) struct DataObject {
     /// The first batch starts below these offsets only if the log does. Compaction can leave gaps anywhere in them.
     pub(crate) offsets: Range<Offset>,
@@ -64,7 +63,6 @@ impl DataObject {
 }
 
 /// What the bytes of a data object say about it, without a manifest.
-#[derive(Debug)]
 pub(crate) struct ScannedObject {
     pub(crate) entry: ObjectEntry,
     pub(crate) headers: Vec<BatchHeader>,

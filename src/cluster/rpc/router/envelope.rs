@@ -160,7 +160,6 @@ pub(super) fn response_len(response: &RawResponse) -> usize {
 }
 
 /// A well-formed frame.
-#[derive(Debug)]
 pub(super) enum Decoded {
     Envelope(Envelope),
     /// The sender has another protocol version, or belongs to another cluster.
