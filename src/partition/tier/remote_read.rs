@@ -305,13 +305,8 @@ impl RemoteReader<'_> {
 
     fn chunk_source(&self) -> Result<Arc<dyn ChunkSource>> {
         let detail = "the requested records are only in the object store";
-        let source = self
-            .partition
-            .inner
-            .remote_reads
-            .source
-            .get()
-            .ok_or_else(|| Error::local_tier(self.partition.path(), TierProblem::NoStore, detail))?;
+        let source = self.partition.inner.remote_reads.source.get();
+        let source = source.ok_or_else(|| Error::local_tier(self.partition.path(), TierProblem::NoStore, detail))?;
         source.upgrade().ok_or_else(|| Error::closed(self.partition.path(), CloseReason::LogClosed))
     }
 }
