@@ -37,7 +37,7 @@ use crate::log::runtime::background_errors::BackgroundErrors;
 use crate::log::runtime::completion::Completion;
 use crate::log::runtime::job_queue::Job;
 use crate::log::state_machine::{CoordinatorRecord, CoordinatorShard, ProducerIdentity};
-use crate::partition::{AppendTicket, Partition};
+use crate::partition::{AppendTicket, BatchLimits, Partition};
 use crate::record::builder::{BatchBuilder, Record};
 use crate::types::{LeaderEpoch, Offset, Sequence, Timestamp, TopicPartition};
 use crate::util::sync::Notify;
@@ -550,7 +550,8 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
         {
             return Ok(Some(ShardAppend::Marker(*marker, now)));
         }
-        let Some(batch) = self.runner.next_batch() else { return Ok(None) };
+        let max_bytes = BatchLimits::of(self.replica.partition()).max_batch_bytes();
+        let Some(batch) = self.runner.next_batch(max_bytes) else { return Ok(None) };
         self.encode(&batch, clock.wall()).map(Some)
     }
 

@@ -27,8 +27,8 @@ use crate::record::control::TransactionResult;
 use crate::types::Offset;
 use crate::util::mutants;
 
-/// A batch of this size takes no further commands, so that many large ones cannot exceed the limit of the partition.
-const FULL_BATCH_BYTES: usize = 4 << 20;
+/// Beyond this size, a batch takes no further commands, however high the limit of the partition is.
+const FULL_BATCH_BYTES: u64 = 4 << 20;
 
 /// A state machine with its uncommitted events and deferred replies. `A` is the responder returned with each reply.
 pub(crate) struct StateMachineRunner<M: StateMachine, A> {
@@ -135,8 +135,8 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
         self.next_batch_offset.plus(self.pending_events.len() as u64)
     }
 
-    /// Takes the next batch to append, unless one is already in flight.
-    pub(crate) fn next_batch(&mut self) -> Option<EventBatch>
+    /// Takes the next batch to append, unless one is already in flight. `max_bytes` is the partition's limit on a batch.
+    pub(crate) fn next_batch(&mut self, max_bytes: u64) -> Option<EventBatch>
     where
         M: CoordinatorShard,
     {
@@ -147,8 +147,10 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
         let producer = self.pending_events.front()?.producer;
         let mut records = Vec::new();
         let mut bytes = 0;
+        // Leave room for the last command, and for the headers.
+        let full_bytes = FULL_BATCH_BYTES.min(max_bytes / 4);
         for pending in &self.pending_events {
-            if pending.producer != producer || (pending.starts_command && bytes >= FULL_BATCH_BYTES) {
+            if pending.producer != producer || (pending.starts_command && bytes as u64 > full_bytes) {
                 break;
             }
             let record = M::encode(&pending.event);

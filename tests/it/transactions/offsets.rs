@@ -229,6 +229,26 @@ fn timers_do_not_spin_while_a_marker_waits() {
 }
 
 #[test]
+fn concurrent_commits_stay_within_a_lowered_batch_limit() {
+    let fixture = setup(Mode::Local);
+    let open = || fixture.log.consumer("g").assign([("orders", 0)]).open().unwrap();
+    open().commit_offsets([(("orders", 0), Offset(0))]).unwrap();
+    let config = fixture.log.describe_topic("__consumer_offsets").unwrap().config;
+    fixture.log.set_topic_config("__consumer_offsets", config.max_message_bytes(400)).unwrap();
+    let (sender, results) = std::sync::mpsc::channel();
+    let mut consumers: Vec<_> = (0..20).map(|_| open()).collect();
+    for consumer in &mut consumers {
+        consumer.seek(("orders", 0), Offset(1)).unwrap();
+        let sender = sender.clone();
+        consumer.commit_async(move |result| sender.send(result).unwrap());
+    }
+    for consumer in &mut consumers {
+        consumer.commit().unwrap();
+    }
+    assert_eq!(results.try_iter().map(Result::unwrap).count(), 20);
+}
+
+#[test]
 fn output_and_offsets_stay_atomic_after_a_power_loss_at_every_operation() {
     assert_atomic_at_every_operation(Durability::Sync, ClientFixture::crash_and_reopen);
 }
