@@ -10,6 +10,7 @@ use std::cell::{Cell, RefCell};
 use std::mem;
 use std::ops::{Deref, DerefMut};
 use std::panic::Location;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crate::util::collections::SortedMap;
@@ -27,6 +28,9 @@ enum Cause {
     Mutex(LockClass),
     DiskCall,
 }
+
+/// Without optimization, this is much cheaper to read than a thread-local variable.
+static RECORDING_THREADS: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
     static IS_RECORDING: Cell<bool> = const { Cell::new(false) };
@@ -60,17 +64,23 @@ impl Recording {
     }
 }
 
+fn is_recording() -> bool {
+    RECORDING_THREADS.load(Ordering::Relaxed) > 0 && IS_RECORDING.get()
+}
+
 fn record<T>(change: impl FnOnce(&mut Recording) -> T) -> Option<T> {
-    if IS_RECORDING.get() { Some(RECORDING.with_borrow_mut(change)) } else { None }
+    if is_recording() { Some(RECORDING.with_borrow_mut(change)) } else { None }
 }
 
 /// Describes the waits that `workload` could cause in production. It must run its nodes on the calling thread, which
 /// stands in for their background threads. It runs twice: the first run shows which mutexes are held during disk calls.
 pub fn find_disk_waits(workload: impl Fn()) -> Vec<String> {
+    RECORDING_THREADS.fetch_add(1, Ordering::Relaxed);
     IS_RECORDING.set(true);
     workload();
     workload();
     IS_RECORDING.set(false);
+    RECORDING_THREADS.fetch_sub(1, Ordering::Relaxed);
     let Recording { waits, held_during_disk_calls, .. } = RECORDING.take();
     let describe = |(cause, wait): (Cause, Backtrace)| match cause {
         Cause::DiskCall => format!("a wait for the disk:\n{wait}"),
@@ -84,21 +94,23 @@ pub fn find_disk_waits(workload: impl Fn()) -> Vec<String> {
 
 /// Runs work of a thread that serves many partitions.
 pub(crate) fn forbid<T>(work: impl FnOnce() -> T) -> T {
-    run_as(Thread { is_shared: true, held: Vec::new() }, work)
+    if is_recording() { run_as(Thread { is_shared: true, held: Vec::new() }, work) } else { work() }
 }
 
 /// Runs work that has a thread to itself in production.
 pub(crate) fn allow<T>(work: impl FnOnce() -> T) -> T {
-    run_as(Thread::default(), work)
+    if is_recording() { run_as(Thread::default(), work) } else { work() }
 }
 
 fn run_as<T>(thread: Thread, work: impl FnOnce() -> T) -> T {
-    let previous = record(|recording| mem::replace(&mut recording.thread, thread));
+    let previous = replace_thread(thread);
     let output = work();
-    if let Some(previous) = previous {
-        record(|recording| recording.thread = previous);
-    }
+    replace_thread(previous);
     output
+}
+
+fn replace_thread(thread: Thread) -> Thread {
+    RECORDING.with_borrow_mut(|recording| mem::replace(&mut recording.thread, thread))
 }
 
 pub(crate) fn on_disk_call() {
@@ -115,7 +127,9 @@ impl<T> Mutex<T> {
 
     #[track_caller]
     pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
-        MutexGuard { inner: self.0.lock(), _held: Held::after_wait(Self::class()) }
+        let inner = self.0.lock();
+        let held = if is_recording() { Held::after_wait(Self::class()) } else { None };
+        MutexGuard { inner, _held: held }
     }
 
     #[track_caller]
