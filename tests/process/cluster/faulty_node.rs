@@ -10,13 +10,12 @@ use taffrail::types::NodeId;
 use taffrail::{Error, Log, Record, Transport};
 
 use super::workload::{PARTITIONS, VOTER, cluster_config, topic_config, wait_until_fenced};
-use crate::heap;
-use crate::support::child::isolated;
-use crate::support::{WATCHDOG, sample};
+use crate::support::WATCHDOG;
 
 const FAULTY_NODE: NodeId = NodeId(3);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
+#[cfg_attr(not(feature = "slow"), expect(dead_code, reason = "only a slow test uses the last two"))]
 enum Fault {
     PanicInSend,
     PanicInRecv,
@@ -98,9 +97,13 @@ fn panic_fails_the_node_and_moves_its_leaderships() {
     }
 }
 
+#[cfg(feature = "slow")]
 #[test]
-#[cfg_attr(not(feature = "raft"), ignore = "slow; runs with the feature `raft`")]
 fn heap_is_bounded_while_a_peer_is_slow_or_down() {
+    use crate::heap;
+    use crate::support::child::isolated;
+    use crate::support::sample;
+
     isolated(|| {
         for fault in sample([Fault::Slow, Fault::Down]) {
             with_fault(fault, |healthy, _| {
