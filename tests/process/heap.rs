@@ -7,9 +7,12 @@
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
-use std::sync::atomic::{AtomicIsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicIsize, Ordering};
 
 static PROCESS_BYTES: AtomicIsize = AtomicIsize::new(0);
+
+/// Counting by thread slows down every allocation, so only a process that measures a thread does it.
+static COUNTS_BY_THREAD: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
     /// Bytes allocated minus bytes freed by this thread since the last reset.
@@ -24,22 +27,28 @@ pub(crate) fn process_bytes() -> usize {
 
 /// Starts a new measurement on this thread.
 pub(crate) fn reset_thread() {
+    COUNTS_BY_THREAD.store(true, Ordering::Relaxed);
     THREAD_BYTES.set(0);
     THREAD_PEAK_BYTES.set(0);
 }
 
 /// Returns the growth of this thread's heap usage since [`reset_thread`].
 pub(crate) fn thread_bytes() -> usize {
+    assert!(COUNTS_BY_THREAD.load(Ordering::Relaxed), "no measurement was started");
     THREAD_BYTES.get().try_into().expect("the thread freed more than it allocated")
 }
 
 /// Returns the highest value of [`thread_bytes`] since [`reset_thread`].
 pub(crate) fn thread_peak_bytes() -> usize {
+    assert!(COUNTS_BY_THREAD.load(Ordering::Relaxed), "no measurement was started");
     THREAD_PEAK_BYTES.get().try_into().unwrap()
 }
 
 fn count(change: isize) {
     PROCESS_BYTES.fetch_add(change, Ordering::Relaxed);
+    if !COUNTS_BY_THREAD.load(Ordering::Relaxed) {
+        return;
+    }
     let bytes = THREAD_BYTES.get().wrapping_add(change);
     THREAD_BYTES.set(bytes);
     THREAD_PEAK_BYTES.set(THREAD_PEAK_BYTES.get().max(bytes));
