@@ -109,6 +109,10 @@ fn try_shortages<S: Subject>(calls: &[Call<S>], stride: usize, new_subject: impl
                     for next in starts.by_ref().take(SHORTAGES_PER_SUBJECT) {
                         first = next;
                         was_any_denied |= try_shortage(&mut subject, *call, first, length);
+                        // Until a use is denied, there is nothing to recover from.
+                        if was_any_denied {
+                            check_recovery(&mut subject, *call, first);
+                        }
                     }
                 }
             }));
@@ -130,11 +134,14 @@ fn try_shortage<S: Subject>(subject: &mut S, call: fn(&mut S) -> Result<()>, fir
         assert!(was_denied, "the call failed without a shortage: {error}");
         assert_transient(&error);
     }
-    subject.check_durability(first);
-    retry(subject, call);
-    subject.check_durability(first);
-    subject.check_recovered();
     was_denied
+}
+
+fn check_recovery<S: Subject>(subject: &mut S, call: fn(&mut S) -> Result<()>, seed: u64) {
+    subject.check_durability(seed);
+    retry(subject, call);
+    subject.check_durability(seed);
+    subject.check_recovered();
 }
 
 /// Repeats `call` until it succeeds.
