@@ -399,6 +399,7 @@ impl<'a> FileScan<'a> {
             Err(reason) => return Ok(Err(reason)),
         };
         if self.is_longer_than_declared(&header)? {
+            // The field does not count its own 4 bytes, or the 8 of the base offset.
             return Ok(Err(Corruption::Header { field: "batchLength", value: header.size().cast_signed() - 12 }));
         }
         if self.skips_synced_offset(&header) && self.successor(&header)? != Successor::Confirms {

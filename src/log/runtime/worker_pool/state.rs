@@ -172,8 +172,10 @@ impl<J> PoolState<J> {
         }
         let needs_network_thread = self.network_unattended_since.is_some();
         let step = match role {
+            // An idle thread stays out while the others keep up. If they do not, frames come before jobs.
             Role::Idle | Role::Surplus if !self.needs_another_worker(now) => self.begin_wait(signal, now),
             Role::Idle | Role::Surplus if needs_network_thread => self.begin_receiving(),
+            // A worker, or an idle thread that joins in, takes jobs until there are none or the pool is full.
             Role::Idle | Role::Surplus | Role::Worker => {
                 let may_work = self.active_jobs(now) == 0 || self.has_room(now);
                 let next = if may_work { self.ready.pop_front() } else { None };

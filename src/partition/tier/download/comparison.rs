@@ -104,7 +104,7 @@ impl CopyDownloader<'_> {
             return Ok(Verdict::Complete);
         }
         if start < local.view.local_log_start {
-            // The log has lost its beginning.
+            // The log has lost its beginning. An empty range stands for the offset at which it starts.
             let is_copy_readable_at_start = copy.covers_any(&(start..start))?;
             return Ok(if is_copy_readable_at_start { Verdict::Lacks(start) } else { Verdict::Inconclusive });
         }
