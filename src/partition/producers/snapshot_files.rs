@@ -47,7 +47,7 @@ pub(crate) struct SnapshotFiles {
     unchecked: SortedSet<Offset>,
 }
 
-/// A transaction marker that compaction removes because its transaction has no records left.
+/// A transaction marker that is removed, usually by compaction. Its transaction has no records left.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RemovedMarker {
     pub(crate) producer: ProducerId,

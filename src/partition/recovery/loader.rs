@@ -152,6 +152,9 @@ impl LogLoader<'_> {
         for (base, len) in pending_files {
             self.recover_pending_segment(&mut state, verified_from, base, len)?;
         }
+        if self.dir.is_replica() && state.replay_from.is_some_and(|offset| offset < state.log_start) {
+            state.forget_deleted_transactions(self.dir)?;
+        }
         if state.flags != initial_flags {
             self.dir.write_flags(state.flags)?;
         }

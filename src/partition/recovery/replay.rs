@@ -16,7 +16,7 @@ use super::saved_tails::SavedTails;
 use crate::error::{Corruption, Error, Result};
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::partition_dir::{PartitionDir, PartitionFlags};
-use crate::partition::producers::snapshot_files::SnapshotFiles;
+use crate::partition::producers::snapshot_files::{RemovedMarker, SnapshotFiles};
 use crate::partition::producers::state::{ProducerState, parse_control_record};
 use crate::partition::producers::txn_index_checksums::TxnIndexChecksums;
 use crate::partition::segment_list::SegmentList;
@@ -246,6 +246,23 @@ impl RecoveryState {
             self.txn_checksums.record_rebuilt(dir, &readers.to_vec());
         }
         self.replay_producers(dir, &readers, end, end)
+    }
+
+    /// Forgets the open transactions whose records are all deleted. If corrupt data is deleted before its repair, their
+    /// markers may be gone with it, and nothing else would end them. One that is still open has no records to hide.
+    pub(crate) fn forget_deleted_transactions(&mut self, dir: &PartitionDir) -> Result<()> {
+        let mut markers = Vec::new();
+        for (producer, entry) in self.producers.iter() {
+            let is_deleted = entry.recent_batches.last().is_some_and(|batch| batch.last_offset < self.log_start);
+            if is_deleted && entry.txn_first_offset.is_some() {
+                markers.push(RemovedMarker { producer, previous_marker: None, offset: self.end });
+            }
+        }
+        if markers.is_empty() {
+            return Ok(());
+        }
+        self.snapshots.close_transactions(dir, &markers)?;
+        self.rebuild_producers(dir, self.end)
     }
 
     /// Loads the newest snapshot at or below `max_snapshot_offset` and replays the log up to `end`. Rebuilds any

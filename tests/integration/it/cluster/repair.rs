@@ -120,6 +120,35 @@ fn missing_data_is_detected_at_open_and_restored_without_a_read() {
 }
 
 #[test]
+fn marker_that_is_deleted_before_its_repair_leaves_no_transaction_open() {
+    // The marker is at offset 16. The log then starts either inside its segment, or after it.
+    for log_start in [Offset(17), Offset(22)] {
+        let (cluster, [_, follower, _]) = start(topic());
+        let mut transactional = cluster.log(0).transactional_producer("p").open().unwrap();
+        let transaction = transactional.begin().unwrap();
+        for _ in 0..4 {
+            transaction.send("t", Record::new("in").timestamp(Timestamp(20))).unwrap().wait().unwrap();
+        }
+        transaction.commit().unwrap();
+        cluster.run_for(SECOND);
+        let producer = cluster.log(0).producer().open().unwrap();
+        for _ in 0..7 {
+            producer.send("t", Record::new("on").timestamp(Timestamp(20))).unwrap().wait().unwrap();
+        }
+        cluster.run_for(SECOND);
+        cluster.stop(follower);
+        Damage::Empty.apply(&cluster.storage(follower), segment_path(16));
+        cluster.log(0).delete_records(("t", 0), log_start).unwrap();
+        for _ in 0..2 {
+            cluster.restart(follower);
+            cluster.run_for(3 * SECOND);
+            assert_eq!(replica(&cluster, follower).last_stable_offset(), Offset(24), "log start {log_start}");
+            cluster.kill(follower);
+        }
+    }
+}
+
+#[test]
 fn verify_finds_a_segment_that_was_deleted_while_open() {
     for base in [0, 4, 8] {
         let (cluster, [_, node, _]) = start(topic());
