@@ -247,10 +247,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
 
     /// Returns the number of requests that wait for a commit.
     pub(crate) fn deferred_count(&self) -> usize {
-        match &self.active {
-            Some(active) => active.runner.deferred_count() + active.queue.len(),
-            None => 0,
-        }
+        self.active.as_ref().map_or(0, |active| active.runner.deferred_count() + active.queue.len())
     }
 
     pub(crate) fn has_running_append(&self) -> bool {
@@ -265,10 +262,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     /// Returns the coordinator epoch, which is the partition's leader epoch at load time, or 0 if the shard is not
     /// loaded.
     pub(crate) fn coordinator_epoch(&self) -> LeaderEpoch {
-        match &self.active {
-            Some(active) => active.epoch,
-            None => LeaderEpoch(0),
-        }
+        self.active.as_ref().map_or(LeaderEpoch(0), |active| active.epoch)
     }
 
     /// Returns the offset below which the shard's events are known to be committed.
