@@ -221,6 +221,8 @@ impl ProducerStateManager {
         let high_watermark = self.published.high_watermark().min(new_end);
         let mut producers =
             rebuild_producers(&self.dir, &mut self.files.snapshots, &view.segments, new_end, high_watermark, now)?;
+        // A snapshot has only each producer's last batch, but earlier ones are retried if their responses were lost.
+        producers.restore_recent_batches(&self.producers.lock(), new_end);
         let last_stable = producers.update_last_stable(high_watermark);
         *self.producers.lock() = producers;
         if flags.has_transactions {

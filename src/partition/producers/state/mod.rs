@@ -350,13 +350,21 @@ impl ProducerState {
     /// Adds the completed transactions and recent batches that a snapshot omits. `replayed` is the result of replaying
     /// part of the log up to `snapshot_offset`.
     pub(crate) fn restore_from_replay(&mut self, replayed: Self, snapshot_offset: Offset) {
+        self.restore_recent_batches(&replayed, snapshot_offset);
         self.transactions.restore_unreplicated(replayed.transactions, snapshot_offset);
-        let last_batch = |entry: &ProducerStateEntry| entry.recent_batches.last().map(|batch| batch.last_offset);
-        for (id, replayed) in replayed.entries {
-            if let Some(entry) = self.entries.get_mut(&id)
-                && last_batch(entry) == last_batch(&replayed)
-            {
-                entry.recent_batches = replayed.recent_batches;
+    }
+
+    /// Adds the recent batches below `end` that only `other` knows. Both states must describe the same log up to there.
+    pub(crate) fn restore_recent_batches(&mut self, other: &Self, end: Offset) {
+        let last_offset = |batches: &RecentBatches| batches.last().map(|batch| batch.last_offset);
+        for (id, known) in &other.entries {
+            let Some(entry) = self.entries.get_mut(id) else { continue };
+            let mut batches = RecentBatches::default();
+            for batch in known.recent_batches.as_slice().iter().filter(|batch| batch.last_offset < end) {
+                batches.push(*batch);
+            }
+            if last_offset(&batches) == last_offset(&entry.recent_batches) && batches.len >= entry.recent_batches.len {
+                entry.recent_batches = batches;
             }
         }
     }

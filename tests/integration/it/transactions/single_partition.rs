@@ -9,7 +9,7 @@
 
 use taffrail::clock::{ClockReading, MonotonicTime};
 use taffrail::config::{Durability, HighWatermarkMode};
-use taffrail::partition::AppendInfo;
+use taffrail::partition::{AppendInfo, TruncateMode};
 use taffrail::record::{EndTxnMarker, TransactionResult, TransactionVersion};
 use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
 use taffrail::testkit::{OtherError, PartitionTestExt as _};
@@ -574,4 +574,19 @@ fn torn_transaction_index_entry_is_replaced() {
         assert_eq!(first_batch.records().count(), 0, "bytes {lost:?}");
         assert_eq!(txn_index_entries(&storage), [[7, 0, 263, 264]], "bytes {lost:?}");
     }
+}
+
+#[test]
+fn retries_of_committed_batches_are_recognized_after_a_truncation() {
+    let partition = open(&MemoryStorage::new(1));
+    let append = |sequence| append_data(&partition, 0, sequence, sequence, /* transactional */ false).unwrap();
+    for sequence in 0..4 {
+        append(sequence);
+    }
+    partition.advance_high_watermark(Offset(4)).unwrap();
+    partition.roll().unwrap();
+    append(4);
+    partition.truncate_to(Offset(4), TruncateMode::Force).unwrap();
+    assert_eq!([0, 1, 2, 3, 4].map(append), [(0, 1), (1, 2), (2, 3), (3, 4), (4, 5)]);
+    assert_eq!(partition.log_end_offset(), Offset(5));
 }
