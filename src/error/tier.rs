@@ -48,10 +48,10 @@ impl TierProblem {
             Self::Unavailable => "check the store's address and health, and retry",
             Self::AccessDenied => "check that the credentials may read, write, list and delete under this prefix",
             Self::Missing => {
-                "check the bucket and the prefix, recover the object from an earlier version, or else attach the store"
+                "check the bucket and prefix, recover an earlier version, or attach the store if its log still exists"
             }
             Self::Corrupt => {
-                "recover the object from an earlier version or from a copy of the bucket, or else attach the store"
+                "recover the object from an earlier version or a copy, or attach the store if its log still exists"
             }
             Self::OtherFormat => "use the version of taffrail that wrote it",
             Self::Unsupported => "use a strongly consistent store that supports conditional writes",

@@ -107,7 +107,7 @@ structs! {
         stays_out_of_isr: bool [tag 10020],
         /// A follower's log start offset, if `log_start_offset` is only the start of its local segments.
         tiered_log_start_offset: Option<Offset> [tag 10021],
-        /// An offset whose object a follower has found damaged. The largest offset stands for the manifest.
+        /// The part of the bucket that a follower has found damaged.
         tier_fault: Option<Fault> [tag 10022],
         /// Whether a consumer expects this node to be an in-sync follower rather than the leader (KIP-392).
         from_follower: bool [tag 10030],
