@@ -22,6 +22,7 @@ pub(crate) const fn is_bulk(api_key: i16) -> bool {
             | messages::FetchRequest::API_KEY
             | messages::FetchSnapshotRequest::API_KEY
             | messages::RepairFetchRequest::API_KEY
+            | messages::DeletedBatchesRequest::API_KEY
             | messages::ReplicaFetchRequest::API_KEY
             // This request has no records. It is included so that it does not overtake the fetch that it interrupts.
             | messages::InterruptFetchRequest::API_KEY
@@ -64,6 +65,7 @@ apis! {
     10400: ReplicaFetchRequest => ReplicaFetchResponse, 18..=18, flexible 12;
     10401: InterruptFetchRequest => InterruptFetchResponse, 0..=0, flexible 0;
     10402: RepairFetchRequest => RepairFetchResponse, 0..=0, flexible 0;
+    10403: DeletedBatchesRequest => DeletedBatchesResponse, 0..=0, flexible 0;
 
     // Groups
     8: OffsetCommitRequest => OffsetCommitResponse, 2..=9, flexible 8;

@@ -148,7 +148,7 @@ pub(crate) struct ControllerQueues {
     pub(crate) corrupt_leaders: WorkQueue,
     /// Followers that have committed records which their leader lacks.
     pub(crate) divergences: WorkQueue,
-    /// Corrupt replicas to repair.
+    /// Replicas that are corrupt, or may have forgotten deleted batches.
     pub(crate) repairs: WorkQueue,
     /// Unwritable replicas that ask to leave the ISR.
     pub(crate) unwritable: WorkQueue,

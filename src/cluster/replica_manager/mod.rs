@@ -47,7 +47,7 @@ use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::startup::BaseComponents;
 use crate::partition::Partition;
-use crate::types::{NodeId, TopicId};
+use crate::types::{NodeId, Offset, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
 
@@ -181,7 +181,7 @@ impl ReplicaManager {
     }
 
     pub(crate) fn register_repair_handler(&self, router: &Router) {
-        repairer::register_handler(router, self.scheduler.executor(), &self.registry);
+        repairer::register_handlers(router, self.scheduler.executor(), &self.registry);
     }
 
     /// Adds a replica, which has no role until the next [`Self::apply_image`].
@@ -206,6 +206,10 @@ impl ReplicaManager {
         replica.connect_tier(self.log_manager.tier().map(|tier| Arc::clone(tier.gate())));
         let task = executor.spawn(Arc::clone(&replica).run());
         self.registry.insert(Arc::clone(&replica), task);
+        if replica.partition().log_state().local_log_start > Offset::ZERO {
+            // Recovery cannot tell whether it has restored the producers of the deleted batches.
+            self.controller_queues.repairs.push(id);
+        }
         Replica::in_cluster(replica)
     }
 

@@ -12,6 +12,9 @@
 //! At each unreadable range, it asks the other replicas for a [`Patch`], which holds their batches for that range. The
 //! copy finally replaces the segment. If no patch is available, the segment is *stalled* until a later round.
 //! A tiered replica then downloads what the object store has, before it resorts to a compacted patch or reports a loss.
+//!
+//! Deleted batches are not repaired, but a producer can still retry one. After a start or a repair, a replica therefore
+//! asks the others for the sequence numbers of those batches. Asking after every start saves storing the answer.
 
 use std::ops::Range;
 use std::sync::{Arc, Weak};
@@ -25,7 +28,9 @@ use crate::error::{Error, OtherError, Result};
 use crate::ids::PartitionId;
 use crate::log::runtime::executor::{Executor, Task};
 use crate::partition::{Partition, Patch, RepairStep, ScrubCursor, ScrubStep, SegmentRepair, WantedRange};
-use crate::protocol::{RepairFetchRequest, RepairFetchResponse};
+use crate::protocol::{
+    DeletedBatchesRequest, DeletedBatchesResponse, RepairFetchRequest, RepairFetchResponse, Request,
+};
 use crate::types::{NodeId, Offset};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sort::sort_by_key;
@@ -109,10 +114,9 @@ impl Repairer {
     async fn repair_replica(&mut self, replica: &Arc<ClusterReplica>, mut previous: Stalled) -> Stalled {
         let partition = replica.partition();
         let mut stalled = Stalled::new();
-        if working_assignment(replica).is_none() {
-            return previous;
-        }
-        if partition.corruption().is_incomplete() || self.downloads.contains_key(&replica.id()) {
+        let is_downloading = partition.corruption().is_incomplete() || self.downloads.contains_key(&replica.id());
+        if is_downloading || working_assignment(replica).is_none() {
+            self.queues.repairs.push(replica.id());
             return previous;
         }
         let segments = partition.corruption().corrupt_segments();
@@ -133,13 +137,40 @@ impl Repairer {
                 }
             }
         }
-        if should_replay {
+        if should_replay && let Err(error) = self.restore_deleted_batches(replica).await {
+            trace::debug(partition.path(), || format!("failed to ask for the deleted batches, retrying: {error}"));
+            self.queues.repairs.push(replica.id());
+        }
+        if should_replay && partition.corruption().needs_repair() {
             let replica = Arc::clone(replica);
             self.executor.run_blocking(move || replica.replay_after_repair()).await;
         }
         // Wake the fetches that wait for the repair.
         replica.changed().notify();
         stalled
+    }
+
+    /// Learns the producers' deleted batches from each running replica that has all committed records.
+    async fn restore_deleted_batches(&mut self, replica: &ClusterReplica) -> Result<()> {
+        let Some(Assignment { state, active_nodes, .. }) = replica.assignment() else { return Ok(()) };
+        let PartitionId { topic_id, index } = replica.id();
+        let log_start_offset = replica.partition().log_state().local_log_start;
+        let request = DeletedBatchesRequest { topic_id, partition: index, log_start_offset };
+        let mut result = Ok(());
+        for &node in &state.replicas {
+            if node == self.node_id || !state.is_trusted(node) || !active_nodes.contains(node) {
+                continue;
+            }
+            match self.call(node, &request).await {
+                Ok(DeletedBatchesResponse { producer_snapshot }) => {
+                    let partition = replica.partition().clone();
+                    let restore = move || partition.replication().restore_deleted_batches(&producer_snapshot);
+                    self.executor.run_blocking(restore).await?;
+                }
+                Err(error) => result = Err(error),
+            }
+        }
+        result
     }
 
     async fn repair_segment(
@@ -268,15 +299,11 @@ impl Repairer {
     }
 
     async fn ask(&mut self, node: NodeId, id: PartitionId, wanted: &WantedRange) -> Answer {
-        if self.unreachable.contains(&node) {
-            return Answer::Unavailable;
-        }
         let PartitionId { topic_id, index: partition } = id;
         let Range { start: start_offset, end: end_offset } = wanted.offsets;
         let request =
             RepairFetchRequest { topic_id, partition, leader_epoch: wanted.leader_epoch, start_offset, end_offset };
-        let deadline = self.executor.now().after(self.request_timeout);
-        match self.router.call(node, &request, deadline).await {
+        match self.call(node, &request).await {
             Ok(response) => match Patch::new(wanted, response.records, response.next_offset) {
                 Some(patch) => Answer::Has { patch, is_intact: response.is_intact },
                 None => Answer::InvalidPatch,
@@ -286,13 +313,21 @@ impl Repairer {
                 Answer::LacksUpTo(log_start_offset)
             }
             Err(Error::OffsetOutOfRange { .. }) => Answer::LacksUpTo(end_offset),
-            Err(error) => {
-                if is_unreachable(&error) {
-                    self.unreachable.insert(node);
-                }
-                Answer::Unavailable
-            }
+            Err(_) => Answer::Unavailable,
         }
+    }
+
+    /// Sends `request`, unless `node` has already failed to respond in this round.
+    async fn call<R: Request>(&mut self, node: NodeId, request: &R) -> Result<R::Response> {
+        if self.unreachable.contains(&node) {
+            return Err(Error::Other(OtherError::NodeUnavailable { node }));
+        }
+        let deadline = self.executor.now().after(self.request_timeout);
+        let result = self.router.call(node, request, deadline).await;
+        if result.as_ref().is_err_and(is_unreachable) {
+            self.unreachable.insert(node);
+        }
+        result
     }
 
     /// Starts to download what the other replicas could not supply, unless that was tried recently.
@@ -359,8 +394,17 @@ const fn is_unreachable(error: &Error) -> bool {
     matches!(error, Error::Other(OtherError::RequestTimedOut { .. } | OtherError::NodeUnavailable { .. }))
 }
 
-/// Registers the handler that serves ranges to other nodes that are repairing their replicas.
-pub(super) fn register_handler(router: &Router, executor: &Arc<Executor>, registry: &Arc<Registry>) {
+/// Registers the handlers that serve other nodes that are repairing their replicas.
+pub(super) fn register_handlers(router: &Router, executor: &Arc<Executor>, registry: &Arc<Registry>) {
+    let replicas = Arc::clone(registry);
+    router.register(move |_, request: DeletedBatchesRequest| {
+        let replica = replicas.get(PartitionId::new(request.topic_id, request.partition));
+        async move {
+            let replica = replica.ok_or(Error::Other(OtherError::UnknownTopicId { id: request.topic_id }))?;
+            let producer_snapshot = replica.partition().replication().deleted_batches(request.log_start_offset);
+            Ok(DeletedBatchesResponse { producer_snapshot })
+        }
+    });
     let executor = Arc::clone(executor);
     let registry = Arc::clone(registry);
     let scrubber = Arc::new(SourceScrubber { executor, running: Mutex::default(), results: Mutex::default() });

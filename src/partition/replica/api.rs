@@ -224,7 +224,29 @@ impl PartitionReplication<'_> {
         if has_producers {
             replay_batches_below(&mut producers, &view.segments, offset..start)?;
         }
-        Ok(Some(snapshot_codec::encode(&producers.for_retries()).into()))
+        Ok(Some(self.complete_snapshot(producers, start)))
+    }
+
+    /// Returns a producer snapshot of the recent batches below `start`, for a replica that has deleted them.
+    pub(crate) fn deleted_batches(&self, start: Offset) -> Bytes {
+        self.complete_snapshot(ProducerState::default(), start.min(self.inner.published.high_watermark()))
+    }
+
+    /// Encodes `producers`, with the batches below `start` that are known only in memory.
+    fn complete_snapshot(&self, mut producers: ProducerState, start: Offset) -> Bytes {
+        producers.restore_deleted_batches(&self.inner.producers.lock(), start);
+        snapshot_codec::encode(&producers.for_retries()).into()
+    }
+
+    /// Adds another replica's [`Self::deleted_batches`] to the producer state in memory.
+    pub(crate) fn restore_deleted_batches(&self, snapshot: &[u8]) -> Result<()> {
+        let mut known = parse_snapshot(snapshot, Offset::MAX)?;
+        known.reset_last_seen(self.inner.clock.wall());
+        // The lock keeps out a truncation, which could lower the log start offset.
+        let _writer = self.inner.lock_writer()?;
+        let log_start = self.inner.published.view().local_log_start;
+        self.inner.producers.lock().restore_deleted_batches(&known, log_start);
+        Ok(())
     }
 
     /// Like `Partition::truncate_fully_and_start_at`, for a follower that skips the records that its leader has
@@ -232,9 +254,7 @@ impl PartitionReplication<'_> {
     /// pinned.
     pub(crate) fn restart_at_leader_start(&self, offset: Offset, snapshot: Option<&Bytes>) -> Result<()> {
         let producers = match snapshot {
-            Some(bytes) => {
-                snapshot_codec::parse(bytes, offset).map_err(|reason| Error::InvalidBatch { position: 0, reason })?
-            }
+            Some(bytes) => parse_snapshot(bytes, offset)?,
             None => ProducerState::default(),
         };
         let _removal = self.inner.lock_removals()?;
@@ -319,4 +339,9 @@ impl PartitionReplication<'_> {
         }
         dir.sync_directory()
     }
+}
+
+/// Parses another replica's producer snapshot of the offsets below `end`.
+fn parse_snapshot(bytes: &[u8], end: Offset) -> Result<ProducerState> {
+    snapshot_codec::parse(bytes, end).map_err(|reason| Error::InvalidBatch { position: 0, reason })
 }

@@ -817,7 +817,7 @@ impl Writer {
         self.roll_state.reset();
         self.journal = JournalState::default();
         self.log.reload(loaded.segment_files);
-        self.producers.reload(loaded.producers, loaded.producer_files);
+        self.producers.reload(loaded.producers, loaded.producer_files, loaded.view.local_log_start);
         self.metadata.reload(loaded.metadata);
         self.high_watermark.lower_requested(loaded.offsets.log_end);
         self.flush.reset(loaded.synced_offset, loaded.offsets.log_end);

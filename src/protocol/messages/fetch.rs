@@ -73,6 +73,17 @@ structs! {
         is_intact: bool,
     }
 
+    /// Asks another replica for each producer's last batch below the sender's local log start offset.
+    struct DeletedBatchesRequest {
+        topic_id: TopicId,
+        partition: u32,
+        log_start_offset: Offset,
+    }
+
+    struct DeletedBatchesResponse {
+        producer_snapshot: Bytes,
+    }
+
     struct ReplicaState {
         replica_id: NodeId,
         replica_epoch: Option<NodeEpoch>,

@@ -1,7 +1,7 @@
 //! Checks that a retry is recognized by whichever replica leads by then, which the main simulation seldom reaches.
 //!
 //! A producer's acknowledgements are lost while the partition goes through random changes: records are deleted, and
-//! replicas leave, return and move. Each record must then have been appended at most once.
+//! replicas leave, return, move and are damaged. Each record must then have been appended at most once.
 
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use taffrail::{Error, ErrorKind, NodeId, Offset, Partition, Record, TopicConfig}
 use crate::plan::EVENTS;
 use crate::rng::Rng;
 use crate::support::cluster::TestCluster;
+use crate::support::damage::{Damage, files_in};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The nodes that can hold the partition.
@@ -52,7 +53,8 @@ fn retry_of_a_deleted_and_forgotten_batch_has_an_unknown_outcome() {
 fn run(seed: u64) {
     let rng = &mut Rng::seeded(seed);
     let cluster = TestCluster::builder(CLIENT).seed(seed).config(|config| config.leader_balance_interval(None)).start();
-    let config = TopicConfig::new().cleanup_policy(CleanupPolicy::CompactAndDelete).retention(Retention::forever());
+    let policy = rng.pick(&[CleanupPolicy::Delete, CleanupPolicy::CompactAndDelete]);
+    let config = TopicConfig::new().cleanup_policy(policy).retention(Retention::forever());
     cluster.create_topic(EVENTS, config);
     move_replicas(&cluster, rng);
     let producer = cluster.log(CLIENT).producer().delivery_timeout(10_000 * SECOND).open().unwrap();
@@ -113,13 +115,22 @@ fn delete_records(cluster: &TestCluster, rng: &mut Rng) {
 
 fn compact(cluster: &TestCluster, _: &mut Rng) {
     leader(cluster).roll().unwrap();
-    cluster.log(cluster.leader(EVENTS, 0)).compact((EVENTS, 0)).unwrap();
+    if leader(cluster).config().get_cleanup_policy() == CleanupPolicy::CompactAndDelete {
+        let result = cluster.log(cluster.leader(EVENTS, 0)).compact((EVENTS, 0));
+        // Compaction can be the first to read a damaged segment.
+        assert!(matches!(result, Ok(_) | Err(Error::Corrupt { .. })), "{result:?}");
+        settle(cluster);
+    }
 }
 
 fn move_replicas(cluster: &TestCluster, rng: &mut Rng) {
     let mut target = HOSTS.map(NodeId).to_vec();
     target.rotate_left(rng.index(HOSTS.len()));
     target.pop();
+    assign(cluster, &target);
+}
+
+fn assign(cluster: &TestCluster, target: &[NodeId]) {
     let plan = ReassignmentPlan::new().assign((EVENTS, 0), target.iter().copied());
     cluster.log(0).cluster().unwrap().reassign(&plan).unwrap();
     cluster.run_until("the move is complete", || cluster.state(EVENTS, 0).replicas == target);
@@ -135,8 +146,34 @@ fn restart_replica(cluster: &TestCluster, rng: &mut Rng) {
     if rng.one_in(2) {
         delete_records(cluster, rng);
     }
+    if rng.one_in(2) {
+        damage_segment(cluster, node, rng);
+    }
     cluster.restart(node);
     settle(cluster);
+    if rng.one_in(2) {
+        elect(cluster, NodeId(node));
+    }
+}
+
+fn elect(cluster: &TestCluster, node: NodeId) {
+    let mut replicas = cluster.state(EVENTS, 0).replicas;
+    replicas.sort_by_key(|replica| *replica != node);
+    assign(cluster, &replicas);
+    cluster.log(0).cluster().unwrap().elect_preferred_leaders().unwrap();
+    cluster.run_for(SECOND);
+}
+
+fn damage_segment(cluster: &TestCluster, node: u32, rng: &mut Rng) {
+    let storage = cluster.storage(node);
+    let mut segments = files_in(&storage, &format!("/log/{EVENTS}-0"));
+    segments.retain(|path| path.extension().is_some_and(|extension| extension == "log"));
+    if segments.is_empty() {
+        return;
+    }
+    let flip = Damage::Flip(rng.index(1_000));
+    let damage = rng.pick(&[Damage::Empty, Damage::Halve, flip, flip]);
+    damage.apply(&storage, &segments[rng.index(segments.len())]);
 }
 
 fn settle(cluster: &TestCluster) {

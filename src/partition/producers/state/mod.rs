@@ -356,14 +356,28 @@ impl ProducerState {
 
     /// Adds the recent batches below `end` that only `other` knows. Both states must describe the same log up to there.
     pub(crate) fn restore_recent_batches(&mut self, other: &Self, end: Offset) {
-        let last_offset = |batches: &RecentBatches| batches.last().map(|batch| batch.last_offset);
         for (id, known) in &other.entries {
             let Some(entry) = self.entries.get_mut(id) else { continue };
-            let mut batches = RecentBatches::default();
-            for batch in known.recent_batches.as_slice().iter().filter(|batch| batch.last_offset < end) {
-                batches.push(*batch);
+            let batches = known.recent_batches.below(end);
+            if batches.last_offset() == entry.recent_batches.last_offset() && batches.len >= entry.recent_batches.len {
+                entry.recent_batches = batches;
             }
-            if last_offset(&batches) == last_offset(&entry.recent_batches) && batches.len >= entry.recent_batches.len {
+        }
+    }
+
+    /// Adopts the recent batches below `log_start` from `other`, for each producer of which nothing later is known.
+    ///
+    /// Deleted data is not repaired, so a state that was read from a damaged disk can lack these batches. They are
+    /// committed, so `other` can be any state of the partition, on any replica.
+    pub(crate) fn restore_deleted_batches(&mut self, other: &Self, log_start: Offset) {
+        for (id, known) in &other.entries {
+            let batches = known.recent_batches.below(log_start);
+            let Some(last) = batches.last() else { continue };
+            let entry = self.entries.entry(*id).or_insert_with(|| ProducerStateEntry::new(known.epoch));
+            if entry.epoch <= known.epoch && entry.recent_batches.last_offset() < Some(last.last_offset) {
+                entry.epoch = known.epoch;
+                entry.last_timestamp = last.timestamp;
+                entry.last_seen = known.last_seen;
                 entry.recent_batches = batches;
             }
         }
@@ -377,7 +391,7 @@ impl ProducerState {
         const MAX_PRODUCERS: usize = 100_000;
 
         let mut entries: Vec<_> = self.iter().collect();
-        sort_by_key(&mut entries, |(_, producer)| producer.recent_batches.last().map(|batch| batch.last_offset));
+        sort_by_key(&mut entries, |(_, producer)| producer.recent_batches.last_offset());
         let mut state = Self::default();
         for (id, producer) in entries.into_iter().rev().take(MAX_PRODUCERS) {
             state.restore(id, ProducerStateEntry { txn_first_offset: None, ..producer.clone() });
@@ -530,6 +544,18 @@ impl RecentBatches {
 
     pub(crate) fn last(&self) -> Option<&BatchMetadata> {
         self.as_slice().last()
+    }
+
+    fn last_offset(&self) -> Option<Offset> {
+        self.last().map(|batch| batch.last_offset)
+    }
+
+    fn below(&self, end: Offset) -> Self {
+        let mut batches = Self::default();
+        for batch in self.as_slice().iter().filter(|batch| batch.last_offset < end) {
+            batches.push(*batch);
+        }
+        batches
     }
 
     fn as_slice(&self) -> &[BatchMetadata] {
