@@ -81,7 +81,7 @@ fn run() -> AppResult<()> {
 }
 
 fn start_cluster(directory: &Path, network: &InProcessNetwork) -> AppResult<Vec<Log>> {
-    // With the default timeouts, the pause would be about 10 s.
+    // With the default timeouts, the pause would be several seconds.
     let cluster = ClusterConfig::new("example", NODES)
         .heartbeat_interval(Duration::from_millis(100))
         .session_timeout(SESSION_TIMEOUT)

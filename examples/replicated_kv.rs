@@ -204,7 +204,7 @@ impl Counts {
 }
 
 fn start_cluster(directory: &Path, network: &InProcessNetwork) -> AppResult<BTreeMap<NodeId, Log>> {
-    // With the default timeouts, a failover would take about 10 s.
+    // With the default timeouts, a failover would take several seconds.
     let cluster = ClusterConfig::new("example", NODES)
         .heartbeat_interval(Duration::from_millis(100))
         .session_timeout(Duration::from_secs(1))

@@ -54,8 +54,8 @@
 //! 7. In a cluster, one replica's `ClusterReplica::write_gate`, which is held during a follower's writes and during
 //!    role changes.
 //! 8. That replica's role (`ClusterReplica::state`).
-//! 9. A decompression slot of the `LeaderAppender`, `SpaceReclaimer::pass_lock` or the `scrub_lock` in
-//!    `cluster/replica_manager/repairer.rs`, and then a partition's locks. No thread waits for `scrub_lock`.
+//! 9. A decompression slot of the `LeaderAppender`, `SpaceReclaimer::pass_lock` or `SourceScrubber::running` in
+//!    `cluster/replica_manager/repairer.rs`, and then a partition's locks. No thread waits for `running`.
 //!    `RetentionManager::quota_lock` comes before `pass_lock`.
 //! 10. `DiskReserve::resize_lock`.
 //!

@@ -107,7 +107,7 @@ impl ProducerBuilder {
     /// Sets whether batches carry sequence numbers, so that retries cannot duplicate or reorder them (Kafka:
     /// `enable.idempotence`). Default: `true`. Unlike in Kafka, this works with any [`Acks`].
     ///
-    /// Idempotence slows sends by up to 10% if each batch holds one small record. The first idempotent batch in a
+    /// Idempotence slows sends slightly if each batch holds one small record. The first idempotent batch in a
     /// partition also waits for a small file to be synced.
     ///
     /// In a cluster, an idempotent producer has up to five batches in flight per partition. A producer without

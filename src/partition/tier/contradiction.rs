@@ -8,7 +8,7 @@ use crate::record::header::BatchHeader;
 use crate::tiering::format::Manifest;
 use crate::types::{LeaderEpoch, Offset};
 
-/// Implements `UploadSource::contradiction_with`.
+/// Implements `CopyDownloader::contradiction_with`.
 pub(super) fn find(view: &LogSegments, log_end: Offset, manifest: &Manifest) -> Result<Option<String>> {
     let end = manifest.end;
     if log_end < end {
