@@ -14,10 +14,10 @@ use taffrail::tools::ReadOnlyLog;
 use taffrail::types::IsolationLevel;
 use taffrail::{Offset, ReadOptions, TopicPartition};
 
-use crate::output::{Output, escape};
+use crate::output::{Output, escape, record_json};
 use crate::selection::{POSITION_HELP, Position, Selector};
 use crate::store::Store;
-use crate::{Result, directory, record_json};
+use crate::{Result, directory};
 
 /// The time that `--follow` sleeps when no partition has new records.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

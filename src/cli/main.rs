@@ -13,7 +13,6 @@ mod backup;
 mod cluster;
 mod configure;
 mod consume;
-mod create_topic;
 mod deletion;
 mod directory;
 mod dump;
@@ -23,7 +22,6 @@ mod import;
 mod interrupt;
 mod output;
 mod produce;
-mod record_json;
 mod recovery;
 mod selection;
 mod serve;
@@ -69,7 +67,7 @@ enum Command {
     Users(serve::users::Arguments),
     Consume(consume::Arguments),
     Produce(produce::Arguments),
-    CreateTopic(create_topic::Arguments),
+    CreateTopic(topics::create::Arguments),
     Configure(configure::Arguments),
     DeleteRecords(deletion::records::Arguments),
     DeleteTopic(deletion::topic::Arguments),
@@ -111,7 +109,7 @@ fn main() -> ExitCode {
         Command::Users(arguments) => serve::users::run(arguments, out),
         Command::Consume(arguments) => consume::run(arguments, out),
         Command::Produce(arguments) => produce::run(arguments, out),
-        Command::CreateTopic(arguments) => create_topic::run(arguments, out),
+        Command::CreateTopic(arguments) => topics::create::run(arguments, out),
         Command::Configure(arguments) => configure::run(arguments, out),
         Command::DeleteRecords(arguments) => deletion::records::run(arguments, out),
         Command::DeleteTopic(arguments) => deletion::topic::run(arguments, out),

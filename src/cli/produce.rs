@@ -12,8 +12,8 @@ use taffrail::producer::Delivery;
 use taffrail::{Producer, Record};
 
 use crate::interrupt::{self, Interrupt, Interrupted};
+use crate::output::record_json::{self, InputRecord};
 use crate::output::{Output, describe_error, plural};
-use crate::record_json::{self, InputRecord};
 use crate::selection::Selector;
 use crate::store::{self, Store};
 use crate::{Result, directory, settings};

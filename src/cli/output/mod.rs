@@ -1,6 +1,7 @@
 //! Prints results to stdout, and notes, errors and progress bars to stderr.
 
 mod errors;
+pub(crate) mod record_json;
 mod table;
 
 use std::fmt::{Display, Write as _};

@@ -1,5 +1,7 @@
 //! `taffrail topics`: lists the topics, or describes one.
 
+pub(crate) mod create;
+
 use std::path::PathBuf;
 use std::process::ExitCode;
 
