@@ -23,7 +23,6 @@ use crate::record::header::{
 };
 use crate::record::{BatchError, varint};
 use crate::types::{Compression, LeaderEpoch, Offset};
-use crate::util::zeros::resize_with_zeros;
 
 /// Spare bytes after the records, enough for all fields that precede a record's key: length (5 bytes), attributes (1),
 /// timestamp delta (10), offset delta (5) and key length (5).
@@ -284,7 +283,7 @@ pub(super) fn write_header(batch: &mut [u8], mut header: BatchHeader) -> BatchHe
 fn grow(buffer: &mut Vec<u8>, size: usize) {
     let min_len = size.saturating_add(SLACK_BYTES).min(MAX_BUFFER_BYTES);
     if buffer.len() < min_len {
-        resize_with_zeros(buffer, buffer.len().saturating_mul(2).clamp(min_len, MAX_BUFFER_BYTES));
+        buffer.resize(buffer.len().saturating_mul(2).clamp(min_len, MAX_BUFFER_BYTES), 0);
     }
 }
 

@@ -9,7 +9,6 @@ pub(crate) mod random;
 pub(crate) mod sort;
 pub(crate) mod sync;
 pub(crate) mod trace;
-pub(crate) mod zeros;
 
 #[cfg(test)]
 #[path = "../../tests/support/counts.rs"]

@@ -46,7 +46,6 @@ use crate::types::Offset;
 use crate::util::field_reader::{FieldReader, put_string};
 use crate::util::sync::Mutex;
 use crate::util::trace;
-use crate::util::zeros::resize_with_zeros;
 
 pub(super) const FILE_NAME: &str = "inventory.taffrail";
 /// The file of `timestamp_cache`, which is valid only until the next retraction.
@@ -276,8 +275,7 @@ impl Inventory {
         bytes.extend(self.boot_start.0.to_be_bytes());
         bytes.push(u8::from(self.newer_segments == NewerSegments::Contiguous));
         let overhead = FIRST_FRAME_BYTES + framed::HEADER_BYTES;
-        let padded_len = pad(overhead + bytes.len()) - overhead;
-        resize_with_zeros(&mut bytes, padded_len);
+        bytes.resize(pad(overhead + bytes.len()) - overhead, 0);
         [first_frame(self.synced_offset()), framed::frame(VERSION, &bytes)]
     }
 }

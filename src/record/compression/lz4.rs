@@ -22,7 +22,6 @@ use lz4_flex::block::{CompressTable, DecompressError, compress_into_with_table, 
 
 use super::{Compression, ensure_space, write_at};
 use crate::record::BatchError;
-use crate::util::zeros::resize_with_zeros;
 
 /// The header that the encoder writes: magic, FLG, BD and HC.
 const FRAME_HEADER: [u8; 7] = [0x04, 0x22, 0x4d, 0x18, 0x60, 0x40, 0x82];
@@ -165,7 +164,7 @@ impl FrameHeader {
             return Ok(());
         }
         let max_size = self.max_block_bytes.min(block.bytes.len().saturating_mul(MAX_EXPANSION));
-        resize_with_zeros(out, start + max_size.min(remaining));
+        out.resize(start + max_size.min(remaining), 0);
         let written = decompress_into(block.bytes, &mut out[start..]).map_err(|error| match error {
             DecompressError::OutputTooSmall { .. } if remaining < max_size => Compression::Lz4.limit_error(limit),
             error => Compression::Lz4.corrupt_error(error),

@@ -24,7 +24,6 @@ use std::fmt;
 use crate::error::{Corruption, Error, OtherError};
 use crate::record::BatchError;
 use crate::types::Compression;
-use crate::util::zeros::resize_with_zeros;
 
 impl Compression {
     /// Returns [`OtherError::CodecDisabled`] if the codec's Cargo feature is disabled.
@@ -182,7 +181,7 @@ pub(super) fn decompress(
 #[inline]
 fn ensure_space(out: &mut Vec<u8>, start: usize, size: usize) -> &mut [u8] {
     if out.len() < start + size {
-        resize_with_zeros(out, start + size);
+        out.resize(start + size, 0);
     }
     &mut out[start..]
 }

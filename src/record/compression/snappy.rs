@@ -15,7 +15,6 @@ use snap::raw::{self, decompress_len, max_compress_len};
 
 use super::{Compression, ensure_space, write_at};
 use crate::record::BatchError;
-use crate::util::zeros::resize_with_zeros;
 
 const MAGIC: [u8; 8] = [0x82, b'S', b'N', b'A', b'P', b'P', b'Y', 0];
 /// The version and compatible version fields, which follow the magic.
@@ -74,7 +73,7 @@ fn append_block(block: &[u8], limit: usize, out: &mut Vec<u8>) -> Result<(), Bat
         return Err(Compression::Snappy.limit_error(limit));
     }
     let start = out.len();
-    resize_with_zeros(out, start + declared);
+    out.resize(start + declared, 0);
     let written = raw::Decoder::new().decompress(block, &mut out[start..]);
     let written = written.map_err(|error| Compression::Snappy.corrupt_error(error))?;
     out.truncate(start + written);

@@ -26,7 +26,6 @@ use crate::types::{Timestamp, named_variants};
 use crate::util::collections::SortedMap;
 use crate::util::sort::sort_by;
 use crate::util::sync::{Mutex, ProcessLocal};
-use crate::util::zeros::resize_with_zeros;
 use handle::{AccessMethods, FileHandle};
 use lock::DirectoryLock;
 use pool::DescriptorPool;
@@ -449,7 +448,7 @@ fn failed_sync(error: io::Error) -> io::Error {
 fn allocate_buffer(len: usize) -> io::Result<Vec<u8>> {
     let mut buffer = Vec::new();
     buffer.try_reserve_exact(len)?;
-    resize_with_zeros(&mut buffer, len);
+    buffer.resize(len, 0);
     Ok(buffer)
 }
 
