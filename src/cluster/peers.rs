@@ -31,7 +31,6 @@ use crate::log::metadata::controller_client::{ControllerClient, Membership};
 use crate::log::metadata::producer_ids::ProducerIdManager;
 use crate::log::peers::Peers;
 use crate::log::produce::{BatchSender, SenderOptions};
-use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::{NetworkPoller, Scheduler};
 use crate::log::transaction::client::TransactionClient;
 use crate::log::transaction::coordinator::TransactionMode;
@@ -39,7 +38,6 @@ use crate::partition::DecompressionSlots;
 
 /// Registers the handlers of each component, and creates its client.
 pub(super) struct ClusterPeers {
-    pub(super) env: Arc<Environment>,
     pub(super) scheduler: Arc<Scheduler>,
     pub(super) router: Arc<Router>,
     pub(super) metadata: Arc<MetadataCache>,
@@ -60,13 +58,7 @@ impl Peers for ClusterPeers {
     fn connect_reads(&self, reads: &Arc<ReadService>) -> Arc<dyn PartitionClient> {
         handlers::fetch::register(&self.router, self.scheduler.env(), reads);
         handlers::log_start::register(&self.router, reads);
-        let client = ReadClient {
-            local: Arc::clone(reads),
-            env: Arc::clone(&self.env),
-            executor: Arc::clone(self.scheduler.executor()),
-            router: Arc::clone(&self.router),
-            topics: Arc::clone(&self.topics),
-        };
+        let client = ReadClient { local: Arc::clone(reads), router: Arc::clone(&self.router) };
         Arc::new(ClusterPartitionClient { config: self.config.clone(), reads: Arc::new(client) })
     }
 
@@ -77,10 +69,8 @@ impl Peers for ClusterPeers {
     ) -> Box<dyn CoordinatorRoute> {
         handlers::groups::register(&self.router, groups);
         Box::new(ClusterRoute {
-            env: Arc::clone(&self.env),
             scheduler: Arc::clone(&self.scheduler),
             router: Arc::clone(&self.router),
-            topics: Arc::clone(&self.topics),
             controller: Arc::clone(controller),
             coordinator: Arc::clone(groups),
             leaves: Arc::default(),
@@ -89,27 +79,17 @@ impl Peers for ClusterPeers {
 
     fn connect_transactions(&self, groups: &Arc<GroupCoordinator>) -> Box<dyn TransactionMode> {
         let markers = Arc::new(MarkerChannel {
-            env: Arc::clone(&self.env),
-            executor: Arc::clone(self.scheduler.executor()),
             router: Arc::clone(&self.router),
             topics: Arc::clone(&self.topics),
             groups: Arc::clone(groups),
         });
-        Box::new(ClusterTransactions {
-            env: Arc::clone(&self.env),
-            executor: Arc::clone(self.scheduler.executor()),
-            router: Arc::clone(&self.router),
-            topics: Arc::clone(&self.topics),
-            metadata: Arc::clone(&self.metadata),
-            markers,
-        })
+        Box::new(ClusterTransactions { metadata: Arc::clone(&self.metadata), markers })
     }
 
     fn serve_appends(&self, reads: &Arc<ReadService>, transactions: &Arc<TransactionClient>) {
         let handler = ProduceHandler {
-            node: self.env.node_id(),
+            node: self.scheduler.env().node_id(),
             executor: Arc::clone(self.scheduler.executor()),
-            topics: Arc::clone(&self.topics),
             appender: self.appender(reads, transactions),
             continuations: Continuations::new(&self.router),
         };
@@ -123,14 +103,13 @@ impl Peers for ClusterPeers {
         producer_ids: &Arc<ProducerIdManager>,
         options: SenderOptions,
     ) -> Arc<dyn BatchSender> {
-        let executor = Arc::clone(self.scheduler.executor());
         let router = Arc::clone(&self.router);
         let timeout = self.config.request_timeout;
         let transactional_id = options.transaction.as_ref().map(|transaction| transaction.transactional_id().into());
         let appender = self.appender(reads, transactions);
-        let client = ProduceClient::new(executor, router, appender, timeout, options.acks, transactional_id);
+        let client = ProduceClient::new(router, appender, timeout, options.acks, transactional_id);
         Arc::new(SendContext {
-            env: Arc::clone(&self.env),
+            env: Arc::clone(self.scheduler.env()),
             executor: Arc::clone(self.scheduler.executor()),
             topics: Arc::clone(&self.topics),
             producer_ids: Arc::clone(producer_ids),
@@ -145,7 +124,7 @@ impl Peers for ClusterPeers {
     }
 
     fn prefetch_producer_ids(&self, ids: Arc<ProducerIdManager>) {
-        let env = Arc::clone(&self.env);
+        let env = Arc::clone(self.scheduler.env());
         let executor = Arc::clone(self.scheduler.executor());
         let member = Arc::clone(&self.member);
         let retry_backoff = self.config.retry_backoff;
@@ -187,9 +166,10 @@ impl Peers for ClusterPeers {
 pub(super) mod testing {
     use std::any::Any;
 
-    use super::{Arc, ClusterPeers, Environment, Router};
+    use super::{Arc, ClusterPeers, Router};
     use crate::cluster::transport::InProcessNetwork;
     use crate::log::node::Node;
+    use crate::log::runtime::environment::Environment;
     use crate::storage::MemoryStorage;
 
     /// Returns the router of a node in a cluster.

@@ -51,7 +51,6 @@ pub(crate) fn open_member(
     let base = startup.finish(env, scheduler, loaded.metadata_partition().cloned(), reserve);
     let member = start_member(&base, &router, &disk, loaded);
     let peers = ClusterPeers {
-        env: Arc::clone(&base.env),
         scheduler: Arc::clone(&base.scheduler),
         router,
         metadata: Arc::clone(&base.metadata),

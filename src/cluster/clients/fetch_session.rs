@@ -205,7 +205,8 @@ impl SessionHandler {
             request.max_wait = max_wait;
         }
         let has_follower = self.totals.from_follower > 0;
-        let task = self.client.executor.spawn(Arc::clone(&self.client).fetch(self.node, request, has_follower));
+        let task =
+            self.client.router.executor().spawn(Arc::clone(&self.client).fetch(self.node, request, has_follower));
         self.in_flight = Some(InFlightFetch { task, mode });
     }
 
@@ -286,7 +287,8 @@ impl SessionHandler {
 impl Drop for SessionHandler {
     fn drop(&mut self) {
         if self.session_id != NO_SESSION {
-            self.client.executor.spawn(Arc::clone(&self.client).close_session(self.node, self.session_id)).detach();
+            let close = Arc::clone(&self.client).close_session(self.node, self.session_id);
+            self.client.router.executor().spawn(close).detach();
         }
     }
 }

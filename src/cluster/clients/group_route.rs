@@ -12,20 +12,18 @@ use crate::log::group::client::{CoordinatorRoute, GroupClient, OnReply, RoutePro
 use crate::log::group::coordinator::{GroupCoordinator, GroupRequest};
 use crate::log::group::state_machine::{Command, GroupSummary, HeartbeatIntent, HeartbeatRequest, Reply};
 use crate::log::leader::Leader;
-use crate::log::manager::local_topics::{LocalTopics, Topic};
+use crate::log::manager::local_topics::Topic;
 use crate::log::metadata::controller_client::ControllerClient;
 use crate::log::runtime::completion::Completion;
-use crate::log::runtime::environment::{Environment, mix_seed};
+use crate::log::runtime::environment::mix_seed;
 use crate::log::runtime::executor::BoxFuture;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::util::sync::{Mutex, Notify};
 
 /// The route to the group coordinators of a cluster.
 pub(crate) struct ClusterRoute {
-    pub(crate) env: Arc<Environment>,
     pub(crate) scheduler: Arc<Scheduler>,
     pub(crate) router: Arc<Router>,
-    pub(crate) topics: Arc<LocalTopics>,
     pub(crate) controller: Arc<ControllerClient>,
     pub(crate) coordinator: Arc<GroupCoordinator>,
     pub(crate) leaves: Arc<BackgroundLeaves>,
@@ -44,8 +42,8 @@ impl CoordinatorRoute for ClusterRoute {
     fn member_seed(&self, _group: &str, seed: u64) -> u64 {
         // Include the node id and the time, because the application may use the same seed on every node and in every
         // run.
-        let node_seed = mix_seed(seed, self.env.node_id().0.into()).rotate_left(32);
-        mix_seed(node_seed, self.env.clock().wall().0.cast_unsigned())
+        let node_seed = mix_seed(seed, self.scheduler.env().node_id().0.into()).rotate_left(32);
+        mix_seed(node_seed, self.scheduler.env().clock().wall().0.cast_unsigned())
     }
 
     fn begin(
@@ -98,7 +96,7 @@ impl CoordinatorRoute for ClusterRoute {
     fn delete(&self, client: &GroupClient, group: &str, command: Command) -> Result<()> {
         // A retry fails with `UnknownGroup` if an earlier attempt removed the group, so that error is ignored below. To
         // still report a group that never existed, check for the group first.
-        let deadline = self.env.api_deadline();
+        let deadline = self.scheduler.env().api_deadline();
         self.scheduler.block_on(client.describe_async(group, deadline))??;
         match self.scheduler.block_on(client.send(command.into(), deadline))? {
             Ok(_) | Err(Error::UnknownGroup { .. }) => Ok(()),
@@ -111,7 +109,7 @@ impl CoordinatorRoute for ClusterRoute {
         let leaves = Arc::clone(&self.leaves);
         leaves.leaving.lock().push(group.clone());
         let on_reply: OnReply = Box::new(move |_| leaves.on_leave_finished(&group));
-        let started = self.begin(client, leave.into(), self.env.api_deadline(), on_reply);
+        let started = self.begin(client, leave.into(), self.scheduler.env().api_deadline(), on_reply);
         if let Ok(StartedRequest { task: Some(task), .. }) = started {
             task.detach();
         }
@@ -129,7 +127,8 @@ impl ClusterRoute {
         if matches!(&request.command, Command::Heartbeat(heartbeat) if heartbeat.intent == HeartbeatIntent::Join) {
             self.leaves.leave_finished.until_true(|| !self.leaves.is_leaving(request.group())).await;
         }
-        let check_topics = || request.check_topic_ids(|name| Some(self.topics.snapshot().get(name)?.id));
+        let check_topics =
+            || request.check_topic_ids(|name| Some(self.coordinator.runtime().topics().snapshot().get(name)?.id));
         if check_topics().is_err() {
             // Update this node's metadata before rejecting a topic id, because the offsets may come from a consumer on
             // a node with newer metadata.

@@ -68,16 +68,17 @@ impl PartitionClient for ClusterPartitionClient {
         let offset = spec.min(Offset::MAX);
         let deadline = self.deadline(RetryPolicy::UntilApiTimeout);
         let call = LeaderCall {
-            executor: &self.reads.executor,
-            topics: &self.reads.topics,
+            executor: self.reads.router.executor(),
+            topics: self.reads.local.topics(),
             topic: topic_id,
             partition,
             deadline,
         };
-        call.run(self.reads.env.backoff(), move |leader| async move {
+        call.run(self.reads.router.env().backoff(), move |leader| async move {
             let current_leader_epoch = Some(leader.epoch);
             let request = AdvanceLogStartRequest { topic_id, partition, current_leader_epoch, offset };
-            let response = self.reads.router.call(leader.node, &request, self.reads.env.request_deadline()).await?;
+            let response =
+                self.reads.router.call(leader.node, &request, self.reads.router.env().request_deadline()).await?;
             Ok(response.log_start_offset)
         })
     }
@@ -87,7 +88,7 @@ impl PartitionClient for ClusterPartitionClient {
             RetryPolicy::UntilApiTimeout => self.config.api_timeout,
             RetryPolicy::BestEffort => self.config.api_timeout.min(BEST_EFFORT_TIMEOUT),
         };
-        self.reads.executor.now().after(timeout)
+        self.reads.router.executor().now().after(timeout)
     }
 
     fn prefetcher(&self, options: PrefetchOptions) -> Option<Box<dyn Prefetcher>> {
@@ -131,7 +132,7 @@ impl ClusterPartitionClient {
         attempt: &Attempt<'_, T, R>,
     ) -> SortedMap<usize, Result<R>> {
         let deadline = self.deadline(policy);
-        let mut backoff = self.reads.env.backoff();
+        let mut backoff = self.reads.router.env().backoff();
         let mut results = SortedMap::new();
         loop {
             // Group the pending queries by their current leader.
@@ -156,7 +157,7 @@ impl ClusterPartitionClient {
             for (node, entries) in by_leader {
                 let queries: Vec<_> = entries.iter().map(|entry| entry.query).collect();
                 let abandoned = async {
-                    self.reads.executor.timeout_at(deadline, self.leader_change(&queries)).await;
+                    self.reads.router.executor().timeout_at(deadline, self.leader_change(&queries)).await;
                     vec![Err(Error::Other(OtherError::RequestTimedOut { node })); queries.len()]
                 };
                 let attempted = race(attempt(node, queries.clone()), abandoned).await;
@@ -167,11 +168,11 @@ impl ClusterPartitionClient {
                     results.insert(entry.index, result);
                 }
             }
-            let retry_at = self.reads.executor.now().after(backoff.next_delay());
+            let retry_at = self.reads.router.executor().now().after(backoff.next_delay());
             if pending.is_empty() || retry_at >= deadline {
                 return results;
             }
-            self.reads.executor.sleep_until(retry_at).await;
+            self.reads.router.executor().sleep_until(retry_at).await;
         }
     }
 
@@ -181,11 +182,11 @@ impl ClusterPartitionClient {
             let current_epoch = self.leader(query).ok().map(|(_, epoch)| epoch);
             current_epoch != query.leader_epoch
         };
-        self.reads.topics.changed().until_true(|| queries.iter().any(is_stale)).await;
+        self.reads.local.topics().changed().until_true(|| queries.iter().any(is_stale)).await;
     }
 
     fn leader<T>(&self, query: &PartitionQuery<T>) -> Result<(NodeId, LeaderEpoch)> {
-        let leader = Leader::find(&self.reads.topics, query.topic_id, query.partition)?;
+        let leader = Leader::find(self.reads.local.topics(), query.topic_id, query.partition)?;
         Ok((leader.node, leader.epoch))
     }
 }

@@ -101,7 +101,7 @@ impl ClusterPrefetcher {
     pub(super) fn new(client: Arc<ReadClient>, cluster: &ClusterConfig, options: PrefetchOptions) -> Self {
         let PrefetchOptions { waker, isolation, max_partition_bytes } = options;
         Self {
-            executor: Arc::clone(&client.executor),
+            executor: Arc::clone(client.router.executor()),
             client,
             waker,
             next_follower_check: if cluster.fetch_from_followers { Some(MonotonicTime::default()) } else { None },
@@ -167,7 +167,7 @@ impl ClusterPrefetcher {
         let client = Arc::clone(&self.client);
         let isolation = self.isolation;
         let look_up = async move {
-            client.executor.sleep(delay).await;
+            client.router.executor().sleep(delay).await;
             client.list_offsets(node, &queries, isolation).await
         };
         let task = self.executor.call_then_poll_own_tasks(|| self.executor.spawn(look_up));

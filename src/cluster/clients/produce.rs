@@ -12,7 +12,7 @@ use crate::cluster::rpc::router::Router;
 use crate::error::{Error, OtherError, Result};
 use crate::log::leader::Leader;
 use crate::log::produce::{Acknowledgement, ClosedBatch};
-use crate::log::runtime::executor::{Executor, Task, yield_now};
+use crate::log::runtime::executor::{Task, yield_now};
 use crate::partition::{AppendCondition, LocalBatch};
 use crate::protocol::{
     ConditionalProduceRequest, PartitionProduceData, ProduceRequest, ProduceResponse, ProduceResultsRequest,
@@ -30,7 +30,6 @@ const MAX_REQUEST_BYTES: usize = 1 << 20;
 
 /// Sends batches to their leaders. It never retries, because the producer decides which batches to send again.
 pub(crate) struct ProduceClient {
-    executor: Arc<Executor>,
     router: Arc<Router>,
     appender: LeaderAppender,
     request_timeout: Duration,
@@ -62,14 +61,13 @@ pub(super) struct Destination<'a> {
 
 impl ProduceClient {
     pub(crate) fn new(
-        executor: Arc<Executor>,
         router: Arc<Router>,
         appender: LeaderAppender,
         request_timeout: Duration,
         acks: Acks,
         transactional_id: Option<Arc<str>>,
     ) -> Self {
-        Self { executor, router, appender, request_timeout, acks, transactional_id, requests: Mutex::default() }
+        Self { router, appender, request_timeout, acks, transactional_id, requests: Mutex::default() }
     }
 
     /// Holds back new requests until the guard is dropped.
@@ -118,8 +116,8 @@ impl ProduceClient {
         let transactional_id = self.transactional_id.as_deref().map(str::to_owned);
         let acks = self.acks;
         let timeout = self.request_timeout;
-        let deadline = self.executor.now().after(timeout);
-        let task = self.executor.spawn(async move {
+        let deadline = self.router.executor().now().after(timeout);
+        let task = self.router.executor().spawn(async move {
             let RequestBatches { topics: topic_data, has_conditions, .. } =
                 shared.unsent.lock().take().unwrap_or_default();
             let request = ProduceRequest { transactional_id, acks: encode_acks(acks), timeout, topic_data };
@@ -153,7 +151,7 @@ impl ProduceClient {
                     topic_id: to.topic_id,
                     leader_epoch: Some(to.leader.epoch),
                     condition: to.condition,
-                    deadline: self.executor.now().after(self.request_timeout),
+                    deadline: self.router.executor().now().after(self.request_timeout),
                     source: BatchSource::Local(LocalBatch::of(batch.builder())),
                 };
                 let records = batch.share();

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::cluster::rpc::check_error_field;
 use crate::cluster::rpc::consumer_sessions::{FINAL_EPOCH, INITIAL_EPOCH, NO_SESSION, next_epoch};
 use crate::cluster::rpc::fetch_service::MAX_FETCH_BYTES;
 use crate::cluster::rpc::router::Router;
@@ -11,8 +12,7 @@ use crate::error::{Error, OtherError, Result};
 use crate::log::fetch::read_service::{FetchSpec, LeaderStats, LocateSpec, OffsetSpec, PartitionQuery, ReadService};
 use crate::log::leader::is_routing_error;
 use crate::log::manager::local_topics::LocalTopics;
-use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::{BoxFuture, Executor, yield_now};
+use crate::log::runtime::executor::{BoxFuture, yield_now};
 use crate::partition::RawFetch;
 use crate::protocol::{
     AbortedTransaction, EARLIEST_TIMESTAMP, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse,
@@ -37,10 +37,7 @@ pub(super) struct SessionResponse {
 
 /// Sends queries to a given node.
 pub(crate) struct ReadClient {
-    pub(crate) env: Arc<Environment>,
-    pub(crate) executor: Arc<Executor>,
     pub(crate) router: Arc<Router>,
-    pub(crate) topics: Arc<LocalTopics>,
     pub(crate) local: Arc<ReadService>,
 }
 
@@ -65,9 +62,9 @@ impl ReadClient {
         let mut backoff = self.router.backoff();
         loop {
             let deadline = if has_follower {
-                self.executor.now().after(request.max_wait).after(FOLLOWER_TIMEOUT)
+                self.router.executor().now().after(request.max_wait).after(FOLLOWER_TIMEOUT)
             } else {
-                self.env.request_deadline()
+                self.router.env().request_deadline()
             };
             match self.router.call(node, &request, deadline).await {
                 Ok(FetchResponse { error: Some(error), .. }) | Err(error) => {
@@ -77,7 +74,7 @@ impl ReadClient {
                     if !is_full {
                         return Err(Error::Other(OtherError::InvalidFetchSession));
                     }
-                    self.executor.sleep(backoff.next_delay()).await;
+                    self.router.executor().sleep(backoff.next_delay()).await;
                 }
                 Ok(FetchResponse { session_id, responses, .. }) => {
                     let next_epoch = next_epoch(request.session_epoch);
@@ -104,7 +101,7 @@ impl ReadClient {
     pub(super) async fn close_session(self: Arc<Self>, node: NodeId, session_id: i32) {
         let request = FetchRequest { session_id, session_epoch: FINAL_EPOCH, ..FetchRequest::default() };
         // If this fails, the node evicts the session later.
-        let _ = self.router.call(node, &request, self.executor.now().after(CLOSE_TIMEOUT)).await;
+        let _ = self.router.call(node, &request, self.router.executor().now().after(CLOSE_TIMEOUT)).await;
     }
 
     /// Makes one attempt to look up offsets on `node`.
@@ -114,12 +111,12 @@ impl ReadClient {
         queries: &'a [PartitionQuery<OffsetSpec>],
         isolation: IsolationLevel,
     ) -> BoxFuture<'a, Vec<Result<Offset>>> {
-        if node == self.env.node_id() {
+        if node == self.router.env().node_id() {
             return Box::pin(self.local.list_offsets(queries, isolation));
         }
         Box::pin(async move {
-            let request = list_offsets_request(&self.topics, queries, isolation);
-            let response = self.router.call(node, &request, self.env.request_deadline()).await;
+            let request = list_offsets_request(self.local.topics(), queries, isolation);
+            let response = self.router.call(node, &request, self.router.env().request_deadline()).await;
             let results = response.and_then(|response| list_offsets_results(queries, response));
             results.unwrap_or_else(|error| vec![Err(error); queries.len()])
         })
@@ -131,11 +128,11 @@ impl ReadClient {
         node: NodeId,
         queries: &'a [PartitionQuery<Option<LocateSpec>>],
     ) -> BoxFuture<'a, Vec<Result<LeaderStats>>> {
-        if node == self.env.node_id() {
+        if node == self.router.env().node_id() {
             return Box::pin(self.local.stats(queries));
         }
         Box::pin(async move {
-            let response = self.router.call(node, &stats_request(queries), self.env.request_deadline()).await;
+            let response = self.router.call(node, &stats_request(queries), self.router.env().request_deadline()).await;
             let results = response.and_then(|response| stats_results(queries.len(), response));
             results.unwrap_or_else(|error| vec![Err(error); queries.len()])
         })
@@ -165,11 +162,9 @@ pub(super) fn fetch_request(queries: &[PartitionQuery<FetchSpec>], isolation_lev
     }
 }
 
-pub(super) fn fetch_result(data: FetchPartitionData) -> Result<RawFetch> {
-    match data.error {
-        Some(error) => Err(error),
-        None => raw_fetch(data).ok_or_else(mismatch),
-    }
+pub(super) fn fetch_result(mut data: FetchPartitionData) -> Result<RawFetch> {
+    check_error_field(data.error.take())?;
+    raw_fetch(data).ok_or_else(mismatch)
 }
 
 /// Returns `None` if a required field is missing.

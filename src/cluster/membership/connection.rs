@@ -12,6 +12,7 @@ use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::{Call, RawCall, RawRequest, Router};
 use crate::config::ClusterConfig;
 use crate::error::{Error, ErrorKind, OtherError, Result};
+use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{Executor, race};
 use crate::protocol::Request;
 use crate::types::NodeId;
@@ -19,22 +20,25 @@ use crate::types::NodeId;
 /// Sends requests to the voter that is believed to be the active controller, which may be this node.
 pub(super) struct ControllerConnection {
     config: ClusterConfig,
-    executor: Arc<Executor>,
     router: Arc<Router>,
     locator: ControllerLocator,
 }
 
 impl ControllerConnection {
     pub(super) fn new(context: &MemberContext<'_>, config: ClusterConfig, locator: ControllerLocator) -> Self {
-        Self { config, executor: Arc::clone(context.scheduler.executor()), router: Arc::clone(context.router), locator }
+        Self { config, router: Arc::clone(context.router), locator }
     }
 
     pub(super) const fn config(&self) -> &ClusterConfig {
         &self.config
     }
 
-    pub(super) const fn executor(&self) -> &Arc<Executor> {
-        &self.executor
+    pub(super) fn env(&self) -> &Arc<Environment> {
+        self.router.env()
+    }
+
+    pub(super) fn executor(&self) -> &Arc<Executor> {
+        self.router.executor()
     }
 
     pub(super) const fn locator(&self) -> &ControllerLocator {
@@ -55,12 +59,12 @@ impl ControllerConnection {
 
     /// Returns the deadline for a request that starts now.
     pub(super) fn request_deadline(&self) -> MonotonicTime {
-        self.executor.now().after(self.config.request_timeout)
+        self.router.executor().now().after(self.config.request_timeout)
     }
 
     /// Sends the request once to the node `to`, which need not be the controller.
     pub(super) fn call_node<R: Request>(&self, to: NodeId, request: &R, timeout: Duration) -> Call<'_, R::Response> {
-        self.router.call(to, request, self.executor.now().after(timeout))
+        self.router.call(to, request, self.router.executor().now().after(timeout))
     }
 
     /// Sends the request without retrying.
@@ -113,11 +117,11 @@ impl ControllerConnection {
                     Err(error) if is_unavailable(&error) => error,
                     result => return result,
                 };
-                let retry_at = self.executor.now().after(backoff.next_delay());
+                let retry_at = self.router.executor().now().after(backoff.next_delay());
                 if retry_at >= deadline {
                     return Err(self.explain_timeout(error));
                 }
-                self.executor.timeout_at(retry_at, self.locator.until_replaced(node)).await;
+                self.router.executor().timeout_at(retry_at, self.locator.until_replaced(node)).await;
             }
         })
     }
@@ -143,14 +147,6 @@ pub(crate) fn is_unavailable(error: &Error) -> bool {
 pub(super) fn single_result<T>(results: Vec<T>) -> Result<T> {
     let [result] = results.try_into().map_err(|_| invalid_response("expected exactly one result"))?;
     Ok(result)
-}
-
-/// Returns `Err` if the error field of a response is set.
-pub(super) fn check_error_field(error: Option<Error>) -> Result<()> {
-    match error {
-        Some(error) => Err(error),
-        None => Ok(()),
-    }
 }
 
 pub(super) fn invalid_response(reason: impl std::fmt::Display) -> Error {

@@ -12,14 +12,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::connection::{ControllerConnection, check_error_field, invalid_response, is_unavailable, single_result};
+use super::connection::{ControllerConnection, invalid_response, is_unavailable, single_result};
 use super::directory::check_log_id;
+use crate::cluster::rpc::check_error_field;
 use crate::error::{Error, LogDirProblem, OtherError, Result};
 use crate::log::metadata::feed::{MetadataFeed, Snapshot};
 use crate::log::metadata::metadata_log::{MAX_SNAPSHOT_BYTES, tiering_disabled_error};
 use crate::log::metadata::quorum::{Entry, EntryId};
 use crate::log::metadata::state_machine::{MetadataImage, MetadataPosition};
-use crate::log::runtime::environment::Environment;
 use crate::protocol::{
     FetchMetadataRequest, FetchSnapshotPartition, FetchSnapshotRequest, FetchSnapshotTopic, QuorumState, SnapshotId,
     Unreadable,
@@ -29,7 +29,6 @@ use crate::util::trace;
 
 /// Long-polls the controller and writes the results to the [`MetadataFeed`].
 pub(super) struct MetadataFetcher {
-    pub(super) env: Arc<Environment>,
     pub(super) connection: Arc<ControllerConnection>,
     pub(super) feed: Arc<MetadataFeed>,
     /// Identifies the last metadata image that this node applied before it restarted. If the controller's log does not
@@ -45,14 +44,15 @@ impl MetadataFetcher {
         let locator = self.connection.locator();
         loop {
             // Pause while this node is the active controller.
-            locator.until(&|quorum| !quorum.is_active || quorum.controller != self.env.node_id()).await;
+            locator.until(&|quorum| !quorum.is_active || quorum.controller != self.connection.env().node_id()).await;
             let controller = locator.controller();
             let Err(error) = self.fetch(controller).await else { continue };
             if matches!(error, Error::InvalidLogDir { .. } | Error::Tier { .. }) {
                 return error;
             }
             if !is_unavailable(&error) {
-                trace::warn(self.env.directory(), || format!("failed to fetch metadata, will retry: {error}"));
+                let directory = self.connection.env().directory();
+                trace::warn(directory, || format!("failed to fetch metadata, will retry: {error}"));
             }
             let retry_at = executor.now().after(self.connection.config().retry_backoff);
             executor.timeout_at(retry_at, locator.until_replaced(controller)).await;
@@ -76,16 +76,16 @@ impl MetadataFetcher {
         if let Some(quorum) = response.quorum {
             self.observe_quorum(controller, quorum, response.is_rolled_back)?;
         }
-        check_log_id(self.env.directory(), connection.locator().log_id(), Some(response.log_id))?;
+        check_log_id(self.connection.env().directory(), connection.locator().log_id(), Some(response.log_id))?;
         if response.is_rolled_back {
-            let path = self.env.directory().to_owned();
+            let path = self.connection.env().directory().to_owned();
             return Err(Error::InvalidLogDir { path, reason: LogDirProblem::MetadataLogRolledBack });
         }
         if let Some(id) = response.snapshot_id {
             let (last_included, bytes) = download_snapshot(connection, controller, id).await?;
             let image = connection.executor().run_blocking(move || MetadataImage::restore(&bytes)).await;
             let image = image.map_err(|reason| self.decoding_error(reason))?;
-            check_log_id(self.env.directory(), Some(response.log_id), image.log_id())?;
+            check_log_id(self.connection.env().directory(), Some(response.log_id), image.log_id())?;
             self.feed.restore(last_included, image);
         } else {
             // Copy the payloads, because the feed retains them and would otherwise keep the transport's buffers alive.
@@ -104,7 +104,7 @@ impl MetadataFetcher {
     fn decoding_error(&self, reason: Unreadable) -> Error {
         match reason {
             Unreadable::Invalid(reason) => invalid_response(reason),
-            Unreadable::NeedsTiering => tiering_disabled_error(self.env.directory()),
+            Unreadable::NeedsTiering => tiering_disabled_error(self.connection.env().directory()),
         }
     }
 

@@ -9,10 +9,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::MemberContext;
-use super::connection::{ControllerConnection, check_error_field, invalid_response, is_unavailable};
+use super::connection::{ControllerConnection, invalid_response, is_unavailable};
 use super::publisher::MetadataPublisher;
 use crate::clock::MonotonicTime;
 use crate::cluster::disk_monitor::DiskMonitor;
+use crate::cluster::rpc::check_error_field;
 use crate::error::{Error, OtherError, Result};
 use crate::ids::{MetadataLogId, NodeEpoch};
 use crate::log::manager::log_manager::LogManager;

@@ -23,8 +23,7 @@ use crate::error::{Error, OtherError, Result};
 use crate::ids::{DirectoryId, MetadataLogId};
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::quorum::MAX_VOTERS;
-use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::{BoxFuture, Executor, join_all, race};
+use crate::log::runtime::executor::{BoxFuture, join_all, race};
 use crate::protocol::{FindControllerRequest, QuorumReplica, QuorumState};
 use crate::types::{LeaderEpoch, NodeId, Offset};
 use crate::util::collections::SortedSet;
@@ -36,8 +35,6 @@ const OTHER_NODES_PER_ROUND: usize = 3;
 
 /// This node's knowledge of the quorum.
 pub(super) struct ControllerLocator {
-    env: Arc<Environment>,
-    executor: Arc<Executor>,
     router: Arc<Router>,
     config: ClusterConfig,
     feed: Arc<MetadataFeed>,
@@ -122,8 +119,6 @@ impl ControllerLocator {
             confirmed_voters: voters.to_vec(),
         });
         Self {
-            env: Arc::clone(context.env),
-            executor: Arc::clone(context.scheduler.executor()),
             router: Arc::clone(context.router),
             config,
             feed,
@@ -204,7 +199,7 @@ impl ControllerLocator {
         if from != quorum.controller {
             quorum.is_active = false;
         }
-        let now = self.executor.running_time();
+        let now = self.router.executor().running_time();
         self.update(|state| {
             if state.accepts_controller(&quorum, now, self.config.session_timeout) {
                 state.quorum = quorum;
@@ -274,12 +269,12 @@ impl ControllerLocator {
         self.changed.notify();
         let has_same_controller = after.is_active && after.controller == before.controller;
         if before.is_active && !has_same_controller {
-            trace::warn(self.env.directory(), || {
+            trace::warn(self.router.env().directory(), || {
                 format!("lost the controller: node {} has stepped down or does not respond", before.controller)
             });
         }
         if after.is_active {
-            trace::info(self.env.directory(), || {
+            trace::info(self.router.env().directory(), || {
                 let controller = after.controller;
                 let epoch = after.epoch;
                 let voters: Vec<_> = after.voters.iter().map(|voter| voter.node_id.0).collect();
@@ -298,7 +293,7 @@ impl ControllerLocator {
             return;
         }
         let quorum = self.quorum();
-        let node = self.env.node_id().to_string();
+        let node = self.router.env().node_id().to_string();
         let labels = [node.as_str()];
         let mut max_lag = 0;
         for voter in &quorum.voters {
@@ -323,7 +318,7 @@ impl ControllerLocator {
     /// Stops the node if the other nodes are connected to another process with its id.
     fn fail_if_duplicate(&self) {
         if self.router.transport().is_duplicate() {
-            self.fail(Error::Other(OtherError::DuplicateNodeId { node: self.env.node_id() }));
+            self.fail(Error::Other(OtherError::DuplicateNodeId { node: self.router.env().node_id() }));
         }
     }
 
@@ -348,13 +343,13 @@ impl ControllerLocator {
         if self.log_id().is_none() {
             self.fail(error);
         } else {
-            self.env.background_errors().report("find the controller", &error);
+            self.router.env().background_errors().report("find the controller", &error);
         }
     }
 
     fn fail(&self, error: Error) {
-        trace::error(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
-        self.env.fail(error);
+        trace::error(self.router.env().directory(), || format!("this node cannot be part of the cluster: {error}"));
+        self.router.env().fail(error);
     }
 
     /// Marks a controller on another node as unavailable once it has not responded for an election timeout.
@@ -362,21 +357,22 @@ impl ControllerLocator {
         loop {
             self.fail_if_duplicate();
             self.report_metrics();
-            let now = self.executor.running_time();
+            let now = self.router.executor().running_time();
             let controller = self.controller();
-            let last_contact = if controller == self.env.node_id() { now } else { self.state.lock().last_contact };
+            let last_contact =
+                if controller == self.router.env().node_id() { now } else { self.state.lock().last_contact };
             let deadline = last_contact.after(self.config.election_timeout);
             if deadline <= now {
                 self.mark_unavailable(controller);
                 return;
             }
-            self.executor.sleep(deadline.since(now)).await;
+            self.router.executor().sleep(deadline.since(now)).await;
         }
     }
 
     /// Asks other nodes for the controller, in rounds of one election timeout, until the future is dropped.
     async fn search(&self) {
-        let executor = &*self.executor;
+        let executor = self.router.executor();
         let timeout = self.config.election_timeout;
         for round in 0_usize.. {
             self.report_foreign_voters();
@@ -386,7 +382,7 @@ impl ControllerLocator {
             let voters = self.voters();
             // Warn once, when the search has taken longer than a normal election.
             if round == 3 {
-                trace::warn(self.env.directory(), || {
+                trace::warn(self.router.env().directory(), || {
                     let voters: Vec<_> = voters.iter().map(|id| id.0).collect();
                     format!(
                         "cannot find an active controller: a majority of the voters {voters:?} must be reachable, \
@@ -430,7 +426,7 @@ impl ControllerLocator {
 
     pub(super) fn refusing_nodes(&self) -> Vec<NodeId> {
         let mut nodes = self.feed.image().active_nodes();
-        nodes.retain(|&node| node != self.env.node_id() && self.router.transport().is_refusing(node));
+        nodes.retain(|&node| node != self.router.env().node_id() && self.router.transport().is_refusing(node));
         nodes
     }
 
@@ -438,7 +434,7 @@ impl ControllerLocator {
     fn other_nodes(&self, voters: &[NodeId], round: usize) -> Vec<NodeId> {
         let mut nodes = Vec::new();
         for &node in &self.known_nodes() {
-            if !voters.contains(&node) && node != self.env.node_id() {
+            if !voters.contains(&node) && node != self.router.env().node_id() {
                 nodes.push(node);
             }
         }

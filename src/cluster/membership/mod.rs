@@ -46,7 +46,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::connection::{ControllerConnection, check_error_field, invalid_response};
+use self::connection::{ControllerConnection, invalid_response};
 use self::elections::Elections;
 use self::fetcher::MetadataFetcher;
 use self::leader_balancer::LeaderBalancer;
@@ -63,6 +63,7 @@ use super::replica::Divergence;
 use super::replica_manager::{ControllerChannel, ReplicaManager, ReplicationFactory};
 use super::rpc::router::Router;
 use crate::clock::MonotonicTime;
+use crate::cluster::rpc::check_error_field;
 use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, OtherError, Result};
 use crate::ids::{IncarnationId, NodeEpoch, PartitionId};
@@ -177,12 +178,8 @@ impl ClusterMember {
         #[cfg(feature = "tiering")]
         catalog_host::CatalogHost::start(context, &host, &feed);
         let service = Arc::new(ControllerService::new(id, Arc::clone(&connection), host, Arc::clone(&feed)));
-        let fetcher = MetadataFetcher {
-            env: Arc::clone(env),
-            connection: Arc::clone(&connection),
-            feed: Arc::clone(&feed),
-            applied: state.applied,
-        };
+        let fetcher =
+            MetadataFetcher { connection: Arc::clone(&connection), feed: Arc::clone(&feed), applied: state.applied };
         if let Some(recovery) = &state.recovery {
             router.set_former_log_ids(recovery.superseded_log_ids());
         }

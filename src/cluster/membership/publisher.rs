@@ -25,7 +25,6 @@ use crate::ids::{IncarnationId, NodeEpoch};
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::state_machine::{MetadataImage, ReplicaCondition, ReplicaReport};
-use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{race, yield_now};
 use crate::protocol::{FetchMetadataRequest, QuorumState, ReportReplicasRequest, ReportedReplica};
 use crate::types::TopicId;
@@ -34,7 +33,6 @@ use crate::util::sync::{self, Mutex, Notify};
 
 /// Applies the images of the [`MetadataFeed`], and tracks the applied version.
 pub(super) struct MetadataPublisher {
-    env: Arc<Environment>,
     connection: Arc<ControllerConnection>,
     feed: Arc<MetadataFeed>,
     cache: Arc<MetadataCache>,
@@ -70,7 +68,6 @@ impl MetadataPublisher {
         loader: ReplicaLoader,
     ) -> Self {
         Self {
-            env: Arc::clone(context.env),
             connection,
             feed,
             cache: Arc::clone(context.metadata),
@@ -233,7 +230,7 @@ impl MetadataPublisher {
 
     /// Returns the node epoch if `image` has the registration of this process.
     pub(super) fn node_epoch(&self, image: &MetadataImage) -> Option<NodeEpoch> {
-        let node = image.node(self.env.node_id())?;
+        let node = image.node(self.connection.env().node_id())?;
         if node.registration.incarnation_id == self.incarnation_id { Some(node.epoch) } else { None }
     }
 
@@ -241,11 +238,11 @@ impl MetadataPublisher {
     fn apply(&self, image: &sync::Arc<MetadataImage>, recorded: &[ReplicaReport]) -> Remaining {
         let mut loader = self.loader.lock();
         self.opened.take_all();
-        if self.env.check_open().is_err() {
+        if self.connection.env().check_open().is_err() {
             return Remaining::default();
         }
         if let Err(error) = loader.record_metadata_log(image, self.connection.locator().voters()) {
-            self.env.background_errors().report("apply metadata", &error);
+            self.connection.env().background_errors().report("apply metadata", &error);
             return Remaining { reports: Vec::new(), next_round_in: Some(RETRY_INTERVAL) };
         }
         loader.apply(&self.cache, image, self.node_epoch(image), recorded);

@@ -29,7 +29,6 @@ use crate::log::metadata::quorum::{QuorumStatus, ReplicaStatus, VoterChange};
 use crate::log::metadata::quorum_controller::{Input, Outbound, QuorumController, Responder};
 use crate::log::metadata::state_machine::{Command, Reply};
 use crate::log::runtime::completion::Completion;
-use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{BoxFuture, join_all, race, yield_now};
 use crate::protocol::{
     FindControllerRequest, FindControllerResponse, QuorumMessageRequest, QuorumReplica, QuorumState,
@@ -48,7 +47,6 @@ const REPEATS_PER_TIMEOUT: u32 = 5;
 
 /// Runs the rounds of this node's controller. Nothing runs until the node has a metadata log.
 pub(crate) struct QuorumHost {
-    env: Arc<Environment>,
     connection: Arc<ControllerConnection>,
     log_manager: Arc<LogManager>,
     disk: Arc<DiskMonitor>,
@@ -83,7 +81,6 @@ impl QuorumHost {
         voter: Option<LocalVoter>,
     ) -> Arc<Self> {
         let host = Arc::new(Self {
-            env: Arc::clone(context.env),
             connection,
             log_manager: Arc::clone(context.log_manager),
             disk: Arc::clone(context.disk),
@@ -108,7 +105,7 @@ impl QuorumHost {
             if let Some(directory_id) = host.directory_id() {
                 return Ok(directory_id);
             }
-            host.env.check_open()?;
+            host.connection.env().check_open()?;
             let voter = storage.create(host.log_manager.log_dir())?;
             let directory_id = voter.directory_id;
             host.log_manager.set_metadata_partition(voter.controller.partition().clone());
@@ -224,7 +221,7 @@ impl QuorumHost {
     }
 
     fn not_controller(&self) -> Error {
-        Error::Other(OtherError::NotController { node: self.env.node_id() })
+        Error::Other(OtherError::NotController { node: self.connection.env().node_id() })
     }
 
     fn enqueue(&self, input: Input) -> Result<()> {
@@ -233,7 +230,7 @@ impl QuorumHost {
         }
         let mut inputs = self.inputs.lock();
         if inputs.len() >= MAX_QUEUED_INPUTS {
-            return Err(Error::Other(OtherError::NodeUnavailable { node: self.env.node_id() }));
+            return Err(Error::Other(OtherError::NodeUnavailable { node: self.connection.env().node_id() }));
         }
         inputs.push(input);
         drop(inputs);
@@ -308,8 +305,8 @@ impl QuorumHost {
     fn stop_node(&self, reason: LogDirProblem) {
         *self.state.lock() = HostState::default();
         let error = self.log_manager.log_dir().error(reason);
-        trace::error(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
-        self.env.fail(error);
+        trace::error(self.connection.env().directory(), || format!("this node cannot be part of the cluster: {error}"));
+        self.connection.env().fail(error);
     }
 
     /// Returns `true` if this node is the active controller, and another voter could take over.
@@ -322,7 +319,7 @@ impl QuorumHost {
     fn withdraw_leadership(&self) {
         if self.is_replaceable_leader() {
             self.state.lock().leadership = None;
-            self.connection.locator().mark_unavailable(self.env.node_id());
+            self.connection.locator().mark_unavailable(self.connection.env().node_id());
             self.round_finished.notify();
         }
     }
@@ -348,9 +345,10 @@ impl QuorumHost {
         let mut inputs = std::mem::take(&mut *self.inputs.lock());
         self.resign_if_disk_failed(&mut inputs);
         // The nodes' sessions and the quorum's timers judge other nodes.
-        let now = ClockReading { wall: self.env.clock().wall(), monotonic: self.connection.executor().running_time() };
+        let wall = self.connection.env().clock().wall();
+        let now = ClockReading { wall, monotonic: self.connection.executor().running_time() };
         let outbound = controller.process(now, inputs);
-        controller.report_snapshot_error(self.env.background_errors());
+        controller.report_snapshot_error(self.connection.env().background_errors());
         // Publish a new epoch before sending a vote in it. Otherwise, this node could still report the old epoch to the
         // old leader's `confirm_leadership` after helping to elect a new leader.
         self.publish_state(controller);
@@ -366,7 +364,7 @@ impl QuorumHost {
         for Outbound { to, message } in outbound {
             messages.insert(*to, message.clone());
         }
-        if status.leader == Some(self.env.node_id()) {
+        if status.leader == Some(self.connection.env().node_id()) {
             messages.retain(|to, _| status.voters.iter().chain(&status.learners).any(|member| member.node_id == *to));
         } else {
             messages.retain(|to, _| status.leader == Some(*to));
@@ -389,7 +387,7 @@ impl QuorumHost {
         self.connection.update_identity();
         let status = controller.check_status();
         let log_id = controller.image().log_id();
-        let node_id = self.env.node_id();
+        let node_id = self.connection.env().node_id();
         let describe = |&ReplicaStatus { node_id, directory_id, end_index, .. }| QuorumReplica {
             node_id,
             directory_id,

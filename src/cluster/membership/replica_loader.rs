@@ -39,7 +39,6 @@ use crate::log::metadata::state_machine::{
     MetadataImage, PartitionImage, PartitionOrigin, ReplicaCondition, ReplicaReport, TopicImage,
 };
 use crate::log::replica::Replica;
-use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::partition::Partition;
 use crate::types::{NodeId, Offset, TopicId, TopicPartition};
@@ -56,7 +55,6 @@ const POLL_BACKOFF: Backoff = Backoff::starting_at(Duration::from_millis(1));
 
 /// Tracks the differences between the metadata and the replicas on this node.
 pub(super) struct ReplicaLoader {
-    env: Arc<Environment>,
     scheduler: Arc<Scheduler>,
     log_manager: Arc<LogManager>,
     replicas: Arc<ReplicaManager>,
@@ -99,7 +97,6 @@ impl ReplicaLoader {
     pub(super) fn new(context: &MemberContext<'_>, state: NodeState) -> Self {
         let scheduler = context.scheduler;
         Self {
-            env: Arc::clone(scheduler.env()),
             scheduler: Arc::clone(scheduler),
             log_manager: Arc::clone(context.log_manager),
             replicas: Arc::clone(context.replicas),
@@ -287,7 +284,7 @@ impl ReplicaLoader {
             }
             self.log_manager.topics().publish(topics);
         }
-        report_changes(&self.env, &previous, image);
+        report_changes(self.scheduler.env(), &previous, image);
 
         // Closing can be slow, so wait for it only after publishing the new leaders to clients.
         self.finish_closing();
@@ -323,7 +320,7 @@ impl ReplicaLoader {
         self.log_manager.finish_removals();
         // The second pass makes the removals of the first durable.
         for _ in 0..2 {
-            if self.env.failure().is_none() && image.is_cluster() {
+            if self.scheduler.env().failure().is_none() && image.is_cluster() {
                 self.remove_strays(image);
             }
         }
@@ -410,7 +407,7 @@ impl ReplicaLoader {
     /// Returns the test whether a partition has a replica on this node. One that was added after the position stored in
     /// `node.taffrail` does not count yet, because any earlier copy must be deleted first.
     fn position_test(&self) -> impl Fn(&PartitionImage) -> bool + use<> {
-        let node = self.env.node_id();
+        let node = self.scheduler.env().node_id();
         let stored_version = self.state.applied.version;
         move |partition| partition.state.replicas.contains(&node) && !partition.was_added_after(node, stored_version)
     }
@@ -511,7 +508,7 @@ impl ReplicaLoader {
     /// Starts to delete any earlier copies of the added replicas. Returns those that are not gone yet, or `None` if an
     /// error has left that unknown.
     fn remove_earlier_copies(&mut self, image: &MetadataImage) -> Option<Vec<PartitionId>> {
-        let node = self.env.node_id();
+        let node = self.scheduler.env().node_id();
         let stored_version = self.state.applied.version;
         let is_added = |partition: &PartitionImage| partition.was_added_after(node, stored_version);
         if image.count_partitions(&is_added) == 0 && self.state.earlier_copies.is_empty() {
@@ -542,7 +539,7 @@ impl ReplicaLoader {
         let busy_directory = |request: &PartitionToOpen<'_>| busy.get(&request.name().to_string().to_ascii_lowercase());
         let now = self.scheduler.executor().running_time();
         // A node whose whole disk hangs is fenced after the same time.
-        let max_wait = self.env.cluster().map_or(Duration::MAX, |cluster| cluster.max_replica_lag / 3 * 2);
+        let max_wait = self.scheduler.env().cluster().map_or(Duration::MAX, |cluster| cluster.max_replica_lag / 3 * 2);
         let waiting_since = std::mem::take(&mut self.waiting_since);
         for request in &unopened {
             let Some(directory) = busy_directory(request) else { continue };
@@ -564,7 +561,7 @@ impl ReplicaLoader {
         let (mut offline, mut new): (Vec<_>, Vec<_>) =
             unopened.into_iter().partition(|request| self.withheld.contains_key(&request.id()));
         new.sort_by_key(|request| request.metadata.partitions.len());
-        let limit = self.env.cluster().and_then(|cluster| cluster.max_new_replicas_per_round);
+        let limit = self.scheduler.env().cluster().and_then(|cluster| cluster.max_new_replicas_per_round);
         let limit = limit.unwrap_or(MAX_NEW_REPLICAS_PER_ROUND).saturating_sub(self.opening.pending().len()).max(1);
         let rest = new.split_off(new.len().min(limit));
         self.unfinished_topics.extend(rest.iter().map(|request| request.metadata.id));
@@ -583,7 +580,7 @@ impl ReplicaLoader {
         }
         let result = self.state.update(self.log_manager.log_dir(), |state| state.incomplete.extend(&suspect));
         if let Err(error) = result {
-            self.env.background_errors().report("record lost replicas", &error);
+            self.scheduler.env().background_errors().report("record lost replicas", &error);
             // The suspect replicas stay closed until their loss can be stored.
             requests.retain(|request| !suspect.contains(&request.id()));
             for id in suspect {
@@ -644,7 +641,7 @@ impl ReplicaLoader {
             match result.and_then(|opened| self.withhold_opened(&request, opened)) {
                 Ok(()) => self.poll_backoff.reset(),
                 Err(error) => {
-                    self.env.background_errors().report(&format!("open {}", request.name()), &error);
+                    self.scheduler.env().background_errors().report(&format!("open {}", request.name()), &error);
                     let is_new = error.is_shortage() && was_created;
                     self.withheld.entry(id).or_insert(Withheld { opened: None, needs_report: true, is_new });
                 }
@@ -743,7 +740,7 @@ impl ReplicaLoader {
     fn has_complete_replica(&self, request: &PartitionToOpen<'_>) -> bool {
         let Some(partition) = request.metadata.partitions.get(request.index as usize) else { return false };
         let mut complete_replicas = partition.state.isr.iter().chain(&partition.state.eligible_leaders);
-        complete_replicas.any(|node| *node != self.env.node_id())
+        complete_replicas.any(|node| *node != self.scheduler.env().node_id())
     }
 
     /// Reconfigures a topic's replicas and releases the usable ones. Returns the new topic if anything changed.
@@ -780,8 +777,8 @@ impl ReplicaLoader {
             if needs_config && let Some(replica) = &replica {
                 self.configure(metadata, PartitionId::new(metadata.id, index), replica.partition().clone());
             }
-            let mut route = Route::new(self.env.node_id(), partition.state.clone(), replica);
-            if self.env.cluster().is_some_and(|cluster| cluster.fetch_from_followers) {
+            let mut route = Route::new(self.scheduler.env().node_id(), partition.state.clone(), replica);
+            if self.scheduler.env().cluster().is_some_and(|cluster| cluster.fetch_from_followers) {
                 route.prefer_closest_replica(image, index);
             }
             routes.push(route);
@@ -810,7 +807,7 @@ impl ReplicaLoader {
             // The replica has been removed meanwhile.
             Ok(()) | Err(Error::Closed { .. }) => {}
             Err(error) => {
-                self.env.background_errors().report("reconfigure a partition", &error);
+                self.scheduler.env().background_errors().report("reconfigure a partition", &error);
                 self.stale_configs.insert(id.topic_id);
             }
         }
@@ -839,7 +836,7 @@ impl ReplicaLoader {
     /// Adds a failure to the log's background errors.
     fn report_if_failed(&self, action: &str, result: Result<()>) {
         if let Err(error) = result {
-            self.env.background_errors().report(action, &error);
+            self.scheduler.env().background_errors().report(action, &error);
         }
     }
 }

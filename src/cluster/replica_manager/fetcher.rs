@@ -7,12 +7,13 @@ use super::messages::{decode_response, encode_fetch};
 use super::partition_map::PartitionMap;
 use super::registry::Registry;
 use crate::cluster::replica::{FetchStep, PartitionFetch, WorkQueue};
+use crate::cluster::rpc::check_error_field;
 use crate::cluster::rpc::consumer_sessions::next_epoch;
 use crate::cluster::rpc::router::Router;
 use crate::config::ClusterConfig;
 use crate::error::Result;
 use crate::ids::{NodeEpoch, PartitionId};
-use crate::log::runtime::executor::{Executor, race};
+use crate::log::runtime::executor::race;
 use crate::log::runtime::job_queue::{Job, wait_for_fast_jobs};
 use crate::protocol::{
     FetchRequest, FetchResponse, FetchTopic, ForgottenTopic, InterruptFetchRequest, ReplicaFetchRequest, ReplicaState,
@@ -30,7 +31,6 @@ pub(super) struct ReplicaFetcher {
     pub(super) node_id: NodeId,
     pub(super) leader: NodeId,
     pub(super) config: ClusterConfig,
-    pub(super) executor: Arc<Executor>,
     pub(super) router: Arc<Router>,
     pub(super) registry: Arc<Registry>,
     /// The partitions to add, update or remove in the next request.
@@ -63,7 +63,7 @@ impl ReplicaFetcher {
             // The session has ended. Queue its partitions, so that the next session starts with all of them.
             session.partitions.for_each(|id, _| self.changed.push(id));
             if result.is_err() {
-                self.executor.sleep(self.config.retry_backoff).await;
+                self.router.executor().sleep(self.config.retry_backoff).await;
             }
         }
     }
@@ -79,7 +79,7 @@ impl ReplicaFetcher {
             let response = self.send(request).await?;
             session.id = response.session_id;
             session.epoch = next_epoch(session.epoch);
-            let now = self.executor.running_time();
+            let now = self.router.executor().running_time();
             for topic in response.responses {
                 for data in topic.partitions {
                     let id = PartitionId::new(topic.topic_id, data.partition_index);
@@ -94,7 +94,7 @@ impl ReplicaFetcher {
                 }
             }
             let jobs = self.writes.iter_mut().map(|write| &mut write.job).collect();
-            wait_for_fast_jobs(&self.executor, jobs).await;
+            wait_for_fast_jobs(self.router.executor(), jobs).await;
         }
     }
 
@@ -102,7 +102,7 @@ impl ReplicaFetcher {
         let changed = self.changed.take_all();
         let mut updated = Vec::with_capacity(changed.len());
         let mut forgotten = Vec::new();
-        let now = self.executor.running_time();
+        let now = self.router.executor().running_time();
         for id in changed {
             let step = match self.registry.get(id) {
                 Some(replica) => replica.next_fetch(&self.changed, now),
@@ -148,7 +148,7 @@ impl ReplicaFetcher {
     /// Sends a fetch, and asks the leader to end the long poll as soon as this node has a change to send, such as a new
     /// position. Abandoning the fetch instead would discard records that are already on their way.
     async fn send(&self, fetch: FetchRequest) -> Result<FetchResponse> {
-        let deadline = self.executor.now().after(self.config.request_timeout);
+        let deadline = self.router.executor().now().after(self.config.request_timeout);
         let interrupt = InterruptFetchRequest { session_id: fetch.session_id, session_epoch: fetch.session_epoch };
         let interrupt_on_change = async {
             self.changed.ready().await;
@@ -159,9 +159,7 @@ impl ReplicaFetcher {
         };
         let request = ReplicaFetchRequest { fetch };
         let mut response = race(self.router.call(self.leader, &request, deadline), interrupt_on_change).await?.fetch;
-        match response.error.take() {
-            Some(error) => Err(error),
-            None => Ok(response),
-        }
+        check_error_field(response.error.take())?;
+        Ok(response)
     }
 }

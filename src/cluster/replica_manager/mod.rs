@@ -43,7 +43,6 @@ use crate::ids::{NodeEpoch, PartitionId};
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::state_machine::MetadataImage;
 use crate::log::replica::Replica;
-use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::startup::BaseComponents;
 use crate::partition::Partition;
@@ -82,7 +81,6 @@ impl fmt::Debug for ReplicationFactory {
 
 /// Owns the replicas of a node in a cluster, like Kafka's `ReplicaManager`.
 pub(crate) struct ReplicaManager {
-    env: Arc<Environment>,
     config: ClusterConfig,
     scheduler: Arc<Scheduler>,
     router: Arc<Router>,
@@ -110,7 +108,6 @@ impl ReplicaManager {
         let sessions =
             Arc::new(FetchSessions::new(Arc::clone(base.scheduler.executor()), Arc::clone(&registry), &config));
         Arc::new(Self {
-            env: Arc::clone(&base.env),
             config,
             scheduler: Arc::clone(&base.scheduler),
             router,
@@ -148,7 +145,7 @@ impl ReplicaManager {
         };
         reporter.start();
         let repairer = Repairer {
-            node_id: self.env.node_id(),
+            node_id: self.scheduler.env().node_id(),
             executor: Arc::clone(self.scheduler.executor()),
             router: Arc::clone(&self.router),
             registry: Arc::clone(&self.registry),
@@ -189,7 +186,7 @@ impl ReplicaManager {
         let name = partition.name().clone();
         let executor = self.scheduler.executor();
         let id = PartitionId::new(topic_id, name.partition);
-        let context = ReplicationContext::new(self.env.node_id(), name, self.config.max_replica_lag);
+        let context = ReplicationContext::new(self.scheduler.env().node_id(), name, self.config.max_replica_lag);
         let replication = (self.factory.0)(&context);
         let queues = Arc::clone(&self.controller_queues);
         let cache_budget = Arc::clone(&self.cache_budget);
@@ -233,7 +230,8 @@ impl ReplicaManager {
         let mut rates = SortedMap::new();
         for node in image.nodes() {
             node_epochs.insert(node.registration.id, node.epoch);
-            let rate = throttle::configured_rate(image.settings(), self.env.node_id(), node.registration.id);
+            let rate =
+                throttle::configured_rate(image.settings(), self.scheduler.env().node_id(), node.registration.id);
             if rate < u64::MAX {
                 rates.insert(node.registration.id, rate);
             }
@@ -259,14 +257,14 @@ impl ReplicaManager {
                 replica.resign();
                 continue;
             };
-            if assignment.state.leader == Some(self.env.node_id()) {
+            if assignment.state.leader == Some(self.scheduler.env().node_id()) {
                 followers.extend(&assignment.state.replicas);
             }
             if replica.has_assignment(&assignment) {
                 continue;
             }
             let fetcher = match assignment.state.leader {
-                Some(leader) if leader != self.env.node_id() => Some(self.fetcher(leader)),
+                Some(leader) if leader != self.scheduler.env().node_id() => Some(self.fetcher(leader)),
                 _ => None,
             };
             let outcome = replica.start_role_change(RoleChange { assignment, fetcher });
@@ -274,7 +272,7 @@ impl ReplicaManager {
                 changing.push(replica);
             }
         }
-        followers.retain(|node| *node != self.env.node_id() && active_nodes.contains(*node));
+        followers.retain(|node| *node != self.scheduler.env().node_id() && active_nodes.contains(*node));
         self.silence.set_followers(&followers);
         self.finish_role_changes(changing);
     }
@@ -329,7 +327,7 @@ impl ReplicaManager {
         reachable_nodes: &Arc<ActiveNodes>,
         disk: ReplicaDisk,
     ) -> Option<Assignment> {
-        let node_id = self.env.node_id();
+        let node_id = self.scheduler.env().node_id();
         let topic = image.topic_by_id(topic_id)?;
         let partition = image.partition(topic_id, index)?;
         if !partition.state.replicas.contains(&node_id) {
@@ -363,10 +361,9 @@ impl ReplicaManager {
         let executor = self.scheduler.executor();
         let changed = Arc::new(WorkQueue::default());
         let fetcher = ReplicaFetcher {
-            node_id: self.env.node_id(),
+            node_id: self.scheduler.env().node_id(),
             leader,
             config: self.config.clone(),
-            executor: Arc::clone(executor),
             router: Arc::clone(&self.router),
             registry: Arc::clone(&self.registry),
             changed: Arc::clone(&changed),

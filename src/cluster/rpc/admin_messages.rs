@@ -1,5 +1,6 @@
 //! The request that carries an administrative command to the controller.
 
+use crate::cluster::rpc::check_error_field;
 use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::{Command, Reply};
 use crate::protocol::{enum_layout, request, structs};
@@ -66,9 +67,7 @@ impl AdminResponse {
     }
 
     pub(crate) fn into_result(self) -> Result<Reply> {
-        match self.error {
-            Some(error) => Err(error),
-            None => Ok(self.reply),
-        }
+        check_error_field(self.error)?;
+        Ok(self.reply)
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::cluster::rpc::check_error_field;
 use crate::error::{Error, Result};
 use crate::log::fetch::read_service::LeaderStats;
 use crate::log::manager::retention_loss::{RecentLoss, RetentionLoss};
@@ -69,9 +70,7 @@ impl TryFrom<PartitionStatsData> for LeaderStats {
     type Error = Error;
 
     fn try_from(data: PartitionStatsData) -> Result<Self> {
-        if let Some(error) = data.error {
-            return Err(error);
-        }
+        check_error_field(data.error)?;
         let losses = data.losses.into_iter().map(|LossData { group, start_offset, end_offset, bytes, age_ms }| {
             let loss = RetentionLoss { offsets: start_offset..end_offset, bytes };
             RecentLoss { group, loss, age: Duration::from_millis(age_ms) }

@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::marker_channel::MarkerChannel;
 use super::routing::ClusterTransactions;
 use crate::error::{Error, OtherError, Result};
 use crate::ids::PartitionId;
@@ -41,7 +42,7 @@ impl ClusterTransactions {
         let mut suspects = SortedMap::new();
         let mut state_topic_unclean_epochs = Vec::new();
         loop {
-            let version = self.topics.version();
+            let version = self.markers.topics.version();
             let image = self.metadata.image();
             let latest_unclean_epochs = unclean_coordinator_epochs(&image);
             if latest_unclean_epochs != state_topic_unclean_epochs {
@@ -51,10 +52,10 @@ impl ClusterTransactions {
             }
             suspects = self.find_suspects(&image, suspects);
             if suspects.values().all(|suspects| suspects.transactions.is_empty()) {
-                self.topics.changed().until_true(|| self.topics.version() != version).await;
+                self.markers.topics.changed().until_true(|| self.markers.topics.version() != version).await;
                 continue;
             }
-            self.executor.sleep(CHECK_INTERVAL).await;
+            self.markers.router.executor().sleep(CHECK_INTERVAL).await;
             for (id, suspects) in &suspects {
                 for transaction in &suspects.transactions {
                     // A failed attempt is repeated in the next round.
@@ -103,7 +104,7 @@ impl ClusterTransactions {
     }
 
     fn local_leader(&self, PartitionId { topic_id, index }: PartitionId) -> Result<Partition> {
-        let replica = Arc::clone(self.topics.get_by_id(topic_id)?.replica(index)?);
+        let replica = Arc::clone(self.markers.topics.get_by_id(topic_id)?.replica(index)?);
         replica.check_leader(None)?;
         Ok(replica.partition().clone())
     }
@@ -154,10 +155,11 @@ impl ClusterTransactions {
         producer: ProducerIdentity,
         partition: &TopicPartition,
     ) -> Result<Resolution> {
-        let state_topic = self.topics.get(STATE_TOPIC)?;
-        let deadline = self.env.request_deadline();
+        let MarkerChannel { router, topics, .. } = &*self.markers;
+        let state_topic = topics.get(STATE_TOPIC)?;
+        let deadline = router.env().request_deadline();
         let ask = |state_partition| {
-            self.router.call_leader(&self.topics, state_topic.id, state_partition, deadline, move |leader| async move {
+            router.call_leader(topics, state_topic.id, state_partition, deadline, move |leader| async move {
                 let request = ResolveTransactionRequest {
                     state_partition,
                     producer_id: producer.id,
@@ -165,7 +167,7 @@ impl ClusterTransactions {
                     topic: partition.topic.clone(),
                     partition: partition.partition,
                 };
-                self.router.call(leader.node, &request, deadline).await
+                router.call(leader.node, &request, deadline).await
             })
         };
         let responses = join_all((0..state_topic.partition_count()).map(ask).collect()).await;
@@ -190,7 +192,9 @@ impl ClusterTransactions {
 
     async fn write_marker(&self, marker: TxnMarkerEntry, topic_id: TopicId, partition: &Partition) -> Result<()> {
         let write = self.markers.write(marker, vec![(topic_id, partition.name().clone())]);
-        let results = self.executor.timeout_at(self.env.request_deadline(), write).await.ok_or(Error::TimedOut)?;
+        let router = &self.markers.router;
+        let results =
+            router.executor().timeout_at(router.env().request_deadline(), write).await.ok_or(Error::TimedOut)?;
         for (_, result) in results {
             result?;
         }

@@ -7,14 +7,14 @@
 use std::sync::Arc;
 
 use crate::clock::MonotonicTime;
+use crate::cluster::rpc::check_error_field;
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, OtherError, Result};
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::group::coordinator::GroupCoordinator;
 use crate::log::leader::is_routing_error;
 use crate::log::manager::local_topics::LocalTopics;
-use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::{Executor, race};
+use crate::log::runtime::executor::race;
 use crate::log::runtime::job_queue::Job;
 use crate::log::transaction::coordinator::wait_limit;
 use crate::log::transaction::marker_write::MarkerWrite;
@@ -33,8 +33,6 @@ type MarkerResults = Vec<(TopicPartition, Result<()>)>;
 /// Sends the markers of this node's coordinator. Also writes markers from any coordinator to the partitions that this
 /// node leads.
 pub(crate) struct MarkerChannel {
-    pub(crate) env: Arc<Environment>,
-    pub(crate) executor: Arc<Executor>,
     pub(crate) topics: Arc<LocalTopics>,
     pub(crate) router: Arc<Router>,
     pub(crate) groups: Arc<GroupCoordinator>,
@@ -50,7 +48,7 @@ impl MarkerChannel {
     pub(crate) async fn wait_for_partitions(&self, request: TxnRequest<'_>, deadline: MonotonicTime) -> Result<()> {
         let check_partitions = || request.check_partitions(&self.topics.snapshot());
         let all_known = self.topics.changed().until(|| check_partitions().ok());
-        self.executor.timeout_at(wait_limit(self.executor.now(), deadline), all_known).await;
+        self.router.executor().timeout_at(wait_limit(self.router.executor().now(), deadline), all_known).await;
         check_partitions()
     }
 
@@ -70,7 +68,7 @@ impl MarkerChannel {
                     Err(error) if has_warned || is_routing_error(&error) => {}
                     Err(error) => {
                         has_warned = true;
-                        trace::warn(self.env.directory(), || {
+                        trace::warn(self.router.env().directory(), || {
                             format!("failed to write transaction marker to {name}, will retry: {error}")
                         });
                     }
@@ -79,7 +77,7 @@ impl MarkerChannel {
             if self.destinations(&remaining).is_empty() {
                 return Ok(());
             }
-            self.executor.sleep(backoff.next_delay()).await;
+            self.router.executor().sleep(backoff.next_delay()).await;
         }
     }
 
@@ -104,12 +102,12 @@ impl MarkerChannel {
         partitions: &SortedSet<TopicPartition>,
     ) -> MarkerResults {
         let destinations = self.destinations(partitions);
-        let deadline = self.env.request_deadline();
+        let deadline = self.router.env().request_deadline();
         let mut requests = Vec::new();
         for (leader, leader_partitions) in &destinations {
             let Some(leader) = *leader else { continue };
             let request = Arc::clone(self).send_to(leader, marker, leader_partitions.clone(), deadline);
-            requests.push(self.executor.spawn(request));
+            requests.push(self.router.executor().spawn(request));
         }
         let mut results = Vec::new();
         let all_responded = async {
@@ -119,7 +117,7 @@ impl MarkerChannel {
         };
         let has_new_leader = || self.destinations(partitions) != destinations;
         let leader_changed = self.topics.changed().until_true(has_new_leader);
-        self.executor.timeout_at(deadline, race(all_responded, leader_changed)).await;
+        self.router.executor().timeout_at(deadline, race(all_responded, leader_changed)).await;
         // The requests were awaited in order, so later ones may have finished while an earlier one was pending.
         for request in &requests {
             if let Some(finished) = request.try_take() {
@@ -136,7 +134,7 @@ impl MarkerChannel {
         partitions: Vec<(TopicId, TopicPartition)>,
         deadline: MonotonicTime,
     ) -> MarkerResults {
-        if leader == self.env.node_id() {
+        if leader == self.router.env().node_id() {
             return self.write(marker, partitions).await;
         }
         let request = to_request(marker, &partitions);
@@ -154,11 +152,7 @@ impl MarkerChannel {
             }
             for partition in topic.partitions {
                 let name = TopicPartition::from((topic.name.as_str(), partition.partition_index));
-                let result = match partition.error {
-                    Some(error) => Err(error),
-                    None => Ok(()),
-                };
-                results.push((name, result));
+                results.push((name, check_error_field(partition.error)));
             }
         }
         results
@@ -185,7 +179,7 @@ impl MarkerChannel {
 
     fn append(&self, marker: TxnMarkerEntry, topic_id: TopicId, name: &TopicPartition) -> Result<MarkerJob> {
         let topic = self.topics.get(&name.topic)?;
-        let now = self.env.now();
+        let now = self.router.env().now();
         if topic.id != topic_id {
             return Err(Error::Other(OtherError::UnknownTopicId { id: topic_id }));
         }

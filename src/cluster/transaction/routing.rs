@@ -10,16 +10,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::marker_channel::MarkerChannel;
 use crate::clock::{ClockReading, MonotonicTime};
+use crate::cluster::rpc::check_error_field;
 use crate::cluster::rpc::handlers::transactions as handlers;
-use crate::cluster::rpc::router::Router;
 use crate::error::{Error, OtherError, Result};
 use crate::log::coordinator::runtime::shard_index;
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::leader::Leader;
-use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::cache::MetadataCache;
-use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::{BoxFuture, Executor, Task};
+use crate::log::runtime::executor::{BoxFuture, Task};
 use crate::log::state_machine::ProducerIdentity;
 use crate::log::transaction::context::{PendingMarkers, TransactionContext};
 use crate::log::transaction::coordinator::{Resolution, TransactionCoordinator, TransactionMode};
@@ -38,11 +36,7 @@ use crate::util::trace;
 /// The mode of a node in a cluster. It retries each request until it reaches the right coordinator.
 #[derive(Clone)]
 pub(crate) struct ClusterTransactions {
-    pub(crate) env: Arc<Environment>,
-    pub(crate) executor: Arc<Executor>,
-    pub(crate) router: Arc<Router>,
     pub(crate) metadata: Arc<MetadataCache>,
-    pub(crate) topics: Arc<LocalTopics>,
     pub(crate) markers: Arc<MarkerChannel>,
 }
 
@@ -65,7 +59,7 @@ impl ClusterTransactions {
                     producer_epoch: expected.map(|producer| producer.epoch),
                     coordinator_epoch: Some(leader.epoch),
                 };
-                let response = self.router.call(leader.node, &request, deadline).await?;
+                let response = self.markers.router.call(leader.node, &request, deadline).await?;
                 to_identity(response.error, response.producer_id, response.producer_epoch)
             }
             TxnRequest::AddPartitions { producer, partitions }
@@ -102,7 +96,7 @@ impl ClusterTransactions {
                     producer_epoch: producer.epoch,
                     committed,
                 };
-                let response = self.router.call(leader.node, &request, deadline).await?;
+                let response = self.markers.router.call(leader.node, &request, deadline).await?;
                 to_identity(response.error, response.producer_id, response.producer_epoch)
             }
         }
@@ -115,20 +109,18 @@ impl ClusterTransactions {
         deadline: MonotonicTime,
     ) -> Result<Reply> {
         let request = AddPartitionsToTxnRequest { transactions: vec![transaction], ..Default::default() };
-        let response = self.router.call(leader.node, &request, deadline).await?;
-        match response.error {
-            Some(error) => Err(error),
-            None => Ok(Reply::Done),
-        }
+        let response = self.markers.router.call(leader.node, &request, deadline).await?;
+        check_error_field(response.error)?;
+        Ok(Reply::Done)
     }
 }
 
 impl TransactionMode for ClusterTransactions {
     fn start(&self, coordinator: &Arc<TransactionCoordinator>) {
-        self.executor.spawn(self.clone().end_hanging_transactions()).detach();
+        self.markers.router.executor().spawn(self.clone().end_hanging_transactions()).detach();
         let listener = Arc::clone(coordinator);
         coordinator.runtime().start_shards(move |context| listener.advance(context));
-        handlers::register(&self.router, coordinator, &self.markers);
+        handlers::register(&self.markers.router, coordinator, &self.markers);
     }
 
     fn waits_for_peers(&self) -> bool {
@@ -147,8 +139,8 @@ impl TransactionMode for ClusterTransactions {
     ) -> BoxFuture<'a, Result<Reply>> {
         Box::pin(async move {
             let runtime = coordinator.runtime();
-            let executor = &self.executor;
-            let mut backoff = self.router.backoff();
+            let executor = self.markers.router.executor();
+            let mut backoff = self.markers.router.backoff();
             let topic = runtime.state_topic(deadline).await?;
             let index = shard_index(id, topic.routes.len());
             let mut attempt = |leader: Leader| {
@@ -156,7 +148,7 @@ impl TransactionMode for ClusterTransactions {
                 async move {
                     // A topic that this node no longer knows has been deleted. `call_coordinator` may retry after an
                     // outer error, so return this one as the inner result, which is final.
-                    if let Err(error) = request.check_partitions(&self.topics.snapshot()) {
+                    if let Err(error) = request.check_partitions(&self.markers.topics.snapshot()) {
                         return Ok(Err(error));
                     }
                     let reply = match leader.replica {
@@ -204,13 +196,13 @@ impl TransactionMode for ClusterTransactions {
         marker: TxnMarkerEntry,
         partitions: Vec<TopicPartition>,
     ) -> Box<dyn PendingMarkers> {
-        let env = Arc::clone(&self.env);
+        let env = Arc::clone(self.markers.router.env());
         let channel = Arc::clone(&self.markers);
         let coordinator = Arc::clone(coordinator);
         let id = id.to_owned();
         let is_committed = Arc::new(AtomicBool::new(false));
         let task_is_committed = Arc::clone(&is_committed);
-        let task = self.executor.spawn(async move {
+        let task = self.markers.router.executor().spawn(async move {
             if let Err(error) = channel.send(marker, partitions).await {
                 // `send` fails only if a newer coordinator has fenced this one. Leave the markers pending, so that this
                 // coordinator neither completes the transaction nor sends them again.
@@ -261,9 +253,7 @@ impl PendingMarkers for MarkerTask {
 }
 
 fn to_identity(error: Option<Error>, id: Option<ProducerId>, epoch: Option<ProducerEpoch>) -> Result<Reply> {
-    if let Some(error) = error {
-        return Err(error);
-    }
+    check_error_field(error)?;
     let (Some(id), Some(epoch)) = (id, epoch) else {
         return Err(Error::invalid_request("the response has no producer id or epoch"));
     };

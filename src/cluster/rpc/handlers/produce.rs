@@ -18,7 +18,6 @@ use crate::cluster::rpc::appender::{AppendOptions, Attempt, BatchSource, LeaderA
 use crate::cluster::rpc::conditions::decode_condition;
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, OtherError, Result};
-use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::state_machine::is_internal;
 use crate::log::produce::Acknowledgement;
 use crate::log::runtime::executor::{Executor, Task};
@@ -41,7 +40,6 @@ const MAX_CONTINUATIONS: usize = 4096;
 pub(crate) struct ProduceHandler {
     pub(crate) node: NodeId,
     pub(crate) executor: Arc<Executor>,
-    pub(crate) topics: Arc<LocalTopics>,
     pub(crate) appender: LeaderAppender,
     pub(crate) continuations: Arc<Continuations>,
 }
@@ -119,7 +117,7 @@ impl ProduceHandler {
 
     fn append(&self, data: PartitionProduceData, mut options: AppendOptions) -> Result<Attempt> {
         options.condition = data.condition.as_ref().map(decode_condition).transpose()?;
-        let topic = self.topics.get_by_id(options.topic_id)?;
+        let topic = self.appender.reads.topics().get_by_id(options.topic_id)?;
         if is_internal(&topic.name) {
             return Err(Error::InvalidName {
                 name: topic.name.to_string(),

@@ -208,6 +208,14 @@ impl Router {
         self.incarnation
     }
 
+    pub(crate) const fn env(&self) -> &Arc<Environment> {
+        &self.env
+    }
+
+    pub(crate) const fn executor(&self) -> &Arc<Executor> {
+        &self.executor
+    }
+
     pub(crate) fn transport(&self) -> &Arc<dyn Transport> {
         &self.transport
     }
