@@ -147,10 +147,7 @@ fn group_row(group: &GroupDescription, lag: &GroupLag) -> Row {
 fn partition_row(group: &GroupDescription, lag: &PartitionLag) -> Row {
     let member = group.members.iter().find(|member| member.assigned.contains(&lag.partition));
     let member_name = member.map(|member| member.instance_id.as_ref().unwrap_or(&member.id));
-    let lost_records = match &lag.lost {
-        Some(offsets) => offsets.end.0 - offsets.start.0,
-        None => 0,
-    };
+    let lost_records = lag.lost.as_ref().map_or(0, |offsets| offsets.end.0 - offsets.start.0);
     vec![
         ("topic", Cell::text(&lag.partition.topic)),
         ("partition", Cell::Number(lag.partition.partition.into())),

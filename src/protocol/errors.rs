@@ -59,10 +59,7 @@ impl Field for Option<Error> {
     }
 
     fn write(&self, encoder: &mut Encoder) {
-        let code = match self {
-            Some(error) => error_code(error),
-            None => 0,
-        };
+        let code = self.as_ref().map_or(0, error_code);
         code.write(encoder);
         if let Some(error) = self
             && encoder.error_details().len() < MAX_TABLE_BYTES

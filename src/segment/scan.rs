@@ -102,10 +102,7 @@ impl<'a> BatchCursor<'a> {
             Err(reason) => return Ok(Err(reason)),
         };
         let bytes = self.read_bytes(position, HEADER_BYTES as u64)?;
-        if let Err(reason) = validator.validate(&header, bytes, expected) {
-            return Ok(Err(reason));
-        }
-        Ok(Ok(header))
+        Ok(validator.validate(&header, bytes, expected).map(|()| header))
     }
 
     /// Reads the header like [`Self::read_header`], and also verifies the batch's checksum.
@@ -131,10 +128,7 @@ impl<'a> BatchCursor<'a> {
             }
         }
         let bytes = self.read_bytes(position, header.size())?;
-        if let Err(reason) = verify_checksum(bytes, &header) {
-            return Ok(Err(reason));
-        }
-        Ok(Ok(header))
+        Ok(verify_checksum(bytes, &header).map(|()| header))
     }
 
     /// Verifies the batch like [`Self::verify_batch`], and also checks its base offset against the following batches.

@@ -245,10 +245,8 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     fn last_confirmation(&self, context: &Mutex<K>, load_count: Option<u64>) -> Result<Option<MonotonicTime>> {
         let mut context = context.lock();
         let driver = &mut context.inner_mut().driver;
-        let confirmed_at = match driver.replica() {
-            Some(replica) => replica.leadership_confirmed_at(self.scheduler.executor().now()),
-            None => None,
-        };
+        let confirmed_at =
+            driver.replica().and_then(|replica| replica.leadership_confirmed_at(self.scheduler.executor().now()));
         driver.unload_if_unavailable();
         let is_still_loaded = load_count.is_some() && driver.load_count() == load_count;
         if is_still_loaded { Ok(confirmed_at) } else { Err(driver.unavailable_error()) }

@@ -216,9 +216,8 @@ impl GroupClient {
         let mut offsets = self.send(fetch.into(), deadline).await?.into_offsets()?;
         // Drop the offsets of a topic that has since been recreated, because the coordinator may not know of that yet.
         let topics = self.topics.snapshot();
-        offsets.retain(|(partition, committed)| match topics.get(&*partition.topic) {
-            Some(topic) => committed.applies_to(topic.id),
-            None => true,
+        offsets.retain(|(partition, committed)| {
+            topics.get(&*partition.topic).is_none_or(|topic| committed.applies_to(topic.id))
         });
         Ok(offsets)
     }

@@ -758,10 +758,7 @@ impl LogManager {
         // Skip the topics in `failures`. A topic is there, for example, until the deletion of an earlier topic with the
         // same name has finished.
         for metadata in image.topics().filter(|metadata| !failures.contains_key(&metadata.name)) {
-            let open_count = match published_topic(current, metadata) {
-                Some(existing) => existing.partition_count(),
-                None => 0,
-            };
+            let open_count = published_topic(current, metadata).map_or(0, |existing| existing.partition_count());
             for index in open_count..metadata.config.partitions {
                 missing.push(PartitionToOpen { metadata, index });
             }

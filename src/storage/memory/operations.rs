@@ -437,10 +437,7 @@ impl SimulatedMachine {
     }
 
     fn inode_len(&self, inode: u64) -> u64 {
-        match self.inode(inode) {
-            Some(inode) => inode.content().len(),
-            None => 0,
-        }
+        self.inode(inode).map_or(0, |inode| inode.content().len())
     }
 
     fn inode_content(&self, inode: u64) -> Content {
