@@ -31,6 +31,14 @@ const RETRIABLE_CODES: &[i16] = &[
     103, 106, 107, 113, 122, 123, 133,
 ];
 
+/// Returns `Err` if the error field of a response is set.
+pub(crate) fn check_error_field(error: Option<Error>) -> Result<(), Error> {
+    match error {
+        Some(error) => Err(error),
+        None => Ok(()),
+    }
+}
+
 /// Encodes the failure of a whole request.
 pub(crate) fn encode_error(error: &Error) -> Vec<u8> {
     let mut out = Vec::new();

@@ -47,7 +47,7 @@ pub(crate) use apis::is_bulk;
 pub(crate) use composite::TopicPartitions;
 pub(crate) use decoder::{DecodeError, Decoder, Unreadable};
 pub(crate) use encoder::{Encoded, Encoder};
-pub(crate) use errors::{decode_error, encode_error, error_code};
+pub(crate) use errors::{check_error_field, decode_error, encode_error, error_code};
 pub(crate) use field::{Field, Initial, Nullable, non_negative, round_down_to_millis};
 #[cfg(feature = "internals")]
 pub(crate) use message::MessageType;

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cluster::rpc::check_error_field;
 use crate::cluster::rpc::consumer_sessions::{FINAL_EPOCH, INITIAL_EPOCH, NO_SESSION, next_epoch};
 use crate::cluster::rpc::fetch_service::MAX_FETCH_BYTES;
 use crate::cluster::rpc::router::Router;
@@ -18,7 +17,7 @@ use crate::protocol::{
     AbortedTransaction, EARLIEST_TIMESTAMP, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse,
     FetchTopic, FetchableTopicResponse, LATEST_TIMESTAMP, ListOffsetsPartition, ListOffsetsRequest,
     ListOffsetsResponse, ListOffsetsTopic, PENDING_UPLOAD_TIMESTAMP, PartitionStatsQuery, PartitionStatsRequest,
-    PartitionStatsResponse, START_UPLOAD_TIMESTAMP, group_by_topic,
+    PartitionStatsResponse, START_UPLOAD_TIMESTAMP, check_error_field, group_by_topic,
 };
 use crate::segment::AbortedRange;
 use crate::types::{IsolationLevel, NodeId, Offset, TopicId};

@@ -14,7 +14,6 @@ use bytes::Bytes;
 
 use super::connection::{ControllerConnection, invalid_response, is_unavailable, single_result};
 use super::directory::check_log_id;
-use crate::cluster::rpc::check_error_field;
 use crate::error::{Error, LogDirProblem, OtherError, Result};
 use crate::log::metadata::feed::{MetadataFeed, Snapshot};
 use crate::log::metadata::metadata_log::{MAX_SNAPSHOT_BYTES, tiering_disabled_error};
@@ -22,7 +21,7 @@ use crate::log::metadata::quorum::{Entry, EntryId};
 use crate::log::metadata::state_machine::{MetadataImage, MetadataPosition};
 use crate::protocol::{
     FetchMetadataRequest, FetchSnapshotPartition, FetchSnapshotRequest, FetchSnapshotTopic, QuorumState, SnapshotId,
-    Unreadable,
+    Unreadable, check_error_field,
 };
 use crate::types::{NodeId, Offset};
 use crate::util::trace;

@@ -13,7 +13,6 @@ use super::connection::{ControllerConnection, invalid_response, is_unavailable};
 use super::publisher::MetadataPublisher;
 use crate::clock::MonotonicTime;
 use crate::cluster::disk_monitor::DiskMonitor;
-use crate::cluster::rpc::check_error_field;
 use crate::error::{Error, OtherError, Result};
 use crate::ids::{MetadataLogId, NodeEpoch};
 use crate::log::manager::log_manager::LogManager;
@@ -22,6 +21,7 @@ use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::race;
 use crate::protocol::{
     BrokerHeartbeatRequest, BrokerHeartbeatResponse, BrokerRegistrationRequest, FindControllerRequest, Listener,
+    check_error_field,
 };
 use crate::types::NodeId;
 use crate::util::sync::Mutex;

@@ -63,7 +63,6 @@ use super::replica::Divergence;
 use super::replica_manager::{ControllerChannel, ReplicaManager, ReplicationFactory};
 use super::rpc::router::Router;
 use crate::clock::MonotonicTime;
-use crate::cluster::rpc::check_error_field;
 use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, OtherError, Result};
 use crate::ids::{IncarnationId, NodeEpoch, PartitionId};
@@ -77,7 +76,7 @@ use crate::log::runtime::scheduler::Scheduler;
 use crate::partition::Partition;
 use crate::protocol::{
     AllocateProducerIdsRequest, AlterPartitionData, AlterPartitionRequest, AlterPartitionTopic, BrokerState,
-    ChangeVotersRequest, QuorumState, ReportDivergenceRequest, group_by_topic,
+    ChangeVotersRequest, QuorumState, ReportDivergenceRequest, check_error_field, group_by_topic,
 };
 use crate::types::{LeaderEpoch, NodeId};
 use crate::util::trace;

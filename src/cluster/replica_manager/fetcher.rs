@@ -7,7 +7,6 @@ use super::messages::{decode_response, encode_fetch};
 use super::partition_map::PartitionMap;
 use super::registry::Registry;
 use crate::cluster::replica::{FetchStep, PartitionFetch, WorkQueue};
-use crate::cluster::rpc::check_error_field;
 use crate::cluster::rpc::consumer_sessions::next_epoch;
 use crate::cluster::rpc::router::Router;
 use crate::config::ClusterConfig;
@@ -17,7 +16,7 @@ use crate::log::runtime::executor::race;
 use crate::log::runtime::job_queue::{Job, wait_for_fast_jobs};
 use crate::protocol::{
     FetchRequest, FetchResponse, FetchTopic, ForgottenTopic, InterruptFetchRequest, ReplicaFetchRequest, ReplicaState,
-    group_by_topic,
+    check_error_field, group_by_topic,
 };
 use crate::types::NodeId;
 

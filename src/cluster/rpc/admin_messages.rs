@@ -1,9 +1,8 @@
 //! The request that carries an administrative command to the controller.
 
-use crate::cluster::rpc::check_error_field;
 use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::{Command, Reply};
-use crate::protocol::{enum_layout, request, structs};
+use crate::protocol::{check_error_field, enum_layout, request, structs};
 
 structs! {
     struct AdminRequest {

@@ -11,13 +11,3 @@ pub(crate) mod kafka_append;
 pub(crate) mod router;
 pub(crate) mod session_reads;
 mod stats_messages;
-
-use crate::error::{Error, Result};
-
-/// Returns `Err` if the error field of a response is set.
-pub(super) fn check_error_field(error: Option<Error>) -> Result<()> {
-    match error {
-        Some(error) => Err(error),
-        None => Ok(()),
-    }
-}

@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use crate::cluster::rpc::check_error_field;
 use crate::error::{Error, Result};
 use crate::log::fetch::read_service::LeaderStats;
 use crate::log::manager::retention_loss::{RecentLoss, RetentionLoss};
 use crate::partition::{AppendTotals, PartitionStats};
-use crate::protocol::{LossData, PartitionStatsData};
+use crate::protocol::{LossData, PartitionStatsData, check_error_field};
 
 impl From<LeaderStats> for PartitionStatsData {
     fn from(leader: LeaderStats) -> Self {

@@ -7,7 +7,6 @@
 use std::sync::Arc;
 
 use crate::clock::MonotonicTime;
-use crate::cluster::rpc::check_error_field;
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, OtherError, Result};
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
@@ -19,7 +18,9 @@ use crate::log::runtime::job_queue::Job;
 use crate::log::transaction::coordinator::wait_limit;
 use crate::log::transaction::marker_write::MarkerWrite;
 use crate::log::transaction::request::TxnRequest;
-use crate::protocol::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest, group_by_topic};
+use crate::protocol::{
+    WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest, check_error_field, group_by_topic,
+};
 use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::types::{NodeId, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};

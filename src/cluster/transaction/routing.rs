@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::marker_channel::MarkerChannel;
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::cluster::rpc::check_error_field;
 use crate::cluster::rpc::handlers::transactions as handlers;
 use crate::error::{Error, OtherError, Result};
 use crate::log::coordinator::runtime::shard_index;
@@ -26,7 +25,7 @@ use crate::log::transaction::request::TxnRequest;
 use crate::log::transaction::state_machine::Reply;
 use crate::protocol::{
     AddPartitionsToTxnRequest, AddPartitionsToTxnTopic, AddPartitionsToTxnTransaction, EndTxnRequest,
-    InitProducerIdRequest, group_by_topic,
+    InitProducerIdRequest, check_error_field, group_by_topic,
 };
 use crate::record::control::TransactionResult;
 use crate::types::{ProducerEpoch, ProducerId, TopicPartition};
