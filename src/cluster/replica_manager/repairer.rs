@@ -155,6 +155,9 @@ impl Repairer {
         let Some(Assignment { state, active_nodes, .. }) = replica.assignment() else { return Ok(()) };
         let PartitionId { topic_id, index } = replica.id();
         let log_start_offset = replica.partition().log_state().local_log_start;
+        if log_start_offset == Offset::ZERO {
+            return Ok(());
+        }
         let request = DeletedBatchesRequest { topic_id, partition: index, log_start_offset };
         let mut result = Ok(());
         for &node in &state.replicas {
