@@ -50,6 +50,41 @@ fn retry_of_a_deleted_and_forgotten_batch_has_an_unknown_outcome() {
     assert_eq!(leader(&cluster).log_end_offset(), end);
 }
 
+#[test]
+fn retry_is_recognized_after_a_lost_batch_is_deleted_before_its_repair() {
+    let cluster = TestCluster::builder(CLIENT).start();
+    cluster.create_topic(EVENTS, TopicConfig::new().segment_bytes(250)); // three batches in each
+    move_replicas(&cluster, &mut Rng::seeded(0));
+    let producer = cluster.log(CLIENT).producer().delivery_timeout(10_000 * SECOND).open().unwrap();
+    producer.send(EVENTS, Record::new("acknowledged")).unwrap().wait().unwrap();
+    for host in HOSTS {
+        cluster.block(host, CLIENT);
+    }
+    let delivery = producer.send(EVENTS, Record::new("retried")).unwrap();
+    cluster.run_for(SECOND);
+    let follower = cluster.followers(EVENTS, 0)[0];
+    let segment = format!("/log/{EVENTS}-0/{:020}.log", 0);
+    let other = cluster.log(0).producer().open().unwrap();
+    for _ in 0..2 {
+        other.send(EVENTS, Record::new("other")).unwrap().wait().unwrap();
+    }
+    cluster.run_for(SECOND);
+
+    cluster.stop(follower);
+    cluster.run_until("the replica has left", || !cluster.isr(EVENTS, 0).contains(&follower));
+    Damage::Empty.apply(&cluster.storage(follower), segment);
+    leader(&cluster).delete_records(Some(Offset(2))).unwrap();
+    cluster.run_for(SECOND);
+    cluster.restart(follower);
+    settle(&cluster);
+    elect(&cluster, NodeId(follower));
+    assert_eq!(cluster.leader(EVENTS, 0), follower);
+    cluster.heal();
+
+    delivery.wait().unwrap();
+    assert_eq!(leader(&cluster).log_end_offset(), Offset(4));
+}
+
 fn run(seed: u64) {
     let rng = &mut Rng::seeded(seed);
     let cluster = TestCluster::builder(CLIENT).seed(seed).config(|config| config.leader_balance_interval(None)).start();
