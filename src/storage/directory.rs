@@ -6,7 +6,6 @@ use std::path::Path;
 use super::checkpoint::{partition_metadata, read_all};
 use super::{DirEntry, LockMode, Storage, StorageFile, StorageLock};
 use crate::error::{Error, LogDirProblem, Result};
-use crate::util::trace;
 
 /// The name of a directory's lock file, which holds the owner's process id.
 pub(crate) const LOCK_FILE_NAME: &str = ".lock";
@@ -191,34 +190,26 @@ fn create_with_parents(storage: &dyn Storage, directory: &Path) -> Result<()> {
         created = storage.create_directory(directory);
     }
     created.map_err(|error| Error::io("create", directory, error))?;
-    if let Some(parent) = parent {
-        sync_if_permitted(storage, parent)?;
-    }
-    Ok(())
+    sync_parent(storage, directory)
 }
 
-/// Syncs an ancestor directory, or logs a warning if permission is denied.
-///
-/// A directory with execute but no read permission can be traversed, but cannot be opened for fsync. A new entry in
-/// such a directory can be lost on power failure until the file system writes it back.
-fn sync_if_permitted(storage: &dyn Storage, directory: &Path) -> Result<()> {
-    match storage.sync_directory(directory) {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            trace::warn(
-                directory,
-                || "permission denied while syncing the directory; new entries in it may not be durable",
-            );
-            Ok(())
-        }
-        result => result.map_err(|error| Error::io(Error::SYNC, directory, error)),
+/// Makes the entry of `directory` in its parent durable.
+fn sync_parent(storage: &dyn Storage, directory: &Path) -> Result<()> {
+    let Some(parent) = parent_of(directory) else { return Ok(()) };
+    let mut result = storage.sync_directory(parent);
+    // A directory with execute but no read permission can be traversed, but cannot be opened for fsync.
+    let is_denied = result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
+    if is_denied && let Some(files) = storage.as_file_storage() {
+        result = files.sync_file_system(directory);
     }
+    result.map_err(|error| Error::io(Error::SYNC, parent, error))
 }
 
 /// Makes the path to `directory` durable. An earlier process may have been killed after creating one of the directories
 /// on that path, but before syncing its parent.
 pub(crate) fn sync_ancestors(storage: &dyn Storage, directory: &Path) -> Result<()> {
     let Some(parent) = parent_of(directory) else { return Ok(()) };
-    sync_if_permitted(storage, parent)?;
+    sync_parent(storage, directory)?;
     let mut current = parent;
     while let Some(ancestor) = parent_of(current) {
         // Best effort: higher ancestors may be inaccessible, in which case their creator is responsible for them.

@@ -216,6 +216,16 @@ impl FileStorage {
         platform::make_private(&self.resolver.resolve(directory)?)
     }
 
+    /// Syncs the file system that holds `directory`. Only Linux has a call for that. Elsewhere, this relies on the sync
+    /// of the directory to commit the file system's earlier changes to metadata.
+    pub(crate) fn sync_file_system(&self, directory: &Path) -> io::Result<()> {
+        let location = self.resolver.resolve(directory)?;
+        let directory = retry_with_eviction(&self.pool, || location.open_for_sync())?;
+        #[cfg(target_os = "linux")]
+        rustix::fs::syncfs(&directory)?;
+        directory.sync_all().map_err(failed_sync)
+    }
+
     pub(crate) fn open_file_count(&self) -> usize {
         self.pool.open_count()
     }

@@ -1,6 +1,8 @@
 //! Tests that opening a log and creating topics never hang on a failing disk, and succeed once the disk recovers.
 
-use taffrail::storage::{Fault, MemoryStorage};
+use std::path::Path;
+
+use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::{Log, TopicConfig};
 
 use crate::support::fault_stride;
@@ -37,4 +39,26 @@ fn open_and_create_topic_complete_on_failing_disk() {
         }
     }
     assert!(opened > 0);
+}
+
+/// An open that overlooks the failed syncs of a directory can lose everything in it.
+#[test]
+fn topic_survives_power_loss_whichever_directory_failed_to_sync_during_open() {
+    for directory in [".", "data", "data/__taffrail_metadata-0"] {
+        for fault in [Fault::NoSpace, Fault::Io, Fault::PermissionDenied] {
+            for seed in 0..4 {
+                let storage = MemoryStorage::new(seed);
+                storage.fail_when(move |operation| {
+                    let is_match = Path::new(".").join(&operation.path) == Path::new(".").join(directory);
+                    (operation.kind == OperationKind::SyncDirectory && is_match).then_some(fault)
+                });
+                let first_attempt = open(&storage);
+                storage.clear_faults();
+                let log = first_attempt.or_else(|_| open(&storage)).unwrap();
+                log.create_topic("orders", TopicConfig::new()).unwrap();
+                let topics = open(&storage.crash(seed)).unwrap().list_topics();
+                assert_eq!(topics, ["orders"], "{fault:?} in {directory}, seed {seed}");
+            }
+        }
+    }
 }

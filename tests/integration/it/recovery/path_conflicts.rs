@@ -125,22 +125,42 @@ fn permanent_io_errors_are_not_retriable() {
 
 /// The parent directory has execute permission but no read permission.
 #[test]
+#[cfg(target_os = "linux")]
 fn opens_under_unreadable_parent() {
-    let storage = MemoryStorage::new(1);
-    storage.set_contents("home/other", b"somebody's").unwrap();
-    storage.fail_when(|operation| {
-        let is_parent = matches!(operation.path.to_str(), Some("home" | "." | ""));
-        let needs_read_access = matches!(operation.kind, OperationKind::SyncDirectory | OperationKind::List);
-        (needs_read_access && is_parent).then_some(Fault::PermissionDenied)
+    use std::fs::Permissions;
+    use std::os::unix::fs::PermissionsExt as _;
+
+    const NOBODY: u32 = 65_534;
+
+    let parent = tempfile::tempdir().unwrap();
+    fs::set_permissions(&parent, Permissions::from_mode(0o333)).unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            // SAFETY: The call takes no pointers. It subjects root to permissions, in this thread only.
+            unsafe { libc::setfsuid(NOBODY) };
+            fs::read_dir(&parent).unwrap_err();
+            for _ in 0..2 {
+                Partition::builder(parent.path().join("wal-0")).open().unwrap().close().unwrap();
+            }
+        });
     });
-    let open = || Partition::builder("home/wal-0").storage(storage.shared()).open();
-    open().unwrap().close().unwrap();
-    open().unwrap().close().unwrap();
-    // Other errors from the parent directory still fail the open.
-    storage.clear_faults();
-    storage.fail_when(|operation| {
-        let is_parent = operation.path.to_str() == Some("home");
-        (operation.kind == OperationKind::SyncDirectory && is_parent).then_some(Fault::Io)
-    });
-    Partition::builder("home/wal-1").storage(storage.shared()).open().unwrap_err();
+    fs::set_permissions(&parent, Permissions::from_mode(0o700)).unwrap();
+}
+
+#[test]
+fn new_directory_is_not_used_until_its_parent_is_synced() {
+    for fault in [Fault::PermissionDenied, Fault::Io] {
+        let storage = MemoryStorage::new(1);
+        storage.set_contents("home/other", b"somebody's").unwrap();
+        storage.fail_when(move |operation| {
+            let is_parent = operation.path.to_str() == Some("home");
+            (operation.kind == OperationKind::SyncDirectory && is_parent).then_some(fault)
+        });
+        let open = || Partition::builder("home/wal-0").storage(storage.shared()).open();
+        open().unwrap_err();
+        // The directory exists now, but may not be durable.
+        open().unwrap_err();
+        storage.clear_faults();
+        open().unwrap();
+    }
 }
