@@ -48,7 +48,8 @@ impl TierProblem {
             Self::Unavailable => "check the store's address and health, and retry",
             Self::AccessDenied => "check that the credentials may read, write, list and delete under this prefix",
             Self::Missing => {
-                "check the bucket and prefix, recover an earlier version, or attach the store if its log still exists"
+                "check the bucket and the prefix, recover the object from an earlier version, or attach the store if \
+                 its log still exists"
             }
             Self::Corrupt => {
                 "recover the object from an earlier version or a copy, or attach the store if its log still exists"
