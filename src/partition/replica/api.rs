@@ -227,7 +227,7 @@ impl PartitionReplication<'_> {
         Ok(Some(self.complete_snapshot(producers, start)))
     }
 
-    /// Returns a producer snapshot of the recent batches below `start`, for a replica that has deleted them.
+    /// Returns a snapshot of the producers whose last batch is below `start`, for a replica that starts there.
     pub(crate) fn deleted_batches(&self, start: Offset) -> Bytes {
         self.complete_snapshot(ProducerState::default(), start.min(self.inner.published.high_watermark()))
     }

@@ -73,7 +73,7 @@ structs! {
         is_intact: bool,
     }
 
-    /// Asks another replica for each producer's last batch below the sender's local log start offset.
+    /// Asks another replica for the producers whose last batch is below the sender's local log start offset.
     struct DeletedBatchesRequest {
         topic_id: TopicId,
         partition: u32,

@@ -365,20 +365,19 @@ impl ProducerState {
         }
     }
 
-    /// Adopts the recent batches below `log_start` from `other`, for each producer of which nothing later is known.
+    /// Adopts from `other` the producers whose last batch is below `log_start`, unless something later is known.
     ///
-    /// Deleted data is not repaired, so a state that was read from a damaged disk can lack these batches. They are
-    /// committed, so `other` can be any state of the partition, on any replica.
+    /// Deleted data is not repaired, so a state that was read from a damaged disk can lack these batches. A producer
+    /// with a later batch is left out: if it has expired here, it would return with an outdated sequence number.
     pub(crate) fn restore_deleted_batches(&mut self, other: &Self, log_start: Offset) {
         for (id, known) in &other.entries {
-            let batches = known.recent_batches.below(log_start);
-            let Some(last) = batches.last() else { continue };
+            let Some(last) = known.recent_batches.last().filter(|last| last.last_offset < log_start) else { continue };
             let entry = self.entries.entry(*id).or_insert_with(|| ProducerStateEntry::new(known.epoch));
             if entry.epoch <= known.epoch && entry.recent_batches.last_offset() < Some(last.last_offset) {
                 entry.epoch = known.epoch;
                 entry.last_timestamp = last.timestamp;
                 entry.last_seen = known.last_seen;
-                entry.recent_batches = batches;
+                entry.recent_batches = known.recent_batches.clone();
             }
         }
     }
