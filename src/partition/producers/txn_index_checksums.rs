@@ -13,8 +13,8 @@
 //! would expose aborted records, because opening a partition does not scan every batch. The checksums are therefore
 //! recorded on each roll and on close. If an index does not match on open, it is rebuilt from the batches.
 //!
-//! The file is optional and is not synced. It is only created once a transaction has aborted. If it is missing,
-//! the indexes are trusted, as in Kafka, and their checksums are recorded again.
+//! The file is only created once a transaction has aborted. If it is missing, the indexes are trusted, as in Kafka, and
+//! their checksums are recorded again. It is therefore replaced atomically, so that a power loss cannot remove it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -208,7 +208,8 @@ impl TxnIndexChecksums {
         if !self.is_dirty {
             return;
         }
-        match dir.write_unsynced(FILE_NAME, &framed::frame(VERSION, &self.encode())) {
+        match checkpoint::write_and_rename(&*dir.storage, &dir.join(FILE_NAME), &framed::frame(VERSION, &self.encode()))
+        {
             Ok(()) => self.is_dirty = false,
             Err(error) => {
                 trace::warn(&dir.join(FILE_NAME), || format!("failed to write transaction index checksums: {error}"));

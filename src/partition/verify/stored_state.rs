@@ -159,7 +159,7 @@ impl StoredState {
             files.report_if_invalid(partition_metadata::read(storage, &path.join(partition_metadata::NAME)))?;
         let epochs = files.report_if_invalid(read_epoch_cache(storage, path))?;
         let txn_checksums = match TxnIndexChecksums::read_file(storage, path) {
-            // The file is neither synced nor replaced atomically, and recovery writes it again.
+            // Recovery writes the file again.
             Err(Error::CorruptFile { .. }) if !is_clean || may_have_rebooted => TxnIndexChecksums::default(),
             result => files.report_if_invalid(result)?,
         };
