@@ -85,6 +85,29 @@ fn retry_is_recognized_after_a_lost_batch_is_deleted_before_its_repair() {
     assert_eq!(leader(&cluster).log_end_offset(), Offset(4));
 }
 
+#[test]
+fn expired_producer_does_not_return_with_an_earlier_sequence() {
+    let cluster = TestCluster::builder(CLIENT).start();
+    cluster.create_topic(EVENTS, TopicConfig::new().producer_id_expiration(20 * SECOND));
+    move_replicas(&cluster, &mut Rng::seeded(0));
+    let mut appender = cluster.log(CLIENT).appender((EVENTS, 0)).open().unwrap();
+    leader(&cluster).delete_records(Some(appender.next_offset())).unwrap();
+    cluster.run_for(SECOND);
+    let followers = cluster.followers(EVENTS, 0);
+    // This replica receives the last batch late, so the producer expires only on the others.
+    cluster.stop(followers[0]);
+    appender.append(&[Record::new("value")]).unwrap().wait().unwrap();
+    cluster.run_for(60 * SECOND);
+    cluster.restart(followers[0]);
+    settle(&cluster);
+
+    cluster.stop(followers[1]);
+    cluster.restart(followers[1]);
+    settle(&cluster);
+    elect(&cluster, NodeId(followers[1]));
+    appender.append(&[Record::new("value")]).unwrap().wait().unwrap();
+}
+
 fn run(seed: u64) {
     let rng = &mut Rng::seeded(seed);
     let cluster = TestCluster::builder(CLIENT).seed(seed).config(|config| config.leader_balance_interval(None)).start();

@@ -237,6 +237,30 @@ fn transaction_state_survives_restart() {
     }
 }
 
+#[test]
+fn power_loss_keeps_the_checksums_of_older_transaction_indexes() {
+    let abort_and_roll = |partition: &Partition, epoch| {
+        append_data(partition, epoch, 0, 0, true).unwrap();
+        append_marker(partition, TransactionResult::Aborted, epoch + 1, 3, TransactionVersion::V2).unwrap();
+        partition.advance_high_watermark(partition.log_end_offset()).unwrap();
+        partition.roll().unwrap();
+    };
+    for seed in 0..16 {
+        let storage = MemoryStorage::new(seed);
+        let partition = open(&storage);
+        abort_and_roll(&partition, 0);
+        partition.close().unwrap();
+        let storage = crate::support::damage::reboot(&storage);
+        let partition = open(&storage);
+        abort_and_roll(&partition, 1);
+
+        let storage = storage.crash(seed);
+        storage.set_contents(format!("{DIRECTORY}/00000000000000000000.txnindex"), &[]).unwrap();
+        open(&storage);
+        assert_eq!(txn_index_entries(&storage), [[7, 0, 1, 2]], "seed {seed}");
+    }
+}
+
 /// Kafka's transaction index format has no checksum. To detect corruption that occurs while the log is closed, taffrail
 /// stores a checksum in a separate file, `aborted.taffrail`.
 #[test]
