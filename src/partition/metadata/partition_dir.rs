@@ -98,6 +98,7 @@ use crate::util::trace;
 pub(crate) const EPOCH_CHECKPOINT_FILE: &str = "leader-epoch-checkpoint";
 pub(crate) const FLAGS_FILE: &str = "flags.taffrail";
 pub(crate) const USER_METADATA_FILE: &str = "user-metadata.taffrail";
+pub(crate) const TXN_CHECKSUMS_FILE: &str = "aborted.taffrail";
 pub(crate) const SYNC_FAILED_FILE: &str = "sync-failed.taffrail";
 pub(crate) const FLAGS_VERSION: u16 = 1;
 /// Larger than the current format needs, so that a newer file is reported as unsupported rather than corrupt.
@@ -961,7 +962,7 @@ pub(crate) fn is_leftover(name: &str) -> bool {
 
 /// Returns whether the file called `name` is written as `<name>.tmp` and then renamed.
 fn is_written_atomically(name: &str) -> bool {
-    const NAMES: [&str; 7] = [
+    const NAMES: [&str; 8] = [
         clean_shutdown_file::NAME,
         inventory::FILE_NAME,
         EPOCH_CHECKPOINT_FILE,
@@ -969,6 +970,7 @@ fn is_written_atomically(name: &str) -> bool {
         FLAGS_FILE,
         FINDINGS_FILE,
         USER_METADATA_FILE,
+        TXN_CHECKSUMS_FILE,
     ];
     NAMES.contains(&name)
         || CheckpointKind::ALL.iter().any(|kind| kind.file_name() == name)

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use bytes::Buf as _;
 
 use crate::error::{Error, Result};
-use crate::partition::metadata::partition_dir::PartitionDir;
+use crate::partition::metadata::partition_dir::{PartitionDir, TXN_CHECKSUMS_FILE};
 use crate::partition::segment_list::SegmentList;
 use crate::segment::{AbortedTransaction, Segment, SegmentReader};
 use crate::storage::checkpoint::framed;
@@ -31,7 +31,6 @@ use crate::types::Offset;
 use crate::util::collections::SortedMap;
 use crate::util::trace;
 
-const FILE_NAME: &str = "aborted.taffrail";
 const VERSION: u16 = 2;
 const ENTRY_BYTES: usize = 16;
 /// Enough for a million segments.
@@ -90,7 +89,7 @@ impl TxnIndexChecksums {
 
     /// Like [`Self::read`], but fails if the file is corrupt.
     pub(crate) fn read_file(storage: &dyn Storage, directory: &Path) -> Result<Self> {
-        let bytes = checkpoint::read_framed(storage, &directory.join(FILE_NAME), VERSION, MAX_FILE_BYTES)?;
+        let bytes = checkpoint::read_framed(storage, &directory.join(TXN_CHECKSUMS_FILE), VERSION, MAX_FILE_BYTES)?;
         Ok(Self::parse(&bytes.unwrap_or_default()))
     }
 
@@ -208,11 +207,11 @@ impl TxnIndexChecksums {
         if !self.is_dirty {
             return;
         }
-        match checkpoint::write_and_rename(&*dir.storage, &dir.join(FILE_NAME), &framed::frame(VERSION, &self.encode()))
-        {
+        let path = dir.join(TXN_CHECKSUMS_FILE);
+        match checkpoint::write_and_rename(&*dir.storage, &path, &framed::frame(VERSION, &self.encode())) {
             Ok(()) => self.is_dirty = false,
             Err(error) => {
-                trace::warn(&dir.join(FILE_NAME), || format!("failed to write transaction index checksums: {error}"));
+                trace::warn(&path, || format!("failed to write transaction index checksums: {error}"));
             }
         }
     }
