@@ -137,13 +137,15 @@ impl Repairer {
                 }
             }
         }
-        if should_replay && let Err(error) = self.restore_deleted_batches(replica).await {
-            trace::debug(partition.path(), || format!("failed to ask for the deleted batches, retrying: {error}"));
-            self.queues.repairs.push(replica.id());
-        }
-        if should_replay && partition.corruption().needs_repair() {
-            let replica = Arc::clone(replica);
-            self.executor.run_blocking(move || replica.replay_after_repair()).await;
+        if should_replay {
+            if let Err(error) = self.fetch_producers(replica).await {
+                trace::debug(partition.path(), || format!("failed to ask for the deleted batches, retrying: {error}"));
+                self.queues.repairs.push(replica.id());
+            }
+            if partition.corruption().needs_repair() {
+                let replica = Arc::clone(replica);
+                self.executor.run_blocking(move || replica.replay_after_repair()).await;
+            }
         }
         // Wake the fetches that wait for the repair.
         replica.changed().notify();
@@ -151,7 +153,7 @@ impl Repairer {
     }
 
     /// Learns the producers' deleted batches from each running replica that has all committed records.
-    async fn restore_deleted_batches(&mut self, replica: &ClusterReplica) -> Result<()> {
+    async fn fetch_producers(&mut self, replica: &ClusterReplica) -> Result<()> {
         let Some(Assignment { state, active_nodes, .. }) = replica.assignment() else { return Ok(()) };
         let PartitionId { topic_id, index } = replica.id();
         let log_start_offset = replica.partition().log_state().local_log_start;
@@ -167,7 +169,7 @@ impl Repairer {
             match self.call(node, &request).await {
                 Ok(DeletedBatchesResponse { producer_snapshot }) => {
                     let partition = replica.partition().clone();
-                    let restore = move || partition.replication().restore_deleted_batches(&producer_snapshot);
+                    let restore = move || partition.replication().restore_producers(&producer_snapshot);
                     self.executor.run_blocking(restore).await?;
                 }
                 Err(error) => result = Err(error),

@@ -78,7 +78,7 @@ impl ProducerStateManager {
 
     /// Replaces the state with the result of recovery, whose local log starts at `log_start`.
     pub(crate) fn reload(&mut self, mut producers: ProducerState, files: ProducerFiles, log_start: Offset) {
-        producers.restore_deleted_batches(&self.producers.lock(), log_start.min(self.published.high_watermark()));
+        producers.restore_producers_below(&self.producers.lock(), log_start.min(self.published.high_watermark()));
         *self.producers.lock() = producers;
         self.files = files;
     }
@@ -224,7 +224,7 @@ impl ProducerStateManager {
             rebuild_producers(&self.dir, &mut self.files.snapshots, &view.segments, new_end, high_watermark, now)?;
         // A snapshot has only each producer's last batch, but earlier ones are retried if their responses were lost.
         producers.restore_recent_batches(&self.producers.lock(), new_end);
-        producers.restore_deleted_batches(&self.producers.lock(), view.local_log_start.min(new_end));
+        producers.restore_producers_below(&self.producers.lock(), view.local_log_start.min(new_end));
         let last_stable = producers.update_last_stable(high_watermark);
         *self.producers.lock() = producers;
         if flags.has_transactions {

@@ -234,18 +234,18 @@ impl PartitionReplication<'_> {
 
     /// Encodes `producers`, with the batches below `start` that are known only in memory.
     fn complete_snapshot(&self, mut producers: ProducerState, start: Offset) -> Bytes {
-        producers.restore_deleted_batches(&self.inner.producers.lock(), start);
+        producers.restore_producers_below(&self.inner.producers.lock(), start);
         snapshot_codec::encode(&producers.for_retries()).into()
     }
 
     /// Adds another replica's [`Self::deleted_batches`] to the producer state in memory.
-    pub(crate) fn restore_deleted_batches(&self, snapshot: &[u8]) -> Result<()> {
+    pub(crate) fn restore_producers(&self, snapshot: &[u8]) -> Result<()> {
         let mut known = parse_snapshot(snapshot, Offset::MAX)?;
         known.reset_last_seen(self.inner.clock.wall());
         // The lock keeps out a truncation, which could lower the log start offset.
         let _writer = self.inner.lock_writer()?;
         let log_start = self.inner.published.view().local_log_start;
-        self.inner.producers.lock().restore_deleted_batches(&known, log_start);
+        self.inner.producers.lock().restore_producers_below(&known, log_start);
         Ok(())
     }
 

@@ -369,7 +369,7 @@ impl ProducerState {
     ///
     /// Deleted data is not repaired, so a state that was read from a damaged disk can lack these batches. A producer
     /// with a later batch is left out: if it has expired here, it would return with an outdated sequence number.
-    pub(crate) fn restore_deleted_batches(&mut self, other: &Self, log_start: Offset) {
+    pub(crate) fn restore_producers_below(&mut self, other: &Self, log_start: Offset) {
         for (id, known) in &other.entries {
             let Some(last) = known.recent_batches.last().filter(|last| last.last_offset < log_start) else { continue };
             let entry = self.entries.entry(*id).or_insert_with(|| ProducerStateEntry::new(known.epoch));
