@@ -241,6 +241,9 @@ impl PartitionReplication<'_> {
     /// Adds another replica's [`Self::deleted_batches`] to the producer state in memory.
     pub(crate) fn restore_producers(&self, snapshot: &[u8]) -> Result<()> {
         let mut known = parse_snapshot(snapshot, Offset::MAX)?;
+        if known.iter().len() == 0 {
+            return Ok(());
+        }
         known.reset_last_seen(self.inner.clock.wall());
         // The lock keeps out a truncation, which could lower the log start offset.
         let _writer = self.inner.lock_writer()?;
