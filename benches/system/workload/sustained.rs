@@ -5,7 +5,7 @@
 //!
 //! | Rows | Load |
 //! |---|---|
-//! | `paced` | a fixed rate, which should be about a third of the highest |
+//! | `paced` | a fixed rate, which should be well below the highest |
 //! | `catch-up` | the same, and halfway through, a second group reads all retained events from the disk |
 //! | `unlimited` | as fast as possible |
 //! | `burst` | the same for three seconds, which the page cache absorbs |
