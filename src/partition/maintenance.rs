@@ -344,13 +344,15 @@ impl PartitionMaintenance<'_> {
         inner.retention_stall.update(&inner.dir.path, oldest.as_deref(), now);
     }
 
-    /// Checkpoints the recovery point and the high watermark, without blocking appends.
+    /// Checkpoints the recovery point and the high watermark, without blocking appends. If that fails, the inventory
+    /// stands in for the recovery point.
     fn write_checkpoints(&self, now: MonotonicTime) -> Result<()> {
         let inner = self.inner;
         // This lock prevents a truncation between reading the offsets and checkpointing them.
         let _removal = inner.lock_removals()?;
         let recovery_point = inner.lock_writer()?.recovery_point();
-        inner.dir.stage_progress(recovery_point, inner.published.high_watermark())?;
+        let high_watermark = inner.published.high_watermark();
+        inner.dir.stage_progress(recovery_point, high_watermark).inspect_err(|_| inner.dir.sync_inventory())?;
         inner.writer.lock().record_checkpoint(now);
         Ok(())
     }

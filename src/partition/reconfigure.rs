@@ -56,6 +56,8 @@ impl Partition {
         inner.published.notify();
         if outcome? == ConfigOutcome::NeedsFlush {
             inner.flusher.flush()?;
+            // Until the next roll, the flags still say that the sealed segments may be unsynced.
+            inner.dir.sync_inventory();
         }
         tier_result?;
         Ok(())

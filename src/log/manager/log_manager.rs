@@ -265,8 +265,13 @@ impl LogManager {
         Ok(())
     }
 
+    /// Saves the checkpoints. If that fails, the partitions' inventories stand in for their recovery points.
     pub(crate) fn save_checkpoints(&self) -> Result<()> {
-        self.checkpoints.save()
+        let Err(error) = self.checkpoints.save() else { return Ok(()) };
+        for partition in self.all_partitions(&self.topics.snapshot()) {
+            partition.dir().sync_inventory();
+        }
+        Err(error)
     }
 
     /// Marks a topic of a standalone log as unavailable if one of its partitions is a link to a missing target. Call

@@ -286,6 +286,8 @@ pub(crate) struct InventoryWriter {
     directory: PathBuf,
     /// The highest synced offset since the last retraction. The lock serializes changes to the file.
     synced_offset: Mutex<Offset>,
+    /// The offset that [`Self::sync`] last made durable, or zero after a retraction.
+    durable_offset: Mutex<Offset>,
     /// The value for [`Inventory::boot_start`].
     boot_start: Mutex<Offset>,
     /// A cached handle for writing the synced offset. Opening the file after each sync would add half the cost of a
@@ -299,6 +301,7 @@ impl InventoryWriter {
             storage: Arc::clone(storage),
             directory: directory.to_owned(),
             synced_offset: Mutex::new(Offset::ZERO),
+            durable_offset: Mutex::new(Offset::ZERO),
             boot_start: Mutex::new(Offset::ZERO),
             file: Mutex::new(None),
         }
@@ -365,6 +368,7 @@ impl InventoryWriter {
         self.remove(TIMESTAMPS_FILE)?;
         let mut synced_offset = self.synced_offset.lock();
         *synced_offset = inventory.synced_offset();
+        *self.durable_offset.lock() = Offset::ZERO;
         let result = self.write_and_sync(inventory);
         drop(synced_offset);
         if result.is_ok() { sync_directory(&*self.storage, &self.directory) } else { self.invalidate() }
@@ -410,6 +414,18 @@ impl InventoryWriter {
         }
     }
 
+    /// Makes the recorded offset durable. This needs no free space.
+    pub(super) fn sync(&self) -> io::Result<()> {
+        let synced_offset = self.synced_offset.lock();
+        if *synced_offset > *self.durable_offset.lock() {
+            self.storage.open(&self.path(), 0)?.sync()?;
+            // The file may have been created or renamed into place since the directory was last synced.
+            self.storage.sync_directory(&self.directory)?;
+            *self.durable_offset.lock() = *synced_offset;
+        }
+        Ok(())
+    }
+
     /// Opens the file for overwriting in place, after separating it from any other hard links. Returns `None` if that
     /// fails.
     fn open_unshared(&self) -> Option<Arc<dyn StorageFile>> {
@@ -428,6 +444,7 @@ impl InventoryWriter {
         self.remove(TIMESTAMPS_FILE)?;
         let mut synced_offset = self.synced_offset.lock();
         *synced_offset = Offset::ZERO;
+        *self.durable_offset.lock() = Offset::ZERO;
         self.release_file();
         self.remove(FILE_NAME)?;
         drop(synced_offset);

@@ -531,6 +531,15 @@ impl PartitionDir {
         }
     }
 
+    /// Makes the inventory's synced offset durable. Call this when no other file shows how far the log is synced, or
+    /// recovery could take damage to synced records for a torn tail. A failure only weakens that check.
+    pub(crate) fn sync_inventory(&self) {
+        let Some(inventory) = &self.inventory else { return };
+        if let Err(error) = inventory.sync() {
+            trace::warn(&self.path, || format!("failed to sync {}: {error}", inventory::FILE_NAME));
+        }
+    }
+
     pub(crate) fn unlock(&self) {
         self.locks.lock().clear();
     }

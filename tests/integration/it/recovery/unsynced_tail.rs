@@ -1,12 +1,15 @@
 //! What a crash explains is cut without an operator, and everything else is corruption. All observers agree on that.
 
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
+use taffrail::clock::ManualClock;
 use taffrail::config::{Durability, Retention};
-use taffrail::storage::{MemoryStorage, Storage as _};
+use taffrail::storage::{Fault, MemoryStorage, OperationKind, Storage as _};
 use taffrail::testkit::LogTestExt as _;
-use taffrail::tools::verify::Verifier;
-use taffrail::{ErrorKind, Log, LogBuilder, Offset, TopicConfig};
+use taffrail::tools::verify::{ProblemKind, Verifier};
+use taffrail::{ErrorKind, Log, LogBuilder, Offset, Partition, Timestamp, TopicConfig};
 
 use crate::support::damage::{Damage, assert_verifies, files_in, reboot};
 use crate::support::wal;
@@ -147,6 +150,50 @@ fn power_loss_does_not_explain_damage_to_a_segment_that_was_synced_for_its_roll(
         Damage::Empty.apply(&storage, format!("{PARTITION}/inventory.taffrail"));
         damage.apply(&storage, &files_named(&storage, PARTITION, ".log")[2]);
         assert_all_report_loss(&storage, &format!("{damage:?}"));
+    }
+}
+
+/// Asserts that no outcome of a power loss hides a flipped bit in the first segment.
+fn assert_power_loss_hides_no_damage(storage: &MemoryStorage) {
+    Damage::Flip(200).apply(storage, &files_named(storage, PARTITION, ".log")[0]);
+    for seed in 0..16 {
+        let verified = Verifier::new("data").storage(storage.crash(seed).shared()).verify().unwrap();
+        assert!(verified.problems.iter().any(|problem| problem.kind == ProblemKind::Records), "seed {seed}");
+    }
+}
+
+#[test]
+fn power_loss_does_not_explain_damage_after_the_durability_was_raised() {
+    let (storage, log) = log_with_six_segments(Durability::Os);
+    log.set_topic_config("t", TopicConfig::new().durability(Durability::Sync).retention(Retention::forever())).unwrap();
+    assert_power_loss_hides_no_damage(&storage);
+}
+
+#[test]
+fn power_loss_does_not_explain_damage_after_a_checkpoint_has_failed() {
+    for fault in [Fault::NoSpace, Fault::PermissionDenied] {
+        for is_in_log in [false, true] {
+            let storage = MemoryStorage::new(1);
+            let clock = Arc::new(ManualClock::at(Timestamp(1_700_000_000_000)));
+            let mut log = None;
+            let partition = if is_in_log {
+                let log = log.insert(builder(&storage, "data").clock(Arc::clone(&clock) as _).open().unwrap());
+                log.create_topic("t", TopicConfig::new().retention(Retention::forever())).unwrap();
+                log.raw_partition("t", 0).unwrap()
+            } else {
+                Partition::builder(PARTITION).storage(storage.shared()).clock(Arc::clone(&clock) as _).open().unwrap()
+            };
+            for _ in 0..5 {
+                wal::append(&partition, 1, "value");
+            }
+            storage.fail_when(move |operation| (operation.kind == OperationKind::Create).then_some(fault));
+            clock.advance(Duration::from_secs(10));
+            match &log {
+                Some(log) => log.tick(),
+                None => assert!(!partition.maintain().is_ok_and(|report| report.checkpointed)),
+            }
+            assert_power_loss_hides_no_damage(&storage);
+        }
     }
 }
 
