@@ -145,6 +145,33 @@ fn sweep_keeps_later_claims_and_unknown_keys() {
 }
 
 #[test]
+fn sweep_keeps_an_uncommitted_upload_until_its_records_are_uploaded_again() {
+    let fixture = Fixture::new();
+    let log = fixture.open(tiered_topic());
+    fixture.run(&log, 2);
+    fixture.store.intercept(|request| {
+        let is_commit = request.method == StoreMethod::Put && request.key.ends_with("manifest");
+        is_commit.then_some(StoreFault::Fail(io::ErrorKind::PermissionDenied))
+    });
+    append(&log, 0..3);
+    fixture.run(&log, 3);
+    log.close().unwrap();
+    let uncommitted = fixture.store.keys().into_iter().find(|key| key.ends_with("-1-0.data")).unwrap();
+
+    fixture.store.intercept(|_| None);
+    fixture.storage.flip_bit("/log/events-0/00000000000000000000.log", 100, 0).unwrap();
+    let log = fixture.open(tiered_topic());
+    fixture.run(&log, 30);
+    assert!(fixture.store.keys().contains(&uncommitted));
+
+    let partition = log.partition((TOPIC, 0)).unwrap();
+    partition.verify().unwrap();
+    partition.acknowledge_corruption().unwrap();
+    fixture.run(&log, 30);
+    assert_no_orphans(&fixture);
+}
+
+#[test]
 fn objects_are_deleted_only_after_the_new_start_is_committed() {
     for start in [3, 30, 77, 100, 105] {
         let fixture = Fixture::new();
