@@ -184,7 +184,9 @@ impl<'a> TieredRetention<'a> {
             return Ok(());
         }
         let local_start = local.published.view().local_log_start;
-        local.delete_segments(&segments, local_start)
+        local.delete_segments(&segments, local_start)?;
+        // A power loss must not bring the files back, because recovery would delete them without asking the bucket.
+        local.dir.sync_directory()
     }
 
     /// Returns the largest timestamp in the remote records and the first `count` segments, if it is known.
