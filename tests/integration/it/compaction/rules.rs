@@ -18,8 +18,8 @@ use taffrail::partition::{CompactionStatus, CompactionStopReason, TruncateMode};
 use taffrail::record::TransactionResult;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind, Storage};
 use taffrail::testkit::{OtherError, PartitionTestExt as _};
-use taffrail::types::{Compression, IsolationLevel};
-use taffrail::{BatchBuilder, Error, Offset, Partition, ReadOptions, Timestamp};
+use taffrail::types::IsolationLevel;
+use taffrail::{Error, Offset, Partition, ReadOptions, Timestamp};
 
 use crate::support::compacted::*;
 use crate::support::sample;
@@ -270,6 +270,9 @@ fn pinned_recent_and_unstable_records_are_not_compacted() {
 #[test]
 #[cfg(all(feature = "gzip", feature = "lz4", feature = "snappy", feature = "zstd"))]
 fn codecs_and_unchanged_batches_are_preserved() {
+    use taffrail::BatchBuilder;
+    use taffrail::types::Compression;
+
     let (partition, ..) = new_partition(config());
     for codec in [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd] {
         for part in 0..2 {

@@ -167,6 +167,7 @@ fn vector_b_keeps_header_order_and_duplicates() {
 }
 
 /// Checks one of the vectors C to F, which hold the same four records compressed by different codecs and encoders.
+#[cfg(any(feature = "gzip", feature = "lz4", feature = "snappy", feature = "zstd"))]
 fn check_compressed(letter: char, compression: Compression) {
     let vector = vector(letter);
     let expected: Vec<OwnedRecord> = (0..4)
