@@ -525,10 +525,8 @@ impl PartitionDir {
     /// Durably removes the inventory (`inventory.taffrail`), so that recovery does not report deliberately removed
     /// segments as lost.
     pub(crate) fn invalidate_inventory(&self) -> Result<()> {
-        match &self.inventory {
-            Some(inventory) => inventory.invalidate(),
-            None => Ok(()),
-        }
+        let Some(inventory) = &self.inventory else { return Ok(()) };
+        inventory.invalidate()
     }
 
     /// Makes the inventory's synced offset durable. Call this when no other file shows how far the log is synced, or

@@ -29,24 +29,6 @@ impl<'a> TieredRetention<'a> {
         Some(Self { local, tier })
     }
 
-    /// Applies the local retention, and then the topic's. Returns what the latter has deleted.
-    fn apply(
-        &self,
-        now: Timestamp,
-        progress: Option<GroupProgress<'_>>,
-        age_limit: AgeLimit,
-    ) -> Result<Vec<DeletedSegment>> {
-        self.local.pending_deletes().prune();
-        // A failed eviction must not keep retention from freeing space.
-        let evicted = self.apply_local_retention(now);
-        let deleted = self.delete_expired(now, progress, age_limit)?;
-        // Deletions must be reported, so the error then waits for the next attempt.
-        if deleted.is_empty() {
-            evicted?;
-        }
-        Ok(deleted)
-    }
-
     fn delete_expired(
         &self,
         now: Timestamp,
@@ -214,7 +196,8 @@ impl<'a> TieredRetention<'a> {
 }
 
 impl PartitionRetention {
-    /// Applies retention if the partition is tiered, and otherwise returns `None`. The caller holds the removal lock.
+    /// Applies the local retention, and then the topic's. Returns what the latter has deleted, or `None` unless the
+    /// partition is tiered. The caller holds the removal lock.
     pub(super) fn apply_tiered_retention(
         &self,
         now: Timestamp,
@@ -223,7 +206,15 @@ impl PartitionRetention {
     ) -> Result<Option<Vec<DeletedSegment>>> {
         self.health.check_writable()?;
         let Some(tiered) = TieredRetention::new(self) else { return Ok(None) };
-        tiered.apply(now, progress, age_limit).map(Some)
+        self.pending_deletes().prune();
+        // A failed eviction must not keep retention from freeing space.
+        let evicted = tiered.apply_local_retention(now);
+        let deleted = tiered.delete_expired(now, progress, age_limit)?;
+        // Deletions must be reported, so the error then waits for the next attempt.
+        if deleted.is_empty() {
+            evicted?;
+        }
+        Ok(Some(deleted))
     }
 
     /// Advances the log start offset to that of a manifest, in any role, as far as the high watermark allows. A pin
@@ -260,10 +251,8 @@ impl PartitionRetention {
     pub(crate) fn evict(&self, end: Offset) -> Result<()> {
         let _removal = self.removal_lock.lock();
         self.health.check_writable()?;
-        match TieredRetention::new(self) {
-            Some(tiered) => tiered.evict(end),
-            None => Ok(()),
-        }
+        let Some(tiered) = TieredRetention::new(self) else { return Ok(()) };
+        tiered.evict(end)
     }
 
     /// Serves the requested eviction without an inspection, or waits for the thread that serves it.

@@ -13,7 +13,7 @@ use super::resources::CopyResources;
 use super::sweeper::Sweeper;
 use crate::error::{Error, ErrorKind, Result, TierProblem};
 use crate::log::tier::catalog::ControllerLink;
-use crate::log::tier::catalog_gate::{self, Authorization, CatalogGate};
+use crate::log::tier::catalog_gate::{self, Authorization};
 use crate::log::tier::trust::conflicts::Scope;
 use crate::partition::Partition;
 use crate::tiering::bucket::{StoreBackoff, Stored, is_fault};
@@ -27,7 +27,6 @@ const SMALL_COPY_BYTES: u64 = 8 << 20;
 /// The task that exists for as long as this node leads a tiered partition in one epoch.
 pub(crate) struct Uploader {
     led: Arc<LedPartition>,
-    gate: Arc<CatalogGate>,
     controller: ControllerLink,
     resources: Arc<CopyResources>,
     /// The end of the records that the leader found in its log. They are uploaded at once, because frequent restarts or
@@ -48,14 +47,7 @@ enum Plan {
 impl Uploader {
     pub(crate) fn new(led: Arc<LedPartition>, controller: ControllerLink, resources: Arc<CopyResources>) -> Self {
         let inherited_end = led.partition().log_end_offset();
-        Self {
-            led,
-            gate: Arc::clone(&controller.gate),
-            controller,
-            resources,
-            inherited_end,
-            has_matched_manifest: false,
-        }
+        Self { led, controller, resources, inherited_end, has_matched_manifest: false }
     }
 
     pub(crate) async fn run(mut self) {
@@ -87,7 +79,7 @@ impl Uploader {
     fn end_comparison(&self) {
         if self.led.is_leading() {
             self.led.partition().tiered_log().mark_manifest_seen(self.led.prefix.tier);
-            self.gate.startup.progress.fire();
+            self.controller.gate.startup.progress.fire();
         }
     }
 
@@ -97,7 +89,7 @@ impl Uploader {
         if !self.led.partition().tier().awaits_manifest() {
             return;
         }
-        let authorization = self.gate.authorize(self.led.prefix, catalog_gate::MAX_AGE).await;
+        let authorization = self.controller.gate.authorize(self.led.prefix, catalog_gate::MAX_AGE).await;
         let Ok(Authorization::Granted { .. }) = authorization else { return };
         let Ok(()) = self.controller.save_conflicts().await else { return };
         self.end_comparison();
@@ -106,7 +98,7 @@ impl Uploader {
     /// Returns `true` if it is certain that neither a takeover nor an election has replaced this leader. Only another
     /// copy of the log can then have fenced it.
     async fn is_rightful_writer(&self) -> bool {
-        let authorization = self.gate.authorize(self.led.prefix, Duration::ZERO).await;
+        let authorization = self.controller.gate.authorize(self.led.prefix, Duration::ZERO).await;
         let Ok(Authorization::Granted { .. }) = authorization else { return false };
         let Ok(image) = self.controller.latest_image().await else { return false };
         self.led.is_leader_in(&image)
@@ -114,12 +106,12 @@ impl Uploader {
 
     /// Returns `Ok` if the manifest should be claimed again at once.
     async fn claim_and_upload(&mut self) -> Result<()> {
-        let claimable = Claimable::read(&self.gate, self.led.prefix, self.led.epoch).await?;
+        let claimable = Claimable::read(&self.controller.gate, self.led.prefix, self.led.epoch).await?;
         self.download_before_claim(&claimable.manifest).await?;
         let plan = self.plan(&claimable).await?;
         self.has_matched_manifest = true;
         self.led.remote.conflicts.remove(&self.led.prefix.manifest_key());
-        let Some(claimed) = claimable.claim(&self.gate).await? else { return Ok(()) };
+        let Some(claimed) = claimable.claim(&self.controller.gate).await? else { return Ok(()) };
         self.led.clear_all_failures();
         self.upload(claimed, plan).await
     }
@@ -131,7 +123,7 @@ impl Uploader {
         if claimable.version.is_none() && led.partition().tiered_offset() > Some(Offset::ZERO) {
             return Err(manifest_gone(&led.remote.bucket, led.prefix));
         }
-        HistoryCheck { led, gate: &self.gate, manifest }.run().await?;
+        HistoryCheck { led, gate: &self.controller.gate, manifest }.run().await?;
         self.end_comparison();
         self.compare_with_copy(manifest).await?;
         // Another replica may have uploaded records whose tombstones this one had removed before it was tiered.
@@ -182,7 +174,7 @@ impl Uploader {
         };
         let mut committer = Committer::new(
             Arc::clone(led),
-            Arc::clone(&self.gate),
+            Arc::clone(&self.controller.gate),
             Arc::clone(&objects),
             &self.resources.barrier,
             claimed,
