@@ -59,37 +59,29 @@ impl Replica {
     /// Fails unless this replica is the leader, in the `expected` epoch if one is given.
     #[inline]
     pub(crate) fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<()> {
-        match self.role() {
-            Some(role) => role.check_leader(expected),
-            None => Ok(()),
-        }
+        let Some(role) = self.role() else { return Ok(()) };
+        role.check_leader(expected)
     }
 
     /// Fails unless this replica is a healthy follower, in the `expected` epoch if one is given, whose high watermark
     /// keeps up with the leader's. Always succeeds in a standalone log.
     pub(crate) fn check_readable_follower(&self, expected: Option<LeaderEpoch>) -> Result<()> {
-        match self.role() {
-            Some(role) => role.check_readable_follower(expected),
-            None => Ok(()),
-        }
+        let Some(role) = self.role() else { return Ok(()) };
+        role.check_readable_follower(expected)
     }
 
     /// Fails unless this replica is the leader and its ISR is large enough to commit records. A leader that is cut
     /// from its peers fails too.
     #[inline]
     pub(crate) fn check_min_isr(&self) -> Result<()> {
-        match self.role() {
-            Some(role) => role.check_min_isr(),
-            None => Ok(()),
-        }
+        let Some(role) = self.role() else { return Ok(()) };
+        role.check_min_isr()
     }
 
     /// Fails while the high watermark of a new leader may be below that of its predecessor (KIP-207).
     pub(crate) fn check_offsets_available(&self) -> Result<()> {
-        match self.role() {
-            Some(role) => role.check_offsets_available(),
-            None => Ok(()),
-        }
+        let Some(role) = self.role() else { return Ok(()) };
+        role.check_offsets_available()
     }
 
     /// Returns `Ok` if an append was committed, an error if it failed, or `None` if it is still pending. In a cluster,
