@@ -658,6 +658,38 @@ fn takeover_without_a_manifest_reuses_no_uploaded_offset() {
 }
 
 #[test]
+fn manifest_from_before_a_takeover_does_not_replace_newer_records() {
+    // The old manifest lists all of its records, only those after the new ones, or none.
+    for start in [0, 4, 6] {
+        let fixture = Fixture::new();
+        let old = fixture.open(tiered_topic().local_retention_bytes(None));
+        append(&old, 0..6);
+        old.partition((TOPIC, 0)).unwrap().delete_records(Some(Offset(start))).unwrap();
+        fixture.run(&old, 5);
+        old.close().unwrap();
+        let key = manifest_key(&fixture);
+        let outdated = fixture.store.get(&key, None).unwrap().unwrap().bytes;
+        let mut lost = fixture.store.keys();
+        lost.retain(|other| other.starts_with(key.trim_end_matches("manifest")));
+        fixture.store.delete(&lost).unwrap();
+
+        let (log, _) = fixture.builder("/new").restore_partial(TakeOver).unwrap();
+        for number in 10..13 {
+            append(&log, number..number + 1);
+            fixture.run(&log, 5);
+        }
+        log.close().unwrap();
+        fixture.store.put(&key, &[outdated], &PutCondition::Always).unwrap();
+        let log = fixture.builder("/new").open().unwrap();
+        fixture.run(&log, 5);
+        assert_eq!(log.partition((TOPIC, 0)).unwrap().log_end_offset(), Offset(3), "start {start}");
+        log.attach_store(AttachMode::Write).unwrap();
+        fixture.run(&log, 35);
+        assert_eq!(read_all(&log), [10, 11, 12], "start {start}");
+    }
+}
+
+#[test]
 fn faulty_download_is_not_taken_for_damage() {
     let original = bucket_with_both_policies();
     let is_first = AtomicBool::new(true);

@@ -110,6 +110,11 @@ impl CopyDownloader<'_> {
         if self.continues_before_epoch(manifest.end, last_epoch)? {
             return Err(copy.diverged("the local log continues in an earlier leader epoch"));
         }
+        // This needs no object, so it also detects a manifest from before a restore whose objects are gone.
+        let last_local = local.last_header_in(&(local.view.local_log_start..manifest.end))?;
+        if last_local.is_some_and(|header| header.leader_epoch() > last_epoch) {
+            return Err(copy.diverged("the local log has records of a later leader epoch at the same offsets"));
+        }
         // After a crash, the last of the lost offsets stands for an unknown number of records.
         let has_lost_end = self.partition.dir().has_lost_end(local.log_end);
         let is_end_unknown = has_lost_end && self.partition.recovery().possible_loss == PossibleLoss::Synced;
