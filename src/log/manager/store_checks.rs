@@ -26,10 +26,8 @@ impl LogManager {
             let detail = format!("a read replica cannot create, change or delete topic {topic}");
             return Err(Error::local_tier(&self.log_dir().directory, TierProblem::NotOwner, detail));
         }
-        match topic_enabled_by(command, image) {
-            Some(topic) => self.require_store(topic),
-            None => Ok(()),
-        }
+        let Some(topic) = topic_enabled_by(command, image) else { return Ok(()) };
+        self.require_store(topic)
     }
 }
 

@@ -85,10 +85,8 @@ impl ControllerClient {
     /// Waits until this node has applied all metadata that was committed before the call. Fails if the controller does
     /// not respond within a few seconds, even if `deadline` has not passed yet.
     pub(crate) async fn sync_metadata(&self, deadline: MonotonicTime) -> Result<()> {
-        match self.cluster() {
-            Some(member) => member.sync_metadata(deadline).await,
-            None => Ok(()),
-        }
+        let Some(member) = self.cluster() else { return Ok(()) };
+        member.sync_metadata(deadline).await
     }
 
     /// Waits until this node can tell whether it still leads a partition, either from the controller's metadata or from
