@@ -683,9 +683,13 @@ fn manifest_from_before_a_takeover_does_not_replace_newer_records() {
         let log = fixture.builder("/new").open().unwrap();
         fixture.run(&log, 5);
         assert_eq!(log.partition((TOPIC, 0)).unwrap().log_end_offset(), Offset(3), "start {start}");
+        assert_eq!(problem(log.attach_store(AttachMode::Write)), TierProblem::Diverged);
+
+        fixture.store.delete(&[key]).unwrap();
         log.attach_store(AttachMode::Write).unwrap();
         fixture.run(&log, 35);
-        assert_eq!(read_all(&log), [10, 11, 12], "start {start}");
+        append(&log, 13..14);
+        assert_eq!(read_all(&log), [10, 11, 12, 13], "start {start}");
     }
 }
 

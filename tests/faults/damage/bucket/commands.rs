@@ -356,6 +356,9 @@ impl World<'_> {
         let disk = MemoryStorage::new(self.rng.u64(..));
         let Some((log, report)) = self.restore(&disk, RestoreMode::TakeOver) else { return };
         log.close().unwrap();
+        // If the lost manifest returns, it describes another history at the same offsets.
+        let may_return = self.plan.steps.iter().any(|step| matches!(step, Step::DamageBucket(_, Fault::Outdated)));
+        self.has_started_over |= self.oracle.census.offsets.is_none() && may_return;
         self.store.give_up_damaged_objects();
         self.is_old_copy = false;
         self.has_old_metadata = false;
