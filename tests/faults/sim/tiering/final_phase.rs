@@ -250,8 +250,26 @@ impl World {
                 assert_eq!(self.tier().model.listing().deleted_tiers, 0, "deleted tiers are still being swept");
                 return;
             }
+            self.resume_blocked_uploads(owner);
         }
         panic!("{:?} are orphans: {:?}", self.tier().model.checker.orphans(), owner.background_errors());
+    }
+
+    /// Acknowledges the corruption that `owner` reports as blocking an upload. Until then, the log keeps the unlisted
+    /// objects, which may be the last intact copy.
+    fn resume_blocked_uploads(&mut self, owner: &Log) {
+        for error in owner.background_errors() {
+            let taffrail::Error::Corrupt { path, .. } = &error else { continue };
+            if !error.to_string().contains("to resume the uploads") {
+                continue;
+            }
+            let directory = path.parent().unwrap().file_name().unwrap().to_str().unwrap();
+            let (topic, index) = directory.rsplit_once('-').unwrap();
+            let partition = owner.raw_partition(topic, index.parse().unwrap()).unwrap();
+            partition.verify().unwrap();
+            partition.acknowledge_corruption().unwrap();
+            self.trace.log(format_args!("acknowledges the corruption of {directory}"));
+        }
     }
 }
 
