@@ -175,10 +175,15 @@ impl World {
             }
             let topic_exists =
                 self.describe_topic(&topic_partition.topic).is_some_and(|topic| topic.id == assigned.topic);
+            let member = &self.groups[group_index].members[member_index];
+            let is_committed = match assigned.position {
+                ExpectedPosition::Offset(offset) => {
+                    assigned.committed == Some(offset) || self.was_committed_in_txn(member, partition_id, offset)
+                }
+                ExpectedPosition::LogStart(_) | ExpectedPosition::Unknown => false,
+            };
             let revoked = &mut self.groups[group_index].members[member_index].revoked_uncommitted;
             revoked.possibly |= assigned.consumed_since_seek;
-            let is_committed =
-                matches!(assigned.position, ExpectedPosition::Offset(offset) if assigned.committed == Some(offset));
             revoked.definitely |= assigned.consumed_since_commit && topic_exists && !is_committed;
         }
     }

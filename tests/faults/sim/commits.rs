@@ -63,7 +63,7 @@ impl World {
 
     /// Returns whether a transaction has committed this offset for the member. The consumer leaves such an offset out
     /// of its next commit if it has learned the outcome.
-    fn was_committed_in_txn(&self, member: &MemberActor, partition_id: PartitionId, offset: u64) -> bool {
+    pub(super) fn was_committed_in_txn(&self, member: &MemberActor, partition_id: PartitionId, offset: u64) -> bool {
         member.txn_offsets.iter().any(|&(txn_index, sent_partition, sent_offset)| {
             sent_partition == partition_id
                 && sent_offset == offset
