@@ -100,10 +100,8 @@ impl JournalState {
 
     /// Removes the stamp, so that the existing entries are never replayed. The segments must already be synced.
     pub(crate) fn remove_stamp(&mut self, dir: &PartitionDir) -> Result<()> {
-        match self.stamp.take() {
-            Some(stamp) => stamp.remove(&*dir.storage),
-            None => Ok(()),
-        }
+        let Some(stamp) = self.stamp.take() else { return Ok(()) };
+        stamp.remove(&*dir.storage)
     }
 }
 
