@@ -611,8 +611,10 @@ impl LogLoader<'_> {
             }
             trace::warn(&self.dir.path, || "active segment changed after a clean shutdown, running recovery");
         }
-        if state.segments[last].size() > 0 {
-            state.report.clean_shutdown = false;
+        if state.report.clean_shutdown && state.segments[last].size() > 0 {
+            // A log that was truncated to its start has no epochs, although its segment can hold deleted records.
+            state.report.clean_shutdown = epochs_are_unknown
+                && confirmed_clean_end(state, &state.segments[last], has_active_txn_index)? == Some(state.log_start);
         }
         let unsynced_from =
             if epochs_are_unknown { LogPosition::start_of_segment(0) } else { state.verification_start()? };

@@ -19,7 +19,7 @@ use taffrail::testkit::OtherError;
 use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, Timestamp};
 
-use crate::support::seeds;
+use crate::support::{seeds, wal};
 
 /// The number of random steps per seed.
 const STEPS: u64 = 120;
@@ -626,6 +626,21 @@ fn run(durability: Durability) {
          {totals:?}"
     );
     assert!(seeds().count() < 100 || totals.iter().all(|count| *count > 0), "{totals:?}");
+}
+
+#[test]
+fn log_that_was_truncated_to_its_start_is_closed_cleanly() {
+    let Model { partition, storage, clock, .. } = Model::new(0, Durability::Sync);
+    wal::append(&partition, 1, "deleted");
+    wal::append_unsynced(&partition, 1, "truncated");
+    partition.advance_log_start_offset(Offset(1)).unwrap();
+    partition.truncate_to(Offset(1), TruncateMode::UncommittedOnly).unwrap();
+    partition.close().unwrap();
+
+    let partition = open(&storage, &clock, Durability::Sync).unwrap();
+    assert!(partition.recovery().clean_shutdown);
+    wal::append(&partition, 1, "new");
+    assert_eq!(wal::offsets(&partition).unwrap(), [1]);
 }
 
 #[test]
