@@ -157,6 +157,12 @@ fn start(plan: Plan, model: &SharedModel) -> World {
         // Segments must be large enough for a coordinator's largest batch, so internal topics roll by age instead.
         log.set_topic_config(topic, config.segment_bytes(16_000).max_segment_age(Some(millis(300)))).unwrap();
     }
+    // The model learns a partition's state from its replicas, and a delayed worker can hold back the only one.
+    let deadline = cluster.now().after(plan.session_timeout);
+    while model.lock().partitions.values().any(|partition| partition.applied_epochs.is_empty()) {
+        assert!(cluster.now() < deadline, "liveness: a new partition has no running replica");
+        cluster.run_for(millis(1));
+    }
     World { plan, model: model.clone(), faults_end: cluster.now().after(plan.duration), cluster }
 }
 
