@@ -44,6 +44,8 @@ impl Replica {
     /// starts to repair it.
     pub(crate) fn verify(&self) -> bool {
         self.partition.verify().is_ok_and(|ranges| ranges.is_empty())
+            // A range in a segment that was deleted since stays listed until the next round of the repair.
+            && self.partition.recovery().corrupt_ranges.is_empty()
             && self.partition.try_read(local_log_start(&self.partition), ReadOptions::new()).is_ok()
     }
 
