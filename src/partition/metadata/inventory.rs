@@ -414,7 +414,7 @@ impl InventoryWriter {
         }
     }
 
-    /// Makes the recorded offset durable. This needs no free space.
+    /// Syncs the file if the synced offset has advanced since the last call. Unlike a checkpoint, this creates no file.
     pub(super) fn sync(&self) -> io::Result<()> {
         let synced_offset = self.synced_offset.lock();
         if *synced_offset > *self.durable_offset.lock() {

@@ -50,8 +50,8 @@ impl Sweeper {
         }
     }
 
-    /// Returns whether an unlisted object could be the last intact copy of its records. A fault suggests that. Also,
-    /// only their upload shows that the inherited records are intact on the disk.
+    /// Returns whether an unlisted object could be the last intact copy of its records. That is possible while the
+    /// bucket has a fault or a conflict, and until an upload has shown that the inherited records are intact on disk.
     fn could_destroy_last_copy(&self) -> bool {
         let tiered_offset = self.objects.lock().in_use().manifest.end;
         let inherited_end = self.inherited_end.min(self.led.partition().log_end_offset());
