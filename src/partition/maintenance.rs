@@ -352,7 +352,10 @@ impl PartitionMaintenance<'_> {
         let _removal = inner.lock_removals()?;
         let recovery_point = inner.lock_writer()?.recovery_point();
         let high_watermark = inner.published.high_watermark();
-        inner.dir.stage_progress(recovery_point, high_watermark).inspect_err(|_| inner.dir.sync_inventory())?;
+        if let Err(error) = inner.dir.stage_progress(recovery_point, high_watermark) {
+            inner.dir.sync_inventory();
+            return Err(error);
+        }
         inner.writer.lock().record_checkpoint(now);
         Ok(())
     }

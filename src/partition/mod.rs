@@ -569,7 +569,7 @@ impl Components {
         }
         self.retention.pending_deletes().release_files();
         if let Some(inventory) = &self.dir.inventory {
-            inventory.release_file();
+            inventory.close();
         }
         if result.is_err() {
             self.dir.mark_failed_sync();

@@ -280,14 +280,21 @@ impl Inventory {
     }
 }
 
+/// How far the log is known to be synced. A retraction resets both offsets.
+#[derive(Default)]
+struct SyncedOffsets {
+    /// The highest one that was reported. The file lacks it if a write has failed.
+    latest: Offset,
+    /// The one that [`InventoryWriter::sync`] last made durable.
+    durable: Offset,
+}
+
 /// Keeps `inventory.taffrail` up to date. A failed update only weakens the checks of the next recovery.
 pub(crate) struct InventoryWriter {
     storage: Arc<dyn Storage>,
     directory: PathBuf,
-    /// The highest synced offset since the last retraction. The lock serializes changes to the file.
-    synced_offset: Mutex<Offset>,
-    /// The offset that [`Self::sync`] last made durable, or zero after a retraction.
-    durable_offset: Mutex<Offset>,
+    /// The lock also serializes changes to the file.
+    offsets: Mutex<SyncedOffsets>,
     /// The value for [`Inventory::boot_start`].
     boot_start: Mutex<Offset>,
     /// A cached handle for writing the synced offset. Opening the file after each sync would add half the cost of a
@@ -300,8 +307,7 @@ impl InventoryWriter {
         Self {
             storage: Arc::clone(storage),
             directory: directory.to_owned(),
-            synced_offset: Mutex::new(Offset::ZERO),
-            durable_offset: Mutex::new(Offset::ZERO),
+            offsets: Mutex::default(),
             boot_start: Mutex::new(Offset::ZERO),
             file: Mutex::new(None),
         }
@@ -321,9 +327,9 @@ impl InventoryWriter {
         stored: Option<&Inventory>,
         method: UpdateMethod,
     ) {
-        let mut synced_offset = self.synced_offset.lock();
-        *synced_offset = synced.max(*synced_offset);
-        let inventory = self.with_boot(Inventory::new(segments, log_start, *synced_offset, NewerSegments::Contiguous));
+        let mut offsets = self.offsets.lock();
+        offsets.latest = synced.max(offsets.latest);
+        let inventory = self.with_boot(Inventory::new(segments, log_start, offsets.latest, NewerSegments::Contiguous));
         if stored == Some(&inventory) {
             return;
         }
@@ -366,11 +372,10 @@ impl InventoryWriter {
 
     fn replace_durably(&self, inventory: &Inventory) -> Result<()> {
         self.remove(TIMESTAMPS_FILE)?;
-        let mut synced_offset = self.synced_offset.lock();
-        *synced_offset = inventory.synced_offset();
-        *self.durable_offset.lock() = Offset::ZERO;
+        let mut offsets = self.offsets.lock();
+        *offsets = SyncedOffsets { latest: inventory.synced_offset(), durable: Offset::ZERO };
         let result = self.write_and_sync(inventory);
-        drop(synced_offset);
+        drop(offsets);
         if result.is_ok() { sync_directory(&*self.storage, &self.directory) } else { self.invalidate() }
     }
 
@@ -397,11 +402,11 @@ impl InventoryWriter {
 
     /// Records a completed sync. The log must not be truncated during the call.
     pub(crate) fn record_sync(&self, end: Offset) {
-        let mut synced_offset = self.synced_offset.lock();
-        if end <= *synced_offset {
+        let mut offsets = self.offsets.lock();
+        if end <= offsets.latest {
             return;
         }
-        *synced_offset = end;
+        offsets.latest = end;
         let mut cached = self.file.lock();
         if cached.is_none() {
             *cached = self.open_unshared();
@@ -414,14 +419,17 @@ impl InventoryWriter {
         }
     }
 
-    /// Syncs the file if the synced offset has advanced since the last call. Unlike a checkpoint, this creates no file.
+    /// Makes the synced offset durable if it has advanced since the last call. Unlike a checkpoint, this overwrites the
+    /// file in place.
     pub(super) fn sync(&self) -> io::Result<()> {
-        let synced_offset = self.synced_offset.lock();
-        if *synced_offset > *self.durable_offset.lock() {
-            self.storage.open(&self.path(), 0)?.sync()?;
+        let mut offsets = self.offsets.lock();
+        if offsets.latest > offsets.durable {
+            let file = self.open_or_create()?;
+            file.write(0, &[IoSlice::new(&first_frame(offsets.latest))])?;
+            file.sync()?;
             // The file may have been created or renamed into place since the directory was last synced.
             self.storage.sync_directory(&self.directory)?;
-            *self.durable_offset.lock() = *synced_offset;
+            offsets.durable = offsets.latest;
         }
         Ok(())
     }
@@ -435,19 +443,24 @@ impl InventoryWriter {
     }
 
     /// Closes the cached handle. The next `record_sync` opens the file again.
-    pub(crate) fn release_file(&self) {
+    fn release_file(&self) {
         *self.file.lock() = None;
+    }
+
+    /// Keeps a late [`Self::sync`] from writing to the directory, which may by then belong to another partition.
+    pub(crate) fn close(&self) {
+        *self.offsets.lock() = SyncedOffsets::default();
+        self.release_file();
     }
 
     /// Durably removes the file and the cached timestamps. This needs no free space.
     pub(crate) fn invalidate(&self) -> Result<()> {
         self.remove(TIMESTAMPS_FILE)?;
-        let mut synced_offset = self.synced_offset.lock();
-        *synced_offset = Offset::ZERO;
-        *self.durable_offset.lock() = Offset::ZERO;
+        let mut offsets = self.offsets.lock();
+        *offsets = SyncedOffsets::default();
         self.release_file();
         self.remove(FILE_NAME)?;
-        drop(synced_offset);
+        drop(offsets);
         sync_directory(&*self.storage, &self.directory)
     }
 
@@ -461,13 +474,17 @@ impl InventoryWriter {
         Inventory { boot_id: boot_id(&*self.storage), boot_start, ..inventory }
     }
 
-    fn write(&self, inventory: &Inventory) -> io::Result<Arc<dyn StorageFile>> {
+    /// Also closes the cached handle, because a write through the new one may replace a file that has hard links.
+    fn open_or_create(&self) -> io::Result<Arc<dyn StorageFile>> {
         self.release_file();
-        let file = match self.storage.open(&self.path(), 0) {
-            Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => self.storage.create(&self.path(), 0)?,
-            Err(error) => return Err(error),
-        };
+        match self.storage.open(&self.path(), 0) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => self.storage.create(&self.path(), 0),
+            result => result,
+        }
+    }
+
+    fn write(&self, inventory: &Inventory) -> io::Result<Arc<dyn StorageFile>> {
+        let file = self.open_or_create()?;
         if file.len()? > MAX_FILE_BYTES {
             file.truncate(0)?;
         }

@@ -197,6 +197,23 @@ fn power_loss_does_not_explain_damage_after_a_checkpoint_has_failed() {
     }
 }
 
+#[test]
+fn power_loss_does_not_explain_damage_after_an_inventory_write_and_a_checkpoint_have_failed() {
+    let storage = MemoryStorage::new(1);
+    let clock = Arc::new(ManualClock::at(Timestamp(1_700_000_000_000)));
+    let partition =
+        Partition::builder(PARTITION).storage(storage.shared()).clock(Arc::clone(&clock) as _).open().unwrap();
+    storage.fail_when(|operation| operation.path.ends_with("inventory.taffrail").then_some(Fault::NoSpace));
+    for _ in 0..5 {
+        wal::append(&partition, 1, "value");
+    }
+    storage.clear_faults();
+    storage.fail_when(|operation| (operation.kind == OperationKind::Create).then_some(Fault::NoSpace));
+    clock.advance(Duration::from_secs(10));
+    assert!(!partition.maintain().is_ok_and(|report| report.checkpointed));
+    assert_power_loss_hides_no_damage(&storage);
+}
+
 /// Returns the position after the last nonzero byte.
 fn written_len(bytes: &[u8]) -> usize {
     bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1
