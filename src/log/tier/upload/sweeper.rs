@@ -10,7 +10,6 @@ use crate::partition::Destruction;
 use crate::tiering::bucket::{Bucket, is_fault};
 use crate::tiering::format::{Manifest, ObjectId, Page};
 use crate::tiering::manifest_reader::ManifestReader;
-use crate::types::Offset;
 use crate::util::sync::Mutex;
 
 /// A write can take effect long after its writer has given up, so a sweep after each claim is not enough.
@@ -20,8 +19,6 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 pub(crate) struct Sweeper {
     pub(crate) led: Arc<LedPartition>,
     pub(crate) objects: Arc<Mutex<ClaimObjects>>,
-    /// The end of the records that an earlier leader may have uploaded without committing them.
-    pub(crate) inherited_end: Offset,
 }
 
 /// The page that was read last. Keys are listed in the order of their offsets, so each page is read about once.
@@ -50,18 +47,9 @@ impl Sweeper {
         }
     }
 
-    /// Returns whether an unlisted object could be the last intact copy of its records. That is possible while the
-    /// bucket has a fault or a conflict, and until an upload has shown that the inherited records are intact on disk.
-    fn could_destroy_last_copy(&self) -> bool {
-        let tiered_offset = self.objects.lock().in_use().manifest.end;
-        let inherited_end = self.inherited_end.min(self.led.partition().log_end_offset());
-        let awaits_upload = self.led.copy_settings().is_some() && tiered_offset < inherited_end;
-        awaits_upload || !self.led.partition().tier().permits(Destruction::Sweep)
-    }
-
     /// Waits until the unlisted objects may be deleted. Retention continues meanwhile.
     async fn wait_until_permitted(&self) {
-        while self.could_destroy_last_copy() {
+        while !self.led.partition().tier().permits(Destruction::Sweep) {
             let count = self.led.poll_count();
             self.led.changed.until_true(|| self.led.poll_count() != count).await;
             let expired = self.objects.lock().take_expired_keys();
