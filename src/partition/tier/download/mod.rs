@@ -21,6 +21,7 @@ use super::upload::original_checksum;
 use crate::error::{Error, Result, TierProblem};
 use crate::partition::Partition;
 use crate::partition::recovery::report::PossibleLoss;
+use crate::record::header::BatchHeader;
 use crate::tiering::format::Manifest;
 use crate::types::{LeaderEpoch, Offset};
 
@@ -103,15 +104,16 @@ impl CopyDownloader<'_> {
         if self.partition.is_replicated() {
             // Only an election may change a replica's history.
             copy.offsets.end = self.partition.log_state().matching_end(&manifest);
-            return self.check_same_records(&local, copy);
+            return self.check_same_records(local.last_header_in(&copy.offsets)?, copy);
         }
-        self.check_same_records(&local, copy)?;
+        let start = local.view.local_log_start.min(manifest.log_start);
+        let last_local = local.last_header_in(&(start..manifest.end))?;
+        self.check_same_records(last_local, copy)?;
         let last_epoch = manifest.epochs.last().map(|(epoch, _)| *epoch);
         if self.continues_before_epoch(manifest.end, last_epoch)? {
             return Err(copy.diverged("the local log continues in an earlier leader epoch"));
         }
         // This needs no object, so it also detects a manifest from before a restore whose objects are gone.
-        let last_local = local.last_header_in(&(local.view.local_log_start..manifest.end))?;
         if last_local.is_some_and(|header| header.leader_epoch() > last_epoch) {
             return Err(copy.diverged("the local log has records of a later leader epoch at the same offsets"));
         }
@@ -140,9 +142,9 @@ impl CopyDownloader<'_> {
         Ok(header.leader_epoch().is_some_and(|local| Some(local) < epoch))
     }
 
-    /// Compares the last local batch that the copy should have. Histories that have diverged never agree again.
-    fn check_same_records(&self, local: &LocalCopy, copy: &mut UploadedCopy) -> Result<()> {
-        let Some(last) = local.last_header_in(&copy.offsets)? else { return Ok(()) };
+    /// Compares `last`, the last local batch below the end of the copy. Histories that have diverged never agree again.
+    fn check_same_records(&self, last: Option<BatchHeader>, copy: &mut UploadedCopy) -> Result<()> {
+        let Some(last) = last.filter(|last| last.last_offset() >= copy.offsets.start) else { return Ok(()) };
         let Ok(batches) = copy.read(last.last_offset())?.batches else { return Ok(()) };
         let is_same = match batches.iter().find(|(header, _)| header.last_offset() == last.last_offset()) {
             Some((uploaded, _)) => {
