@@ -99,7 +99,7 @@ pub(crate) use producers::state::ProducerState;
 pub(crate) use retention::clock_monitor::ClockMonitor;
 #[cfg(feature = "tiering")]
 pub(crate) use tier::{
-    download::CopySource,
+    download::{CopySource, LastWrite},
     evidence::Destruction,
     file::TierFile,
     remote_chunk::RemoteChunk,

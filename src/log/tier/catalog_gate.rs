@@ -212,11 +212,6 @@ impl CatalogGate {
         }
     }
 
-    /// Returns the number of restores that preceded this log.
-    pub(crate) fn owner_epoch(&self) -> u64 {
-        self.metadata.image().bucket().map_or(0, |identity| identity.owner_epoch)
-    }
-
     /// Discards the earlier reads, including one in progress, after this node has updated the catalog.
     pub(super) fn invalidate(&self) {
         self.invalidations.fetch_add(1, Ordering::AcqRel);

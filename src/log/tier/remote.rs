@@ -13,7 +13,7 @@ use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::Executor;
 use crate::log::runtime::request_pool::RequestPool;
 use crate::log::runtime::scheduler::Scheduler;
-use crate::partition::{CopySource, Partition};
+use crate::partition::{CopySource, LastWrite, Partition};
 use crate::tiering::bucket::{Bucket, Replacement, StoreBackoff};
 use crate::tiering::format::{Manifest, PartitionPrefix};
 use crate::tiering::store::{ObjectStore, ObjectVersion};
@@ -42,6 +42,7 @@ pub(crate) struct Remote {
     pub(crate) config: TieringConfig,
     /// `None` in a cluster, where elections decide which copy of a partition is current.
     pub(super) sequences: Option<Arc<SequenceFiles>>,
+    metadata: Arc<MetadataCache>,
     pub(crate) conflicts: Conflicts,
     pub(super) faults: Arc<FaultRouter>,
     /// Fires after each maintenance, which may have requested evictions.
@@ -61,7 +62,6 @@ impl Remote {
     ) -> Option<Arc<Self>> {
         let faults = Arc::new(FaultRouter::default());
         let bucket = Bucket::new(options.store.clone()?).observed_by(Arc::clone(&faults) as _);
-        let conflicts = Conflicts::new(Arc::clone(metadata));
         let pool = RequestPool::with_spare_threads(scheduler, "taffrail-tier", options.config.copier_threads);
         let repair_pool = RequestPool::with_spare_threads(scheduler, "taffrail-repair", options.config.copier_threads);
         let env = scheduler.env();
@@ -71,7 +71,8 @@ impl Remote {
             bucket,
             config: options.config,
             sequences,
-            conflicts,
+            metadata: Arc::clone(metadata),
+            conflicts: Conflicts::new(Arc::clone(metadata)),
             faults,
             inspections: Trigger::default(),
             pool,
@@ -146,10 +147,9 @@ impl CopySource for Remote {
         &self.bucket
     }
 
-    fn last_sequence(&self, prefix: PartitionPrefix) -> Result<Option<u64>> {
-        match &self.sequences {
-            Some(sequences) => sequences.get(prefix),
-            None => Ok(None),
-        }
+    fn last_write(&self, prefix: PartitionPrefix) -> Result<Option<LastWrite>> {
+        let Some(sequences) = &self.sequences else { return Ok(None) };
+        let owner_epoch = self.metadata.image().owner_epoch();
+        Ok(sequences.get(prefix)?.map(|sequence| LastWrite { owner_epoch, sequence }))
     }
 }

@@ -11,7 +11,7 @@ use crate::types::LeaderEpoch;
 
 /// Returns the current end of a partition's manifest. Reports errors and retries until it succeeds.
 pub(crate) async fn load(gate: &CatalogGate, prefix: PartitionPrefix) -> RestartPoint {
-    let reader = Writer { owner_epoch: gate.owner_epoch(), ..Writer::default() };
+    let reader = Writer { owner_epoch: gate.metadata.image().owner_epoch(), ..Writer::default() };
     let read = move |bucket: &Bucket| {
         let stored = bucket.manifest(prefix)?.ok_or_else(|| manifest_gone(bucket, prefix))?;
         if stored.value.writer.owner_epoch > reader.owner_epoch {

@@ -659,8 +659,9 @@ fn takeover_without_a_manifest_reuses_no_uploaded_offset() {
 
 #[test]
 fn manifest_from_before_a_takeover_does_not_replace_newer_records() {
-    // The old manifest lists all of its records, only those after the new ones, or none.
-    for start in [0, 4, 6] {
+    // The old manifest lists all of its records, only those after the new ones, or none. If the new records are
+    // deleted, no batch contradicts it.
+    for (start, deleted) in [(0, 0), (4, 0), (6, 0), (0, 3), (4, 3), (6, 3)] {
         let fixture = Fixture::new();
         let old = fixture.open(tiered_topic().local_retention_bytes(None));
         append(&old, 0..6);
@@ -678,18 +679,20 @@ fn manifest_from_before_a_takeover_does_not_replace_newer_records() {
             append(&log, number..number + 1);
             fixture.run(&log, 5);
         }
+        log.partition((TOPIC, 0)).unwrap().delete_records(Some(Offset(deleted))).unwrap();
+        fixture.run(&log, 35);
         log.close().unwrap();
         fixture.store.put(&key, &[outdated], &PutCondition::Always).unwrap();
         let log = fixture.builder("/new").open().unwrap();
         fixture.run(&log, 5);
-        assert_eq!(log.partition((TOPIC, 0)).unwrap().log_end_offset(), Offset(3), "start {start}");
+        assert_eq!(log.partition((TOPIC, 0)).unwrap().log_end_offset(), Offset(3), "start {start}, {deleted} deleted");
         assert_eq!(problem(log.attach_store(AttachMode::Write)), TierProblem::Diverged);
 
         fixture.store.delete(&[key]).unwrap();
         log.attach_store(AttachMode::Write).unwrap();
         fixture.run(&log, 35);
         append(&log, 13..14);
-        assert_eq!(read_all(&log), [10, 11, 12, 13], "start {start}");
+        assert_eq!(read_all(&log), [10, 11, 12, 13][usize::try_from(deleted).unwrap()..], "start {start}");
     }
 }
 

@@ -38,6 +38,11 @@ impl MetadataImage {
         self.bucket.as_ref().map(|bucket| bucket.identity)
     }
 
+    /// Returns the number of restores that preceded this log.
+    pub(crate) fn owner_epoch(&self) -> u64 {
+        self.bucket().map_or(0, |identity| identity.owner_epoch)
+    }
+
     /// Returns the metadata version of a catalog that describes this image. It is 0 without a bucket.
     pub(crate) fn catalog_version(&self) -> u64 {
         self.bucket.as_ref().map_or(0, |bucket| bucket.catalog_version)

@@ -116,7 +116,6 @@ impl Conflicts {
     }
 
     fn entity(&self, key: &str) -> String {
-        let owner_epoch = self.metadata.image().bucket().map_or(0, |identity| identity.owner_epoch);
-        format!("{owner_epoch}/{key}")
+        format!("{}/{key}", self.metadata.image().owner_epoch())
     }
 }

@@ -28,6 +28,5 @@ fn stored(image: &MetadataImage, prefix: &str) -> impl Iterator<Item = u64> {
 }
 
 fn entity_prefix(image: &MetadataImage, key: &str) -> String {
-    let owner_epoch = image.bucket().map_or(0, |identity| identity.owner_epoch);
-    format!("{owner_epoch}/{key}/")
+    format!("{}/{key}/", image.owner_epoch())
 }

@@ -14,8 +14,8 @@ use std::sync::{Arc, Weak};
 
 pub(crate) use self::damage::Downloads;
 use self::rewrite::Rewrite;
-pub(crate) use self::sources::CopySource;
 use self::sources::{Author, LocalCopy, UploadedCopy};
+pub(crate) use self::sources::{CopySource, LastWrite};
 use super::contradiction;
 use super::upload::original_checksum;
 use crate::error::{Error, Result, TierProblem};

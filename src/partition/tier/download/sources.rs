@@ -18,12 +18,19 @@ use crate::tiering::manifest_reader::ManifestReader;
 use crate::types::Offset;
 use crate::util::sync;
 
+/// The latest version of a manifest that a directory may have written.
+pub(crate) struct LastWrite {
+    pub(crate) owner_epoch: u64,
+    /// Comparable only within the owner epoch, because a restore counts from whichever version it finds.
+    pub(crate) sequence: u64,
+}
+
 /// The bucket of a partition's log.
 pub(crate) trait CopySource: Send + Sync {
     fn bucket(&self) -> &Bucket;
 
-    /// Returns the highest sequence number that this directory may have written to a manifest, if that is known.
-    fn last_sequence(&self, _prefix: PartitionPrefix) -> Result<Option<u64>> {
+    /// Returns `None` if it is unknown what this directory has written.
+    fn last_write(&self, _prefix: PartitionPrefix) -> Result<Option<LastWrite>> {
         Ok(None)
     }
 }
@@ -136,7 +143,7 @@ pub(super) struct UploadedCopy {
     pub(super) author: Author,
 }
 
-/// The log that has written a version of a manifest, according to its sequence number.
+/// The log that has written a version of a manifest, according to its owner epoch and sequence number.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Author {
     ThisLog,
@@ -162,16 +169,17 @@ impl UploadedCopy {
         let prefix = PartitionPrefix { tier: tier.id, partition: partition.name().partition };
         let tiered_offset = partition.tiered_offset().unwrap_or_default();
         let stored = confirm_damage(|| bucket.manifest(prefix))?;
-        let last_sequence = source.last_sequence(prefix)?;
+        let last_write = source.last_write(prefix)?;
         let Some(stored) = stored else {
             // The first version of a manifest is only a claim.
-            if tiered_offset == Offset::ZERO && last_sequence.is_none_or(|sequence| sequence <= 1) {
+            if tiered_offset == Offset::ZERO && last_write.is_none_or(|last| last.sequence <= 1) {
                 return Ok(None);
             }
             return Err(bucket.raise(&prefix.manifest_key(), TierProblem::Missing, "the manifest does not exist"));
         };
-        let author = match last_sequence {
-            Some(last) if stored.value.sequence <= last => Author::ThisLog,
+        let Manifest { writer, sequence, .. } = stored.value;
+        let author = match last_write {
+            Some(last) if writer.owner_epoch == last.owner_epoch && sequence <= last.sequence => Author::ThisLog,
             Some(_) => Author::OtherLog,
             None => Author::Unknown,
         };
