@@ -611,10 +611,11 @@ impl LogLoader<'_> {
             }
             trace::warn(&self.dir.path, || "active segment changed after a clean shutdown, running recovery");
         }
-        if state.report.clean_shutdown && state.segments[last].size() > 0 {
+        let active = &state.segments[last];
+        if state.report.clean_shutdown && active.size() > 0 {
             // A log that was truncated to its start has no epochs, although its segment can hold deleted records.
-            state.report.clean_shutdown = epochs_are_unknown
-                && confirmed_clean_end(state, &state.segments[last], has_active_txn_index)? == Some(state.log_start);
+            let end = if epochs_are_unknown { confirmed_clean_end(state, active, has_active_txn_index)? } else { None };
+            state.report.clean_shutdown = end == Some(state.log_start);
         }
         let unsynced_from =
             if epochs_are_unknown { LogPosition::start_of_segment(0) } else { state.verification_start()? };
