@@ -136,34 +136,25 @@ impl Lifecycle {
         metadata_log_id: Option<MetadataLogId>,
         previous_run: PreviousRun,
     ) -> BrokerRegistrationRequest {
-        let Registration {
-            id,
-            incarnation_id,
-            directory_id,
-            rack,
-            client_only,
-            session_timeout,
-            client_address,
-            peer_address,
-        } = self.registration.clone();
-        let listeners = match client_address {
+        let registration = self.registration.clone();
+        let listeners = match registration.client_address {
             Some((host, port)) => vec![Listener { host, port, ..Listener::default() }],
             None => Vec::new(),
         };
         BrokerRegistrationRequest {
-            broker_id: id,
+            broker_id: registration.id,
             cluster_id: self.connection.config().id.clone(),
-            incarnation_id,
+            incarnation_id: registration.incarnation_id,
             listeners,
-            rack,
-            log_dirs: vec![directory_id],
-            session_timeout,
-            client_only,
+            rack: registration.rack,
+            log_dirs: vec![registration.directory_id],
+            session_timeout: registration.session_timeout,
+            client_only: registration.client_only,
             previous_broker_epoch: previous_run.clean_node_epoch,
             may_have_lost_data: previous_run.may_have_lost_unsynced_writes,
             metadata_version: previous_run.metadata_version,
             log_id: metadata_log_id,
-            peer_address,
+            peer_address: registration.peer_address,
             ..Default::default()
         }
     }
