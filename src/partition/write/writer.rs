@@ -774,8 +774,7 @@ impl Writer {
     pub(crate) fn sync_for_reload(&mut self) -> Result<()> {
         self.sync_all()?;
         self.leave_journal()?;
-        self.write_checkpoints(self.clock.monotonic())?;
-        Ok(())
+        self.write_checkpoints(self.clock.monotonic())
     }
 
     /// Runs recovery on an open log. Fails if the end of the log has been lost in the meantime.
