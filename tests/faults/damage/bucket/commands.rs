@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
 use taffrail::cluster::ReassignmentPlan;
-use taffrail::storage::MemoryStorage;
+use taffrail::storage::{MemoryStorage, Storage as _};
 use taffrail::testkit::LogTestExt as _;
 use taffrail::tiering::{AttachMode, RestoreMode, RestoreReport};
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::types::NodeId;
 use taffrail::{Log, Offset, Partition, Result, Timestamp, TopicConfig};
 
+use super::census::directory_of;
 use super::exemptions;
 use super::formats::{Record, Records, records_in};
 use super::nodes::SECOND;
@@ -216,7 +217,11 @@ impl World<'_> {
             if !one_in(&mut self.rng, 4) {
                 verifier = verifier.object_store(self.store.connect(None));
             }
+            let has_lost_directory = self.nodes.disk(node).list(&directory_of(self.plan.topic)).is_err();
             if report(verifier.repair(RepairMode::Write)).is_some_and(|report| !report.repaired.is_empty()) {
+                // Only the directory and the manifest have the leader epochs of a standalone log.
+                let has_lost_epochs = has_lost_directory && self.oracle.census.offsets.is_none();
+                self.has_started_over |= has_lost_epochs && !self.nodes.is_cluster();
                 self.oracle.release(exemptions::given_up_by_repair);
             }
         }
