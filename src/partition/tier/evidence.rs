@@ -33,7 +33,6 @@ impl TierState {
     pub(crate) fn permitted_end(&self, destruction: Destruction) -> Offset {
         let is_owner = self.config.access == BucketAccess::Owner;
         let is_intact = self.faults.is_empty();
-        let awaits_upload = !self.config.settings.is_copy_disabled && self.tiered_offset < self.inherited_end;
         match destruction {
             // The absence of records proves no compaction.
             Destruction::Replace if !self.download.is_log_complete() => Offset::ZERO,
@@ -46,8 +45,8 @@ impl TierState {
             _ if !is_intact => Offset::ZERO,
             Destruction::Evict => self.confirmed_end.min(self.tiered_offset),
             Destruction::Restart => self.confirmed_end,
-            // An earlier leader's uncommitted upload may be the last intact copy of the inherited records.
-            Destruction::Sweep if awaits_upload => Offset::ZERO,
+            // An earlier claim's uncommitted upload may be the last intact copy of the inherited records.
+            Destruction::Sweep if self.tiered_offset < self.inherited_end => Offset::ZERO,
             Destruction::Adopt | Destruction::Sweep => Offset::MAX,
         }
     }

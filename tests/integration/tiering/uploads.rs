@@ -164,6 +164,12 @@ fn sweep_keeps_an_uncommitted_upload_until_its_records_are_uploaded_again() {
     fixture.run(&log, 30);
     assert!(fixture.store.keys().contains(&uncommitted));
 
+    let paused = tiered_topic().local_retention_bytes(None).local_retention_age(None);
+    log.set_topic_config(TOPIC, paused.set("remote.log.copy.disable", "true").unwrap()).unwrap();
+    fixture.run(&log, 30);
+    assert!(fixture.store.keys().contains(&uncommitted));
+
+    log.set_topic_config(TOPIC, tiered_topic()).unwrap();
     let partition = log.partition((TOPIC, 0)).unwrap();
     partition.verify().unwrap();
     partition.acknowledge_corruption().unwrap();

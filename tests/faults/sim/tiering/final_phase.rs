@@ -251,8 +251,21 @@ impl World {
                 return;
             }
             self.resume_blocked_uploads(owner);
+            self.resume_disabled_uploads(owner);
         }
         panic!("{:?} are orphans: {:?}", self.tier().model.checker.orphans(), owner.background_errors());
+    }
+
+    /// A topic also keeps its unlisted objects while its copying is disabled.
+    fn resume_disabled_uploads(&mut self, owner: &Log) {
+        for name in self.topic_names() {
+            let Ok(topic) = owner.describe_topic(name) else { continue };
+            let config = topic.config.clone().set("remote.log.copy.disable", "false").unwrap();
+            if config != topic.config {
+                owner.set_topic_config(name, config).unwrap();
+                self.trace.log(format_args!("enables the copying of {name}"));
+            }
+        }
     }
 
     /// Acknowledges the corruption that `owner` reports as blocking an upload. Until then, the log keeps the unlisted
