@@ -18,6 +18,7 @@ use taffrail::tiering::RestoreMode::{ReadReplica, Rehearsal, TakeOver};
 use taffrail::tiering::{
     AttachMode, MemoryObjectStore, ObjectStore, PutCondition, RestoreMode, RestoreReport, StoreFault, StoreMethod,
 };
+use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::types::LeaderEpoch;
 use taffrail::{
     BatchBuilder, CleanupPolicy, ClusterConfig, Consumer, Error, InProcessNetwork, Log, LogBuilder, NodeId, Offset,
@@ -26,6 +27,7 @@ use taffrail::{
 
 use crate::fixture::{Fixture, TOPIC, append, read_all, tiered_topic};
 use crate::support::cluster::{DIRECTORY, TestCluster};
+use crate::support::damage::files_in;
 use crate::support::trees::snapshot_storage;
 use crate::support::{child, sample};
 
@@ -655,6 +657,34 @@ fn takeover_without_a_manifest_reuses_no_uploaded_offset() {
             assert_eq!(committed(&log), Some(5), "{topic}");
         }
     }
+}
+
+#[test]
+fn attached_log_that_has_lost_its_leader_epochs_stays_restorable() {
+    let (fixture, first) = uploaded(compacted_topic(), 3);
+    first.close().unwrap();
+    // A takeover raises the epoch of the next records.
+    let (second, _) = fixture.builder("/second").restore(TakeOver).unwrap();
+    append(&second, 3..6);
+    fixture.run(&second, 5);
+    second.close().unwrap();
+    fixture.store.delete(&[manifest_key(&fixture)]).unwrap();
+    let (third, _) = fixture.builder("/third").restore_partial(TakeOver).unwrap();
+    third.close().unwrap();
+    for path in files_in(&fixture.storage, "/third/events-0") {
+        fixture.storage.remove(&path).unwrap();
+    }
+    fixture.storage.remove_directory(Path::new("/third/events-0")).unwrap();
+    Verifier::new("/third").storage(fixture.storage.shared()).repair(RepairMode::Write).unwrap();
+
+    let log = fixture.builder("/third").open().unwrap();
+    fixture.run(&log, 5);
+    log.attach_store(AttachMode::Write).unwrap();
+    append(&log, 6..8);
+    fixture.run(&log, 35);
+    let (copy, _) = read_only_builder(&fixture, "/copy").restore(Rehearsal).unwrap();
+    assert_eq!(read_all(&copy), numbers(0..8));
+    assert_eq!(read_all(&log), numbers(0..8));
 }
 
 #[test]

@@ -75,7 +75,14 @@ impl ManifestBuilder {
         let mut manifest = self.draft.manifest;
         let Some(last) = manifest.objects.last().copied() else { return Ok(manifest) };
         manifest.end = last.end;
-        manifest.epochs = self.led.partition().tiered_log().epochs_up_to(last.end).unwrap_or(survey.epochs);
+        let partition = self.led.partition();
+        // A log that has lost its directory counts its epochs from zero again, but they must not decrease.
+        let uploaded_epoch = survey.epochs.last().map(|(epoch, _)| *epoch).unwrap_or_default();
+        let continues_objects = self.led.replica.is_standalone() && partition.log_end_offset() == last.end;
+        if continues_objects && partition.leader_epoch() < uploaded_epoch {
+            partition.begin_leader_epoch(uploaded_epoch)?;
+        }
+        manifest.epochs = partition.tiered_log().epochs_up_to(last.end).unwrap_or(survey.epochs);
         manifest.epochs.retain(|(_, start)| *start < last.end);
         if let Some(previous) = survey.previous.value
             && previous.end == last.end
