@@ -21,6 +21,7 @@ use crate::log::group::state_machine::{
     MemberStateMachine, OffsetsOwner, PartitionSet, Subscription,
 };
 use crate::log::node::Node;
+use crate::log::runtime::next_deadline::earlier;
 use crate::log::runtime::scheduler::COMPLETION_POLL_INTERVAL;
 use crate::util::random::Random;
 use crate::util::sync::{self, Mutex, Signal};
@@ -231,10 +232,7 @@ impl MembershipManager {
         let mut deadline = self.member.lock().deadline();
         if needs_poll {
             let next_response_check = now.after(COMPLETION_POLL_INTERVAL);
-            deadline = match deadline {
-                Some(deadline) => Some(deadline.min(next_response_check)),
-                None => Some(next_response_check),
-            };
+            deadline = earlier(deadline, Some(next_response_check));
         }
         if let Some(deadline) = deadline {
             self.node.groups().members().schedule(self.id, deadline);

@@ -36,6 +36,7 @@ use crate::log::metadata::producer_ids::ProducerIdManager;
 use crate::log::produce::{Acknowledgement, ClosedBatch, SenderOptions};
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::Executor;
+use crate::log::runtime::next_deadline::earlier;
 use crate::log::state_machine::ProducerIdentity;
 use crate::types::{Acks, LeaderEpoch, NodeId, TopicId, TopicPartition};
 use crate::util::mutants;
@@ -154,10 +155,7 @@ impl SendWindow {
     /// Returns the time at which [`Self::poll`] must next be called, or `None` if there are no batches.
     pub(super) fn deadline(&self) -> Option<MonotonicTime> {
         let expiry = self.batches.front()?.deadline;
-        match self.retries.paused_until {
-            Some(retry_at) => Some(retry_at.min(expiry)),
-            None => Some(expiry),
-        }
+        earlier(self.retries.paused_until, Some(expiry))
     }
 
     /// Makes all progress that is possible now. It must also be called when the metadata changes.
