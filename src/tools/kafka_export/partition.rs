@@ -230,10 +230,8 @@ impl ScannedPartition {
             self.copy_batch(&batch.header, bytes, writer, on_copied)?;
             Ok(ControlFlow::Continue(()))
         })?;
-        match current {
-            Some(last) => last.finish(on_copied),
-            None => Ok(()),
-        }
+        let Some(last) = current else { return Ok(()) };
+        last.finish(on_copied)
     }
 
     /// Copies a batch, unless it is below the log start offset or belongs to an abandoned transaction.
