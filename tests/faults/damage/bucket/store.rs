@@ -47,6 +47,8 @@ struct State {
     written: Contents,
     /// The prefixes that the topic has had, with the latest at the end.
     prefixes: Vec<String>,
+    /// The versions of the catalog since the last takeover.
+    catalogs: Vec<Bytes>,
     disks: BTreeMap<u32, MemoryStorage>,
     sightings: Vec<Sighting>,
     is_down: bool,
@@ -205,7 +207,10 @@ impl Client {
         let is_intact = response == Some(&intact.slice(clamp(range.start)..clamp(range.end)));
         let is_relevant = key == METADATA || state.prefixes.last().is_some_and(|prefix| key.starts_with(prefix));
         let is_known = state.sightings.iter().any(|sighting| sighting.node == node && sighting.key == key);
-        if is_intact || !is_relevant || is_known {
+        // The catalog always follows the metadata with a delay, so an earlier one that lists the topic shows no fault.
+        let lists_topic = |catalog: &Bytes| prefix_of(self.store.topic, catalog).as_ref() == state.prefixes.last();
+        let may_be_delayed = response.is_some_and(|bytes| state.catalogs.contains(bytes) && lists_topic(bytes));
+        if is_intact || may_be_delayed || !is_relevant || is_known {
             return;
         }
         trace(format_args!("    node {node} sees the damage of {key}"));
@@ -240,6 +245,10 @@ impl ObjectStore for Client {
         {
             state.prefixes.retain(|known| *known != prefix);
             state.prefixes.push(prefix);
+            if self.node.is_none() {
+                state.catalogs.clear();
+            }
+            state.catalogs.push(bytes.clone());
         }
         if key == METADATA || state.prefixes.iter().any(|prefix| key.starts_with(prefix)) {
             trace(format_args!("    {self:?} writes {key}"));
