@@ -45,8 +45,6 @@ impl TierState {
             _ if !is_intact => Offset::ZERO,
             Destruction::Evict => self.confirmed_end.min(self.tiered_offset),
             Destruction::Restart => self.confirmed_end,
-            // An earlier claim's uncommitted upload may be the last intact copy of the inherited records.
-            Destruction::Sweep if self.tiered_offset < self.inherited_end => Offset::ZERO,
             Destruction::Adopt | Destruction::Sweep => Offset::MAX,
         }
     }

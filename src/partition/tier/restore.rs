@@ -282,9 +282,8 @@ impl TierRestore<'_> {
     pub(crate) fn adopt_rebuilt_manifest(&self, tier: TierId, manifest: &Manifest) -> Result<()> {
         self.partition.tiered_log().update_tier(tier, |state| {
             state.tiered_offset = state.tiered_offset.min(manifest.end);
-            // The next claim must not take this manifest for the work of another copy of the log. It also inherits
-            // the uploads that the previous claim has not committed.
-            state.inherited_end = self.partition.log_end_offset();
+            // The next claim must not take this manifest for the work of another copy of the log.
+            state.inherited_end = state.inherited_end.max(manifest.end.min(self.partition.log_end_offset()));
             state.confirmed_end = Offset::ZERO;
             state.manifest = None;
             state.faults = Faults::default();

@@ -39,8 +39,7 @@ pub(crate) struct TierState {
     pub(crate) faults: Faults,
     /// The location of an object which shows that this log is an old or second copy.
     pub(crate) conflict: Option<String>,
-    /// The log end offset when the partition was opened, began to lead or was attached. No predecessor can have
-    /// uploaded more.
+    /// The log end offset when the partition was opened or began to lead. No predecessor can have uploaded more.
     pub(crate) inherited_end: Offset,
     /// See [`TierFile::max_evicted_timestamp`].
     pub(crate) max_evicted_timestamp: Option<Timestamp>,

@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use taffrail::config::{Durability, TieringConfig};
 use taffrail::error::TierProblem;
 use taffrail::testkit::bucket::{ListedPartition, largest_manifest_bytes};
-use taffrail::tiering::{ObjectStore, PutCondition, StoreFault, StoreMethod};
-use taffrail::{CleanupPolicy, Error, Log, Offset, Record};
+use taffrail::tiering::{AttachMode, ObjectStore, PutCondition, StoreFault, StoreMethod};
+use taffrail::{CleanupPolicy, Error, Log, Offset, Record, TopicConfig};
 
 use crate::fixture::{Fixture, TOPIC, append, read_all, tiered_topic};
 
@@ -144,9 +144,13 @@ fn sweep_keeps_later_claims_and_unknown_keys() {
     assert_eq!(fixture.store.keys(), expected);
 }
 
-#[test]
-fn sweep_keeps_an_uncommitted_upload_until_its_records_are_uploaded_again() {
-    let fixture = Fixture::new();
+fn paused_topic() -> TopicConfig {
+    let config = tiered_topic().local_retention_bytes(None).local_retention_age(None);
+    config.set("remote.log.copy.disable", "true").unwrap()
+}
+
+/// Returns a log whose commits fail, and the key of the object that it has uploaded.
+fn log_with_uncommitted_upload(fixture: &Fixture) -> (Log, String) {
     let log = fixture.open(tiered_topic());
     fixture.run(&log, 2);
     fixture.store.intercept(|request| {
@@ -155,8 +159,15 @@ fn sweep_keeps_an_uncommitted_upload_until_its_records_are_uploaded_again() {
     });
     append(&log, 0..3);
     fixture.run(&log, 3);
-    log.close().unwrap();
     let uncommitted = fixture.store.keys().into_iter().find(|key| key.ends_with("-1-0.data")).unwrap();
+    (log, uncommitted)
+}
+
+#[test]
+fn sweep_keeps_an_uncommitted_upload_until_its_records_are_uploaded_again() {
+    let fixture = Fixture::new();
+    let (log, uncommitted) = log_with_uncommitted_upload(&fixture);
+    log.close().unwrap();
 
     fixture.store.intercept(|_| None);
     fixture.storage.flip_bit("/log/events-0/00000000000000000000.log", 100, 0).unwrap();
@@ -164,8 +175,7 @@ fn sweep_keeps_an_uncommitted_upload_until_its_records_are_uploaded_again() {
     fixture.run(&log, 30);
     assert!(fixture.store.keys().contains(&uncommitted));
 
-    let paused = tiered_topic().local_retention_bytes(None).local_retention_age(None);
-    log.set_topic_config(TOPIC, paused.set("remote.log.copy.disable", "true").unwrap()).unwrap();
+    log.set_topic_config(TOPIC, paused_topic()).unwrap();
     fixture.run(&log, 30);
     assert!(fixture.store.keys().contains(&uncommitted));
 
@@ -173,6 +183,34 @@ fn sweep_keeps_an_uncommitted_upload_until_its_records_are_uploaded_again() {
     let partition = log.partition((TOPIC, 0)).unwrap();
     partition.verify().unwrap();
     partition.acknowledge_corruption().unwrap();
+    fixture.run(&log, 30);
+    assert_no_orphans(&fixture);
+}
+
+#[test]
+fn sweep_after_attaching_keeps_an_uncommitted_upload() {
+    let fixture = Fixture::new();
+    let (log, uncommitted) = log_with_uncommitted_upload(&fixture);
+    fixture.store.intercept(|_| None);
+    fixture.storage.flip_bit("/log/events-0/00000000000000000000.log", 100, 0).unwrap();
+    log.attach_store(AttachMode::Write).unwrap();
+    fixture.run(&log, 30);
+    assert!(fixture.store.keys().contains(&uncommitted));
+}
+
+#[test]
+fn sweep_deletes_expired_objects_while_copying_is_disabled() {
+    let fixture = Fixture::new();
+    let log = fixture.open(tiered_topic());
+    append(&log, 0..100);
+    fixture.run(&log, 10);
+    log.set_topic_config(TOPIC, paused_topic()).unwrap();
+    append(&log, 100..103);
+    log.close().unwrap();
+
+    let log = fixture.open(paused_topic());
+    fixture.run(&log, 5);
+    log.partition((TOPIC, 0)).unwrap().delete_records(Some(Offset(77))).unwrap();
     fixture.run(&log, 30);
     assert_no_orphans(&fixture);
 }

@@ -10,6 +10,7 @@ use crate::partition::Destruction;
 use crate::tiering::bucket::{Bucket, is_fault};
 use crate::tiering::format::{Manifest, ObjectId, Page};
 use crate::tiering::manifest_reader::ManifestReader;
+use crate::types::Offset;
 use crate::util::sync::Mutex;
 
 /// A write can take effect long after its writer has given up, so a sweep after each claim is not enough.
@@ -19,6 +20,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 pub(crate) struct Sweeper {
     pub(crate) led: Arc<LedPartition>,
     pub(crate) objects: Arc<Mutex<ClaimObjects>>,
+    /// The end of the records that an earlier leader may have uploaded without committing them.
+    pub(crate) inherited_end: Offset,
 }
 
 /// The page that was read last. Keys are listed in the order of their offsets, so each page is read about once.
@@ -28,15 +31,20 @@ impl Sweeper {
     pub(crate) async fn run(self) {
         let executor = self.led.remote.executor();
         let mut next_sweep = executor.now().after(SWEEP_INTERVAL);
+        let mut kept = Vec::new();
         loop {
-            let has_garbage = self.led.changed.until_true(|| self.objects.lock().has_garbage());
+            let can_delete_kept = || !kept.is_empty() && self.first_unverified_offset().is_none();
+            let has_garbage = self.led.changed.until_true(|| can_delete_kept() || self.objects.lock().has_garbage());
             executor.timeout_at(next_sweep, has_garbage).await;
             let garbage = self.objects.lock().take_garbage();
             self.delete(garbage.keys).await;
             if garbage.needs_sweep || executor.now() >= next_sweep {
                 // The interval starts with the listing, because a sweep may then wait for a long time.
                 next_sweep = executor.now().after(SWEEP_INTERVAL);
-                self.sweep().await;
+                kept = self.sweep().await;
+            } else if can_delete_kept() {
+                self.wait_until_permitted().await;
+                self.delete(std::mem::take(&mut kept)).await;
             }
         }
     }
@@ -47,7 +55,22 @@ impl Sweeper {
         }
     }
 
-    /// Waits until the unlisted objects may be deleted. Retention continues meanwhile.
+    /// Returns the offset from which an unlisted object may be the last intact copy, or `None` once an upload has shown
+    /// that all inherited records are intact on the disk.
+    fn first_unverified_offset(&self) -> Option<Offset> {
+        let tiered_offset = self.objects.lock().in_use().manifest.end;
+        let inherited_end = self.inherited_end.min(self.led.partition().log_end_offset());
+        if tiered_offset < inherited_end { Some(tiered_offset) } else { None }
+    }
+
+    /// Keys have no end offsets, but an object ends where the next one of its claim starts.
+    fn could_be_last_copy(&self, key: &str, stored: &[ObjectId]) -> bool {
+        let Some(unverified) = self.first_unverified_offset() else { return false };
+        let Some(id) = self.led.prefix.parse_key(key) else { return false };
+        !stored.iter().any(|next| next.claim == id.claim && id.start < next.start && next.start <= unverified)
+    }
+
+    /// Waits until the bucket has neither a fault nor a conflict. Retention continues meanwhile.
     async fn wait_until_permitted(&self) {
         while !self.led.partition().tier().permits(Destruction::Sweep) {
             let count = self.led.poll_count();
@@ -73,18 +96,22 @@ impl Sweeper {
         self.led.retry_request(Activity::Sweep, check).await;
     }
 
-    async fn sweep(&self) {
+    /// Returns the unlisted objects that have to stay until the inherited records are committed.
+    async fn sweep(&self) -> Vec<String> {
         self.look_for_missing_objects().await;
+        let mut kept = Vec::new();
         let mut after: Option<String> = None;
         loop {
             let prefix = self.led.prefix.to_string();
             let keys =
                 self.led.retry_request(Activity::Sweep, move |bucket| bucket.list(&prefix, after.as_deref())).await;
-            let Some(last) = keys.last() else { return };
+            let Some(last) = keys.last() else { return kept };
             after = Some(last.clone());
             // Each attempt uses the latest manifest, because retention may have deleted a page of an earlier one.
-            let unused = self.led.retry(Activity::Sweep, || self.select_unused(&keys)).await;
+            let mut unused = self.led.retry(Activity::Sweep, || self.select_unused(&keys)).await;
             self.wait_until_permitted().await;
+            let stored: Vec<_> = keys.iter().filter_map(|key| self.led.prefix.parse_key(key)).collect();
+            kept.extend(unused.extract_if(.., |key| self.could_be_last_copy(key, &stored)));
             self.delete(unused).await;
         }
     }

@@ -165,7 +165,8 @@ impl Uploader {
         let executor = led.remote.executor();
         let tiered_offset = claimed.value.end;
         let objects = Arc::new(Mutex::new(ClaimObjects::new(Arc::new(claimed.value.clone()))));
-        let sweeper = Sweeper { led: Arc::clone(led), objects: Arc::clone(&objects) };
+        let sweeper =
+            Sweeper { led: Arc::clone(led), objects: Arc::clone(&objects), inherited_end: self.inherited_end };
         let _sweeper = executor.spawn(sweeper.run());
         let start_copier = |due| {
             let copier = Copier::new(Arc::clone(led), Arc::clone(&self.resources), Arc::clone(&objects), due);
