@@ -425,10 +425,12 @@ impl InventoryWriter {
         let mut offsets = self.offsets.lock();
         if offsets.latest > offsets.durable {
             let file = self.open_or_create()?;
-            file.write(0, &[IoSlice::new(&first_frame(offsets.latest))])?;
+            // If this write fails, an earlier one may still be worth syncing.
+            let written = file.write(0, &[IoSlice::new(&first_frame(offsets.latest))]);
             file.sync()?;
             // The file may have been created or renamed into place since the directory was last synced.
             self.storage.sync_directory(&self.directory)?;
+            written?;
             offsets.durable = offsets.latest;
         }
         Ok(())
