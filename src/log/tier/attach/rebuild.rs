@@ -78,9 +78,13 @@ impl ManifestBuilder {
         let partition = self.led.partition();
         // A log that has lost its directory counts its epochs from zero again, but they must not decrease.
         let uploaded_epoch = survey.epochs.last().map(|(epoch, _)| *epoch).unwrap_or_default();
-        let continues_objects = self.led.replica.is_standalone() && partition.log_end_offset() == last.end;
+        let continues_objects = self.led.replica.is_standalone() && partition.log_end_offset() >= last.end;
         if continues_objects && partition.leader_epoch() < uploaded_epoch {
             partition.begin_leader_epoch(uploaded_epoch)?;
+            // Records may have been appended since the survey.
+            if partition.downloader().continues_before_epoch(last.end, Some(uploaded_epoch))? {
+                return Err(Error::LogChanged { offset: last.end });
+            }
         }
         manifest.epochs = partition.tiered_log().epochs_up_to(last.end).unwrap_or(survey.epochs);
         manifest.epochs.retain(|(_, start)| *start < last.end);
