@@ -123,7 +123,8 @@ impl HistoryCheck<'_> {
         let Some(sequences) = self.led.remote.sequences.clone() else { return Ok(false) };
         let prefix = self.led.prefix;
         let recorded = self.led.remote.call(move |_| sequences.get(prefix)).await?;
-        Ok(recorded >= Some(self.manifest.sequence))
+        let has_same_owner = self.manifest.writer.owner_epoch == self.gate.metadata.image().owner_epoch();
+        Ok(has_same_owner && recorded >= Some(self.manifest.sequence))
     }
 
     /// Fails if another copy of a standalone log has written the manifest.
