@@ -175,10 +175,8 @@ impl MembershipManager {
 
     /// Leaves the group and waits until the coordinator has committed the change.
     pub(crate) fn close(&self) -> Result<()> {
-        match self.close_locally(CloseReason::ConsumerClosed) {
-            Some(leave) => self.node.groups().leave(leave),
-            None => Ok(()),
-        }
+        let Some(leave) = self.close_locally(CloseReason::ConsumerClosed) else { return Ok(()) };
+        self.node.groups().leave(leave)
     }
 
     /// Closes the member and returns the leave request to send, if one is needed.

@@ -626,10 +626,8 @@ impl Segment {
     /// then.
     pub(crate) fn hide_from(&mut self, offset: Offset, bounds: &ReadBounds<'_>) -> Result<()> {
         let position = self.reader.position_of(offset, bounds)?;
-        match position {
-            Some(position) => self.shrink(position, self.file_len, offset),
-            None => Ok(()),
-        }
+        let Some(position) = position else { return Ok(()) };
+        self.shrink(position, self.file_len, offset)
     }
 
     /// Reduces the data to `size` bytes, which hold only offsets below `limit`, and the file to `file_len` bytes.

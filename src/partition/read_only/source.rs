@@ -184,10 +184,8 @@ impl PartitionSource {
 
     /// Fails if the partition has remote records, but no store or no manifest for them.
     pub(crate) fn check_remote_readable(&self) -> Result<()> {
-        match self.list()?.remote {
-            Some(remote) => remote.check_readable(),
-            None => Ok(()),
-        }
+        let Some(remote) = self.list()?.remote else { return Ok(()) };
+        remote.check_readable()
     }
 
     /// Lists the segments and reads the metadata files.

@@ -80,10 +80,8 @@ impl Connection {
     /// Checks that the peer's certificate names `node`, if the connection uses TLS.
     #[cfg(feature = "tls")]
     pub(super) fn authenticate(&self, node: NodeId) -> io::Result<()> {
-        match &self.tls {
-            Some(tls) => tls.check_peer_certificate(node),
-            None => Ok(()),
-        }
+        let Some(tls) = &self.tls else { return Ok(()) };
+        tls.check_peer_certificate(node)
     }
 
     pub(super) fn into_writer(mut self, peer_timeout: Duration) -> io::Result<FrameWriter> {

@@ -98,10 +98,8 @@ fn validate_partition(partition: &PartitionImage) -> Result<(), &'static str> {
     if !has_valid_leader {
         return Err("the leader or the last known leader is invalid");
     }
-    match &partition.reassignment {
-        Some(reassignment) => validate_reassignment(reassignment, replicas),
-        None => Ok(()),
-    }
+    let Some(reassignment) = &partition.reassignment else { return Ok(()) };
+    validate_reassignment(reassignment, replicas)
 }
 
 fn validate_reassignment(reassignment: &Reassignment, replicas: &[NodeId]) -> Result<(), &'static str> {
