@@ -63,7 +63,7 @@ impl Sweeper {
         if tiered_offset < inherited_end { Some(tiered_offset) } else { None }
     }
 
-    /// Keys have no end offsets, but an object ends where the next one of its claim starts.
+    /// Keys have no end offsets, but an object ends where the next one of its claim starts, unless it was abandoned.
     fn could_be_last_copy(&self, key: &str, stored: &[ObjectId]) -> bool {
         let Some(unverified) = self.first_unverified_offset() else { return false };
         let Some(id) = self.led.prefix.parse_key(key) else { return false };
