@@ -10,6 +10,7 @@ use taffrail::{Error, Offset, Partition, Reader};
 use crate::model::{Process, partition_of};
 use crate::plan::{CLEANED, EVENTS, PartitionId, USER_PARTITIONS, millis};
 use crate::rng::Rng;
+use crate::simulation::RECOVERY_TIME;
 use crate::world::{Actor, World};
 
 #[derive(Default)]
@@ -44,7 +45,9 @@ impl Actor for ReaderActor {
             Some(session) => while session.poll(world, rng).is_some() {},
             None => self.session = world.random_process(rng).and_then(|process| Session::open(world, rng, process)),
         }
-        millis(rng.between(1, 60))
+        // A small reader gets one batch per step, so its own pauses must not use up the time for the recovery.
+        let is_late = world.cluster.now() >= world.faults_end.after(RECOVERY_TIME / 2);
+        millis(rng.between(1, if is_late { 10 } else { 60 }))
     }
 
     fn has_recovered(&self, world: &World) -> bool {

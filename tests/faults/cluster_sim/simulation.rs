@@ -37,7 +37,7 @@ use crate::world::{Actor, World};
 use crate::{groups, liveness, observer, outage, quorum_observer, scenarios, transactions};
 
 /// The time within which everything must recover after the faults.
-const RECOVERY_TIME: Duration = Duration::from_secs(12);
+pub(crate) const RECOVERY_TIME: Duration = Duration::from_secs(12);
 
 /// The index of the fault injector among the actors.
 const FAULT_INJECTOR: usize = 0;
