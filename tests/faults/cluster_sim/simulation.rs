@@ -166,11 +166,15 @@ fn start(plan: Plan, model: &SharedModel) -> World {
     World { plan, model: model.clone(), faults_end: cluster.now().after(plan.duration), cluster }
 }
 
-/// Makes up to five attempts at `call`, because the workers' injected delays alone can exceed the API timeout.
+/// Makes up to five attempts at `call`, because the workers' injected delays alone can exceed the API timeout, or
+/// shrink an ISR during a write. The call must be safe to repeat.
 fn retry_setup(call: impl Fn() -> taffrail::Result<()>) {
     for _ in 0..4 {
         let Err(error) = call() else { return };
-        assert_eq!(error.kind(), taffrail::ErrorKind::Retriable, "{error}");
+        assert!(
+            matches!(error.kind(), taffrail::ErrorKind::Retriable | taffrail::ErrorKind::OutcomeUnknown),
+            "{error}"
+        );
     }
     call().unwrap();
 }
