@@ -476,7 +476,8 @@ impl InventoryWriter {
         Inventory { boot_id: boot_id(&*self.storage), boot_start, ..inventory }
     }
 
-    /// Also closes the cached handle, because a write through the new one may replace a file that has hard links.
+    /// Opens the file for writing. Closes the cached handle first, because a write through the new one may replace a
+    /// file that has hard links.
     fn open_or_create(&self) -> io::Result<Arc<dyn StorageFile>> {
         self.release_file();
         match self.storage.open(&self.path(), 0) {

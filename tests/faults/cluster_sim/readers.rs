@@ -45,7 +45,7 @@ impl Actor for ReaderActor {
             Some(session) => while session.poll(world, rng).is_some() {},
             None => self.session = world.random_process(rng).and_then(|process| Session::open(world, rng, process)),
         }
-        // A small reader gets one batch per step, so its own pauses must not use up the time for the recovery.
+        // With a low `max_bytes`, a step reads one batch. The pauses must not use up the time for the recovery.
         let is_late = world.cluster.now() >= world.faults_end.after(RECOVERY_TIME / 2);
         millis(rng.between(1, if is_late { 10 } else { 60 }))
     }

@@ -63,6 +63,8 @@ impl Sweeper {
         if tiered_offset < inherited_end { Some(tiered_offset) } else { None }
     }
 
+    /// Returns whether the object at `key` may have inherited records that are not committed yet.
+    ///
     /// Keys have no end offsets, but an object ends where the next one of its claim starts, unless it was abandoned.
     fn could_be_last_copy(&self, key: &str, stored: &[ObjectId]) -> bool {
         let Some(unverified) = self.first_unverified_offset() else { return false };
@@ -96,7 +98,7 @@ impl Sweeper {
         self.led.retry_request(Activity::Sweep, check).await;
     }
 
-    /// Returns the unlisted objects that have to stay until the inherited records are committed.
+    /// Deletes the unlisted objects. Returns the keys of those that stay until the inherited records are committed.
     async fn sweep(&self) -> Vec<String> {
         self.look_for_missing_objects().await;
         let mut kept = Vec::new();
