@@ -45,7 +45,7 @@ METRICS = {
     "cpu_us": ("Server CPU per produced record, µs", ".1f", False),
     "consume_rate": ("Consume, records/s", ",.0f", True),
     "p99_ms": ("p99 produce latency, ms", ".0f", False),
-    "anonymous_mib": ("Memory without mapped files, MiB", ",.0f", False),
+    "anonymous_mib": ("Memory without file cache, MiB", ",.0f", False),
     "resident_mib": ("Peak resident memory, MiB", ",.0f", False),
     "start_ms": ("Start-up, ms", ",.0f", False),
 }
