@@ -69,7 +69,8 @@ def extend_wait_for_session_timeout():
     """Gives 0081:DescribeConsumerGroups the margin of one second that its comment states.
 
     The test sets a session timeout of 5 s, sleeps for 6 s, and expects its static members to have expired. But the
-    suite overrides the timeout with 6 s, which leaves the server only milliseconds to notice.
+    suite overrides the timeout with 6 s, which leaves the server only milliseconds to notice. That is enough for
+    Kafka, but taffrail's coordinator runs its timers at most every 20 ms.
     """
     path = SOURCE / "tests/0081-admin.c"
     source = path.read_text()
