@@ -52,9 +52,14 @@ impl Fixture {
     }
 }
 
+/// Returns a configuration without an age limit, because the records are dated 1970 and the clock is real.
+fn flushed_every(interval: Duration) -> TopicConfig {
+    TopicConfig::new().retention(Retention::forever()).flush_interval(interval)
+}
+
 #[test]
 fn hung_syncs_stop_no_flush_of_another_partition() {
-    let fixture = Fixture::new(HookPoint::BeforeSync, TopicConfig::new().flush_interval(Duration::from_millis(100)));
+    let fixture = Fixture::new(HookPoint::BeforeSync, flushed_every(Duration::from_millis(100)));
     for index in 0..3 {
         fixture.append("hung", index);
     }
@@ -67,7 +72,7 @@ fn hung_syncs_stop_no_flush_of_another_partition() {
 
 #[test]
 fn hung_sync_for_a_reader_stops_no_reader_of_another_partition() {
-    let fixture = Fixture::new(HookPoint::BeforeSync, TopicConfig::new().flush_interval(10 * WATCHDOG));
+    let fixture = Fixture::new(HookPoint::BeforeSync, flushed_every(10 * WATCHDOG));
     let poll = |topic, timeout| fixture.log.reader().topics([topic]).open().unwrap().poll(timeout).unwrap().len();
     fixture.append("hung", 0);
     assert_eq!(poll("hung", Duration::from_millis(100)), 0);

@@ -1,8 +1,10 @@
 //! The commands for topics and groups, and `top`.
 
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
+use taffrail::clock::ManualClock;
 use taffrail::config::Retention;
 use taffrail::{Log, Record, Timestamp, TopicConfig};
 
@@ -35,8 +37,10 @@ state            2        0    0 B          -               -  compact
 #[test]
 fn changing_one_topic_affects_nothing_else() {
     let workspace = Workspace::with_orders(10);
-    let log =
-        Log::builder(workspace.path("data")).background_threads(false).disk_reserve_bytes(5 << 20).open().unwrap();
+    // With a real clock, retention could run before this log is closed.
+    let clock = Arc::new(ManualClock::at(SystemTime::now().into()));
+    let builder = Log::builder(workspace.path("data")).clock(clock);
+    let log = builder.background_threads(false).disk_reserve_bytes(5 << 20).open().unwrap();
     log.create_topic("expired", TopicConfig::new().retention(Retention::forever())).unwrap();
     log.producer().open().unwrap().send("expired", Record::new("old").timestamp(Timestamp(1))).unwrap().wait().unwrap();
     log.set_topic_config("expired", TopicConfig::new()).unwrap();

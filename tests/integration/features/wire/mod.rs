@@ -85,6 +85,8 @@ impl Broker {
 }
 
 /// Three nodes, with one transaction coordinator.
+///
+/// The clock is real, so a topic needs `retention.ms=-1` to keep records that are dated [`NOW`].
 struct Cluster {
     network: InProcessNetwork,
     logs: [Log; 3],

@@ -36,7 +36,8 @@ fn race(cluster: &Cluster, requests: [&Request; 2]) -> [i16; 2] {
 /// Returns a `CreateTopics` request for the topic `t`, with one partition on two nodes.
 fn create_on(leader: i32, follower: i32) -> Request {
     let topic = Request::new(19, 2).i32(1).string("t").i32(-1).i16(-1);
-    topic.i32(1).i32(0).i32(2).i32(leader).i32(follower).i32(0).i32(30_000).i8(0)
+    let topic = topic.i32(1).i32(0).i32(2).i32(leader).i32(follower);
+    topic.i32(1).string("retention.ms").string("-1").i32(30_000).i8(0)
 }
 
 #[test]

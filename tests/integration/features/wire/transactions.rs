@@ -208,7 +208,8 @@ impl Cluster {
     /// Creates `orders` with one partition, and elects the first replica.
     fn create_topic(&self, [leader, second, third]: [i32; 3]) {
         let request = Request::new(19, 2).i32(1).string("orders").i32(-1).i16(-1).i32(1).i32(0);
-        let request = request.i32(3).i32(leader).i32(second).i32(third).i32(0).i32(30_000).i8(0);
+        let request = request.i32(3).i32(leader).i32(second).i32(third);
+        let request = request.i32(1).string("retention.ms").string("-1").i32(30_000).i8(0);
         assert_eq!(topic_error(self.connect(second).call(&request)), 0);
         let duplicate = create_topic_request("orders", 1, ("flush.ms", "1"), false);
         assert_eq!(topic_error(self.connect(leader).call(&duplicate)), 36);
