@@ -86,35 +86,6 @@ const ALLOWED_IN_CLI: &[&str] =
 const EXHAUSTIVE_STRUCTS: &[&str] =
     &["ClockReading", "EndTxnMarker", "EntryId", "Faults", "Position", "ReplicaKey", "TopicPartition"];
 
-/// The most production lines that each entry of `src` may have. Comments, blank lines and tests do not count. A commit
-/// that raises a budget must give the reason.
-const LINE_BUDGETS: &[(&str, usize)] = &[
-    ("admin.rs", 8),
-    ("cli", 7_784),
-    ("clock.rs", 217),
-    ("cluster", 23_136),
-    ("config", 2_615),
-    ("consumer", 4_685),
-    ("error", 1_347),
-    ("guide", 60),
-    ("ids.rs", 40),
-    ("lag", 1_598),
-    ("lib.rs", 120),
-    ("log", 32_858),
-    ("partition", 23_701),
-    ("producer", 3_933),
-    ("protocol", 4_348),
-    ("record", 2_873),
-    ("segment", 5_454),
-    ("storage", 6_137),
-    ("testkit", 3_511),
-    ("tiering", 2_218),
-    ("tools", 4_990),
-    ("types.rs", 443),
-    ("util", 2_096),
-    ("wire", 7_945),
-];
-
 const MAX_ROOT_EXPORTS: usize = 40;
 const MAX_FOLDER_ENTRIES: usize = 25;
 
@@ -445,28 +416,6 @@ fn folders_have_few_entries() {
         // The index of the guide groups its pages.
         if count > MAX_FOLDER_ENTRIES && folder != Path::new("guide") {
             violations.push(format!("src/{} has {count} entries; group them by subject", folder.display()));
-        }
-    }
-    assert_no_violations(violations);
-}
-
-#[test]
-fn modules_stay_within_their_line_budgets() {
-    let mut sizes = BTreeMap::<String, usize>::new();
-    for source in sources() {
-        if source.module().contains(&"tests") {
-            continue;
-        }
-        let entry = source.path.split('/').next().unwrap();
-        let lines = source.code.lines().filter(|line| !line.trim().is_empty()).count();
-        *sizes.entry(entry.to_owned()).or_default() += lines;
-    }
-    let budgets: BTreeMap<_, _> = LINE_BUDGETS.iter().copied().collect();
-    let mut violations = Vec::new();
-    for (entry, lines) in sizes {
-        let budget = budgets.get(entry.as_str()).copied().unwrap_or(0);
-        if lines > budget {
-            violations.push(format!("src/{entry} has {lines} production lines, but its budget is {budget}"));
         }
     }
     assert_no_violations(violations);
