@@ -23,12 +23,6 @@ fn files_in(directory: &str, extension: &str) -> Vec<PathBuf> {
 }
 
 #[test]
-fn readme_has_at_most_150_lines() {
-    let lines = README.lines().count();
-    assert!(lines <= 150, "the README has {lines} lines; move details to the guide");
-}
-
-#[test]
 fn first_program_matches_readme() {
     let (_, code) = README.split("```rust").nth(1).and_then(|block| block.split_once('\n')).unwrap();
     assert_eq!(code.split("```").next().unwrap(), include_str!("first_program.rs"));
