@@ -18,6 +18,8 @@ pub(crate) const SEEDS: Count = Count::new(4, 200, 5_000);
 pub(crate) const FEATURE_SEEDS: Count = Count::new(4, 50, 5_000);
 /// Seeds of the standalone simulator, and of the cluster simulator.
 pub(crate) const SIMULATOR_SEEDS: Count = Count::new(1, 300, 10_000);
+/// Seeds of the naive application on three nodes.
+pub(crate) const NAIVE_CLUSTER_SEEDS: Count = Count::new(1, 40, 2_000);
 /// Seeds of the simulation of a consumer group.
 pub(crate) const GROUP_SEEDS: Count = Count::new(3, 1_000, 10_000);
 /// Seeds of the damage test on simulated storage.
@@ -44,6 +46,8 @@ pub(crate) const MAPPED_WRITER_KILLS: Count = Count::new(3, 40, 200);
 pub(crate) const LOG_KILLS: Count = Count::new(3, 10, 200);
 /// Kills of the `exactly_once` example.
 pub(crate) const EXAMPLE_KILLS: Count = Count::new(1, 10, 200);
+/// First starts of a cluster of real processes.
+pub(crate) const FIRST_STARTS: Count = Count::new(1, 3, 50);
 /// Faults in a cluster of real processes. Ten rounds inject each fault once.
 pub(crate) const CHAOS_ROUNDS: Count = Count::new(10, 10, 200);
 /// Injections of each fault of a real disk.

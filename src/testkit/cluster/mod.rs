@@ -241,6 +241,11 @@ impl TestClusterBuilder {
         self
     }
 
+    /// Formats the voters, and starts no node.
+    pub fn format(self) -> Result<TestCluster> {
+        Ok(TestCluster { nodes: Nodes::new(self.options)? })
+    }
+
     /// Like [`Self::start`], but calls `prepare` after the voters are formatted and before any node runs.
     pub fn start_after(self, prepare: impl FnOnce(&Nodes)) -> Result<TestCluster> {
         let nodes = Nodes::new(self.options)?;

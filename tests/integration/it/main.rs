@@ -18,6 +18,7 @@ mod hangs;
 mod idle;
 mod kafka_compat;
 mod large_records;
+mod naive_application;
 mod partition;
 mod producer;
 mod read_only;

@@ -1,0 +1,42 @@
+//! Generates applications whose author has read only the README and the names of the methods.
+//!
+//! Such an `application` uses public calls with default settings, never waits for a node to be ready, and does not
+//! retry. Its `deployment` starts and stops it at any time, but a node is never down for longer than a call waits. So
+//! every call must succeed, and have the result that the `model` expects.
+//!
+//! `TEST_SEED=17 TEST_SEED_COUNT=1` repeats one seed, and prints its steps. `SIM_KEEP_GOING=1` continues after a failure.
+
+mod application;
+mod deployment;
+mod model;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use self::application::Application;
+use self::deployment::{Deployment, Standalone};
+use crate::support::counts::{self, Count};
+
+fn check_seeds<D: Deployment>(count: Count) {
+    let mut failures = Vec::new();
+    for seed in count.seeds() {
+        let Err(panic) = catch_unwind(AssertUnwindSafe(|| Application::<D>::new(seed).run())) else { continue };
+        let message = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
+        println!("seed {seed} fails: {}", message.unwrap_or_default().replace('\n', " "));
+        failures.push(seed);
+        if !counts::env_flag("SIM_KEEP_GOING") {
+            break;
+        }
+    }
+    assert!(failures.is_empty(), "TEST_SEED=<seed> TEST_SEED_COUNT=1 repeats one of the failed seeds {failures:?}");
+}
+
+#[test]
+fn standalone_log_does_what_the_readme_says() {
+    check_seeds::<Standalone>(counts::SEEDS);
+}
+
+#[cfg(feature = "raft")]
+#[test]
+fn three_nodes_do_what_the_readme_says() {
+    check_seeds::<deployment::cluster::ThreeNodes>(counts::NAIVE_CLUSTER_SEEDS);
+}
