@@ -94,9 +94,6 @@ fn start_cluster(directory: &Path, network: &InProcessNetwork) -> AppResult<Vec<
         let node = Log::builder(directory).cluster(id, cluster.clone(), network.join(id)).open()?;
         nodes.push(node);
     }
-    for node in &nodes {
-        node.cluster()?.wait_for_nodes(NODES.len(), TIMEOUT)?;
-    }
     Ok(nodes)
 }
 

@@ -46,7 +46,6 @@ fn run(path: &str) -> AppResult<()> {
     let log = start(NodeId(1))?;
     let second = start(NodeId(2))?;
     let third = start(NodeId(3))?;
-    log.cluster()?.wait_for_nodes(3, TIMEOUT)?;
 
     // The default retention of 7 days would delete these flights from 2013.
     let config = TopicConfig::new().partitions(8).replication_factor(3).retention(Retention::forever());

@@ -217,7 +217,6 @@ fn start_cluster(directory: &Path, network: &InProcessNetwork) -> AppResult<BTre
         logs.insert(id, Log::builder(directory).cluster(id, cluster.clone(), network.join(id)).open()?);
     }
     let log = &logs[&NODES[0]];
-    log.cluster()?.wait_for_nodes(NODES.len(), TIMEOUT)?;
     log.create_topic(WAL.0, TopicConfig::new().replication_factor(3).retention(Retention::forever()))?;
     Ok(logs)
 }

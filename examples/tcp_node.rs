@@ -83,12 +83,10 @@ impl<'a> Node<'a> {
         let id = self.id;
         let transport = Arc::new(self.listen(tls_dir)?);
         let log = Log::builder(self.directory).cluster(id, self.cluster_config(), Arc::clone(&transport)).open()?;
-        wait_for_nodes(&log, &transport, 1)?;
-        // The topic does not exist when the cluster first starts.
-        if log.partition_states(TOPIC).is_err() {
-            // The topic gets three replicas only if the other nodes have joined.
-            wait_for_nodes(&log, &transport, self.addresses.len())?;
-            log.ensure_topic(TOPIC, TopicConfig::new())?;
+        if let Err(error) = log.ensure_topic(TOPIC, TopicConfig::new()) {
+            // The status shows which connections are failing, and why.
+            eprintln!("{}", transport.status());
+            return Err(error.into());
         }
         println!("node {id} is ready on {}", transport.local_addr());
 
@@ -124,15 +122,6 @@ impl<'a> Node<'a> {
             Some(_) => Err("TLS_DIR needs a build with --features raft,tls".into()),
         }
     }
-}
-
-fn wait_for_nodes(log: &Log, transport: &TcpTransport, count: usize) -> taffrail::Result<()> {
-    let result = log.cluster()?.wait_for_nodes(count, Duration::from_secs(120));
-    if result.is_err() {
-        // The status shows which connections are failing, and why.
-        eprintln!("{}", transport.status());
-    }
-    result
 }
 
 fn publish_input(producer: &Producer) -> AppResult<()> {

@@ -52,7 +52,9 @@ use crate::error::{Error, Result};
 use crate::types::named_variants;
 
 #[cfg(feature = "log")]
-pub(crate) use self::{settings::StoredTopicConfig, topic::MAX_PARTITIONS, topic::SettingValues};
+pub(crate) use self::{
+    settings::StoredTopicConfig, topic::MAX_PARTITIONS, topic::SettingValues, topic::default_min_isr,
+};
 pub(crate) use cleaner::SLOT_BYTES;
 pub use cleaner::{CleanerConfig, Ratio};
 #[cfg(feature = "log")]

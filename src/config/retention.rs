@@ -28,13 +28,15 @@ pub struct Retention {
     pub(crate) held_groups: Vec<String>,
     /// The maximum number of bytes per partition to retain for those groups.
     pub(crate) max_held_bytes: u64,
+    /// Whether the caller has asked for no groups, as opposed to saying nothing about them.
+    pub(super) removes_hold: bool,
 }
 
 impl Retention {
     /// Creates a retention without limits, which keeps all records.
     #[must_use]
     pub const fn forever() -> Self {
-        Self { age: None, bytes: None, held_groups: Vec::new(), max_held_bytes: 0 }
+        Self { age: None, bytes: None, held_groups: Vec::new(), max_held_bytes: 0, removes_hold: false }
     }
 
     /// Sets the age limit (Kafka: `retention.ms`). Default: unlimited.
@@ -86,6 +88,7 @@ impl Retention {
         let groups: SortedSet<String> = groups.into_iter().map(Into::into).collect();
         self.held_groups = groups.into_iter().collect();
         self.max_held_bytes = max_bytes;
+        self.removes_hold = self.held_groups.is_empty();
         self
     }
 

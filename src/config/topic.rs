@@ -1,12 +1,12 @@
 //! Topic configuration: topic-wide settings, and the settings applied to each partition.
 
-use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
+use super::settings::changes::{Change, NamedSettings, PARTITIONS, REPLICATION_FACTOR};
 use super::{CleanupPolicy, Durability, PartitionConfig, Ratio, Retention, TimestampType};
 use crate::error::{Error, Result};
 use crate::types::Compression;
-use crate::util::collections::{SortedMap, SortedSet};
+use crate::util::collections::SortedMap;
 
 /// The maximum number of partitions per topic.
 pub(crate) const MAX_PARTITIONS: u32 = 100_000;
@@ -23,6 +23,9 @@ pub(crate) type SettingValues = SortedMap<&'static str, String>;
 /// or as Kafka-style key-value pairs from [`settings`](Self::settings). A
 /// configuration also records which values were set on the topic and which are defaults, and `==` compares that too.
 ///
+/// Calling a setter *names* its setting, even if the value is the default.
+/// [`Log::set_topic_config`](crate::Log::set_topic_config) changes only the named settings.
+///
 /// ```
 /// use taffrail::{Compression, Retention, TopicConfig};
 /// let config = TopicConfig::new().partitions(4).retention(Retention::forever()).compression(Compression::Lz4);
@@ -37,6 +40,8 @@ pub struct TopicConfig {
     pub(crate) partitions: u32,
     /// The number of replicas per partition, or `None` for the log's default.
     pub(crate) replication_factor: Option<u32>,
+    /// Whether the controller chose fewer than three replicas for lack of nodes, and nobody has named a factor since.
+    pub(crate) has_reduced_default_factor: bool,
     /// The minimum ISR size in effect for `Acks::All`, or `None` for the log's default.
     pub(crate) min_insync_replicas: Option<u32>,
     /// The defaults of the server that created the topic, where they differed from the built-in ones.
@@ -77,10 +82,11 @@ impl TopicConfig {
         Self {
             partitions: 1,
             replication_factor: None,
+            has_reduced_default_factor: false,
             min_insync_replicas: None,
             defaults: SettingValues::new(),
             overrides: SettingValues::new(),
-            named: NamedSettings(SortedSet::new()),
+            named: NamedSettings(SortedMap::new()),
             unclean_leader_election: false,
             compression: None,
             partition,
@@ -101,21 +107,25 @@ impl TopicConfig {
     ///
     /// The count can later be increased with [`Log::add_partitions`](crate::Log::add_partitions), but never decreased.
     #[doc(alias = "num.partitions")]
-    pub const fn partitions(mut self, count: u32) -> Self {
+    pub fn partitions(mut self, count: u32) -> Self {
         self.partitions = count;
+        self.named.0.insert(PARTITIONS, Change::Set);
         self
     }
 
     /// Sets the number of replicas per partition (Kafka: `replication.factor`). To change it later, call
     /// `Cluster::set_replication_factor`.
     ///
-    /// Default: the number of registered nodes that can receive replicas, up to 3. Client-only and cordoned nodes do
-    /// not count. The default is raised to `min_insync_replicas` if that is higher. A standalone log rejects values
-    /// above 1.
+    /// Default: 3 in a cluster, or `min_insync_replicas` if that is higher. Creating a topic waits until every voter has
+    /// joined the cluster once. If fewer than three of the registered nodes hold data by then, the default is their
+    /// number, and [`Log::background_errors`](crate::Log::background_errors) reports the topic until you name a factor.
+    /// A standalone log has one replica, and rejects higher values.
     #[doc(alias = "replication.factor")]
     #[doc(alias = "default.replication.factor")]
-    pub const fn replication_factor(mut self, replicas: u32) -> Self {
+    pub fn replication_factor(mut self, replicas: u32) -> Self {
         self.replication_factor = Some(replicas);
+        self.has_reduced_default_factor = false;
+        self.named.0.insert(REPLICATION_FACTOR, Change::Set);
         self
     }
 
@@ -155,10 +165,19 @@ impl TopicConfig {
     /// record timestamp, and no size limit.
     ///
     /// Under [`CleanupPolicy::Compact`], the limits are stored but do not apply until the policy includes deletion.
+    ///
+    /// An existing hold stays, unless `retention` replaces or removes it with [`Retention::hold_for_groups`].
     #[doc(alias = "retention.ms")]
     #[doc(alias = "retention.bytes")]
     pub fn retention(mut self, retention: Retention) -> Self {
-        self.partition.retention = retention;
+        let Retention { age, bytes, held_groups, max_held_bytes, removes_hold } = retention;
+        self.partition.retention.age = age;
+        self.partition.retention.bytes = bytes;
+        if removes_hold || !held_groups.is_empty() {
+            self.partition.retention.held_groups = held_groups;
+            self.partition.retention.max_held_bytes = max_held_bytes;
+            self = self.changed_by("hold_for_groups");
+        }
         self.changed_by("retention")
     }
 
@@ -467,22 +486,10 @@ partition_setters! {
     delete_retention: Duration;
 }
 
-/// The keys of the settings that the application has set, even if it has set them to their defaults.
-///
-/// They describe a request rather than a topic, so they are neither stored nor compared.
-#[derive(Clone, Debug)]
-pub(super) struct NamedSettings(pub(super) SortedSet<&'static str>);
-
-impl PartialEq for NamedSettings {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for NamedSettings {}
-
-impl Hash for NamedSettings {
-    fn hash<H: Hasher>(&self, _: &mut H) {}
+/// Returns the default `min.insync.replicas`: 2 if writes can then continue after the failure of one replica, and
+/// otherwise 1.
+pub(crate) const fn default_min_isr(replication_factor: u32) -> u32 {
+    if replication_factor >= 3 { 2 } else { 1 }
 }
 
 #[cfg(test)]

@@ -190,7 +190,9 @@ pub enum OtherError {
     #[error("{reason}")]
     InvalidReassignment { reason: String },
     /// A topic needs more replicas than the cluster has nodes.
-    #[error("cannot place {requested} replicas on {nodes} nodes; start more nodes or lower `replication_factor`")]
+    #[error(
+        "cannot place {requested} replicas on {nodes} nodes; start or uncordon nodes, or lower `replication_factor`"
+    )]
     InvalidReplicationFactor { requested: u32, nodes: u32 },
     /// The node id is already in use by a running node that has a different log directory, or a copy of this one.
     #[error("another running node has the id {node}; give each node its own id, and never run a copy of its directory")]

@@ -266,7 +266,7 @@ impl LogBuilder {
     ///
     /// Topics that are in the directory but not in the cluster metadata, such as those copied from a Kafka broker, are
     /// *imported*: they are added to the metadata. Their original settings are unknown, so an imported topic retains
-    /// all records until [`Log::set_topic_config`] is called for it.
+    /// all records until [`Log::set_topic_config`] names a retention for it.
     ///
     /// A node in a cluster imports nothing. Instead, it moves such partitions to directories whose names end in
     /// `-stray`.
@@ -446,6 +446,9 @@ impl Log {
     /// every platform, it must differ from the other topics in more than case, and must not start with a Windows device
     /// name and a dot, like `con.events`.
     ///
+    /// In a new cluster, this waits until every voter has joined, so that the topic can have replicas on all of them.
+    /// It also waits for as many nodes as a named replication factor needs.
+    ///
     /// # Errors
     ///
     /// The topic is not created after these errors:
@@ -453,7 +456,9 @@ impl Log {
     /// - [`Error::TopicExists`] if the name is in use, or another non-retriable error if it differs from a topic's name
     ///   only in case, dots and underscores.
     /// - [`Error::InvalidName`] or [`Error::InvalidConfig`] if an argument is invalid.
-    /// - A non-retriable error if the cluster has too few nodes.
+    /// - A non-retriable error if the cluster still has too few nodes after [`ClusterConfig::api_timeout()`].
+    /// - [`Error::WaitTimedOut`], which names the missing voters, if they have not joined within
+    ///   [`ClusterConfig::api_timeout()`].
     /// - [`Error::InvalidLogDir`] if a file or a non-empty directory has the name of one of its partitions.
     /// - [`Error::Closed`] if the log is closed.
     ///
@@ -566,12 +571,12 @@ impl Log {
         }
     }
 
-    /// Replaces a topic's entire configuration.
+    /// Changes the settings that `config` names: those whose setter you have called. All others keep their values, even
+    /// if another thread, node or Kafka client changes them at the same time. [`TopicConfig::reset`] returns a setting
+    /// to its default.
     ///
-    /// To change one setting, start with the configuration from [`Log::describe_topic`]. This overwrites any change
-    /// that another thread, node or Kafka client makes between the two calls. Segment and index settings apply from the
-    /// next segment. A topic that was imported from existing directories retains all records until this call configures
-    /// it.
+    /// Segment and index settings apply from the next segment. Equivalent to Kafka's `IncrementalAlterConfigs`
+    /// (KIP-339).
     ///
     /// # Examples
     ///
@@ -581,23 +586,25 @@ impl Log {
     /// # let directory = tempfile::tempdir()?;
     /// # let log = Log::open(directory.path().join("data"))?;
     /// log.create_topic("orders", TopicConfig::new().partitions(4))?;
-    /// let config = log.describe_topic("orders")?.config;
-    /// log.set_topic_config("orders", config.retention(Retention::forever().age(Duration::from_secs(86_400))))?;
+    /// let one_day = Retention::forever().age(Duration::from_secs(86_400));
+    /// log.set_topic_config("orders", TopicConfig::new().retention(one_day))?;
+    /// log.set_topic_config("orders", TopicConfig::new().max_message_bytes(5000))?; // Still one day.
+    /// log.set_topic_config("orders", TopicConfig::new().reset("retention.ms")?)?; // Seven days again.
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
     /// # Errors
     ///
     /// - [`Error::UnknownTopic`] if the topic does not exist.
-    /// - [`Error::InvalidConfig`] if a setting is invalid, or `config` changes the replication factor.
-    /// - [`Error::InvalidPartitions`] if `config` has a different partition count.
+    /// - [`Error::InvalidConfig`] if a setting is invalid, or `config` names another replication factor.
+    /// - [`Error::InvalidConfig`] if `config` differs from the topic's configuration, but names no setting.
+    /// - [`Error::InvalidPartitions`] if `config` names a different partition count.
     /// - [`Error::Closed`] if the log is closed.
     /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The change may still take effect.
     /// - A retriable error if the controller of a cluster does not respond within [`ClusterConfig::api_timeout()`]. The
     ///   outcome is unknown.
     pub fn set_topic_config(&self, name: &str, config: TopicConfig) -> Result<()> {
-        self.node().admin().execute(name, Command::SetTopicConfig { name: name.to_owned(), config })?;
-        Ok(())
+        self.node().scheduler().block_on(topics::set_topic_config(self.node(), name, config))?
     }
 
     /// Returns a topic's configuration and partition statistics.
@@ -921,6 +928,9 @@ impl Log {
     /// This covers retention, compaction, checkpoints, snapshots, the journal, syncs that no caller waits for, the
     /// deletion of topics, the coordinators, and replicas that this node cannot open. An error stays listed while its
     /// cause lasts, and for about 15 seconds afterwards.
+    ///
+    /// In a cluster, it also lists each topic whose [default replication factor](TopicConfig::replication_factor()) is
+    /// below three.
     ///
     /// An error that [scrubbing](LogBuilder::scrub_interval) finds stays listed until its segment is removed, rewritten
     /// or scrubbed again.

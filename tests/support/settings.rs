@@ -1,5 +1,7 @@
 //! Pairs of topic settings, for checking that one setting never changes another.
 
+use taffrail::TopicConfig;
+
 /// A value other than the default for each setting that a standalone log can store. The values do not conflict.
 pub const CHANGES: &[(&str, &str)] = &[
     ("cleanup.policy", "compact"),
@@ -32,6 +34,15 @@ pub const CHANGES: &[(&str, &str)] = &[
     ("taffrail.idle.after.ms", "1018"),
     ("unclean.leader.election.enable", "true"),
 ];
+
+/// Returns a configuration that resets all settings of [`CHANGES`].
+pub fn reset_all() -> TopicConfig {
+    let mut config = TopicConfig::new();
+    for (key, _) in CHANGES {
+        config = config.reset(key).unwrap();
+    }
+    config
+}
 
 /// Returns every pair of [`CHANGES`] with different keys, in both orders.
 pub fn pairs_of_changes() -> Vec<[(&'static str, &'static str); 2]> {

@@ -171,7 +171,8 @@ impl Cluster {
     /// Blocks until this node has joined the cluster and at least `count` nodes are unfenced. The count includes this
     /// node and [client-only](crate::LogBuilder::client_only) nodes.
     ///
-    /// Call this before using a new cluster, because the default replication factor depends on the number of nodes.
+    /// Creating a topic waits for the voters by itself. Call this first if the topic should also be spread over nodes
+    /// that are not voters.
     ///
     /// # Errors
     ///

@@ -363,6 +363,10 @@ impl ClusterMember {
         }))
     }
 
+    fn topic_admin(&self, deadline: MonotonicTime) -> TopicAdmin<'_> {
+        TopicAdmin { connection: &self.connection, publisher: &self.publisher, now: self.env.now(), deadline }
+    }
+
     /// Waits until this node is ready to send administrative requests.
     async fn wait_until_active(&self, deadline: MonotonicTime) -> Result<()> {
         // A node with a failed disk stays fenced, but can still send requests for its application.
@@ -445,15 +449,21 @@ impl Membership for ClusterMember {
             // Wait until this node is unfenced, so that a topic that is created right after startup can have replicas
             // on it.
             self.wait_until_active(deadline).await?;
-            let admin =
-                TopicAdmin { connection: &self.connection, publisher: &self.publisher, now: self.env.now(), deadline };
-            admin.execute(command).await
+            self.topic_admin(deadline).execute(command).await
         })
     }
 
     fn execute_blocking(&self, command: Command) -> Result<Reply> {
         self.env.check_open()?;
-        self.scheduler.block_on(self.execute(command, self.env.api_deadline()))?
+        let deadline = self.env.api_deadline();
+        self.scheduler.block_on(async {
+            if let Command::CreateTopic { name, config, .. } | Command::EnsureTopic { name, config, .. } = &command {
+                config.validate()?;
+                self.wait_until_active(deadline).await?;
+                self.topic_admin(deadline).wait_for_data_nodes(name, config).await?;
+            }
+            self.execute(command, deadline).await
+        })?
     }
 
     fn sync_metadata(&self, deadline: MonotonicTime) -> BoxFuture<'_, Result<()>> {

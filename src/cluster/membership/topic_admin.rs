@@ -8,8 +8,8 @@ use super::publisher::MetadataPublisher;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::cluster::rpc::admin_messages::AdminRequest;
 use crate::config::TopicConfig;
-use crate::error::{Error, Result};
-use crate::log::metadata::state_machine::{Command, MetadataImage, Reply};
+use crate::error::{Error, OtherError, Result};
+use crate::log::metadata::state_machine::{Command, MetadataImage, NodeImage, Reply, check_default_factor};
 use crate::log::state_machine::StateMachine;
 use crate::types::{NodeId, TopicId};
 
@@ -30,6 +30,12 @@ impl TopicAdmin<'_> {
             | Command::AddPartitions { name, .. } => Some(name.clone()),
             _ => None,
         };
+        if let Command::CreateTopic { name, .. }
+        | Command::EnsureTopic { name, .. }
+        | Command::EnsureInternalTopic { name, .. } = &command
+        {
+            self.wait_for_voters(name).await?;
+        }
         let reply = self.send(command).await;
         // Wait after a rejection too: after `TopicExists`, for example, this node should know the topic. Skip the wait
         // only if the controller or the network has failed.
@@ -39,8 +45,61 @@ impl TopicAdmin<'_> {
         self.sync().await?;
         if let Some(topic) = growing_topic {
             self.publisher.wait_for_replicas(&topic, self.deadline).await?;
+            self.report_reduced_factor(&topic);
         }
         reply
+    }
+
+    /// Waits until every voter has joined the cluster once, unless `topic` exists. The replicas of a topic would
+    /// otherwise depend on the order in which the nodes of a new cluster start. Only a voter's registration shows
+    /// whether it holds data.
+    async fn wait_for_voters(&self, topic: &str) -> Result<()> {
+        let can_proceed = |image: &MetadataImage| image.topic(topic).is_some() || self.missing_voters(image).is_empty();
+        if can_proceed(&self.publisher.image()) {
+            return Ok(());
+        }
+        self.publisher.wait_for(self.deadline, &can_proceed).await.map_err(|_| {
+            let missing: Vec<_> = self.missing_voters(&self.publisher.image()).iter().map(|voter| voter.0).collect();
+            let condition = format!(
+                "the voters {missing:?} to join the cluster, so that topic {topic:?} can have replicas on them; start \
+                 them, or remove them with `Cluster::remove_voter`"
+            );
+            Error::WaitTimedOut { condition }
+        })
+    }
+
+    /// Waits until as many nodes have joined as `config` asks for, unless `topic` exists. Kafka clients do not use this,
+    /// because they expect an immediate error.
+    pub(super) async fn wait_for_data_nodes(&self, topic: &str, config: &TopicConfig) -> Result<()> {
+        self.wait_for_voters(topic).await?;
+        let requested = config.replication_factor.or(config.min_insync_replicas).unwrap_or(1);
+        let count_nodes = |image: &MetadataImage| {
+            let joined = image.nodes().filter(|node| node.has_joined() && !node.registration.client_only);
+            u32::try_from(joined.count()).unwrap_or(u32::MAX)
+        };
+        let can_proceed = |image: &MetadataImage| image.topic(topic).is_some() || count_nodes(image) >= requested;
+        if can_proceed(&self.publisher.image()) {
+            return Ok(());
+        }
+        self.publisher.wait_for(self.deadline, &can_proceed).await.map_err(|_| {
+            let nodes = count_nodes(&self.publisher.image());
+            self.connection.explain_timeout(Error::Other(OtherError::InvalidReplicationFactor { requested, nodes }))
+        })
+    }
+
+    fn missing_voters(&self, image: &MetadataImage) -> Vec<NodeId> {
+        let mut voters = self.connection.locator().voters();
+        voters.retain(|&voter| !image.node(voter).is_some_and(NodeImage::has_joined));
+        voters
+    }
+
+    /// Reports too few replicas at once, because a short program may end before maintenance does so.
+    fn report_reduced_factor(&self, name: &str) {
+        if let Some(topic) = self.publisher.image().topic(name)
+            && let Err(error) = check_default_factor(name, &topic.config)
+        {
+            self.connection.env().background_errors().report("replicate a topic to three nodes", &error);
+        }
     }
 
     /// Waits until this node has applied the controller's current metadata.

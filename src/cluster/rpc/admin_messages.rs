@@ -24,7 +24,6 @@ enum_layout!(Command {
     EnsureInternalTopic { name, id, config } = 1,
     DeleteTopicById { id } = 2,
     AddPartitions { name, total, assignments } = 3,
-    SetTopicConfig { name, config } = 4,
     UpdateTopicConfig { name, fingerprint, config } = 5,
     ChangeSettings { changes } = 6,
     AlterReassignments { targets, throttle } = 7,
@@ -45,7 +44,6 @@ impl AdminRequest {
     pub(crate) fn new(command: Command) -> Result<Self> {
         if let Command::CreateTopic { config, .. }
         | Command::EnsureInternalTopic { config, .. }
-        | Command::SetTopicConfig { config, .. }
         | Command::UpdateTopicConfig { config, .. } = &command
         {
             // Validate before encoding, because an invalid value may have no exact representation as text.

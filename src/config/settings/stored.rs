@@ -6,6 +6,7 @@
 //! 2. The default of the server that created the topic, at that time.
 //! 3. The built-in default of [`TopicConfig::new`]. It is not stored, so changing it would change existing topics.
 
+use super::changes::Change;
 use super::setting::Setting;
 use super::table::{self, INTERNAL_SEGMENT_BYTES, MIN_INSYNC_REPLICAS, SETTINGS};
 use crate::config::{SettingValues, TopicConfig, TopicTiering, invalid_setting};
@@ -23,6 +24,7 @@ pub(crate) struct StoredTopicConfig {
     pub(crate) min_insync_replicas: Option<u32>,
     pub(crate) defaults: Vec<(String, String)>,
     pub(crate) overrides: Vec<(String, String)>,
+    pub(crate) has_reduced_default_factor: bool,
 }
 
 impl TopicConfig {
@@ -34,6 +36,7 @@ impl TopicConfig {
             min_insync_replicas: self.min_insync_replicas,
             defaults: to_pairs(&self.defaults),
             overrides: to_pairs(&self.overrides),
+            has_reduced_default_factor: self.has_reduced_default_factor,
         }
     }
 
@@ -42,6 +45,7 @@ impl TopicConfig {
         let mut config = Self::new().derive(from_pairs(stored.defaults)?, from_pairs(stored.overrides)?)?;
         config.partitions = stored.partitions;
         config.replication_factor = stored.replication_factor;
+        config.has_reduced_default_factor = stored.has_reduced_default_factor;
         config.min_insync_replicas = stored.min_insync_replicas;
         config.validate_counts().map_err(|(setting, reason)| invalid_setting(setting, reason))?;
         Ok(config)
@@ -54,6 +58,9 @@ impl TopicConfig {
         let mut lines = vec![format!("{} {replicas} {min_isr} {}", self.partitions, self.defaults.len())];
         for (key, value) in self.defaults.iter().chain(&self.overrides) {
             lines.push(format!("{key}={value}"));
+        }
+        if self.has_reduced_default_factor {
+            lines.push("reduced default factor".to_owned());
         }
         lines.join("\n")
     }
@@ -70,8 +77,9 @@ impl TopicConfig {
 
     /// Returns a configuration with the given settings, and with this partition count and replication factor.
     fn derive(&self, defaults: SettingValues, overrides: SettingValues) -> Result<Self> {
-        let Self { partitions, replication_factor, .. } = *self;
-        let mut config = Self { partitions, replication_factor, defaults, overrides, ..Self::new() };
+        let Self { partitions, replication_factor, has_reduced_default_factor, .. } = *self;
+        let mut config =
+            Self { partitions, replication_factor, has_reduced_default_factor, defaults, overrides, ..Self::new() };
         for setting in SETTINGS {
             let Some(value) = config.stored_value(setting.key) else { continue };
             let value = (setting.closest)(value);
@@ -113,7 +121,7 @@ impl TopicConfig {
     /// Updates the overrides after the application has set the field of `setting`. This also replaces an override from
     /// a Kafka client that would hide the new value.
     pub(super) fn record_change(&mut self, setting: &Setting) {
-        self.named.0.insert(setting.key);
+        self.named.0.insert(setting.key, Change::Set);
         if setting.key == "segment.bytes" {
             self.overrides.remove(INTERNAL_SEGMENT_BYTES);
         }
@@ -136,13 +144,13 @@ impl TopicConfig {
         }
     }
 
-    /// Undoes what a Kafka client has set.
+    /// Returns `setting` to its default.
     pub(super) fn remove_override(&mut self, setting: &Setting) -> Result<()> {
         let removed = self.overrides.remove(setting.key);
         if removed.is_some() {
             // Derive the fields again from the remaining values.
             self.validate_representable()?;
-            *self = Self::from_stored(self.to_stored())?;
+            *self = Self { named: self.named.clone(), ..Self::from_stored(self.to_stored())? };
         }
         Ok(())
     }
@@ -155,6 +163,7 @@ impl TopicConfig {
     /// Sets the counts that the controller has chosen, and keeps the `min.insync.replicas` that was asked for.
     pub(crate) const fn with_replica_counts(mut self, replication_factor: u32, min_isr: u32) -> Self {
         self.replication_factor = Some(replication_factor);
+        self.has_reduced_default_factor = false;
         self.min_insync_replicas = Some(min_isr);
         self
     }
@@ -175,6 +184,7 @@ impl TopicConfig {
     /// Unsets the replication factor and `min.insync.replicas`.
     pub(crate) fn reset_replica_counts(&mut self) {
         self.replication_factor = None;
+        self.has_reduced_default_factor = false;
         self.min_insync_replicas = None;
         self.defaults.remove(MIN_INSYNC_REPLICAS);
         self.overrides.remove(MIN_INSYNC_REPLICAS);

@@ -148,11 +148,11 @@ pub(crate) static SETTINGS: &[Setting] = &[
         .format(|config| format_enum(Durability::NAMES, config.partition.durability))
         .parse(|config, text| set(&mut config.partition.durability, parse_enum(Durability::NAMES, text))),
     Setting::own("taffrail.hold.groups")
-        .rust_name("retention")
+        .rust_name("hold_for_groups")
         .format(|config| Some(format_group_list(&config.partition.retention.held_groups)))
         .parse(|config, text| set(&mut config.partition.retention.held_groups, parse_group_list(text))),
     Setting::own("taffrail.hold.bytes.max")
-        .rust_name("retention")
+        .rust_name("hold_for_groups")
         .format(|config| Some(config.partition.retention.max_held_bytes.to_string()))
         .parse(|config, text| set(&mut config.partition.retention.max_held_bytes, parse_number(text, "bytes"))),
     // Short intervals keep the background threads busy, and long ones keep memory and files in use.

@@ -1,8 +1,9 @@
 //! Converts a topic's configuration to and from key-value pairs.
 
+use super::changes::{PARTITIONS, REPLICATION_FACTOR};
 use super::setting::Support;
 use super::table::{self, SETTINGS};
-use super::{Lookup, Setter, parse_number, set};
+use super::{Lookup, Setter, parse_number};
 #[cfg(doc)]
 use crate::config::Durability;
 use crate::config::{TopicConfig, invalid_setting};
@@ -12,9 +13,13 @@ use crate::error::Result;
 
 /// Setters for the partition count and the replication factor, which are stored separately from the settings.
 const COUNTS: &[Setter<TopicConfig>] = &[
-    ("num.partitions", |config, text| set(&mut config.partitions, parse_number(text, "partitions"))),
-    ("replication.factor", |config, text| {
-        set(&mut config.replication_factor, parse_number(text, "replicas").map(Some))
+    (PARTITIONS, |config, text| {
+        *config = config.clone().partitions(parse_number(text, "partitions")?);
+        Ok(())
+    }),
+    (REPLICATION_FACTOR, |config, text| {
+        *config = config.clone().replication_factor(parse_number(text, "replicas")?);
+        Ok(())
     }),
 ];
 
@@ -88,7 +93,7 @@ impl TopicConfig {
             }
             Support::KafkaClients(reason) | Support::Nobody(reason) => {
                 setting.require_default(value, reason)?;
-                self.remove_override(setting)?;
+                self = self.reset(key)?;
             }
         }
         Ok(self)

@@ -1,9 +1,10 @@
-//! The results of topic administration, and the implementation of `Log::describe_topic`.
+//! The results of topic administration, and the implementation of describing and configuring a topic.
 
 use crate::config::{ConfigDifference, TopicConfig};
 use crate::error::{Error, Result};
 use crate::log::fetch::partition_client::RetryPolicy;
 use crate::log::fetch::read_service::PartitionQuery;
+use crate::log::metadata::state_machine::{Command, Reply};
 use crate::log::node::Node;
 use crate::partition::PartitionStats;
 use crate::types::{PartitionState, TopicId};
@@ -17,7 +18,7 @@ pub struct TopicDescription {
     pub name: String,
     /// The unique topic id (KIP-516).
     pub id: TopicId,
-    /// The current configuration.
+    /// The current configuration. It names no setting until you call a setter on it.
     pub config: TopicConfig,
     /// Whether the topic was *imported* and has not been configured since. A topic is imported if the log finds its
     /// partition directories but no metadata for it. Such a topic retains all records.
@@ -54,6 +55,23 @@ pub struct PartitionsAdded {
     pub previous_count: u32,
     /// The partition count after the call.
     pub new_count: u32,
+}
+
+/// Changes the settings that `changes` names.
+pub(crate) async fn set_topic_config(node: &Node, name: &str, changes: TopicConfig) -> Result<()> {
+    node.check_open()?;
+    let deadline = node.env().api_deadline();
+    node.controller().sync_metadata(deadline).await?;
+    // After a conflict, this node's metadata includes the other change, so the next attempt builds on it.
+    loop {
+        let current = node.metadata().image().topic(name).map(|topic| topic.config.clone());
+        let current = current.ok_or_else(|| Error::UnknownTopic { name: name.to_owned() })?;
+        let config = current.with_changes(&changes)?;
+        let command = Command::UpdateTopicConfig { name: name.to_owned(), fingerprint: current.fingerprint(), config };
+        if node.admin().execute_async(name, command, deadline).await? != Reply::Conflict {
+            return Ok(());
+        }
+    }
 }
 
 /// Combines a topic's metadata with the statistics from the leaders of its partitions.
@@ -107,7 +125,7 @@ pub(crate) fn describe_topic(node: &Node, name: &str) -> Result<TopicDescription
     Ok(TopicDescription {
         name: metadata.name.clone(),
         id: metadata.id,
-        config: metadata.config.clone(),
+        config: metadata.config.to_description(),
         imported: metadata.imported,
         assignments,
         partitions,

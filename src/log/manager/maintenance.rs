@@ -16,7 +16,7 @@ use super::scrubber::{ScrubOptions, Scrubber};
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::log::metadata::controller_client::ControllerClient;
-use crate::log::metadata::state_machine::is_internal;
+use crate::log::metadata::state_machine::{check_default_factor, is_internal};
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Worker;
 use crate::log::runtime::thread_group::{DiskJob, ThreadGroup};
@@ -154,6 +154,11 @@ impl Maintenance {
             errors.report("maintain the metadata log", &error);
         }
         self.log_manager.report_journal_errors();
+        for topic in self.log_manager.topics().snapshot().values() {
+            if let Err(error) = check_default_factor(&topic.name, &topic.config) {
+                errors.report("replicate a topic to three nodes", &error);
+            }
+        }
         let job = self.retention.threads().begin(DiskJob::Scrub);
         let progress = self.scrubber.run(now.wall);
         drop(job);

@@ -40,7 +40,9 @@ pub(super) fn check_owner(bucket: &Bucket, catalog: &Catalog, identity: BucketId
 pub(super) fn describe_topics(image: &MetadataImage) -> Vec<CatalogTopic> {
     let mut topics = Vec::new();
     for topic in image.topics().filter(|topic| topic.belongs_in_catalog()) {
-        let config = topic.config.clone();
+        let mut config = topic.config.clone();
+        // The catalog does not store how the factor was chosen, because a restored log chooses its own.
+        config.has_reduced_default_factor = false;
         topics.push(CatalogTopic { name: topic.name.clone(), id: topic.id, tier: topic.tier, config });
     }
     topics

@@ -145,6 +145,7 @@ fn read_topic(reader: &mut FieldReader<'_>) -> Result<CatalogTopic, String> {
         min_insync_replicas: non_zero(reader.u32("the minimum ISR size")?),
         defaults: read_settings(reader)?,
         overrides: read_settings(reader)?,
+        has_reduced_default_factor: false,
     };
     let describe = |error| format!("topic {name:?} is invalid: {error}");
     let config = TopicConfig::from_stored(stored).map_err(describe)?;

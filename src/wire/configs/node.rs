@@ -2,10 +2,11 @@
 
 use super::throttles;
 use super::topic::{STATIC_BROKER_CONFIG, describe_setting};
+use crate::config::default_min_isr;
 use crate::config::settings::table::SETTINGS;
 use crate::error::{Error, Result};
 use crate::log::metadata::internal_topics::STANDALONE_PARTITIONS;
-use crate::log::metadata::state_machine::{default_min_isr, default_replication_factor};
+use crate::log::metadata::state_machine::default_replication_factor;
 use crate::log::transaction::state_machine::{ID_EXPIRATION, MAX_TRANSACTION_TIMEOUT};
 use crate::protocol::DescribedConfig;
 use crate::wire::context::RequestContext;

@@ -139,7 +139,12 @@ impl World {
 
     pub(super) fn set_topic_config(&mut self, name: &str, config: &TopicConfig) {
         self.before_config_change(name, config);
-        let result = self.log().set_topic_config(name, config.clone());
+        // Name every setting that the topic may have, so that `config` replaces its whole configuration.
+        let mut changes = TopicConfig::new().partitions(config.get_partitions());
+        for (key, _) in self.model.topic(name).configs.iter().flat_map(TopicConfig::settings) {
+            changes = changes.reset(key).unwrap();
+        }
+        let result = self.log().set_topic_config(name, changes.set_all(config.settings()).unwrap());
         self.trace.log(format_args!("reconfigures {name}: {result:?}, {:?}", config.settings()));
         match result {
             Ok(()) => self.on_config_change(name, config, /* is certain */ true),

@@ -8,6 +8,7 @@ mod cloud;
 mod cluster_metrics;
 mod examples;
 mod failing_voters;
+mod first_start;
 mod futures;
 mod operations;
 mod serialization;

@@ -1,4 +1,3 @@
-use std::time::Duration;
 use taffrail::{ClusterConfig, InProcessNetwork, Log, NodeId, Record, TopicConfig};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -13,8 +12,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let first = start(NodeId(1))?;
     let second = start(NodeId(2))?;
     let _third = start(NodeId(3))?;
-    second.cluster()?.wait_for_nodes(3, Duration::from_secs(30))?;
-    second.create_topic("orders", TopicConfig::new().replication_factor(3))?;
+    second.create_topic("orders", TopicConfig::new())?; // Waits for the nodes, and puts a replica on each.
 
     first.close()?; // The cluster continues without any one node.
     let metadata = second.producer().open()?.send("orders", Record::new("placed"))?.wait()?;

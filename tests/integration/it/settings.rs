@@ -13,7 +13,7 @@ use taffrail::types::{Compression, IsolationLevel, ParseError};
 use taffrail::{Acks, Error, Log, Result, Timestamp, TopicConfig};
 
 use crate::support::sample;
-use crate::support::settings::{pairs_of_changes, sorted_text};
+use crate::support::settings::{pairs_of_changes, reset_all, sorted_text};
 
 /// The public properties in Kafka 4.4.0's `LogConfig`, with their defaults.
 const KAFKA_TOPIC_DEFAULTS: &str = "
@@ -288,7 +288,7 @@ fn every_pair_of_settings_is_read_back() {
     let log = memory_log();
     log.create_topic("t", TopicConfig::new()).unwrap();
     for pair in sample(pairs_of_changes()) {
-        log.set_topic_config("t", TopicConfig::new()).unwrap();
+        log.set_topic_config("t", reset_all()).unwrap();
         for (key, value) in pair {
             let config = log.describe_topic("t").unwrap().config;
             log.set_topic_config("t", config.set(key, value).unwrap()).unwrap();

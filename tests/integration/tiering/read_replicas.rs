@@ -116,7 +116,7 @@ fn rejects_changes_and_applies_no_retention() {
         problem(producer.send(TOPIC, Record::new("0")).and_then(taffrail::Delivery::wait)),
         problem(replica.partition((TOPIC, 0)).unwrap().delete_records(None)),
         problem(replica.create_topic("other", TopicConfig::new())),
-        problem(replica.set_topic_config(TOPIC, TopicConfig::new())),
+        problem(replica.set_topic_config(TOPIC, TopicConfig::new().segment_bytes(4096))),
         problem(replica.add_partitions(TOPIC, 2)),
         problem(replica.delete_topic(TOPIC)),
         problem(replica.upload(Duration::ZERO)),

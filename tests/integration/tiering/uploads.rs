@@ -179,7 +179,7 @@ fn sweep_keeps_an_uncommitted_upload_until_its_records_are_uploaded_again() {
     fixture.run(&log, 30);
     assert!(fixture.store.keys().contains(&uncommitted));
 
-    log.set_topic_config(TOPIC, tiered_topic()).unwrap();
+    log.set_topic_config(TOPIC, tiered_topic().reset("remote.log.copy.disable").unwrap()).unwrap();
     let partition = log.partition((TOPIC, 0)).unwrap();
     partition.verify().unwrap();
     partition.acknowledge_corruption().unwrap();

@@ -13,7 +13,8 @@ use crate::storage::checkpoint::{ParseError, framed};
 
 const SNAPSHOT_VERSION: u16 = 4;
 
-layout!(StoredTopicConfig: partitions, replication_factor, min_insync_replicas, defaults, overrides);
+layout!(StoredTopicConfig:
+    partitions, replication_factor, min_insync_replicas, defaults, overrides, has_reduced_default_factor [tag 0]);
 
 impl Initial for TopicConfig {
     const INITIAL: Self = Self::new();

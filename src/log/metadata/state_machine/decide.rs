@@ -155,7 +155,7 @@ fn create_topic(
     }
     config.validate()?;
     let events = if image.is_cluster() {
-        let config = replicated_topics::resolve_new_config(image, config)?;
+        let config = replicated_topics::resolve_new_config(image, &name, config)?;
         let partitions = replicated_topics::create_partitions(image, id, &config, 0..config.partitions, assignments)?;
         vec![Event::TopicCreated { name, id, config, imported: false }, partitions]
     } else {

@@ -27,6 +27,11 @@ impl NodeImage {
     pub(crate) fn is_active(&self) -> bool {
         self.status == NodeStatus::Active
     }
+
+    /// Returns `false` until the node has completed its first start.
+    pub(crate) fn has_joined(&self) -> bool {
+        self.is_active() || self.stored_epoch > NodeEpoch(0)
+    }
 }
 
 stored_enum! {

@@ -9,11 +9,12 @@ use std::num::NonZeroU64;
 
 use super::entry_size::{check_capacity, partition_bytes};
 use super::partition::PartitionChange;
-use super::replicated_topics::{default_min_isr, default_replication_factor};
+use super::replicated_topics::default_replication_factor;
 use super::{
     ControllerResult, Event, MetadataImage, NodeImage, PartitionImage, Reply, TopicImage, is_internal, leadership,
     planner,
 };
+use crate::config::default_min_isr;
 use crate::error::{Error, OtherError, Result};
 use crate::types::{NodeId, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};

@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use super::entry_size::{check_capacity, partitions_changed_bytes};
-use super::{ControllerResult, Event, MetadataImage, PartitionImage, Reply, TopicImage, placement};
-use crate::config::{ClusterConfig, TopicConfig};
+use super::{ControllerResult, Event, MetadataImage, PartitionImage, Reply, TopicImage, is_internal, placement};
+use crate::config::{ClusterConfig, TopicConfig, default_min_isr};
 use crate::error::{Error, OtherError, Result};
 use crate::ids::MetadataLogId;
 use crate::types::{LeaderEpoch, NodeId, TopicId};
@@ -39,29 +39,48 @@ pub(super) fn enable_cluster(
     Ok((events, Reply::Done))
 }
 
-/// Fills in the default replication factor and minimum ISR size of a new topic. Fenced nodes are counted too, so that
-/// an outage does not lower the defaults.
-pub(super) fn resolve_new_config(image: &MetadataImage, config: TopicConfig) -> Result<TopicConfig> {
+/// Fills in the default replication factor and minimum ISR size of a new topic.
+pub(super) fn resolve_new_config(image: &MetadataImage, name: &str, config: TopicConfig) -> Result<TopicConfig> {
     let replication_factor = match config.replication_factor {
         Some(requested) => requested,
+        // An internal topic gains replicas by itself when more nodes can receive them.
+        None if is_internal(name) => default_replication_factor(image).max(1),
         None => choose_replication_factor(image, config.min_insync_replicas.unwrap_or(1))?,
     };
+    let is_lasting_default = config.replication_factor.is_none() && !is_internal(name);
     let min_isr = config.min_insync_replicas.unwrap_or(default_min_isr(replication_factor));
-    let config = config.with_replica_counts(replication_factor, min_isr);
+    let mut config = config.with_replica_counts(replication_factor, min_isr);
+    config.has_reduced_default_factor = is_lasting_default && replication_factor < DEFAULT_REPLICATION_FACTOR;
     check_config(&config)?;
     Ok(config)
 }
 
-/// Returns the default replication factor, raised to `min_isr` if necessary.
+/// Returns the default replication factor, raised to `min_isr` if necessary. Fenced and cordoned nodes count, so that
+/// neither an outage nor maintenance lowers the factor for good.
 fn choose_replication_factor(image: &MetadataImage, min_isr: u32) -> Result<u32> {
-    let nodes = assignable_node_count(image);
+    let data_nodes = image.nodes().filter(|node| !node.registration.client_only);
+    let nodes = u32::try_from(data_nodes.count()).unwrap_or(u32::MAX);
     // A cluster that cannot hold even one replica gets its error from `create_partitions`.
     if min_isr > 1 && min_isr > nodes {
         let reason =
             format!("{min_isr} exceeds the {nodes} nodes that can hold replicas; lower it or start more nodes");
         return Err(Error::InvalidConfig { setting: "min_insync_replicas", reason });
     }
-    Ok(default_replication_factor(image).max(min_isr))
+    Ok(nodes.min(DEFAULT_REPLICATION_FACTOR).max(min_isr))
+}
+
+/// Fails if a topic has fewer than three replicas, although nobody has asked for that.
+pub(crate) fn check_default_factor(name: &str, config: &TopicConfig) -> Result<()> {
+    if !config.has_reduced_default_factor {
+        return Ok(());
+    }
+    let replicas = config.replication_factor.unwrap_or(1);
+    let reason = format!(
+        "topic {name:?} has a replication factor of only {replicas}, because no more nodes had joined when it was \
+         created; raise the factor with `Cluster::set_replication_factor`, or accept it by naming it in \
+         `Log::set_topic_config`"
+    );
+    Err(Error::InvalidConfig { setting: "replication_factor", reason })
 }
 
 /// Fills in and validates the replacement for a topic's configuration.
@@ -140,12 +159,6 @@ pub(crate) fn check_assignments(
 
 pub(crate) fn default_replication_factor(image: &MetadataImage) -> u32 {
     assignable_node_count(image).min(DEFAULT_REPLICATION_FACTOR)
-}
-
-/// Returns the default `min.insync.replicas`: 2 if writes can then continue after the failure of one replica, and
-/// otherwise 1.
-pub(crate) const fn default_min_isr(replication_factor: u32) -> u32 {
-    if replication_factor >= 3 { 2 } else { 1 }
 }
 
 /// Validates a configuration, and rejects the settings that a cluster does not support.

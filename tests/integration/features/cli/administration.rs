@@ -43,7 +43,7 @@ fn changing_one_topic_affects_nothing_else() {
     let log = builder.background_threads(false).disk_reserve_bytes(5 << 20).open().unwrap();
     log.create_topic("expired", TopicConfig::new().retention(Retention::forever())).unwrap();
     log.producer().open().unwrap().send("expired", Record::new("old").timestamp(Timestamp(1))).unwrap().wait().unwrap();
-    log.set_topic_config("expired", TopicConfig::new()).unwrap();
+    log.set_topic_config("expired", TopicConfig::new().reset("retention.ms").unwrap()).unwrap();
     log.close().unwrap();
     crate::support::kafka::format_broker(&workspace.path("broker"));
     for line in [

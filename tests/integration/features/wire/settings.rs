@@ -7,7 +7,7 @@ use taffrail::{Durability, Record, Retention, Timestamp, TopicConfig};
 
 use super::client::{Client, Request};
 use super::{Broker, Cluster, NOW, batch, create_topic_request, produce, topic_error};
-use crate::support::settings::{pairs_of_changes, sorted_text};
+use crate::support::settings::{pairs_of_changes, reset_all, sorted_text};
 use crate::support::wait_until;
 
 const DAY_MS: i64 = 86_400_000;
@@ -112,7 +112,7 @@ fn every_pair_of_settings_is_read_back() {
         assert_eq!(set_on_topic(&mut client), sorted_text([first]));
         change(&mut client, second.0, Some(second.1));
         assert_eq!(set_on_topic(&mut client), sorted_text(pair));
-        broker.log.set_topic_config("t", TopicConfig::new()).unwrap();
+        broker.log.set_topic_config("t", reset_all()).unwrap();
     }
 }
 
@@ -329,7 +329,7 @@ fn explicit_min_insync_replicas_is_kept_when_replicas_are_added() {
     let cluster = Cluster::start(1);
     let log = &cluster.logs[1];
     log.create_topic("t", TopicConfig::new().replication_factor(1).min_insync_replicas(1)).unwrap();
-    log.set_topic_config("t", TopicConfig::new()).unwrap();
+    log.set_topic_config("t", TopicConfig::new().reset("retention.ms").unwrap()).unwrap();
     log.cluster().unwrap().set_replication_factor("t", 3).unwrap();
     let config = || log.describe_topic("t").unwrap().config;
     wait_until("the replicas are added", || config().get_replication_factor() == Some(3));

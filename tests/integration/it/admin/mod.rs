@@ -10,4 +10,5 @@ mod recreated_topics;
 mod stats;
 mod topic_deletion;
 mod topic_names;
+mod topic_settings;
 mod topics;

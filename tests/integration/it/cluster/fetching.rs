@@ -342,7 +342,7 @@ fn decompression_limit_applies_to_fetches_and_lookups_on_every_node() {
         cluster.run_for(SHORT);
         assert!(matches!(reader.poll(LONG), Err(Error::DecompressedSizeExceeded { .. })));
         assert!(matches!(reader.seek_to_time("t", Timestamp(0)), Err(Error::DecompressedSizeExceeded { .. })));
-        log.set_topic_config("t", config.clone()).unwrap();
+        log.set_topic_config("t", config.clone().reset("taffrail.decompressed.bytes.max").unwrap()).unwrap();
         cluster.run_for(SHORT);
         assert_eq!(poll(&mut reader, LONG), [0]);
     }

@@ -3,6 +3,7 @@
 mod appender;
 mod controller;
 mod conversion;
+mod default_replicas;
 #[cfg(debug_assertions)]
 mod disk_waits;
 mod failing_disks;

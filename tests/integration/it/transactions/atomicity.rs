@@ -607,7 +607,7 @@ fn imported_open_transaction_is_kept_until_topic_is_configured() {
     };
     let log = open(&to);
     assert!(is_open(&log));
-    log.set_topic_config("orders", TopicConfig::new()).unwrap();
+    log.set_topic_config("orders", TopicConfig::new().reset("retention.ms").unwrap()).unwrap();
     log.close().unwrap();
     let log = open(&to);
     assert!(!is_open(&log));

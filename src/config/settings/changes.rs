@@ -1,0 +1,96 @@
+//! Applies the settings that an application has named to an existing topic.
+
+use std::hash::{Hash, Hasher};
+
+use super::table::{self, MIN_INSYNC_REPLICAS};
+use crate::config::{TopicConfig, default_min_isr, invalid_setting};
+use crate::error::Result;
+use crate::util::collections::SortedMap;
+
+pub(in crate::config) const PARTITIONS: &str = "num.partitions";
+pub(in crate::config) const REPLICATION_FACTOR: &str = "replication.factor";
+
+/// What the application has asked for.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::config) enum Change {
+    /// The value in the configuration, even if that is the default.
+    Set,
+    /// The default of the topic to which the configuration is applied.
+    Reset,
+}
+
+/// The settings that the application has named, by key.
+///
+/// They describe a request rather than a topic, so they are neither stored nor compared.
+#[derive(Clone, Debug)]
+pub(in crate::config) struct NamedSettings(pub(in crate::config) SortedMap<&'static str, Change>);
+
+impl PartialEq for NamedSettings {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for NamedSettings {}
+
+impl Hash for NamedSettings {
+    fn hash<H: Hasher>(&self, _: &mut H) {}
+}
+
+impl TopicConfig {
+    /// Returns a setting to its default. [`Log::set_topic_config`](crate::Log::set_topic_config) then does the same for
+    /// the topic. Equivalent to the operation `DELETE` of Kafka's `IncrementalAlterConfigs` (KIP-339).
+    ///
+    /// If a Kafka client has created the topic, the default is the one that the server had at the time.
+    ///
+    /// ```
+    /// use taffrail::TopicConfig;
+    /// let config = TopicConfig::new().max_message_bytes(5000).reset("max.message.bytes")?;
+    /// assert!(config.settings().is_empty());
+    /// # Ok::<(), taffrail::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns a non-retriable error if the key is unknown, or if an earlier setter was given an invalid value. The
+    /// partition count and the replication factor cannot be reset.
+    pub fn reset(mut self, key: &str) -> Result<Self> {
+        let setting = table::get(key)?;
+        self.remove_override(setting)?;
+        if setting.key == MIN_INSYNC_REPLICAS {
+            self.min_insync_replicas = self.requested_min_insync_replicas();
+        }
+        self.named.0.insert(setting.key, Change::Reset);
+        Ok(self)
+    }
+
+    /// Returns the same values in a configuration that names no setting.
+    pub(crate) fn to_description(&self) -> Self {
+        Self { named: NamedSettings(SortedMap::new()), ..self.clone() }
+    }
+
+    /// Returns this topic's configuration with the settings that `changes` names. The result is not validated.
+    pub(crate) fn with_changes(&self, changes: &Self) -> Result<Self> {
+        if changes.named.0.is_empty() && changes != self {
+            let reason = "it names no setting, so nothing would change; call the setter of each setting to change, \
+                          or `TopicConfig::reset`";
+            return Err(invalid_setting("config", reason));
+        }
+        // The values are copied as text, which must not alter them.
+        changes.validate_representable()?;
+        let mut config = self.clone();
+        for (&key, change) in &changes.named.0 {
+            config = match (key, change) {
+                (PARTITIONS, _) => config.partitions(changes.partitions),
+                (REPLICATION_FACTOR, _) => config.replication_factor(changes.replication_factor.unwrap_or(1)),
+                (_, Change::Set) => config.set(key, &table::get(key)?.value_in(changes))?,
+                (_, Change::Reset) => config.reset(key)?,
+            };
+        }
+        let has_reset_min_isr = self.min_insync_replicas.is_some() && config.min_insync_replicas.is_none();
+        if has_reset_min_isr {
+            config.min_insync_replicas = config.replication_factor.map(default_min_isr);
+        }
+        Ok(config)
+    }
+}
