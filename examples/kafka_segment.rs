@@ -5,7 +5,7 @@
 //! cargo run --example kafka_segment -- PATH    # another .log file, with its .index beside it
 //! ```
 //!
-//! Use a copy of a running broker's files. A segment takes no lock, and rewrites indexes that do not match its records.
+//! Reading writes nothing, so the files may belong to a running broker.
 
 use std::path::Path;
 use std::process::ExitCode;

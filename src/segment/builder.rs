@@ -11,8 +11,8 @@ use super::segment::Segment;
 use crate::config::invalid_setting;
 use crate::error::{Error, Result};
 use crate::storage::checkpoint::parent_directory;
-use crate::storage::directory::{list_or_create, sync_directory};
-use crate::storage::{FileStorage, Storage};
+use crate::storage::directory::{list_or_create, lock_out_partition, sync_directory};
+use crate::storage::{FileStorage, ReadMode, Storage};
 use crate::types::{Offset, Timestamp};
 
 /// Builder for a [`Segment`] with custom storage or settings, returned by [`Segment::builder`].
@@ -31,17 +31,26 @@ impl Segment {
     /// # Errors
     ///
     /// - [`Error::InvalidConfig`] if `base_offset` is above [`Offset::MAX`].
+    /// - [`Error::Locked`] if a log or a partition has the directory open. Neither can open it until the segment is
+    ///   dropped.
     /// - [`Error::Io`] if one of the segment's files already exists, or a file operation fails.
     pub fn create(directory: impl AsRef<Path>, base_offset: Offset) -> Result<Self> {
         Self::builder(directory, base_offset).create()
     }
 
-    /// Opens an existing segment in `directory`, with default settings. This reads neither its records nor its indexes.
+    /// Opens an existing segment in `directory`, with default settings.
+    ///
+    /// Nothing is written or locked before the first append, so the files may be read-only, or belong to a running log
+    /// or broker. The segment has the batches that the file holds now, and preallocated zeros mark its end. Open it
+    /// again to see what another writer appends later.
+    ///
+    /// This reads the `.log` from its last index entry onwards. If the last batch is incomplete, it waits up to a
+    /// quarter of a second for a writer to finish that batch. If none does, reading the batch reports corruption.
     ///
     /// # Errors
     ///
     /// - [`Error::InvalidConfig`] if `base_offset` is above [`Offset::MAX`].
-    /// - [`Error::Io`] if the `.log` file cannot be opened.
+    /// - [`Error::Io`] if the `.log` file cannot be opened or read.
     pub fn open(directory: impl AsRef<Path>, base_offset: Offset) -> Result<Self> {
         Self::builder(directory, base_offset).open()
     }
@@ -66,7 +75,7 @@ impl Segment {
 }
 
 impl SegmentBuilder {
-    /// Sets the storage backend. Defaults to the local file system, [`FileStorage::new`].
+    /// Sets the storage backend. Defaults to a [`FileStorage`] with [`ReadMode::Buffered`].
     pub fn storage(mut self, storage: Arc<dyn Storage>) -> Self {
         self.storage = Some(storage);
         self
@@ -92,11 +101,13 @@ impl SegmentBuilder {
     /// Returns the same errors as [`Segment::create`].
     pub fn create(self) -> Result<Segment> {
         self.validate()?;
-        let storage = self.storage.unwrap_or_else(|| Arc::new(FileStorage::new()));
+        let storage = self.storage.unwrap_or_else(default_storage);
         prepare_directory(&*storage, &self.directory, self.base_offset)?;
+        let locks = lock_out_partition(&*storage, &self.directory)?;
         // Only a partition uses the creation time, to roll its segments.
         let created = Timestamp::default();
-        let segment = Segment::create_unsynced(&storage, &self.directory, self.base_offset, &self.config, created)?;
+        let mut segment = Segment::create_unsynced(&storage, &self.directory, self.base_offset, &self.config, created)?;
+        segment.directory_locks = locks;
         sync_directory(&*storage, &self.directory)?;
         Ok(segment)
     }
@@ -108,10 +119,8 @@ impl SegmentBuilder {
     /// Returns the same errors as [`Segment::open`].
     pub fn open(self) -> Result<Segment> {
         self.validate()?;
-        let storage = self.storage.unwrap_or_else(|| Arc::new(FileStorage::new()));
-        let path = SegmentFileName::log(self.base_offset).path_in(&self.directory);
-        let len = storage.open(&path, 0).and_then(|file| file.len()).map_err(|error| Error::io("open", path, error))?;
-        Segment::load(&storage, &self.directory, self.base_offset, len, &self.config)
+        let storage = self.storage.unwrap_or_else(default_storage);
+        Segment::open_read_only(&storage, &self.directory, self.base_offset, &self.config)
     }
 
     fn validate(&self) -> Result<()> {
@@ -120,6 +129,11 @@ impl SegmentBuilder {
         }
         Ok(())
     }
+}
+
+/// Returns a storage without memory maps, which another writer of the same file could invalidate.
+fn default_storage() -> Arc<dyn Storage> {
+    Arc::new(FileStorage::new().read_mode(ReadMode::Buffered))
 }
 
 /// Creates `directory`, or checks that it has no file of the segment. Without this check, the new segment would mistake

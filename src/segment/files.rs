@@ -102,6 +102,8 @@ pub(crate) struct SegmentFiles {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FileState {
     Live,
+    /// Named like `Live`, but another log or a broker may own the files. They are neither changed nor mapped.
+    ReadOnly,
     /// Waiting for the previous segment to be synced. The indexes already have their final names.
     Pending,
     /// Compaction output that is still being written.
@@ -118,7 +120,7 @@ fn file_name_in_state(base_offset: Offset, kind: FileKind, state: FileState) -> 
         FileState::Pending if kind == FileKind::Log => {
             SegmentFileName::new(base_offset, PENDING_LOG_SUFFIX).to_string()
         }
-        FileState::Live | FileState::Pending => name.to_string(),
+        FileState::Live | FileState::ReadOnly | FileState::Pending => name.to_string(),
         FileState::Cleaned => format!("{name}.cleaned"),
         FileState::Swap => format!("{name}.swap"),
         FileState::Deleted(serial) => format!("{name}.{serial}.deleted"),
@@ -140,6 +142,18 @@ impl SegmentFiles {
         // The previous process may not have synced an existing transaction index.
         files.mark_txn_index_dirty();
         Ok(files)
+    }
+
+    /// Opens an existing `.log` file, which another handle or process may be changing.
+    pub(super) fn open_read_only(
+        storage: &Arc<dyn Storage>,
+        directory: &Path,
+        base_offset: Offset,
+        config: &SegmentConfig,
+    ) -> Result<Self> {
+        let path = SegmentFileName::log(base_offset).path_in(directory);
+        let log = storage.open_read_only(&path).map_err(|e| Error::io("open", path, e))?;
+        Ok(Self::from_log(storage, directory, base_offset, log, config, FileState::ReadOnly))
     }
 
     /// Creates the `.log` file under the name that it has in `state`.
@@ -231,7 +245,12 @@ impl SegmentFiles {
         let Some(slot) = self.index_slot(kind) else { return Ok(Some(&self.log)) };
         if slot.get().is_none() {
             let state = self.state.lock();
-            match self.storage.open(&self.path_in_state(kind, *state), self.max_index_bytes) {
+            let path = self.path_in_state(kind, *state);
+            let opened = match *state {
+                FileState::ReadOnly => self.storage.open_read_only(&path),
+                _ => self.storage.open(&path, self.max_index_bytes),
+            };
+            match opened {
                 Ok(file) => {
                     // Another thread may have opened the file first. Its handle is then the one to keep.
                     let _ = slot.set(file);
@@ -381,6 +400,10 @@ impl SegmentFiles {
 
     pub(super) fn is_deleted(&self) -> bool {
         matches!(*self.state.lock(), FileState::Deleted(_))
+    }
+
+    pub(super) fn is_read_only(&self) -> bool {
+        *self.state.lock() == FileState::ReadOnly
     }
 
     pub(super) fn is_pending(&self) -> bool {

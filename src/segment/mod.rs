@@ -19,18 +19,20 @@
 //! - Reads return only batches with a valid checksum. Corruption is reported with the range of unreadable offsets, and
 //!   the batches after it stay readable. If a batch's end is lost, that range extends to the next index entry.
 //! - The offset index and the time index are only hints. If one is missing or does not match the `.log`, both are
-//!   rebuilt on first use. Reading a segment can therefore write its index files.
+//!   rebuilt in memory on first use.
+//! - Reading writes nothing and takes no lock, so it is safe beside a running log or broker.
 //! - Reads can run concurrently with appends, and never see part of an append.
 //!
 //! # Limits
 //!
 //! A segment on its own does not roll over when it is full, track transactions, or remove a torn write after a crash.
-//! It also takes no file lock, so do not open a segment that a log or a broker is using.
+//! It refuses to write to the directory of an open log or partition, but cannot detect a running Kafka broker.
 
 mod bounds;
 mod builder;
 mod config;
 mod damaged_batch;
+mod data_end;
 mod file_name;
 mod file_scan;
 mod files;

@@ -350,7 +350,7 @@ impl RecoveryScan<'_> {
     fn keep_index_entries_from(&self, position: u64) -> io::Result<()> {
         for entry in self.batches.index_entries()? {
             if (position..self.log.size()).contains(&entry.position) {
-                self.indexes.offset_index.0.push(entry);
+                self.indexes.offset_index.0.push_if_valid(entry);
             }
         }
         Ok(())

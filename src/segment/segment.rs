@@ -23,6 +23,7 @@ use bytes::Bytes;
 
 use super::bounds::ReadBounds;
 use super::config::SegmentConfig;
+use super::data_end::find_data_end;
 use super::files::{FileKind, FileState, SegmentFiles};
 use super::index::active_indexes::ActiveIndexes;
 use super::index::cache::{IndexState, LoadedIndexes};
@@ -35,12 +36,14 @@ use super::reader::SegmentReader;
 use super::records::SegmentRecords;
 use super::recovery::{RecoveryChecks, RecoveryOptions, RecoveryOutput, SegmentRecovery, recover_log};
 use super::roll::{self, RollParams, RollReason, SegmentState};
+use super::scan::{BatchCursor, VERIFY_CHUNK_BYTES};
 use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::{Error, OtherError, Result};
 use crate::record::batches::Batches;
 use crate::record::builder::BatchBuilder;
 use crate::record::header::BatchHeader;
-use crate::storage::Storage;
+use crate::storage::directory::lock_out_partition;
+use crate::storage::{Storage, StorageLock};
 use crate::types::{Offset, Timestamp};
 
 /// Index entries store byte positions as `i32`, which limits the size of a segment.
@@ -81,6 +84,8 @@ pub struct Segment {
     was_truncated: bool,
     txn_writer: TxnIndexWriter,
     last_append: LastAppend,
+    /// Held by a writable segment that does not belong to a partition.
+    pub(super) directory_locks: Vec<Box<dyn StorageLock>>,
 }
 
 /// The outcome of the last public append. A partition tracks its offsets and failures itself, and uses only the
@@ -149,7 +154,61 @@ impl Segment {
         Ok(Self::from_files(files, base_offset, len, config))
     }
 
+    /// Opens the batches that the `.log` file has now. Nothing is written until [`Self::make_writable`].
+    pub(super) fn open_read_only(
+        storage: &Arc<dyn Storage>,
+        directory: &Path,
+        base_offset: Offset,
+        config: &SegmentConfig,
+    ) -> Result<Self> {
+        let files = SegmentFiles::open_read_only(storage, directory, base_offset, config)?;
+        let size = find_data_end(&files, base_offset).map_err(|e| files.io_error("read", FileKind::Log, e))?;
+        Ok(Self::from_files(files, base_offset, size, config))
+    }
+
+    /// Opens the files of a read-only segment again for writing, and removes any preallocated zeros.
+    fn make_writable(&mut self) -> Result<()> {
+        if !self.files().is_read_only() {
+            return Ok(());
+        }
+        let storage = self.files().storage();
+        let directory = self.files().directory();
+        let directory_locks = lock_out_partition(&**storage, directory)?;
+        // Another writer may have changed the file since it was opened.
+        let current = Self::open_read_only(storage, directory, self.base_offset(), &self.config)?;
+        let last_append = LastAppend::EndedAt(current.end_offset()?);
+        let file_len = current.read_file_len()?;
+        if !current.has_only_zeros_after_data(file_len)? {
+            return Err(self.other_writer_error());
+        }
+        let loaded = Self::load(storage, directory, self.base_offset(), current.size(), &self.config)?;
+        let mut writable = Self { file_len, last_append, directory_locks, ..loaded };
+        writable.trim_preallocation()?;
+        *self = writable;
+        Ok(())
+    }
+
+    fn has_only_zeros_after_data(&self, file_len: u64) -> Result<bool> {
+        let log = &self.reader.log;
+        let file = self.files().storage().open_read_only(&log.path()).map_err(|e| log.read_error(e))?;
+        let mut cursor = BatchCursor::new(&*file, file_len, VERIFY_CHUNK_BYTES);
+        cursor.is_zero_filled(self.size()).map_err(|e| log.read_error(e))
+    }
+
+    /// Returns the length of the `.log` file, including what other handles have written.
+    fn read_file_len(&self) -> Result<u64> {
+        let file = self.files().storage().open_read_only(&self.reader.path());
+        file.and_then(|file| file.len()).map_err(|e| self.reader.log.read_error(e))
+    }
+
+    fn other_writer_error(&self) -> Error {
+        let error = io::Error::other("another writer has changed the file; open the segment again");
+        self.files().io_error("append to", FileKind::Log, error)
+    }
+
     /// Returns the reader. Clone the `Arc` to read from other threads.
+    ///
+    /// The first append after [`Segment::open`] replaces the reader. Earlier clones do not see the new records.
     #[must_use]
     pub fn reader(&self) -> &Arc<SegmentReader> {
         &self.reader
@@ -167,18 +226,31 @@ impl Segment {
         self.reader.size()
     }
 
-    /// Returns the offset index, loading it on first use. Returns an empty index if it cannot be loaded or rebuilt.
-    #[must_use]
-    pub fn offset_index(&self) -> Arc<OffsetIndex> {
-        let result = self.reader.offset_index(&BatchValidator::new(self.base_offset()));
-        result.unwrap_or_else(|_| Arc::new(OffsetIndex::new(self.base_offset())))
+    /// Returns the current offset index, with all of its entries in memory.
+    ///
+    /// If the `.index` file is missing or does not match the `.log`, the index is rebuilt from the batches. Use
+    /// [`OffsetIndex::open`] to learn what the file holds, or what is wrong with it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] or [`Error::CorruptFile`] if a failed read prevents loading or rebuilding the index.
+    pub fn offset_index(&self) -> Result<Arc<OffsetIndex>> {
+        let index = self.reader.offset_index(&BatchValidator::new(self.base_offset()))?;
+        self.reader.indexes.check_complete(&self.reader.log)?;
+        let copy = index.0.copy_to_memory(self.files())?;
+        Ok(copy.map_or(index, |copy| Arc::new(OffsetIndex(copy))))
     }
 
-    /// Returns the time index, loading it on first use. Returns an empty index if it cannot be loaded or rebuilt.
-    #[must_use]
-    pub fn time_index(&self) -> Arc<TimeIndex> {
-        let result = self.reader.time_index(&BatchValidator::new(self.base_offset()));
-        result.unwrap_or_else(|_| Arc::new(TimeIndex::new(self.base_offset())))
+    /// Like [`Segment::offset_index`], for the time index.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Segment::offset_index`].
+    pub fn time_index(&self) -> Result<Arc<TimeIndex>> {
+        let index = self.reader.time_index(&BatchValidator::new(self.base_offset()))?;
+        self.reader.indexes.check_complete(&self.reader.log)?;
+        let copy = index.0.copy_to_memory(self.files())?;
+        Ok(copy.map_or(index, |copy| Arc::new(TimeIndex(copy))))
     }
 
     /// Returns the offset after the last batch, or the base offset if the segment is empty.
@@ -215,6 +287,7 @@ impl Segment {
     ///
     /// Returns the errors of [`BatchBuilder::encode`] and [`Segment::append_encoded`]. The builder keeps its records.
     pub fn append(&mut self, batch: &mut BatchBuilder) -> Result<Range<Offset>> {
+        self.make_writable()?;
         batch.base_offset(self.end_offset()?);
         let offsets = self.append_encoded(batch.encode()?)?;
         batch.clear();
@@ -233,14 +306,20 @@ impl Segment {
     /// - [`Error::InvalidBatch`] if a batch is corrupt or incomplete, or its offsets are out of order or out of range.
     /// - [`Error::InvalidRecord`] if `bytes` is empty.
     /// - [`Error::BatchTooLarge`] if the segment would exceed 2^31 − 1 bytes.
-    /// - [`Error::Io`] if the write fails.
+    /// - [`Error::Locked`] if a log or a partition has the directory open.
+    /// - [`Error::Io`] if the write fails, or another writer has appended since this segment last did. Two appends at
+    ///   the same instant are not detected, so give each file one writer.
     /// - [`Error::Poisoned`] if a failed write could not be removed from the file. All later appends fail too.
     /// - The errors of [`Segment::end_offset`] and [`Batches::parse`].
     pub fn append_encoded(&mut self, bytes: &[u8]) -> Result<Range<Offset>> {
+        self.make_writable()?;
         let headers = self.validate_batches(bytes)?;
         let (Some(first), Some(last)) = (headers.first(), headers.last()) else {
             return Err(Error::invalid_record("there is no batch to append"));
         };
+        if self.read_file_len()? != self.file_len {
+            return Err(self.other_writer_error());
+        }
         if let Err(error) = self.append_unchecked(bytes, &headers) {
             if matches!(error, Error::Poisoned { .. }) {
                 self.last_append = LastAppend::Poisoned(Box::new(error.clone()));
@@ -313,20 +392,23 @@ impl Segment {
         Ok(())
     }
 
-    /// Syncs the `.log` file and the transaction index to disk.
+    /// Syncs the `.log` file and the transaction index to disk, unless the segment was only opened and read.
     ///
     /// # Errors
     ///
     /// Returns [`Error::FlushIncomplete`] if either sync fails, or [`Error::Io`] for a path or permission error. The
     /// records may or may not be durable, and later syncs fail too.
     pub fn sync(&self) -> Result<()> {
+        if self.files().is_read_only() {
+            return Ok(());
+        }
         self.reader.sync().map_err(Error::during_flush)
     }
 
     /// Seals the segment: removes the preallocated space, adds the final time index entry, and moves the indexes from
     /// memory to disk.
     ///
-    /// This does not sync. A later append unseals the segment.
+    /// This does not sync. A later append unseals the segment. A segment that was only opened and read is not changed.
     ///
     /// # Errors
     ///
@@ -399,6 +481,7 @@ impl Segment {
             was_truncated: false,
             txn_writer: TxnIndexWriter::default(),
             last_append: LastAppend::None,
+            directory_locks: Vec::new(),
         }
     }
 

@@ -123,6 +123,18 @@ pub(crate) fn lock_unmanaged_partition(
     acquire_lock(storage, &directory.join(LOCK_FILE_NAME), LockMode::Exclusive)
 }
 
+/// Keeps `directory` from being opened as a partition, without creating a file. Fails if it is open already, on its
+/// own or in a log.
+pub(crate) fn lock_out_partition(storage: &dyn Storage, directory: &Path) -> Result<Vec<Box<dyn StorageLock>>> {
+    let mut locks = vec![acquire_lock(storage, &directory.join(LOCK_FILE_NAME), LockMode::Shared)?];
+    // A log may have locked only its top directory.
+    let is_from_log = storage.modified(&directory.join(partition_metadata::NAME)).is_ok();
+    if is_from_log && let Some(parent) = parent_of(directory) {
+        locks.extend(lock_if_log(storage, parent)?);
+    }
+    Ok(locks)
+}
+
 /// Locks the directory of a partition for the log that contains it.
 pub(crate) fn lock_partition_in_log(storage: &dyn Storage, directory: &Path) -> Result<Option<Box<dyn StorageLock>>> {
     storage.lock_subdirectory(directory).map_err(|error| match error.kind() {

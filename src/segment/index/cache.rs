@@ -1,7 +1,7 @@
 //! Loads, rebuilds and replaces the offset index and the time index of a segment.
 //!
 //! Indexes are loaded on first use and checked against the batch headers (see `check.rs`). Missing or invalid
-//! ones are rebuilt from the log. An index that cannot be written stays in memory.
+//! ones are rebuilt from the log. An index stays in memory if it cannot be written, or its segment is read-only.
 //!
 //! As long as all lookups are for recent records, only the last 8 KiB of a large index are read and checked. The first
 //! lookup of an older record loads the index again, and checks all of it.
@@ -17,7 +17,7 @@ use super::indexer::{Readability, index_log};
 use super::offset_index::{IndexEntry, OffsetIndex};
 use super::sparse_index::SparseIndex;
 use super::time_index::TimeIndex;
-use crate::error::Result;
+use crate::error::{Corruption, Error, Result};
 use crate::segment::log_file::LogFile;
 use crate::segment::validator::BatchValidator;
 use crate::types::{Offset, Timestamp};
@@ -39,6 +39,8 @@ pub(crate) enum IndexState {
     Stored,
     /// They were rebuilt from the log. A wrong entry means that the log is corrupt, so another rebuild would not help.
     Rebuilt,
+    /// Like `Rebuilt`, but they lack the entries of batches that the disk could not read.
+    PartlyRebuilt,
     /// The writer appends to them, so a reader must not replace them.
     Active,
 }
@@ -145,6 +147,14 @@ impl IndexCache {
         Ok(time_index)
     }
 
+    /// Fails if the loaded indexes lack entries, because part of the log was unreadable.
+    pub(crate) fn check_complete(&self, log: &LogFile) -> Result<()> {
+        if *self.state.lock() == IndexState::PartlyRebuilt {
+            return Err(Error::CorruptFile { path: log.path(), reason: Corruption::Unreadable });
+        }
+        Ok(())
+    }
+
     pub(crate) fn loaded_offset_index(&self) -> Option<Arc<OffsetIndex>> {
         self.indexes.load().offset_index.clone()
     }
@@ -168,7 +178,10 @@ impl IndexCache {
             Readability::Partial => (offset_index, time_index),
         };
         self.indexes.store(sync::Arc::new(LoadedIndexes::new(Arc::clone(&offset_index), Arc::clone(&time_index))));
-        *state = IndexState::Rebuilt;
+        *state = match readability {
+            Readability::Complete => IndexState::Rebuilt,
+            Readability::Partial => IndexState::PartlyRebuilt,
+        };
         Ok((offset_index, time_index))
     }
 

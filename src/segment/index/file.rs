@@ -11,6 +11,8 @@ use crate::types::Offset;
 
 /// No index is larger than the largest segment.
 const MAX_FILE_BYTES: u64 = 1 << 31;
+/// The most bytes to read from an index file that serves only as a hint.
+pub(super) const MAX_INDEX_BYTES: u64 = 64 << 20;
 
 /// Passes the base offset and the contents of the file at `path` to `parse`.
 pub(super) fn read_index<T>(

@@ -53,7 +53,7 @@ impl Indexer {
     }
 
     fn add_entry(&mut self, position: u64, header: &BatchHeader, offset_index: &OffsetIndex, time_index: &TimeIndex) {
-        offset_index.0.push(IndexEntry { offset: header.last_offset(), position });
+        offset_index.0.push_if_valid(IndexEntry { offset: header.last_offset(), position });
         self.append_time_entry(time_index);
         self.last_position = position;
     }
@@ -69,7 +69,7 @@ impl Indexer {
     /// Appends the largest timestamp so far to the time index, unless it is already there.
     pub(crate) fn append_time_entry(&self, time_index: &TimeIndex) {
         if let Some(max) = self.max_time_entry {
-            time_index.0.push(max);
+            time_index.0.push_if_valid(max);
         }
     }
 }

@@ -59,8 +59,8 @@ impl IndexEntry {
 /// use taffrail::{Offset, OffsetIndex};
 ///
 /// let mut index = OffsetIndex::new(Offset(1000));
-/// assert!(index.append(IndexEntry::new(Offset(1010), 4200)));
-/// assert!(index.append(IndexEntry::new(Offset(1019), 8450)));
+/// index.append(IndexEntry::new(Offset(1010), 4200))?;
+/// index.append(IndexEntry::new(Offset(1019), 8450))?;
 ///
 /// // A lookup returns the byte position from which to scan for the offset.
 /// assert_eq!(index.lookup(Offset(1015)).position, 4200);
@@ -174,8 +174,7 @@ impl OffsetIndex {
 
     /// Returns the last entry whose offset is at or before `offset`.
     ///
-    /// If there is none, or the index file cannot be read, returns the start of the segment. A scan can always start
-    /// there.
+    /// If there is none, returns the start of the segment. A scan can always start there.
     #[must_use]
     pub fn lookup(&self, offset: Offset) -> IndexEntry {
         let base_offset = self.0.base_offset();
@@ -218,13 +217,16 @@ impl OffsetIndex {
         self.len() == 0
     }
 
-    /// Appends an entry and returns whether it was accepted.
+    /// Appends an entry in memory.
     ///
     /// The offset and position must be greater than those of the last entry. The position, and the offset relative to
     /// the base offset, must be between 0 and 2^31 − 1.
-    #[must_use = "the entry may have been rejected"]
-    pub fn append(&mut self, entry: IndexEntry) -> bool {
-        self.0.push(entry)
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidRecord`] if the entry is out of order or out of range.
+    pub fn append(&mut self, entry: IndexEntry) -> Result<(), Error> {
+        self.0.push(entry).map_err(Error::invalid_record)
     }
 
     /// Removes all entries at or after `offset`.

@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use super::file::MAX_INDEX_BYTES;
 use super::offset_index::{IndexEntry, OffsetIndex, RawEntry};
 use super::sparse_index::RelativeEntry as _;
 use super::table::TableEntry as _;
@@ -12,9 +13,6 @@ use crate::storage::directory::if_exists;
 use crate::storage::unreadable::read_or_zeros;
 use crate::storage::{Storage, StorageFile};
 use crate::types::Offset;
-
-/// The most bytes to read from an index file.
-const MAX_INDEX_BYTES: u64 = 64 << 20;
 
 /// Where a scan finds the offset index, which it reads only after an invalid batch.
 #[derive(Clone, Debug)]

@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::file::{read_index, trim_padding};
+use super::file::{MAX_INDEX_BYTES, read_index, trim_padding};
 use super::table::{IndexTable, TableEntry, WARM_BYTES};
 use crate::error::{Corruption, Error};
 use crate::segment::files::{FileKind, SegmentFiles};
@@ -50,8 +50,11 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
         Self { base_offset, table: IndexTable::new(None), first_checked: None }
     }
 
-    /// Creates an empty index that writes its entries to the segment's index file.
+    /// Creates an empty index that writes its entries to the segment's index file, unless that is read-only.
     pub(crate) fn file_backed(base_offset: Offset, files: &Arc<SegmentFiles>) -> Self {
+        if files.is_read_only() {
+            return Self::new(base_offset);
+        }
         Self { base_offset, table: IndexTable::new(Some((Arc::clone(files), E::KIND))), first_checked: None }
     }
 
@@ -62,6 +65,11 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
     pub(crate) fn load(base_offset: Offset, files: &Arc<SegmentFiles>, min_key: E::Key) -> io::Result<Option<Self>> {
         let Some(file) = files.open_index(E::KIND)? else { return Ok(None) };
         let len = file.len()?;
+        if files.is_read_only() {
+            // The file's owner may have padded it, and may change it at any time.
+            let bytes = file.read(0..len.min(MAX_INDEX_BYTES))?;
+            return Ok(Self::from_bytes(base_offset, trim_padding(&bytes, E::BYTES)).ok());
+        }
         // The file may be corrupt, so check its length before allocating.
         if len > files.max_index_entries()? * E::BYTES as u64 {
             return Ok(None);
@@ -111,6 +119,12 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
         Ok(index)
     }
 
+    /// Returns a copy whose lookups cannot fail, or `None` if all entries are in memory already.
+    pub(crate) fn copy_to_memory(&self, files: &SegmentFiles) -> Result<Option<Self>, Error> {
+        let table = self.table.copy_to_memory().map_err(|error| files.io_error("read", E::KIND, error))?;
+        Ok(table.map(|table| Self { table, ..*self }))
+    }
+
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.table.len() * E::BYTES);
         for entry in self.table.entries() {
@@ -150,15 +164,20 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
         entries
     }
 
-    /// Appends an entry, or returns `false` if it is out of order or out of range. Must not be called concurrently.
-    pub(crate) fn push(&self, absolute: E::Absolute) -> bool {
-        let last = self.table.last().unwrap_or(E::LOWER_BOUND);
-        let Some(entry) = E::from_absolute(absolute, self.base_offset) else { return false };
-        if !entry.can_follow(&last) {
-            return false;
+    /// Appends an entry, or returns the reason that it is not valid. Must not be called concurrently.
+    pub(crate) fn push(&self, absolute: E::Absolute) -> Result<(), &'static str> {
+        let entry = E::from_absolute(absolute, self.base_offset).filter(|entry| entry.can_follow(&E::LOWER_BOUND));
+        let Some(entry) = entry else { return Err("the index entry is out of range for its segment") };
+        if self.table.last().is_some_and(|last| !entry.can_follow(&last)) {
+            return Err("the index entry is out of order: it does not follow the last entry");
         }
         self.table.push(entry);
-        true
+        Ok(())
+    }
+
+    /// Like [`Self::push`], but leaves out an entry that is not valid. The index is only a hint.
+    pub(crate) fn push_if_valid(&self, absolute: E::Absolute) {
+        let _ = self.push(absolute);
     }
 
     /// Returns an index with the leading entries that satisfy `keep`, and truncates the file to match.

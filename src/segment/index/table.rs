@@ -131,6 +131,19 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
         entries
     }
 
+    /// Returns a copy that never reads the file, or `None` if all entries are in memory already.
+    pub(crate) fn copy_to_memory(&self) -> io::Result<Option<Self>> {
+        if self.file_only == 0 {
+            return Ok(None);
+        }
+        let copy = Self::new(None);
+        let in_memory = (0..self.memory.len()).filter_map(|index| self.get_in_memory(index));
+        for entry in self.read(0, self.file_only)?.into_iter().chain(in_memory) {
+            copy.push(entry);
+        }
+        Ok(Some(copy))
+    }
+
     /// Reads `count` entries from the file, starting at index `first`.
     fn read(&self, first: usize, count: usize) -> io::Result<Vec<E>> {
         Ok(self.read_bytes(first, count)?.chunks_exact(E::BYTES).map(E::parse).collect())

@@ -44,10 +44,11 @@ impl TimeIndexEntry {
 /// use taffrail::{Offset, Timestamp};
 /// let mut index = TimeIndex::new(Offset(1000));
 /// let entry = TimeIndexEntry::new(Timestamp(50), Offset(1010));
-/// assert!(index.append(entry));
-/// assert!(!index.append(TimeIndexEntry::new(Timestamp(50), Offset(1015))));
+/// index.append(entry)?;
+/// assert!(index.append(TimeIndexEntry::new(Timestamp(50), Offset(1015))).is_err());
 /// assert_eq!(index.lookup(Timestamp(60)), Some(entry));
 /// assert_eq!(index.lookup(Timestamp(49)), None);
+/// # Ok::<(), taffrail::Error>(())
 /// ```
 #[derive(Debug)]
 pub struct TimeIndex(pub(crate) SparseIndex<RawEntry, 2>);
@@ -145,8 +146,7 @@ impl TimeIndex {
 
     /// Returns the last entry whose timestamp is at or before `timestamp`.
     ///
-    /// Returns `None` if there is none or the index file cannot be read. The caller should then search from the start
-    /// of the segment.
+    /// Returns `None` if there is none. The caller should then search from the start of the segment.
     #[must_use]
     pub fn lookup(&self, timestamp: Timestamp) -> Option<TimeIndexEntry> {
         self.0.find_last(|entry| entry.timestamp <= timestamp.0)
@@ -178,13 +178,16 @@ impl TimeIndex {
         self.len() == 0
     }
 
-    /// Appends an entry and returns whether it was accepted.
+    /// Appends an entry in memory.
     ///
     /// The timestamp must be greater than the last entry's. The offset must be at least the last entry's, and at most
     /// 2^31 − 1 above the base offset.
-    #[must_use = "the entry may have been rejected"]
-    pub fn append(&mut self, entry: TimeIndexEntry) -> bool {
-        self.0.push(entry)
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidRecord`] if the entry is out of order or out of range.
+    pub fn append(&mut self, entry: TimeIndexEntry) -> Result<(), Error> {
+        self.0.push(entry).map_err(Error::invalid_record)
     }
 
     /// Removes all entries at or after `offset`.

@@ -159,7 +159,7 @@ fn unwritable_index_stays_in_memory() {
     });
     assert_eq!(read_all(segment.reader(), Offset(BASE), 400, &bounds(40)).unwrap(), batches);
     assert!(dir.read_file(BASE, "index").is_none());
-    assert!(!segment.offset_index().is_empty());
+    assert!(!segment.offset_index().unwrap().is_empty());
 }
 
 /// Flips every bit of the first batch, the last batch, and middle batches with and without an index entry.

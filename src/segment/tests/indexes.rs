@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::support::{all_backends, append, batch, config, header, memory_dir, read_all, root_dir};
+use crate::segment::validator::BatchValidator;
 use crate::segment::{
     AbortedTransaction, IndexEntry, OffsetIndex, ReadBounds, RecoveryOptions, SegmentReader, TimeIndex, TimeIndexEntry,
     TxnIndex,
@@ -34,7 +35,7 @@ fn adds_entry_when_interval_is_exceeded() {
             assert_eq!(bytes.len(), 180);
             append(&mut segment, &bytes);
         }
-        let index = segment.offset_index();
+        let index = segment.offset_index().unwrap();
         assert_eq!(index.entries(), [entry(29, 360), entry(49, 720)], "{}", dir.name);
         assert_eq!(index.lookup(Offset(35)), entry(29, 360));
         assert_eq!(index.lookup(Offset(28)), entry(0, 0));
@@ -53,7 +54,7 @@ fn multi_batch_append_indexes_each_batch() {
     let batches: Vec<_> = (0..3).map(|i| batch(i * 2, 2, 100, T0)).collect();
     let headers: Vec<_> = batches.iter().map(|bytes| header(bytes)).collect();
     segment.append_unchecked(&batches.concat(), &headers).unwrap();
-    assert_eq!(segment.offset_index().entries(), [entry(3, 100), entry(5, 200)]);
+    assert_eq!(segment.offset_index().unwrap().entries(), [entry(3, 100), entry(5, 200)]);
 }
 
 /// The golden bytes in this file were written by Kafka's index classes.
@@ -77,9 +78,9 @@ fn golden_offset_index() {
 #[test]
 fn golden_time_index() {
     let mut index = TimeIndex::new(Offset(1000));
-    assert!(index.append(time_entry(T0 + 5, 1010)));
-    assert!(!index.append(time_entry(T0 + 5, 1015)));
-    assert!(index.append(time_entry(T0 + 99, 1019)));
+    assert!(index.append(time_entry(T0 + 5, 1010)).is_ok());
+    assert!(index.append(time_entry(T0 + 5, 1015)).is_err());
+    assert!(index.append(time_entry(T0 + 99, 1019)).is_ok());
     let bytes = unhex("0000018bcfe568050000000a0000018bcfe5686300000013");
     assert_eq!(index.to_bytes(), bytes);
     assert_eq!(TimeIndex::from_bytes(Offset(1000), &bytes).unwrap().entries(), index.entries());
@@ -96,21 +97,21 @@ fn golden_time_index() {
 #[test]
 fn rejects_out_of_order_entries() {
     let mut offset_index = OffsetIndex::new(Offset(1000));
-    assert!(offset_index.append(entry(1003, 100)));
+    assert!(offset_index.append(entry(1003, 100)).is_ok());
     for invalid in [entry(1003, 200), entry(1002, 200), entry(1004, 100), entry(1004, 99), entry(999, 200)] {
-        assert!(!offset_index.append(invalid), "{invalid:?}");
+        assert!(offset_index.append(invalid).is_err(), "{invalid:?}");
     }
     for invalid in ["0000000300000064", "0000000200000065", "0000000400000063", "fffffff000000065"] {
         let bytes = [offset_index.to_bytes(), unhex(invalid)].concat();
         assert!(OffsetIndex::from_bytes(Offset(1000), &bytes).is_err(), "{invalid}");
     }
     let mut time_index = TimeIndex::new(Offset(1000));
-    assert!(!time_index.append(time_entry(-1, 1003)));
-    assert!(time_index.append(time_entry(5, 1003)));
+    assert!(time_index.append(time_entry(-1, 1003)).is_err());
+    assert!(time_index.append(time_entry(5, 1003)).is_ok());
     for invalid in [time_entry(5, 1004), time_entry(4, 1004), time_entry(6, 1002), time_entry(6, 999)] {
-        assert!(!time_index.append(invalid), "{invalid:?}");
+        assert!(time_index.append(invalid).is_err(), "{invalid:?}");
     }
-    assert!(time_index.append(time_entry(6, 1003)), "the time index should allow a repeated offset");
+    assert!(time_index.append(time_entry(6, 1003)).is_ok(), "the time index should allow a repeated offset");
     for invalid in ["000000000000000600000004", "000000000000000700000002", "ffffffffffffffff00000004"] {
         let bytes = [time_index.to_bytes(), unhex(invalid)].concat();
         assert!(TimeIndex::from_bytes(Offset(1000), &bytes).is_err(), "{invalid}");
@@ -161,8 +162,10 @@ fn lookup_spans_disk_and_memory() {
                 segment.release_index_memory();
             }
         }
-        let index = segment.offset_index();
-        let time_index = segment.time_index();
+        let validator = BatchValidator::new(Offset(500));
+        let index = segment.reader().offset_index(&validator).unwrap();
+        let time_index = segment.reader().time_index(&validator).unwrap();
+        assert_eq!(segment.offset_index().unwrap().entries(), index.entries());
         let entries = index.entries();
         let time_entries = time_index.entries();
         assert_eq!((entries.len(), time_entries.len()), (1299, 1299), "{}", dir.name);
@@ -253,11 +256,11 @@ proptest! {
             offset += offset_step;
             position += bytes;
             timestamp += time_step;
-            prop_assert!(offset_index.append(entry(offset, position)));
-            prop_assert!(!offset_index.append(entry(offset, position + 1)));
+            prop_assert!(offset_index.append(entry(offset, position)).is_ok());
+            prop_assert!(offset_index.append(entry(offset, position + 1)).is_err());
             offset_model.push(entry(offset, position));
             let newer = time_model.last().is_none_or(|last: &TimeIndexEntry| last.timestamp.0 < timestamp);
-            prop_assert_eq!(time_index.append(time_entry(timestamp, offset)), newer);
+            prop_assert_eq!(time_index.append(time_entry(timestamp, offset)).is_ok(), newer);
             if newer {
                 time_model.push(time_entry(timestamp, offset));
             }

@@ -196,7 +196,7 @@ fn opens_segment_by_path() {
     let path = fixture.segments[3].reader().path();
     let segment = Segment::open_file(&path).unwrap();
     assert_eq!(segment.base_offset(), Offset(251));
-    assert_eq!(segment.offset_index().entries(), fixture.segments[3].offset_index().entries());
+    assert_eq!(segment.offset_index().unwrap().entries(), fixture.segments[3].offset_index().unwrap().entries());
     assert!(Segment::open_file(path.with_extension("index")).is_err());
     let storage: Arc<dyn Storage> = Arc::new(FileStorage::new());
     assert!(Segment::load(&storage, dir.directory.as_path(), Offset(1), 0, &config()).is_err());

@@ -142,7 +142,7 @@ fn sealed_recovery_keeps_batches_after_corruption() {
         .collect();
     assert_eq!(corrupt_ranges, [(100, 2..4), (500, 10..12), (1100, 22..24)]);
     assert_eq!((recovery.batches, recovery.next_offset, recovery.invalid_tail), (9, Some(Offset(22)), None));
-    assert_eq!(segment.offset_index().lookup(Offset(20)).position, 900);
+    assert_eq!(segment.offset_index().unwrap().lookup(Offset(20)).position, 900);
     bytes.truncate(1100);
     let recovery = load_from_bytes(&dir, &bytes).recover(&options, &mut ()).unwrap();
     assert_eq!(
@@ -264,7 +264,7 @@ fn failed_write_rolls_back_or_poisons() {
             Err(Error::Io { operation: "write", .. })
         ));
         assert_eq!(dir.read_file(0, "log").unwrap(), batches[0]);
-        assert_eq!((segment.size(), segment.offset_index().len()), (100, 0));
+        assert_eq!((segment.size(), segment.offset_index().unwrap().len()), (100, 0));
     }
     append(&mut segment, &batches[1]);
     storage.fail_from(storage.operation_count(), Fault::Io);
@@ -289,8 +289,8 @@ fn truncate_removes_containing_and_later_batches() {
         assert_eq!((segment.size(), old_reader.size()), (500, 1000), "{}", dir.name);
         assert!(!Arc::ptr_eq(&old_reader, segment.reader()));
         assert_eq!(*segment.reader().aborted_transactions().unwrap(), [aborted(2), aborted(8)]);
-        assert_eq!(segment.offset_index().last().unwrap().offset, Offset(9));
-        assert_eq!(segment.time_index().last().unwrap().offset, Offset(9));
+        assert_eq!(segment.offset_index().unwrap().last().unwrap().offset, Offset(9));
+        assert_eq!(segment.time_index().unwrap().last().unwrap().offset, Offset(9));
         let replacement = batch(10, 4, 150, 5000);
         append(&mut segment, &replacement);
         let read = read_all(segment.reader(), Offset(0), 300, &ReadBounds::default()).unwrap();
@@ -299,7 +299,7 @@ fn truncate_removes_containing_and_later_batches() {
         assert_eq!(dir.read_file(0, "txnindex").unwrap().len(), 3 * 34);
         segment.truncate(Offset(0), &ReadBounds::default()).unwrap();
         assert_eq!((segment.size(), dir.read_file(0, "log").unwrap().len()), (0, 0));
-        assert_eq!((segment.offset_index().len(), segment.time_index().len()), (0, 0));
+        assert_eq!((segment.offset_index().unwrap().len(), segment.time_index().unwrap().len()), (0, 0));
     }
 }
 

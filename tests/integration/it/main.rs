@@ -23,6 +23,7 @@ mod partition;
 mod producer;
 mod read_only;
 mod reader;
+mod reading_writes_nothing;
 mod record;
 mod recovery;
 mod segment;

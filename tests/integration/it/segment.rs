@@ -7,9 +7,11 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use taffrail::segment::{TimeIndex, TxnIndex};
-use taffrail::storage::{Fault, MemoryStorage};
-use taffrail::{BatchBuilder, Error, Offset, OffsetIndex, Record, Segment};
+use taffrail::segment::{IndexEntry, TimeIndex, TimeIndexEntry, TxnIndex};
+use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::{
+    BatchBuilder, Error, Log, Offset, OffsetIndex, Partition, PartitionConfig, Record, Segment, Timestamp, TopicConfig,
+};
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 
@@ -25,7 +27,9 @@ fn overlapping_sync_makes_txn_index_durable() {
     storage.create(Path::new("/00000000000000000000.log"), 0).unwrap();
     storage.create(Path::new(TXN_INDEX), 0).unwrap().write(0, &[IoSlice::new(&[0; TXN_INDEX_ENTRY_BYTES])]).unwrap();
     storage.sync_directory(Path::new("/")).unwrap();
-    let segment = Arc::new(Segment::builder("/", Offset(0)).storage(storage).open().unwrap());
+    let mut segment = Segment::builder("/", Offset(0)).storage(storage).open().unwrap();
+    segment.append(&mut batch()).unwrap();
+    let segment = Arc::new(segment);
 
     let same_segment = Arc::clone(&segment);
     let mut second_sync = Some(move || {
@@ -69,7 +73,7 @@ fn sealed_index_of_several_blocks_finds_the_closest_entry() {
     let batch_bytes = segment.size() / 3000;
     segment.seal().unwrap();
     // Every second batch has an index entry. The index is written in blocks of 512 entries, so this one has three.
-    let index = segment.offset_index();
+    let index = segment.offset_index().unwrap();
     for offset in 0..3000 {
         assert_eq!(index.lookup(Offset(offset)).position, offset / 2 * 2 * batch_bytes, "{offset}");
     }
@@ -159,7 +163,7 @@ fn torn_segment_is_readable_but_rejects_appends() {
 fn poisoned_segment_rejects_later_appends() {
     let storage = MemoryStorage::new(1);
     let mut segment = Segment::builder("/", Offset(100)).storage(storage.shared()).create().unwrap();
-    storage.fail_when(|_| Some(Fault::Io));
+    storage.fail_when(|operation| operation.kind.is_mutating().then_some(Fault::Io));
     assert!(matches!(segment.append(&mut batch()), Err(Error::Poisoned { .. })));
     storage.clear_faults();
     assert!(matches!(segment.append(&mut batch()), Err(Error::Poisoned { .. })));
@@ -185,10 +189,10 @@ fn indexes_open_from_their_paths() {
         segment.append(&mut batch()).unwrap();
     }
     segment.seal().unwrap();
-    let entries = segment.offset_index().entries();
+    let entries = segment.offset_index().unwrap().entries();
     assert!(!entries.is_empty());
     assert_eq!(OffsetIndex::open(path(".index")).unwrap().entries(), entries);
-    assert_eq!(TimeIndex::open(path(".timeindex")).unwrap().entries(), segment.time_index().entries());
+    assert_eq!(TimeIndex::open(path(".timeindex")).unwrap().entries(), segment.time_index().unwrap().entries());
     segment.close().unwrap();
 
     let mut padded = fs::read(path(".index")).unwrap();
@@ -204,4 +208,127 @@ fn indexes_open_from_their_paths() {
     let entry = [vec![0, 0], [1, 100, 102, 103].map(u64::to_be_bytes).concat()].concat();
     fs::write(path(".txnindex"), &entry).unwrap();
     assert_eq!(TxnIndex::open(path(".txnindex")).unwrap().to_bytes(), entry);
+}
+
+const LOG: &str = "/00000000000000000100.log";
+const INDEX: &str = "/00000000000000000100.index";
+
+fn open_in(storage: &MemoryStorage) -> Segment {
+    Segment::builder("/", Offset(100)).storage(storage.shared()).open().unwrap()
+}
+
+/// Returns a sealed segment with the offsets 100 to 139.
+fn create_in(storage: &MemoryStorage) -> Segment {
+    let mut segment = Segment::builder("/", Offset(100)).storage(storage.shared()).create().unwrap();
+    for _ in 0..20 {
+        segment.append(&mut batch()).unwrap();
+    }
+    segment.seal().unwrap();
+    segment
+}
+
+#[test]
+fn preallocated_zeros_are_the_end() {
+    let storage = MemoryStorage::new(1);
+    storage.set_contents(LOG, &[encoded_batch(100), vec![0; 5000]].concat()).unwrap();
+    let mut segment = open_in(&storage);
+    assert_eq!(read_offsets(&segment, 0), [100, 101]);
+    assert_eq!(segment.append(&mut batch()).unwrap(), Offset(102)..Offset(104));
+    segment.close().unwrap();
+    assert_eq!(read_offsets(&open_in(&storage), 0), [100, 101, 102, 103]);
+}
+
+#[test]
+fn zeros_before_or_inside_a_batch_are_corruption() {
+    let hole = [vec![0; 5000], encoded_batch(104)].concat();
+    let torn = [&encoded_batch(102)[..200], &[0; 5000]].concat();
+    for tail in [hole, torn] {
+        let storage = MemoryStorage::new(1);
+        storage.set_contents(LOG, &[encoded_batch(100), tail].concat()).unwrap();
+        let results: Vec<_> = open_in(&storage).read(Offset(100)).collect();
+        assert!(matches!(results[..], [Ok(_), Ok(_), Err(Error::Corrupt { .. })]), "{results:?}");
+    }
+}
+
+#[test]
+fn batch_that_is_being_written_is_not_corrupt() {
+    let hooks = HookedStorage::new(MemoryStorage::new(1).shared());
+    let file = hooks.shared().create(Path::new(LOG), 0).unwrap();
+    let bytes = [encoded_batch(100), encoded_batch(102)].concat();
+    file.write(0, &[IoSlice::new(&bytes[..1500])]).unwrap();
+    // The writer continues after the segment has looked at the length of the file.
+    hooks.set_hook(HookPoint::BeforeRead, move |_| file.write(1500, &[IoSlice::new(&bytes[1500..])]));
+    let segment = Segment::builder("/", Offset(100)).storage(hooks.shared()).open().unwrap();
+    assert_eq!(read_offsets(&segment, 0), [100, 101]);
+    hooks.clear_hooks();
+}
+
+#[test]
+fn reading_attempts_no_write_whatever_the_index_holds() {
+    let storage = MemoryStorage::new(1);
+    create_in(&storage).close().unwrap();
+    let padded = [&storage.contents(INDEX).unwrap()[..], &[0; 8000]].concat();
+    for index in [padded, vec![0xff; 16], Vec::new()] {
+        let storage = storage.snapshot();
+        storage.set_contents(INDEX, &index).unwrap();
+        storage.record_history();
+        let segment = open_in(&storage);
+        assert_eq!(read_offsets(&segment, 138), [138, 139]);
+        segment.close().unwrap();
+        let mut kinds: Vec<_> = storage.history().iter().map(|operation| operation.kind).collect();
+        kinds.retain(|kind| !matches!(kind, OperationKind::Open | OperationKind::Length | OperationKind::Read));
+        assert_eq!(kinds, []);
+    }
+}
+
+#[test]
+fn index_that_cannot_be_loaded_is_an_error() {
+    let storage = MemoryStorage::new(1);
+    let segments = [create_in(&storage), open_in(&storage)];
+    storage.fail_when(|operation| (operation.kind == OperationKind::Read).then_some(Fault::Io));
+    for segment in segments {
+        for error in [segment.offset_index().unwrap_err(), segment.time_index().unwrap_err()] {
+            assert!(error.to_string().contains("00000000000000000100."), "{error}");
+        }
+    }
+}
+
+#[test]
+fn rejected_index_entry_is_an_error_with_the_reason() {
+    let mut offsets = OffsetIndex::new(Offset(100));
+    offsets.append(IndexEntry::new(Offset(105), 50)).unwrap();
+    let mut times = TimeIndex::new(Offset(100));
+    times.append(TimeIndexEntry::new(Timestamp(1), Offset(105))).unwrap();
+    for (offset, reason) in [(Offset(104), "out of order"), (Offset(99), "out of range")] {
+        let results =
+            [offsets.append(IndexEntry::new(offset, 60)), times.append(TimeIndexEntry::new(Timestamp(2), offset))];
+        for error in results.map(Result::unwrap_err) {
+            assert!(error.to_string().contains(reason), "{error}");
+        }
+    }
+}
+
+#[test]
+fn segment_does_not_write_to_a_directory_that_is_in_use() {
+    let root = tempfile::tempdir().unwrap();
+    let _partition = Partition::open(root.path().join("wal"), PartitionConfig::new()).unwrap();
+    let log = Log::builder(root.path().join("log")).disk_reserve_bytes(0).open().unwrap();
+    log.create_topic("t", TopicConfig::new()).unwrap();
+    for directory in ["wal", "log/t-0"].map(|name| root.path().join(name)) {
+        let appended = Segment::open(&directory, Offset(0)).unwrap().append(&mut batch());
+        assert!(matches!(appended, Err(Error::Locked { .. })), "{appended:?}");
+        assert!(matches!(Segment::create(&directory, Offset(100)), Err(Error::Locked { .. })));
+    }
+}
+
+#[test]
+fn segment_does_not_overwrite_the_appends_of_another() {
+    let storage = MemoryStorage::new(1);
+    let mut first = create_in(&storage);
+    let mut second = open_in(&storage);
+    first.append(&mut batch()).unwrap();
+    assert_eq!(second.append(&mut batch()).unwrap(), Offset(142)..Offset(144));
+    assert!(matches!(first.append(&mut batch()), Err(Error::Io { .. })));
+    first.close().unwrap();
+    assert_eq!(read_offsets(&open_in(&storage), 140), [140, 141, 142, 143]);
 }

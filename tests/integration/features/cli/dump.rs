@@ -133,6 +133,9 @@ fn broker_metadata_files_are_printed() {
 #[test]
 fn dump_modifies_nothing() {
     let (temp_dir, partition) = fixture_copy();
+    let index = partition.join("00000000000000000346.index");
+    fs::write(&index, [fs::read(&index).unwrap(), vec![0; 800]].concat()).unwrap();
+    fs::write(index.with_extension("timeindex"), "damaged").unwrap();
     let before = (snapshot_files(temp_dir.path()), snapshot_files(&partition));
     dump_text(&partition);
     dump_json(&partition);
