@@ -18,9 +18,13 @@ pub(crate) struct Admin<'a> {
 impl Admin<'_> {
     /// Commits a controller command for `topic` and updates the local partitions to match.
     pub(crate) fn execute(&self, topic: &str, command: Command) -> Result<Reply> {
-        let mut guard = match self.controller.mode() {
-            ControllerMode::Standalone(controller) => controller.lock()?,
+        let controller = match self.controller.mode() {
+            ControllerMode::Standalone(controller) => controller,
             ControllerMode::Cluster(member) => return member.execute_blocking(command),
+        };
+        let mut guard = match command {
+            Command::CreateTopic { .. } | Command::EnsureTopic { .. } => controller.lock_after_removal(topic)?,
+            _ => controller.lock()?,
         };
         self.prepare_new_partitions(&mut guard, topic, &command)?;
         guard.execute_for_topic(topic, command)
@@ -60,7 +64,9 @@ impl Admin<'_> {
             _ => 0,
         };
         if current_count == 0 {
-            failures.extend(guard.finish_deletion(topic));
+            if matches!(command, Command::AddPartitions { .. }) {
+                return Ok(()); // The controller rejects the unknown topic.
+            }
             self.groups.delete_offsets_for_topic(topic)?;
         }
         if total <= current_count {
@@ -73,7 +79,7 @@ impl Admin<'_> {
         }
         // Check the disk space first, because a committed partition count cannot be reduced. If the topic has records
         // and its new partitions cannot be created, the log would fail to open.
-        let grows_existing_topic = current_count > 0 && matches!(command, Command::AddPartitions { .. });
+        let grows_existing_topic = matches!(command, Command::AddPartitions { .. });
         if grows_existing_topic && total <= MAX_PARTITIONS {
             self.log_dir.check_space_for_partitions(total - current_count)?;
         }

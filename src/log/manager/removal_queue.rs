@@ -6,6 +6,9 @@
 //!
 //! If a new replica needs the name of a directory, the thread first moves the remaining files to a `*-delete`
 //! directory. Kafka always does so, but it can rename a whole directory in one step.
+//!
+//! In a standalone log, the caller that creates a topic again removes that topic's directories itself, also without
+//! the admin lock. It therefore neither waits for another topic nor delays one.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
@@ -13,7 +16,7 @@ use super::log_dir::LogDir;
 use crate::error::Result;
 use crate::types::{TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
-use crate::util::sync::{Condvar, Mutex};
+use crate::util::sync::{Condvar, Mutex, MutexGuard};
 
 #[derive(Default)]
 pub(crate) struct RemovalQueue {
@@ -27,6 +30,8 @@ struct State {
     removals: SortedMap<String, Removal>,
     /// The keys of `removals` that new replicas wait for.
     needed_names: SortedSet<String>,
+    /// The keys of `removals` that a thread is working on.
+    claimed: SortedSet<String>,
     has_thread: bool,
 }
 
@@ -35,6 +40,13 @@ pub(super) enum Removal {
     Partition(TopicId, TopicPartition),
     /// A `*-delete` directory.
     Renamed,
+}
+
+impl Removal {
+    fn belongs_to(&self, topic: &str) -> bool {
+        // Some file systems ignore case.
+        matches!(self, Self::Partition(_, name) if name.topic.eq_ignore_ascii_case(topic))
+    }
 }
 
 impl RemovalQueue {
@@ -51,6 +63,10 @@ impl RemovalQueue {
         self.state.lock().removals.contains_key(directory)
     }
 
+    pub(crate) fn contains_topic(&self, topic: &str) -> bool {
+        self.state.lock().removals.values().any(|removal| removal.belongs_to(topic))
+    }
+
     /// Has a queued directory renamed before any more files are removed.
     pub(crate) fn free_name(&self, directory: &str) {
         let mut state = self.state.lock();
@@ -62,11 +78,32 @@ impl RemovalQueue {
     /// Works on one directory, and returns `None` if there is none. After an error, the directory leaves the queue.
     pub(super) fn remove_next(&self, log_dir: &LogDir) -> Option<Result<()>> {
         let mut state = self.state.lock();
-        let next = state.needed_names.iter().chain(state.removals.keys()).next().cloned();
+        let next =
+            state.needed_names.iter().chain(state.removals.keys()).find(|name| !state.claimed.contains(*name)).cloned();
         state.has_thread = next.is_some();
-        let directory = next?;
-        let removal = state.removals.get(&directory)?.clone();
-        let is_needed = state.needed_names.contains(&directory);
+        self.remove(state, &next?, log_dir)
+    }
+
+    /// Removes a topic's directories on the calling thread, and waits for those that other threads are working on.
+    pub(crate) fn finish_topic(&self, topic: &str, log_dir: &LogDir) {
+        loop {
+            let state = self.state.lock();
+            let next = state
+                .removals
+                .iter()
+                .find(|(name, removal)| removal.belongs_to(topic) && !state.claimed.contains(*name));
+            let Some(directory) = next.map(|(name, _)| name.clone()) else { break };
+            // After an error, the last step of the deletion tries again, and reports it.
+            let _ = self.remove(state, &directory, log_dir);
+        }
+        self.wait_for_topic(topic);
+    }
+
+    /// Claims a directory, and works on it without the lock. Returns `None` if it is not queued.
+    fn remove(&self, mut state: MutexGuard<'_, State>, directory: &str, log_dir: &LogDir) -> Option<Result<()>> {
+        let removal = state.removals.get(directory)?.clone();
+        let is_needed = state.needed_names.contains(directory);
+        state.claimed.insert(directory.to_owned());
         drop(state);
 
         let should_pause = || !is_needed && !self.state.lock().needed_names.is_empty();
@@ -74,16 +111,18 @@ impl RemovalQueue {
             // Renaming needs disk space, and fails across file systems. The files are then removed in place.
             Removal::Partition(id, name) if is_needed && log_dir.rename_for_removal(name, *id).is_ok() => Ok(()),
             Removal::Partition(id, name) => log_dir.remove_obsolete_partition(name, *id, &should_pause),
-            Removal::Renamed => log_dir.remove_renamed(&directory, &should_pause),
+            Removal::Renamed => log_dir.remove_renamed(directory, &should_pause),
         };
         let result = catch_unwind(AssertUnwindSafe(remove)).unwrap_or_else(|panic| {
             self.clear();
             resume_unwind(panic)
         });
-        if !should_pause() {
-            let mut state = self.state.lock();
-            state.removals.remove(&directory);
-            state.needed_names.remove(&directory);
+        let is_paused = should_pause();
+        let mut state = self.state.lock();
+        state.claimed.remove(directory);
+        if !is_paused {
+            state.removals.remove(directory);
+            state.needed_names.remove(directory);
             self.shortened.notify_all();
         }
         Some(result)
@@ -106,10 +145,7 @@ impl RemovalQueue {
 
     /// Waits until the queue has no topic with this name. Returns whether it had one.
     pub(crate) fn wait_for_topic(&self, topic: &str) -> bool {
-        // Some file systems ignore case.
-        self.wait_for(
-            |removal| matches!(removal, Removal::Partition(_, name) if name.topic.eq_ignore_ascii_case(topic)),
-        )
+        self.wait_for(|removal| removal.belongs_to(topic))
     }
 
     /// Waits until the queue is empty. Returns whether it had a directory.

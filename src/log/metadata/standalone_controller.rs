@@ -117,6 +117,23 @@ impl StandaloneController {
         Ok(guard)
     }
 
+    /// Acquires the admin lock once the files of a deleted topic with this name are no longer being removed. Removing
+    /// them can take long, so it happens without the lock.
+    pub(crate) fn lock_after_removal(&self, topic: &str) -> Result<AdminGuard<'_>> {
+        let removals = self.log_manager.removals();
+        loop {
+            let mut guard = self.lock()?;
+            // A deletion that returned an error may still be committed. Any command finds it, and starts its removal.
+            let (reply, _) = guard.execute(Command::CountPartitions { name: topic.to_owned() });
+            reply?;
+            if !removals.contains_topic(topic) {
+                return Ok(guard);
+            }
+            drop(guard);
+            removals.finish_topic(topic, self.log_manager.log_dir());
+        }
+    }
+
     pub(crate) fn lock_even_if_closed(&self) -> AdminGuard<'_> {
         AdminGuard { controller: self, reconciled: self.admin_lock.lock() }
     }
@@ -273,12 +290,6 @@ impl AdminGuard<'_> {
             Some(error) => Err(error),
             None => Ok(reply),
         }
-    }
-
-    /// Finishes the deletion of an earlier topic with this name, if there is one.
-    pub(crate) fn finish_deletion(&mut self, topic: &str) -> TopicErrors {
-        self.controller.log_manager.removals().wait_for_topic(topic);
-        self.reconcile()
     }
 
     /// Updates the local partitions unless they already match the metadata. Returns an error for each topic that could

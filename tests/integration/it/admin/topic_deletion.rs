@@ -46,7 +46,7 @@ fn create_and_fill(log: &Log, topic: &str, durability: Durability) {
 fn delete_slowly(log: &Log, storage: &HookedStorage) -> Sender<()> {
     let (blocker, released) = crossbeam_channel::unbounded();
     storage.set_hook(HookPoint::BeforeRemove, move |path| {
-        if path.extension().is_some_and(|extension| extension == "log") {
+        if path.to_string_lossy().contains("t-") && path.extension().is_some_and(|extension| extension == "log") {
             released.recv().unwrap_err();
         }
         Ok(())
@@ -101,6 +101,27 @@ fn new_topic_with_the_same_name_starts_empty() {
         create_and_fill(&log, "t", Durability::Os);
         log.close().unwrap();
         assert!(memory.contents("/log/t-3/00000000000000000000.log").is_some());
+    });
+}
+
+#[test]
+fn topic_that_waits_for_its_old_files_blocks_no_other_topic() {
+    let storage = HookedStorage::new(MemoryStorage::new(1).shared());
+    let log = open_standalone(&storage);
+    for topic in ["t", "u"] {
+        create_and_fill(&log, topic, Durability::Os);
+    }
+    thread::scope(|scope| {
+        let _blocker = delete_slowly(&log, &storage);
+        scope.spawn(|| create_and_fill(&log, "t", Durability::Os));
+        // This only gives the creation the time to start waiting.
+        thread::sleep(Duration::from_millis(100));
+        let other_calls = scope.spawn(|| {
+            log.ensure_topic("u", log.describe_topic("u").unwrap().config).unwrap();
+            log.delete_topic("u").unwrap();
+            create_and_fill(&log, "u", Durability::Os);
+        });
+        wait_until("the calls for the other topic return", || other_calls.is_finished());
     });
 }
 
