@@ -102,7 +102,8 @@ impl Partition {
     /// dropped.
     ///
     /// Pins are not stored. In a `Log`, set them directly after opening it: retention first runs after a second, or
-    /// after a quarter of a second if the log was not closed.
+    /// after a quarter of a second if the log was not closed. Compaction starts at once, so use
+    /// [`min_compaction_lag`](crate::PartitionConfig::min_compaction_lag) to keep superseded records across a restart.
     ///
     /// If compaction failed while replacing segments and poisoned the partition ([`Partition::poison_cause`]),
     /// reopening may finish the replacement, even if that removes pinned records.
