@@ -70,8 +70,8 @@ impl CleanerConfig {
     }
 
     /// Limits the combined read and write rate of background compaction (Kafka: `log.cleaner.io.max.bytes.per.second`).
-    /// Default: `None` (unlimited). The limit does not apply while the disk is full or the quota is nearly used up.
-    /// A read counts as at least a sixteenth of its decompressed size.
+    /// Default: `None` (unlimited). The limit does not apply while the disk is full or the quota is nearly used up,
+    /// or while the log closes. A read counts as at least a sixteenth of its decompressed size.
     #[doc(alias = "log.cleaner.io.max.bytes.per.second")]
     pub const fn max_io_bytes_per_second(mut self, bytes: Option<u64>) -> Self {
         self.max_io_bytes_per_second = bytes;

@@ -1003,7 +1003,7 @@ impl Log {
     /// This flushes all producers, syncs the partitions, writes the checkpoints and the clean-shutdown file, and
     /// unlocks the directory. All handles return [`Error::Closed`] afterwards. Dropping the last clone of the `Log`
     /// does the same, but only logs errors. If records were appended and the log was open for less than a minute, it
-    /// also applies retention and the disk quota.
+    /// also applies retention and the disk quota, and spends up to five seconds on compaction that is due.
     ///
     /// A node of a cluster first waits up to [`ClusterConfig::shutdown_timeout()`] for its clients' pending requests.
     /// It then waits up to four heartbeat intervals for the controller to move its leaderships to other nodes.

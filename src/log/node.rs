@@ -327,6 +327,10 @@ impl Node {
         if let Some(peers) = self.peers() {
             peers.shut_down();
         }
+        let was_short_run = group_offsets.is_some();
+        if was_short_run {
+            self.maintenance.compact_after_short_run();
+        }
         match self.controller.mode() {
             ControllerMode::Standalone(controller) => controller.close(),
             ControllerMode::Cluster(member) => member.close(reason),

@@ -94,6 +94,7 @@ pub use tier::stats::TierStats;
 pub use write::append::AppendInfo;
 pub use write::truncate::TruncateMode;
 
+pub(crate) use compaction::CloseBudget;
 pub(crate) use producers::snapshot_codec::{fuzz as fuzz_snapshot, parse as parse_producer_snapshot};
 pub(crate) use producers::state::ProducerState;
 pub(crate) use retention::clock_monitor::ClockMonitor;
@@ -198,6 +199,9 @@ impl Partition {
     /// The directory can have any name, and should be used for nothing else. If it is named `<topic>-<partition>`, as
     /// in a `Log` or a Kafka broker, the partition also takes a shared lock on the parent directory's
     /// lock file, and uses the parent's checkpoints if it has none of its own.
+    ///
+    /// `config` is not stored, so pass the same one each time. The default one syncs every acknowledged record, and
+    /// deletes none.
     ///
     /// By default, all partitions in the process share one limit on open files; see [`PartitionBuilder::storage`]. To
     /// open many partitions, use several threads, since opening is I/O-bound.
@@ -547,6 +551,10 @@ impl Components {
         // If this fails, so does the check below.
         let _ = self.ensure_writable();
         let mut cleaner = self.cleaner.pause();
+        // A log has one budget for all of its partitions, and has spent it by now.
+        if self.dir.is_unmanaged() {
+            self.cleaner.finish_round(&mut cleaner, &CloseBudget::start(&*self.clock));
+        }
         let _removal = self.removal_lock.lock();
         let mut writer = self.writer.lock();
         // Delete unfinished compaction output while the directory is still locked.

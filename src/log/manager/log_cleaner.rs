@@ -23,7 +23,8 @@ use crate::log::metadata::state_machine::is_internal;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Worker;
 use crate::log::runtime::throttle::transfer_time;
-use crate::partition::{CompactionReport, CompactionStatus, DirtyRatio, EarlyRemoval, Partition};
+use crate::partition::{CloseBudget, CompactionReport, CompactionStatus, DirtyRatio, EarlyRemoval, Partition};
+use crate::util::sort::sort_by_key;
 use crate::util::sync::{Mutex, Signal};
 use crate::util::trace;
 
@@ -119,6 +120,29 @@ impl LogCleaner {
         let report = local_topic.partition(partition)?.maintenance().compact_all_at(self.env.now())?;
         report_compaction_metrics(topic, &report);
         Ok(report)
+    }
+
+    /// Compacts the partitions of `topics` that need it, for as long as a close may. The cleaner's thread has stopped.
+    pub(crate) fn catch_up(&self, topics: &Topics) {
+        let budget = CloseBudget::start(&**self.env.clock());
+        let now = self.env.now();
+        self.roll_internal_partitions(&self.topics.snapshot(), now);
+        let compacted = topics.values().filter(|topic| topic.config.partition.cleanup_policy.compacts());
+        let mut partitions: Vec<_> = compacted.flat_map(|topic| topic.local_partitions()).collect();
+        // The smallest come first, so that a partition that is too large for any close cannot starve the others.
+        sort_by_key(&mut partitions, |partition| partition.stats().bytes);
+        for partition in partitions {
+            if !budget.allows_new_work() {
+                break;
+            }
+            // An application drops its pins when it exits, even if its next run needs the records.
+            let _pin = partition.retention().pins.renew_released();
+            // On failure, the partition records the error itself.
+            let Ok(Some(_)) = partition.cleaner().dirty_ratio(now) else { continue };
+            let early_removal =
+                if is_internal(&partition.name().topic) { EarlyRemoval::Markers } else { EarlyRemoval::Nothing };
+            partition.cleaner().compact_before_close(&budget, early_removal);
+        }
     }
 
     /// A node of a cluster opens its partitions after the cleaner has started, so its backoff grows with its uptime.

@@ -4,11 +4,12 @@
 //!
 //! A process can end before retention is first due. Retention therefore *catches up* when a log closes after a short
 //! run, and early in the next run if the log was not closed. It never runs while the log opens, because the application
-//! cannot set its pins and change its retention until then.
+//! cannot set its pins and change its retention until then. Compaction catches up at the same close.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::local_topics::{Topic, Topics};
 use super::log_manager::LogManager;
 use super::retention::RetentionManager;
 use super::retention_holds::HeldGroupOffsets;
@@ -119,11 +120,20 @@ impl Maintenance {
 
     /// Makes retention catch up, unless the run has only read or administered the log.
     pub(crate) fn finish_short_run(&self, group_offsets: &HeldGroupOffsets) {
-        let topics = self.log_manager.topics().snapshot();
-        let user_topics = topics.values().filter(|topic| !is_internal(&topic.name));
-        let mut partitions = user_topics.flat_map(|topic| topic.local_partitions());
-        if partitions.any(|partition| partition.maintenance().append_totals().records > 0) {
+        if has_new_user_records(&self.log_manager.topics().snapshot()) {
             self.retention.catch_up(group_offsets, self.log_manager.reclaimer());
+        }
+    }
+
+    /// Makes compaction catch up. A run that has only read or administered the log compacts only the internal topics
+    /// that it has written to.
+    pub(crate) fn compact_after_short_run(&self) {
+        let mut topics = Topics::clone(&self.log_manager.topics().snapshot());
+        if !has_new_user_records(&topics) {
+            topics.retain(|_, topic| has_new_records(topic));
+        }
+        if !topics.is_empty() {
+            self.log_manager.cleaner().catch_up(&topics);
         }
     }
 
@@ -184,6 +194,15 @@ impl Maintenance {
         let count = self.env.current_errors().len();
         metrics::BACKGROUND_ERRORS.set(&[], metrics::to_f64(count as u64));
     }
+}
+
+/// Returns whether records were appended to `topic` since the log was opened.
+fn has_new_records(topic: &Topic) -> bool {
+    topic.local_partitions().any(|partition| partition.maintenance().append_totals().records > 0)
+}
+
+fn has_new_user_records(topics: &Topics) -> bool {
+    topics.values().any(|topic| !is_internal(&topic.name) && has_new_records(topic))
 }
 
 impl Worker for Maintenance {

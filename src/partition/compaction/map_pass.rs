@@ -26,6 +26,8 @@ pub(super) struct MapPass {
     position: u64,
     /// The lowest offset at which the next batch may start.
     next_offset: Offset,
+    /// Whether to leave the segments after the current one to a later round.
+    pub(super) stops_after_segment: bool,
     /// Scratch buffer, reused for each batch.
     batch_keys: Vec<(KeyHash, Offset)>,
 }
@@ -36,7 +38,7 @@ pub(super) enum MapStatus {
         bytes: u64,
     },
     Complete,
-    /// The map filled up before the end of the dirty range.
+    /// The map filled up, or the pass was told to stop, before the end of the dirty range.
     Full,
 }
 
@@ -54,6 +56,7 @@ impl MapPass {
             source_index,
             position,
             next_offset: Offset::ZERO,
+            stops_after_segment: false,
             batch_keys: Vec::new(),
         })
     }
@@ -82,6 +85,9 @@ impl MapPass {
             self.source_index += 1;
             self.position = 0;
             self.next_offset = *next_base;
+            if self.stops_after_segment && self.source_index < plan.sources.len() {
+                return Ok(MapStatus::Full);
+            }
             return Ok(MapStatus::InProgress { bytes: 0 });
         }
         for batch in &batches {

@@ -14,12 +14,13 @@
 //! - Record offsets never change, nor do a batch's offset range, sequence numbers and leader epoch.
 //! - Only sealed, synced segments below the last stable offset are compacted. A record is never removed because of a
 //!   newer record that a power loss, truncation or abort could undo.
-//! - Truncation, reopening, closing, retention pins and config changes take priority over compaction. If one of them
+//! - Truncation, reopening, retention pins and config changes take priority over compaction. If one of them
 //!   invalidates the plan ([`CompactionPlan::is_valid`]), the round is abandoned and output that has not been swapped
-//!   in is deleted.
+//!   in is deleted. Closing does the same, but can first spend a [`CloseBudget`] on finishing the round.
 //! - Retriable failures are retried a limited number of times with increasing backoff. Other failures make the
 //!   partition uncleanable until it is reopened. [`crate::Partition::compaction_error`] reports both.
 
+mod close_budget;
 mod copy_pass;
 mod deferred;
 mod grouping;
@@ -65,6 +66,7 @@ use map_pass::{MapPass, MapStatus};
 use plan::{CompactionPlan, Planner, TimestampCache};
 use select::CleanableRange;
 
+pub(crate) use close_budget::CloseBudget;
 pub(crate) use deferred::EarlyRemoval;
 pub use report::{CompactionReport, CompactionStatus, CompactionStopReason};
 pub(super) use segment_writer::CleanedSegmentWriter;
@@ -331,6 +333,36 @@ impl Cleaner {
     /// Runs one step like [`Self::compact`], but starts a round regardless of the dirty ratio.
     pub(crate) fn force_step(&self, now: ClockReading, early_removal: EarlyRemoval) -> Result<CompactionStatus> {
         self.compact_with(now, STEP_BYTES, RoundTrigger::Force(early_removal))
+    }
+
+    /// Continues or starts a round regardless of the dirty ratio, and finishes it if `budget` allows. Errors are
+    /// recorded rather than returned.
+    pub(crate) fn compact_before_close(&self, budget: &CloseBudget<'_>, early_removal: EarlyRemoval) {
+        if self.compact_with(budget.now(), /* budget_bytes */ 1, RoundTrigger::Force(early_removal)).is_ok() {
+            self.finish_round(&mut self.pause(), budget);
+        }
+    }
+
+    /// Finishes the round in progress, if there is one and `budget` allows. Errors are recorded rather than returned.
+    pub(super) fn finish_round(&self, state: &mut CleanerState, budget: &CloseBudget<'_>) {
+        while self.can_compact() {
+            let Some(round) = &mut state.round else { return };
+            if budget.is_spent() {
+                trace::warn(&self.dir.path, || {
+                    "compaction did not finish while closing; if every run is short, call `Log::compact` or \
+                     `Partition::compact_all`"
+                });
+                return;
+            }
+            if let Phase::Map(map_pass) = &mut round.phase {
+                map_pass.stops_after_segment = !budget.allows_new_work();
+            }
+            let now = budget.now();
+            if let Err(error) = self.run_compaction(state, now, /* budget_bytes */ 1, RoundTrigger::IfNeeded) {
+                // This logs the error, and ends the round.
+                let _ = self.handle_error(state, now, error);
+            }
+        }
     }
 
     /// Returns a number that changes whenever compaction may have removed transaction markers or tombstones before

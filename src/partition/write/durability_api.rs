@@ -132,6 +132,9 @@ impl Partition {
 
     /// Syncs the log, writes the indexes, checkpoints and clean-shutdown file, and unlocks the directory.
     ///
+    /// If [`Partition::maintain`] or [`Partition::compact`] has begun a round of compaction, this first spends up to
+    /// five seconds on finishing it.
+    ///
     /// Other handles return [`Error::Closed`] afterwards. Closing a closed partition succeeds.
     ///
     /// # Errors

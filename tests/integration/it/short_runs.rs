@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::clock::ManualClock;
+use taffrail::clock::{Clock as _, ManualClock};
 use taffrail::config::{CleanupPolicy, DiskQuota, QuotaPolicy};
-use taffrail::storage::MemoryStorage;
+use taffrail::storage::{MemoryStorage, OperationKind};
 use taffrail::{
-    ClusterConfig, InProcessNetwork, Log, LogBuilder, NodeId, Offset, Record, Retention, Timestamp, TopicConfig,
+    ClusterConfig, InProcessNetwork, Log, LogBuilder, NodeId, Offset, Partition, PartitionConfig, Record, Retention,
+    Timestamp, TopicConfig,
 };
 
 use crate::support::cluster::TestCluster;
@@ -182,4 +183,114 @@ fn closing_keeps_new_records_with_old_timestamps() {
     log.close().unwrap();
     machine.builder().open().unwrap().close().unwrap();
     assert_eq!(machine.stored_records(), 1);
+}
+
+/// Each record fills a segment.
+fn compacted() -> TopicConfig {
+    TopicConfig::new().cleanup_policy(CleanupPolicy::Compact).segment_bytes(150_000)
+}
+
+impl Machine {
+    /// Returns a machine whose topic has 40 values of one key.
+    fn with_compaction_backlog() -> Self {
+        let mut machine = Self::new();
+        let log = machine.builder().open().unwrap();
+        send(&log, &compacted());
+        let pin = log.partition(("t", 0)).unwrap().pin(Offset::ZERO).unwrap();
+        for _ in 1..40 {
+            send(&log, &compacted());
+        }
+        // A pin holds even if it is dropped just before the log closes.
+        drop(pin);
+        machine.end(log, Ending::Close);
+        assert_eq!(machine.stored_records(), 40);
+        machine
+    }
+
+    /// Makes each read of a whole record take `delay`.
+    fn slow_down_reads(&self, delay: Duration) {
+        let clock = Arc::clone(&self.clock);
+        self.storage.fail_when(move |operation| {
+            if operation.kind == OperationKind::Read && operation.range.end - operation.range.start > 90_000 {
+                clock.advance(delay);
+            }
+            None
+        });
+    }
+
+    /// Sends a record, and returns the time that closing takes if the disk is slow.
+    fn run_with_slow_close(&self, delay: Duration) -> Duration {
+        let log = self.builder().open().unwrap();
+        send(&log, &compacted());
+        self.slow_down_reads(delay);
+        let started = self.clock.monotonic();
+        log.close().unwrap();
+        self.storage.clear_faults();
+        self.clock.monotonic().since(started)
+    }
+}
+
+#[test]
+fn short_run_compacts_unless_it_only_reads() {
+    for ending in [Ending::Close, Ending::Drop] {
+        let mut machine = Machine::with_compaction_backlog();
+        machine.end(machine.builder().open().unwrap(), ending);
+        assert_eq!(machine.stored_records(), 40);
+
+        let log = machine.builder().open().unwrap();
+        send(&log, &compacted());
+        machine.end(log, ending);
+        assert_eq!(machine.stored_records(), 2);
+    }
+}
+
+#[test]
+fn short_runs_compact_a_backlog_that_is_too_large_for_one_close() {
+    let machine = Machine::with_compaction_backlog();
+    while machine.stored_records() > 3 {
+        let before = machine.stored_records();
+        assert!(machine.run_with_slow_close(Duration::from_millis(200)) < Duration::from_secs(5));
+        assert!(machine.stored_records() < before, "a run made no progress with {before} records");
+    }
+}
+
+#[test]
+fn close_abandons_compaction_that_takes_too_long() {
+    let machine = Machine::with_compaction_backlog();
+    let delay = Duration::from_secs(6);
+    assert_eq!(machine.run_with_slow_close(delay), delay);
+    assert_eq!(machine.stored_records(), 41);
+}
+
+#[test]
+fn short_run_that_only_consumes_compacts_the_offsets() {
+    let mut machine = Machine::new();
+    let log = machine.builder().open().unwrap();
+    for _ in 0..10 {
+        send(&log, &TopicConfig::new());
+    }
+    machine.end(log, Ending::Close);
+
+    let log = machine.builder().open().unwrap();
+    let mut consumer = log.consumer("billing").subscribe(["t"]).open().unwrap();
+    while consumer.poll(Duration::from_secs(1)).unwrap().is_empty() {}
+    for offset in (0..10).cycle().take(2000) {
+        consumer.commit_offsets([(("t", 0), Offset(offset))]).unwrap();
+    }
+    machine.end(log, Ending::Close);
+    let mut paths = machine.storage.paths();
+    paths.retain(|path| path.to_string_lossy().contains("__consumer_offsets"));
+    let bytes: usize = paths.iter().filter_map(|path| machine.storage.contents(path)).map(|bytes| bytes.len()).sum();
+    assert!(bytes < 50_000, "the offsets take {bytes} bytes");
+}
+
+#[test]
+fn closing_a_partition_finishes_the_compaction_that_it_has_begun() {
+    let machine = Machine::with_compaction_backlog();
+    let config = PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact);
+    let builder = Partition::builder("data/t-0").storage(machine.storage.shared());
+    let partition = builder.clock(Arc::clone(&machine.clock) as _).config(config).open().unwrap();
+    partition.compact(1).unwrap();
+    partition.close().unwrap();
+    assert_eq!(machine.stored_records(), 2);
 }

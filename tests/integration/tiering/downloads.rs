@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
-use taffrail::config::CorruptionPolicy;
+use taffrail::config::{CorruptionPolicy, Ratio};
 use taffrail::storage::{Fault, MemoryStorage, Storage};
 use taffrail::testkit::LogTestExt;
 use taffrail::tiering::{ObjectStore, RestoreMode, StoreFault, StoreMethod};
@@ -379,7 +379,8 @@ fn loss_without_a_trace_is_found() {
 
 #[test]
 fn lost_abort_marker_does_not_pass_for_compaction() {
-    let (fixture, log) = uploaded(compacted());
+    // With this ratio, closing does not compact.
+    let (fixture, log) = uploaded(compacted().min_cleanable_dirty_ratio(Ratio::new(1.0)));
     let partition = log.partition((TOPIC, 0)).unwrap();
     let mut producer = log.transactional_producer("id").open().unwrap();
     let transaction = producer.begin().unwrap();

@@ -10,7 +10,7 @@
 use std::ops::Range;
 use std::time::SystemTime;
 
-use taffrail::config::{CleanupPolicy, CorruptionPolicy, Durability, Retention};
+use taffrail::config::{CleanupPolicy, CorruptionPolicy, Durability, Ratio, Retention};
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::testkit::LogTestExt as _;
@@ -42,7 +42,8 @@ fn stopped_logs(policy: CleanupPolicy) -> [MemoryStorage; 2] {
         let storage = MemoryStorage::new(1);
         let log = open(&storage, CorruptionPolicy::Offline);
         let config = TopicConfig::new().partitions(2).segment_bytes(280).retention(Retention::forever());
-        log.create_topic("t", config.cleanup_policy(policy)).unwrap();
+        // With this ratio, closing does not compact.
+        log.create_topic("t", config.cleanup_policy(policy).min_cleanable_dirty_ratio(Ratio::new(1.0))).unwrap();
         for _ in 0..12 {
             wal::append(&log.raw_partition("t", 0).unwrap(), 1, "v");
         }

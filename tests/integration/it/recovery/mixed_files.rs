@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use taffrail::config::{CleanupPolicy, CorruptionPolicy, Durability};
+use taffrail::config::{CleanupPolicy, CorruptionPolicy, Durability, Ratio};
 use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::testkit::LogTestExt as _;
 use taffrail::testkit::PartitionTestExt as _;
@@ -20,10 +20,11 @@ fn builder(storage: &MemoryStorage) -> LogBuilder {
     Log::builder("data").storage(storage.shared()).background_threads(false).seed(1)
 }
 
-/// Opens a log with a compacted topic.
+/// Opens a log with a topic that is compacted only on request.
 fn create(storage: &MemoryStorage) -> Log {
     let log = builder(storage).open().unwrap();
-    log.create_topic("t", TopicConfig::new().cleanup_policy(CleanupPolicy::Compact)).unwrap();
+    let config = TopicConfig::new().cleanup_policy(CleanupPolicy::Compact).min_cleanable_dirty_ratio(Ratio::new(1.0));
+    log.create_topic("t", config).unwrap();
     log
 }
 
