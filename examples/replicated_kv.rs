@@ -15,7 +15,7 @@ use std::{fs, thread};
 
 use taffrail::consumer::Position;
 use taffrail::producer::Appender;
-use taffrail::types::LeaderEpoch;
+use taffrail::types::{LeaderEpoch, TopicId};
 use taffrail::{ClusterConfig, Error, InProcessNetwork, Log, NodeId, Offset, Reader, Record, Retention, TopicConfig};
 
 type AppResult<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
@@ -110,7 +110,9 @@ impl Store {
 
 fn save_snapshot(directory: &Path, position: Position, state: &State) -> AppResult<()> {
     let file = tempfile::NamedTempFile::new_in(directory)?;
-    serde_json::to_writer(&file, &(position.leader_epoch.map(|epoch| epoch.0), state))?;
+    let epoch = position.leader_epoch.map(|epoch| epoch.0);
+    let topic_id = position.topic_id.map(|id| id.0);
+    serde_json::to_writer(&file, &(epoch, topic_id, state))?;
     file.as_file().sync_all()?;
     file.persist(directory.join(format!("{}.json", position.offset)))?;
     #[cfg(unix)]
@@ -128,8 +130,8 @@ fn load_snapshot(directory: &Path, log_start: Offset) -> AppResult<(Position, St
     }
     let offset = offsets.into_iter().filter(|offset| *offset >= log_start).min().ok_or("a snapshot is missing")?;
     let bytes = fs::read(directory.join(format!("{offset}.json")))?;
-    let (epoch, state): (Option<i32>, State) = serde_json::from_slice(&bytes)?;
-    Ok((Position { offset, leader_epoch: epoch.map(LeaderEpoch) }, state))
+    let (epoch, topic_id, state): (Option<i32>, Option<[u8; 16]>, State) = serde_json::from_slice(&bytes)?;
+    Ok((Position { offset, leader_epoch: epoch.map(LeaderEpoch), topic_id: topic_id.map(TopicId) }, state))
 }
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];

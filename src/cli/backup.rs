@@ -15,9 +15,9 @@ use crate::{Result, directory};
 
 /// Make a consistent copy of a log, or update an earlier one
 ///
-/// An update copies only the changes, and removes the records and topics that the log has deleted. If it is
-/// interrupted, the earlier backup stays usable. The exit status is 1 if DIR belongs to a cluster node that lacks some
-/// partitions.
+/// An update copies only the changes, and removes the records and topics that the log has deleted. It is
+/// refused if it would remove anything else, as when the log was created again. If it is interrupted, the earlier
+/// backup stays usable. The exit status is 1 if DIR belongs to a cluster node that lacks some partitions.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     /// The log's directory

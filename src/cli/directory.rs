@@ -52,8 +52,7 @@ pub(crate) fn note_backup(log: &ReadOnlyLog) -> Result<()> {
 /// Opens a log for reading, and checks that a command may change it. Commands validate their arguments against this
 /// view, so that a mistake leaves the directory untouched.
 ///
-/// Without these checks, `Log::open` would create a log at a mistyped path, adopt a broker's partitions, and turn a
-/// backup into a log.
+/// Without these checks, `Log::open` would create a log at a mistyped path, and adopt a broker's partitions.
 pub(crate) fn preview(directory: &Path, store: &Store) -> Result<ReadOnlyLog> {
     let log = store.add_to(Log::builder(directory))?.open_read_only()?;
     let reason = if log.is_cluster_node() {
@@ -154,13 +153,20 @@ impl PausedLog {
     /// Locks the log, and recovers it if it was not closed cleanly. This creates a log if there is none, so the caller
     /// must first check the directory, usually with `preview`.
     pub(crate) fn open(directory: &Path, store: &Store) -> Result<Self> {
+        Self::open_with(directory, store, LogBuilder::open)
+    }
+
+    /// Like [`Self::open`], but passes the builder to `open`.
+    pub(crate) fn open_with(
+        directory: &Path,
+        store: &Store,
+        open: fn(LogBuilder) -> taffrail::Result<Log>,
+    ) -> Result<Self> {
         let clock = Arc::new(ManualClock::at(SystemClock.wall()));
         let groups = GroupConfig::new().session_timeout(SESSION_TIMEOUT).heartbeat_interval(SESSION_TIMEOUT / 2);
-        let log = builder(directory, store)?
-            .clock(Arc::clone(&clock) as _)
-            .background_threads(false)
-            .groups(groups)
-            .open()?;
+        let builder =
+            builder(directory, store)?.clock(Arc::clone(&clock) as _).background_threads(false).groups(groups);
+        let log = open(builder)?;
         Ok(Self { log, clock })
     }
 

@@ -11,7 +11,6 @@ use super::rpc::router::Router;
 use super::transport::Transport;
 use crate::config::{ClusterConfig, invalid_setting};
 use crate::error::{Error, LogDirProblem, OtherError, Result};
-use crate::log::manager::backup_dir;
 use crate::log::manager::log_dir::{LogDir, METADATA_DIR, NODE_STATE_FILE, check_meta_properties};
 use crate::log::metadata::controller_client::ControllerMode;
 use crate::log::node::Node;
@@ -121,12 +120,6 @@ fn lock_directory(
     let cluster_id = Some(cluster.id.as_str());
     let exists =
         |name| options.storage.list(&options.directory).is_ok_and(|all| all.iter().any(|entry| entry.name == name));
-    // Opening a backup turns it into a log, so reject the backup of a standalone log before that. Only the directory of
-    // a cluster's node has `NODE_STATE_FILE`.
-    let is_backup = options.storage.list(&options.directory).is_ok_and(|all| backup_dir::is_backup(&all));
-    if is_backup && !exists(NODE_STATE_FILE) {
-        return Err(Error::InvalidLogDir { path: options.directory.clone(), reason: LogDirProblem::Standalone });
-    }
     // A directory that has never joined a cluster may be opened with a different cluster id, so that a mistyped id can
     // be corrected. Whether it has joined can be checked only after it is locked.
     let may_be_unused = exists(NODE_STATE_FILE) && !exists(METADATA_DIR);

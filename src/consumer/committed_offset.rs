@@ -37,7 +37,7 @@ impl CommittedOffset {
     /// Returns the offset and leader epoch as a position to seek to.
     #[must_use]
     pub fn position(&self) -> Position {
-        Position { offset: self.offset, leader_epoch: self.leader_epoch }
+        Position::new(self.offset, self.leader_epoch)
     }
 }
 
@@ -48,7 +48,7 @@ impl From<Offset> for CommittedOffset {
 }
 
 impl From<Position> for CommittedOffset {
-    fn from(Position { offset, leader_epoch }: Position) -> Self {
+    fn from(Position { offset, leader_epoch, .. }: Position) -> Self {
         Self { offset, leader_epoch, metadata: String::new() }
     }
 }

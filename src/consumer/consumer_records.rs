@@ -41,7 +41,7 @@ impl ConsumerRecords {
     pub(super) fn position_after(&self, last_read: Option<Offset>) -> Position {
         let Some(offset) = last_read else { return self.start };
         let batch = self.fetched.batches().iter().find(|batch| batch.header().last_offset() >= offset);
-        Position { offset: offset.plus(1), leader_epoch: batch.and_then(|batch| batch.header().leader_epoch()) }
+        Position::new(offset.plus(1), batch.and_then(|batch| batch.header().leader_epoch()))
     }
 
     /// Returns the topic name, or an empty string if there are no records.

@@ -28,11 +28,11 @@ impl ConsumerCore {
     /// Returns the fetch position, initializing it from the committed offset if necessary.
     pub(super) fn position(&mut self, topic: &str, partition: u32) -> Result<Position> {
         if let Some(position) = self.fetcher.resolve_position(topic, partition)? {
-            return Ok(position);
+            return self.fetcher.identify(topic, partition, position);
         }
         self.initialize_positions(Wait::Block)?;
         if let Some(position) = self.fetcher.resolve_position(topic, partition)? {
-            return Ok(position);
+            return self.fetcher.identify(topic, partition, position);
         }
         // The position is still unknown, because an open transaction may replace the committed offset (KIP-447).
         let partition = TopicPartition { topic: topic.to_owned(), partition };

@@ -251,6 +251,18 @@ impl Fetcher {
         Ok(positions.pop())
     }
 
+    /// Adds what ties `position` to this history of the partition, so that the application can save it.
+    pub(super) fn identify(&self, topic: &str, partition_index: u32, mut position: Position) -> Result<Position> {
+        let state = &self.assignment.states()[self.index_of(topic, partition_index)?];
+        position.topic_id = Some(state.topic_id());
+        if position.leader_epoch.is_none()
+            && let Target::Local(replica) = state.route()?.target()
+        {
+            position.leader_epoch = replica.partition().committed_epoch_before(position.offset);
+        }
+        Ok(position)
+    }
+
     /// Like [`Self::position`], but also completes a pending lookup, so that the next fetch starts at the result.
     pub(super) fn resolve_position(&mut self, topic: &str, partition_index: u32) -> Result<Option<Position>> {
         if let Some(prefetcher) = &mut self.prefetcher {
@@ -311,6 +323,8 @@ impl Fetcher {
         let index = self.index_of(topic, partition_index)?;
         let state = &self.assignment.states()[index];
         let route = state.route()?;
+        position.check_topic(topic, state.topic_id())?;
+        let position = Position::new(position.offset, position.leader_epoch);
         if position.offset > Offset::MAX {
             // Such an offset can be neither read nor committed.
             let mut log_start_offset = Offset::ZERO;
@@ -771,7 +785,7 @@ impl Fetcher {
         };
         let advanced = fetched.next_offset() > fetched.fetch_offset();
         if advanced {
-            let next = Position { offset: fetched.next_offset(), leader_epoch: fetched.leader_epoch() };
+            let next = Position::new(fetched.next_offset(), fetched.leader_epoch());
             self.assignment.replace_position(index, next);
         } else if previous == FetchPosition::Earliest {
             self.assignment.replace_position(index, start);
@@ -807,7 +821,7 @@ impl Fetcher {
 }
 
 fn read_local(replica: &Replica, position: FetchPosition, options: FetchOptions) -> Result<Option<FetchData>> {
-    let Position { offset, leader_epoch } = match position {
+    let Position { offset, leader_epoch, .. } = match position {
         FetchPosition::Uninitialized | FetchPosition::AwaitingLookup(_) => return Ok(None),
         FetchPosition::Earliest => replica.partition().log_start_offset().into(),
         FetchPosition::At(position) => position,

@@ -474,6 +474,7 @@ impl Consumer {
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist.
     /// - A non-retriable error if it is not currently assigned to this consumer.
     /// - [`Error::OffsetOutOfRange`] if the offset is 2^63 or greater.
+    /// - [`Error::TopicIdMismatch`] if the position is from another topic, such as an earlier one with this name.
     /// - [`Error::Closed`] if the log is closed.
     pub fn seek(&mut self, partition: impl Into<TopicPartition>, position: impl Into<Position>) -> Result<()> {
         let TopicPartition { topic, partition } = partition.into();

@@ -311,6 +311,7 @@ impl Reader {
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist.
     /// - A non-retriable error if it is not assigned to this reader.
     /// - [`Error::OffsetOutOfRange`] if the offset is 2^63 or greater.
+    /// - [`Error::TopicIdMismatch`] if the position is from another topic, such as an earlier one with this name.
     /// - [`Error::Closed`] if the log is closed.
     pub fn seek(&mut self, partition: impl Into<TopicPartition>, position: impl Into<Position>) -> Result<()> {
         let TopicPartition { topic, partition } = partition.into();
@@ -376,7 +377,7 @@ impl Reader {
         let TopicPartition { topic, partition } = partition.into();
         let position = self.fetcher.position(&topic, partition)?;
         // A reader's positions are always initialized, because they do not depend on committed offsets.
-        Ok(position.unwrap_or_default())
+        self.fetcher.identify(&topic, partition, position.unwrap_or_default())
     }
 
     /// Stops fetching from the selected partitions until [`Reader::resume`] is called.

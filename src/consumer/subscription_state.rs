@@ -515,7 +515,7 @@ impl SubscriptionState {
 
     pub(super) fn cache_committed(&mut self, offsets: &PartitionOffsets) {
         for (partition, offset) in offsets {
-            self.set_committed(partition, Some(Position { offset: offset.offset, leader_epoch: offset.leader_epoch }));
+            self.set_committed(partition, Some(Position::new(offset.offset, offset.leader_epoch)));
         }
     }
 

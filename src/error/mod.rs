@@ -280,18 +280,24 @@ pub enum LogDirProblem {
     /// An operation that needs an existing log found none.
     #[error("it contains no log; check the path")]
     NotALog,
-    /// The target of a backup has other contents. A backup that was opened for writing is no longer a backup.
-    #[error(
-        "it is neither empty nor a backup, or it is a backup that was opened for writing; choose another directory"
-    )]
+    /// The target of a backup has other contents. A backup that was restored in place is no longer a backup.
+    #[error("it is neither empty nor a backup, or it is a backup that was restored in place; choose another directory")]
     NotABackup,
+    /// An update would have removed topics, records or settings from a backup that the log has not deleted. The path
+    /// is the first directory of the backup in which this was found.
+    #[error(
+        "the backup has data that the log neither has nor has deleted, so the log was created again, returned to an \
+         older state, or is a node that lags or lacks the replica; restore this backup, or back up to another directory"
+    )]
+    OtherHistory,
     /// The first backup to the directory was interrupted, or is still running.
     #[error("it contains an unfinished backup and no earlier one; run the backup again")]
     UnfinishedBackup,
     /// A backup has all its data, but some of its files have not been moved into place yet. Moving them needs write
     /// access.
     #[error(
-        "its backup is complete, but some files are not in place yet; run the backup again, or open a copy for writing"
+        "its backup is complete, but some files are not in place yet; run the backup again, or restore a copy in \
+         place"
     )]
     PendingBackup,
     /// A partition was read without recovery, but after a power loss some of its records are only in the log's
@@ -323,8 +329,8 @@ pub enum LogDirProblem {
     /// A partition was read from the directory of a node that has no replica of it.
     #[error("this node has no replica of the partition; read it on another node")]
     NoReplica,
-    /// A repair would have modified a backup.
-    #[error("a backup cannot be repaired; back up to a new directory, or open a copy as a log and repair the copy")]
+    /// Opening or repairing the directory would have modified a backup.
+    #[error("it is a backup, which must not be changed; restore it, and then open or repair the restored log")]
     IsBackup,
     /// The directory to repair has partitions but no metadata log, like that of a Kafka broker.
     #[error("a repair needs a metadata log; import the directory first, or repair each unmanaged partition")]
@@ -612,6 +618,16 @@ pub enum Error {
     #[error("unknown topic {}", Abbreviated(name))]
     #[non_exhaustive]
     UnknownTopic {
+        /// The topic name.
+        name: String,
+    },
+    /// A saved position belongs to another topic than the one that now has this name. Its offset means nothing there.
+    #[error(
+        "the position belongs to another topic than {name:?}, so the topic or the log may have been created again; \
+         discard the position and the state that was saved with it"
+    )]
+    #[non_exhaustive]
+    TopicIdMismatch {
         /// The topic name.
         name: String,
     },
@@ -1007,6 +1023,7 @@ impl Clone for Error {
             Self::InvalidRecord { reason } => Self::InvalidRecord { reason },
             Self::InvalidConfig { setting, reason } => Self::InvalidConfig { setting, reason: reason.clone() },
             Self::InvalidName { name, reason } => Self::InvalidName { name: name.clone(), reason },
+            Self::TopicIdMismatch { name } => Self::TopicIdMismatch { name: name.clone() },
             Self::UnknownTopic { name } => Self::UnknownTopic { name: name.clone() },
             Self::UnknownPartition { topic, partition, partitions } => {
                 Self::UnknownPartition { topic: topic.clone(), partition: *partition, partitions: *partitions }
@@ -1321,6 +1338,7 @@ impl Error {
             | Self::TransactionAbortable { .. }
             | Self::UnknownGroup { .. }
             | Self::TopicExists { .. }
+            | Self::TopicIdMismatch { .. }
             | Self::LogTruncation { .. }
             | Self::InvalidLogDir { .. }
             | Self::Forked

@@ -232,6 +232,8 @@ impl LogBuilder {
 
     /// Seeds all random choices, such as topic ids and the partitions of records without a key, to make tests
     /// reproducible. Defaults to a random seed.
+    ///
+    /// Ids also depend on the [clock](Self::clock), so that a log that is created again gets new ones.
     pub const fn seed(mut self, seed: u64) -> Self {
         self.seed = Some(seed);
         self
@@ -276,6 +278,7 @@ impl LogBuilder {
     /// - [`Error::Locked`] if the log is already open, or one of its partitions is open on its own as a `Partition`,
     ///   outside the log.
     /// - [`Error::InvalidLogDir`] if the path is a partition directory, or has unrelated subdirectories but no log.
+    /// - [`Error::InvalidLogDir`] if it is a backup, which must be restored first.
     /// - [`Error::InvalidLogDir`] if the directory belongs to a Kafka broker or has an unfinished import. See
     ///   [Import][crate::guide::runbook#import].
     /// - [`Error::InvalidLogDir`] if this node is the only voter and is not formatted, or if the directory belongs to

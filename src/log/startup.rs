@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::manager::disk_reserve::DiskReserve;
-use super::manager::log_dir::{ClusterBackup, LogDir, METADATA_DIR, check_meta_properties};
+use super::manager::log_dir::{LogDir, METADATA_DIR, check_meta_properties};
 use super::manager::log_manager::{LogManager, LogManagerOptions};
 use super::metadata::cache::MetadataCache;
 use super::metadata::metadata_log::MetadataLog;
@@ -181,8 +181,7 @@ pub(super) fn open_standalone(options: &mut NodeOptions) -> Result<(BaseComponen
     if let Some(id) = cluster_id {
         validate_cluster_id(id)?;
     }
-    let log_dir =
-        LogDir::open_with(Arc::clone(&options.storage), &options.directory, cluster_id, ClusterBackup::Reject)?;
+    let log_dir = LogDir::open(Arc::clone(&options.storage), &options.directory, cluster_id)?;
     check_no_unfinished_repair(&log_dir)?;
     let meta = log_dir.read_meta_properties()?;
     check_meta_properties(&log_dir.directory, meta.as_ref(), cluster_id)?;

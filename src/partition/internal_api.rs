@@ -107,6 +107,12 @@ impl Partition {
         offset <= offsets.log_end && truncated_at.is_none()
     }
 
+    /// Returns the leader epoch of `offset - 1`, if that offset is committed and its epoch is known.
+    pub(crate) fn committed_epoch_before(&self, offset: Offset) -> Option<LeaderEpoch> {
+        let (view, offsets) = self.inner.published.load();
+        if offset <= offsets.high_watermark { view.epoch_before(offset) } else { None }
+    }
+
     /// Returns the current offsets and leader epochs, without waiting for the writer lock.
     pub(crate) fn log_state(&self) -> LogState {
         LogState::new(&self.inner.published, self.inner.flusher.state())

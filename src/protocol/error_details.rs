@@ -210,6 +210,7 @@ variants! {
         NothingToRecover = 142,
         UnfinishedRecovery = 143,
         Superseded = 144,
+        OtherHistory = 146,
     }
 }
 

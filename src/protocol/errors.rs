@@ -314,7 +314,9 @@ error_codes! {
     INVALID_UPDATE_VERSION = 95: StalePartitionEpoch { partition } in Other = 196;
     UNKNOWN_TOPIC_ID = 100: UnknownTopicId { id } in Other = 197;
     DUPLICATE_BROKER_REGISTRATION = 101: DuplicateNodeId { node } in Other = 198;
-    INCONSISTENT_TOPIC_ID = 103: InconsistentTopicId { path, found, expected } in Other = 199;
+    INCONSISTENT_TOPIC_ID = 103:
+        InconsistentTopicId { path, found, expected } in Other = 199,
+        TopicIdMismatch { name } = 210;
     INCONSISTENT_CLUSTER_ID = 104: InconsistentClusterId { path, found, expected } in Other = 200;
     INELIGIBLE_REPLICA = 107: IneligibleReplica { partition, node } in Other = 201;
     FENCED_MEMBER_EPOCH = 110: FencedMemberEpoch { group, member, epoch } = 202;

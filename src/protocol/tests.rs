@@ -286,7 +286,7 @@ fn variant_codes_are_stable() {
          NodeNotExportable IncompletePartition NotALog NotABackup UnfinishedBackup PendingBackup UnreplayedJournal
          UnfinishedRepair NoPartitions IsLog DanglingLink - BackupInsideLog NoTopicConfigs
          IdsTooHighToExport NoReplica IsBackup NoMetadataLog PartitionOfLog NothingToRestore InvalidRestoreTarget
-         UnfinishedRestore NothingToRecover UnfinishedRecovery Superseded -",
+         UnfinishedRestore NothingToRecover UnfinishedRecovery Superseded - OtherHistory",
     );
     assert_variant_codes(
         MembershipProblem::VARIANT_CODES,
@@ -312,7 +312,7 @@ fn variant_codes_are_stable() {
          FencedInstanceId GroupSubscribedToTopic NullKey InvalidRecord UnstableOffsetCommit ProducerFenced
          StalePartitionEpoch UnknownTopicId DuplicateNodeId InconsistentTopicId InconsistentClusterId
          IneligibleReplica FencedMemberEpoch StaleMemberEpoch TransactionAbortable InvalidPattern FlushIncomplete Tier
-         AppendConflict AppenderFailed",
+         AppendConflict AppenderFailed TopicIdMismatch",
     );
     assert_variant_codes(
         crate::error::TierProblem::VARIANT_CODES,

@@ -5,11 +5,34 @@ use std::path::Path;
 use super::backup::{BackupOptions, BackupReport, backup};
 use super::read_only::stored_log::StoredLog;
 use crate::error::{Error, ErrorKind, LogDirProblem, Result};
+use crate::log::log::{Log, LogBuilder};
 use crate::log::manager::backup_dir;
 use crate::log::manager::new_log::TargetListing;
 use crate::storage::DirEntry;
-use crate::storage::directory::LOCK_FILE_NAME;
+use crate::storage::directory::{LOCK_FILE_NAME, list};
 use crate::types::Timestamp;
+
+impl LogBuilder {
+    /// Turns the backup in the builder's directory into a log, and opens it. Retention then applies to its records, and
+    /// it is no longer a backup.
+    ///
+    /// Use this on a copy of a backup. Unlike [`ReadOnlyLog::restore`](super::ReadOnlyLog::restore), it needs no
+    /// further space, and accepts a backup that is corrupt or whose files are not all in place.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidLogDir`] if the directory has no complete backup. Also fails like [`Self::open`], after
+    /// the directory has become a log.
+    pub fn restore_in_place(self) -> Result<Log> {
+        self.open_after(&mut |options| {
+            let directory = &options.directory;
+            if !backup_dir::is_backup(&list(&*options.storage, directory)?) {
+                return Err(Error::InvalidLogDir { path: directory.clone(), reason: LogDirProblem::NothingToRestore });
+            }
+            backup_dir::restore(&options.storage, directory)
+        })
+    }
+}
 
 /// Copies the backup `log` to `target`, and turns the copy into a log.
 pub(super) fn restore(log: &StoredLog, target: &Path, options: &BackupOptions, now: Timestamp) -> Result<BackupReport> {

@@ -11,7 +11,7 @@ use taffrail::clock::{Clock as _, ManualClock, SystemClock};
 use taffrail::error::{LogDirProblem, TierProblem};
 use taffrail::tiering::{LoweredOffset, RestoreMode, RestoreReport, RestoredPartition, UnreadableObject};
 use taffrail::tools::ReadOnlyLog;
-use taffrail::{Error, Log, Offset};
+use taffrail::{Error, Log, LogBuilder, Offset};
 
 use crate::directory::{self, PausedLog};
 use crate::output::{Output, exit_code, note, note_dry_run, plural};
@@ -74,19 +74,19 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     if arguments.store.is_given() {
         return restore_from_store(arguments, out);
     }
-    if let Some(source) = &arguments.from {
+    let paused = if let Some(source) = &arguments.from {
         directory::check_owner(source)?;
         copy(source, dir)?;
+        PausedLog::open(dir, &arguments.store)?
     } else {
         match Log::open_read_only(dir) {
             Ok(log) => check_is_backup(&log, dir)?,
-            // The backup is complete, but some files are not in place yet. Opening it for writing moves them.
+            // The backup is complete, but some files are not in place yet. Restoring it moves them.
             Err(Error::InvalidLogDir { reason: LogDirProblem::PendingBackup, .. }) => {}
             Err(error) => return Err(error.into()),
         }
-    }
-    // With `--in-place`, opening the backup for writing is what turns it into a log.
-    let paused = PausedLog::open(dir, &arguments.store)?;
+        PausedLog::open_with(dir, &arguments.store, LogBuilder::restore_in_place)?
+    };
     let topics = paused.log.list_topics();
     let corrupt: Vec<_> = paused.log.recovery_problems().iter().map(|(name, _)| name.to_string()).collect();
     paused.close()?;

@@ -11,7 +11,7 @@ use crate::record::builder::{BatchBuilder, Record};
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 
 fn position_at(offset: u64, epoch: i32) -> Position {
-    Position { offset: Offset(offset), leader_epoch: Some(LeaderEpoch(epoch)) }
+    Position::new(Offset(offset), Some(LeaderEpoch(epoch)))
 }
 
 /// Appends one record as a follower. The record is large enough to fill a segment.
@@ -69,7 +69,7 @@ fn detects_consumed_records_lost_in_crash() {
     }
     reader.seek(("t", 0), Offset(end)).unwrap();
     assert_eq!(offsets(&drain(&mut reader), "t", 0), (end..end + 20).collect::<Vec<_>>());
-    assert_eq!(reader.position(("t", 0)).unwrap(), position_at(end + 20, 1));
+    assert_eq!(Position { topic_id: None, ..reader.position(("t", 0)).unwrap() }, position_at(end + 20, 1));
 }
 
 /// Epoch 0 ends at offset 20, epoch 2 ends at offset 22, and epoch 5 follows.
@@ -125,9 +125,9 @@ fn epoch_in_offset_gap_is_not_truncation() {
     assert_eq!(partition.stats().segments, 2);
     let mut reader = fixture.reader().topics(["t"]).open().unwrap();
     assert_eq!(poll_once(&mut reader).unwrap(), Some(("t".to_owned(), 0, vec![0])));
-    assert_eq!(reader.position(("t", 0)).unwrap(), position_at(10, 3));
+    assert_eq!(Position { topic_id: None, ..reader.position(("t", 0)).unwrap() }, position_at(10, 3));
     assert_eq!(poll_once(&mut reader).unwrap(), Some(("t".to_owned(), 0, vec![10])));
-    assert_eq!(reader.position(("t", 0)).unwrap(), position_at(11, 5));
+    assert_eq!(Position { topic_id: None, ..reader.position(("t", 0)).unwrap() }, position_at(11, 5));
 }
 
 #[test]

@@ -24,6 +24,16 @@
 //!    8  for a segment: byte position of its last batch
 //!    8  for a segment: offset after its last batch
 //! ```
+//!
+//! Then come the version of the log's metadata (8) and a partition count (8), followed by these for each partition:
+//!
+//! ```text
+//! size  field
+//!   ..  partition directory (string)
+//!   16  topic id
+//!    8  log end offset
+//!    4  leader epoch of the last record, or -1
+//! ```
 
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
@@ -39,7 +49,7 @@ use crate::storage::directory::{
 use crate::storage::directory_names::DirectoryNames;
 use crate::storage::untrusted::{check_no_links, is_plain_name};
 use crate::storage::{DirEntry, LockMode, Storage, StorageFile, StorageLock};
-use crate::types::{Offset, Timestamp};
+use crate::types::{LeaderEpoch, Offset, Timestamp, TopicId, TopicPartition};
 use crate::util::collections::SortedSet;
 use crate::util::field_reader::{FieldReader, put_string};
 
@@ -122,11 +132,40 @@ impl BackupFile {
     }
 }
 
+/// The point in a partition's history at which its backup ends.
+pub(crate) struct PartitionEnd {
+    pub(crate) name: TopicPartition,
+    pub(crate) topic_id: TopicId,
+    pub(crate) offset: Offset,
+    /// The leader epoch of the record before `offset`, if it is known.
+    pub(crate) last_epoch: Option<LeaderEpoch>,
+}
+
+impl PartitionEnd {
+    fn decode(reader: &mut FieldReader<'_>) -> std::result::Result<Self, String> {
+        let directory = reader.string("a partition")?;
+        let name = TopicPartition::from_directory_name(directory).map_err(|error| error.to_string())?;
+        let topic_id = TopicId(reader.array("a topic id")?);
+        let offset = Offset(read_non_negative(reader)?);
+        let last_epoch = LeaderEpoch::from_i32(reader.i32("a leader epoch")?);
+        Ok(Self { name, topic_id, offset, last_epoch })
+    }
+
+    fn encode(&self, bytes: &mut Vec<u8>) {
+        put_string(&self.name.to_string(), bytes);
+        bytes.extend(self.topic_id.0);
+        bytes.extend(self.offset.0.to_be_bytes());
+        bytes.extend(self.last_epoch.map_or(-1, |epoch| epoch.0).to_be_bytes());
+    }
+}
+
 /// The content of `backup.taffrail` and `backup-pending.taffrail`.
 pub(crate) struct FileList {
     pub(crate) cluster_id: String,
     pub(crate) created: Timestamp,
     pub(crate) files: Vec<BackupFile>,
+    pub(crate) metadata_version: u64,
+    pub(crate) partitions: Vec<PartitionEnd>,
 }
 
 impl FileList {
@@ -145,8 +184,14 @@ impl FileList {
         for _ in 0..file_count {
             files.push(BackupFile::decode(&mut reader)?);
         }
+        let metadata_version = reader.u64("the metadata version")?;
+        let partition_count = reader.u64("the partition count")?;
+        let mut partitions = Vec::new();
+        for _ in 0..partition_count {
+            partitions.push(PartitionEnd::decode(&mut reader)?);
+        }
         reader.finish()?;
-        Ok(Self { cluster_id, created, files })
+        Ok(Self { cluster_id, created, files, metadata_version, partitions })
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -156,6 +201,11 @@ impl FileList {
         bytes.extend((self.files.len() as u64).to_be_bytes());
         for file in &self.files {
             file.encode(&mut bytes);
+        }
+        bytes.extend(self.metadata_version.to_be_bytes());
+        bytes.extend((self.partitions.len() as u64).to_be_bytes());
+        for partition in &self.partitions {
+            partition.encode(&mut bytes);
         }
         bytes
     }
@@ -183,8 +233,8 @@ pub(crate) struct BackupDir {
 }
 
 impl BackupDir {
-    /// Starts an update, and returns the files of the previous backup. Creates the directory if necessary.
-    pub(crate) fn begin(storage: &Arc<dyn Storage>, root: &Path, cluster_id: &str) -> Result<(Self, Vec<BackupFile>)> {
+    /// Starts an update, and returns the previous backup. Creates the directory if necessary.
+    pub(crate) fn begin(storage: &Arc<dyn Storage>, root: &Path, cluster_id: &str) -> Result<(Self, Option<FileList>)> {
         // Check before locking, to avoid creating a lock file in an unrelated directory. Check again afterwards,
         // because the directory can change until it is locked.
         check_empty_or_backup(&**storage, root)?;
@@ -201,8 +251,7 @@ impl BackupDir {
         sync_ancestors(&**storage, root)?;
         dir.modify(&root.join(UNFINISHED_FILE), &|file| file.sync())?;
         dir.sync()?;
-        let previous_files = previous.map(|previous| previous.files).unwrap_or_default();
-        Ok((dir, previous_files))
+        Ok((dir, previous))
     }
 
     /// Restricts the permissions of the backup's directory, so that it grants no more read access than `source`, whose
@@ -260,6 +309,12 @@ impl BackupDir {
         self.sync()?;
         // This write is the commit point. `recover` then moves the files into place, as it would after a crash.
         write_framed(&*self.storage, &pending, VERSION, &content)?;
+        self.recover()?;
+        self.remove_durably(UNFINISHED_FILE)
+    }
+
+    /// Undoes an update that was not committed, so that the previous backup does not count as interrupted.
+    pub(crate) fn cancel(&self) -> Result<()> {
         self.recover()?;
         self.remove_durably(UNFINISHED_FILE)
     }

@@ -88,35 +88,15 @@ struct Locks {
     _parent: Option<Box<dyn StorageLock>>,
 }
 
-/// What opening does with the backup of a cluster's node.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ClusterBackup {
-    Restore,
-    Reject,
-}
-
 impl LogDir {
     /// Creates the directory if necessary, validates its contents and cluster id, and locks it.
     pub(crate) fn open(storage: Arc<dyn Storage>, directory: &Path, cluster_id: Option<&str>) -> Result<Self> {
-        Self::open_with(storage, directory, cluster_id, ClusterBackup::Restore)
-    }
-
-    /// Like [`Self::open`], but can reject a backup that belongs to a cluster instead of restoring it.
-    pub(crate) fn open_with(
-        storage: Arc<dyn Storage>,
-        directory: &Path,
-        cluster_id: Option<&str>,
-        cluster_backup: ClusterBackup,
-    ) -> Result<Self> {
         let parent_lock = lock_parent_log(&*storage, directory)?;
-        let mut entries = list_or_create(&*storage, directory)?;
+        let entries = list_or_create(&*storage, directory)?;
         check_no_import_needed(directory, &entries)?;
         if backup_dir::is_backup(&entries) {
-            if cluster_backup == ClusterBackup::Reject && contains(&entries, NODE_STATE_FILE) {
-                return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::InCluster });
-            }
-            backup_dir::restore(&storage, directory)?;
-            entries = list(&*storage, directory)?;
+            backup_dir::check_readable(&*storage, directory, &entries)?;
+            return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::IsBackup });
         }
         reject_partition_dir(directory, &entries)?;
         let has_metadata_log = contains(&entries, METADATA_DIR);

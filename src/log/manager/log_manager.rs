@@ -37,7 +37,7 @@ use crate::partition::{
 use crate::storage::checkpoint::skip_if_disk_full;
 use crate::storage::directory::file_exists;
 use crate::storage::directory_names::DirectoryNames;
-use crate::types::{Offset, TopicId, TopicPartition};
+use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::trace;
 
@@ -772,7 +772,10 @@ impl LogManager {
         if missing.is_empty() {
             return opened;
         }
-        let results = self.open_partitions(&missing);
+        let mut results = self.open_partitions(&missing);
+        if let Some(epoch) = image.first_leader_epoch() {
+            results = self.scheduler.parallel_map(&results, |result| skip_epochs_below(result.clone()?, epoch));
+        }
         // One sync makes all new directory entries durable.
         let synced = self.log_dir.sync();
         for (request, result) in missing.iter().zip(results) {
@@ -853,6 +856,15 @@ impl LogManager {
         }
         Ok(partition)
     }
+}
+
+/// Keeps a partition of a restored log from using the leader epochs of the history that was lost. That includes a new
+/// partition, which the lost history may have added too.
+fn skip_epochs_below(partition: Partition, epoch: LeaderEpoch) -> Result<Partition> {
+    if partition.leader_epoch() < epoch {
+        partition.begin_leader_epoch(epoch)?;
+    }
+    Ok(partition)
 }
 
 /// Identifies a partition to open or create by its topic's metadata and its index.

@@ -16,13 +16,15 @@ use crate::error::{Error, Result};
 use crate::ids::DirectoryId;
 use crate::log::manager::log_manager::{LogManager, TopicErrors};
 use crate::log::manager::topic_import::{TopicImport, find_imports};
-use crate::log::metadata::state_machine::{Action, Command, MetadataImage, Reply, is_internal};
-use crate::log::runtime::environment::Environment;
+use crate::log::metadata::state_machine::{
+    Action, Command, MetadataImage, Reply, SKIPPED_PRODUCER_IDS, epoch_after_restore, is_internal,
+};
+use crate::log::runtime::environment::{Environment, mix_seed};
 use crate::log::startup::BaseComponents;
 use crate::log::state_machine::StateMachine;
 use crate::partition::DiskFullHandler as _;
 use crate::storage::checkpoint::properties::MetaProperties;
-use crate::types::{NodeId, TopicId, TopicPartition};
+use crate::types::{NodeId, ProducerId, TopicId, TopicPartition};
 use crate::util::collections::SortedSet;
 use crate::util::sync::{self, Mutex, MutexGuard};
 use crate::util::trace;
@@ -66,6 +68,7 @@ impl StandaloneController {
         // Run the controller once without inputs, so that this node, the only voter, completes its election.
         self.controller.lock().process(self.env.now(), []);
         self.init_cluster_id(node_id, meta, cluster_id)?;
+        self.finish_restore()?;
         // A topic is unreachable if one of its partition directories is a symlink whose target is missing. Such a topic
         // is marked as unavailable: it is not opened, and requests for it fail.
         self.log_manager.exclude_unreachable_topics(&self.metadata.image())?;
@@ -183,6 +186,19 @@ impl StandaloneController {
             let directory_id = DirectoryId(self.env.new_uuid());
             self.log_manager.log_dir().write_meta_properties(&cluster_id, node_id, directory_id)?;
         }
+        Ok(())
+    }
+
+    /// Starts another history, if this is the first start of a log that was restored from a backup.
+    fn finish_restore(&self) -> Result<()> {
+        let image = self.metadata.image();
+        let Some(highest_epoch) = image.backed_up_epoch() else { return Ok(()) };
+        // Two restores must get different epochs even if the application fixes the seed.
+        let seed = mix_seed(self.env.next_seed(), self.env.clock().wall().0.cast_unsigned());
+        // A log that has run out of epochs or ids must still open, so that its records can be read.
+        let first_leader_epoch = epoch_after_restore(highest_epoch, seed).unwrap_or(highest_epoch);
+        let min_producer_id = ProducerId(image.next_producer_id().0.saturating_add(SKIPPED_PRODUCER_IDS));
+        self.call(Command::FinishRestore { first_leader_epoch, min_producer_id })?;
         Ok(())
     }
 

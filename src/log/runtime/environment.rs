@@ -122,7 +122,11 @@ impl Environment {
 
     /// Generates a random topic id.
     pub(crate) fn new_topic_id(&self) -> TopicId {
-        TopicId(self.new_uuid())
+        // A log that is created again must get other ids, even if the application fixes the seed. The time goes into
+        // the last six bytes, which leaves the UUID's version and variant intact.
+        let time = self.clock().wall().0.cast_unsigned() & 0xffff_ffff_ffff;
+        let id = u128::from_be_bytes(self.new_uuid()) ^ u128::from(time);
+        TopicId(id.to_be_bytes())
     }
 
     pub(crate) fn new_uuid(&self) -> [u8; 16] {

@@ -96,7 +96,7 @@ pub(crate) struct PartitionFiles {
     /// The offsets of the producer snapshots, in ascending order.
     pub(super) snapshots: Vec<Offset>,
     /// Each leader epoch with its start offset, in ascending order.
-    pub(super) epochs: Vec<(LeaderEpoch, Offset)>,
+    pub(crate) epochs: Vec<(LeaderEpoch, Offset)>,
     pub(super) flags: PartitionFlags,
     /// Whether the directory came from a broker, whose leader epoch checkpoint can lag behind the batches.
     pub(super) is_imported: bool,

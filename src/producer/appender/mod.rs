@@ -30,14 +30,14 @@ use crate::types::{Offset, Timestamp, TopicId, TopicPartition};
 pub struct AppenderBuilder {
     producer: ProducerBuilder,
     partition: TopicPartition,
-    start: AppendCondition,
+    position: Option<Position>,
 }
 
 impl AppenderBuilder {
     pub(crate) fn new(node: Arc<Node>, partition: TopicPartition) -> Self {
         // Every batch is sent at once, so none needs a timer.
         let producer = ProducerBuilder::new(node).linger(Duration::MAX);
-        Self { producer, partition, start: AppendCondition::Takeover }
+        Self { producer, partition, position: None }
     }
 
     /// Makes the first batch succeed only if the partition ends at `position`. Opening the appender then writes
@@ -46,8 +46,7 @@ impl AppenderBuilder {
     /// Pass the [`Reader::position`](crate::Reader::position) up to which you have applied the records. A plain
     /// [`Offset`] works too, but still matches if the log has lost records and has grown to that offset again.
     pub fn at(mut self, position: impl Into<Position>) -> Self {
-        let Position { offset, leader_epoch } = position.into();
-        self.start = AppendCondition::At { offset, last_epoch: leader_epoch };
+        self.position = Some(position.into());
         self
     }
 
@@ -68,11 +67,16 @@ impl AppenderBuilder {
     ///
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist.
     /// - [`Error::InvalidName`] if the topic is internal.
+    /// - [`Error::TopicIdMismatch`] if the position is from another topic, such as an earlier one with this name.
     /// - [`Error::InvalidConfig`] if the timeout is zero, or the position is 2^63 or greater.
     /// - Any error of [`ProducerBuilder::open`] or, when taking over, of [`Delivery::wait`]. It is always safe to try
     ///   again.
     pub fn open(self) -> Result<Appender> {
-        let Self { producer: mut builder, partition, start } = self;
+        let Self { producer: mut builder, partition, position } = self;
+        let start = match position {
+            Some(position) => AppendCondition::At { offset: position.offset, last_epoch: position.leader_epoch },
+            None => AppendCondition::Takeover,
+        };
         if let Some(offset) = start.offset()
             && offset > Offset::MAX
         {
@@ -85,6 +89,9 @@ impl AppenderBuilder {
         config.buffer_full_policy = BufferFullPolicy::Block(config.delivery_timeout);
         let producer = builder.open()?;
         let topic_id = producer.metadata.route(&partition.topic)?.topic_id();
+        if let Some(position) = position {
+            position.check_topic(&partition.topic, topic_id)?;
+        }
 
         let mut appender = Appender { producer, partition, topic_id, next: start };
         if start == AppendCondition::Takeover {

@@ -23,6 +23,7 @@
 //! each replica simply ends at its high watermark.
 
 mod cut;
+mod history_check;
 mod options;
 mod partition_copy;
 #[cfg(feature = "tiering")]
@@ -37,7 +38,7 @@ use std::sync::Arc;
 use super::read_only::stored_log::StoredLog;
 use crate::error::{Error, LogDirProblem, Result};
 use crate::log::log::Log;
-use crate::log::manager::backup_dir::{BackupDir, BackupFile, FileList};
+use crate::log::manager::backup_dir::{BackupDir, BackupFile, FileList, PartitionEnd};
 use crate::log::manager::log_dir::{META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE};
 use crate::log::metadata::metadata_log::has_credentials;
 use crate::log::metadata::state_machine::{MetadataImage, TopicImage};
@@ -50,6 +51,7 @@ use crate::types::{Offset, Timestamp, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::{sync, trace};
 use cut::{Cut, Window, find_cut};
+use history_check::PreviousBackup;
 use partition_copy::PartitionCopy;
 use staging::Staging;
 
@@ -68,6 +70,9 @@ impl Log {
     /// records. If `directory` has an earlier backup, all of it is compared with the log. Only the differences are
     /// copied, and they take effect atomically.
     ///
+    /// An update removes only what the log has deleted. A log that was created again, or restored from an older backup,
+    /// is therefore refused even if it has the same cluster id. A restored log can update the backup that it came from.
+    ///
     /// Records that are only in the object store are downloaded. The backup is independent of that store, and has
     /// remote storage disabled for all topics.
     ///
@@ -81,7 +86,9 @@ impl Log {
     /// After an error, `directory` holds either the earlier backup or the new one.
     ///
     /// - [`Error::InvalidLogDir`] if `directory` is neither empty nor a backup, or a non-retriable error if it is a
-    ///   backup of another log.
+    ///   backup with another cluster id.
+    /// - [`Error::InvalidLogDir`] with [`LogDirProblem::OtherHistory`] if the earlier backup has topics or records that
+    ///   the log neither has nor has deleted.
     /// - [`Error::InvalidLogDir`] if it is inside a log, or [`Error::Locked`] if another backup is writing it.
     /// - [`Error::Corrupt`] if a batch of the log is corrupt or missing.
     /// - [`Error::UnacknowledgedLoss`] if a partition has lost data, until that is restored or
@@ -123,21 +130,21 @@ pub(crate) fn backup(
     let Some(cluster_id) = cluster_id else {
         return Err(Error::InvalidLogDir { path: log.source.directory.clone(), reason: LogDirProblem::NoTopicConfigs });
     };
-    let (dir, previous_files) = BackupDir::begin(storage, target, &cluster_id)?;
+    let (dir, previous) = BackupDir::begin(storage, target, &cluster_id)?;
     dir.restrict_access(&log.source.directory.join(META_PROPERTIES_FILE))?;
     dir.restrict_access(&log.source.directory.join(METADATA_DIR))?;
-    let mut previous: SortedMap<_, Vec<_>> = SortedMap::new();
-    for file in previous_files {
-        previous.entry(file.directory.clone()).or_default().push(file);
-    }
+    let previous = previous.map(PreviousBackup::new).unwrap_or_default();
     let mut backup = Backup { log, node, previous, staging: Staging::new(&dir, options), copies: SortedMap::new() };
     let result = backup.copy_and_commit(cluster_id, now);
     match &result {
         Ok(report) => trace::info(target, || format!("completed a backup of {} bytes", report.size_bytes)),
         Err(error) => {
             trace::warn(target, || format!("the backup failed: {error}"));
-            // Free the space of the staged files. If that fails too, the next backup or open does it.
-            let _ = dir.recover();
+            // Free the space of the staged files. If that fails too, the next backup or restore does it.
+            let _ = match error {
+                Error::InvalidLogDir { reason: LogDirProblem::OtherHistory, .. } => dir.cancel(),
+                _ => dir.recover().map(drop),
+            };
         }
     }
     result
@@ -182,8 +189,7 @@ fn all_partitions(image: &MetadataImage) -> impl Iterator<Item = (&TopicImage, T
 struct Backup<'a> {
     log: &'a StoredLog,
     node: Option<&'a Node>,
-    /// The files of the previous backup, by directory.
-    previous: SortedMap<String, Vec<BackupFile>>,
+    previous: PreviousBackup,
     /// Writes the new bytes to temporary files, which the commit makes part of the backup.
     staging: Staging<'a>,
     copies: SortedMap<TopicPartition, PartitionCopy>,
@@ -192,14 +198,28 @@ struct Backup<'a> {
 impl Backup<'_> {
     /// Copies the log, and then atomically replaces the previous backup with the copy.
     fn copy_and_commit(&mut self, cluster_id: String, now: Timestamp) -> Result<BackupReport> {
-        let (files, report) = self.copy_consistently()?;
-        self.staging.dir.commit(&FileList { cluster_id, created: now, files })?;
+        let (image, cut) = self.copy_consistently()?;
+        let (files, report) = self.finish_staging(&image, &cut)?;
+        self.previous.check_partitions(self.staging.dir, &image, &self.copies, &cut)?;
+        let mut partitions = Vec::new();
+        for (copy, (name, end)) in self.copies.values().zip(&cut) {
+            let last_epoch = copy.epoch_before(end.offset);
+            partitions.push(PartitionEnd {
+                name: name.clone(),
+                topic_id: copy.topic_id,
+                offset: end.offset,
+                last_epoch,
+            });
+        }
+        let list = FileList { cluster_id, created: now, files, metadata_version: image.version(), partitions };
+        self.staging.dir.commit(&list)?;
         Ok(report)
     }
 
-    /// Repeats the copy until an attempt is consistent. Returns the files to commit, and the report.
-    fn copy_consistently(&mut self) -> Result<(Vec<BackupFile>, BackupReport)> {
+    /// Repeats the copy until an attempt is consistent. Returns the metadata and the cut of that attempt.
+    fn copy_consistently(&mut self) -> Result<(sync::Arc<MetadataImage>, Cut)> {
         let mut image = current_image(self.log, self.node)?;
+        self.previous.check_topics(self.staging.dir, &image)?;
         // The offset from the latest `LogChanged` error, which is reported if every attempt fails.
         let mut last_offset = Offset::ZERO;
         for _ in 0..MAX_ATTEMPTS {
@@ -212,7 +232,7 @@ impl Backup<'_> {
                 continue;
             }
             match result {
-                Ok(Some(cut)) => return self.finish_staging(&image, &cut),
+                Ok(Some(cut)) => return Ok((image, cut)),
                 Ok(None) => {}
                 Err(Error::LogChanged { offset }) => last_offset = offset,
                 Err(error) => return Err(error),
@@ -279,10 +299,7 @@ impl Backup<'_> {
             }
             let copy = match earlier_copies.remove(&name) {
                 Some(copy) if copy.topic_id == topic.id => copy,
-                _ => {
-                    let previous = self.previous.remove(&name.to_string()).unwrap_or_default();
-                    PartitionCopy::new(source, topic, &previous, &mut self.staging)
-                }
+                _ => PartitionCopy::new(source, topic, self.previous.files_of(&name), &mut self.staging),
             };
             self.copies.insert(name, copy);
         }
@@ -310,7 +327,8 @@ impl Backup<'_> {
                 omitted_offsets.insert(name.clone(), copy.omitted.clone());
             }
         }
-        for (name, bytes) in files_for_image(&image.to_standalone())? {
+        let highest_epoch = self.copies.values().filter_map(PartitionCopy::latest_epoch).max().unwrap_or_default();
+        for (name, bytes) in files_for_image(&image.to_backup(highest_epoch))? {
             // A node that is not a voter has no metadata log whose permissions the backup could take.
             if has_credentials(&bytes) {
                 self.staging.dir.make_private()?;

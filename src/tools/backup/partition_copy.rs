@@ -42,12 +42,12 @@ pub(super) struct PartitionCopy {
     remote: Option<RemoteRecords>,
     segment_bytes: u32,
     /// Keyed by base offset.
-    segments: SortedMap<Offset, FileCopy>,
+    pub(super) segments: SortedMap<Offset, FileCopy>,
     next_comparison: Comparison,
     /// The offsets and open transactions of the source, as of the last scan.
     tail: Tail,
-    /// The source's latest leader epoch at the last `synchronize`. If it changes, the source may have been truncated.
-    epoch: Option<LeaderEpoch>,
+    /// The source's leader epochs at the last `synchronize`. If the latest changes, the source may have been truncated.
+    epochs: Vec<(LeaderEpoch, Offset)>,
     /// Whether a transactional batch has been copied. The flags of the source may be outdated.
     has_transactions: bool,
     /// The names and contents of the files other than segments.
@@ -87,7 +87,7 @@ impl PartitionCopy {
             segments,
             next_comparison: Comparison::WholeSegment,
             tail: Tail::default(),
-            epoch: None,
+            epochs: Vec::new(),
             has_transactions: false,
             metadata_files: Vec::new(),
         }
@@ -102,7 +102,7 @@ impl PartitionCopy {
             let count = files.segments.partition_point(|segment| segment.base_offset <= tail.high_watermark);
             let wanted = &files.segments[..count];
             self.omitted = files.log_start()..files.local_log_start;
-            if files.latest_epoch() != self.epoch {
+            if files.latest_epoch() != self.latest_epoch() {
                 self.next_comparison = Comparison::WholeSegment;
             }
             self.segments.retain(|base, copy| {
@@ -122,7 +122,7 @@ impl PartitionCopy {
                 self.segments.insert(files.local_log_start, empty_segment(files.local_log_start, staging));
             }
             self.log_start = files.local_log_start;
-            self.epoch = files.latest_epoch();
+            self.epochs.clone_from(&files.epochs);
             self.metadata_files = files.metadata_files(self.topic_id, self.end().offset, self.has_transactions).into();
             Ok(tail)
         })?;
@@ -158,7 +158,7 @@ impl PartitionCopy {
             let from = self.end().offset;
             let mut hint = self.tail.last_batch;
             let log_start = if staging.options.local_only { files.local_log_start } else { files.log_start() };
-            if files.latest_epoch() != self.epoch || log_start > from {
+            if files.latest_epoch() != self.latest_epoch() || log_start > from {
                 return Err(changed.clone());
             }
             let segment_bytes = self.segment_bytes;
@@ -214,6 +214,15 @@ impl PartitionCopy {
             window.batches.push((start, dependencies));
         }
         Ok(true)
+    }
+
+    pub(super) fn latest_epoch(&self) -> Option<LeaderEpoch> {
+        self.epochs.last().map(|(epoch, _)| *epoch)
+    }
+
+    /// Returns the leader epoch of `offset - 1`, if it is known.
+    pub(super) fn epoch_before(&self, offset: Offset) -> Option<LeaderEpoch> {
+        self.epochs.iter().rfind(|(_, start)| *start < offset).map(|(epoch, _)| *epoch)
     }
 
     /// Returns the point after the last copied batch.

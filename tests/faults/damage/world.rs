@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use fastrand::Rng;
+use taffrail::error::LogDirProblem;
 use taffrail::{Error, Log};
 
 use crate::damage::Damage;
@@ -38,6 +39,10 @@ pub(crate) struct World {
     /// Whether the current log has disk space of its own.
     blocks: Blocks,
     events: Vec<String>,
+    /// The directory that each observation of a stopped log backs up to.
+    backup: PathBuf,
+    /// The log that is known to continue the history in `backup`, and how it had stopped before that backup.
+    backup_source: Option<(PathBuf, Stop)>,
 }
 
 impl World {
@@ -48,7 +53,18 @@ impl World {
         let events = vec![format!("{:?}", plan.workload)];
         let machine = Machine::new(plan, disk);
         let current = Instance { directory: machine.path("log"), model, stop: Stop::Clean, damage: None };
-        Self { machine, rng, current, copies: Vec::new(), earlier_files: Files::new(), blocks: Blocks::Own, events }
+        let backup = machine.path("backup");
+        Self {
+            machine,
+            rng,
+            current,
+            copies: Vec::new(),
+            earlier_files: Files::new(),
+            blocks: Blocks::Own,
+            events,
+            backup,
+            backup_source: None,
+        }
     }
 
     pub(crate) fn summary(&self) -> String {
@@ -176,6 +192,10 @@ impl World {
     fn restart(&mut self, stop: Stop) {
         self.machine.restart(stop, &mut self.rng);
         self.current.model.record_stop(stop);
+        if stop == Stop::PowerLoss && matches!(self.backup_source, Some((_, Stop::Kill))) {
+            // The backup may have records that the log had not synced.
+            self.backup_source = None;
+        }
     }
 
     /// Lets `incident` happen to the stopped log, and checks all observers. Returns the log once it is usable again, or
@@ -188,6 +208,7 @@ impl World {
                     Damage::inflict(&self.machine, &self.current.directory, &self.earlier_files, &mut self.rng);
                 self.note(&damage);
                 self.current.damage = Some(damage);
+                self.backup_source = None;
             }
             Incident::Copy => self.use_copy(Incident::None),
             Incident::CopyAndFullDisk => self.use_copy(Incident::FullDisk),
@@ -290,11 +311,27 @@ impl World {
         self.restart(stop);
     }
 
+    /// Updates the backup. If that has another history, starts a new one, as the error advises.
+    fn back_up(&mut self) -> View {
+        let mut view = self.observers().back_up(&self.backup);
+        let refusal = LogDirProblem::OtherHistory.to_string();
+        if view.reports.iter().any(|report| report.text.contains(&refusal)) {
+            let is_own = self.backup_source.as_ref().is_some_and(|(source, _)| *source == self.current.directory);
+            assert!(!is_own, "the log cannot update its own backup: {:?}", view.reports);
+            self.backup = self.machine.new_path("backup");
+            view = self.observers().back_up(&self.backup);
+        }
+        if view.reports.is_empty() && self.current.damage.is_none() {
+            self.backup_source = Some((self.current.directory.clone(), self.current.stop));
+        }
+        view
+    }
+
     /// Checks the observers that change nothing, and returns their views. The verifier's comes first.
-    fn observe_stopped(&self) -> Vec<View> {
+    fn observe_stopped(&mut self) -> Vec<View> {
+        let backup = self.back_up();
         let observers = self.observers();
-        let mut views =
-            vec![observers.verify(), observers.read_only(), observers.back_up(&self.machine.path("backup"))];
+        let mut views = vec![observers.verify(), observers.read_only(), backup];
         // A node can be exported only after a clean shutdown.
         if !self.machine.plan.is_cluster() || self.current.stop == Stop::Clean {
             views.push(observers.export());

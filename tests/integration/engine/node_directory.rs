@@ -24,16 +24,16 @@ fn opening_a_cluster_node_names_the_feature_and_changes_nothing() {
 }
 
 #[test]
-fn backup_of_a_cluster_node_is_refused_before_it_is_restored() {
+fn backup_is_refused_and_stays_unchanged() {
     let root = tempfile::tempdir().unwrap();
     // A restore would create a lock file and remove the staged file.
-    for name in ["node.taffrail", "backup-unfinished.taffrail", "backup-0.staged"] {
+    for name in ["backup.taffrail", "backup-unfinished.taffrail", "backup-0.staged"] {
         fs::write(root.path().join(name), "").unwrap();
     }
     let before = read_tree(root.path());
 
     let error = Log::open(root.path()).unwrap_err();
-    assert!(error.to_string().contains("feature `cluster`"), "{error}");
+    assert!(error.to_string().contains("it is a backup"), "{error}");
     assert_eq!(read_tree(root.path()), before);
 }
 

@@ -58,11 +58,11 @@ fn settings_are_flattened_to_text() {
 
 #[test]
 fn value_types_round_trip() {
-    let position = Position { offset: Offset(7), leader_epoch: Some(LeaderEpoch(2)) };
+    let position = Position { offset: Offset(7), leader_epoch: Some(LeaderEpoch(2)), topic_id: None };
     let values = (TopicPartition::from(("orders", 1)), position, TopicId([0; 16]), Acks::All);
     let expected = json!([
         { "topic": "orders", "partition": 1 },
-        { "offset": 7, "leader_epoch": 2 },
+        { "offset": 7, "leader_epoch": 2, "topic_id": null },
         "AAAAAAAAAAAAAAAAAAAAAA",
         "all",
     ]);

@@ -13,7 +13,7 @@ use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::testkit::{LogTestExt as _, OtherError};
 use taffrail::tools::BackupOptions;
 use taffrail::tools::verify::{RepairMode, Verifier};
-use taffrail::{BatchBuilder, Error, Log, LogBuilder, Offset, Record, Timestamp, TopicConfig};
+use taffrail::{Error, Log, LogBuilder, Offset, Timestamp, TopicConfig};
 
 use crate::support::cluster::{DIRECTORY, TestCluster};
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
@@ -40,7 +40,7 @@ fn source(builder: LogBuilder) -> Log {
 
 /// Opens a copy of the directory `backup` as a log.
 fn restore(storage: &MemoryStorage) -> taffrail::Result<Log> {
-    builder(&storage.snapshot(), "backup").open()
+    builder(&storage.snapshot(), "backup").restore_in_place()
 }
 
 /// Returns the name, config and values of each topic.
@@ -152,7 +152,8 @@ fn repeated_backup_copies_only_the_changes() {
     let partition = log.raw_partition("t", 0).unwrap();
     partition.delete_records(Some(Offset(12))).unwrap();
     assert!(backup().size_bytes < first.size_bytes);
-    partition.truncate_to(Offset(100), TruncateMode::Force).unwrap();
+    append_numbers(&log, "t", 101..102);
+    partition.truncate_to(Offset(101), TruncateMode::Force).unwrap();
     append_numbers(&log, "t", 200..202);
     backup();
     log.set_topic_config("t", TopicConfig::new().cleanup_policy(CleanupPolicy::Compact)).unwrap();
@@ -162,31 +163,6 @@ fn repeated_backup_copies_only_the_changes() {
     log.delete_topic("t").unwrap();
     log.create_topic("t", TopicConfig::new()).unwrap();
     backup();
-}
-
-/// Appends one batch for each value. Its bytes depend only on the value, the offset and the leader epoch.
-fn append_values(log: &Log, values: &[&str]) {
-    let partition = log.raw_partition("t", 0).unwrap();
-    for value in values {
-        let mut batch = BatchBuilder::new();
-        batch.push(&Record::new(*value).timestamp(Timestamp(1_000_000))).unwrap();
-        partition.append(&mut batch).unwrap().wait().unwrap();
-    }
-}
-
-#[test]
-fn repeated_backup_replaces_another_history_with_the_same_last_batch() {
-    let storage = MemoryStorage::new(1);
-    source(builder(&storage, "data")).backup("origin").unwrap();
-    for value in ["wrong", "right"] {
-        builder(&storage, "origin").open_read_only().unwrap().restore(value).unwrap();
-        let log = builder(&storage, value).open().unwrap();
-        append_values(&log, &[value, "last"]);
-        log.partition(("t", 0)).unwrap().roll().unwrap();
-        append_values(&log, &[value, "last"]);
-        log.backup("backup").unwrap();
-        assert_eq!(contents(&restore(&storage).unwrap())[0].2[20..], [value, "last", value, "last"]);
-    }
 }
 
 #[test]
@@ -265,8 +241,9 @@ fn interrupted_backup_is_recognizable_and_leaves_the_previous_one_usable() {
             let restored = match restore(&storage) {
                 Err(Error::InvalidLogDir { reason: LogDirProblem::UnfinishedBackup, .. }) => None,
                 // If a first backup was interrupted before it wrote its "unfinished" marker file, the directory is
-                // still empty and opens as a log without topics.
-                log => Some(contents(&log.unwrap())).filter(|topics| has_marker || !topics.is_empty()),
+                // still empty.
+                Err(_) if !has_marker && storage.contents("backup/backup.taffrail").is_none() => None,
+                log => Some(contents(&log.unwrap())),
             };
             let is_new = restored.as_ref() == Some(&new);
             assert!(is_new || (restored == old && result.is_err()), "{fault} at {step}: {restored:?}");
@@ -315,7 +292,7 @@ fn verifier_accepts_only_complete_backups_and_never_modifies_them() {
     let error = verifier(&pending).verify().unwrap_err();
     assert!(matches!(error, Error::InvalidLogDir { reason: LogDirProblem::PendingBackup, .. }), "{error}");
 
-    builder(&storage, "backup").open().unwrap().close().unwrap();
+    builder(&storage, "backup").restore_in_place().unwrap().close().unwrap();
     assert_eq!(verifier(&storage).verify().unwrap().problems, []);
 }
 
@@ -326,8 +303,8 @@ fn backup_never_overwrites_other_data() {
     let other = source(builder(&storage, "other"));
     log.backup("backup").unwrap();
     assert!(matches!(other.backup("backup"), Err(Error::Other(OtherError::InconsistentClusterId { .. }))));
-    builder(&storage, "backup").open().unwrap().close().unwrap();
-    // `backup` has just been opened for writing, so it is now a log like `other`.
+    builder(&storage, "backup").restore_in_place().unwrap().close().unwrap();
+    // `backup` has just been restored in place, so it is now a log like `other`.
     for target in ["other", "backup"] {
         assert!(matches!(log.backup(target), Err(Error::InvalidLogDir { reason: LogDirProblem::NotABackup, .. })));
     }
@@ -348,7 +325,7 @@ fn backup_uses_hard_links_only_on_request() {
             let files = snapshot_directory(&target).into_keys().filter(|path| path.is_file());
             assert_eq!(files.filter(|path| path.metadata().unwrap().nlink() > 1).count(), usize::from(hard_links));
         }
-        assert_eq!(contents(&Log::open(target).unwrap()), contents(&log));
+        assert_eq!(contents(&Log::builder(target).restore_in_place().unwrap()), contents(&log));
     }
 }
 

@@ -15,6 +15,7 @@ mod disk_full;
 mod error_messages;
 mod footprint;
 mod hangs;
+mod histories;
 mod idle;
 mod kafka_compat;
 mod large_records;

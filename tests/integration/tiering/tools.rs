@@ -234,7 +234,7 @@ fn backup_has_all_records_and_is_detached() {
     assert!(files_with(&fixture, "/backup/events-0/tier").is_empty());
 
     fixture.store.intercept(|request| panic!("{request:?}"));
-    let copy = fixture.builder("/backup").open().unwrap();
+    let copy = fixture.builder("/backup").restore_in_place().unwrap();
     assert!(!copy.describe_topic(TOPIC).unwrap().config.get_remote_storage());
     let added = append_transactions(&copy, 7..9);
     fixture.run(&copy, 10);
@@ -502,7 +502,7 @@ fn compacted_topic_is_copied_from_its_owner_and_from_a_read_replica() {
     log.partition((TOPIC, 0)).unwrap().roll().unwrap();
     fixture.run(&log, 60);
     without_store(&fixture, "/log").open_read_only().unwrap().backup("/other").unwrap();
-    assert_eq!(read_all(&without_store(&fixture, "/other").open().unwrap()), (90..100).collect::<Vec<_>>());
+    assert_eq!(read_all(&without_store(&fixture, "/other").restore_in_place().unwrap()), (90..100).collect::<Vec<_>>());
     assert_eq!(verifier(&fixture).verify().unwrap().problems, []);
 
     let (replica, _) = fixture.builder("/replica").restore(RestoreMode::ReadReplica).unwrap();

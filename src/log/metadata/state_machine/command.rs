@@ -17,6 +17,9 @@ use crate::util::collections::{SortedMap, SortedSet};
 pub(crate) enum Command {
     /// Sets the cluster id, unless one is already set.
     Format { cluster_id: String },
+    /// Makes a restored log skip the leader epochs below `first_leader_epoch`, and the producer ids below
+    /// `min_producer_id`.
+    FinishRestore { first_leader_epoch: LeaderEpoch, min_producer_id: ProducerId },
     /// Turns a standalone log into a cluster, unless it already is one. Existing partitions get `node` as their only
     /// replica. `leader_epoch` must be at least the highest leader epoch in those partitions. `log_id` identifies the
     /// metadata log, and must be random.

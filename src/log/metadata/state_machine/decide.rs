@@ -15,6 +15,11 @@ use crate::types::{NodeId, ProducerId, TopicId};
 pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Command) -> ControllerResult {
     match command {
         Command::Format { cluster_id } => format_cluster(image, cluster_id),
+        Command::FinishRestore { first_leader_epoch, min_producer_id } => {
+            let events =
+                vec![Event::ProducerIdsAllocated { next: min_producer_id }, Event::Restored { first_leader_epoch }];
+            Ok((events, Reply::Done))
+        }
         Command::EnableCluster { log_id, node, leader_epoch } => {
             replicated_topics::enable_cluster(image, log_id, node, leader_epoch)
         }
@@ -299,7 +304,7 @@ fn check_name_and_id(image: &MetadataImage, name: &str, id: TopicId) -> Result<(
     if image.topic(name).is_some() {
         return Err(Error::TopicExists { name: name.to_owned() });
     }
-    if image.recently_deleted().contains(&id) {
+    if image.is_cluster() && image.recently_deleted().contains(&id) {
         // A retried creation must not revive a deleted topic, because some nodes may still have its records.
         return Err(Error::UnknownTopic { name: name.to_owned() });
     }

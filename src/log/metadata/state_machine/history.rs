@@ -1,18 +1,29 @@
-//! Detects a metadata log that was rolled back, for example by restoring a voter from a backup.
+//! Keeps two histories of a log apart, after a rollback of its metadata log or a restore.
 //!
 //! The version of a metadata image is the number of events applied to it. Comparing versions is not enough, because new
 //! events soon bring a rolled-back log to its former version. However, a voter registers with a random incarnation id
 //! whenever it starts, so a log that was rolled back has different registrations at the same versions. The image
 //! remembers the most recent registrations for this comparison.
+//!
+//! A restored log instead skips leader epochs and producer ids. The original may have continued after its last backup
+//! or upload, and clients may still have the epochs and ids of that time.
 
 use std::collections::VecDeque;
 
 use crate::ids::IncarnationId;
 use crate::protocol::stored_struct;
+use crate::types::LeaderEpoch;
+use crate::util::random::Random;
 
 /// The number of registrations to remember. An image that is older than all of these registrations cannot be used to
 /// detect a rollback.
 const MAX_REGISTRATIONS: usize = 1024;
+/// Allows for a billion blocks of producer ids that the lost history has assigned.
+pub(crate) const SKIPPED_PRODUCER_IDS: i64 = 1 << 40;
+/// More leader epochs than a partition can have had in the lost history.
+const MIN_SKIPPED_EPOCHS: u64 = 100_000;
+/// Leaves room for over 2,000 restores, each from a backup of the previous one.
+const MAX_SKIPPED_EPOCHS: u64 = 1_000_000;
 
 stored_struct! {
     /// Identifies a metadata image and the events that led to it.
@@ -46,4 +57,14 @@ impl History {
         let latest = self.registrations.iter().rfind(|position| position.version <= version)?;
         Some(latest.incarnation_id)
     }
+}
+
+/// Returns the leader epoch with which a restored log continues after `highest`, or `None` if too few are left.
+///
+/// A reader detects the loss of its last record only if that record's epoch is not used again (KIP-320). The same
+/// backup can be restored twice, so the number of skipped epochs is random.
+pub(crate) fn epoch_after_restore(highest: LeaderEpoch, seed: u64) -> Option<LeaderEpoch> {
+    let skipped = MIN_SKIPPED_EPOCHS + Random::seeded(seed).below(MAX_SKIPPED_EPOCHS - MIN_SKIPPED_EPOCHS);
+    let skipped = i32::try_from(skipped).ok()?;
+    highest.0.checked_add(skipped).map(LeaderEpoch)
 }

@@ -56,14 +56,14 @@ use crate::error::Result;
 use crate::ids::{DirectoryId, MetadataLogId, NodeEpoch};
 use crate::log::state_machine::{Decision, EventContext, StateMachine};
 use crate::protocol::stored_enum;
-use crate::types::{NodeId, ProducerId, TopicId};
+use crate::types::{LeaderEpoch, NodeId, ProducerId, TopicId};
 
 pub(crate) use bucket::{BucketIdentity, BucketImage, TierEvent};
 pub(crate) use command::{
     Command, DiskSpeed, DiskVerdict, Heartbeat, IsrChange, IsrRejection, LogComparison, PreviousRun, Registration,
     ReplicaCondition, ReplicaLog, ReplicaReport, Reply, SettingChange,
 };
-pub(crate) use history::MetadataPosition;
+pub(crate) use history::{MetadataPosition, SKIPPED_PRODUCER_IDS, epoch_after_restore};
 pub(crate) use image::capacity::MAX_SNAPSHOT_BYTES;
 pub(crate) use image::settings::{SettingName, Settings};
 pub(crate) use image::{MetadataImage, TopicImage};
@@ -114,6 +114,8 @@ stored_enum! {
         /// Sets the state of new or existing partitions, in index order.
         PartitionsChanged { id: TopicId, partitions: Vec<(u32, PartitionImage)> } = 15,
         Tier(event: TierEvent) = 16,
+        /// Starts the history of a restored log, whose partitions continue in `first_leader_epoch`.
+        Restored { first_leader_epoch: LeaderEpoch } = 17,
     }
 }
 

@@ -5,13 +5,10 @@
 //!
 //! `src/guide/design/replica_trust.md` explains the design.
 
-use super::{Event, MetadataImage, NodeStatus, PartitionImage, PartitionOrigin, TopicImage};
+use super::{Event, MetadataImage, NodeStatus, PartitionImage, PartitionOrigin, SKIPPED_PRODUCER_IDS, TopicImage};
 use crate::error::{Error, OtherError, Result};
 use crate::ids::MetadataLogId;
 use crate::types::{LeaderEpoch, NodeId, PartitionState, ProducerId};
-
-/// Allows for a billion blocks of ids that the survivor has not seen.
-const SKIPPED_PRODUCER_IDS: i64 = 1 << 40;
 
 impl MetadataImage {
     /// Returns the metadata of a new cluster that has only the nodes `survivors`.

@@ -267,8 +267,15 @@ fn metadata_commands(catalog: &Catalog, mode: RestoreMode) -> Vec<Command> {
     };
     let identity =
         BucketIdentity { log_id: catalog.log_id, owner_epoch: catalog.owner_epoch, access, is_published: true };
-    let mut commands =
-        vec![Command::AttachBucket { identity }, Command::AllocateProducerIds { min_id: catalog.next_producer_id }];
+    let min_producer_id = catalog.next_producer_id;
+    let skip_ahead = match mode {
+        // A read replica follows the original's history.
+        RestoreMode::ReadReplica => Command::AllocateProducerIds { min_id: min_producer_id },
+        RestoreMode::TakeOver | RestoreMode::Rehearsal => {
+            Command::FinishRestore { first_leader_epoch: catalog.first_leader_epoch, min_producer_id }
+        }
+    };
+    let mut commands = vec![Command::AttachBucket { identity }, skip_ahead];
     for topic in &catalog.topics {
         if mode != RestoreMode::ReadReplica || is_followed(topic) {
             commands.push(Command::RestoreTopic(Box::new(topic.clone())));

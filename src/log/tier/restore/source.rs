@@ -2,17 +2,13 @@
 
 use super::{check_topics, try_in_parallel};
 use crate::error::{Error, Result, TierProblem};
+use crate::log::metadata::state_machine::{SKIPPED_PRODUCER_IDS, epoch_after_restore};
 use crate::log::runtime::scheduler::Scheduler;
 use crate::tiering::bucket::{Bucket, Replacement, RestartPoint, Stored};
 use crate::tiering::format::{CATALOG_KEY, Catalog, Manifest, PartitionPrefix, Writer};
 use crate::tiering::{ObjectVersion, RestoreMode};
 use crate::types::{LeaderEpoch, ProducerId};
 
-/// More producer ids than a log can have assigned since it last wrote the catalog.
-const SKIPPED_PRODUCER_IDS: i64 = 1 << 40;
-/// More leader epochs than a partition can have had since the last upload. A consumer that has seen one of those
-/// detects the loss of its records only if the epoch is not used again (KIP-320).
-const SKIPPED_LEADER_EPOCHS: i32 = 100_000;
 /// The limit for repeating a step because another log has changed an object.
 pub(super) const MAX_ATTEMPTS: usize = 20;
 
@@ -102,9 +98,9 @@ impl Source<'_> {
 
         let exhausted =
             || self.bucket.raise(CATALOG_KEY, TierProblem::Corrupt, "no leader epochs or producer ids are left");
-        let epoch = highest_epoch.0.checked_add(SKIPPED_LEADER_EPOCHS).ok_or_else(exhausted)?;
+        let epoch = epoch_after_restore(highest_epoch, self.scheduler.env().next_seed()).ok_or_else(exhausted)?;
         let producer_id = catalog.next_producer_id.0.checked_add(SKIPPED_PRODUCER_IDS).ok_or_else(exhausted)?;
-        catalog.first_leader_epoch = LeaderEpoch(epoch);
+        catalog.first_leader_epoch = epoch;
         catalog.next_producer_id = ProducerId(producer_id);
         Ok(NewCatalog { value: catalog, replaces: version })
     }

@@ -217,7 +217,9 @@ fn truncation_is_detected_on_every_node_even_without_the_controller() {
     cluster.kill(0);
     for node in survivors {
         let mut reader = reader(&cluster, node).offset_reset_policy(OffsetResetPolicy::Earliest).open().unwrap();
-        reader.seek(("t", 0), Position { offset: Offset(4), leader_epoch: Some(LeaderEpoch(0)) }).unwrap();
+        reader
+            .seek(("t", 0), Position { offset: Offset(4), leader_epoch: Some(LeaderEpoch(0)), topic_id: None })
+            .unwrap();
         let error = reader.poll(LONG).unwrap_err();
         assert!(matches!(error, Error::LogTruncation { divergent_offset: Offset(2), .. }), "{error}");
     }
@@ -241,7 +243,7 @@ fn replaced_leader_neither_rejects_newer_offsets_nor_returns_its_stale_end_offse
     for node in [old_leader, client] {
         for leader_epoch in [None, Some(cluster.state("t", 0).leader_epoch)] {
             let mut reader = reader(&cluster, node).open().unwrap();
-            reader.seek(("t", 0), Position { offset: Offset(4), leader_epoch }).unwrap();
+            reader.seek(("t", 0), Position { offset: Offset(4), leader_epoch, topic_id: None }).unwrap();
             assert!(poll(&mut reader, LONG / 4).is_empty());
             assert_eq!(reader.seek_to_end("t").unwrap_err().kind(), ErrorKind::Retriable);
             readers.push(reader);

@@ -89,7 +89,9 @@ fn read_partition(partition: &Partition) -> Result<Vec<Offset>> {
 
 /// Returns what an application sees in the log, or `None` if the log reports a problem.
 fn open_contents(storage: &MemoryStorage, directory: &str) -> Option<Vec<(TopicConfig, Vec<Offset>)>> {
-    let log = builder(storage, directory).open().ok()?;
+    let is_backup = storage.contents(format!("{directory}/backup.taffrail")).is_some();
+    let builder = builder(storage, directory);
+    let log = if is_backup { builder.restore_in_place().ok()? } else { builder.open().ok()? };
     let mut contents = Vec::new();
     for topic in TOPICS {
         let offsets = read_partition(&log.raw_partition(topic, 0).unwrap()).ok()?;

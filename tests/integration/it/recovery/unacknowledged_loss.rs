@@ -70,7 +70,10 @@ fn backup_fails_until_the_loss_is_acknowledged() {
         assert_verifies(&storage, "backup", "after the failed backups");
 
         log.partition((topic, index)).unwrap().acknowledge_corruption().unwrap();
-        log.backup("backup").unwrap();
+        log.backup("new").unwrap();
+        // The earlier backup has the last copy of the lost records.
+        let error = log.backup("backup").unwrap_err();
+        assert!(error.to_string().contains("neither has nor has deleted"), "{error}");
     }
 }
 

@@ -184,7 +184,7 @@ fn backup_keeps_foreign_files_when_it_drops_a_topic() {
     log.delete_topic("t").unwrap();
     log.backup(&backup).unwrap();
     assert_eq!(names(&backup.join("t-0")), FOREIGN_NAMES);
-    assert!(Log::open(&backup).unwrap().list_topics().is_empty());
+    assert!(Log::builder(&backup).restore_in_place().unwrap().list_topics().is_empty());
 }
 
 #[test]

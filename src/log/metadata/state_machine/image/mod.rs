@@ -22,7 +22,7 @@ use crate::protocol::{Initial, stored, stored_enum, stored_struct};
 use crate::types::{LeaderEpoch, NodeId, ProducerId, TierId, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
 
-/// The number of deleted topic ids that a cluster remembers.
+/// The number of deleted topic ids that a log remembers.
 const MAX_RECENTLY_DELETED: usize = 256;
 /// The number of unregistered nodes that a cluster remembers.
 const MAX_UNREGISTERED_NODES: usize = 10_000;
@@ -49,6 +49,10 @@ stored_struct! {
         /// *rolled back*, for example to a backup. Such a log has different registrations at the same versions.
         history: History,
         pub(super) bucket: Option<super::BucketImage>,
+        /// The lowest leader epoch in which the partitions of a standalone log append. Each restore raises it.
+        first_leader_epoch: Option<LeaderEpoch> [tag 0],
+        /// In a backup, the highest leader epoch of any partition. The first start of the restored log clears it.
+        backed_up_epoch: Option<LeaderEpoch> [tag 1],
     } not stored {
         topic_ids: SortedMap<String, TopicId>,
         /// The heartbeat sessions of the nodes.
@@ -359,7 +363,7 @@ impl MetadataImage {
         &self.pending_deletions
     }
 
-    /// Returns the ids of the most recently deleted topics, oldest first. Empty in a standalone log.
+    /// Returns the ids of the most recently deleted topics, oldest first.
     pub(crate) const fn recently_deleted(&self) -> &VecDeque<TopicId> {
         &self.recently_deleted
     }
@@ -367,6 +371,22 @@ impl MetadataImage {
     /// Returns `true` if [`Self::recently_deleted`] lists every topic that the cluster has ever deleted.
     pub(crate) fn remembers_all_deletions(&self) -> bool {
         self.recently_deleted.len() < MAX_RECENTLY_DELETED
+    }
+
+    /// Returns whether the topic `id` was deleted, or so many topics were deleted after the metadata had `version` that
+    /// it may have been forgotten.
+    pub(crate) fn may_have_deleted(&self, id: TopicId, version: u64) -> bool {
+        let later_events = self.version.saturating_sub(version);
+        let may_be_forgotten = !self.remembers_all_deletions() && later_events > MAX_RECENTLY_DELETED as u64;
+        may_be_forgotten || self.recently_deleted.contains(&id)
+    }
+
+    pub(crate) const fn first_leader_epoch(&self) -> Option<LeaderEpoch> {
+        self.first_leader_epoch
+    }
+
+    pub(crate) const fn backed_up_epoch(&self) -> Option<LeaderEpoch> {
+        self.backed_up_epoch
     }
 
     /// Returns the settings of users, clients and nodes. Images share them until one of them changes.
@@ -389,9 +409,11 @@ impl MetadataImage {
     }
 
     /// Returns the metadata of a standalone log with the same cluster id, topics, settings and producer ids. It has no
-    /// bucket, and no topic has remote storage.
-    pub(crate) fn to_standalone(&self) -> Self {
+    /// bucket, and no topic has remote storage. `highest_epoch` is the highest leader epoch in the backup.
+    pub(crate) fn to_backup(&self, highest_epoch: LeaderEpoch) -> Self {
         let mut image = Self {
+            backed_up_epoch: Some(highest_epoch),
+            recently_deleted: self.recently_deleted.clone(),
             cluster_id: self.cluster_id.clone(),
             settings: Arc::clone(&self.settings),
             next_producer_id: self.next_producer_id,
@@ -459,6 +481,10 @@ impl MetadataImage {
                 }
             }),
             Event::Tier(event) => self.apply_tier_event(event),
+            Event::Restored { first_leader_epoch } => {
+                self.first_leader_epoch = Some(*first_leader_epoch);
+                self.backed_up_epoch = None;
+            }
         }
         self.update_tiers_after(event);
     }
@@ -466,6 +492,8 @@ impl MetadataImage {
     fn enable_cluster(&mut self, log_id: MetadataLogId) {
         self.log_id = Some(log_id);
         self.pending_deletions.clear();
+        // A standalone log can import a deleted topic again, whereas a cluster removes its directories.
+        self.recently_deleted.clear();
         for topic in self.topics.values_mut().map(Arc::make_mut) {
             topic.set_config(topic.config.clone().with_replica_counts(1, 1));
             topic.sync_history = topic.configured_syncs();
@@ -521,12 +549,11 @@ impl MetadataImage {
         self.retire_tier(id);
         let Some(topic) = self.topics.remove(&id) else { return };
         self.topic_ids.remove(&topic.name);
-        if self.is_cluster() {
-            if self.recently_deleted.len() >= MAX_RECENTLY_DELETED {
-                self.recently_deleted.pop_front();
-            }
-            self.recently_deleted.push_back(id);
-        } else {
+        if self.recently_deleted.len() >= MAX_RECENTLY_DELETED {
+            self.recently_deleted.pop_front();
+        }
+        self.recently_deleted.push_back(id);
+        if !self.is_cluster() {
             let deletion = PendingDeletion { name: topic.name.clone(), partitions: topic.config.partitions };
             self.pending_deletions.insert(id, deletion);
         }
