@@ -22,7 +22,7 @@ use crate::error::Result;
 pub struct GroupConfig {
     pub(crate) session_timeout: Duration,
     pub(crate) heartbeat_interval: Duration,
-    pub(crate) offsets_retention: Duration,
+    pub(crate) offsets_retention: Option<Duration>,
     pub(crate) max_members: usize,
     pub(crate) initial_rebalance_delay: Duration,
 }
@@ -39,7 +39,7 @@ impl GroupConfig {
         Self {
             session_timeout: Duration::from_secs(45),
             heartbeat_interval: Duration::from_secs(5),
-            offsets_retention: Duration::from_secs(7 * 24 * 3600),
+            offsets_retention: None,
             max_members: 1000,
             initial_rebalance_delay: Duration::from_secs(3),
         }
@@ -66,7 +66,13 @@ impl GroupConfig {
         self
     }
 
-    /// Sets how long unused committed offsets are kept (Kafka: `offsets.retention.minutes`). Default: 7 days.
+    /// Makes unused committed offsets expire after `retention` (Kafka: `offsets.retention.minutes`). By default, a
+    /// group and its offsets are kept until [`Log::delete_group`](crate::Log::delete_group) is called, whereas Kafka and
+    /// `taffrail serve` keep them for 7 days.
+    ///
+    /// With this setting, a group that has neither members nor offsets is deleted, and its next consumer starts at its
+    /// [`start_offset`](crate::consumer::ConsumerBuilder::start_offset). A group never expires while any topic names it
+    /// in [`Retention::hold_for_groups`](crate::Retention::hold_for_groups).
     ///
     /// For an empty group, the period starts when the last member leaves, or at most ten minutes before the last
     /// [`Consumer`](crate::Consumer) is closed if that is later. For a topic that no member subscribes to, it starts at
@@ -77,7 +83,7 @@ impl GroupConfig {
     /// abandoned groups with [`Log::delete_group`](crate::Log::delete_group).
     #[doc(alias = "offsets.retention.minutes")]
     pub const fn offsets_retention(mut self, retention: Duration) -> Self {
-        self.offsets_retention = retention;
+        self.offsets_retention = Some(retention);
         self
     }
 

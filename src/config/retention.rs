@@ -68,8 +68,8 @@ impl Retention {
     /// `LagAlert::HoldExceeded` and a logged warning.
     ///
     /// The whole partition is retained, up to `max_bytes`, if a group does not exist or has no committed offset for the
-    /// partition. The same applies while the group's offsets are unavailable. The offsets of an inactive group
-    /// eventually expire, after which the whole partition is retained in the same way.
+    /// partition. The same applies while the group's offsets are unavailable. The offsets of these groups never
+    /// expire.
     ///
     /// In a cluster, each partition's leader enforces the hold, using offsets that can be up to five seconds old.
     ///

@@ -748,7 +748,7 @@ impl Log {
         self.node().log_manager().cleaner().compact(&topic, partition)
     }
 
-    /// Returns all groups that have members or unexpired committed offsets, sorted by name.
+    /// Returns all groups, including those without members, sorted by name.
     ///
     /// In a cluster, this asks every coordinator. Like the other calls for groups, it returns a retriable error if one
     /// stays unavailable for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).

@@ -103,7 +103,13 @@ impl SimulatedGroup {
     ///
     /// Panics if the coordinator rejects the update.
     pub fn set_partition_count(&mut self, partitions: u32) {
-        let topic = AssignableTopic { id: TopicId([7; 16]), partitions, racks: Vec::new(), is_internal: false };
+        let topic = AssignableTopic {
+            id: TopicId([7; 16]),
+            partitions,
+            racks: Vec::new(),
+            is_internal: false,
+            held_groups: Vec::new(),
+        };
         let topics = TopicsSnapshot([(TOPIC.to_owned(), topic)].into());
         let outcome = self.execute(Command::UpdateTopics(Arc::new(topics)));
         assert_eq!(outcome.reply, Reply::Done);

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use taffrail::clock::{Clock, ManualClock};
-use taffrail::config::{Durability, Retention};
+use taffrail::config::{Durability, GroupConfig, Retention};
 use taffrail::consumer::{ConsumerBuilder, ConsumerRecords};
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::LogTestExt as _;
@@ -120,21 +120,28 @@ pub(crate) struct ClientFixture {
 /// Starting and restarting.
 impl ClientFixture {
     pub(crate) fn new(mode: Mode) -> Self {
+        Self::with_groups(mode, GroupConfig::new())
+    }
+
+    /// A standalone log keeps `groups` only until it is reopened.
+    pub(crate) fn with_groups(mode: Mode, groups: GroupConfig) -> Self {
+        let builder = Log::builder("data").groups(groups);
+        let clock = Arc::new(ManualClock::at(START_TIME));
         let seed = match mode {
-            Mode::Local => return Self::standalone(MemoryStorage::new(5)),
+            Mode::Local => return Self::open_with(builder, MemoryStorage::new(5), clock),
             Mode::Remote { seed } => seed,
             #[cfg(feature = "tiering")]
-            Mode::Tiered => {
-                let clock = Arc::new(ManualClock::at(START_TIME));
-                return Self::open_tiered(MemoryStorage::new(5), ClientTier::new(&clock), clock);
-            }
+            Mode::Tiered => return Self::open_tiered(builder, MemoryStorage::new(5), ClientTier::new(&clock), clock),
         };
         let cluster = TestCluster::builder(CLIENT_NODE)
             .seed(seed)
             .faults(Faults::LOSSY)
             .config(|config| config.session_timeout(NODE_TIMEOUT).max_replica_lag(NODE_TIMEOUT))
             .config(|config| config.max_fetch_wait(MAX_FETCH_WAIT))
-            .customize(|id, builder| if id == CLIENT_NODE { builder.client_only(true) } else { builder });
+            .customize(move |id, builder| {
+                let builder = builder.groups(groups);
+                if id == CLIENT_NODE { builder.client_only(true) } else { builder }
+            });
         Self::in_cluster(Arc::new(cluster.start()))
     }
 
@@ -153,8 +160,8 @@ impl ClientFixture {
     }
 
     #[cfg(feature = "tiering")]
-    fn open_tiered(storage: MemoryStorage, tier: ClientTier, clock: Arc<ManualClock>) -> Self {
-        let builder = Log::builder("data").object_store(Arc::clone(&tier.store) as _);
+    fn open_tiered(builder: LogBuilder, storage: MemoryStorage, tier: ClientTier, clock: Arc<ManualClock>) -> Self {
+        let builder = builder.object_store(Arc::clone(&tier.store) as _);
         Self { tier: Some(tier), ..Self::open_with(builder, storage, clock) }
     }
 
@@ -175,7 +182,7 @@ impl ClientFixture {
         let clock = Arc::clone(&self.clock);
         #[cfg(feature = "tiering")]
         if let Some(tier) = &self.tier {
-            return Self::open_tiered(storage, tier.clone(), clock);
+            return Self::open_tiered(Log::builder("data"), storage, tier.clone(), clock);
         }
         Self::open(storage, clock)
     }

@@ -70,6 +70,9 @@ pub(crate) struct Arguments {
     /// Remove a member of a KIP-848 group after it has been silent for this long; classic members choose their own
     #[arg(long, value_name = "TIME", default_value = "45s", value_parser = parse_timeout)]
     group_session_timeout: Duration,
+    /// Delete the committed offsets of a group that is unused for this long, or never
+    #[arg(long, value_name = "TIME", default_value = "7d", value_parser = parse_interval)]
+    offsets_retention: Interval,
     /// How often records are deleted for their age
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = humantime::parse_duration)]
     retention_check_interval: Duration,
@@ -108,7 +111,7 @@ pub(crate) struct Arguments {
     monitoring: monitoring::MonitoringArguments,
 }
 
-/// The interval of periodic work, or `None` if it is disabled.
+/// A period of time, or `None` for "never".
 #[derive(Clone, Copy, Debug)]
 struct Interval(Option<Duration>);
 
@@ -142,10 +145,13 @@ impl Arguments {
 
     fn group_config(&self) -> Result<GroupConfig> {
         let heartbeat_interval = GroupConfig::new().get_heartbeat_interval().min(self.group_session_timeout / 3);
-        let config = GroupConfig::new()
+        let mut config = GroupConfig::new()
             .initial_rebalance_delay(self.initial_rebalance_delay)
             .session_timeout(self.group_session_timeout)
             .heartbeat_interval(heartbeat_interval);
+        if let Interval(Some(retention)) = self.offsets_retention {
+            config = config.offsets_retention(retention);
+        }
         config.validate()?;
         Ok(config)
     }

@@ -59,7 +59,11 @@ impl GroupClient {
         route: Box<dyn CoordinatorRoute>,
         coordinator: Arc<GroupCoordinator>,
     ) -> Arc<Self> {
-        let interval = (coordinator.offsets_retention() / 4).clamp(MIN_KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL);
+        let interval = match coordinator.offsets_retention() {
+            Some(retention) => (retention / 4).clamp(MIN_KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL),
+            // The coordinator may be on a node with another configuration.
+            None => KEEP_ALIVE_INTERVAL,
+        };
         Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             env: Arc::clone(&base.env),

@@ -325,12 +325,13 @@ impl ReadOnlyLog {
     }
 }
 
-const fn assignable_topic(topic: &StoredTopic) -> AssignableTopic {
+fn assignable_topic(topic: &StoredTopic) -> AssignableTopic {
     AssignableTopic {
         id: topic.id,
         partitions: topic.config.partitions,
         racks: Vec::new(),
         is_internal: topic.is_internal,
+        held_groups: topic.config.partition.retention.held_groups.clone(),
     }
 }
 

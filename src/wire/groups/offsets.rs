@@ -156,7 +156,7 @@ pub(in crate::wire) async fn offset_commit(context: RequestContext, request: Off
 /// them.
 fn check_commit(context: &RequestContext, group: &str, retention_ms: i64) -> Result<()> {
     check_group(context, Operation::Read, group)?;
-    let retention = context.node().groups().local_coordinator().offsets_retention();
+    let Some(retention) = context.node().groups().local_coordinator().offsets_retention() else { return Ok(()) };
     if u128::try_from(retention_ms).is_ok_and(|requested| requested > retention.as_millis()) {
         return Err(codes::INVALID_REQUEST);
     }

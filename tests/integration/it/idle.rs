@@ -3,7 +3,7 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
-use taffrail::config::{Durability, Retention};
+use taffrail::config::{Durability, GroupConfig, Retention};
 use taffrail::lag::LagAlert;
 use taffrail::producer::{Appender, TransactionalProducer};
 use taffrail::{Error, Offset, Record, Result, TopicConfig};
@@ -99,7 +99,8 @@ fn transactional_id_expires_only_after_its_producers_are_dropped(mode: Mode) {
 }
 
 fn offsets_expire_only_after_their_consumer_is_dropped(mode: Mode) {
-    let fixture = ClientFixture::with_topic(mode, "t", 1);
+    let fixture = ClientFixture::with_groups(mode, GroupConfig::new().offsets_retention(7 * DAY));
+    fixture.create_topic("t", 1);
     let has_offsets = || fixture.log.describe_group("g").is_ok_and(|group| !group.offsets.is_empty());
     let mut consumer = fixture.log.consumer("g").assign([TOPIC]).open().unwrap();
     consumer.commit_offsets([(TOPIC, Offset(0))]).unwrap();
@@ -112,7 +113,8 @@ fn offsets_expire_only_after_their_consumer_is_dropped(mode: Mode) {
 }
 
 fn consumer_that_has_left_its_group_continues_at_its_committed_offset(mode: Mode) {
-    let fixture = ClientFixture::with_topic(mode, "t", 1);
+    let fixture = ClientFixture::with_groups(mode, GroupConfig::new().offsets_retention(7 * DAY));
+    fixture.create_topic("t", 1);
     fixture.send("t", 0, 1);
     let mut consumer = fixture.member("t").max_poll_interval(Duration::from_secs(3)).open().unwrap();
     assert_eq!(fixture.join_and_drain(&mut consumer).len(), 1);

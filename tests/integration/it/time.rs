@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
 use taffrail::clock::{Clock, ManualClock};
-use taffrail::config::{CleanupPolicy, TimestampType};
+use taffrail::config::{CleanupPolicy, GroupConfig, TimestampType};
 use taffrail::partition::CleanupStall;
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::{LogTestExt as _, OtherError};
@@ -56,6 +56,7 @@ impl Fixture {
 
     fn open(storage: MemoryStorage, clock: Arc<ManualClock>) -> Self {
         let builder = Log::builder("data").storage(storage.shared()).clock(clock.clone());
+        let builder = builder.groups(GroupConfig::new().offsets_retention(7 * DAY));
         Self { log: builder.background_threads(false).seed(1).open().unwrap(), storage, clock }
     }
 
@@ -99,9 +100,26 @@ fn downtime_does_not_expire_offsets() {
 }
 
 #[test]
+fn offsets_of_a_held_group_do_not_expire() {
+    let fixture = Fixture::new(TopicConfig::new());
+    let hold = taffrail::Retention::forever().hold_for_groups(["g"], 1 << 20);
+    fixture.log.create_topic("held", TopicConfig::new().retention(hold)).unwrap();
+    commit(&fixture.log);
+    fixture.advance(31 * DAY);
+    assert!(has_offsets(&fixture.log));
+
+    fixture.log.delete_topic("held").unwrap();
+    fixture.advance(HOUR);
+    assert!(!has_offsets(&fixture.log));
+}
+
+#[test]
 fn new_coordinator_does_not_expire_offsets() {
     const OFFSETS: &str = "__consumer_offsets";
-    let cluster = TestCluster::builder(3).config(|config| config.offsets_topic_partitions(1)).start();
+    let cluster = TestCluster::builder(3)
+        .config(|config| config.offsets_topic_partitions(1))
+        .customize(|_, builder| builder.groups(GroupConfig::new().offsets_retention(7 * DAY)))
+        .start();
     cluster.create_topic("t", TopicConfig::new());
     commit(&cluster.log(0));
     let coordinator = cluster.leader(OFFSETS, 0);

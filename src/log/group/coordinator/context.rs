@@ -270,5 +270,6 @@ fn assignable_topic(image: &MetadataImage, topic: &TopicImage) -> AssignableTopi
         partitions: topic.config.partitions,
         racks: topic.partitions.iter().map(replica_racks).collect(),
         is_internal: is_internal(&topic.name),
+        held_groups: topic.config.partition.retention.held_groups.clone(),
     }
 }

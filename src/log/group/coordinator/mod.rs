@@ -76,7 +76,7 @@ impl GroupCoordinator {
         &self.runtime
     }
 
-    pub(crate) const fn offsets_retention(&self) -> Duration {
+    pub(crate) const fn offsets_retention(&self) -> Option<Duration> {
         self.shard_metadata.config.offsets_retention
     }
 

@@ -1,5 +1,7 @@
 //! Expires committed offsets, and deletes groups that have neither members nor offsets.
 //!
+//! Nothing expires unless a retention period is configured. A group for which a topic holds records never expires.
+//!
 //! The start of the retention period depends on the group:
 //!
 //! - If it never had members: the commit time.
@@ -54,7 +56,7 @@ impl ExpiryCheck {
 
 /// Notes that `group` has an open consumer.
 pub(super) fn keep_alive(state: &mut GroupCoordinatorShard, now: ClockReading, group: &str) {
-    if state.group(group).is_some() {
+    if state.transient.config.offsets_retention.is_some() && state.group(group).is_some() {
         state.transient.keep_alives.insert(group.to_owned(), now.monotonic);
     }
 }
@@ -79,13 +81,21 @@ fn unused_since(state: &GroupCoordinatorShard, group: &str) -> MonotonicTime {
 }
 
 pub(super) fn expire(state: &mut GroupCoordinatorShard, now: ClockReading) -> Vec<Event> {
+    let Some(retention) = state.transient.config.offsets_retention else {
+        state.transient.next_expiry = now.monotonic.after(EXPIRY_CHECK_INTERVAL);
+        return Vec::new();
+    };
     // The resolver maps subscriptions to topics. Take it out, because it updates its cache while the loop borrows
     // `state`.
     let mut resolver = state.transient.resolver.take();
-    let retention_ms = i64::try_from(state.transient.config.offsets_retention.as_millis()).unwrap_or(i64::MAX);
+    let retention_ms = i64::try_from(retention.as_millis()).unwrap_or(i64::MAX);
     let as_of = check_time(state, now);
     let mut events = Vec::new();
+    let held_groups = resolver.as_ref().map(|resolver| resolver.topics().held_groups()).unwrap_or_default();
     for (name, group) in state.groups() {
+        if held_groups.contains(name) {
+            continue;
+        }
         let unused = as_of.monotonic.since(unused_since(state, name));
         let unused_ms = i64::try_from(unused.as_millis()).unwrap_or(i64::MAX);
         let check = ExpiryCheck { now: as_of.wall, unused_ms, retention_ms };
@@ -96,7 +106,6 @@ pub(super) fn expire(state: &mut GroupCoordinatorShard, now: ClockReading) -> Ve
         }
     }
     state.transient.resolver = resolver;
-    let retention = state.transient.config.offsets_retention;
     state.transient.keep_alives.retain(|_, received_at| as_of.monotonic.since(*received_at) < retention);
     let is_done = events.len() <= MAX_RECORDS_PER_COMMAND;
     state.transient.next_expiry = if is_done { now.monotonic.after(EXPIRY_CHECK_INTERVAL) } else { as_of.monotonic };

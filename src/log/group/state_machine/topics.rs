@@ -21,9 +21,14 @@ impl TopicsSnapshot {
     pub(crate) fn id(&self, name: &str) -> Option<TopicId> {
         self.0.get(name).map(|topic| topic.id)
     }
+
+    /// Returns the groups for which any topic holds records.
+    pub(super) fn held_groups(&self) -> SortedSet<String> {
+        self.0.values().flat_map(|topic| &topic.held_groups).cloned().collect()
+    }
 }
 
-/// The topic metadata needed for assignment.
+/// The topic metadata needed for assignment and expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AssignableTopic {
     pub(crate) id: TopicId,
@@ -32,6 +37,8 @@ pub(crate) struct AssignableTopic {
     /// The replica racks of each partition. May be empty or incomplete if racks are unknown.
     pub(crate) racks: Vec<SortedSet<String>>,
     pub(crate) is_internal: bool,
+    /// The groups in the topic's retention hold.
+    pub(crate) held_groups: Vec<String>,
 }
 
 /// Resolves subscriptions to topic ids, caching pattern matches.

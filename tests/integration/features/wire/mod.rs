@@ -28,11 +28,12 @@ mod transactions;
 mod users;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use taffrail::clock::ManualClock;
 use taffrail::cluster::transport::InProcessNetwork;
-use taffrail::config::ClusterConfig;
+use taffrail::config::{ClusterConfig, GroupConfig};
 use taffrail::record::Batches;
 use taffrail::storage::MemoryStorage;
 use taffrail::types::NodeId;
@@ -66,6 +67,7 @@ impl Broker {
     fn open(storage: MemoryStorage, configure: impl FnOnce(ServerBuilder) -> ServerBuilder) -> Self {
         let clock = Arc::new(ManualClock::at(NOW));
         let builder = Log::builder("/log").storage(storage.shared()).clock(Arc::clone(&clock) as _);
+        let builder = builder.groups(GroupConfig::new().offsets_retention(Duration::from_secs(7 * 86_400)));
         let log = builder.background_threads(false).advertised_address("broker", 9092).open().unwrap();
         Self { server: configure(Server::builder(&log)).build().unwrap(), log, storage, clock }
     }

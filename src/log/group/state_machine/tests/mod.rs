@@ -47,6 +47,7 @@ impl Harness {
         let now = ClockReading { wall: Timestamp(1_000_000), monotonic: MonotonicTime(1) };
         let mut harness = Self { coordinator: GroupCoordinatorShard::default(), now, log: Vec::new() };
         harness.coordinator.on_loaded(now);
+        harness.run(Command::Configure(GroupConfig::new().offsets_retention(7 * 86_400 * SECOND))).unwrap();
         harness.set_topics(topics);
         harness
     }
@@ -185,7 +186,13 @@ fn producer(id: i64) -> ProducerIdentity {
 
 /// Creates a topic whose id is derived from its name.
 fn topic(name: &str, partitions: u32) -> AssignableTopic {
-    AssignableTopic { id: id(name), partitions, racks: Vec::new(), is_internal: name.starts_with("__") }
+    AssignableTopic {
+        id: id(name),
+        partitions,
+        racks: Vec::new(),
+        is_internal: name.starts_with("__"),
+        held_groups: Vec::new(),
+    }
 }
 
 /// Derives a topic id from a topic name.

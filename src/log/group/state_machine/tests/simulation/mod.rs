@@ -89,7 +89,10 @@ impl Simulation {
         let mut random = Random::seeded(seed);
         let session_timeout = Duration::from_secs([10, 20, 45][below(&mut random, 3)]);
         let max_poll_interval = Duration::from_secs([15, 30, 60][below(&mut random, 3)]);
-        let config = GroupConfig::new().session_timeout(session_timeout).heartbeat_interval(HEARTBEAT_INTERVAL);
+        let config = GroupConfig::new()
+            .session_timeout(session_timeout)
+            .heartbeat_interval(HEARTBEAT_INTERVAL)
+            .offsets_retention(7 * 86_400 * SECOND);
         let mut harness = Harness::new(&[]);
         harness.run(Command::Configure(config)).unwrap();
         let shared_subscription = random.one_in(3).then(|| clients::random_subscription(&mut random));
