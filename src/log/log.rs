@@ -170,8 +170,9 @@ impl LogBuilder {
 
     /// Sets what a partition does if durable data is corrupt or missing. Defaults to [`CorruptionPolicy::Offline`].
     ///
-    /// The internal topics always tolerate corruption. A node of a cluster ignores this setting, and restores the data
-    /// from other replicas.
+    /// For `__consumer_offsets`, the policy applies when the groups are loaded: either their requests fail until the
+    /// loss is acknowledged, or the corrupt commits are skipped and listed by [`Log::group_load_errors`]. A node of a
+    /// cluster restores corrupt data from other replicas, and uses this setting only for commits that none of them has.
     pub const fn corruption_policy(mut self, policy: CorruptionPolicy) -> Self {
         self.corruption_policy = policy;
         self
@@ -906,7 +907,10 @@ impl Log {
     /// Returns an error for each corrupt record or range that was skipped while loading `__consumer_offsets`.
     /// In a cluster, covers only the partitions that this node leads.
     ///
-    /// A group that lost a commit this way resumes from an earlier commit, or from its configured start offset. If the
+    /// Damaged batches are skipped only under [`CorruptionPolicy::Tolerate`]. Those that the disk cannot read are never
+    /// skipped: the groups get retriable errors until the disk recovers or the loss is acknowledged.
+    ///
+    /// A group that lost a commit this way resumes from an earlier commit, or as if it had never committed. If the
     /// skipped record was the tombstone for an offset in a deleted topic, a new topic with the same name inherits that
     /// offset.
     ///

@@ -544,6 +544,15 @@ impl Node {
 
     /// Opens or creates a node on `storage`, without background threads.
     pub(crate) fn with_storage(storage: &crate::storage::MemoryStorage, clock: Arc<dyn Clock>) -> Arc<Self> {
+        Self::with_policy(storage, clock, crate::config::CorruptionPolicy::default())
+    }
+
+    /// Like [`Self::with_storage`], with the given response to corruption.
+    pub(crate) fn with_policy(
+        storage: &crate::storage::MemoryStorage,
+        clock: Arc<dyn Clock>,
+        corruption_policy: crate::config::CorruptionPolicy,
+    ) -> Arc<Self> {
         let cleaner = crate::config::CleanerConfig::new();
         let groups = crate::config::GroupConfig::new();
         let directory = "/log".into();
@@ -559,7 +568,7 @@ impl Node {
             background_threads: false,
             cluster_id: None,
             cleaner,
-            corruption_policy: crate::config::CorruptionPolicy::default(),
+            corruption_policy,
             groups,
             seed: 7,
             tier: crate::log::tier::remote::TierOptions::default(),

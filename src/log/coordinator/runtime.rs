@@ -26,7 +26,7 @@ use std::time::Duration;
 use super::shard_driver::{Input, PendingWrite, Responder, ShardDriver, check_can_commit};
 use super::shard_loader::load_shard;
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::config::ClusterConfig;
+use crate::config::{ClusterConfig, CorruptionPolicy};
 use crate::error::{Error, OtherError, Result};
 use crate::log::leader::{Leader, LeaderCall};
 use crate::log::manager::local_topics::{LocalTopics, Target, Topic};
@@ -54,6 +54,7 @@ pub(crate) struct CoordinatorRuntime<K> {
     scheduler: Arc<Scheduler>,
     topics: Arc<LocalTopics>,
     cleaner: Arc<LogCleaner>,
+    corruption_policy: CorruptionPolicy,
     controller: Arc<ControllerClient>,
     /// Indexed by partition. Unset until the state topic exists.
     contexts: OnceLock<Vec<Mutex<K>>>,
@@ -68,6 +69,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
             scheduler: Arc::clone(&base.scheduler),
             topics: Arc::clone(base.log_manager.topics()),
             cleaner: Arc::clone(base.log_manager.cleaner()),
+            corruption_policy: base.log_manager.corruption_policy(),
             controller,
             contexts: OnceLock::new(),
             next_deadline: NextDeadline::never(),
@@ -342,8 +344,9 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
             };
             let errors = Arc::clone(self.env.background_errors());
             let clock = Arc::clone(self.env.clock());
+            let cleaner = Arc::clone(&self.cleaner);
             let driver =
-                ShardDriver::new((K::TOPIC, index).into(), standalone, clock, errors, Arc::clone(&self.cleaner));
+                ShardDriver::new((K::TOPIC, index).into(), standalone, clock, errors, cleaner, self.corruption_policy);
             Mutex::new(K::new(CoordinatorContext { driver, pending_writes: Vec::new() }))
         };
         self.contexts.get_or_init(|| (0..topic.partition_count()).map(new_context).collect())
@@ -399,7 +402,8 @@ impl<K: CoordinatorKind> ShardTask<K> {
                 queue.submit_or_run(|| ()).await;
             }
             let partition = replica.partition().clone();
-            match executor.run_scan(move || load_shard(&partition)).await {
+            let policy = self.runtime.corruption_policy;
+            match executor.run_scan(move || load_shard(&partition, policy)).await {
                 Ok(loaded) => {
                     let unloaded = self.update(|context, now| {
                         let write = context.driver.activate(now, Arc::clone(replica), epoch, loaded);

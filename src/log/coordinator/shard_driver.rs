@@ -30,6 +30,7 @@ use super::shard_loader::{LoadedShard, load_shard};
 use super::state_machine_runner::{EventBatch, StateMachineRunner};
 use super::txn_marker::{MarkerResponder, TxnMarkerEntry};
 use crate::clock::{Clock, ClockReading, MonotonicTime};
+use crate::config::CorruptionPolicy;
 use crate::error::{Error, OtherError, Result};
 use crate::log::manager::log_cleaner::LogCleaner;
 use crate::log::replica::Replica;
@@ -85,6 +86,7 @@ pub(crate) struct ShardDriver<M: CoordinatorShard<Reply = Result<R>>, R> {
     clock: Arc<dyn Clock>,
     errors: Arc<BackgroundErrors>,
     cleaner: Arc<LogCleaner>,
+    corruption_policy: CorruptionPolicy,
     active: Option<ActiveShard<M, R>>,
     /// Incremented on every load.
     load_count: u64,
@@ -137,6 +139,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         clock: Arc<dyn Clock>,
         errors: Arc<BackgroundErrors>,
         cleaner: Arc<LogCleaner>,
+        corruption_policy: CorruptionPolicy,
     ) -> Self {
         let source = match standalone {
             Some(replica) => ShardSource::Standalone(replica),
@@ -145,7 +148,16 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
                 name,
             },
         };
-        Self { source, clock, errors, cleaner, active: None, load_count: 0, unloaded: Notify::default() }
+        Self {
+            source,
+            clock,
+            errors,
+            cleaner,
+            corruption_policy,
+            active: None,
+            load_count: 0,
+            unloaded: Notify::default(),
+        }
     }
 
     pub(crate) const fn is_standalone(&self) -> bool {
@@ -354,7 +366,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         if self.is_loaded() {
             return Ok(None);
         }
-        let loaded = load_shard(partition)?;
+        let loaded = load_shard(partition, self.corruption_policy)?;
         let epoch = partition.leader_epoch();
         Ok(self.activate(now, replica, epoch, loaded))
     }
@@ -597,6 +609,7 @@ fn to_client_error(name: &TopicPartition, error: Error) -> Error {
     match error {
         Error::RecordTooLarge { .. }
         | Error::Corrupt { .. }
+        | Error::PartitionOffline { .. }
         | Error::Other(
             OtherError::NotEnoughReplicas { .. }
             | OtherError::NotEnoughReplicasAfterAppend { .. }

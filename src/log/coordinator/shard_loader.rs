@@ -1,5 +1,8 @@
 //! Loads a coordinator shard, the state machine for one partition of an internal topic, by replaying that partition.
 //!
+//! The load fails if the disk cannot read a batch, because the disk may recover. It also fails at a corrupt batch,
+//! unless both the shard and the [`CorruptionPolicy`] allow skipping it. The caller tries again later.
+//!
 //! A shard that skips corrupt records can miss a transaction marker. The transaction is then treated as aborted, so it
 //! neither stays pending nor commits with the producer's next transaction.
 //!
@@ -8,9 +11,13 @@
 //! transactions share an epoch. There, the marker of a later transaction can commit the records whose own marker was
 //! missed.
 
+use std::io;
+use std::ops::Range;
 use std::path::Path;
+use std::sync::Arc;
 
-use crate::error::{Error, OtherError, Result};
+use crate::config::CorruptionPolicy;
+use crate::error::{Corruption, Error, OtherError, Result};
 use crate::log::state_machine::{CoordinatorShard, EventContext, ProducerIdentity};
 use crate::partition::{Partition, ReadLimit, ReadOptions};
 use crate::record::batches::Batch;
@@ -32,20 +39,81 @@ pub(crate) struct LoadedShard<M> {
 }
 
 /// Replays `partition` up to its log end offset, including the records that are not committed yet.
-pub(crate) fn load_shard<M: CoordinatorShard + Default>(partition: &Partition) -> Result<LoadedShard<M>> {
+pub(crate) fn load_shard<M: CoordinatorShard + Default>(
+    partition: &Partition,
+    policy: CorruptionPolicy,
+) -> Result<LoadedShard<M>> {
+    recheck_known_damage::<M>(partition, policy)?;
     // Compaction removes markers early, and tombstones too if disk space is short. If it does so during the replay, the
     // shard may have seen a record but not its marker or tombstone, so the replay starts over. The loop terminates,
     // because the partition gets no new records until its shard is loaded.
     loop {
         let removal_count = partition.cleaner().early_removal_count();
-        let loaded = replay_partition(partition)?;
+        let loaded = replay_partition(partition, policy)?;
         if partition.cleaner().early_removal_count() == removal_count {
             return Ok(loaded);
         }
     }
 }
 
-fn replay_partition<M: CoordinatorShard + Default>(partition: &Partition) -> Result<LoadedShard<M>> {
+/// Reads the ranges that a standalone partition knows to be damaged, so that a load that must fail does so without a
+/// replay. If a range has become readable, recovers the partition, whose producer state lacks those batches.
+fn recheck_known_damage<M: CoordinatorShard>(partition: &Partition, policy: CorruptionPolicy) -> Result<()> {
+    if partition.is_replicated() {
+        return Ok(());
+    }
+    partition.dir().check_downloaded()?;
+    let mut has_disk_recovered = false;
+    for range in partition.corruption().findings().ranges {
+        if let Err(error) = read_range(partition, &range.offsets) {
+            skip_damage::<M>(partition, policy, &error)?;
+        } else if range.reason == Corruption::Unreadable {
+            has_disk_recovered = true;
+        }
+    }
+    if has_disk_recovered { partition.reopen() } else { Ok(()) }
+}
+
+fn read_range(partition: &Partition, offsets: &Range<Offset>) -> Result<()> {
+    let mut offset = offsets.start.max(partition.log_state().local_log_start);
+    while offset < offsets.end.min(partition.log_end_offset()) {
+        let fetched = partition.try_read(offset, ReadOptions::new().up_to(ReadLimit::LogEnd))?;
+        if fetched.next_offset() <= offset {
+            break;
+        }
+        offset = fetched.next_offset();
+    }
+    Ok(())
+}
+
+/// Returns the offset at which the replay continues after a read has returned `error`, or the error that ends the load.
+fn skip_damage<M: CoordinatorShard>(partition: &Partition, policy: CorruptionPolicy, error: &Error) -> Result<Offset> {
+    let Error::Corrupt { path, offsets, reason, .. } = error else { return Err(error.clone()) };
+    if *reason == Corruption::Unreadable {
+        partition.corruption().add_cause_of(error);
+        let message = format!(
+            "the disk cannot read offsets {}..{}; retry, or accept their loss with `Partition::acknowledge_corruption`",
+            offsets.start, offsets.end
+        );
+        return Err(Error::io("read", path, io::Error::other(message)));
+    }
+    if !M::SKIPS_CORRUPT_RECORDS {
+        return Err(error.clone());
+    }
+    partition.dir().check_downloaded()?;
+    // No disk has damaged a batch whose checksum is valid, and no acknowledgement would remove it.
+    let has_valid_checksum = matches!(reason, Corruption::Record { .. } | Corruption::Compression { .. });
+    if policy == CorruptionPolicy::Tolerate || has_valid_checksum {
+        return Ok(offsets.end);
+    }
+    partition.corruption().add_cause_of(error);
+    Err(Error::PartitionOffline { partition: partition.name().clone(), cause: Arc::new(error.clone()) })
+}
+
+fn replay_partition<M: CoordinatorShard + Default>(
+    partition: &Partition,
+    policy: CorruptionPolicy,
+) -> Result<LoadedShard<M>> {
     let mut loaded = LoadedShard::<M>::new(partition.log_end_offset());
     loaded.repair_version = partition.corruption().version();
     partition.dir().check_downloaded()?;
@@ -61,11 +129,7 @@ fn replay_partition<M: CoordinatorShard + Default>(partition: &Partition) -> Res
                 offset = fetched.next_offset();
             }
             Err(error) => {
-                let resume_offset = match &error {
-                    Error::Corrupt { offsets, .. } if M::SKIPS_CORRUPT_RECORDS => offsets.end,
-                    _ => return Err(error),
-                };
-                partition.dir().check_downloaded()?;
+                let resume_offset = skip_damage::<M>(partition, policy, &error)?;
                 loaded.load_errors.push(error);
                 if resume_offset <= offset {
                     break;

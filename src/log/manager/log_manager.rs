@@ -180,6 +180,10 @@ impl LogManager {
         &self.cleaner
     }
 
+    pub(crate) const fn corruption_policy(&self) -> CorruptionPolicy {
+        self.corruption_policy
+    }
+
     pub(crate) const fn metrics(&self) -> &LogMetrics {
         &self.metrics
     }

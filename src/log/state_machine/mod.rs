@@ -75,8 +75,8 @@ pub(crate) trait StateMachine {
 ///
 /// The latest record for a key must hold that key's entire state, so that compaction loses nothing.
 pub(crate) trait CoordinatorShard: StateMachine {
-    /// Whether loading continues after a corrupt record. Enable this only if keys are independent, and stale state for
-    /// one key is less harmful than making all keys unavailable.
+    /// Whether loading may continue after a corrupt record. Enable this only if keys are independent, and stale state
+    /// for one key is less harmful than making all keys unavailable.
     const SKIPS_CORRUPT_RECORDS: bool = false;
 
     /// Encodes an event as a record.

@@ -182,6 +182,13 @@ impl CorruptionTracker {
         is_new
     }
 
+    /// Records the damage that a read has reported with `error`, so that it can be acknowledged.
+    pub(crate) fn add_cause_of(&self, error: &Error) {
+        if let Some(range) = damaged_range(error) {
+            self.add(&range);
+        }
+    }
+
     /// Returns the range to restore, if this is a replica and a copy from another replica can resolve `error`.
     pub(crate) fn repairable_range(&self, error: &Error) -> Option<CorruptRange> {
         if self.handling != CorruptionHandling::Repair {

@@ -12,7 +12,8 @@ use crate::config::{ClusterConfig, GroupConfig};
 use crate::log::coordinator::runtime::{CoordinatorContext, CoordinatorKind};
 use crate::log::coordinator::shard_driver::Input;
 use crate::log::group::state_machine::{
-    Action, AssignableTopic, Command, GroupCoordinatorShard, OFFSETS_TOPIC, Reply, TopicsSnapshot,
+    Action, AssignableTopic, Command, GroupCoordinatorShard, HeartbeatIntent, HeartbeatRequest, MemberDetails,
+    MemberReport, OFFSETS_TOPIC, Reply, TopicsSnapshot,
 };
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::internal_topics::STANDALONE_PARTITIONS;
@@ -150,9 +151,19 @@ impl GroupContext {
             }
             _ => self.configure_loaded_shard(metadata, now),
         }
+        let is_first_load = self.applied_metadata.is_none();
         self.applied_metadata = Some(AppliedMetadata { load_count, topics: Arc::clone(&topics) });
         self.inner.submit_detached(now, Command::UpdateTopics(Arc::clone(&topics)));
+        if is_first_load && self.inner.driver.is_standalone() {
+            self.remove_members_of_previous_run(now);
+        }
         topics
+    }
+
+    fn remove_members_of_previous_run(&mut self, now: ClockReading) {
+        for heartbeat in self.inner.driver.shard().map(leave_requests).unwrap_or_default() {
+            self.inner.submit_detached(now, Command::Heartbeat(Box::new(heartbeat)));
+        }
     }
 
     fn configure_loaded_shard(&mut self, metadata: &ShardMetadata, now: ClockReading) {
@@ -272,4 +283,19 @@ fn assignable_topic(image: &MetadataImage, topic: &TopicImage) -> AssignableTopi
         is_internal: is_internal(&topic.name),
         held_groups: topic.config.partition.retention.held_groups.clone(),
     }
+}
+
+/// Returns a leave request for every member in the shard.
+fn leave_requests(shard: &GroupCoordinatorShard) -> Vec<HeartbeatRequest> {
+    let mut requests = Vec::new();
+    for (group, member) in shard.members() {
+        requests.push(HeartbeatRequest {
+            group: group.clone(),
+            member_id: member.clone(),
+            intent: HeartbeatIntent::LeaveTemporarily,
+            details: MemberDetails::default(),
+            report: MemberReport::default(),
+        });
+    }
+    requests
 }

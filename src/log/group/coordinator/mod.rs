@@ -24,8 +24,7 @@ use crate::log::coordinator::runtime::{CoordinatorKind, CoordinatorRuntime, shar
 use crate::log::coordinator::shard_driver::{Input, Responder};
 use crate::log::coordinator::txn_marker::{MarkerResponder, TxnMarkerEntry};
 use crate::log::group::state_machine::{
-    Command, GroupCoordinatorShard, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberDetails,
-    MemberReport, OFFSETS_TOPIC, OffsetAndMetadata, Reply, TopicsSnapshot,
+    Command, GroupSummary, HeartbeatRequest, HeartbeatResponse, OFFSETS_TOPIC, OffsetAndMetadata, Reply, TopicsSnapshot,
 };
 use crate::log::metadata::controller_client::ControllerClient;
 use crate::log::runtime::completion::Completion;
@@ -114,9 +113,6 @@ impl GroupCoordinator {
                 continue;
             }
             guard.ensure_ready(&self.shard_metadata, now);
-            for heartbeat in guard.inner.driver.shard().map(leave_requests).unwrap_or_default() {
-                guard.inner.submit_detached(now, Command::Heartbeat(Box::new(heartbeat)));
-            }
             drop(guard);
             self.runtime.schedule_context(context);
         }
@@ -448,21 +444,6 @@ impl From<HeartbeatRequest> for GroupRequest {
     fn from(heartbeat: HeartbeatRequest) -> Self {
         Command::Heartbeat(Box::new(heartbeat)).into()
     }
-}
-
-/// Returns a leave request for every member in the shard.
-fn leave_requests(shard: &GroupCoordinatorShard) -> Vec<HeartbeatRequest> {
-    let mut requests = Vec::new();
-    for (group, member) in shard.members() {
-        requests.push(HeartbeatRequest {
-            group: group.clone(),
-            member_id: member.clone(),
-            intent: HeartbeatIntent::LeaveTemporarily,
-            details: MemberDetails::default(),
-            report: MemberReport::default(),
-        });
-    }
-    requests
 }
 
 #[cfg(all(test, not(loom)))]

@@ -40,7 +40,7 @@ impl Fixture {
 
     fn open(storage: MemoryStorage) -> Self {
         let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
-        Self { node: Node::with_storage(&storage, Arc::clone(&clock) as _), clock, storage }
+        Self { node: Node::with_policy(&storage, Arc::clone(&clock) as _, CorruptionPolicy::Tolerate), clock, storage }
     }
 
     fn create_topic(&self, name: &str, partitions: u32) {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::config::CorruptionPolicy;
 use crate::error::Result;
 use crate::log::coordinator::shard_loader::load_shard;
 use crate::log::group::state_machine::{Event, GroupCoordinatorShard, OffsetAndMetadata, OffsetCommit};
@@ -25,7 +26,7 @@ pub(super) fn prepare_groups(
     now: Timestamp,
 ) -> Result<Vec<LoweredOffset>> {
     // Records that cannot be decoded are reported by the coordinator, when it loads the partition again.
-    let shard = load_shard::<GroupCoordinatorShard>(offsets)?.shard;
+    let shard = load_shard::<GroupCoordinatorShard>(offsets, CorruptionPolicy::Tolerate)?.shard;
     let mut events = shard.member_removals(now);
     let mut lowered_offsets = Vec::new();
     for (group, partition, commit) in shard.committed_offsets() {
