@@ -34,7 +34,8 @@ impl ConsumerBuilder {
     ///
     /// # Cancellation safety
     ///
-    /// Dropping the future has no effect on the group, because only the first poll joins it.
+    /// If the future is dropped, the consumer never joins, but the [start](Self::start_offset) of a new group may still
+    /// be stored.
     pub async fn open_async(self) -> Result<AsyncConsumer> {
         let node = Arc::clone(&self.node);
         let poller = AsyncPoller::open(node, || self.open()).await?;

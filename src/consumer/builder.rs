@@ -8,12 +8,12 @@ use super::commit_manager::CommitManager;
 use super::core::ConsumerCore;
 use super::fetcher::{FetchOptions, Fetcher};
 use super::group_session::{GroupSession, with_validated_subscription};
+use super::group_start::GroupStart;
 use super::handle::Consumer;
 use super::position::{OffsetResetPolicy, StartOffset};
 use super::position_initializer::PositionInitializer;
 use super::rebalance::RebalanceListener;
 use crate::error::{Error, Result};
-use crate::log::fetch::partition_client::RetryPolicy;
 use crate::log::group::state_machine::{
     Assignor, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberDetails, Subscription, check_group_id,
 };
@@ -198,15 +198,16 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets where to start in a partition for which the group has no committed offset.
+    /// Sets where a new group starts. A committed offset always takes precedence.
     ///
-    /// The offset is resolved once per assignment. It becomes the fetch position and is included in the next commit.
+    /// With [`StartOffset::Latest`] or [`StartOffset::Offset`], [`open`](Self::open) creates the group and commits its
+    /// start, so the group receives every later record even if this consumer never polls. If the group exists, these two
+    /// values have no effect. It then reads each partition without a committed offset from the beginning, such as an
+    /// added partition, a recreated topic, or a topic that is added to the subscription. Kafka would skip their records.
+    /// To skip them, seek or call [`Log::reset_group_offsets`](crate::Log::reset_group_offsets). To start at the end in
+    /// every run, use a [`Reader`](crate::Reader).
     ///
-    /// [`StartOffset::Latest`] applies only to partitions that exist when the consumer is opened. Partitions created
-    /// later, including those of new or recreated topics, are read from the beginning, whereas Kafka skips the records
-    /// written before the assignment. In a partition that already existed, the consumer starts at the end, as in Kafka,
-    /// even if other members have read from it without committing. The other values apply to all partitions
-    /// alike.
+    /// [`StartOffset::Time`] applies to every partition without a committed offset, including those added later.
     ///
     /// Default: [`StartOffset::Earliest`]. Kafka: `auto.offset.reset` (default: `latest`).
     #[doc(alias = "auto.offset.reset")]
@@ -265,7 +266,7 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Opens the consumer. It joins the group on its first poll.
+    /// Opens the consumer. It joins the group on its first poll, seek or pause.
     ///
     /// # Errors
     ///
@@ -274,7 +275,9 @@ impl ConsumerBuilder {
     /// - [`Error::InvalidConfig`] if the consumer has both a subscription and a manual assignment or has neither, if a
     ///   timeout is not between 1 ms and 2^31 ms, or if `max_poll_records` is 0.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a manually assigned partition does not exist.
-    /// - A retriable error if the start offset is [`StartOffset::Latest`], and the node has not joined its cluster yet.
+    /// - With [`StartOffset::Latest`] or [`StartOffset::Offset`], a storage error if the group cannot be read or created.
+    ///   In a cluster, a retriable error if a node that this needs stays unavailable for
+    ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     /// - [`Error::Closed`] if the log is closed.
     pub fn open(self) -> Result<Consumer> {
         self.node.check_open()?;
@@ -291,16 +294,8 @@ impl ConsumerBuilder {
             }
         }
         let settings = if is_manual { None } else { Some(self.member_settings()?) };
-        if self.start_offset == StartOffset::Latest {
-            // Refresh the metadata first. Otherwise, an existing partition that this node does not know yet would count
-            // as new, and be read from the beginning.
-            let deadline = self.node.partitions().deadline(RetryPolicy::BestEffort);
-            // The refresh is best effort: if it fails, the consumer opens with the metadata that this node has.
-            let _ = self.node.scheduler().block_on(self.node.controller().sync_metadata(deadline));
-            self.node.check_metadata_loaded()?;
-        }
-        // Take the topic snapshot after the manual assignment, so that it includes those partitions.
-        let mut initializer = PositionInitializer::new(self.start_offset, &self.node.local_topics().snapshot());
+        let remaining_start = self.start_group()?;
+        let mut initializer = PositionInitializer::new(remaining_start);
         if is_manual {
             initializer.schedule_now();
         }
@@ -309,6 +304,26 @@ impl ConsumerBuilder {
         let session = GroupSession::new(self.group, settings, keep_alive);
         let core = ConsumerCore { fetcher, session, commits, initializer };
         Ok(Consumer::new(core, self.listener))
+    }
+
+    /// Stores the start of a new group if necessary. Returns the start offset for the partitions that still have no
+    /// committed offset.
+    fn start_group(&self) -> Result<StartOffset> {
+        let offset = match self.start_offset {
+            StartOffset::Earliest | StartOffset::Time(_) => return Ok(self.start_offset),
+            StartOffset::Latest => None,
+            StartOffset::Offset(offset) => Some(offset),
+        };
+        let start = GroupStart {
+            node: &self.node,
+            group: &self.group,
+            subscription: &self.details.subscription,
+            manual_assignment: &self.partitions,
+            isolation: self.options.isolation,
+            offset,
+        };
+        self.node.scheduler().block_on(start.store(self.node.env().api_deadline()))??;
+        Ok(StartOffset::Earliest)
     }
 
     /// Returns `None` if auto-commit is disabled.

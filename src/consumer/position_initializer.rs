@@ -3,12 +3,8 @@
 //! A consumer's poll calls [`PositionInitializer::initialize`] after an assignment or a `seek_to_committed`, and again
 //! until every partition has a position. A committed offset is *stable* if no open transaction is about to replace it.
 //!
-//! Invariants:
-//!
-//! - A partition is not read until its position is initialized. While a transactional offset commit is pending for it,
-//!   the lookup is retried (KIP-447).
-//! - `StartOffset::Latest` applies only to partitions that existed when the consumer was opened. Newer partitions are
-//!   read from the beginning, no matter when they are assigned.
+//! A partition is not read until its position is initialized. While a transactional offset commit is pending for it, the
+//! lookup is retried (KIP-447).
 
 use std::time::Duration;
 
@@ -20,18 +16,15 @@ use crate::clock::MonotonicTime;
 use crate::error::{Error, OtherError, Result};
 use crate::log::group::client::PendingReply;
 use crate::log::group::state_machine::{CommittedOffsets, OffsetCommit};
-use crate::log::manager::local_topics::Topics;
-use crate::types::{TopicId, TopicPartition};
+use crate::types::TopicPartition;
 use crate::util::collections::SortedMap;
 
 /// Delay before an incomplete initialization is retried. Kafka: `retry.backoff.ms`.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Schedules position initialization and chooses the start offset for each partition.
+/// Schedules position initialization.
 pub(super) struct PositionInitializer {
     start_offset: StartOffset,
-    /// Partition counts at the time the consumer was opened. Empty unless starting at `Latest`.
-    initial_partition_counts: SortedMap<TopicId, u32>,
     progress: Progress,
 }
 
@@ -68,25 +61,8 @@ impl OffsetLookup {
 }
 
 impl PositionInitializer {
-    /// Records the partition counts of `topics` without retaining any topic or partition handles.
-    pub(super) fn new(start_offset: StartOffset, topics: &Topics) -> Self {
-        let initial_partition_counts = if start_offset == StartOffset::Latest {
-            topics.values().map(|topic| (topic.id, topic.partition_count())).collect()
-        } else {
-            SortedMap::new()
-        };
-        Self { start_offset, initial_partition_counts, progress: Progress::Complete }
-    }
-
-    fn start_offset_for(&self, topic: TopicId, partition: u32) -> StartOffset {
-        if self.start_offset == StartOffset::Latest && !self.existed_at_open(topic, partition) {
-            return StartOffset::Earliest;
-        }
-        self.start_offset
-    }
-
-    fn existed_at_open(&self, topic: TopicId, partition: u32) -> bool {
-        self.initial_partition_counts.get(&topic).is_some_and(|count| partition < *count)
+    pub(super) const fn new(start_offset: StartOffset) -> Self {
+        Self { start_offset, progress: Progress::Complete }
     }
 
     pub(super) fn next_attempt(&self) -> Option<MonotonicTime> {
@@ -172,8 +148,7 @@ impl PositionInitializer {
         let position = if let Some(position) = committed_position {
             FetchPosition::At(position)
         } else {
-            let start_offset = self.start_offset_for(state.topic_id(), state.partition_index);
-            fetcher.start_position(index, start_offset)?
+            fetcher.start_position(index, self.start_offset)?
         };
         fetcher.assignment_mut().seek(index, position);
         fetcher.assignment_mut().state_mut(index).committed = committed_position;

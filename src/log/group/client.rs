@@ -360,9 +360,10 @@ impl GroupClient {
         Box::pin(async move {
             let runtime = self.coordinator.runtime();
             let topic = match request.command {
-                Command::Heartbeat(_) | Command::CommitOffsets { .. } | Command::ResetOffsets { .. } => {
-                    Some(runtime.state_topic(deadline).await?)
-                }
+                Command::Heartbeat(_)
+                | Command::CommitOffsets { .. }
+                | Command::CreateGroup { .. }
+                | Command::ResetOffsets { .. } => Some(runtime.state_topic(deadline).await?),
                 _ => runtime.existing_state_topic(deadline).await?,
             };
             match topic {

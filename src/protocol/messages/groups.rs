@@ -179,6 +179,8 @@ structs! {
         coordinator_epoch: Option<LeaderEpoch> [tag 10000],
         /// Whether an administrator overwrites the offsets of an empty group.
         is_reset: bool [tag 10001],
+        /// Whether these are the start offsets of a new group. They are ignored if the group exists.
+        creates_group: bool [tag 10002],
     }
 
     struct OffsetCommitResponse {

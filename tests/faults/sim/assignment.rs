@@ -235,8 +235,8 @@ impl World {
         );
     }
 
-    /// Checks that a newly assigned partition starts at the committed offset, or at the configured start offset if
-    /// there is none.
+    /// Checks that a newly assigned partition starts at the committed offset, or at the log start offset if there is
+    /// none.
     pub(super) fn check_initial_position(
         &mut self,
         group_index: usize,
@@ -263,27 +263,15 @@ impl World {
         let start = partition.log_start_offset().0;
         let end = end.max(partition.log_start_offset()).0;
         let starts_at_latest = self.groups[group_index].start_offset == StartOffset::Latest;
-        // Without a committed offset, a partition created after the consumer opened is read from its start, even under
-        // `StartOffset::Latest`.
-        let is_new_partition = self.groups[group_index].members[member_index].predates(partition_id);
-        let is_latest = starts_at_latest && !is_new_partition;
-        // The poll may have synced an offset commit afterwards. A commit of the journal then advances other partitions.
-        let earlier_end = match self.ends_before_poll.get(&partition_id) {
-            Some(ends) if reads_uncommitted => ends.high_watermark.0,
-            Some(ends) => ends.last_stable_offset.0,
-            None => end,
-        };
-        let mut is_default_start =
-            if is_latest { (earlier_end.min(end)..=end).contains(&offset) } else { offset == start };
-        if !is_latest && !may_be_committed && (start + 1..=end).contains(&offset) {
+        let mut is_default_start = offset == start;
+        if !may_be_committed && (start + 1..=end).contains(&offset) {
             // If a fault kept the position from loading before a poll, that poll may have passed markers already.
             is_default_start = partition.range(..taffrail::Offset(offset)).next().is_none();
         }
-        let default_position =
-            if is_latest { ExpectedPosition::Offset(offset) } else { ExpectedPosition::LogStart(offset) };
+        let default_position = ExpectedPosition::LogStart(offset);
         let is_corrupt = self.model.groups[group_index].is_corrupt;
         // Determine where the offset came from. The three branches are: ambiguous, from a commit, and from the
-        // configured start offset.
+        // log start offset.
         let may_be_default_start = may_have_no_commit && is_default_start;
         let is_ambiguous = (is_corrupt && is_default_start) || (may_be_committed && may_be_default_start);
         let position;
@@ -304,7 +292,7 @@ impl World {
             committed = Some(offset);
         } else {
             self.observe_group_offset(group_index, topic_partition, None, /* require stable */ true);
-            if starts_at_latest && is_new_partition && start < end {
+            if starts_at_latest && start < end {
                 self.trace.count("new partitions read from the start");
             }
             position = default_position;
@@ -312,7 +300,7 @@ impl World {
             committed = None;
         }
         let group = &mut self.model.groups[group_index];
-        if may_be_truncated || (is_latest && committed.is_none()) {
+        if may_be_truncated {
             group.allow_skip_below(partition_id, offset);
         }
         let member = &mut self.groups[group_index].members[member_index];

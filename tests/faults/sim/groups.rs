@@ -10,7 +10,7 @@ use taffrail::testkit::OtherError;
 use taffrail::types::IsolationLevel;
 use taffrail::{Error, Offset, Timestamp, TopicPartition};
 
-use super::group_model::{CommitOutcome, OffsetQuery, OffsetValue};
+use super::group_model::{CommitOutcome, CommitRequest, OffsetQuery, OffsetValue};
 use super::members::MemberActor;
 use super::plan::Plan;
 use super::rng::Rng;
@@ -164,6 +164,42 @@ impl World {
     pub(super) fn offset_query(&self, name: &str, require_stable: bool) -> OffsetQuery {
         let topic = self.describe_topic(name).map(|topic| topic.id);
         OffsetQuery { topic, require_stable, now: self.clock.monotonic() }
+    }
+
+    /// Registers the offsets that opening a consumer commits, if the group starts at the end. Also returns the outcome
+    /// that they have if the consumer opens.
+    pub(super) fn begin_group_start(&mut self, group_index: usize) -> Option<(CommitRequest, CommitOutcome)> {
+        let group = &self.groups[group_index];
+        if group.start_offset != StartOffset::Latest {
+            return None;
+        }
+        let outcome = match self.log().describe_group(group.name) {
+            Ok(_) => return Some((CommitRequest::default(), CommitOutcome::Rejected)),
+            Err(Error::UnknownGroup { .. }) => CommitOutcome::Committed,
+            Err(_) => CommitOutcome::Unknown,
+        };
+        if outcome == CommitOutcome::Committed {
+            self.observe_group_offsets(group_index, &[]);
+        }
+        let group = &self.groups[group_index];
+        let mut offsets = Vec::new();
+        for name in self.topic_names().iter().filter(|name| group.subscribes_to(name)) {
+            let Some(topic) = self.describe_topic(name) else { continue };
+            for index in 0..topic.partitions.len() as u32 {
+                let Some(partition) = self.partition(name, topic.id, index) else { continue };
+                let reads_uncommitted = group.isolation == IsolationLevel::ReadUncommitted;
+                let end = if reads_uncommitted { partition.high_watermark() } else { partition.last_stable_offset() };
+                let offset = end.max(partition.log_start_offset()).0;
+                let durable = self.model.survives_power_loss((topic.id, index));
+                let value = OffsetValue { topic: topic.id, offset, durable, may_be_truncated: false };
+                offsets.push((TopicPartition::from((*name, index)), value));
+            }
+        }
+        for (name, value) in &offsets {
+            self.model.groups[group_index].allow_skip_below((value.topic, name.partition), value.offset);
+        }
+        let offsets = offsets.into_iter().map(|(name, value)| (name, Some(value))).collect();
+        Some((self.model.begin_offset_commit(group_index, offsets), outcome))
     }
 
     /// Checks the result of `describe_group` against the model.

@@ -40,8 +40,6 @@ pub(super) struct MemberActor {
     pub(super) fenced_after_commit_id: u64,
     pub(super) listener: RecordingListener,
     pub(super) assignment: BTreeMap<(String, u32), AssignedPartition>,
-    /// The partition count of each topic when the consumer was opened.
-    initial_partition_counts: BTreeMap<TopicId, u32>,
     pub(super) revoked_uncommitted: RevokedUncommitted,
     /// Asynchronous commits that have not completed, oldest first.
     pub(super) pending_commits: Vec<Commit>,
@@ -126,14 +124,6 @@ impl MemberActor {
         self.fenced != InstanceFenced::No
     }
 
-    /// Returns whether the consumer was opened before the partition was created.
-    pub(super) fn predates(&self, (topic, partition): PartitionId) -> bool {
-        match self.initial_partition_counts.get(&topic) {
-            Some(initial_count) => partition >= *initial_count,
-            None => true,
-        }
-    }
-
     pub(super) fn consumer(&mut self) -> &mut Consumer {
         self.consumer.as_mut().unwrap()
     }
@@ -188,8 +178,7 @@ impl World {
         max_poll_interval: Duration,
         commit_on_revoke: bool,
     ) {
-        let topics = self.topic_names().iter().filter_map(|name| self.describe_topic(name));
-        let initial_partition_counts = topics.map(|topic| (topic.id, topic.partitions.len() as u32)).collect();
+        let start = self.begin_group_start(group_index);
         let group = &self.groups[group_index];
         let listener = RecordingListener::new(commit_on_revoke);
         let builder = self.log().consumer(group.name).isolation_level(group.isolation).start_offset(group.start_offset);
@@ -208,8 +197,20 @@ impl World {
             builder = builder.auto_commit(interval);
         }
         let consumer = builder.rebalance_listener(listener.clone()).open();
-        let consumer = consumer.unwrap_or_else(|error| panic!("failed to open consumer: {error}"));
         let group = group.name;
+        if let Some((request, outcome)) = &start {
+            let has_succeeded = consumer.is_ok() && !self.storage.has_lost_power();
+            self.model.end_offset_commit(
+                group_index,
+                request,
+                if has_succeeded { *outcome } else { CommitOutcome::Unknown },
+            );
+        }
+        let consumer = match consumer {
+            Ok(consumer) => consumer,
+            Err(error) if start.is_some() => return self.assert_error_allowed(&error, "failed to start the group"),
+            Err(error) => panic!("failed to open consumer: {error}"),
+        };
         self.consumer_count += 1;
         let member = MemberActor {
             id: self.consumer_count,
@@ -228,7 +229,6 @@ impl World {
             fenced_after_commit_id: 0,
             listener,
             assignment: BTreeMap::new(),
-            initial_partition_counts,
             revoked_uncommitted: RevokedUncommitted::default(),
             pending_commits: Vec::new(),
             txn_offsets: Vec::new(),

@@ -45,7 +45,6 @@ impl World {
             }
             _ => None,
         };
-        self.ends_before_poll = self.partition_ends();
         let member = &mut self.groups[group_index].members[member_index];
         let result = member.consumer().try_poll();
         member.last_poll_was_late = member.may_have_timed_out(now);
@@ -53,7 +52,6 @@ impl World {
         self.track_membership(group_index, member_index);
         let lost_partitions = self.groups[group_index].members[member_index].listener.has_lost_partitions();
         self.process_member_events(group_index, member_index);
-        self.ends_before_poll.clear();
         if let Some((commit, interval, deadline)) = auto_commit {
             let is_committed = result.is_ok() && deadline <= now && !lost_partitions && !self.storage.has_lost_power();
             let outcome = if is_committed { CommitOutcome::Committed } else { CommitOutcome::Unknown };

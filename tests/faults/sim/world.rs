@@ -60,17 +60,9 @@ pub(super) struct World {
     pub(super) faults_active: bool,
     /// Whether a partition has been reopened since the log was opened.
     pub(super) partition_reopened: bool,
-    /// During a member's poll, the high watermark and last stable offset that each partition had before it.
-    pub(super) ends_before_poll: BTreeMap<PartitionId, PartitionEnds>,
     /// `None` unless the seed uses tiered storage.
     #[cfg(feature = "tiering")]
     pub(super) tier: Option<super::tiering::Tier>,
-}
-
-/// The offsets at which a partition ends for consumers, one for each isolation level.
-pub(super) struct PartitionEnds {
-    pub(super) high_watermark: Offset,
-    pub(super) last_stable_offset: Offset,
 }
 
 /// The kinds of simulation steps.
@@ -123,7 +115,6 @@ impl World {
             consumer_count: 0,
             poll_count: 0,
             max_wall_time: Timestamp(0),
-            ends_before_poll: BTreeMap::new(),
             pins: Vec::new(),
             scheduled_crash: None,
             errors_allowed: false,
@@ -261,22 +252,6 @@ impl World {
     pub(super) fn partition(&self, name: &str, id: TopicId, index: u32) -> Option<Partition> {
         let topic = self.describe_topic(name).filter(|topic| topic.id == id && topic.partitions.len() > index as usize);
         topic.and_then(|_| self.log().raw_partition(name, index).ok())
-    }
-
-    /// Returns the high watermark and last stable offset of each open partition.
-    pub(super) fn partition_ends(&self) -> BTreeMap<PartitionId, PartitionEnds> {
-        let mut ends = BTreeMap::new();
-        for name in TOPIC_NAMES {
-            let Some(topic) = self.describe_topic(name) else { continue };
-            for index in (0..).take(topic.partitions.len()) {
-                if let Ok(partition) = self.log().raw_partition(name, index) {
-                    let high_watermark = partition.high_watermark();
-                    let last_stable_offset = partition.last_stable_offset();
-                    ends.insert((topic.id, index), PartitionEnds { high_watermark, last_stable_offset });
-                }
-            }
-        }
-        ends
     }
 
     /// Asserts that an injected fault can explain `error`.

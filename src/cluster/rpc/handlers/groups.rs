@@ -51,6 +51,8 @@ async fn commit_offsets(groups: Coordinator, request: OffsetCommitRequest) -> Re
     let (offsets, topic_ids) = messages::decode_new_offsets(request.topics)?;
     let command = if request.is_reset {
         Command::ResetOffsets { group: request.group_id, offsets }
+    } else if request.creates_group {
+        Command::CreateGroup { group: request.group_id, offsets }
     } else {
         let member = member(request.generation_id_or_member_epoch, request.member_id, request.group_instance_id);
         Command::CommitOffsets { group: request.group_id, member, offsets, producer: None }

@@ -393,6 +393,7 @@ impl GroupRequest {
             | Command::CheckFetcher { group, .. }
             | Command::CommitOffsets { group, .. }
             | Command::FetchOffsets { group, .. }
+            | Command::CreateGroup { group, .. }
             | Command::ResetOffsets { group, .. }
             | Command::DeleteOffsets { group, .. }
             | Command::DeleteGroup { group }
@@ -404,7 +405,9 @@ impl GroupRequest {
     /// Returns the offsets that the command writes.
     pub(crate) fn new_offsets(&self) -> &[(TopicPartition, OffsetAndMetadata)] {
         match &self.command {
-            Command::CommitOffsets { offsets, .. } | Command::ResetOffsets { offsets, .. } => offsets,
+            Command::CommitOffsets { offsets, .. }
+            | Command::CreateGroup { offsets, .. }
+            | Command::ResetOffsets { offsets, .. } => offsets,
             _ => &[],
         }
     }

@@ -1,10 +1,10 @@
-//! Handles commands that commit, fetch, reset and delete offsets, and that delete groups.
+//! Handles commands that commit, fetch, reset and delete offsets, and that create and delete groups.
 //!
 //! Each handler validates its command, and returns the events to write to `__consumer_offsets` and the reply.
 
 use super::heartbeat::{fenced_epoch_error, unfenced_member, unknown_member_error};
 use super::offsets::{OffsetAndMetadata, OffsetCommit};
-use super::protocol::MemberIdentity;
+use super::protocol::{Epoch, MemberIdentity};
 use super::state::{GroupCoordinatorShard, GroupEntry, TopicIds};
 use super::validation::check_group_id;
 use super::{CommandResult, Event, MAX_OFFSET_METADATA_BYTES, Reply};
@@ -37,6 +37,26 @@ pub(super) fn commit(
     }
     check_offsets(group, &offsets)?;
     Ok((commit_events(state, now, group, offsets), Reply::Done))
+}
+
+pub(super) fn create_group(
+    state: &GroupCoordinatorShard,
+    now: ClockReading,
+    group: &str,
+    offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
+) -> CommandResult {
+    check_group_id(group)?;
+    if state.group(group).is_some() || state.has_members(group) {
+        return Ok((Vec::new(), Reply::Done));
+    }
+    // The offsets must take effect together however many there are, so the size limit of a commit does not apply.
+    for offset in offsets.chunks(1) {
+        check_offsets(group, offset)?;
+    }
+    // This record keeps the group in existence even if its topics do not exist yet, or are deleted.
+    let mut events = vec![Event::GroupEpoch { group: group.to_owned(), epoch: Some(Epoch::default().next()) }];
+    events.extend(commit_events(state, now, group, offsets));
+    Ok((events, Reply::Done))
 }
 
 pub(super) fn reset(

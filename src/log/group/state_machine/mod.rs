@@ -127,7 +127,7 @@ pub(crate) use protocol::{
 };
 pub(crate) use reconcile::CurrentAssignment;
 pub(crate) use state::GroupCoordinatorShard;
-pub(crate) use topics::{AssignableTopic, TopicsSnapshot};
+pub(crate) use topics::{AssignableTopic, TopicsSnapshot, compile_pattern};
 pub(crate) use validation::{check_details, check_group_id, check_timeout};
 
 /// The internal topic that stores group metadata and committed offsets.
@@ -175,6 +175,8 @@ pub(crate) enum Command {
     PendingOffsets { group: String },
     /// Fails if the group uses KIP-848, and `member` is not one of its members at its current epoch.
     CheckFetcher { group: String, member: MemberIdentity },
+    /// Creates a group that starts at `offsets`. Does nothing if the group exists.
+    CreateGroup { group: String, offsets: Vec<(TopicPartition, OffsetAndMetadata)> },
     /// Overwrites offsets of an empty group.
     ResetOffsets { group: String, offsets: Vec<(TopicPartition, OffsetAndMetadata)> },
     /// Deletes offsets of topics that no member subscribes to.

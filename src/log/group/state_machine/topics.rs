@@ -122,7 +122,7 @@ impl TopicResolver {
 }
 
 /// Compiles `pattern`, anchored so that it must match an entire topic name.
-pub(super) fn compile_pattern(pattern: &str) -> Result<Regex> {
+pub(crate) fn compile_pattern(pattern: &str) -> Result<Regex> {
     const MAX_COMPILED_BYTES: usize = 2 << 20;
     compile_pattern_within(pattern, MAX_COMPILED_BYTES)
 }

@@ -163,7 +163,7 @@ fn expected_records(name: &str, count: u64) -> Vec<ConsumedRecord> {
     (0..count).map(|offset| (name.to_owned(), offset)).collect()
 }
 
-/// `Latest` applies only to partitions that existed when the consumer was opened.
+/// `Latest` applies only to partitions that existed when the group was created.
 fn latest_reads_new_partitions_from_beginning(mode: Mode) {
     let fixture = ClientFixture::with_topic(mode, "orders", 1);
     fixture.send("orders", 0, 3);
@@ -191,10 +191,10 @@ fn latest_reads_new_topics_from_beginning(mode: Mode) {
     fixture.send("orders-b", 0, 2);
     assert_eq!(fixture.poll_for(&mut [&mut consumer], 8)[0], expected_records("orders-b-0", 2));
     assert_eq!(fixture.join_and_drain(&mut other), expected_records("orders-b-0", 2));
-    // Without committed offsets, a consumer opened later starts at the end, even in the same group.
+    // Nothing was committed, so the next consumer of the group receives the records again.
     consumer.close().unwrap();
     let mut late = latest().open().unwrap();
-    assert!(fixture.join_and_drain(&mut late).is_empty());
+    assert_eq!(fixture.join_and_drain(&mut late), expected_records("orders-b-0", 2));
     fixture.send("orders-b", 0, 1);
     assert_eq!(fixture.drain(&mut late), [("orders-b-0".to_owned(), 2)]);
 }
@@ -214,9 +214,10 @@ fn latest_reads_new_partitions_from_beginning_after_rejoin(mode: Mode) {
     // Exceed the maximum poll interval, so that the consumer rejoins with a new id.
     fixture.poll_for(&mut [], 120);
     fixture.send("orders", 0, 1);
-    assert_eq!(fixture.poll_for(&mut [&mut consumer], 8)[0], expected_records("orders-1", 2));
+    let mut received = fixture.poll_for(&mut [&mut consumer], 8).concat();
+    received.sort();
+    assert_eq!(received, [vec![("orders-0".to_owned(), 3)], expected_records("orders-1", 2)].concat());
     assert!(consumer.member_id().is_some() && consumer.member_id() != old_member_id);
-    // The original partition starts at its current end.
     assert_eq!(consumer.position(("orders", 0)).unwrap().offset, Offset(4));
 }
 
@@ -252,10 +253,10 @@ fn manual_assignment_reads_recreated_topic_from_beginning(mode: Mode) {
     let mut consumer =
         fixture.log.consumer("g").assign([("orders", 0)]).start_offset(StartOffset::Latest).open().unwrap();
     fixture.send("orders", 0, 1);
-    assert!(fixture.drain(&mut consumer).is_empty());
+    assert_eq!(fixture.drain(&mut consumer), [("orders-0".to_owned(), 3)]);
     consumer.seek(("orders", 0), Offset(0)).unwrap();
     consumer.seek_to_committed("orders").unwrap();
-    assert!(fixture.drain(&mut consumer).is_empty());
+    assert_eq!(fixture.drain(&mut consumer), [("orders-0".to_owned(), 3)]);
     fixture.log.delete_topic("orders").unwrap();
     fixture.create_topic("orders", 1);
     fixture.send("orders", 0, 2);

@@ -1,0 +1,89 @@
+//! Stores where a new group starts.
+//!
+//! The end of a partition moves, and a given offset means nothing in a partition that is added later. A group would skip
+//! records if such a start offset applied whenever a partition has no committed offset. The first consumer therefore
+//! creates the group with an offset for each partition that exists, and all others are read from the beginning.
+
+use super::committed_offset::CommittedOffset;
+use crate::clock::MonotonicTime;
+use crate::error::{Error, Result};
+use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
+use crate::log::group::coordinator::GroupRequest;
+use crate::log::group::state_machine::{Command, Subscription, compile_pattern};
+use crate::log::metadata::state_machine::is_internal;
+use crate::log::node::Node;
+use crate::types::{IsolationLevel, Offset, TopicId, TopicPartition};
+use crate::util::collections::SortedSet;
+
+/// The settings of a consumer that determine where its group starts.
+pub(super) struct GroupStart<'a> {
+    pub(super) node: &'a Node,
+    pub(super) group: &'a str,
+    pub(super) subscription: &'a Subscription,
+    pub(super) manual_assignment: &'a SortedSet<(String, u32)>,
+    pub(super) isolation: IsolationLevel,
+    /// `None` stands for the end of each partition.
+    pub(super) offset: Option<Offset>,
+}
+
+impl GroupStart<'_> {
+    /// Creates the group with its start offsets, unless it exists.
+    pub(super) async fn store(&self, deadline: MonotonicTime) -> Result<()> {
+        match self.node.groups().describe_async(self.group, deadline).await {
+            Ok(_) => return Ok(()),
+            Err(Error::UnknownGroup { .. }) => {}
+            Err(error) => return Err(error),
+        }
+        // A partition that this node does not know yet would be read from the beginning.
+        self.node.controller().sync_metadata(deadline).await?;
+        let partitions = self.partitions()?;
+        let starts = match self.offset {
+            Some(offset) => vec![offset; partitions.len()],
+            None => self.end_offsets(&partitions, deadline).await?,
+        };
+        let mut topic_ids = Vec::new();
+        let mut offsets = Vec::new();
+        for ((topic_id, partition), start) in partitions.into_iter().zip(starts) {
+            topic_ids.push(topic_id);
+            offsets.push((partition, CommittedOffset::from(start).into()));
+        }
+        let create = Command::CreateGroup { group: self.group.to_owned(), offsets };
+        self.node.groups().send(GroupRequest { topic_ids, ..create.into() }, deadline).await?;
+        Ok(())
+    }
+
+    fn partitions(&self) -> Result<Vec<(TopicId, TopicPartition)>> {
+        let pattern = self.subscription.pattern.as_deref().map(compile_pattern).transpose()?;
+        let mut partitions = Vec::new();
+        for topic in self.node.local_topics().snapshot().values() {
+            let name = &*topic.name;
+            let matches_pattern = !is_internal(name) && pattern.as_ref().is_some_and(|pattern| pattern.is_match(name));
+            let is_subscribed = matches_pattern || self.subscription.topics.contains(name);
+            // Other consumers may assign the topic's other partitions. They share its end, but not a given offset.
+            let shares_end = self.offset.is_none() && self.manual_assignment.iter().any(|(other, _)| other == name);
+            for index in 0..topic.partition_count() {
+                if is_subscribed || shares_end || self.manual_assignment.contains(&(name.to_owned(), index)) {
+                    partitions.push((topic.id, TopicPartition::from((name, index))));
+                }
+            }
+        }
+        Ok(partitions)
+    }
+
+    async fn end_offsets(
+        &self,
+        partitions: &[(TopicId, TopicPartition)],
+        deadline: MonotonicTime,
+    ) -> Result<Vec<Offset>> {
+        let mut queries = Vec::new();
+        for (topic_id, name) in partitions {
+            queries.push(PartitionQuery::new(*topic_id, name.partition, OffsetSpec::Latest));
+        }
+        let lookup = self.node.partitions().list_offsets(&queries, self.isolation);
+        let Some(results) = self.node.scheduler().executor().timeout_at(deadline, lookup).await else {
+            let condition = format!("the leaders of the partitions that the new group {:?} reads", self.group);
+            return Err(Error::WaitTimedOut { condition });
+        };
+        results.into_iter().collect()
+    }
+}
