@@ -285,7 +285,7 @@ fn recurs_until_resolved(error: &Error) -> bool {
             error,
             Error::OffsetOutOfRange { .. }
                 | Error::LogTruncation { .. }
-                | Error::Other(OtherError::NoCommittedOffset { .. })
+                | Error::Other(OtherError::NoCommittedOffset { .. } | OtherError::InputNotCommitted { .. })
                 | Error::DecompressedSizeExceeded { .. }
         )
 }

@@ -145,6 +145,7 @@ impl CommitManager {
         // Wait first, so that this commit includes the offsets of any earlier commits that fail.
         self.wait_for_pending(fetcher, session);
         fetcher.refresh_metadata()?;
+        fetcher.resolve_start_positions();
         let offsets = self.uncommitted_offsets(fetcher.assignment_mut());
         self.send_commit_and_wait(fetcher, session, offsets)?;
         self.txn_offsets.clear_revoked();
@@ -190,6 +191,9 @@ impl CommitManager {
     fn next_async_commit(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> AsyncCommit {
         if let Err(error) = fetcher.refresh_metadata() {
             return AsyncCommit::new(InFlightCommit { requests: VecDeque::new(), result: Err(error) });
+        }
+        if !route_properties(fetcher).waits_for_peers {
+            fetcher.resolve_start_positions();
         }
         let offsets = self.uncommitted_offsets(fetcher.assignment_mut());
         let Some(mut queued) = self.take_mergeable_commit(fetcher) else {
@@ -270,6 +274,7 @@ impl CommitManager {
         self.wait_for_pending(fetcher, session);
         // The refresh fails only if the log is closed, and then nothing can be committed anyway.
         let _ = fetcher.refresh_metadata();
+        fetcher.resolve_start_positions();
         let member = session.identity_for_transaction();
         let OffsetsWithTopicIds { offsets, topic_ids } = self.uncommitted_offsets(fetcher.assignment_mut());
         fetcher.assignment_mut().mark_records_in_transaction();

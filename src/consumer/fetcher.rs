@@ -26,6 +26,7 @@
 
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use super::consumer_records::ConsumerRecords;
 use super::membership::MembershipManager;
@@ -48,6 +49,9 @@ use crate::partition::{FetchData, FetchSplitter, ReadOptions};
 use crate::types::{IsolationLevel, Offset, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::sync::{self, Signal, signal_waker};
+
+/// How long a commit waits for the start offsets of the partitions that have not been fetched yet.
+const START_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FetchOptions {
@@ -330,20 +334,66 @@ impl Fetcher {
         Ok(())
     }
 
-    /// Seeks all selected partitions to `target`, which can block on lookups at their leaders. If an error occurs, no
-    /// position changes.
+    /// Seeks a consumer's selected partitions to the offsets that `spec` refers to now, so that any commit can include
+    /// them. Fails if no partition is selected. If an error occurs, no position changes.
+    pub(super) fn seek_to_current(&mut self, selector: PartitionSelector<'_>, spec: OffsetSpec) -> Result<()> {
+        let indexes = self.select_existing(selector)?;
+        if indexes.is_empty() {
+            return Err(Error::Other(OtherError::NothingAssigned));
+        }
+        self.look_up_and_seek(&indexes, spec)
+    }
+
+    fn look_up_and_seek(&mut self, indexes: &[usize], spec: OffsetSpec) -> Result<()> {
+        let positions = self.look_up(indexes, spec)?;
+        for (&index, position) in indexes.iter().zip(positions) {
+            self.assignment.seek(index, FetchPosition::At(position));
+        }
+        Ok(())
+    }
+
+    /// Turns the start positions that no fetch has resolved yet into offsets, so that a commit includes them. Without
+    /// a committed offset, the group would not notice if retention deleted a partition's first records.
+    ///
+    /// An unavailable partition must not hold up the commits of the others. It is tried once, and then left to the
+    /// polls, which report its errors.
+    pub(super) fn resolve_start_positions(&mut self) {
+        let mut indexes = Vec::new();
+        let mut queries = Vec::new();
+        for index in self.assignment.uncommitted_indexes() {
+            let state = &self.assignment.states()[index];
+            if let Some(spec) = state.fetch_position.unresolved()
+                && !state.prefetch.has_lookup_failed
+            {
+                indexes.push(index);
+                queries.push(PartitionQuery::new(state.topic_id(), state.partition_index, spec));
+            }
+        }
+        if queries.is_empty() {
+            return;
+        }
+        let scheduler = self.node.scheduler();
+        let lookup = self.node.partitions().list_offsets(&queries, self.options.isolation);
+        let lookup = scheduler.executor().timeout_at(self.now().after(START_LOOKUP_TIMEOUT), lookup);
+        let mut results = scheduler.block_on(lookup).ok().flatten().unwrap_or_default().into_iter();
+        for index in indexes {
+            match results.next() {
+                Some(Ok(offset)) => self.assignment.set_position(index, FetchPosition::At(offset.into())),
+                Some(Err(_)) | None => self.assignment.state_mut(index).prefetch.has_lookup_failed = true,
+            }
+        }
+    }
+
+    /// Seeks a reader's selected partitions to `target`, which can block on lookups at their leaders. If an error
+    /// occurs, no position changes.
     pub(super) fn seek_to(&mut self, selector: PartitionSelector<'_>, target: StartOffset) -> Result<()> {
         let indexes = self.select_existing(selector)?;
         let position = target.position();
         if let FetchPosition::AwaitingLookup(spec) = position {
-            let offsets = self.look_up(&indexes, spec)?;
-            for (index, offset) in indexes.into_iter().zip(offsets) {
-                self.assignment.seek(index, FetchPosition::At(offset));
-            }
-        } else {
-            for index in indexes {
-                self.assignment.seek(index, position);
-            }
+            return self.look_up_and_seek(&indexes, spec);
+        }
+        for index in indexes {
+            self.assignment.seek(index, position);
         }
         Ok(())
     }

@@ -185,6 +185,15 @@ impl GroupSession {
         }
     }
 
+    /// Returns whether the consumer has asked to join, and does not know all of its partitions yet.
+    pub(super) fn is_joining(&self) -> bool {
+        let Some(subscription) = &self.subscription else { return false };
+        let Some(membership) = &subscription.membership else { return false };
+        membership.identity().is_none()
+            || !membership.pending_changes().assigned.is_empty()
+            || !subscription.unresolved.is_empty()
+    }
+
     /// Returns whether there are unresolved partitions and the metadata has changed since they were checked.
     pub(super) fn should_retry_unresolved(&self, fetcher: &Fetcher) -> bool {
         let version = fetcher.node().local_topics().version();

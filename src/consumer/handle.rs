@@ -1,6 +1,7 @@
 //! The public [`Consumer`] type: polling, offset commits, seeking and subscriptions.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::committed_offset::{CommittedOffset, to_partition_offsets};
@@ -8,12 +9,13 @@ use super::consumer_records::ConsumerRecords;
 use super::core::ConsumerCore;
 use super::fetcher::{FetchOutcome, Fetcher};
 use super::poll_waiter::{self, Pollable};
-use super::position::{Position, StartOffset};
+use super::position::Position;
 use super::rebalance::{RebalanceListener, Rebalancer};
 use super::subscription_state::PartitionSelector;
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
+use crate::log::fetch::read_service::OffsetSpec;
 use crate::log::group::state_machine::{Subscription, TransactionOffsets};
 use crate::types::{Timestamp, TopicPartition};
 use crate::util::collections::SortedMap;
@@ -184,8 +186,7 @@ impl Consumer {
     /// records from a partition that the group could have reassigned to another member. The only exception is if
     /// [`Log::remove_static_member`](crate::Log::remove_static_member) removed this consumer while it was running.
     ///
-    /// In a cluster, no poll waits for other nodes beyond `timeout`, so joining can take several polls. To fix where a
-    /// new consumer starts, poll until it has an [assignment](Self::assignment), and call [`Consumer::position`].
+    /// In a cluster, no poll waits for other nodes beyond `timeout`, so joining can take several polls.
     /// Automatic commits run in the background, and a later poll returns their errors. No records are returned while a
     /// revocation waits for a commit, or once the session has expired.
     ///
@@ -200,6 +201,7 @@ impl Consumer {
     ///   cluster, a retriable error instead, once the coordinator has been unavailable for
     ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()). The consumer keeps trying, and these errors
     ///   recur until it succeeds.
+    /// - A non-retriable error after a transaction has failed to commit its [offsets](Self::transaction_offsets).
     /// - Any error from an automatic commit (see [`Consumer::commit`]) or from the rebalance listener.
     /// - [`Error::Closed`] if the log is closed.
     pub fn poll(&mut self, timeout: Duration) -> Result<ConsumerRecords> {
@@ -232,8 +234,34 @@ impl Consumer {
         core.fetcher.refresh_metadata()?;
         core.commits.poll_pending(&mut core.fetcher, &core.session);
         self.rebalancer.rebalance(core)?;
+        core.commits.txn_offsets.check_no_aborted_input(&mut core.fetcher)?;
         core.commits.maybe_auto_commit(&mut core.fetcher, &core.session)?;
         core.maybe_initialize_positions()
+    }
+
+    /// If the consumer has no partitions, joins the group and takes those that the coordinator can assign at once.
+    fn await_assignment(&mut self) -> Result<()> {
+        if !self.core.fetcher.assignment().states().is_empty() {
+            return Ok(());
+        }
+        let node = Arc::clone(self.core.fetcher.node());
+        let _listener = node.scheduler().listen(self.core.fetcher.signal());
+        let started_at = self.core.now();
+        loop {
+            self.core.fetcher.refresh_metadata()?;
+            self.join_local_coordinator()?;
+            self.rebalancer.rebalance(&mut self.core)?;
+            let ConsumerCore { fetcher, session, .. } = &*self.core;
+            let Some(membership) = session.membership().filter(|_| session.is_joining()) else { return Ok(()) };
+            membership.check_heartbeats()?;
+            let deadline = started_at.after(membership.coordinator_timeout());
+            if fetcher.now() >= deadline {
+                return Err(Error::WaitTimedOut {
+                    condition: format!("an assignment from group {:?}", session.group()),
+                });
+            }
+            node.scheduler().wait(fetcher.signal(), deadline);
+        }
     }
 
     /// If the consumer has no partitions and needs no other node to get them, joins the group on this thread.
@@ -305,7 +333,8 @@ impl Consumer {
     /// [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     ///
     /// Positions set by a seek or resolved from the start offset are committed too, even if no record was read. The
-    /// next owner of the partition starts there.
+    /// next owner of the partition starts there. A start offset is left out if its leader does not report it within a
+    /// second.
     ///
     /// If no position has changed, nothing is sent and group membership is not checked.
     ///
@@ -441,8 +470,10 @@ impl Consumer {
     /// offsets from the latest call. Offsets from earlier calls still count as uncommitted, so a later commit can
     /// repeat them.
     ///
-    /// Aborting the transaction does not rewind the consumer. To read the records again, call
-    /// [`Consumer::seek_to_committed`] or open a new consumer.
+    /// If the transaction does not commit after it was given these offsets, polls fail instead of passing over its
+    /// input. To read the records again, call [`Consumer::seek_to_committed`]. To continue after them, send the offsets
+    /// to another transaction, commit or seek. The consumer cannot notice a transaction that ends before
+    /// `send_offsets`, so call `seek_to_committed` after every abort.
     #[doc(alias = "sendOffsetsToTransaction")]
     pub fn transaction_offsets(&mut self) -> TransactionOffsets {
         let core = &mut *self.core;
@@ -451,6 +482,14 @@ impl Consumer {
 }
 
 /// Seeking and pausing.
+///
+/// These methods apply to the partitions of this consumer, not to those of other members. To move a whole group, use
+/// [`Log::reset_group_offsets`](crate::Log::reset_group_offsets).
+///
+/// If the consumer has not joined its group yet, all but `seek_to_committed`, `resume` and `paused` join it first, which
+/// can fail like [`Consumer::poll`]. In a cluster, they wait for up to
+/// [`api_timeout`](crate::config::ClusterConfig::api_timeout()). They do not wait for other members to release
+/// partitions.
 impl Consumer {
     /// Returns the position of the next fetch from a partition, looking up the committed offset if necessary.
     ///
@@ -461,6 +500,7 @@ impl Consumer {
     /// - Any error from looking up the committed offset or resolving the start offset.
     pub fn position(&mut self, partition: impl Into<TopicPartition>) -> Result<Position> {
         let TopicPartition { topic, partition } = partition.into();
+        self.await_assignment()?;
         self.core.position(&topic, partition)
     }
 
@@ -477,41 +517,47 @@ impl Consumer {
     /// - [`Error::Closed`] if the log is closed.
     pub fn seek(&mut self, partition: impl Into<TopicPartition>, position: impl Into<Position>) -> Result<()> {
         let TopicPartition { topic, partition } = partition.into();
+        self.await_assignment()?;
         self.core.fetcher.seek(&topic, partition, position.into())
     }
 
-    /// Seeks to the log start offset, which is evaluated lazily by the next fetch.
+    /// Seeks to the current log start offset of each selected partition. The next commit rewinds the group.
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Reader::seek_to_beginning`](crate::Reader::seek_to_beginning).
+    /// Returns the same errors as [`Consumer::seek_to_end`].
     #[doc(alias = "seekToBeginning")]
     pub fn seek_to_beginning<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
-        self.core.fetcher.seek_to(partitions.into(), StartOffset::Earliest)
+        self.await_assignment()?;
+        self.core.fetcher.seek_to_current(partitions.into(), OffsetSpec::Earliest)
     }
 
     /// Seeks past the last visible record of each selected partition, so that only new records are read.
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Reader::seek_to_end`](crate::Reader::seek_to_end).
+    /// Returns a non-retriable error if the consumer has no partitions, or any error of
+    /// [`Reader::seek_to_end`](crate::Reader::seek_to_end).
     #[doc(alias = "seekToEnd")]
     pub fn seek_to_end<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
-        self.core.fetcher.seek_to(partitions.into(), StartOffset::Latest)
+        self.await_assignment()?;
+        self.core.fetcher.seek_to_current(partitions.into(), OffsetSpec::Latest)
     }
 
     /// Seeks to the first record whose timestamp is at or after `timestamp` (milliseconds since the Unix epoch).
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Reader::seek_to_time`](crate::Reader::seek_to_time).
+    /// Returns a non-retriable error if the consumer has no partitions, or any error of
+    /// [`Reader::seek_to_time`](crate::Reader::seek_to_time).
     #[doc(alias = "offsetsForTimes")]
     pub fn seek_to_time<'a>(
         &mut self,
         partitions: impl Into<PartitionSelector<'a>>,
         timestamp: Timestamp,
     ) -> Result<()> {
-        self.core.fetcher.seek_to(partitions.into(), StartOffset::Time(timestamp))
+        self.await_assignment()?;
+        self.core.fetcher.seek_to_current(partitions.into(), OffsetSpec::Time(timestamp))
     }
 
     /// Seeks to the group's committed offsets, or to the
@@ -539,6 +585,7 @@ impl Consumer {
     ///
     /// Returns the same errors as [`Reader::pause`](crate::Reader::pause).
     pub fn pause<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
+        self.await_assignment()?;
         self.core.fetcher.pause(partitions.into())
     }
 

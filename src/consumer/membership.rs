@@ -114,7 +114,7 @@ impl MembershipManager {
         failure.map_or(Ok(()), Err)
     }
 
-    fn coordinator_timeout(&self) -> Duration {
+    pub(super) fn coordinator_timeout(&self) -> Duration {
         self.node.env().cluster().map_or(STANDALONE_COORDINATOR_TIMEOUT, |cluster| cluster.api_timeout)
     }
 

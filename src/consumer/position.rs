@@ -22,7 +22,8 @@ use crate::types::{Offset, ParseError, Timestamp, named_variants, serde_as_text}
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum StartOffset {
-    /// The log start offset at the time of the first fetch. This is the default, whereas Kafka defaults to `latest`.
+    /// The log start offset at the time of the first fetch or commit. This is the default, whereas Kafka defaults to
+    /// `latest`.
     #[default]
     Earliest,
     /// The offset after the last visible record, so that only new records are read.
@@ -103,6 +104,15 @@ pub(super) enum FetchPosition {
 }
 
 impl FetchPosition {
+    /// Returns the lookup that turns this position into an offset, if it needs one.
+    pub(super) const fn unresolved(self) -> Option<OffsetSpec> {
+        match self {
+            Self::Earliest => Some(OffsetSpec::Earliest),
+            Self::AwaitingLookup(spec) => Some(spec),
+            Self::Uninitialized | Self::At(_) => None,
+        }
+    }
+
     pub(super) const fn is_awaiting_lookup(self) -> bool {
         matches!(self, Self::AwaitingLookup(_))
     }

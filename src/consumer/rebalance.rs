@@ -25,8 +25,8 @@ use crate::types::TopicPartition;
 /// Callbacks for changes to a [`Consumer`](crate::Consumer)'s assignment. Equivalent to Kafka's
 /// `ConsumerRebalanceListener`.
 ///
-/// The callbacks run during a poll or [`Consumer::close`](crate::Consumer::close). An error does not stop the
-/// rebalance: the change is applied, and the call then returns the error.
+/// The callbacks run during a poll or [`Consumer::close`](crate::Consumer::close), or when a seek or pause joins the
+/// group. An error does not stop the rebalance: the change is applied, and the call then returns the error.
 ///
 /// ```
 /// use std::time::Duration;
@@ -308,7 +308,10 @@ impl Rebalancer {
         let release_result = if is_member {
             self.revoke_all_partitions(core)
         } else {
-            self.lose_all_partitions(core, &PartitionSet::default())
+            // The commit fails if there is anything to commit, which tells the caller that records will be repeated.
+            let commit_result = core.auto_commit_now();
+            let listener_result = self.lose_all_partitions(core, &PartitionSet::default());
+            commit_result.and(listener_result)
         };
         let leave_result = membership.close();
         release_result?;

@@ -447,10 +447,12 @@ impl SubscriptionState {
         }
     }
 
-    /// Like `set_position`, but also clears `returned_records`.
+    /// Like `set_position`, but also clears `returned_records`. The next commit includes the position even if this
+    /// consumer has committed it before, because another client may have overwritten that commit.
     pub(super) fn seek(&mut self, index: usize, position: FetchPosition) {
         self.set_position(index, position);
         self.states[index].returned_records = ReturnedRecords::None;
+        self.states[index].committed = None;
     }
 
     /// Moves a position, and discards what was fetched for the old one.
@@ -486,10 +488,13 @@ impl SubscriptionState {
         }
     }
 
-    /// Returns the indexes of the partitions whose positions differ from their committed offsets.
+    /// Returns the indexes of the partitions whose positions differ from their committed offsets, or are unresolved.
     pub(super) fn uncommitted_indexes(&mut self) -> SortedSet<usize> {
         let indexes = self.maybe_uncommitted.get_or_insert_with(|| (0..self.states.len()).collect());
-        indexes.retain(|&index| self.states[index].uncommitted_position().is_some());
+        indexes.retain(|&index| {
+            let state = &self.states[index];
+            state.uncommitted_position().is_some() || state.fetch_position.unresolved().is_some()
+        });
         indexes.clone()
     }
 

@@ -1,6 +1,7 @@
-//! Tracks the offsets that a consumer has passed to a transaction. The `CommitManager` uses this for two purposes:
+//! Tracks the offsets that a consumer has passed to a transaction. The `CommitManager` uses this for three purposes:
 //!
 //! - Once the transaction has committed the offsets, the consumer does not commit them a second time.
+//! - If the transaction does not commit them, polls fail, because the next transaction would skip its input.
 //! - If a partition is revoked after records were read from it, its new owner reads them again, so the transaction must
 //!   abort. The exception is a transaction that has already accepted the offsets of those records, because the new
 //!   owner then waits for its outcome.
@@ -9,8 +10,10 @@
 //! unassigned, positions are initialized or other offsets are committed.
 
 use super::committed_offset::PartitionOffsets;
+use super::fetcher::Fetcher;
 use super::position::Position;
 use super::subscription_state::{ReturnedRecords, SubscriptionState, TopicPartitionState};
+use crate::error::{Error, OtherError, Result};
 use crate::log::group::state_machine::TxnOffsetsStatus;
 use crate::types::TopicPartition;
 
@@ -21,11 +24,14 @@ pub(super) struct TxnOffsetTracker {
     pending: Option<PendingTxnOffsets>,
     /// A partition that was revoked or lost while it had consumed but uncommitted records.
     revoked_before_commit: Option<TopicPartition>,
+    /// The partitions whose offsets the latest transaction has failed to commit.
+    aborted: Vec<TopicPartition>,
 }
 
 impl TxnOffsetTracker {
     /// Starts tracking `offsets`, and returns the handle through which the transaction reports its outcome.
     pub(super) fn track(&mut self, offsets: PartitionOffsets) -> TxnOffsetsStatus {
+        self.aborted.clear();
         let status = TxnOffsetsStatus::default();
         self.pending = Some(PendingTxnOffsets { status: status.clone(), offsets });
         status
@@ -48,12 +54,32 @@ impl TxnOffsetTracker {
         if pending.status.is_committed() {
             assignment.cache_committed(&pending.offsets);
             self.pending = None;
-        } else if pending.status.is_rejected() {
+        } else if pending.status.is_rejected() || pending.status.is_aborted() {
             // A transaction that rejected the offsets has to abort. That discards its output for the revoked partition,
             // so the revocation can be forgotten.
+            if pending.status.is_rejected() {
+                self.revoked_before_commit = None;
+            }
+            self.aborted = pending.offsets.iter().map(|(partition, _)| partition.clone()).collect();
             self.pending = None;
-            self.revoked_before_commit = None;
         }
+    }
+
+    /// Fails if a position is past the input of an aborted transaction, and the application has neither moved nor
+    /// committed that position since.
+    pub(super) fn check_no_aborted_input(&mut self, fetcher: &mut Fetcher) -> Result<()> {
+        self.apply_outcome(fetcher.assignment_mut());
+        let assignment = fetcher.assignment();
+        self.aborted.retain(|partition| {
+            let Some(index) = assignment.index_of(&partition.topic, partition.partition) else { return false };
+            let state = &assignment.states()[index];
+            state.returned_records != ReturnedRecords::None && state.uncommitted_position().is_some()
+        });
+        let Some(partition) = self.aborted.iter().find(|partition| !assignment.is_paused(partition)) else {
+            return Ok(());
+        };
+        fetcher.set_error_partition(partition.clone());
+        Err(Error::Other(OtherError::InputNotCommitted { partition: partition.clone() }))
     }
 
     /// Records whether a partition that is about to be unassigned has consumed but uncommitted records. A transaction

@@ -93,6 +93,18 @@ pub enum OtherError {
         partition.map(|index| format!("partition {index} of ")).unwrap_or_default()
     )]
     NotAssigned { topic: String, partition: Option<u32> },
+    /// A seek has selected all partitions of a consumer that has none.
+    #[error(
+        "this consumer has no partitions to seek in; poll until it has some, or close the group's consumers and call \
+         `Log::reset_group_offsets`"
+    )]
+    NothingAssigned,
+    /// A poll would continue after records whose transaction did not commit.
+    #[error(
+        "a transaction failed to commit the records that were read from {partition}; call \
+         `Consumer::seek_to_committed` to read them again, or `Consumer::commit` to skip them"
+    )]
+    InputNotCommitted { partition: TopicPartition },
     /// An appender accepts no more batches, because one of them has failed.
     #[error("the appender has ended, so open a new one; an earlier batch failed: {cause}")]
     AppenderFailed { cause: Arc<Error> },
@@ -293,6 +305,8 @@ impl OtherError {
             | Self::ManagedPartition { .. }
             | Self::InvalidLeaderEpoch { .. }
             | Self::NotAssigned { .. }
+            | Self::NothingAssigned
+            | Self::InputNotCommitted { .. }
             | Self::AppenderFailed { .. }
             | Self::InvalidPattern { .. }
             | Self::UnknownInstanceId { .. }

@@ -296,6 +296,9 @@ impl TransactionalProducer {
         let next_identity = self.node().txn_client().end_transaction(&self.txn_manager.id, producer, outcome)?;
         if outcome == TransactionResult::Committed {
             self.sync_sole_batch()?;
+            for status in self.offset_statuses.lock().drain(..) {
+                status.mark_committed();
+            }
         }
         Ok(next_identity)
     }
@@ -471,6 +474,9 @@ impl TransactionalProducer {
 
     /// Discards the unwritten records. Returns `true` if the coordinator has to abort the transaction.
     fn prepare_abort(&mut self) -> Result<bool> {
+        for status in self.offset_statuses.lock().iter() {
+            status.mark_aborted();
+        }
         self.txn_manager.end();
         self.producer.accumulator.abort_batches();
         // Check only now, because an append that was running on another thread may have added its partition.
@@ -667,9 +673,6 @@ impl Transaction<'_> {
         // If the commit fails, `drop` cleans up.
         self.producer.commit()?;
         self.is_ended = true;
-        for status in self.producer.offset_statuses.lock().iter() {
-            status.mark_committed();
-        }
         Ok(())
     }
 

@@ -201,6 +201,8 @@ error_codes! {
         NoCommittedOffset { group, partition } in Other = 102,
         CorruptCoordinatorState { path, offset, reason } in Other = 103,
         NotAssigned { topic, partition } in Other = 104,
+        NothingAssigned in Other = 210,
+        InputNotCommitted { partition } in Other = 211,
         BufferExhausted { limit } = 105,
         ProducerIdsExhausted in Other = 106,
         Internal { reason } = 107;

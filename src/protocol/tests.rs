@@ -312,7 +312,7 @@ fn variant_codes_are_stable() {
          FencedInstanceId GroupSubscribedToTopic NullKey InvalidRecord UnstableOffsetCommit ProducerFenced
          StalePartitionEpoch UnknownTopicId DuplicateNodeId InconsistentTopicId InconsistentClusterId
          IneligibleReplica FencedMemberEpoch StaleMemberEpoch TransactionAbortable InvalidPattern FlushIncomplete Tier
-         AppendConflict AppenderFailed",
+         AppendConflict AppenderFailed NothingAssigned InputNotCommitted",
     );
     assert_variant_codes(
         crate::error::TierProblem::VARIANT_CODES,

@@ -306,6 +306,13 @@ impl World {
             Error::Corrupt { path, offsets, .. } => {
                 self.on_member_corruption(group_index, member_index, path, offsets.start.0..offsets.end.0);
             }
+            Error::Other(OtherError::InputNotCommitted { partition }) => {
+                let has_consumed = self.assigned_partition(group_index, member_index, partition).consumed_since_seek;
+                let member = &self.groups[group_index].members[member_index];
+                assert!(has_consumed && matches!(member.commit_mode, CommitMode::Transactional), "{member}: {error}");
+                self.trace.count("polls after aborted input");
+                self.seek_member_to_beginning(group_index, member_index, partition);
+            }
             Error::FencedInstanceId { .. } => {
                 let member = &self.groups[group_index].members[member_index];
                 assert!(member.may_be_fenced() || self.model.groups[group_index].is_corrupt, "{member}: {error}");
@@ -366,7 +373,10 @@ impl World {
             self.groups[group_index].members[member_index]
         ));
         if result.is_ok() {
-            self.set_expected_position(group_index, member_index, topic_partition, ExpectedPosition::LogStart(0));
+            let topic = self.assigned_partition(group_index, member_index, topic_partition).topic;
+            let partition = self.partition(&topic_partition.topic, topic, topic_partition.partition).unwrap();
+            let start = ExpectedPosition::Offset(partition.log_start_offset().0);
+            self.set_expected_position(group_index, member_index, topic_partition, start);
             self.on_member_seek(group_index, member_index, topic_partition);
         }
     }
@@ -400,6 +410,7 @@ impl World {
         let member = &mut self.groups[group_index].members[member_index];
         let key = (topic_partition.topic.clone(), topic_partition.partition);
         if let Some(assigned) = member.assignment.get_mut(&key) {
+            assigned.committed = None;
             assigned.may_be_truncated = false;
             assigned.consumed_since_seek = false;
             assigned.consumed_since_commit = false;

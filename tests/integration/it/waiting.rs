@@ -69,8 +69,12 @@ const CALLS: &[Call] = &[
     ("commit_offsets", LONG, |c| Some(c.assigned.commit_offsets([(PARTITION, Offset(0))]))),
     ("committed", LONG, |c| Some(c.member.committed([PARTITION]).map(drop))),
     ("position", LONG, |c| Some(c.assigned.position(PARTITION).map(drop))),
+    ("seek_to_beginning", LONG, |c| Some(c.assigned.seek_to_beginning("t"))),
+    ("seek that joins", LONG, |c| Some(c.joining.seek(PARTITION, Offset(0)))),
     ("later poll", SHORT, |c| {
-        c.member.seek_to_beginning(taffrail::consumer::PartitionSelector::All).unwrap();
+        for partition in c.member.assignment() {
+            c.member.seek(partition, Offset(0)).unwrap();
+        }
         poll(&mut c.member)
     }),
     ("unsubscribe", LONG, |c| Some(c.member.unsubscribe())),

@@ -229,8 +229,9 @@ pub(crate) struct TxnOffsetsStatus(Arc<AtomicU8>);
 
 impl TxnOffsetsStatus {
     const REJECTED: u8 = 1;
-    const ACCEPTED: u8 = 2;
-    const COMMITTED: u8 = 3;
+    const ABORTED: u8 = 2;
+    const ACCEPTED: u8 = 3;
+    const COMMITTED: u8 = 4;
 
     /// Records that the offsets were rejected, so the transaction can only be aborted.
     pub(crate) fn mark_rejected(&self) {
@@ -246,11 +247,20 @@ impl TxnOffsetsStatus {
         self.0.store(Self::COMMITTED, Ordering::Release);
     }
 
+    /// Records that the transaction has ended, and is not known to have committed.
+    pub(crate) fn mark_aborted(&self) {
+        self.0.store(Self::ABORTED, Ordering::Release);
+    }
+
+    pub(crate) fn is_aborted(&self) -> bool {
+        self.0.load(Ordering::Acquire) == Self::ABORTED
+    }
+
     pub(crate) fn is_rejected(&self) -> bool {
         self.0.load(Ordering::Acquire) == Self::REJECTED
     }
 
-    /// Returns whether the offsets were added to a transaction, committed or not.
+    /// Returns whether the offsets were added to a transaction that is open or has committed.
     pub(crate) fn is_accepted(&self) -> bool {
         self.0.load(Ordering::Acquire) >= Self::ACCEPTED
     }
