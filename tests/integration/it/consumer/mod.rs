@@ -2,11 +2,14 @@
 
 mod commit_order;
 mod committed_offsets;
+mod damaged_offsets;
 mod lag;
 mod leases;
 mod leaving;
 mod max_poll_records;
 mod membership;
 mod rebalance_listeners;
+mod seeks;
+mod start_offsets;
 mod stress;
 mod subscriptions;

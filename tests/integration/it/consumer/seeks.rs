@@ -1,0 +1,179 @@
+//! A commit stores the result of every seek, or fails.
+
+use std::time::Duration;
+
+use taffrail::consumer::PartitionSelector::All;
+use taffrail::testkit::OtherError;
+use taffrail::{Consumer, Error, Offset, Result, Timestamp};
+
+use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+use crate::support::consumers::committed_offset;
+
+local_and_remote!(
+    every_commit_stores_every_seek,
+    seek_before_first_poll_moves_the_group,
+    pause_before_first_poll_takes_effect,
+    seek_without_partitions_fails,
+    seek_is_committed_after_another_client_has_moved_the_group,
+    close_reports_that_a_removed_member_cannot_auto_commit,
+    poll_does_not_pass_the_input_of_an_aborted_transaction,
+    input_of_an_aborted_transaction_can_be_retried_or_skipped,
+);
+
+const PARTITION: (&str, u32) = ("t", 0);
+const HOUR: Duration = Duration::from_secs(3600);
+
+type Seek = fn(&mut Consumer) -> Result<()>;
+
+/// Each seek, and the offset that it leads to.
+const SEEKS: [(Seek, u64); 5] = [
+    (|consumer| consumer.seek_to_beginning(All), 1),
+    (|consumer| consumer.seek_to_end(All), 5),
+    (|consumer| consumer.seek_to_beginning("t"), 1),
+    (|consumer| consumer.seek(PARTITION, Offset(2)), 2),
+    (|consumer| consumer.seek_to_time(All, Timestamp(0)), 1),
+];
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Commit {
+    Blocking,
+    Background,
+    Automatic,
+    Transactional,
+}
+
+/// Creates a partition with the offsets 1 to 4, in which the group has committed 3.
+fn setup(mode: Mode) -> ClientFixture {
+    let fixture = ClientFixture::with_topic(mode, "t", 1);
+    fixture.send("t", 0, 5);
+    fixture.log.delete_records(PARTITION, Offset(1)).unwrap();
+    assigned(&fixture).commit_offsets([(PARTITION, Offset(3))]).unwrap();
+    fixture
+}
+
+fn assigned(fixture: &ClientFixture) -> Consumer {
+    fixture.log.consumer("g").assign([PARTITION]).open().unwrap()
+}
+
+fn committed(fixture: &ClientFixture) -> Option<u64> {
+    fixture.tick();
+    committed_offset(&assigned(fixture), "t", 0)
+}
+
+fn every_commit_stores_every_seek(mode: Mode) {
+    for commit in [Commit::Blocking, Commit::Background, Commit::Automatic, Commit::Transactional] {
+        let fixture = setup(mode);
+        for (seek, expected) in SEEKS {
+            let builder = fixture.member("t");
+            let builder = if commit == Commit::Automatic { builder.auto_commit(HOUR) } else { builder };
+            let mut consumer = builder.open().unwrap();
+            fixture.join_and_drain(&mut consumer);
+            seek(&mut consumer).unwrap();
+            match commit {
+                Commit::Blocking => consumer.commit().unwrap(),
+                Commit::Background => consumer.commit_async(Result::unwrap),
+                Commit::Automatic => {}
+                Commit::Transactional => {
+                    let mut producer = fixture.log.transactional_producer("p").open().unwrap();
+                    let transaction = producer.begin().unwrap();
+                    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
+                    transaction.commit().unwrap();
+                }
+            }
+            consumer.close().unwrap();
+            assert_eq!(committed(&fixture), Some(expected), "{commit:?}");
+        }
+    }
+}
+
+fn seek_before_first_poll_moves_the_group(mode: Mode) {
+    for subscribes in [true, false] {
+        let fixture = setup(mode);
+        for (seek, expected) in SEEKS {
+            let mut consumer = if subscribes { fixture.member("t").open().unwrap() } else { assigned(&fixture) };
+            seek(&mut consumer).unwrap();
+            consumer.commit().unwrap();
+            consumer.close().unwrap();
+            assert_eq!(committed(&fixture), Some(expected), "subscribes: {subscribes}");
+        }
+    }
+}
+
+fn pause_before_first_poll_takes_effect(mode: Mode) {
+    let fixture = setup(mode);
+    let mut consumer = fixture.member("t").open().unwrap();
+    consumer.pause(All).unwrap();
+    assert_eq!(fixture.join_and_drain(&mut consumer), []);
+}
+
+fn seek_without_partitions_fails(mode: Mode) {
+    let fixture = setup(mode);
+    let mut owner = fixture.member("t").open().unwrap();
+    fixture.join_and_drain(&mut owner);
+    let mut spare = fixture.member("t").open().unwrap();
+    owner.commit().unwrap();
+    for (seek, _) in SEEKS {
+        seek(&mut spare).unwrap_err();
+    }
+    assert!(matches!(spare.seek_to_end("t"), Err(Error::Other(OtherError::NotAssigned { .. }))));
+}
+
+fn seek_is_committed_after_another_client_has_moved_the_group(mode: Mode) {
+    let fixture = setup(mode);
+    let mut consumer = assigned(&fixture);
+    assert_eq!(consumer.position(PARTITION).unwrap().offset, Offset(3));
+    assigned(&fixture).commit_offsets([(PARTITION, Offset(5))]).unwrap();
+    consumer.seek(PARTITION, Offset(3)).unwrap();
+    consumer.commit().unwrap();
+    assert_eq!(committed(&fixture), Some(3));
+}
+
+fn close_reports_that_a_removed_member_cannot_auto_commit(mode: Mode) {
+    let fixture = setup(mode);
+    let builder = fixture.member("t").auto_commit(HOUR).max_poll_interval(Duration::from_secs(3));
+    let mut consumer = builder.open().unwrap();
+    assert_eq!(fixture.join_and_drain(&mut consumer).len(), 2);
+    fixture.poll_for(&mut [], 6);
+    let result = consumer.close();
+    assert!(matches!(result, Err(Error::UnknownMemberId { .. })), "{result:?}");
+}
+
+/// Returns a consumer that has read two records for a transaction, which was then aborted.
+fn abort_after_reading(fixture: &ClientFixture) -> Consumer {
+    let mut consumer = fixture.member("t").open().unwrap();
+    assert_eq!(fixture.join_and_drain(&mut consumer).len(), 2);
+    let mut producer = fixture.log.transactional_producer("p").open().unwrap();
+    let transaction = producer.begin().unwrap();
+    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
+    transaction.abort().unwrap();
+    fixture.send("t", 0, 1);
+    fixture.tick();
+    consumer
+}
+
+fn poll_does_not_pass_the_input_of_an_aborted_transaction(mode: Mode) {
+    let fixture = setup(mode);
+    let mut consumer = abort_after_reading(&fixture);
+    for _ in 0..2 {
+        let error = fixture.poll(&mut consumer).map(|records| records.next_offset()).unwrap_err();
+        assert!(error.to_string().contains("seek_to_committed"), "{error}");
+    }
+    consumer.seek_to_committed(All).unwrap();
+    assert_eq!(fixture.drain(&mut consumer).len(), 3);
+}
+
+fn input_of_an_aborted_transaction_can_be_retried_or_skipped(mode: Mode) {
+    for retries in [true, false] {
+        let fixture = setup(mode);
+        let mut consumer = abort_after_reading(&fixture);
+        if retries {
+            let mut producer = fixture.log.transactional_producer("p").open().unwrap();
+            let transaction = producer.begin().unwrap();
+            transaction.send_offsets(consumer.transaction_offsets()).unwrap();
+            transaction.commit().unwrap();
+        } else {
+            consumer.commit().unwrap();
+        }
+        assert_eq!(fixture.drain(&mut consumer).len(), 1);
+    }
+}
