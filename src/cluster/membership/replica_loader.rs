@@ -30,7 +30,7 @@ use super::replica_jobs::ReplicaJobs;
 use crate::clock::MonotonicTime;
 use crate::cluster::replica::WorkQueue;
 use crate::cluster::replica_manager::ReplicaManager;
-use crate::error::{CloseReason, Error, Result};
+use crate::error::{CloseReason, Corruption, Error, Result};
 use crate::ids::{NodeEpoch, PartitionId};
 use crate::log::manager::local_topics::{Route, Topic, Topics};
 use crate::log::manager::log_manager::{LogManager, PartitionToOpen};
@@ -719,12 +719,15 @@ impl ReplicaLoader {
             let intact_end = report.first_corrupt_offset().unwrap_or_else(|| partition.log_end_offset());
             partition.replication().lower_tombstone_horizon(intact_end)?;
         }
+        // The disk may recover, and the other replicas may have the same trouble. A repair replaces such a range only
+        // once another replica has supplied it.
+        let has_unreadable_range = report.corrupt_ranges.iter().any(|range| range.reason == Corruption::Unreadable);
         if partition.corruption().is_discarding_log() {
             partition.repair().discard_log()?;
         } else if report.has_lost_end() && partition.stats().bytes == 0 && is_replicated {
             // No record is left. Start at offset zero, so that the log does not appear to be up to date.
             partition.truncate_fully_and_start_at(Offset::ZERO)?;
-        } else if is_incomplete && can_fetch_again {
+        } else if is_incomplete && can_fetch_again && !has_unreadable_range {
             // Recovery leaves gaps in place of lost and corrupt segments. Truncate the log so that this replica fetches
             // the missing records from the leader.
             if let Some(first) = report.first_corrupt_offset() {
