@@ -12,7 +12,6 @@
 //! missed.
 
 use std::io;
-use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -57,31 +56,24 @@ pub(crate) fn load_shard<M: CoordinatorShard + Default>(
 }
 
 /// Reads the ranges that a standalone partition knows to be damaged, so that a load that must fail does so without a
-/// replay. If a range has become readable, recovers the partition, whose producer state lacks those batches.
+/// replay. A replica of a cluster is repaired by its node instead.
 fn recheck_known_damage<M: CoordinatorShard>(partition: &Partition, policy: CorruptionPolicy) -> Result<()> {
     if partition.is_replicated() {
         return Ok(());
     }
     partition.dir().check_downloaded()?;
-    let mut has_disk_recovered = false;
     for range in partition.corruption().findings().ranges {
-        if let Err(error) = read_range(partition, &range.offsets) {
+        if let Err(error) = partition.repair().recheck(&range) {
             skip_damage::<M>(partition, policy, &error)?;
-        } else if range.reason == Corruption::Unreadable {
-            has_disk_recovered = true;
         }
     }
-    if has_disk_recovered { partition.reopen() } else { Ok(()) }
-}
-
-fn read_range(partition: &Partition, offsets: &Range<Offset>) -> Result<()> {
-    let mut offset = offsets.start.max(partition.log_state().local_log_start);
-    while offset < offsets.end.min(partition.log_end_offset()) {
-        let fetched = partition.try_read(offset, ReadOptions::new().up_to(ReadLimit::LogEnd))?;
-        if fetched.next_offset() <= offset {
-            break;
-        }
-        offset = fetched.next_offset();
+    // Recovery cuts a corrupt end off the log, so no read reports it.
+    let findings = partition.corruption().findings();
+    if M::SKIPS_CORRUPT_RECORDS
+        && policy != CorruptionPolicy::Tolerate
+        && let Some(reason) = findings.describe_loss()
+    {
+        return Err(Error::UnacknowledgedLoss { partition: partition.name().clone(), reason });
     }
     Ok(())
 }

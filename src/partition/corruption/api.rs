@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::findings::Findings;
 use super::segment_repair::{CHUNK_BYTES, RepairStep, SegmentRepair, WantedRange};
 use super::tracker::Loss;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Corruption, Error, OtherError, Result};
 use crate::partition::published::{LogOffsets, LogSegments};
 use crate::partition::recovery::report::CorruptRange;
 use crate::partition::{Partition, TruncateMode};
@@ -135,6 +135,76 @@ impl Repair<'_> {
             }
         }
         Ok(found)
+    }
+
+    /// Reads a damaged range of a standalone partition again, and returns the error if it is still damaged. If the
+    /// disk could not read the range before but can now, withdraws the finding and replays its batches.
+    pub(crate) fn recheck(&self, range: &CorruptRange) -> Result<()> {
+        let result = self.read_range(range);
+        if range.reason != Corruption::Unreadable {
+            return result;
+        }
+        if let Err(error) = result {
+            let Some(unused_from) = self.first_unused_offset(range, &error)? else { return Err(error) };
+            self.remove_unused_offsets(range, unused_from)?;
+        }
+        self.partition.corruption().with_state(|state| state.findings.remove_restored(range));
+        self.partition.reopen()
+    }
+
+    fn read_range(&self, range: &CorruptRange) -> Result<()> {
+        let mut offset = range.offsets.start.max(self.partition.log_state().local_log_start);
+        let end = self.partition.log_end_offset();
+        while offset < range.offsets.end.min(end) {
+            let read = self.partition.with_consistent_view(|view, offsets| read_chunk(view, offsets, offset, end))?;
+            if read.next_offset <= offset {
+                break;
+            }
+            offset = read.next_offset;
+        }
+        Ok(())
+    }
+
+    /// After a crash, recovery reserves one offset for each byte of an unreadable tail. Returns the first of those that
+    /// no record has, if `range` is such a tail and `error` only reports the preallocated zeros after its batches.
+    fn first_unused_offset(&self, range: &CorruptRange, error: &Error) -> Result<Option<Offset>> {
+        let Error::Corrupt { path, position, offsets, reason } = error else { return Ok(None) };
+        let view = self.partition.inner.published.view();
+        let Some(segment) = view.segments.iter().find(|segment| segment.path() == range.path) else { return Ok(None) };
+        let tail_bytes = segment.size().saturating_sub(range.position);
+        let is_reserved = range.offsets.start.plus(tail_bytes) == range.offsets.end;
+        // Without any batch, the disk may have replaced the unreadable blocks with zeros.
+        let follows_batch = *path == range.path && *position > range.position;
+        if !is_reserved || !follows_batch || *reason == Corruption::Unreadable {
+            return Ok(None);
+        }
+        for start in (*position..segment.size()).step_by(CHUNK_BYTES) {
+            let end = segment.size().min(start + CHUNK_BYTES as u64);
+            let bytes = segment.log_file().read(start..end).map_err(|error| Error::io("read", path, error))?;
+            if bytes.iter().any(|&byte| byte != 0) {
+                return Ok(None);
+            }
+        }
+        Ok(Some(offsets.start))
+    }
+
+    /// Rewrites the segment of `range`, so that the offsets from `unused_from` on are a gap. Fails if that would also
+    /// discard a batch.
+    fn remove_unused_offsets(&self, range: &CorruptRange, unused_from: Offset) -> Result<()> {
+        let mut cleaner = self.partition.inner.cleaner.pause();
+        cleaner.reset();
+        let base = range.segment().unwrap_or_default();
+        let Some(mut repair) = SegmentRepair::start_with_cleaner_paused(self.partition, base)? else { return Ok(()) };
+        loop {
+            match repair.advance()? {
+                RepairStep::Copied => {}
+                RepairStep::Unreadable(wanted) if wanted.offsets.start >= unused_from => {
+                    repair.skip_to(wanted.offsets.end)
+                }
+                RepairStep::Unreadable(_) => return Err(range.to_error()),
+                RepairStep::Complete => return repair.install(),
+            }
+        }
     }
 
     /// Clears the losses that rewriting a segment cannot resolve, such as a lost end of the log. They are removed from

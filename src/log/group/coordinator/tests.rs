@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::clock::{Clock, ManualClock};
-use crate::config::{Durability, TopicConfig};
+use crate::config::{CorruptionPolicy, Durability, TopicConfig};
 use crate::consumer::MembershipManager;
 use crate::error::OtherError;
 use crate::ids::PartitionId;
