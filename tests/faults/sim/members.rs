@@ -137,8 +137,9 @@ impl World {
         let commit_on_revoke = self.rng.one_in(2) && matches!(commit_mode, CommitMode::Sync | CommitMode::Async);
         let is_successor = instance_id.is_some()
             && self.groups[group_index].members.iter().any(|member| member.instance_id == instance_id);
+        let member_count = self.groups[group_index].members.len();
         self.open_member_with(group_index, commit_mode, instance_id, max_poll_interval, commit_on_revoke);
-        if is_successor {
+        if is_successor && self.groups[group_index].members.len() > member_count {
             self.take_over_instance_id(group_index);
         }
     }

@@ -1,6 +1,5 @@
 //! The simulation state and main loop.
 
-use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +9,7 @@ use taffrail::clock::{Clock, ManualClock};
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::LogTestExt as _;
 use taffrail::types::TopicId;
-use taffrail::{Error, Log, Offset, Partition, Timestamp};
+use taffrail::{Error, Log, Partition, Timestamp};
 
 use super::RunReport;
 use super::appenders::Appenders;

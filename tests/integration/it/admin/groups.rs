@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use taffrail::admin::{GroupState, MemberState, OffsetResetTarget};
+use taffrail::config::GroupConfig;
 use taffrail::consumer::{Assignor, CommittedOffset, PartitionSelector};
 use taffrail::testkit::OtherError;
 use taffrail::{Error, Offset, Record, Timestamp, TopicPartition};
@@ -174,9 +175,11 @@ fn deletes_individual_offsets(mode: Mode) {
     assert!(matches!(result, Err(Error::UnknownGroup { .. })), "{result:?}");
 }
 
-/// An inactive group's offsets expire after a week. A deleted topic's offsets are removed immediately.
+/// An inactive group's offsets expire as configured. A deleted topic's offsets are removed immediately.
 fn offsets_are_removed_on_expiry_and_topic_deletion(mode: Mode) {
-    let fixture = setup(mode);
+    let week = Duration::from_secs(7 * 24 * 3600);
+    let fixture = ClientFixture::with_groups(mode, GroupConfig::new().offsets_retention(week));
+    fixture.create_topic("orders", 2);
     fixture.create_topic("visits", 1);
     for (group, topic) in [("g", "orders"), ("g", "visits"), ("h", "visits")] {
         fixture.log.reset_group_offsets(group, topic, OffsetResetTarget::Latest).unwrap();
@@ -192,7 +195,6 @@ fn offsets_are_removed_on_expiry_and_topic_deletion(mode: Mode) {
     let mut consumer = fixture.log.consumer("live").subscribe(["orders"]).open().unwrap();
     fixture.join_and_drain(&mut consumer);
     consumer.commit().unwrap();
-    let week = Duration::from_secs(7 * 24 * 3600);
     let steps: u32 = scaled(7 * 24);
     for _ in 0..steps {
         fixture.advance(week / steps);
