@@ -201,6 +201,8 @@ error_codes! {
         NoCommittedOffset { group, partition } in Other = 102,
         CorruptCoordinatorState { path, offset, reason } in Other = 103,
         NotAssigned { topic, partition } in Other = 104,
+        NothingAssigned in Other = 210,
+        InputNotCommitted { partition } in Other = 211,
         BufferExhausted { limit } = 105,
         ProducerIdsExhausted in Other = 106,
         Internal { reason } = 107;
@@ -316,7 +318,7 @@ error_codes! {
     DUPLICATE_BROKER_REGISTRATION = 101: DuplicateNodeId { node } in Other = 198;
     INCONSISTENT_TOPIC_ID = 103:
         InconsistentTopicId { path, found, expected } in Other = 199,
-        TopicIdMismatch { name } = 210;
+        TopicIdMismatch { name } = 212;
     INCONSISTENT_CLUSTER_ID = 104: InconsistentClusterId { path, found, expected } in Other = 200;
     INELIGIBLE_REPLICA = 107: IneligibleReplica { partition, node } in Other = 201;
     FENCED_MEMBER_EPOCH = 110: FencedMemberEpoch { group, member, epoch } = 202;
