@@ -111,7 +111,7 @@ fuzz_target!(|data: &[u8]| {
         _ => patch(&storage, metadata_log, content),
     }
     let Ok(log) = open(&storage) else { return };
-    let topics = log.list_topics();
+    let topics = log.list_topics().unwrap();
     for name in &topics {
         let description = log.describe_topic(name).expect("a listed topic should exist");
         for index in 0..description.partitions.len() {
@@ -124,5 +124,5 @@ fuzz_target!(|data: &[u8]| {
     }
     log.close().expect("close failed");
     let reopened = open(&storage).expect("a log that opened once should open again");
-    assert_eq!(reopened.list_topics(), topics);
+    assert_eq!(reopened.list_topics().unwrap(), topics);
 });

@@ -26,8 +26,9 @@ impl LogBuilder {
     ///
     /// The voters of a new cluster must have been [formatted](Log::format). Other nodes start with an empty directory.
     ///
-    /// [`open`](Self::open) returns without waiting for the controller; use [`Cluster::wait_for_nodes`] for that. If
-    /// the cluster rejects the node, `wait_for_nodes` and all later calls return the reason.
+    /// [`open`](Self::open) returns without waiting for other nodes, so they can start in any order. A call that needs
+    /// them waits for up to [`ClusterConfig::api_timeout()`]. If the cluster rejects the node, all later calls return the
+    /// reason.
     ///
     /// # Examples
     ///
@@ -170,7 +171,7 @@ impl Log {
     /// Log::convert_to_cluster(&path, id, &cluster)?;
     /// let node = Log::builder(&path).cluster(id, cluster, network.join(id)).open()?;
     /// node.cluster()?.wait_for_nodes(1, Duration::from_secs(30))?;
-    /// assert_eq!(node.list_topics(), ["orders"]);
+    /// assert_eq!(node.list_topics()?, ["orders"]);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///

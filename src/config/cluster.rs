@@ -149,7 +149,8 @@ impl ClusterConfig {
         self
     }
 
-    /// Sets how long a blocking call keeps retrying, unless the call has a timeout of its own.
+    /// Sets how long a blocking call keeps retrying, unless the call has a timeout of its own. The steps of a call
+    /// share this time, including the wait of a starting node for its peers.
     /// Default: 60 s. Kafka: `default.api.timeout.ms`.
     #[doc(alias = "default.api.timeout.ms")]
     pub const fn api_timeout(mut self, duration: Duration) -> Self {

@@ -13,7 +13,6 @@ use super::position::{OffsetResetPolicy, StartOffset};
 use super::position_initializer::PositionInitializer;
 use super::rebalance::RebalanceListener;
 use crate::error::{Error, Result};
-use crate::log::fetch::partition_client::RetryPolicy;
 use crate::log::group::state_machine::{
     Assignor, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberDetails, Subscription, check_group_id,
 };
@@ -274,19 +273,21 @@ impl ConsumerBuilder {
     /// - [`Error::InvalidConfig`] if the consumer has both a subscription and a manual assignment or has neither, if a
     ///   timeout is not between 1 ms and 2^31 ms, or if `max_poll_records` is 0.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a manually assigned partition does not exist.
-    /// - A retriable error if the start offset is [`StartOffset::Latest`], and the node has not joined its cluster yet.
+    /// - A retriable error if partitions are assigned manually or the start offset is [`StartOffset::Latest`], and the
+    ///   node lacks their metadata for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     /// - [`Error::Closed`] if the log is closed.
     pub fn open(self) -> Result<Consumer> {
         self.node.check_open()?;
         self.options.validate()?;
         self.start_offset.validate()?;
         check_group_id(&self.group)?;
+        let deadline = self.node.env().api_deadline();
         let mut fetcher = Fetcher::new(Arc::clone(&self.node), self.options);
         let is_manual = !self.partitions.is_empty();
         if is_manual {
             self.check_no_subscription()?;
             for (topic, partition) in &self.partitions {
-                let topic = self.node.find_topic(topic, Some(*partition))?;
+                let topic = self.node.find_topic(topic, Some(*partition), deadline)?;
                 fetcher.assignment_mut().assign_uninitialized(&topic, *partition)?;
             }
         }
@@ -294,10 +295,7 @@ impl ConsumerBuilder {
         if self.start_offset == StartOffset::Latest {
             // Refresh the metadata first. Otherwise, an existing partition that this node does not know yet would count
             // as new, and be read from the beginning.
-            let deadline = self.node.partitions().deadline(RetryPolicy::BestEffort);
-            // The refresh is best effort: if it fails, the consumer opens with the metadata that this node has.
-            let _ = self.node.scheduler().block_on(self.node.controller().sync_metadata(deadline));
-            self.node.check_metadata_loaded()?;
+            self.node.refresh_metadata(deadline)?;
         }
         // Take the topic snapshot after the manual assignment, so that it includes those partitions.
         let mut initializer = PositionInitializer::new(self.start_offset, &self.node.local_topics().snapshot());

@@ -142,11 +142,12 @@ impl CommitManager {
 
     /// Commits the changed fetch positions and waits for the result.
     pub(super) fn commit(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> Result<()> {
+        let deadline = fetcher.node().env().api_deadline();
         // Wait first, so that this commit includes the offsets of any earlier commits that fail.
         self.wait_for_pending(fetcher, session);
         fetcher.refresh_metadata()?;
         let offsets = self.uncommitted_offsets(fetcher.assignment_mut());
-        self.send_commit_and_wait(fetcher, session, offsets)?;
+        self.send_commit_and_wait(fetcher, session, offsets, deadline)?;
         self.txn_offsets.clear_revoked();
         Ok(())
     }
@@ -157,11 +158,12 @@ impl CommitManager {
         session: &GroupSession,
         offsets: PartitionOffsets,
     ) -> Result<()> {
+        let deadline = fetcher.node().env().api_deadline();
         self.wait_for_pending(fetcher, session);
         self.txn_offsets.apply_outcome(fetcher.assignment_mut());
         fetcher.refresh_metadata()?;
-        let topic_ids = resolve_topic_ids(fetcher, &offsets)?;
-        self.send_commit_and_wait(fetcher, session, OffsetsWithTopicIds { offsets, topic_ids })
+        let topic_ids = resolve_topic_ids(fetcher, &offsets, deadline)?;
+        self.send_commit_and_wait(fetcher, session, OffsetsWithTopicIds { offsets, topic_ids }, deadline)
     }
 
     /// Invokes the callbacks of completed commits, then starts a new one.
@@ -192,11 +194,12 @@ impl CommitManager {
             return AsyncCommit::new(InFlightCommit { requests: VecDeque::new(), result: Err(error) });
         }
         let offsets = self.uncommitted_offsets(fetcher.assignment_mut());
+        let deadline = fetcher.node().env().api_deadline();
         let Some(mut queued) = self.take_mergeable_commit(fetcher) else {
-            return AsyncCommit::new(self.send_commit(fetcher, session, offsets));
+            return AsyncCommit::new(self.send_commit(fetcher, session, offsets, deadline));
         };
         let merged_offsets = queued.commit.merge(offsets);
-        queued.commit = self.send_commit(fetcher, session, merged_offsets);
+        queued.commit = self.send_commit(fetcher, session, merged_offsets, deadline);
         queued
     }
 
@@ -338,8 +341,9 @@ impl CommitManager {
         fetcher: &mut Fetcher,
         session: &GroupSession,
         offsets: OffsetsWithTopicIds,
+        deadline: MonotonicTime,
     ) -> Result<()> {
-        let mut commit = self.send_commit(fetcher, session, offsets);
+        let mut commit = self.send_commit(fetcher, session, offsets, deadline);
         self.poll_commit(fetcher, session, &mut commit, Wait::Block).unwrap_or(Ok(()))
     }
 
@@ -350,9 +354,9 @@ impl CommitManager {
         fetcher: &mut Fetcher,
         session: &GroupSession,
         offsets: OffsetsWithTopicIds,
+        deadline: MonotonicTime,
     ) -> InFlightCommit {
         let mut commit = InFlightCommit { requests: VecDeque::new(), result: Ok(()) };
-        let deadline = fetcher.node().env().api_deadline();
         for mut request in split_into_requests(session.group(), offsets, deadline) {
             // Cache the offsets as committed now, so that later commits omit them while they are in flight.
             fetcher.assignment_mut().cache_committed(&request.contents.offsets);
@@ -609,10 +613,10 @@ fn route_properties(fetcher: &Fetcher) -> RouteProperties {
 }
 
 /// Returns the topic id for each of `offsets`. Fails if a partition is not in this node's metadata.
-fn resolve_topic_ids(fetcher: &Fetcher, offsets: &PartitionOffsets) -> Result<Vec<TopicId>> {
+fn resolve_topic_ids(fetcher: &Fetcher, offsets: &PartitionOffsets, deadline: MonotonicTime) -> Result<Vec<TopicId>> {
     let mut topic_ids = Vec::with_capacity(offsets.len());
     for (partition, _) in offsets {
-        let topic = fetcher.node().find_topic(&partition.topic, Some(partition.partition))?;
+        let topic = fetcher.node().find_topic(&partition.topic, Some(partition.partition), deadline)?;
         topic_ids.push(topic.id);
     }
     Ok(topic_ids)

@@ -27,11 +27,12 @@ impl ConsumerCore {
 
     /// Returns the fetch position, initializing it from the committed offset if necessary.
     pub(super) fn position(&mut self, topic: &str, partition: u32) -> Result<Position> {
-        if let Some(position) = self.fetcher.resolve_position(topic, partition)? {
+        let deadline = self.fetcher.node().env().api_deadline();
+        if let Some(position) = self.fetcher.resolve_position(topic, partition, deadline)? {
             return Ok(position);
         }
         self.initialize_positions(Wait::Block)?;
-        if let Some(position) = self.fetcher.resolve_position(topic, partition)? {
+        if let Some(position) = self.fetcher.resolve_position(topic, partition, deadline)? {
             return Ok(position);
         }
         // The position is still unknown, because an open transaction may replace the committed offset (KIP-447).

@@ -232,7 +232,12 @@ impl Fetcher {
 
     /// Returns the fetch position, or `None` if it is not initialized yet. If the position is not resolved to an offset
     /// yet, this can block on a lookup at the leader.
-    pub(super) fn position(&self, topic: &str, partition_index: u32) -> Result<Option<Position>> {
+    pub(super) fn position(
+        &self,
+        topic: &str,
+        partition_index: u32,
+        deadline: MonotonicTime,
+    ) -> Result<Option<Position>> {
         let index = self.index_of(topic, partition_index)?;
         let state = &self.assignment.states()[index];
         let route = state.route()?;
@@ -247,17 +252,22 @@ impl Fetcher {
             }
             FetchPosition::AwaitingLookup(spec) => spec,
         };
-        let mut positions = self.look_up(&[index], spec)?;
+        let mut positions = self.look_up(&[index], spec, deadline)?;
         Ok(positions.pop())
     }
 
     /// Like [`Self::position`], but also completes a pending lookup, so that the next fetch starts at the result.
-    pub(super) fn resolve_position(&mut self, topic: &str, partition_index: u32) -> Result<Option<Position>> {
+    pub(super) fn resolve_position(
+        &mut self,
+        topic: &str,
+        partition_index: u32,
+        deadline: MonotonicTime,
+    ) -> Result<Option<Position>> {
         if let Some(prefetcher) = &mut self.prefetcher {
             prefetcher.receive(&mut self.assignment);
         }
         let index = self.index_of(topic, partition_index)?;
-        let position = self.position(topic, partition_index)?;
+        let position = self.position(topic, partition_index, deadline)?;
         let state = &self.assignment.states()[index];
         if state.fetch_position.is_awaiting_lookup()
             && let Some(position) = position
@@ -274,7 +284,7 @@ impl Fetcher {
         if self.prefetcher.is_some() || RemoteLookups::is_needed(&self.assignment.states()[index], spec) {
             return Ok(position);
         }
-        match self.look_up(&[index], spec) {
+        match self.look_up(&[index], spec, self.node.env().api_deadline()) {
             Ok(positions) => Ok(FetchPosition::At(positions[0])),
             // The topic was deleted. Any position will do, because the next fetch handles the deletion.
             Err(Error::UnknownTopic { .. }) => Ok(FetchPosition::Earliest),
@@ -283,15 +293,18 @@ impl Fetcher {
     }
 
     /// Looks up an offset in each of the given partitions, waiting for their leaders.
-    fn look_up(&self, indexes: &[usize], spec: OffsetSpec) -> Result<Vec<Position>> {
+    fn look_up(&self, indexes: &[usize], spec: OffsetSpec, deadline: MonotonicTime) -> Result<Vec<Position>> {
         let states = self.assignment.states();
         let mut queries = Vec::with_capacity(indexes.len());
         for &index in indexes {
             let state = &states[index];
             queries.push(PartitionQuery::new(state.topic_id(), state.partition_index, spec));
         }
-        let results =
-            self.node.scheduler().block_on(self.node.partitions().list_offsets(&queries, self.options.isolation))?;
+        let results = self.node.scheduler().block_on(self.node.partitions().list_offsets(
+            &queries,
+            self.options.isolation,
+            deadline,
+        ))?;
 
         let mut positions = Vec::with_capacity(indexes.len());
         for (&index, result) in indexes.iter().zip(results) {
@@ -333,10 +346,20 @@ impl Fetcher {
     /// Seeks all selected partitions to `target`, which can block on lookups at their leaders. If an error occurs, no
     /// position changes.
     pub(super) fn seek_to(&mut self, selector: PartitionSelector<'_>, target: StartOffset) -> Result<()> {
+        self.seek_with_deadline(selector, target, self.node.env().api_deadline())
+    }
+
+    /// Like [`Self::seek_to`], as one step of a longer call.
+    pub(super) fn seek_with_deadline(
+        &mut self,
+        selector: PartitionSelector<'_>,
+        target: StartOffset,
+        deadline: MonotonicTime,
+    ) -> Result<()> {
         let indexes = self.select_existing(selector)?;
         let position = target.position();
         if let FetchPosition::AwaitingLookup(spec) = position {
-            let offsets = self.look_up(&indexes, spec)?;
+            let offsets = self.look_up(&indexes, spec, deadline)?;
             for (index, offset) in indexes.into_iter().zip(offsets) {
                 self.assignment.seek(index, FetchPosition::At(offset));
             }

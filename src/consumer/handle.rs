@@ -416,6 +416,7 @@ impl Consumer {
             self.core.session.group(),
             Some(partitions),
             /* require_stable */ false,
+            node.env().api_deadline(),
         )?;
         let mut sorted = SortedMap::new();
         for (partition, committed) in offsets {

@@ -176,7 +176,7 @@ impl MembershipManager {
     /// Leaves the group and waits until the coordinator has committed the change.
     pub(crate) fn close(&self) -> Result<()> {
         let Some(leave) = self.close_locally(CloseReason::ConsumerClosed) else { return Ok(()) };
-        self.node.groups().leave(leave)
+        self.node.groups().begin_leave(leave, self.node.env().api_deadline())?.wait()
     }
 
     /// Closes the member and returns the leave request to send, if one is needed.

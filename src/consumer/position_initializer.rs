@@ -195,7 +195,12 @@ fn fetch_stable_offsets(
     while !partitions.is_empty() {
         let previous_lookup = in_flight.take();
         let result = if may_block {
-            groups.fetch_offsets(group, Some(partitions.clone()), /* require_stable */ true)
+            groups.fetch_offsets(
+                group,
+                Some(partitions.clone()),
+                /* require_stable */ true,
+                fetcher.node().env().api_deadline(),
+            )
         } else {
             let lookup = match previous_lookup {
                 Some(lookup) => lookup,

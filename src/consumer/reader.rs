@@ -131,6 +131,8 @@ impl ReaderBuilder {
     /// - With [`StartOffset::Time`], any error of
     ///   [`Partition::offset_for_timestamp`](crate::Partition::offset_for_timestamp).
     /// - In a cluster, the errors of [`Reader::seek_to_end`], if the start offset must be looked up.
+    /// - A retriable error if this node does not know a topic, and the controller does not respond within
+    ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     pub fn open(self) -> Result<Reader> {
         self.node.check_open()?;
         self.options.validate()?;
@@ -139,16 +141,17 @@ impl ReaderBuilder {
             let reason = "specify at least one topic or partition to read".to_owned();
             return Err(Error::InvalidConfig { setting: "topics", reason });
         }
+        let deadline = self.node.env().api_deadline();
         let mut fetcher = Fetcher::new(Arc::clone(&self.node), self.options);
         for name in &self.topics {
-            let topic = self.node.find_topic(name, None)?;
+            let topic = self.node.find_topic(name, None, deadline)?;
             fetcher.assignment_mut().assign_topic(&topic);
         }
         for (name, partition) in &self.partitions {
-            let topic = self.node.find_topic(name, Some(*partition))?;
+            let topic = self.node.find_topic(name, Some(*partition), deadline)?;
             fetcher.assignment_mut().assign_partition(&topic, *partition)?;
         }
-        fetcher.seek_to(PartitionSelector::All, self.start_offset)?;
+        fetcher.seek_with_deadline(PartitionSelector::All, self.start_offset, deadline)?;
         Ok(Reader { fetcher: ProcessLocal::new(fetcher) })
     }
 }
@@ -374,7 +377,7 @@ impl Reader {
     /// like [`Reader::seek_to_end`].
     pub fn position(&self, partition: impl Into<TopicPartition>) -> Result<Position> {
         let TopicPartition { topic, partition } = partition.into();
-        let position = self.fetcher.position(&topic, partition)?;
+        let position = self.fetcher.position(&topic, partition, self.fetcher.node().env().api_deadline())?;
         // A reader's positions are always initialized, because they do not depend on committed offsets.
         Ok(position.unwrap_or_default())
     }

@@ -398,7 +398,7 @@ pub enum CloseReason {
 ///     }
 ///     Err(error) => return Err(error.into()),
 /// }
-/// assert_eq!(log.list_topics(), ["orders"]);
+/// assert_eq!(log.list_topics()?, ["orders"]);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug, thiserror::Error)]

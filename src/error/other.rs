@@ -226,7 +226,10 @@ pub enum OtherError {
     #[error("node {node} is unavailable; retry")]
     NodeUnavailable { node: NodeId },
     /// This node cannot tell yet which topics exist.
-    #[error("this node has not loaded the cluster's topics yet; retry, and check that it can reach the voters")]
+    #[error(
+        "this node has not loaded the cluster's topics yet; retry, and check that the voters are reachable, and that \
+         those of a new cluster were formatted"
+    )]
     MetadataNotLoaded,
     /// A node sent a request with an outdated node epoch (Kafka: broker epoch). It must register with the controller
     /// again.

@@ -5,6 +5,7 @@
 //! truncated and deleted records.
 
 use super::compute::{LagInputs, RetentionLimits, resume_offset};
+use crate::clock::MonotonicTime;
 use crate::error::{Error, OtherError, Result};
 use crate::log::fetch::partition_client::RetryPolicy;
 use crate::log::fetch::read_service::{LeaderStats, LocateSpec, PartitionQuery};
@@ -95,11 +96,11 @@ impl<'a> LagTarget<'a> {
 }
 
 /// Returns the inputs of each target whose topic still exists. Waits for unavailable leaders.
-pub(super) async fn collect(node: &Node, targets: &[LagTarget<'_>]) -> Result<Vec<LagInputs>> {
+pub(super) async fn collect(node: &Node, targets: &[LagTarget<'_>], deadline: MonotonicTime) -> Result<Vec<LagInputs>> {
     let holds = fetch_holds(node, targets).await;
     let cache = TimestampCache::new();
     let queries: Vec<_> = targets.iter().map(|target| target.query(&cache)).collect();
-    let responses = node.partitions().stats(&queries, RetryPolicy::UntilApiTimeout).await;
+    let responses = node.partitions().stats(&queries, RetryPolicy::Until(deadline)).await;
     let mut inputs = Vec::new();
     for (target, response) in targets.iter().zip(responses) {
         match response {

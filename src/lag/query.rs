@@ -13,17 +13,18 @@ use crate::util::collections::{SortedMap, SortedSet};
 /// Computes the current lag of `group`, using the rates sampled by `monitors`.
 pub(crate) fn group_lag(node: &Node, monitors: &MonitorRegistry, group: &str) -> Result<GroupLag> {
     node.check_open()?;
-    let commits = node.groups().fetch_offsets(group, None, /* require_stable */ false)?;
+    let deadline = node.env().api_deadline();
+    let commits = node.groups().fetch_offsets(group, None, /* require_stable */ false, deadline)?;
     let offsets: SortedMap<_, _> = commits.into_iter().map(|(partition, commit)| (partition, commit.value)).collect();
     let is_known = |partition: &TopicPartition| {
         node.local_topics().get(&partition.topic).is_ok_and(|topic| topic.route(partition.partition).is_ok())
     };
     if !offsets.keys().all(is_known) {
         // Without the controller, the lag covers the partitions that this node knows.
-        let _ = node.sync_metadata();
+        node.refresh_metadata(deadline)?;
     }
     let topics = node.local_topics().snapshot();
-    let assigned = match node.groups().describe(group) {
+    let assigned = match node.groups().describe(group, deadline) {
         Ok(description) => {
             let names = TopicNames::new(&topics);
             let mut assigned = SortedSet::new();
@@ -44,7 +45,7 @@ pub(crate) fn group_lag(node: &Node, monitors: &MonitorRegistry, group: &str) ->
             targets.push(target);
         }
     }
-    let all_inputs = node.scheduler().block_on(collect(node, &targets))??;
+    let all_inputs = node.scheduler().block_on(collect(node, &targets, deadline))??;
     let now = node.clock().now();
     let mut lags = Vec::with_capacity(all_inputs.len());
     for inputs in &all_inputs {

@@ -603,11 +603,13 @@ impl Log {
     /// Returns a topic's configuration and partition statistics.
     ///
     /// In a cluster, this waits up to two seconds for the leaders. Partitions whose leader has not responded by then
-    /// are listed in [`TopicDescription::unavailable`].
+    /// are listed in [`TopicDescription::unavailable`]. A node that is starting instead waits for its metadata and the
+    /// leaders for up to [`ClusterConfig::api_timeout()`].
     ///
     /// # Errors
     ///
     /// Returns [`Error::UnknownTopic`] if the topic does not exist, or [`Error::Closed`] if the log is closed.
+    /// Returns a retriable error if this node does not know the topic, and the controller does not respond in time.
     pub fn describe_topic(&self, name: &str) -> Result<TopicDescription> {
         topics::describe_topic(self.node(), name)
     }
@@ -618,6 +620,7 @@ impl Log {
     /// # Errors
     ///
     /// Returns [`Error::UnknownTopic`] if this node does not know the topic, or [`Error::Closed`] if the log is closed.
+    /// Returns a retriable error if the node is starting, and has no metadata yet.
     pub fn partition_states(&self, topic: &str) -> Result<Vec<PartitionState>> {
         let topic = self.node().find_known_topic(topic, None)?;
         Ok(topic.routes.iter().map(|route| route.state.clone()).collect())
@@ -625,21 +628,30 @@ impl Log {
 
     /// Returns the sorted names of all topics, excluding [internal topics](Log::list_internal_topics).
     ///
-    /// In a cluster, this uses the node's own metadata, which may be out of date and is empty until it has registered.
-    #[must_use]
-    pub fn list_topics(&self) -> Vec<String> {
+    /// In a cluster, this uses the node's own metadata, which may be slightly out of date. A node that is starting waits
+    /// for its metadata.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Closed`] if the log is closed, or a retriable error if a starting node does not join its cluster
+    /// within [`ClusterConfig::api_timeout()`].
+    pub fn list_topics(&self) -> Result<Vec<String>> {
         self.topic_names_matching(|name| !is_internal(name))
     }
 
     /// Returns the sorted names of the existing internal topics: `__consumer_offsets` and `__transaction_state`.
     ///
     /// They are created on first use and cannot be deleted. Use [`Log::set_topic_config`] to change their durability.
-    #[must_use]
-    pub fn list_internal_topics(&self) -> Vec<String> {
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Log::list_topics`].
+    pub fn list_internal_topics(&self) -> Result<Vec<String>> {
         self.topic_names_matching(is_internal)
     }
 
-    fn topic_names_matching(&self, predicate: impl Fn(&str) -> bool) -> Vec<String> {
+    fn topic_names_matching(&self, predicate: impl Fn(&str) -> bool) -> Result<Vec<String>> {
+        self.node().wait_for_metadata(self.node().env().api_deadline())?;
         let image = self.node().metadata().image();
         let mut names = Vec::new();
         for topic in image.topics() {
@@ -647,7 +659,7 @@ impl Log {
                 names.push(topic.name.clone());
             }
         }
-        names
+        Ok(names)
     }
 
     /// Returns a partition's high watermark: the offset after its last committed record.
@@ -717,7 +729,7 @@ impl Log {
 
     /// Returns the partition behind [`Log::partition`].
     pub(crate) fn raw_partition(&self, topic: &str, partition: u32) -> Result<Partition> {
-        self.node().find_topic(topic, Some(partition))?.partition(partition).cloned()
+        self.node().find_topic(topic, Some(partition), self.node().env().api_deadline())?.partition(partition).cloned()
     }
 
     /// Recovers a partition that was poisoned by a failed write or sync.
@@ -744,7 +756,7 @@ impl Log {
     /// Returns the errors of [`Log::partition`] and [`Partition::compact_all`].
     pub fn compact(&self, partition: impl Into<TopicPartition>) -> Result<CompactionReport> {
         let TopicPartition { topic, partition } = partition.into();
-        self.node().find_topic(&topic, Some(partition))?;
+        self.node().find_topic(&topic, Some(partition), self.node().env().api_deadline())?;
         self.node().log_manager().cleaner().compact(&topic, partition)
     }
 

@@ -95,7 +95,7 @@ use super::runtime::scheduler::{NodeTasks, Scheduler};
 use super::runtime::thread_wait::ThreadWait;
 use super::startup::{BaseComponents, NodeOptions, open_standalone};
 use super::tier::manager::UploadManager;
-use crate::clock::Clock;
+use crate::clock::{Clock, MonotonicTime};
 use crate::error::{CloseReason, Error, OtherError, Result};
 use crate::storage::checkpoint::properties::MetaProperties;
 use crate::types::TopicPartition;
@@ -400,16 +400,21 @@ impl Node {
 
     /// Returns a topic, which must have `partition` if one is given. If either is unknown, catches up with the
     /// controller's metadata and looks again. Only the controller can tell that a topic does not exist.
-    pub(crate) fn find_topic(&self, name: &str, partition: Option<u32>) -> Result<Arc<Topic>> {
-        self.scheduler.block_on(self.find_topic_async(name, partition))?
+    pub(crate) fn find_topic(&self, name: &str, partition: Option<u32>, deadline: MonotonicTime) -> Result<Arc<Topic>> {
+        self.scheduler.block_on(self.find_topic_async(name, partition, deadline))?
     }
 
     /// Like [`Self::find_topic`], but does not block the thread.
-    pub(crate) async fn find_topic_async(&self, name: &str, partition: Option<u32>) -> Result<Arc<Topic>> {
+    pub(crate) async fn find_topic_async(
+        &self,
+        name: &str,
+        partition: Option<u32>,
+        deadline: MonotonicTime,
+    ) -> Result<Arc<Topic>> {
         if let Ok(topic) = self.find_known_topic(name, partition) {
             return Ok(topic);
         }
-        self.sync_metadata_async().await?;
+        self.controller.sync_metadata(deadline).await?;
         self.find_known_topic(name, partition)
     }
 
@@ -444,16 +449,25 @@ impl Node {
         &self.controller
     }
 
-    /// Catches up with the controller's metadata, or fails if the controller does not respond soon.
-    pub(crate) fn sync_metadata(&self) -> Result<()> {
-        self.scheduler.block_on(self.sync_metadata_async())?
+    /// Blocks until this node has caught up with the controller's metadata.
+    pub(crate) fn sync_metadata(&self, deadline: MonotonicTime) -> Result<()> {
+        self.scheduler.block_on(self.controller.sync_metadata(deadline))?
     }
 
-    /// Like [`Self::sync_metadata`], but does not block the thread.
-    pub(crate) fn sync_metadata_async(&self) -> impl Future<Output = Result<()>> + use<> {
-        let controller = Arc::clone(&self.controller);
-        let deadline = self.env.request_deadline().min(self.env.api_deadline());
-        async move { controller.sync_metadata(deadline).await }
+    /// Blocks until a node that is starting has its first metadata.
+    pub(crate) fn wait_for_metadata(&self, deadline: MonotonicTime) -> Result<()> {
+        match self.check_metadata_loaded() {
+            Err(Error::Other(OtherError::MetadataNotLoaded)) => self.sync_metadata(deadline),
+            result => result,
+        }
+    }
+
+    /// Like [`Self::wait_for_metadata`], but also catches up with the controller if it responds soon.
+    pub(crate) fn refresh_metadata(&self, deadline: MonotonicTime) -> Result<()> {
+        self.wait_for_metadata(deadline)?;
+        // Without the controller, the caller continues with the metadata that this node has.
+        let _ = self.scheduler.block_on(self.controller.try_sync_metadata(deadline))?;
+        Ok(())
     }
 
     /// Creates the sender through which a producer reaches the leaders, or returns `None` in a standalone log.
@@ -475,11 +489,7 @@ impl Node {
     }
 
     /// Returns the offsets topic, which is created if necessary, and the index of the partition that stores `group`.
-    pub(crate) async fn group_partition(
-        &self,
-        group: &str,
-        deadline: crate::clock::MonotonicTime,
-    ) -> Result<(Arc<Topic>, u32)> {
+    pub(crate) async fn group_partition(&self, group: &str, deadline: MonotonicTime) -> Result<(Arc<Topic>, u32)> {
         let topic = self.groups.local_coordinator().runtime().state_topic(deadline).await?;
         let index = super::coordinator::runtime::shard_index(group, topic.routes.len());
         Ok((topic, index))

@@ -100,7 +100,9 @@ impl AsyncProducer {
             };
             match &error {
                 _ if error.is_missing_metadata() && metadata_may_lag => {
-                    let metadata_sync = context.node.sync_metadata_async();
+                    let controller = Arc::clone(context.node.controller());
+                    let deadline = context.node.env().api_deadline();
+                    let metadata_sync = async move { controller.sync_metadata(deadline).await };
                     context.node.scheduler().run_for_client(metadata_sync).await??;
                     metadata_may_lag = false;
                 }

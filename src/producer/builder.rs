@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::Producer;
 use super::partitioner::{DefaultPartitioner, Partitioner};
+use crate::clock::MonotonicTime;
 use crate::config::invalid_setting;
 use crate::error::{Error, Result};
 use crate::log::node::Node;
@@ -237,8 +238,14 @@ impl ProducerBuilder {
     /// - [`Error::Closed`] if the log is closed.
     /// - Any error from the metadata log or the controller while allocating an id for an idempotent producer.
     pub fn open(self) -> Result<Producer> {
+        let deadline = self.node.env().api_deadline();
+        self.open_with_deadline(deadline)
+    }
+
+    /// Like [`Self::open`], as one step of a longer call.
+    pub(super) fn open_with_deadline(self, deadline: MonotonicTime) -> Result<Producer> {
         let (node, config) = self.into_validated()?;
-        let producer_id = if config.idempotent { Some(node.producer_ids().allocate()?) } else { None };
+        let producer_id = if config.idempotent { Some(node.producer_ids().allocate(deadline)?) } else { None };
         Ok(Producer::new(node, config, producer_id, None))
     }
 

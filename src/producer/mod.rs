@@ -207,6 +207,8 @@ impl Producer {
     /// - [`Error::RecordTooLarge`] if it exceeds the producer's total buffer memory.
     /// - [`Error::BufferExhausted`] if no buffer memory is available. See
     ///   [`BufferFullPolicy`].
+    /// - A retriable error if that metadata does not arrive within
+    ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     /// - [`Error::Closed`] if the log is closed.
     ///
     /// Other append errors are reported through the [`Delivery`]. If a record becomes invalid while its batch is open,
@@ -217,7 +219,7 @@ impl Producer {
         let policy = self.context.config.buffer_full_policy;
         match self.send_with_policy(topic, record, policy, None) {
             Err(error) if error.is_missing_metadata() && self.context.node.controller().can_metadata_lag() => {
-                self.context.node.sync_metadata()?;
+                self.context.node.sync_metadata(self.context.node.env().api_deadline())?;
                 self.send_with_policy(topic, record, policy, None)
             }
             result => result,

@@ -43,7 +43,7 @@ impl Sequencer {
     pub(super) fn new(producer_id: ProducerId, node: &Node, leader: &StandaloneLeader) -> Result<Self> {
         let mut producer_id = producer_id;
         while leader.has_producer(producer_id) {
-            producer_id = node.producer_ids().allocate()?;
+            producer_id = node.producer_ids().allocate(node.env().api_deadline())?;
         }
         Ok(Self { producer_id, next_sequence: Sequence(0) })
     }
@@ -64,7 +64,7 @@ impl Sequencer {
             }
             Ok(appended) => Ok(appended),
             Err(error) if is_producer_state_mismatch(&error) => {
-                let new_producer_id = node.producer_ids().allocate()?;
+                let new_producer_id = node.producer_ids().allocate(node.env().api_deadline())?;
                 *self = Self::new(new_producer_id, node, leader)?;
                 self.append(node, leader, builder, append)
             }

@@ -450,6 +450,7 @@ impl TransactionalProducer {
                 &group,
                 member.clone(),
                 (offsets.clone(), &topic_ids),
+                deadline,
             );
             // A rebalance advances the member epoch. If the member has kept its partitions, retry with the new epoch.
             if !matches!(result, Err(Error::StaleMemberEpoch { .. })) {

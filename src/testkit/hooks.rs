@@ -19,6 +19,9 @@ pub trait LogTestExt {
     /// [`Partition::close`] and [`Partition::set_config`] fail.
     fn raw_partition(&self, topic: &str, partition: u32) -> Result<Partition>;
 
+    /// Like [`Log::list_topics`], but returns an empty list instead of waiting for metadata or failing.
+    fn known_topics(&self) -> Vec<String>;
+
     /// Returns the storage as the log's own components see it.
     fn raw_storage(&self) -> &dyn Storage;
 }
@@ -26,6 +29,10 @@ pub trait LogTestExt {
 impl LogTestExt for Log {
     fn raw_partition(&self, topic: &str, partition: u32) -> Result<Partition> {
         Self::raw_partition(self, topic, partition)
+    }
+
+    fn known_topics(&self) -> Vec<String> {
+        self.node().check_metadata_loaded().and_then(|()| self.list_topics()).unwrap_or_default()
     }
 
     fn raw_storage(&self) -> &dyn Storage {

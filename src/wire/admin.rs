@@ -167,8 +167,10 @@ pub(super) async fn change_settings(
 /// Catches up with the controller, because the client may have changed a topic through another node. If the controller
 /// is unavailable, the request continues with this node's metadata.
 pub(super) async fn sync_metadata(context: &RequestContext) {
+    let node = context.node();
+    let deadline = node.env().request_deadline().min(node.env().api_deadline());
     // Stale metadata is better than failing the request.
-    let _ = context.run_step(context.node().sync_metadata_async()).await;
+    let _ = context.run_step(node.controller().try_sync_metadata(deadline)).await;
 }
 
 /// Returns metadata that includes everything committed before the call.

@@ -87,7 +87,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     }
     // With `--in-place`, opening the backup for writing is what turns it into a log.
     let paused = PausedLog::open(dir, &arguments.store)?;
-    let topics = paused.log.list_topics();
+    let topics = paused.log.list_topics()?;
     let corrupt: Vec<_> = paused.log.recovery_problems().iter().map(|(name, _)| name.to_string()).collect();
     paused.close()?;
     out.text(format_args!("restored {} to {}", plural(topics.len(), "topic"), dir.display()))?;
@@ -153,7 +153,7 @@ fn restore_to(dir: &Path, mode: RestoreMode, arguments: &Arguments) -> Result<(V
         }
         result => result?,
     };
-    let topics = log.list_topics();
+    let topics = log.list_topics()?;
     log.close()?;
     Ok((topics, report))
 }

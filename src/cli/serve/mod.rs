@@ -223,7 +223,9 @@ fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         let clients = plural(capacity.connections, "client");
         tracing::warn!("the limit on open files allows only {clients}; see `ulimit -Hn`");
     }
-    if let Some(monitoring) = &mut monitoring {
+    if let Some(monitoring) = &mut monitoring
+        && !interrupt.is_requested()
+    {
         monitoring.watch(&log)?;
     }
     if !interrupt.is_requested() {

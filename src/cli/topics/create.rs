@@ -51,7 +51,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     }
     let paused = PausedLog::open(dir, &arguments.store)?;
     let created = paused.log.create_topic(topic, config);
-    if created.is_err() && paused.log.list_topics().contains(topic) {
+    if created.is_err() && paused.log.list_topics().is_ok_and(|topics| topics.contains(topic)) {
         note("note: the topic now exists, and the log creates its remaining files when it can");
     }
     let id = created?;

@@ -95,8 +95,9 @@ impl Cluster {
     ///   unknown.
     pub fn elect_unclean_leader(&self, partition: impl Into<TopicPartition>) -> Result<Option<DataLoss>> {
         let TopicPartition { topic, partition } = partition.into();
-        let id = self.node.find_topic(&topic, Some(partition))?.id;
-        let election = self.member.elections().elect(PartitionId::new(id, partition), self.node.env().api_deadline());
+        let deadline = self.node.env().api_deadline();
+        let id = self.node.find_topic(&topic, Some(partition), deadline)?.id;
+        let election = self.member.elections().elect(PartitionId::new(id, partition), deadline);
         let was_unclean = self.block_on(election)?;
         if !was_unclean {
             return Ok(None);
@@ -216,9 +217,10 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Closed`] if the log is closed.
+    /// Returns [`Error::Closed`] if the log is closed, or a retriable error if this node has no metadata in time.
     #[doc(alias = "listPartitionReassignments")]
     pub fn reassignments(&self) -> Result<Vec<ReassignmentProgress>> {
+        self.node.wait_for_metadata(self.node.env().api_deadline())?;
         self.block_on(async { Ok(reassignment::list(&self.node).await) })
     }
 
@@ -266,9 +268,10 @@ impl Cluster {
     ///
     /// Returns the errors of [`Self::plan_rebalance`] and [`Self::reassign`].
     pub fn rebalance(&self) -> Result<ReassignmentPlan> {
-        let plan = self.plan_rebalance()?;
-        self.reassign(&plan)?;
-        self.elect_preferred_leaders()?;
+        let operations = self.operations();
+        let plan = self.block_on(operations.plan_rebalance())?;
+        self.block_on(operations.reassign(&plan))?;
+        self.block_on(operations.elect_preferred_leaders())?;
         Ok(plan)
     }
 
@@ -293,8 +296,9 @@ impl Cluster {
     ///
     /// Returns the errors of [`Self::plan_replication_factor`] and [`Self::reassign`].
     pub fn set_replication_factor(&self, topic: &str, replicas: u32) -> Result<ReassignmentPlan> {
-        let plan = self.plan_replication_factor(topic, replicas)?;
-        self.reassign(&plan)?;
+        let operations = self.operations();
+        let plan = self.block_on(operations.plan_replication_factor(topic, replicas))?;
+        self.block_on(operations.reassign(&plan))?;
         Ok(plan)
     }
 
@@ -316,8 +320,9 @@ impl Cluster {
     ///
     /// Returns the errors of [`Self::plan_drain`] and [`Self::reassign`].
     pub fn drain_node(&self, node: NodeId) -> Result<ReassignmentPlan> {
-        let plan = self.plan_drain(node)?;
-        self.reassign(&plan)?;
+        let operations = self.operations();
+        let plan = self.block_on(operations.plan_drain(node))?;
+        self.block_on(operations.reassign(&plan))?;
         Ok(plan)
     }
 

@@ -111,7 +111,7 @@ pub struct ReassignmentProgress {
 /// Lists the running reassignments, and asks their leaders for the progress.
 pub(crate) async fn list(node: &Node) -> Vec<ReassignmentProgress> {
     // After a failure, the list reflects the metadata that this node already has.
-    let _ = node.sync_metadata_async().await;
+    let _ = node.controller().try_sync_metadata(node.env().api_deadline()).await;
     let mut listed = Vec::new();
     let mut queries = Vec::new();
     for topic in node.metadata().image().topics() {

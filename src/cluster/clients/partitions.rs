@@ -43,11 +43,12 @@ impl PartitionClient for ClusterPartitionClient {
         &'a self,
         queries: &'a [PartitionQuery<OffsetSpec>],
         isolation: IsolationLevel,
+        deadline: MonotonicTime,
     ) -> BoxFuture<'a, Vec<Result<Offset>>> {
         Box::pin(async move {
             let attempt: &Attempt<'_, _, _> =
                 &|node, queries| Box::pin(async move { self.reads.list_offsets(node, &queries, isolation).await });
-            self.call_leaders(queries, RetryPolicy::UntilApiTimeout, attempt).await
+            self.call_leaders(queries, RetryPolicy::Until(deadline), attempt).await
         })
     }
 
@@ -63,10 +64,9 @@ impl PartitionClient for ClusterPartitionClient {
         })
     }
 
-    fn delete_records(&self, query: PartitionQuery<Offset>) -> BoxFuture<'_, Result<Offset>> {
+    fn delete_records(&self, query: PartitionQuery<Offset>, deadline: MonotonicTime) -> BoxFuture<'_, Result<Offset>> {
         let PartitionQuery { topic_id, partition, spec, .. } = query;
         let offset = spec.min(Offset::MAX);
-        let deadline = self.deadline(RetryPolicy::UntilApiTimeout);
         let call = LeaderCall {
             executor: self.reads.router.executor(),
             topics: self.reads.local.topics(),
@@ -84,11 +84,12 @@ impl PartitionClient for ClusterPartitionClient {
     }
 
     fn deadline(&self, policy: RetryPolicy) -> MonotonicTime {
-        let timeout = match policy {
-            RetryPolicy::UntilApiTimeout => self.config.api_timeout,
-            RetryPolicy::BestEffort => self.config.api_timeout.min(BEST_EFFORT_TIMEOUT),
-        };
-        self.reads.router.executor().now().after(timeout)
+        match policy {
+            RetryPolicy::Until(deadline) => deadline,
+            RetryPolicy::BestEffort => {
+                self.reads.router.executor().now().after(self.config.api_timeout.min(BEST_EFFORT_TIMEOUT))
+            }
+        }
     }
 
     fn prefetcher(&self, options: PrefetchOptions) -> Option<Box<dyn Prefetcher>> {

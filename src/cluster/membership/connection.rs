@@ -126,9 +126,11 @@ impl ControllerConnection {
         })
     }
 
-    /// Replaces `error` with `OtherError::QuorumUnavailable` if the cluster has several voters but no active
-    /// controller.
+    /// Replaces `error` with its cause if the cluster has not formed yet, or has several voters but no active controller.
     pub(super) fn explain_timeout(&self, error: Error) -> Error {
+        if let Some(condition) = self.locator.describe_unformed_cluster() {
+            return Error::WaitTimedOut { condition };
+        }
         let quorum = self.locator.quorum();
         if quorum.voters.len() > 1 && !quorum.is_active { Error::Other(OtherError::QuorumUnavailable) } else { error }
     }

@@ -24,9 +24,9 @@ use crate::ids::{DirectoryId, MetadataLogId};
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::quorum::MAX_VOTERS;
 use crate::log::runtime::executor::{BoxFuture, join_all, race};
-use crate::protocol::{FindControllerRequest, QuorumReplica, QuorumState};
+use crate::protocol::{FindControllerRequest, FindControllerResponse, QuorumReplica, QuorumState};
 use crate::types::{LeaderEpoch, NodeId, Offset};
-use crate::util::collections::SortedSet;
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::{Mutex, Notify};
 use crate::util::{metrics, trace};
 
@@ -54,6 +54,28 @@ struct LocatorState {
     last_contact: MonotonicTime,
     /// The voters of the latest controller that was known to have all the metadata that this node has seen.
     confirmed_voters: Vec<NodeId>,
+    /// What each node reported when it was last asked for the controller.
+    directories: SortedMap<NodeId, DirectoryStage>,
+}
+
+/// How far a node has come towards being part of a cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DirectoryStage {
+    Unformatted,
+    Formatted,
+    Joined,
+}
+
+impl DirectoryStage {
+    const fn of(response: &FindControllerResponse) -> Self {
+        if response.quorum.log_id.is_some() {
+            Self::Joined
+        } else if response.directory_id.is_some() {
+            Self::Formatted
+        } else {
+            Self::Unformatted
+        }
+    }
 }
 
 impl LocatorState {
@@ -117,6 +139,7 @@ impl ControllerLocator {
             quorum: quorum_of(voters),
             last_contact: context.scheduler.executor().running_time(),
             confirmed_voters: voters.to_vec(),
+            directories: SortedMap::new(),
         });
         Self {
             router: Arc::clone(context.router),
@@ -151,6 +174,30 @@ impl ControllerLocator {
     /// Returns the id of the metadata log that this node follows, once it is known.
     pub(super) fn log_id(&self) -> Option<MetadataLogId> {
         self.stored_log_id.or_else(|| self.feed.image().log_id())
+    }
+
+    /// Returns what the cluster lacks to form, as the text that follows "timed out waiting for". Returns `None` if any
+    /// node is known to have joined it, because a node that replaces a lost one must not be formatted.
+    pub(super) fn describe_unformed_cluster(&self) -> Option<String> {
+        let directories = self.state.lock().directories.clone();
+        if self.log_id().is_some() || directories.values().any(|stage| *stage == DirectoryStage::Joined) {
+            return None;
+        }
+        let mut problems = Vec::new();
+        for (stage, problem) in
+            [(Some(&DirectoryStage::Unformatted), "are not formatted"), (None, "have not responded")]
+        {
+            let voters = self.voters().into_iter().filter(|voter| directories.get(voter) == stage);
+            let ids: Vec<_> = voters.map(|voter| voter.0).collect();
+            if !ids.is_empty() {
+                problems.push(format!("; voters {ids:?} {problem}"));
+            }
+        }
+        Some(format!(
+            "an active controller; a new cluster forms once all its voters are running, and each was formatted with the \
+             same list of voters (`Log::format`, or `--format` with an empty directory){}",
+            problems.concat()
+        ))
     }
 
     /// Waits until `condition` holds. It is checked when the controller, its availability or the members change.
@@ -393,6 +440,7 @@ impl ControllerLocator {
             let ask_repeatedly = |node: NodeId, interval: Duration| async move {
                 loop {
                     if let Ok(response) = self.router.call(node, &FindControllerRequest::default(), deadline).await {
+                        self.state.lock().directories.insert(node, DirectoryStage::of(&response));
                         if !self.is_unrelated(&response.quorum) {
                             self.addresses.merge(response.addresses);
                         }

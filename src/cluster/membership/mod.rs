@@ -90,9 +90,6 @@ pub(crate) use service::ControllerService;
 pub(crate) use survivor::Survivor;
 pub(crate) use voter_storage::QuorumProtocol;
 
-/// The time to wait for the controller's response if the caller can continue without it.
-const OPTIONAL_CALL_TIMEOUT: Duration = Duration::from_secs(3);
-
 /// The settings with which this node joins a cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct MemberOptions {
@@ -369,7 +366,7 @@ impl ClusterMember {
         if self.disk.has_failed() && self.publisher.image().is_cluster() {
             return Ok(());
         }
-        self.wait_for_active_nodes(1, deadline).await.map_err(|error| self.connection.explain_timeout(error))
+        self.wait_for_active_nodes(1, deadline).await
     }
 
     /// Blocks until this node is unfenced and knows of at least `count` unfenced nodes.
@@ -389,13 +386,14 @@ impl ClusterMember {
                 return format!("the other nodes: {error}");
             }
         }
+        if let Some(condition) = self.connection.locator().describe_unformed_cluster() {
+            return condition;
+        }
         let image = self.publisher.image();
         let node_id = self.env.node_id();
         let active: Vec<_> = image.active_nodes().iter().map(|id| id.0).collect();
         if !self.quorum().is_active || image.log_id().is_none() {
-            "an active controller; check that a majority of the voters (all, in a new cluster) is reachable, and \
-             that each was formatted with the same list of voters"
-                .to_owned()
+            "an active controller; check that a majority of the voters is running and reachable".to_owned()
         } else if active.contains(&node_id.0) {
             format!(
                 "{count} nodes: the active nodes are {active:?}; check that the others are running and reachable, \
@@ -413,7 +411,7 @@ impl ClusterMember {
             match self.publisher.sync(deadline, deadline).await {
                 Ok(()) => {}
                 Err(error) if is_unavailable(&error) => {
-                    let condition = "the controller to report the running reassignments".to_owned();
+                    let condition = format!("the controller to report the running reassignments: {error}");
                     return Err(Error::WaitTimedOut { condition });
                 }
                 Err(error) => return Err(error),
@@ -456,8 +454,7 @@ impl Membership for ClusterMember {
         self.scheduler.block_on(self.execute(command, self.env.api_deadline()))?
     }
 
-    fn sync_metadata(&self, deadline: MonotonicTime) -> BoxFuture<'_, Result<()>> {
-        let response_deadline = deadline.min(self.env.clock().monotonic().after(OPTIONAL_CALL_TIMEOUT));
+    fn sync_metadata(&self, response_deadline: MonotonicTime, deadline: MonotonicTime) -> BoxFuture<'_, Result<()>> {
         Box::pin(self.publisher.sync(response_deadline, deadline))
     }
 

@@ -123,7 +123,8 @@ impl MetadataPublisher {
             // The image is published before the partition routes are updated, so also wait for that update.
             self.changed.until_true(|| self.applied_version.load(Ordering::Acquire) >= version).await;
         };
-        self.connection.executor().timeout_at(deadline, applied).await.ok_or(Error::TimedOut)
+        let outcome = self.connection.executor().timeout_at(deadline, applied).await;
+        outcome.ok_or_else(|| self.connection.explain_timeout(Error::TimedOut))
     }
 
     /// Asks the controller for its metadata version, and waits until that version is applied. The controller must

@@ -73,7 +73,7 @@ async fn validate(node: Arc<Node>, partition: TopicPartition, query: PartitionQu
     // `cached_offset` spares the leader from reading the timestamp of the next record, which is not needed.
     let spec = LocateSpec { offset, last_epoch: leader_epoch, cached_offset: Some(offset) };
     let queries = [PartitionQuery::new(query.topic_id, query.partition, Some(spec))];
-    let mut results = node.partitions().stats(&queries, RetryPolicy::UntilApiTimeout).await;
+    let mut results = node.partitions().stats(&queries, RetryPolicy::Until(node.env().api_deadline())).await;
     let result = results.pop().ok_or(Error::Internal { reason: "a position check has no result" })?;
     let location = result?.location;
     if let (Some(epoch), Some(divergent_offset)) = (leader_epoch, location.truncated_at) {

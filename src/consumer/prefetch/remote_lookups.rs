@@ -76,7 +76,7 @@ impl PendingLookup {
     fn new(node: Arc<Node>, query: PartitionQuery<Lookup>, isolation: IsolationLevel) -> Self {
         let future = async move {
             let queries = [PartitionQuery::new(query.topic_id, query.partition, query.spec.spec)];
-            let mut results = node.partitions().list_offsets(&queries, isolation).await;
+            let mut results = node.partitions().list_offsets(&queries, isolation, node.env().api_deadline()).await;
             results.remove(0)
         };
         Self { query, future: Mutex::new(Box::pin(future)) }

@@ -124,7 +124,7 @@ fn commit_for_lost_partitions_is_not_retried() {
     }
     let recorded = events.take();
     assert_eq!(recorded, ["2 lost", "5 rejected: unknown member"]);
-    let committed = fixture.node.groups().committed_offsets("g").unwrap();
+    let committed = fixture.node.groups().committed_offsets("g", fixture.node.env().api_deadline()).unwrap();
     assert!(committed.values().all(|offset| *offset == Offset(1)), "{committed:?}");
 }
 
@@ -144,7 +144,7 @@ fn retry_does_not_overwrite_later_commit() {
     consumer.poll(Duration::ZERO).unwrap();
     consumer.close().unwrap();
     assert_eq!(events.take(), ["5 committed", "6 committed", "2 revoked"]);
-    let committed = fixture.node.groups().committed_offsets("g").unwrap();
+    let committed = fixture.node.groups().committed_offsets("g", fixture.node.env().api_deadline()).unwrap();
     assert!(committed.len() == 2 && committed.values().all(|offset| *offset == Offset(6)), "{committed:?}");
 }
 
@@ -158,7 +158,7 @@ fn retry_fails_after_topic_recreation() {
     fixture.create_topic("t", 2);
     consumer.close().unwrap();
     assert_eq!(events.take().first().map(String::as_str), Some("5: unknown topic \"t\""));
-    assert_eq!(fixture.node.groups().committed_offsets("g").unwrap().len(), 0);
+    assert_eq!(fixture.node.groups().committed_offsets("g", fixture.node.env().api_deadline()).unwrap().len(), 0);
 }
 
 /// A retried commit must not overwrite the transaction's offsets.

@@ -255,7 +255,7 @@ fn callback_can_use_log_and_is_disabled_after_panic() {
             clock.advance(30 * SECOND);
             node.scheduler().tick();
         }
-        assert!(!node.groups().committed_offsets("billing").unwrap().is_empty());
+        assert!(!node.groups().committed_offsets("billing", node.env().api_deadline()).unwrap().is_empty());
         alerts.lock().push(alert.clone());
         panic!("intentional panic in alert callback");
     });

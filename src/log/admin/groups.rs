@@ -1,5 +1,6 @@
 //! Consumer group administration: describing groups and resetting their offsets.
 
+use crate::clock::MonotonicTime;
 use crate::consumer::{CommittedOffset, PartitionSelector};
 use crate::error::{Error, OtherError, Result};
 use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
@@ -141,16 +142,17 @@ pub enum OffsetResetTarget {
 }
 
 pub(crate) fn describe(node: &Node, name: &str) -> Result<GroupDescription> {
-    let description = node.groups().describe(name)?;
+    let deadline = node.env().api_deadline();
+    let description = node.groups().describe(name, deadline)?;
     let mut offsets = Vec::new();
-    for offset in node.groups().fetch_offsets(name, None, /* require_stable */ false)? {
+    for offset in node.groups().fetch_offsets(name, None, /* require_stable */ false, deadline)? {
         offsets.push(group_offset(offset));
     }
     // Assignments contain topic ids. If the coordinator knows a newer topic than this node, fetch its name.
     let is_unknown = |(topic_id, _partitions)| node.local_topics().get_by_id(topic_id).is_err();
     if description.members.iter().any(|member| member.target.topics().any(is_unknown)) {
         // Without the controller, the assignments list the topics that this node knows.
-        let _ = node.sync_metadata();
+        node.refresh_metadata(deadline)?;
     }
     let topics = node.local_topics().snapshot();
     Ok(group_description(description, &TopicNames::new(&topics), offsets))
@@ -163,15 +165,16 @@ pub(crate) fn reset_offsets(
     selector: PartitionSelector<'_>,
     target: OffsetResetTarget,
 ) -> Result<Vec<(TopicPartition, Offset)>> {
-    let current_offsets = node.groups().committed_offsets(name)?;
-    let selected = select_partitions(node, name, selector, &current_offsets)?;
+    let deadline = node.env().api_deadline();
+    let current_offsets = node.groups().committed_offsets(name, deadline)?;
+    let selected = select_partitions(node, name, selector, &current_offsets, deadline)?;
     let mut topic_ids = Vec::new();
     for partition in &selected {
-        let topic = node.find_topic(&partition.topic, Some(partition.partition))?;
+        let topic = node.find_topic(&partition.topic, Some(partition.partition), deadline)?;
         topic_ids.push(topic.id);
     }
 
-    let ranges = target.allowed_ranges(node, &selected, &topic_ids)?;
+    let ranges = target.allowed_ranges(node, &selected, &topic_ids, deadline)?;
     let mut new_offsets = Vec::new();
     for (partition, (start, end)) in selected.into_iter().zip(ranges) {
         let wanted = match target {
@@ -196,7 +199,7 @@ pub(crate) fn reset_offsets(
     for (partition, offset) in &new_offsets {
         commits.push((partition.clone(), CommittedOffset::from(*offset).into()));
     }
-    node.groups().reset_offsets(name, (commits, &topic_ids))?;
+    node.groups().reset_offsets(name, (commits, &topic_ids), deadline)?;
     Ok(new_offsets)
 }
 
@@ -206,18 +209,19 @@ fn select_partitions(
     group: &str,
     selector: PartitionSelector<'_>,
     current_offsets: &SortedMap<TopicPartition, Offset>,
+    deadline: MonotonicTime,
 ) -> Result<Vec<TopicPartition>> {
     match selector {
         PartitionSelector::All => {
             // If there are no offsets, the group might not exist. `describe` returns an error in that case.
             if current_offsets.is_empty() {
-                node.groups().describe(group)?;
+                node.groups().describe(group, deadline)?;
             }
             Ok(current_offsets.keys().cloned().collect())
         }
         PartitionSelector::Topic(topic) => {
             // The selection must include partitions that were just created on another node.
-            node.sync_metadata()?;
+            node.sync_metadata(deadline)?;
             let count = node.find_known_topic(topic, None)?.partition_count();
             let mut partitions = Vec::new();
             for index in 0..count {
@@ -239,6 +243,7 @@ impl OffsetResetTarget {
         node: &Node,
         partitions: &[TopicPartition],
         topic_ids: &[TopicId],
+        deadline: MonotonicTime,
     ) -> Result<Vec<(Offset, Offset)>> {
         let highest = match self {
             Self::Earliest => OffsetSpec::Earliest,
@@ -250,8 +255,11 @@ impl OffsetResetTarget {
             queries.push(PartitionQuery::new(topic_id, *partition, OffsetSpec::Earliest));
             queries.push(PartitionQuery::new(topic_id, *partition, highest));
         }
-        let offsets =
-            node.scheduler().block_on(node.partitions().list_offsets(&queries, IsolationLevel::ReadCommitted))?;
+        let offsets = node.scheduler().block_on(node.partitions().list_offsets(
+            &queries,
+            IsolationLevel::ReadCommitted,
+            deadline,
+        ))?;
         let mut ranges = Vec::with_capacity(partitions.len());
         for pair in offsets.chunks_exact(2) {
             let start = pair[0].clone()?;

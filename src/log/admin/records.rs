@@ -10,9 +10,10 @@ use crate::types::{IsolationLevel, Offset, TopicPartition};
 
 /// Implements [`crate::Log::end_offset`].
 pub(crate) async fn end_offset(node: Arc<Node>, partition: TopicPartition) -> Result<Offset> {
-    let topic_id = node.find_topic_async(&partition.topic, Some(partition.partition)).await?.id;
+    let deadline = node.env().api_deadline();
+    let topic_id = node.find_topic_async(&partition.topic, Some(partition.partition), deadline).await?.id;
     let queries = [PartitionQuery::new(topic_id, partition.partition, OffsetSpec::Latest)];
-    let mut results = node.partitions().list_offsets(&queries, IsolationLevel::ReadUncommitted).await;
+    let mut results = node.partitions().list_offsets(&queries, IsolationLevel::ReadUncommitted, deadline).await;
     let result = results.pop().ok_or(Error::Internal { reason: "an offset lookup has no result" })?;
     result.map_err(|error| name_deleted_topic(error, partition.topic))
 }
@@ -20,8 +21,10 @@ pub(crate) async fn end_offset(node: Arc<Node>, partition: TopicPartition) -> Re
 /// Implements [`crate::Log::delete_records`].
 pub(crate) async fn delete(node: Arc<Node>, partition: TopicPartition, before: Offset) -> Result<Offset> {
     check_records_deletable(&partition.topic)?;
-    let topic_id = node.find_topic_async(&partition.topic, Some(partition.partition)).await?.id;
-    let result = node.partitions().delete_records(PartitionQuery::new(topic_id, partition.partition, before)).await;
+    let deadline = node.env().api_deadline();
+    let topic_id = node.find_topic_async(&partition.topic, Some(partition.partition), deadline).await?.id;
+    let result =
+        node.partitions().delete_records(PartitionQuery::new(topic_id, partition.partition, before), deadline).await;
     result.map_err(|error| name_deleted_topic(error, partition.topic))
 }
 

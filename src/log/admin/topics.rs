@@ -58,9 +58,13 @@ pub struct PartitionsAdded {
 
 /// Combines a topic's metadata with the statistics from the leaders of its partitions.
 pub(crate) fn describe_topic(node: &Node, name: &str) -> Result<TopicDescription> {
+    let deadline = node.env().api_deadline();
+    // If this node is starting, the leaders may be starting too.
+    let policy =
+        if node.check_metadata_loaded().is_ok() { RetryPolicy::BestEffort } else { RetryPolicy::Until(deadline) };
     // This also catches up with the controller if the topic is unknown. A topic whose partitions are not open can still
     // be described from the metadata.
-    let topic = node.find_topic(name, None);
+    let topic = node.find_topic(name, None, deadline);
     node.check_open()?;
     let image = node.metadata().image();
     let Some(metadata) = image.topic(name) else {
@@ -77,7 +81,7 @@ pub(crate) fn describe_topic(node: &Node, name: &str) -> Result<TopicDescription
         for index in 0..topic.partition_count() {
             queries.push(PartitionQuery::new(topic.id, index, None));
         }
-        let results = node.scheduler().block_on(node.partitions().stats(&queries, RetryPolicy::BestEffort))?;
+        let results = node.scheduler().block_on(node.partitions().stats(&queries, policy))?;
         for (index, result) in (0..).zip(results) {
             match result {
                 Ok(leader) => {

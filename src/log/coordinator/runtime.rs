@@ -256,7 +256,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     /// Returns `false` if that cannot be confirmed within `timeout`.
     pub(crate) async fn is_elected(&self, index: u32, timeout: Duration) -> bool {
         let deadline = self.scheduler.executor().now().after(timeout);
-        if Box::pin(self.controller.sync_metadata(deadline)).await.is_err() {
+        if Box::pin(self.controller.try_sync_metadata(deadline)).await.is_err() {
             return false;
         }
         let Ok(topic) = self.topics.get(K::TOPIC) else { return false };

@@ -16,6 +16,7 @@ pub(crate) trait PartitionClient: Send + Sync {
         &'a self,
         queries: &'a [PartitionQuery<OffsetSpec>],
         isolation: IsolationLevel,
+        deadline: MonotonicTime,
     ) -> BoxFuture<'a, Vec<Result<Offset>>>;
 
     /// Requests statistics from the current leaders, with one request to each.
@@ -26,7 +27,7 @@ pub(crate) trait PartitionClient: Send + Sync {
     ) -> BoxFuture<'a, Vec<Result<LeaderStats>>>;
 
     /// Deletes the records below an offset on all in-sync replicas, and returns the leader's log start offset.
-    fn delete_records(&self, query: PartitionQuery<Offset>) -> BoxFuture<'_, Result<Offset>>;
+    fn delete_records(&self, query: PartitionQuery<Offset>, deadline: MonotonicTime) -> BoxFuture<'_, Result<Offset>>;
 
     /// Returns the deadline of a call that starts now.
     fn deadline(&self, policy: RetryPolicy) -> MonotonicTime;
@@ -38,8 +39,8 @@ pub(crate) trait PartitionClient: Send + Sync {
 /// Determines how long a call retries the partitions whose leaders are unavailable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RetryPolicy {
-    /// Retries for the cluster's `api_timeout`, which outlasts a failover.
-    UntilApiTimeout,
+    /// Retries until the deadline of the application's call, which outlasts a failover.
+    Until(MonotonicTime),
     /// Retries briefly, and does not wait for partitions without a leader.
     BestEffort,
 }
@@ -53,6 +54,7 @@ impl PartitionClient for LocalPartitionClient {
         &'a self,
         queries: &'a [PartitionQuery<OffsetSpec>],
         isolation: IsolationLevel,
+        _deadline: MonotonicTime,
     ) -> BoxFuture<'a, Vec<Result<Offset>>> {
         Box::pin(self.0.list_offsets(queries, isolation))
     }
@@ -65,7 +67,7 @@ impl PartitionClient for LocalPartitionClient {
         Box::pin(self.0.stats(queries))
     }
 
-    fn delete_records(&self, query: PartitionQuery<Offset>) -> BoxFuture<'_, Result<Offset>> {
+    fn delete_records(&self, query: PartitionQuery<Offset>, _deadline: MonotonicTime) -> BoxFuture<'_, Result<Offset>> {
         Box::pin(
             async move { query.read(self.0.topics(), |leader| leader.partition().delete_records(Some(query.spec))) },
         )

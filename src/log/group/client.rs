@@ -6,6 +6,7 @@
 //!
 //! In a cluster, requests are retried until their deadline. The methods that return a [`PendingReply`] and the `async`
 //! ones never block on another node. The others are for application threads, and give up after `api_timeout`.
+//! Those that can be one step of a longer call take the deadline of that call.
 //!
 //! Each time the scheduler runs the client, it handles, in order: leave requests from dropped consumers, heartbeats,
 //! keep-alives, and the local coordinator's writes and timers. Requests that have already arrived are therefore
@@ -122,11 +123,9 @@ impl GroupClient {
         self.begin(heartbeat.into(), self.env.api_deadline(), Reply::into_heartbeat, on_reply)
     }
 
-    /// Sends a leave request, and waits until it is committed.
-    pub(crate) fn leave(&self, leave: HeartbeatRequest) -> Result<()> {
-        let on_reply: OnReply = Box::new(|_| {});
-        let pending = self.begin(leave.into(), self.env.api_deadline(), |_| Ok(()), on_reply)?;
-        pending.wait()
+    /// Sends a leave request, which finishes when it is committed.
+    pub(crate) fn begin_leave(&self, leave: HeartbeatRequest, deadline: MonotonicTime) -> Result<PendingReply<()>> {
+        self.begin(leave.into(), deadline, |_| Ok(()), Box::new(|_| {}))
     }
 
     /// Sends a leave request and ignores the result. If it fails, the member's session expires.
@@ -197,9 +196,10 @@ impl GroupClient {
         group: &str,
         member: Option<MemberIdentity>,
         offsets: NewOffsets<'_>,
+        deadline: MonotonicTime,
     ) -> Result<()> {
         let request = commit_request(group, member, offsets, Some(producer));
-        self.call(GroupRequest { transactional_id: Some(transactional_id.to_owned()), ..request })?;
+        self.call(GroupRequest { transactional_id: Some(transactional_id.to_owned()), ..request }, deadline)?;
         Ok(())
     }
 
@@ -228,8 +228,9 @@ impl GroupClient {
         group: &str,
         partitions: Option<Vec<TopicPartition>>,
         require_stable: bool,
+        deadline: MonotonicTime,
     ) -> Result<CommittedOffsets> {
-        self.scheduler.block_on(self.fetch_offsets_async(group, partitions, require_stable, self.env.api_deadline()))?
+        self.scheduler.block_on(self.fetch_offsets_async(group, partitions, require_stable, deadline))?
     }
 
     /// Starts to fetch stable offsets in a cluster, and raises `signal` when the reply arrives. Offsets are stable if
@@ -247,8 +248,12 @@ impl GroupClient {
     }
 
     /// Returns all committed offsets of a group.
-    pub(crate) fn committed_offsets(&self, group: &str) -> Result<SortedMap<TopicPartition, Offset>> {
-        let offsets = self.fetch_offsets(group, None, /* require_stable */ false)?;
+    pub(crate) fn committed_offsets(
+        &self,
+        group: &str,
+        deadline: MonotonicTime,
+    ) -> Result<SortedMap<TopicPartition, Offset>> {
+        let offsets = self.fetch_offsets(group, None, /* require_stable */ false, deadline)?;
         Ok(offsets.into_iter().map(|(partition, committed)| (partition, committed.value.offset)).collect())
     }
 }
@@ -259,8 +264,8 @@ impl GroupClient {
         self.send(Command::Describe { group: group.to_owned() }.into(), deadline).await?.into_description()
     }
 
-    pub(crate) fn describe(&self, group: &str) -> Result<GroupSnapshot> {
-        self.scheduler.block_on(self.describe_async(group, self.env.api_deadline()))?
+    pub(crate) fn describe(&self, group: &str, deadline: MonotonicTime) -> Result<GroupSnapshot> {
+        self.scheduler.block_on(self.describe_async(group, deadline))?
     }
 
     /// Returns the groups of all coordinators, sorted by name.
@@ -288,9 +293,14 @@ impl GroupClient {
     }
 
     /// Overwrites the offsets of a group that has no members.
-    pub(crate) fn reset_offsets(&self, group: &str, (offsets, topic_ids): NewOffsets<'_>) -> Result<()> {
+    pub(crate) fn reset_offsets(
+        &self,
+        group: &str,
+        (offsets, topic_ids): NewOffsets<'_>,
+        deadline: MonotonicTime,
+    ) -> Result<()> {
         let reset = Command::ResetOffsets { group: group.to_owned(), offsets };
-        self.call(GroupRequest { topic_ids: topic_ids.to_vec(), ..reset.into() })?;
+        self.call(GroupRequest { topic_ids: topic_ids.to_vec(), ..reset.into() }, deadline)?;
         Ok(())
     }
 
@@ -305,7 +315,8 @@ impl GroupClient {
     /// Leaves the group on behalf of every member with the given instance id. Each request names a member id, so a
     /// delayed or repeated one cannot remove a later member.
     pub(crate) fn remove_static_member(&self, group: &str, instance_id: &str) -> Result<()> {
-        let mut members = self.describe(group)?.members;
+        let deadline = self.env.api_deadline();
+        let mut members = self.describe(group, deadline)?.members;
         members.retain(|member| {
             member.details.as_ref().is_some_and(|details| details.instance_id.as_deref() == Some(instance_id))
         });
@@ -319,13 +330,14 @@ impl GroupClient {
         // them becomes the owner of the instance id again.
         sort_by_key(&mut members, |member| !member.is_replaced);
         for member in members {
-            self.leave(HeartbeatRequest {
+            let leave = HeartbeatRequest {
                 group: group.to_owned(),
                 member_id: member.member_id,
                 intent: HeartbeatIntent::Leave,
                 details: member.details.unwrap_or_default(),
                 report: MemberReport::default(),
-            })?;
+            };
+            self.begin_leave(leave, deadline)?.wait()?;
         }
         Ok(())
     }
@@ -333,8 +345,8 @@ impl GroupClient {
 
 /// Routing.
 impl GroupClient {
-    pub(super) fn call(&self, request: GroupRequest) -> Result<Reply> {
-        self.scheduler.block_on(self.send(request, self.env.api_deadline()))?
+    pub(super) fn call(&self, request: GroupRequest, deadline: MonotonicTime) -> Result<Reply> {
+        self.scheduler.block_on(self.send(request, deadline))?
     }
 
     /// Starts a request, whose reply is later passed through `convert`. See [`CoordinatorRoute::begin`].
@@ -535,7 +547,7 @@ fn commit_request(
 #[cfg(all(test, not(loom)))]
 impl GroupClient {
     pub(crate) fn execute(&self, command: Command) -> Result<Reply> {
-        self.call(command.into())
+        self.call(command.into(), self.env.api_deadline())
     }
 
     pub(crate) fn commit_offsets_async(
@@ -554,6 +566,6 @@ impl GroupClient {
         offsets: NewOffsets<'_>,
         producer: Option<ProducerIdentity>,
     ) -> Result<()> {
-        self.call(commit_request(group, member, offsets, producer)).map(drop)
+        self.call(commit_request(group, member, offsets, producer), self.env.api_deadline()).map(drop)
     }
 }

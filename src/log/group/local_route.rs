@@ -68,7 +68,7 @@ impl CoordinatorRoute for LocalRoute {
     }
 
     fn delete(&self, client: &GroupClient, _group: &str, command: Command) -> Result<()> {
-        client.call(command.into())?;
+        client.call(command.into(), MonotonicTime(u64::MAX))?;
         Ok(())
     }
 

@@ -45,7 +45,9 @@ impl HoldingGroups for LocalHoldingGroups {
     fn take_offsets(&self, groups: &SortedSet<&String>, _now: MonotonicTime) -> HeldGroupOffsets {
         let mut fetched = Vec::new();
         for &group in groups {
-            if let Ok(offsets) = self.groups.fetch_offsets(group, None, /* require_stable */ false) {
+            if let Ok(offsets) =
+                self.groups.fetch_offsets(group, None, /* require_stable */ false, MonotonicTime(u64::MAX))
+            {
                 fetched.push((group.clone(), offsets));
             }
         }

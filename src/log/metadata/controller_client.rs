@@ -18,6 +18,9 @@ use crate::log::runtime::executor::{BoxFuture, Executor, race};
 /// The interval at which a leader checks whether follower fetches have confirmed that it is still the leader.
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The time to wait for the controller's response if the caller can continue without it.
+const OPTIONAL_CALL_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Sends commands to the controller. In a standalone log, its futures complete on the first poll.
 pub(crate) struct ControllerClient {
     env: Arc<Environment>,
@@ -42,6 +45,10 @@ pub(crate) enum ConfirmationWait {
 impl ControllerClient {
     pub(crate) const fn new(env: Arc<Environment>, mode: ControllerMode) -> Self {
         Self { env, mode }
+    }
+
+    pub(crate) fn env(&self) -> &Environment {
+        &self.env
     }
 
     pub(crate) const fn mode(&self) -> &ControllerMode {
@@ -82,11 +89,18 @@ impl ControllerClient {
         Ok(())
     }
 
-    /// Waits until this node has applied all metadata that was committed before the call. Fails if the controller does
-    /// not respond within a few seconds, even if `deadline` has not passed yet.
+    /// Waits until this node has applied all metadata that was committed before the call.
     pub(crate) async fn sync_metadata(&self, deadline: MonotonicTime) -> Result<()> {
         let Some(member) = self.cluster() else { return Ok(()) };
-        member.sync_metadata(deadline).await
+        member.sync_metadata(deadline, deadline).await
+    }
+
+    /// Like [`Self::sync_metadata`], for a caller that can continue without the controller. Fails if the controller does
+    /// not respond within a few seconds, even if `deadline` has not passed yet.
+    pub(crate) async fn try_sync_metadata(&self, deadline: MonotonicTime) -> Result<()> {
+        let Some(member) = self.cluster() else { return Ok(()) };
+        let response_deadline = deadline.min(self.env.clock().monotonic().after(OPTIONAL_CALL_TIMEOUT));
+        member.sync_metadata(response_deadline, deadline).await
     }
 
     /// Waits until this node can tell whether it still leads a partition, either from the controller's metadata or from
@@ -108,7 +122,7 @@ impl ControllerClient {
             ConfirmationWait::FollowersOrDeadline
         };
         let by_controller = async {
-            if self.sync_metadata(deadline).await.is_err() {
+            if self.try_sync_metadata(deadline).await.is_err() {
                 // Only the followers or the deadline can end the wait now.
                 pending::<()>().await;
             }
@@ -151,8 +165,8 @@ pub(crate) trait Membership: Any + Send + Sync {
     /// Like [`Self::execute`], but blocks the calling application thread.
     fn execute_blocking(&self, command: Command) -> Result<Reply>;
 
-    /// Waits until this node has applied the committed metadata. Fails early if the controller does not respond.
-    fn sync_metadata(&self, deadline: MonotonicTime) -> BoxFuture<'_, Result<()>>;
+    /// Waits until this node has applied the committed metadata. The controller must respond by `response_deadline`.
+    fn sync_metadata(&self, response_deadline: MonotonicTime, deadline: MonotonicTime) -> BoxFuture<'_, Result<()>>;
 
     /// Returns `false` from the start of this node until it has applied its first metadata.
     fn has_applied_metadata(&self) -> bool;

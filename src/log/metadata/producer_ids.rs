@@ -66,12 +66,12 @@ impl ProducerIdManager {
 
     /// Returns an id that this log has never assigned. Once per [`PRODUCER_ID_BLOCK_SIZE`] calls, waits for the
     /// controller. In a cluster, the caller must be an application thread that holds no locks.
-    pub(crate) fn allocate(&self) -> Result<ProducerId> {
+    pub(crate) fn allocate(&self, deadline: MonotonicTime) -> Result<ProducerId> {
         self.env.check_open()?;
         let controller = match self.controller.mode() {
             ControllerMode::Standalone(controller) => controller,
             ControllerMode::Cluster(_) => {
-                return self.scheduler.block_on(self.allocate_async(self.env.api_deadline()))?;
+                return self.scheduler.block_on(self.allocate_async(deadline))?;
             }
         };
         let mut available = self.available.lock();
@@ -133,7 +133,7 @@ impl ProducerIdManager {
     /// appends to directly, can contain ids that this log never assigned.
     pub(crate) fn allocate_unused(&self) -> Result<ProducerId> {
         loop {
-            let id = self.allocate()?;
+            let id = self.allocate(self.env.api_deadline())?;
             let is_used = self.controller.imports_partitions() && self.has_producer_state(id);
             if !is_used {
                 return Ok(id);
@@ -187,12 +187,13 @@ mod tests {
     #[test]
     fn ids_increase_across_blocks() {
         let node = open(&MemoryStorage::new(1));
-        let ids: Vec<i64> = (0..2500).map(|_| node.producer_ids().allocate().unwrap().0).collect();
+        let ids: Vec<i64> =
+            (0..2500).map(|_| node.producer_ids().allocate(node.env().api_deadline()).unwrap().0).collect();
         assert_eq!(ids, (0..2500).collect::<Vec<_>>());
         assert_eq!(node.metadata().image().next_producer_id(), ProducerId(3000));
         let mut allocate_from = |min_id| {
             node.producer_ids().skip_below(ProducerId(min_id));
-            node.producer_ids().allocate().unwrap().0
+            node.producer_ids().allocate(node.env().api_deadline()).unwrap().0
         };
         assert_eq!([2700, 9999, 5, 10_999].map(&mut allocate_from), [2700, 9999, 10_000, 10_999]);
     }
@@ -204,7 +205,7 @@ mod tests {
         for round in 0..20 {
             let node = open(&storage);
             for _ in 0..=round * 10 {
-                let id = node.producer_ids().allocate().unwrap().0;
+                let id = node.producer_ids().allocate(node.env().api_deadline()).unwrap().0;
                 assert!(id >= min_id, "producer id {id} was reused");
                 min_id = id + 1;
             }
@@ -220,6 +221,6 @@ mod tests {
     fn allocation_fails_after_close() {
         let node = open(&MemoryStorage::new(1));
         node.close().unwrap();
-        assert!(matches!(node.producer_ids().allocate(), Err(Error::Closed { .. })));
+        assert!(matches!(node.producer_ids().allocate(node.env().api_deadline()), Err(Error::Closed { .. })));
     }
 }

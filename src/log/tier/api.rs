@@ -95,10 +95,14 @@ impl Log {
     ///
     /// Returns [`Error::Tier`] if the log has no store or cannot use it, or if `timeout` passes.
     /// The uploads then continue in the background, so a timeout of zero starts them without waiting.
-    /// Returns [`Error::NotLeader`] if a leader changes meanwhile.
+    /// Returns [`Error::NotLeader`] if a leader changes meanwhile, or another retriable error if this node has not joined
+    /// its cluster in time.
     pub fn upload(&self, timeout: Duration) -> Result<()> {
         let node = self.node();
-        node.scheduler().block_on(require_store(node, "upload")?.upload(timeout))?
+        let uploads = require_store(node, "upload")?;
+        let deadline = node.clock().monotonic().after(timeout);
+        node.wait_for_metadata(deadline)?;
+        node.scheduler().block_on(uploads.upload(deadline.since(node.clock().monotonic())))?
     }
 
     /// Makes a damaged or empty object store fit this log again, and returns the offsets that are lost.
@@ -119,7 +123,9 @@ impl Log {
     /// Returns a non-retriable error if an in-sync follower has records that would be lost. Make it the leader first.
     pub fn attach_store(&self, mode: AttachMode) -> Result<AttachReport> {
         let node = self.node();
-        node.scheduler().block_on(require_store(node, "attach the store")?.attach(mode))?
+        let uploads = require_store(node, "attach the store")?;
+        node.wait_for_metadata(node.env().api_deadline())?;
+        node.scheduler().block_on(uploads.attach(mode))?
     }
 }
 

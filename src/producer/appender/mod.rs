@@ -15,6 +15,7 @@ use super::Producer;
 use super::buffer_pool::Reservation;
 use super::builder::{BufferFullPolicy, ProducerBuilder};
 use super::delivery::Delivery;
+use crate::clock::MonotonicTime;
 use crate::config::invalid_setting;
 use crate::error::{Error, OtherError, Result};
 use crate::log::fetch::position::Position;
@@ -71,6 +72,7 @@ impl AppenderBuilder {
     /// - [`Error::InvalidConfig`] if the timeout is zero, or the position is 2^63 or greater.
     /// - Any error of [`ProducerBuilder::open`] or, when taking over, of [`Delivery::wait`]. It is always safe to try
     ///   again.
+    /// - A timeout if a cluster does not respond within [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     pub fn open(self) -> Result<Appender> {
         let Self { producer: mut builder, partition, start } = self;
         if let Some(offset) = start.offset()
@@ -78,19 +80,18 @@ impl AppenderBuilder {
         {
             return Err(invalid_setting("position", format!("must be below 2^63, got {offset}")));
         }
-        let topic = builder.node.find_topic(&partition.topic, Some(partition.partition))?;
+        let deadline = builder.node.env().api_deadline();
+        let topic = builder.node.find_topic(&partition.topic, Some(partition.partition), deadline)?;
         let largest_batch = BatchLimits::new(&topic.config.partition_config()).max_batch_bytes();
         let config = &mut builder.config;
         config.buffer_memory = config.buffer_memory.max(usize::try_from(largest_batch).unwrap_or(usize::MAX));
         config.buffer_full_policy = BufferFullPolicy::Block(config.delivery_timeout);
-        let producer = builder.open()?;
+        let producer = builder.open_with_deadline(deadline)?;
         let topic_id = producer.metadata.route(&partition.topic)?.topic_id();
 
         let mut appender = Appender { producer, partition, topic_id, next: start };
         if start == AppendCondition::Takeover {
-            // The leader removes this record. Its key makes it valid in a compacted topic.
-            let takeover = appender.append(&[Record::tombstone("")])?.wait()?;
-            appender.next = AppendCondition::AfterOwnBatch { offset: takeover.offset.plus(1), kept_in: None };
+            appender.take_over(deadline)?;
         }
         Ok(appender)
     }
@@ -168,6 +169,22 @@ impl Appender {
     /// - [`Error::BufferExhausted`] if earlier batches do not make room in time.
     pub fn append(&mut self, records: &[Record<'_>]) -> Result<Delivery> {
         self.append_with_policy(records, self.producer.context.config.buffer_full_policy, None)
+    }
+
+    /// Commits the batch that ends earlier appenders.
+    fn take_over(&mut self, deadline: MonotonicTime) -> Result<()> {
+        // The leader removes this record. Its key makes it valid in a compacted topic.
+        let delivery = self.append(&[Record::tombstone("")])?;
+        let Producer { context, accumulator, .. } = &self.producer;
+        let timeout = deadline.since(context.node.clock().monotonic());
+        if context.sends_in_background() && delivery.wait_timeout(timeout).is_none() {
+            // Stop the retries, which could otherwise end an appender that is opened later.
+            let condition = format!("a leader and enough in-sync replicas of {}", self.partition);
+            accumulator.fail_unacknowledged(&Error::WaitTimedOut { condition });
+        }
+        let takeover = delivery.wait()?;
+        self.next = AppendCondition::AfterOwnBatch { offset: takeover.offset.plus(1), kept_in: None };
+        Ok(())
     }
 
     fn append_with_policy(

@@ -77,7 +77,7 @@ fn block_policy_waits_for_in_flight_append() {
     let node = Node::new(Arc::new(SystemClock));
     // Allocate a producer id first. The first allocation reloads the topics from the controller, which does not know
     // the topics published below and would drop them.
-    node.producer_ids().allocate().unwrap();
+    node.producer_ids().allocate(node.env().api_deadline()).unwrap();
     node.local_topics().publish(fixture.topics.clone());
     let open = |policy| {
         let builder = ProducerBuilder::new(Arc::clone(&node)).batch_size(100).buffer_memory(100).linger(HOUR);

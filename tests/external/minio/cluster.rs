@@ -81,7 +81,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if thread::panicking() {
-            for topic in self.client.list_topics() {
+            for topic in self.client.list_topics().unwrap() {
                 println!("{topic}: {:?}", self.client.partition_states(&topic));
             }
         }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{Error, Result};
 
 use crate::model::{Damage, Process};
@@ -58,7 +59,7 @@ impl Actor for Admin {
     }
 
     fn has_recovered(&self, world: &World) -> bool {
-        let topics = |node| world.cluster.log(node).list_topics();
+        let topics = |node| world.cluster.log(node).known_topics();
         self.has_recovered
             && world.plan.nodes().all(|node| topics(node) == topics(0))
             && (self.is_in_doubt || topics(0).iter().any(|topic| topic == TEMPORARY) == self.topic_exists)

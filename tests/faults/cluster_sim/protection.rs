@@ -11,6 +11,7 @@
 //! the two faults. A replica stores the position up to which its log is synced, and a power loss or a disk error can
 //! destroy that position. Recovery then cannot tell corruption from an unsynced write.
 
+use taffrail::testkit::LogTestExt as _;
 use taffrail::types::NodeId;
 
 use crate::model::{Damage, Model};
@@ -72,7 +73,7 @@ pub(crate) fn has_unseen_corruption(model: &Model, node: u32) -> bool {
 pub(crate) fn clear_damage_if_recovered(model: &mut Model, node: u32) {
     let (Some(&damage), Some(process)) = (model.damaged.get(&node), model.processes.get(&node)) else { return };
     // A node has no metadata until it has registered.
-    if !process.is_alive() || process.log.list_topics().is_empty() {
+    if !process.is_alive() || process.log.known_topics().is_empty() {
         return;
     }
     model.refresh_states();

@@ -61,7 +61,7 @@ pub(crate) fn check_runbook(machine: &Machine, log: &Log, model: &mut Model) {
         let start = partition.delete_records(None).expect("a full disk should allow deleting records");
         model.partition(partition.name()).allow_deletion_below(start.0);
     }
-    for name in log.list_topics().into_iter().filter(|name| name.starts_with("extra")) {
+    for name in log.list_topics().unwrap().into_iter().filter(|name| name.starts_with("extra")) {
         log.delete_topic(&name).expect("a full disk should allow deleting a topic");
         model.record_confirmation(Variable::Setting(name), None);
     }

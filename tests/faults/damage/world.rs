@@ -128,7 +128,7 @@ impl World {
 
     fn configure_topics(&self, log: &Log) {
         for topic in &self.machine.plan.topics {
-            if log.list_topics().contains(&topic.name) {
+            if log.list_topics().unwrap().contains(&topic.name) {
                 log.set_topic_config(&topic.name, topic.config()).expect("a topic should accept its settings");
             } else {
                 log.create_topic(&topic.name, topic.config()).expect("a topic should be created");
@@ -251,7 +251,7 @@ impl World {
     /// Returns the reason why the log or one of its topics cannot be opened.
     fn open_error(&self) -> Option<Error> {
         match self.machine.open(&self.current.directory) {
-            Ok(log) => log.list_topics().iter().find_map(|topic| log.partition((topic.as_str(), 0)).err()),
+            Ok(log) => log.list_topics().unwrap().iter().find_map(|topic| log.partition((topic.as_str(), 0)).err()),
             Err(error) => Some(error),
         }
     }

@@ -26,7 +26,7 @@ impl World {
     }
 
     fn check_topic_list(&mut self) {
-        let mut listed = self.log().list_topics();
+        let mut listed = self.log().list_topics().unwrap();
         listed.retain(|name| name != super::appenders::WAL.0);
         for name in self.topic_names() {
             let is_listed = listed.iter().any(|listed| listed == name);

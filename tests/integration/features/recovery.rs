@@ -298,7 +298,7 @@ fn recovery_takes_over_the_bucket_with_its_newer_topics_and_records() {
     let plan = recover(with_store(builder(&cluster.storage(1))), &[1]).unwrap();
     assert_eq!(plan.unassigned_replicas, [("deleted", 0).into()]);
     start(&cluster, &[1]);
-    assert_eq!(cluster.log(1).list_topics(), ["orders", "unseen"]);
+    assert_eq!(cluster.log(1).list_topics().unwrap(), ["orders", "unseen"]);
     assert_eq!(["orders", "unseen"].map(|topic| send(&cluster, 1, topic, "c")), [2, 1]);
     upload(1).unwrap();
 
@@ -374,7 +374,7 @@ fn replicas_that_stale_metadata_lacks_are_set_aside_despite_crashes() {
         let storage = cluster.storage(4);
         storage.crash_at(storage.operation_count() + step);
         cluster.run_until("node 4 crashes or joins", || {
-            storage.has_lost_power() || !cluster.log(4).list_topics().is_empty()
+            storage.has_lost_power() || !cluster.log(4).known_topics().is_empty()
         });
         let is_finished = !storage.has_lost_power();
         cluster.power_loss(4);

@@ -147,7 +147,7 @@ fn grow_and_drain(seed: u64, faults: Faults) {
     for node in 1..=2 {
         workload.during(|| first.cluster().unwrap().add_voter(NodeId(node))).unwrap();
     }
-    for topic in first.list_topics() {
+    for topic in first.list_topics().unwrap() {
         workload.during(|| first.cluster().unwrap().set_replication_factor(&topic, 3)).unwrap();
     }
     workload.during(|| first.cluster().unwrap().rebalance()).unwrap();

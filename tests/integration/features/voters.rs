@@ -419,7 +419,7 @@ fn wiped_and_formatted_voter_does_not_help_an_outdated_voter_to_win() {
 
     cluster.restart(controller);
     wait_until_healthy(&cluster, wiped);
-    assert_eq!(cluster.log(wiped).list_topics(), ["t", "u"]);
+    assert_eq!(cluster.log(wiped).list_topics().unwrap(), ["t", "u"]);
 }
 
 /// Creates the topic `u` while one voter is cut off. Then rolls back another voter to its disk in `copies`, and delays
@@ -631,7 +631,7 @@ fn new_voter_catches_up_from_a_snapshot_in_several_chunks() {
     cluster.power_loss(1);
     cluster.restart(1);
     cluster.log(1).delete_topic("t").unwrap();
-    assert_eq!(cluster.log(1).list_topics(), ["large"]);
+    assert_eq!(cluster.log(1).list_topics().unwrap(), ["large"]);
 }
 
 #[test]

@@ -46,7 +46,7 @@ fn restore(storage: &MemoryStorage) -> taffrail::Result<Log> {
 /// Returns the name, config and values of each topic.
 fn contents(log: &Log) -> Vec<(String, TopicConfig, Vec<String>)> {
     assert!(log.recovery_problems().is_empty(), "{:?}", log.recovery_problems());
-    let topics = log.list_topics().into_iter().map(|name| log.describe_topic(&name).unwrap());
+    let topics = log.list_topics().unwrap().into_iter().map(|name| log.describe_topic(&name).unwrap());
     topics.map(|topic| (topic.name.clone(), topic.config, values_below(log, &topic.name, 0, Offset::MAX))).collect()
 }
 

@@ -57,7 +57,7 @@ fn read_committed(log: &Log, topic: &str, partition: u32) -> Vec<String> {
 fn topics_keep_their_configs_and_records() {
     with_fixture(|log| {
         assert_eq!(log.cluster_id(), "fixture");
-        assert_eq!(log.list_topics(), ["orders", "profiles"]);
+        assert_eq!(log.list_topics().unwrap(), ["orders", "profiles"]);
         let retention = Retention::forever().age(Duration::from_secs(86_400)).hold_for_groups(["billing"], 1 << 20);
         assert_eq!(log.describe_topic("orders").unwrap().config, TopicConfig::new().partitions(2).retention(retention));
         let compacted =
@@ -104,7 +104,7 @@ fn fixture_becomes_the_first_node_of_a_cluster() {
         log
     };
     with_fixture_opened_by(convert, |log| {
-        assert_eq!(log.list_topics(), ["orders", "profiles"]);
+        assert_eq!(log.list_topics().unwrap(), ["orders", "profiles"]);
         assert_eq!(log.cluster().unwrap().describe().unwrap().possible_loss, []);
         assert_eq!(log.describe_topic("profiles").unwrap().config.get_cleanup_policy(), CleanupPolicy::Compact);
         assert_eq!(log.describe_group("billing").unwrap().offsets[0].committed.offset, Offset(2));

@@ -140,9 +140,9 @@ fn check_log(original_dir: &Path, other_dir: &Path) {
     assert_eq!(list_recursively(other_dir), before, "the new working directory must be unchanged");
     assert!(original_dir.join("backup").is_dir() && original_dir.join("data/invoices-0").is_dir());
     let log = Log::open(original_dir.join("data")).unwrap();
-    assert_eq!((log.list_topics().len(), offsets(&log)), (2, (Offset(6), Offset(9))));
+    assert_eq!((log.list_topics().unwrap().len(), offsets(&log)), (2, (Offset(6), Offset(9))));
     let other = Log::open("data").unwrap();
-    assert_eq!((other.list_topics().len(), offsets(&other)), (1, (Offset(0), Offset(1))));
+    assert_eq!((other.list_topics().unwrap().len(), offsets(&other)), (1, (Offset(0), Offset(1))));
 }
 
 /// Checks that relative paths are left unresolved if the working directory was deleted before the storage was created.

@@ -66,7 +66,7 @@ fn follows_changes_to_topics() {
     owner.set_topic_config(TOPIC, config.clone()).unwrap();
     owner.producer().open().unwrap().send(TOPIC, Record::new("20").partition(1)).unwrap().wait().unwrap();
     propagate(&fixture, &owner, &replica);
-    assert_eq!(replica.list_topics(), [TOPIC, "other"]);
+    assert_eq!(replica.list_topics().unwrap(), [TOPIC, "other"]);
     assert_eq!(replica.describe_topic(TOPIC).unwrap().config, config);
     let mut consumer = member(&replica);
     assert_eq!(drain(&fixture, &replica, &mut consumer).len(), 21);
@@ -78,7 +78,7 @@ fn follows_changes_to_topics() {
     owner.create_topic(TOPIC, tiered_topic()).unwrap();
     append(&owner, 100..130);
     propagate(&fixture, &owner, &replica);
-    assert_eq!(replica.list_topics(), [TOPIC]);
+    assert_eq!(replica.list_topics().unwrap(), [TOPIC]);
     assert_eq!(drain(&fixture, &replica, &mut member(&replica)), numbers(100..130));
 }
 

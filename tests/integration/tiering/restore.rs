@@ -206,7 +206,7 @@ fn takeover_keeps_topics_and_continues_uploads() {
     assert_eq!(background_problems(&log), []);
     let (log, report) = take_over(&fixture, "/newer");
     assert_eq!(report.owner_epoch, 2);
-    assert_eq!(log.list_topics(), [TOPIC]);
+    assert_eq!(log.list_topics().unwrap(), [TOPIC]);
     assert_eq!(read_all(&log), numbers(7..80));
 }
 
@@ -258,7 +258,7 @@ fn takeover_includes_what_the_old_log_commits_meanwhile() {
         old.create_topic("late", tiered_topic()).unwrap();
     };
     let log = restore_with_race(uploaded(tiered_topic(), 30), TakeOver, (StoreMethod::Put, "metadata"), create);
-    assert_eq!(log.list_topics(), [TOPIC, "late"]);
+    assert_eq!(log.list_topics().unwrap(), [TOPIC, "late"]);
 }
 
 #[test]

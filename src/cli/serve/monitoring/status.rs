@@ -57,8 +57,9 @@ impl Status {
 
     pub(super) fn remove_obsolete_series(&self) {
         let Some(log) = self.log() else { return };
-        let mut topics = BTreeSet::from_iter(log.list_topics());
-        topics.extend(log.list_internal_topics());
+        // The node has joined its cluster, so these calls do not wait, and fail only if it has stopped.
+        let (Ok(topics), Ok(internal_topics)) = (log.list_topics(), log.list_internal_topics()) else { return };
+        let topics: BTreeSet<_> = topics.into_iter().chain(internal_topics).collect();
         self.registry.remove_obsolete(&topics);
     }
 }

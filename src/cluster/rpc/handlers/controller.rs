@@ -398,6 +398,6 @@ mod tests {
     #[test]
     fn producer_ids_come_from_consecutive_blocks() {
         let node = voter();
-        assert!((0..2500).all(|id| node.producer_ids().allocate().unwrap() == ProducerId(id)));
+        assert!((0..2500).all(|id| node.producer_ids().allocate(node.env().api_deadline()).unwrap() == ProducerId(id)));
     }
 }

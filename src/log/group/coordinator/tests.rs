@@ -211,13 +211,20 @@ fn committed_offsets_survive_crash() {
         .unwrap();
     assert!(pending.try_take().is_none(), "the commit must not complete before the sync");
     let fixture = Fixture::open(fixture.storage.crash(1));
-    let offsets = fixture.node.groups().fetch_offsets("g", None, /* require stable */ true).unwrap();
+    let offsets = fixture
+        .node
+        .groups()
+        .fetch_offsets("g", None, /* require stable */ true, fixture.node.env().api_deadline())
+        .unwrap();
     let offsets: Vec<_> =
         offsets.into_iter().map(|(partition, committed)| (partition.partition, committed.value)).collect();
     let last = &offsets[1].1.offset;
     assert_eq!(offsets[0], (0, offset_entry(20)));
     assert!([Offset(5), Offset(6)].contains(last), "{last:?}");
-    assert_eq!(fixture.node.groups().committed_offsets("nobody").unwrap(), SortedMap::new());
+    assert_eq!(
+        fixture.node.groups().committed_offsets("nobody", fixture.node.env().api_deadline()).unwrap(),
+        SortedMap::new()
+    );
 }
 
 #[test]
@@ -303,7 +310,11 @@ fn end_transaction(
 }
 
 fn committed_offset(fixture: &Fixture, group: &str) -> Option<u64> {
-    let offsets = fixture.node.groups().fetch_offsets(group, None, /* require stable */ false).unwrap();
+    let offsets = fixture
+        .node
+        .groups()
+        .fetch_offsets(group, None, /* require stable */ false, fixture.node.env().api_deadline())
+        .unwrap();
     offsets.first().map(|(_, committed)| committed.value.offset.0)
 }
 
@@ -320,11 +331,19 @@ fn transactional_offsets_apply_on_commit() {
     let producer = init_producer(&fixture, "t");
     commit_in_transaction(&fixture, "t", producer, "g", 10);
     assert_eq!(committed_offset(&fixture, "g"), Some(1));
-    let unstable = fixture.node.groups().fetch_offsets("g", None, /* require stable */ true).unwrap_err();
+    let unstable = fixture
+        .node
+        .groups()
+        .fetch_offsets("g", None, /* require stable */ true, fixture.node.env().api_deadline())
+        .unwrap_err();
     assert!(matches!(unstable, Error::Other(OtherError::UnstableOffsetCommit { .. })), "{unstable:?}");
     // The commit is still pending after the coordinator reloads.
     let fixture = Fixture::open(fixture.storage.kill());
-    let unstable = fixture.node.groups().fetch_offsets("g", None, /* require stable */ true).unwrap_err();
+    let unstable = fixture
+        .node
+        .groups()
+        .fetch_offsets("g", None, /* require stable */ true, fixture.node.env().api_deadline())
+        .unwrap_err();
     assert!(matches!(unstable, Error::Other(OtherError::UnstableOffsetCommit { .. })), "{unstable:?}");
     let producer = end_transaction(&fixture, "t", producer, TransactionResult::Committed);
     assert_eq!(committed_offset(&fixture, "g"), Some(10));
@@ -362,7 +381,11 @@ fn transactional_offsets_apply_on_commit() {
     assert_eq!(committed_offset(&fixture, "g"), Some(58));
     assert_eq!(committed_offset(&fixture, "h"), Some(59));
     assert_eq!(committed_offset(&fixture, "i"), Some(7));
-    let stable = fixture.node.groups().fetch_offsets("i", None, /* require stable */ true).unwrap();
+    let stable = fixture
+        .node
+        .groups()
+        .fetch_offsets("i", None, /* require stable */ true, fixture.node.env().api_deadline())
+        .unwrap();
     assert_eq!(stable.len(), 1, "no offset commit should be pending");
 }
 
@@ -387,7 +410,7 @@ fn commit_acknowledged_during_marker_write_is_durable() {
         first.wait().unwrap();
         let is_acknowledged = matches!(second.try_take(), Some(Ok(())));
         let fixture = Fixture::open(fixture.storage.crash(seed));
-        let offsets = fixture.node.groups().committed_offsets("g").unwrap();
+        let offsets = fixture.node.groups().committed_offsets("g", fixture.node.env().api_deadline()).unwrap();
         assert!(offsets.contains_key(&topic_partition("orders", 1)));
         assert!(
             !is_acknowledged || offsets.contains_key(&topic_partition("orders", 2)),
@@ -465,7 +488,7 @@ fn load_skips_and_reports_corrupt_records() {
     let second = batch_positions(&fixture.storage.contents(&segment_path).unwrap())[1];
     fixture.storage.flip_bit(&segment_path, second as u64 + BYTE_IN_FIRST_RECORD, 3).unwrap();
     let fixture = Fixture::open(fixture.storage.kill());
-    let offsets = fixture.node.groups().committed_offsets("g").unwrap();
+    let offsets = fixture.node.groups().committed_offsets("g", fixture.node.env().api_deadline()).unwrap();
     assert_eq!(offsets.keys().map(|partition| partition.partition).collect::<Vec<_>>(), [0, 2]);
     let errors = fixture.node.groups().local_coordinator().load_errors();
     let error_offset = |error: &Error| match error {
@@ -545,7 +568,11 @@ fn corrupt_marker_aborts_transaction() {
         }
         let fixture = Fixture::open(fixture.storage.kill());
         assert_eq!(fixture.node.groups().local_coordinator().load_errors().len(), 1, "{outcome:?}");
-        let offsets = fixture.node.groups().fetch_offsets("g", None, /* require stable */ true).unwrap();
+        let offsets = fixture
+            .node
+            .groups()
+            .fetch_offsets("g", None, /* require stable */ true, fixture.node.env().api_deadline())
+            .unwrap();
         let offsets: Vec<_> =
             offsets.into_iter().map(|(partition, offsets)| (partition.partition, offsets.value.offset.0)).collect();
         let expected = [(0, 3), (1, 7)];

@@ -134,7 +134,7 @@ pub(crate) struct ControllerLink {
 impl ControllerLink {
     /// Returns an image with everything that was committed before the call.
     pub(super) async fn latest_image(&self) -> Result<sync::Arc<MetadataImage>> {
-        self.client.sync_metadata(self.deadline()).await?;
+        self.client.try_sync_metadata(self.deadline()).await?;
         Ok(self.image())
     }
 

@@ -196,7 +196,7 @@ impl RoundRunner {
     async fn list_outputs(&self) -> Vec<Output> {
         // The output can be in a partition that this node has yet to learn of.
         loop {
-            match self.controller.sync_metadata(self.executor.now().after(METADATA_TIMEOUT)).await {
+            match self.controller.try_sync_metadata(self.executor.now().after(METADATA_TIMEOUT)).await {
                 Ok(()) => break,
                 Err(_) => self.executor.sleep(POLL_INTERVAL).await,
             }
@@ -228,7 +228,7 @@ impl RoundRunner {
 
     async fn look_up(&self, outputs: &[Output], spec: OffsetSpec) -> Vec<Result<Offset>> {
         let queries: Vec<_> = outputs.iter().map(|output| output.query(spec)).collect();
-        self.leaders.list_offsets(&queries, IsolationLevel::ReadUncommitted).await
+        self.leaders.list_offsets(&queries, IsolationLevel::ReadUncommitted, self.controller.env().api_deadline()).await
     }
 
     /// Returns whether this node leads the partition and has uploaded the output. That needs no polling.

@@ -122,8 +122,12 @@ impl World {
 
     /// Checks that `restored` has the log's topics and committed offsets. Everything must have been uploaded.
     pub(super) fn check_metadata_of(&mut self, restored: &Log) {
-        assert_eq!(restored.list_topics(), self.log().list_topics(), "the restored log has other topics");
-        for name in self.log().list_topics() {
+        assert_eq!(
+            restored.list_topics().unwrap(),
+            self.log().list_topics().unwrap(),
+            "the restored log has other topics"
+        );
+        for name in self.log().list_topics().unwrap() {
             let expected = self.log().describe_topic(&name).unwrap().config;
             assert_eq!(restored.describe_topic(&name).unwrap().config, expected, "{name} has another config");
         }

@@ -29,7 +29,7 @@ fn topics_are_created_automatically_only_if_enabled() {
     assert_eq!(errors, [17, 3]);
     // This client asks not to create the topic.
     client.call(&Request::new(3, 4).i32(1).string("other").i8(0));
-    assert_eq!(broker.log.list_topics(), ["new", "orders"]);
+    assert_eq!(broker.log.list_topics().unwrap(), ["new", "orders"]);
 }
 
 #[test]
@@ -79,10 +79,10 @@ fn request_with_many_topics_reports_each_in_order() {
     };
     assert_eq!(call(Request::new(19, 2), |topic| topic.i32(1).i16(1).i32(0).i32(0), &[0], true), [(70, 17)]);
     assert_eq!(call(Request::new(37, 0), |topic| topic.i32(2).i32(-1), &[0], true), [(70, 3)]);
-    assert_eq!(cluster.logs[1].list_topics().len(), 99);
+    assert_eq!(cluster.logs[1].list_topics().unwrap().len(), 99);
     assert_eq!(cluster.logs[1].describe_topic("topic-99").unwrap().config.get_partitions(), 2);
     assert_eq!(call(Request::new(20, 1), |topic| topic, &[], false), [(70, 3)]);
-    assert!(cluster.logs[1].list_topics().is_empty());
+    assert!(cluster.logs[1].list_topics().unwrap().is_empty());
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn deletion_by_id_spares_a_newer_topic_with_the_same_name() {
     assert_eq!(client.try_read_frame().unwrap(), None);
     cluster.network.reconnect(NodeId(1));
     client.receive().unwrap();
-    assert_eq!(controller.list_topics(), ["orders"]);
+    assert_eq!(controller.list_topics().unwrap(), ["orders"]);
 }
 
 #[test]

@@ -131,5 +131,8 @@ fn every_request_is_denied_without_permission() {
         produce_result(client.call(&produce_request(Some("id"), -1, "orders", &batch("a")))).unwrap_err(),
     ];
     assert_eq!(errors, [30, 31, 31, 53, 53, 53, 53, 53, 53]);
-    assert_eq!((broker.log.list_topics(), broker.log.list_internal_topics()), (vec!["orders".to_owned()], vec![]));
+    assert_eq!(
+        (broker.log.list_topics().unwrap(), broker.log.list_internal_topics().unwrap()),
+        (vec!["orders".to_owned()], vec![])
+    );
 }

@@ -78,7 +78,7 @@ fn credentials_are_private_on_all_voters_and_in_the_backup_of_another_node() {
     store_user(&logs[3]);
     logs[3].backup(root.path().join("backup")).unwrap();
     logs[3].create_topic("later", TopicConfig::new().replication_factor(1)).unwrap();
-    wait_until("all nodes have the credential", || logs.iter().all(|log| !log.list_topics().is_empty()));
+    wait_until("all nodes have the credential", || logs.iter().all(|log| !log.list_topics().unwrap().is_empty()));
     for log in logs.into_iter().rev() {
         log.close().unwrap();
     }

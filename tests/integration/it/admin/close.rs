@@ -66,7 +66,7 @@ fn close_waits_for_in_flight_admin_calls() {
             created
         });
         assert_eq!(
-            open(&storage, &clock, /* use_background_threads */ false).list_topics().len(),
+            open(&storage, &clock, /* use_background_threads */ false).list_topics().unwrap().len(),
             created,
             "round {round}"
         );

@@ -68,7 +68,8 @@ fn snapshot_files(fixture: &ClientFixture) -> Vec<Tree> {
 /// Asserts that `call` fails with a non-retriable error and changes neither files nor metadata. Returns the error.
 fn assert_rejected<T>(fixture: &ClientFixture, call: impl FnOnce(&Log) -> Result<T>) -> Error {
     let log = &fixture.log;
-    let snapshot = || (snapshot_files(fixture), log.list_topics(), format!("{:?}", log.describe_topic("orders")));
+    let snapshot =
+        || (snapshot_files(fixture), log.list_topics().unwrap(), format!("{:?}", log.describe_topic("orders")));
     let before = snapshot();
     let Err(error) = call(log) else { panic!("the call should have been rejected") };
     assert!(snapshot() == before, "the rejected call changed the log: {error}");
@@ -440,7 +441,7 @@ fn only_a_new_log_rejects_unrelated_subdirectories() {
             std::fs::create_dir_all(&foreign).unwrap();
             std::fs::write(foreign.join("holiday.txt"), "sun").unwrap();
             if path.ends_with("used") {
-                assert_eq!(Log::open(&path).unwrap().list_topics(), ["orders"]);
+                assert_eq!(Log::open(&path).unwrap().list_topics().unwrap(), ["orders"]);
                 assert_eq!(std::fs::read(foreign.join("holiday.txt")).unwrap(), b"sun");
                 continue;
             }

@@ -193,7 +193,7 @@ fn observe(log: &Log) -> Model {
         };
         (name, topic)
     };
-    log.list_topics().into_iter().map(observe_topic).collect()
+    log.list_topics().unwrap().into_iter().map(observe_topic).collect()
 }
 
 /// Compares two models, ignoring the topic ids that `expected` does not know.

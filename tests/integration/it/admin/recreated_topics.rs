@@ -107,7 +107,7 @@ fn interrupted_deletion_resumes_on_open() {
             let log = open(&survivor, &clock);
             let description = log.describe_topic("orders");
             assert!(
-                description.as_ref().is_ok_and(|topic| !topic.imported) || log.list_topics().is_empty(),
+                description.as_ref().is_ok_and(|topic| !topic.imported) || log.list_topics().unwrap().is_empty(),
                 "{crash_point}: {description:?}"
             );
             let has_files = survivor.paths().iter().any(|path| path.starts_with("data/orders-0"));

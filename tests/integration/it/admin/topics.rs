@@ -40,7 +40,7 @@ fn topics_persist_across_reopen() {
     let log = Log::open(&path).unwrap();
     let description = log.describe_topic("orders").unwrap();
     assert_eq!((description.id, description.partitions.len(), description.imported), (id, 3, false));
-    assert_eq!((log.list_topics(), log.cluster_id()), (vec!["orders".to_owned()], cluster));
+    assert_eq!((log.list_topics().unwrap(), log.cluster_id()), (vec!["orders".to_owned()], cluster));
     assert_eq!(values(&log.raw_partition("orders", 2).unwrap()), ["a", "b"]);
     assert!(log.partition(("orders", 2)).unwrap().recovery().clean_shutdown);
     drop(log);

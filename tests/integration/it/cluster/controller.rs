@@ -158,7 +158,7 @@ fn standalone_directory_cannot_join_a_cluster() {
         assert_eq!(expect_log_dir_problem(open(&storage, id, config())), LogDirProblem::Standalone);
     }
     assert_eq!(storage.paths(), paths);
-    assert_eq!(builder(&storage).open().unwrap().list_topics(), ["t"]);
+    assert_eq!(builder(&storage).open().unwrap().list_topics().unwrap(), ["t"]);
 }
 
 #[test]
@@ -250,7 +250,7 @@ fn topics_are_administered_from_any_node() {
         let cluster = TestCluster::builder(3).faults(faults).start();
         let ([one, two, three], config) = ([1, 2, 3].map(|id| cluster.log(id)), TopicConfig::new);
         assert!(one.ensure_topic("t", config()).unwrap().created);
-        assert_eq!(one.list_topics(), ["t"]);
+        assert_eq!(one.list_topics().unwrap(), ["t"]);
         two.partition(("t", 0)).unwrap();
         assert!(matches!(two.create_topic("t", config()), Err(Error::TopicExists { .. })));
         let existing = three.ensure_topic("t", config().segment_bytes(1 << 24)).unwrap();
@@ -269,7 +269,7 @@ fn topics_are_administered_from_any_node() {
         ));
         assert!(matches!(one.create_topic("__consumer_offsets", config()), Err(Error::InvalidName { .. })));
         two.delete_topic("t").unwrap();
-        assert!(two.list_topics().is_empty() && files(&cluster.storage(2), "t-0").is_empty());
+        assert!(two.list_topics().unwrap().is_empty() && files(&cluster.storage(2), "t-0").is_empty());
         assert!(matches!(one.delete_topic("t"), Err(Error::UnknownTopic { .. })));
     }
 }
@@ -302,7 +302,7 @@ fn controller_recovers_from_a_failed_sync() {
     cluster.log(1).create_topic("t", TopicConfig::new()).unwrap();
     cluster.power_loss(0);
     rejoin(&cluster, 0);
-    assert_eq!(cluster.log(0).list_topics(), ["t"]);
+    assert_eq!(cluster.log(0).list_topics().unwrap(), ["t"]);
 }
 
 #[test]
@@ -315,7 +315,7 @@ fn new_observer_catches_up_from_a_snapshot_in_several_chunks() {
     cluster.log(0).create_topic("small", TopicConfig::new()).unwrap();
     cluster.set_faults(Faults::LOSSY);
     rejoin(&cluster, 2);
-    assert_eq!(cluster.log(2).list_topics(), ["large", "small"]);
+    assert_eq!(cluster.log(2).list_topics().unwrap(), ["large", "small"]);
 }
 
 #[test]
@@ -341,7 +341,7 @@ fn returning_node_does_not_revive_deleted_topics() {
     cluster.log(1).delete_topic("t").unwrap();
     cluster.log(1).create_topic("t", TopicConfig::new()).unwrap();
     rejoin(&cluster, 3);
-    assert_eq!(cluster.log(3).list_topics(), ["t"]);
+    assert_eq!(cluster.log(3).list_topics().unwrap(), ["t"]);
     assert!(files(&cluster.storage(3), "gone-0").is_empty());
     append_and_commit(&cluster, "b");
     assert_recovers(&cluster, &["b"]);

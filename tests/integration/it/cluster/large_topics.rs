@@ -26,7 +26,7 @@ fn later_topic_does_not_wait_for_a_large_one() {
     cluster.storage(1).fail_when(move |operation| {
         if operation.path.ends_with(format!("large-{LAST_PARTITION}")) {
             // For an unknown topic, `partition` would wait for this thread.
-            let is_known = log.list_topics().iter().any(|name| name == "small");
+            let is_known = log.list_topics().unwrap().iter().any(|name| name == "small");
             observed.get_or_init(|| is_known && log.partition(("small", 0)).is_ok());
         }
         None

@@ -26,6 +26,8 @@ mod repair;
 mod replication;
 mod scrubbing;
 mod slow_disks;
+#[cfg(feature = "raft")]
+mod starting;
 #[cfg(feature = "wire")]
 mod stranded_leaders;
 mod test_cluster;

@@ -33,7 +33,7 @@ fn node_of_another_cluster_is_rejected() {
     let error = cluster.log(2).create_topic("orders", TopicConfig::new()).unwrap_err();
     assert!(matches!(error, Error::Other(OtherError::InconsistentClusterId { .. })), "{error}");
     assert!(cluster.log(0).stats().unwrap().rejected_frames > 0);
-    assert!(cluster.log(0).list_topics().is_empty());
+    assert!(cluster.log(0).list_topics().unwrap().is_empty());
     assert_eq!(active_nodes(&cluster.log(0)), [0, 1]);
 }
 
@@ -48,7 +48,7 @@ fn admin_calls_run_once_and_deterministically_on_a_lossy_network() {
             log.delete_topic("orders").unwrap();
         }
         cluster.run_for(Duration::from_secs(1));
-        assert!(log.list_topics().is_empty());
+        assert!(log.list_topics().unwrap().is_empty());
         (cluster.now(), [0, 1, 2].map(|id| cluster.storage(id).operation_count()))
     };
     for seed in sample(0..3) {

@@ -265,7 +265,7 @@ fn invalid_config_is_rejected_without_side_effects(mode: Mode) {
     assert!(matches!(consumer().subscribe(["orders"]).instance_id("").open(), Err(Error::InvalidName { .. })));
     assert!(matches!(consumer().assign([("orders", 1)]).open(), Err(Error::UnknownPartition { .. })));
     assert!(matches!(consumer().assign([("bills", 0)]).open(), Err(Error::UnknownTopic { .. })));
-    assert_eq!(log.list_internal_topics(), Vec::<String>::new(), "no internal topic should be created");
+    assert_eq!(log.list_internal_topics().unwrap(), Vec::<String>::new(), "no internal topic should be created");
 
     let mut unjoined = consumer().subscribe(["orders"]).open().unwrap();
     assert!(matches!(unjoined.subscribe(["a/b"]), Err(Error::InvalidName { .. })));

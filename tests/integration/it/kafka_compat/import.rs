@@ -62,7 +62,7 @@ fn imported_topic_is_retained_until_configured() {
     let directory = tempfile::tempdir().unwrap();
     let path = copy_fixture(directory.path(), /* with_broker_files */ true);
     let (log, clock) = open_in_far_future(directory.path());
-    assert_eq!(log.list_topics(), ["orders"]);
+    assert_eq!(log.list_topics().unwrap(), ["orders"]);
     let description = log.describe_topic("orders").unwrap();
     assert!(description.imported && description.partitions.len() == 1);
     assert_eq!(description.id.to_string(), read_topic_id(&path));
@@ -355,7 +355,7 @@ fn non_partition_directory_is_left_intact() {
             std::fs::write(path.join(name).join("letter.txt"), "dear").unwrap();
             let before = is_new.then(|| snapshot_directory(&path));
             match Log::open(&path) {
-                Ok(log) => assert!(!is_new && log.list_topics() == ["bills", "orders"]),
+                Ok(log) => assert!(!is_new && log.list_topics().unwrap() == ["bills", "orders"]),
                 Err(error) => assert!(is_new && error.to_string().contains(name), "{error}"),
             }
             assert_eq!(std::fs::read(path.join(name).join("letter.txt")).unwrap(), b"dear");
@@ -364,7 +364,7 @@ fn non_partition_directory_is_left_intact() {
             }
             std::fs::remove_dir_all(path.join(name)).unwrap();
             let log = Log::open(&path).unwrap();
-            assert_eq!(log.list_topics().len(), if is_new { 0 } else { 2 });
+            assert_eq!(log.list_topics().unwrap().len(), if is_new { 0 } else { 2 });
         }
     }
 }
@@ -410,7 +410,7 @@ fn import_rejects_mixed_topic_ids() {
     assert!(matches!(Log::open(&to), Err(Error::Other(OtherError::InconsistentTopicId { .. }))));
     std::fs::remove_dir_all(to.join("mixed-0")).unwrap();
     std::fs::remove_dir_all(to.join("mixed-1")).unwrap();
-    assert!(Log::open(&to).unwrap().list_topics().is_empty());
+    assert!(Log::open(&to).unwrap().list_topics().unwrap().is_empty());
 }
 
 #[test]
@@ -432,11 +432,11 @@ fn conflicting_path_is_reported_before_metadata_changes() {
     assert!(is_conflict(&error, "files-1"), "{error}");
     let error = log.add_partitions("orders", 4).unwrap_err();
     assert!(is_conflict(&error, "orders-3"), "{error}");
-    assert_eq!(log.list_topics(), ["bills", "orders"]);
+    assert_eq!(log.list_topics().unwrap(), ["bills", "orders"]);
     assert_eq!(log.add_partitions("orders", 3).unwrap().previous_count, 2);
     log.close().unwrap();
     std::fs::remove_dir_all(path.join("orders-3")).unwrap();
-    assert_eq!(Log::open(&path).unwrap().list_topics(), ["bills", "orders"]);
+    assert_eq!(Log::open(&path).unwrap().list_topics().unwrap(), ["bills", "orders"]);
 }
 
 /// The directory of a deleted topic stays if it has an unknown subdirectory, but is not imported as a topic.
@@ -450,7 +450,7 @@ fn deleted_topic_leftovers_do_not_affect_other_topics() {
     log.delete_topic("orders").unwrap();
     assert!(log.partition(("bills", 0)).is_ok());
     log.close().unwrap();
-    assert_eq!(Log::open(&path).unwrap().list_topics(), ["bills"]);
+    assert_eq!(Log::open(&path).unwrap().list_topics().unwrap(), ["bills"]);
     assert!(path.join("orders-1/notes").exists());
     assert!(!path.join("orders-0").exists());
 }

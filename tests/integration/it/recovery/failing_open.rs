@@ -56,7 +56,7 @@ fn topic_survives_power_loss_whichever_directory_failed_to_sync_during_open() {
                 storage.clear_faults();
                 let log = first_attempt.or_else(|_| open(&storage)).unwrap();
                 log.create_topic("orders", TopicConfig::new()).unwrap();
-                let topics = open(&storage.crash(seed)).unwrap().list_topics();
+                let topics = open(&storage.crash(seed)).unwrap().list_topics().unwrap();
                 assert_eq!(topics, ["orders"], "{fault:?} in {directory}, seed {seed}");
             }
         }

@@ -183,7 +183,7 @@ impl Model {
             assert_verifies(storage, "data", &format!("{context}, then recovered"));
         }
         assert_eq!(journal_files(storage), 0, "{context}: recovery must remove the journal and its stamps");
-        if log.list_topics().is_empty() {
+        if log.list_topics().unwrap().is_empty() {
             return assert!(self.required.iter().all(BTreeSet::is_empty), "{context}: the topic was lost");
         }
         (0..PARTITIONS).for_each(|index| self.check_partition(&log.raw_partition("t", index).unwrap(), context));

@@ -31,7 +31,7 @@ fn describe_topics(log: &Log) -> Topics {
         let description = log.describe_topic(&name).unwrap();
         (name, (description.id, description.config, description.imported))
     };
-    log.list_topics().into_iter().map(describe).collect()
+    log.list_topics().unwrap().into_iter().map(describe).collect()
 }
 
 /// Creates a log with a few topics, and reconfigures one of them `config_changes` times. More than 1,000 changes make

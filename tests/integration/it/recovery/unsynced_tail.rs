@@ -232,7 +232,7 @@ fn metadata_log_opens_with_a_hole_among_its_unacknowledged_entries() {
     crashed.set_contents(segment, &bytes).unwrap();
 
     builder(&crashed.snapshot(), "data").open().unwrap();
-    assert_eq!(assert_recovers(&crashed, "hole").list_topics(), ["t"]);
+    assert_eq!(assert_recovers(&crashed, "hole").list_topics().unwrap(), ["t"]);
 }
 
 #[test]

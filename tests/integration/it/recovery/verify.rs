@@ -496,7 +496,15 @@ fn hidden_directories_are_ignored() {
         for directory in ["data", "data/.snapshot", "data/.Trash-1000"] {
             storage.create_directory(directory.as_ref()).unwrap();
         }
-        assert!(builder(&storage).open().unwrap().list_topics().iter().all(|topic| TOPICS.contains(&topic.as_str())));
+        assert!(
+            builder(&storage)
+                .open()
+                .unwrap()
+                .list_topics()
+                .unwrap()
+                .iter()
+                .all(|topic| TOPICS.contains(&topic.as_str()))
+        );
         assert_eq!(problems(&storage), []);
     }
 }

@@ -49,7 +49,7 @@ fn delete_and_recreate(path: &Path, remaining: &[&str]) {
             log.close().unwrap();
             assert_eq!(Verifier::new(path).verify().unwrap().problems, []);
             log = Log::open(path).unwrap();
-            assert!(log.list_topics().is_empty());
+            assert!(log.list_topics().unwrap().is_empty());
         }
         log.create_topic("t", TopicConfig::new()).unwrap();
         assert_eq!(send(&log, "new").unwrap(), Offset(0));
@@ -184,7 +184,7 @@ fn backup_keeps_foreign_files_when_it_drops_a_topic() {
     log.delete_topic("t").unwrap();
     log.backup(&backup).unwrap();
     assert_eq!(names(&backup.join("t-0")), FOREIGN_NAMES);
-    assert!(Log::open(&backup).unwrap().list_topics().is_empty());
+    assert!(Log::open(&backup).unwrap().list_topics().unwrap().is_empty());
 }
 
 #[test]
@@ -206,7 +206,7 @@ fn interrupted_deletion_keeps_foreign_files_and_all_records_or_none() {
 
         let storage = storage.crash(step);
         let log = open(&storage);
-        if !log.list_topics().is_empty() {
+        if !log.list_topics().unwrap().is_empty() {
             assert!(!is_complete);
             assert_eq!(values(&log), ["old"], "step {step}");
             log.delete_topic("t").unwrap();

@@ -114,7 +114,7 @@ fn renamed_log_leaves_the_new_log_at_its_path_alone() {
     assert!(snapshot_directory(&path) == before);
     let old = Log::open(&moved).unwrap();
     assert_eq!(values(&old), ["a", "b"]);
-    assert_eq!(old.list_topics(), ["t", "u"]);
+    assert_eq!(old.list_topics().unwrap(), ["t", "u"]);
 }
 
 #[test]

@@ -290,11 +290,11 @@ fn open_transaction_times_out_after_crash(mode: Mode) {
 
 fn transaction_state_topic_is_internal(mode: Mode) {
     let fixture = setup(mode, Durability::Os);
-    assert!(fixture.log.list_internal_topics().is_empty());
+    assert!(fixture.log.list_internal_topics().unwrap().is_empty());
     let _producer = open_producer(&fixture);
     let state_topic = "__transaction_state";
     assert_eq!(
-        (fixture.log.list_topics(), fixture.log.list_internal_topics()),
+        (fixture.log.list_topics().unwrap(), fixture.log.list_internal_topics().unwrap()),
         (vec!["invoices".into(), "orders".into()], vec![state_topic.to_owned()])
     );
     assert_eq!(
