@@ -190,12 +190,14 @@ fn check_standalone_log(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the cluster has `node_count` nodes or the process is interrupted, and prints notes in the meantime.
+/// Waits until the cluster has `node_count` nodes, turns out not to be new, or the process is interrupted. Prints notes in
+/// the meantime.
 fn wait_for_nodes(log: &Log, node_count: usize, transport: &TcpTransport, interrupt: &Interrupt) -> Result<()> {
     let mut noted_at = Instant::now();
     while !interrupt.is_requested() {
         match log.cluster()?.wait_for_nodes(node_count, CHECK_INTERVAL) {
             Ok(()) => break,
+            Err(Error::WaitTimedOut { .. }) if has_joined_existing_cluster(log, node_count)? => break,
             Err(Error::WaitTimedOut { condition, .. }) => {
                 if noted_at.elapsed() >= NOTE_INTERVAL {
                     tracing::warn!("waiting for {condition}");
@@ -209,6 +211,17 @@ fn wait_for_nodes(log: &Log, node_count: usize, transport: &TcpTransport, interr
         }
     }
     Ok(())
+}
+
+/// Returns `true` if this node is active in a cluster that has topics, or has had `node_count` nodes. That happens if
+/// `--format` is given for a replaced disk. The node must serve then, because it can become a leader.
+fn has_joined_existing_cluster(log: &Log, node_count: usize) -> Result<bool> {
+    let cluster = log.cluster()?;
+    if cluster.wait_for_nodes(1, Duration::ZERO).is_err() {
+        return Ok(false);
+    }
+    let has_topics = !log.list_topics()?.is_empty() || !log.list_internal_topics()?.is_empty();
+    Ok(has_topics || cluster.describe()?.nodes.len() >= node_count)
 }
 
 fn bind(builder: TcpTransportBuilder, address: &str) -> Result<Arc<TcpTransport>> {

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use self::load::{Load, append, fetch, fetch_batches};
 use self::nodes::Nodes;
-use super::Workspace;
 use super::serve::serve;
+use super::{Running, Workspace};
 use crate::support::wait_until;
 
 const TOPICS: [&str; 3] = ["orders", "payments", "refunds"];
@@ -287,4 +287,29 @@ fn convert_names_the_setting_to_change() {
     assert!(refused.stderr.contains("max.message.bytes: must be at most 67108864 in a cluster"), "{refused:?}");
     workspace.ok("configure data orders --set max.message.bytes=67108864 --write");
     workspace.ok(convert);
+}
+
+#[test]
+fn replaced_disk_serves_despite_format_while_a_peer_is_down() {
+    let workspace = Workspace::new();
+    let peers = [1, 2, 3, 4].map(|id| format!("{id}={}", nodes::free_address())).join(",");
+    let start = |id: u32| {
+        let mut command = workspace.command(&format!(
+            "serve data-{id} --listen 127.0.0.1:0 --node-id {id} --peers {peers} --voters 1,2,3 --format"
+        ));
+        let output = std::fs::File::create(workspace.path(&format!("output-{id}"))).unwrap();
+        Running(command.stdout(output).spawn().unwrap())
+    };
+    let is_serving =
+        |id: u32| std::fs::read_to_string(workspace.path(&format!("output-{id}"))).unwrap().contains("listening on");
+    let [first, _second, _third, fourth] = [1, 2, 3, 4].map(start);
+    wait_until("all nodes serve", || (1..=4).all(is_serving));
+    drop((fourth, first));
+    let output = std::fs::read_to_string(workspace.path("output-2")).unwrap();
+    let status = format!("cluster status --server {}", output.trim().trim_start_matches("listening on "));
+    wait_until("node 4 is fenced", || workspace.run(&status).stdout.contains("node 4 is fenced"));
+
+    std::fs::remove_dir_all(workspace.path("data-1")).unwrap();
+    let _first = start(1);
+    wait_until("the node with the new disk serves", || is_serving(1));
 }
