@@ -34,6 +34,7 @@ use super::subscription_state::SubscriptionState;
 use super::txn_offset_tracker::TxnOffsetTracker;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, MembershipProblem, Result};
+use crate::log::close_timer::{close_timed_out, list_partitions};
 use crate::log::group::client::{PendingReply, RouteProperties};
 use crate::log::group::state_machine::{MemberIdentity, OffsetAndMetadata, TransactionOffsets};
 use crate::types::{TopicId, TopicPartition};
@@ -543,7 +544,7 @@ impl CommitRequest {
             if !self.is_sent() {
                 ready!(self.poll_send(fetcher, session, wait))?;
             }
-            let Some(result) = self.take_response(wait) else { return Poll::Pending };
+            let Some(result) = self.take_response(session, wait) else { return Poll::Pending };
             match result {
                 Err(Error::StaleMemberEpoch { .. }) if self.retries_left > 0 => {
                     self.retries_left -= 1;
@@ -559,11 +560,11 @@ impl CommitRequest {
     }
 
     /// Takes the coordinator's response to a sent request. Returns `None` if it has not arrived yet.
-    fn take_response(&mut self, wait: Wait) -> Option<Result<()>> {
+    fn take_response(&mut self, session: &GroupSession, wait: Wait) -> Option<Result<()>> {
         let state = std::mem::replace(&mut self.state, RequestState::Unsent);
         let RequestState::Sent { member, reply } = state else { return None };
         let result = if wait == Wait::Block {
-            reply.wait()
+            self.wait_for_reply(reply, session)
         } else if let Some(result) = reply.try_take() {
             result
         } else {
@@ -574,6 +575,14 @@ impl CommitRequest {
             self.state = RequestState::StaleEpoch(member);
         }
         Some(result)
+    }
+
+    fn wait_for_reply(&self, reply: PendingReply<()>, session: &GroupSession) -> Result<()> {
+        let Some(timer) = &session.close_timer else { return reply.wait() };
+        reply.wait_while_closing(timer).unwrap_or_else(|| {
+            let partitions = list_partitions(self.contents.offsets.iter().map(|(partition, _)| partition));
+            Err(close_timed_out(&format!("commit the offsets of group {:?} for {partitions}", session.group())))
+        })
     }
 
     /// Sends a queued or rejected request with the current member epoch. A request that was rejected for a stale epoch

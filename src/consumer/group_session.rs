@@ -8,6 +8,7 @@ use super::membership::MembershipManager;
 use crate::config::invalid_setting;
 use crate::config::settings::closest_name;
 use crate::error::{Error, MembershipProblem, OtherError, Result};
+use crate::log::close_timer::CloseTimer;
 use crate::log::coordinator::keep_alive::KeepAlive;
 use crate::log::group::state_machine::{
     Epoch, MemberConfig, MemberDetails, MemberIdentity, PartitionSet, Subscription, check_details, check_timeout,
@@ -23,6 +24,8 @@ pub(super) struct GroupSession {
     group: String,
     /// `None` if partitions are assigned manually.
     subscription: Option<GroupSubscription>,
+    /// Set while the consumer closes or unsubscribes. It then limits all waits for commits, including the listener's.
+    pub(super) close_timer: Option<Arc<CloseTimer>>,
     _keep_alive: KeepAlive,
 }
 
@@ -75,7 +78,7 @@ impl GroupSession {
             metadata_version: 0,
             has_checked_topics: false,
         });
-        Self { group, subscription, _keep_alive: keep_alive }
+        Self { group, subscription, close_timer: None, _keep_alive: keep_alive }
     }
 
     pub(super) fn group(&self) -> &str {

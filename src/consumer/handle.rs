@@ -1,6 +1,7 @@
 //! The public [`Consumer`] type: polling, offset commits, seeking and subscriptions.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::committed_offset::{CommittedOffset, to_partition_offsets};
@@ -14,6 +15,7 @@ use super::subscription_state::PartitionSelector;
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
+use crate::log::close_timer::{CloseTimer, close_timed_out};
 use crate::log::group::state_machine::{Subscription, TransactionOffsets};
 use crate::types::{Timestamp, TopicPartition};
 use crate::util::collections::SortedMap;
@@ -624,8 +626,7 @@ impl Consumer {
             let reason = "a consumer with manually assigned partitions has no subscription; pause or close it instead";
             return Err(Error::InvalidConfig { setting: "unsubscribe", reason: reason.to_owned() });
         }
-        self.core.wait_for_pending_commits();
-        let result = self.rebalancer.leave_group(&mut self.core);
+        let result = self.close_in_place();
         self.core.unassign_all();
         self.core.commits.end_revocation();
         let core = &mut *self.core;
@@ -650,6 +651,10 @@ impl Consumer {
     /// listener that all partitions are revoked. Other members can take them over immediately, except that a static
     /// member's partitions stay reserved for one session timeout.
     ///
+    /// If too few nodes of a cluster are left, this gives up after
+    /// [`shutdown_timeout`](crate::config::ClusterConfig::shutdown_timeout()). That is an error only if a commit is
+    /// unfinished.
+    ///
     /// Dropping a consumer also leaves the group, but does not commit, wait or notify the listener.
     ///
     /// # Errors
@@ -660,11 +665,20 @@ impl Consumer {
         self.close_in_place()
     }
 
-    /// Like [`Self::close`]. The consumer must not be used afterwards.
+    /// Like [`Self::close`]. Afterwards, the consumer must be unsubscribed or dropped.
     pub(super) fn close_in_place(&mut self) -> Result<()> {
+        let timer = Arc::new(CloseTimer::new(self.core.fetcher.node()));
+        self.core.session.close_timer = Some(Arc::clone(&timer));
         // Finish the pending commits first, because the coordinator rejects commits once the member has left.
         self.core.wait_for_pending_commits();
-        self.rebalancer.leave_group(&mut self.core)
+        let has_abandoned_commits = timer.has_expired();
+        let result = self.rebalancer.leave_group(&mut self.core, &timer);
+        self.core.session.close_timer = None;
+        result?;
+        if has_abandoned_commits {
+            return Err(close_timed_out(&format!("commit the offsets of group {:?}", self.core.session.group())));
+        }
+        Ok(())
     }
 }
 

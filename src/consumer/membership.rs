@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use crate::clock::MonotonicTime;
 use crate::error::{CloseReason, Error, MembershipProblem, Result};
+use crate::log::close_timer::CloseTimer;
 use crate::log::group::client::PendingReply;
 use crate::log::group::coordinator::{LocalMember, LocalMemberId};
 use crate::log::group::state_machine::{
@@ -174,9 +175,17 @@ impl MembershipManager {
     }
 
     /// Leaves the group and waits until the coordinator has committed the change.
-    pub(crate) fn close(&self) -> Result<()> {
+    ///
+    /// If `timer` expires first, the request continues in the background. That is no error, because nothing is lost, and
+    /// the session expires anyway.
+    pub(crate) fn close(&self, timer: &CloseTimer) -> Result<()> {
         let Some(leave) = self.close_locally(CloseReason::ConsumerClosed) else { return Ok(()) };
-        self.node.groups().begin_leave(leave, self.node.env().api_deadline())?.wait()
+        let reply = self.node.groups().begin_leave(leave.clone(), self.node.env().api_deadline())?;
+        if let Some(result) = reply.wait_while_closing(timer) {
+            return result;
+        }
+        self.node.groups().leave_in_background(leave);
+        Ok(())
     }
 
     /// Closes the member and returns the leave request to send, if one is needed.

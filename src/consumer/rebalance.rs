@@ -19,6 +19,7 @@ use super::subscription_state::PartitionSelector;
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
+use crate::log::close_timer::CloseTimer;
 use crate::log::group::state_machine::{AssignmentChanges, PartitionSet};
 use crate::types::TopicPartition;
 
@@ -301,16 +302,19 @@ impl Rebalancer {
     }
 
     /// Releases all partitions and leaves the group.
-    pub(super) fn leave_group(&mut self, core: &mut ConsumerCore) -> Result<()> {
+    pub(super) fn leave_group(&mut self, core: &mut ConsumerCore, timer: &CloseTimer) -> Result<()> {
         let membership = core.session.membership().cloned();
         let Some(membership) = membership else { return core.auto_commit_now() };
         let is_member = membership.identity().is_some();
         let release_result = if is_member {
             self.revoke_all_partitions(core)
         } else {
-            self.lose_all_partitions(core, &PartitionSet::default())
+            // The commit fails if there is anything to commit, which tells the caller that records will be repeated.
+            let commit_result = core.auto_commit_now();
+            let listener_result = self.lose_all_partitions(core, &PartitionSet::default());
+            commit_result.and(listener_result)
         };
-        let leave_result = membership.close();
+        let leave_result = membership.close(timer);
         release_result?;
         leave_result
     }

@@ -1007,15 +1007,18 @@ impl Log {
     /// does the same, but only logs errors. If records were appended and the log was open for less than a minute, it
     /// also applies retention and the disk quota.
     ///
-    /// A node of a cluster first waits up to [`ClusterConfig::shutdown_timeout()`] for its clients' pending requests.
+    /// A node of a cluster first waits for its producers, like [`Producer::close`](crate::Producer::close). Meanwhile,
+    /// its consumers have [`ClusterConfig::shutdown_timeout()`] to leave their groups, without committing.
+    ///
     /// It then waits up to four heartbeat intervals for the controller to move its leaderships to other nodes.
     /// With several voters, the second wait lasts up to two election timeouts if that is longer. If the node is the
     /// active controller, it also hands that role over to another voter.
     ///
-    /// A wait that times out is not an error, so call [`Producer::close`](crate::Producer::close) first to learn
-    /// whether all records were acknowledged.
-    ///
     /// # Errors
+    ///
+    /// Returns [`Error::FlushIncomplete`] if records are still unacknowledged. The same applies if a producer or appender,
+    /// even a dropped one, has failed to deliver records and has returned no failure since. The shutdown is still clean.
+    /// This does not cover transactions, deleted topics or [`Acks::None`](crate::Acks::None).
     ///
     /// Returns the first error from closing a partition or writing a file. The log is still closed, and the next open
     /// recovers it. In a forked child process, returns [`Error::Forked`] without closing anything.

@@ -3,6 +3,7 @@
 //! [`log`] has the public entry point. [`node`] creates the components, and lists them with their lock order.
 
 pub(crate) mod admin;
+pub(crate) mod close_timer;
 pub(crate) mod coordinator;
 pub(crate) mod fetch;
 pub(crate) mod group;

@@ -89,7 +89,7 @@ use super::metadata::controller_client::{ControllerClient, ControllerMode};
 use super::metadata::producer_ids::ProducerIdManager;
 use super::metadata::standalone_controller::StandaloneController;
 use super::peers::Peers;
-use super::produce::{BatchSender, SenderOptions};
+use super::produce::{BatchSender, SenderOptions, UnseenFailures};
 use super::runtime::environment::Environment;
 use super::runtime::scheduler::{NodeTasks, Scheduler};
 use super::runtime::thread_wait::ThreadWait;
@@ -124,6 +124,9 @@ pub(crate) struct Node {
     transactions: Arc<TransactionClient>,
     maintenance: Arc<Maintenance>,
     uploads: Option<Arc<UploadManager>>,
+    unseen_failures: UnseenFailures,
+    /// The time at which the close of a client last gave up waiting for other nodes.
+    close_expired_at: Mutex<Option<MonotonicTime>>,
     /// Held for the duration of [`Node::close`]. The `ProcessLocal` wrapper lets `drop` detect a forked child.
     close_lock: ProcessLocal<Mutex<()>>,
     /// The last thread that acquired `close_lock` without waiting.
@@ -224,6 +227,8 @@ impl Node {
             transactions,
             maintenance,
             uploads,
+            unseen_failures: UnseenFailures::default(),
+            close_expired_at: Mutex::new(None),
             close_lock: ProcessLocal::new(Mutex::new(())),
             closing_thread: Mutex::new(None),
         }
@@ -336,7 +341,11 @@ impl Node {
         if let Err(error) = &result {
             trace::warn(self.env.directory(), || format!("failed to shut down cleanly: {error}"));
         }
-        result
+        let delivered = self.unseen_failures.check_empty();
+        if let Err(error) = &delivered {
+            trace::warn(self.env.directory(), || format!("the log was closed, but {error}"));
+        }
+        result.and(delivered)
     }
 
     /// Acquires the close lock. Returns `None` if another thread holds it, and waiting for that thread would deadlock.
@@ -474,6 +483,14 @@ impl Node {
     pub(crate) fn batch_sender(&self, options: SenderOptions) -> Option<Arc<dyn BatchSender>> {
         let peers = self.peers()?;
         Some(peers.batch_sender(&self.reads, &self.transactions, &self.producer_ids, options))
+    }
+
+    pub(crate) const fn unseen_failures(&self) -> &UnseenFailures {
+        &self.unseen_failures
+    }
+
+    pub(super) const fn close_expired_at(&self) -> &Mutex<Option<MonotonicTime>> {
+        &self.close_expired_at
     }
 
     pub(crate) fn producer_ids(&self) -> &Arc<ProducerIdManager> {

@@ -56,7 +56,7 @@ pub(crate) trait Peers: Any + Send + Sync {
     /// can open while the controller is down.
     fn prefetch_producer_ids(&self, ids: Arc<ProducerIdManager>);
 
-    /// Lets the clients and coordinators finish the work that needs other nodes, within the shutdown timeout.
+    /// Lets the clients and coordinators finish the work that needs other nodes, unless those do not respond.
     fn drain(&self);
 
     /// Returns the component that receives frames from the transport. The scheduler runs it.

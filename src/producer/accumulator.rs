@@ -15,13 +15,15 @@ use super::partition_queue::PartitionQueue;
 use super::standalone_sender::StandaloneSender;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
+use crate::log::close_timer::{CloseTimer, close_timed_out, list_partitions};
 use crate::log::manager::local_topics::Topic;
 use crate::log::produce::StandaloneLeader;
 use crate::log::runtime::clock_driver::ClockDriver;
-use crate::log::runtime::executor::BoxFuture;
+use crate::log::runtime::executor::{BoxFuture, race};
 use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::partition::BatchLimits;
 use crate::types::TopicPartition;
+use crate::util::collections::SortedMap;
 use crate::util::sync::{self, Signal};
 
 /// In a cluster, the longest time that an open batch keeps collecting records because other batches are in flight.
@@ -229,6 +231,34 @@ impl RecordAccumulator {
         }
     }
 
+    /// Waits for `completion`, which comes from [`Self::send_all`]. Fails if a [`CloseTimer`] expires first.
+    pub(super) async fn wait_while_closing(&self, completion: impl Future<Output = ()> + Send) -> Result<()> {
+        let completed = async {
+            completion.await;
+            Ok(())
+        };
+        let expired = async {
+            let timer = CloseTimer::new(&self.context.node);
+            timer.expired(&|| self.context.acknowledged_batches.load(Ordering::Relaxed)).await;
+            self.check_no_pending_records()
+        };
+        race(completed, expired).await
+    }
+
+    /// Fails with a description of the records that wait for other nodes, if there are any.
+    fn check_no_pending_records(&self) -> Result<()> {
+        let mut queues = SortedMap::new();
+        for queue in self.linger_queue.incomplete_queues() {
+            queues.insert(TopicPartition::from((&*queue.topic, queue.index())), queue);
+        }
+        let records = match queues.values().map(|queue| queue.sender.pending_records()).sum::<usize>() {
+            0 => return Ok(()),
+            1 => "1 record".to_owned(),
+            count => format!("{count} records"),
+        };
+        Err(close_timed_out(&format!("acknowledge {records} for {}", list_partitions(queues.keys()))))
+    }
+
     /// Fails the incomplete batches of a transaction that has ended.
     pub(super) fn abort_batches(&self) {
         // The transaction has ended, so flushing fails the open batches instead of writing them.
@@ -282,7 +312,15 @@ impl ScheduledTask for RecordAccumulator {
     }
 
     fn drain(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.send_all())
+        // A record that was accepted from now on could be cut off, even in a healthy cluster.
+        self.context.is_log_closing.store(true, Ordering::Release);
+        self.close();
+        let completion = self.send_all();
+        Box::pin(async move {
+            if let Err(error) = self.wait_while_closing(completion).await {
+                self.context.report_to_log(&error);
+            }
+        })
     }
 
     fn close(&self) {

@@ -177,16 +177,27 @@ impl AsyncProducer {
         result
     }
 
-    /// Flushes the producer and drops this handle. Other clones remain usable.
+    /// Flushes the producer and drops this handle, like [`Producer::close`]. Other clones remain usable.
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Self::flush`].
+    /// Returns the same errors as [`Producer::close`].
     ///
     /// # Cancellation safety
     ///
     /// Dropping the future is the same as dropping this handle: the records are still written.
     pub async fn close(self) -> Result<()> {
+        let context = &self.producer.context;
+        if context.sends_in_background() {
+            let accumulator = Arc::clone(&self.producer.accumulator);
+            let completion = self.thread.call(move |()| Ok(accumulator.send_all())).await?;
+            let accumulator = Arc::clone(&self.producer.accumulator);
+            let wait = async move { accumulator.wait_while_closing(completion).await };
+            // If the log closes meanwhile, the flush reports that.
+            if let Ok(Err(error)) = context.node.scheduler().run_for_client(wait).await {
+                self.producer.give_up(error)?;
+            }
+        }
         self.flush().await
     }
 }

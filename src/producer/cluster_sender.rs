@@ -3,6 +3,7 @@
 
 use std::mem;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -134,6 +135,10 @@ impl Sender for ClusterSender {
         Arc::clone(&self.background).completion()
     }
 
+    fn pending_records(&self) -> usize {
+        self.background.pending_records()
+    }
+
     fn fail_in_flight(&self, error: &Error) {
         self.background.fail_all(error);
     }
@@ -178,6 +183,9 @@ impl ClosedBatch for SentBatch {
         self.stop_sharing();
         let ProducerBatch { buffer, completion, .. } = self.batch;
         drop(buffer);
+        if result.is_ok() {
+            completion.queue.context.acknowledged_batches.fetch_add(1, Ordering::Relaxed);
+        }
         // Only the first failure is logged, because an outage fails many batches at once.
         if let Err(error) = &result
             && !completion.queue.context.has_unreported_failures()

@@ -1,5 +1,6 @@
 //! State shared by a producer's partition queues: configuration, identity, buffer pool and failures.
 
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use super::sync_thread::{SyncJob, SyncThread};
 use super::transaction_manager::TransactionManager;
 use crate::error::{CloseReason, Error, Result};
 use crate::log::node::Node;
-use crate::log::produce::{BatchSender, ProducerTransaction, SenderOptions};
+use crate::log::produce::{BatchSender, FailureKey, ProducerTransaction, SenderOptions};
 use crate::log::runtime::client_thread::ClientThread;
 use crate::log::runtime::executor::Task;
 use crate::log::state_machine::ProducerIdentity;
@@ -28,6 +29,10 @@ pub(super) struct ProducerContext {
     pub(super) txn_manager: Option<Arc<TransactionManager>>,
     /// `None` in a standalone log.
     pub(super) batch_sender: Option<Arc<dyn BatchSender>>,
+    /// In a cluster, shows a close that the producer is making progress.
+    pub(super) acknowledged_batches: AtomicU64,
+    /// Set when a node of a cluster closes this producer, which it does before it marks itself as closed.
+    pub(super) is_log_closing: AtomicBool,
     /// Set by the first send with a callback, or when an async producer is opened.
     pub(super) thread: OnceLock<ProducerThread>,
     /// In a standalone log, the thread that blocks on the disk for `run_with_timeout`, so that the caller can time out.
@@ -59,6 +64,16 @@ struct Failures {
     /// The value of `count` when failures were last reported.
     reported: u64,
     last: Option<Error>,
+    /// The first failure since the application last received one from this producer.
+    unseen: Option<FailureKey>,
+}
+
+impl Failures {
+    fn mark_seen(&mut self, node: &Node) {
+        if let Some(key) = self.unseen.take() {
+            node.unseen_failures().remove(key);
+        }
+    }
 }
 
 impl ProducerContext {
@@ -76,6 +91,8 @@ impl ProducerContext {
             txn_manager,
             buffer_pool: BufferPool::new(config.buffer_memory),
             sync_backlog: SyncBacklog::default(),
+            acknowledged_batches: AtomicU64::new(0),
+            is_log_closing: AtomicBool::new(false),
             thread: OnceLock::new(),
             sync_thread: OnceLock::new(),
             failures: Mutex::default(),
@@ -149,7 +166,9 @@ impl ProducerContext {
 
     #[cold]
     pub(super) fn closed_error(&self) -> Error {
-        self.node.env().client_closed_error(CloseReason::ProducerClosed)
+        let is_log_closing = self.is_log_closing.load(Ordering::Acquire);
+        let reason = if is_log_closing { CloseReason::LogClosed } else { CloseReason::ProducerClosed };
+        self.node.env().client_closed_error(reason)
     }
 
     /// Records a failed batch. This also fails the open transaction, if any.
@@ -160,6 +179,23 @@ impl ProducerContext {
         let mut failures = self.failures.lock();
         failures.count += 1;
         failures.last = Some(error.clone());
+        // The records of a deleted topic would be gone anyway.
+        if failures.unseen.is_none() && !matches!(error, Error::UnknownTopic { .. }) {
+            failures.unseen = self.report_to_log(error);
+        }
+    }
+
+    /// Makes closing the log return `error`, unless the application wants no reports, or gets them from its commit.
+    pub(super) fn report_to_log(&self, error: &Error) -> Option<FailureKey> {
+        if self.config.acks == Acks::None || self.txn_manager.is_some() {
+            return None;
+        }
+        self.node.unseen_failures().add(error.clone())
+    }
+
+    /// Records that the application receives a failure, so that closing the log need not report those so far.
+    pub(super) fn mark_failures_seen(&self) {
+        self.failures.lock().mark_seen(&self.node);
     }
 
     pub(super) fn last_failure(&self) -> Option<Error> {
@@ -188,6 +224,7 @@ impl ProducerContext {
     pub(super) fn report_failures(&self, already_reported: u64) -> Result<()> {
         let mut failures = self.failures.lock();
         failures.reported = failures.count;
+        failures.mark_seen(&self.node);
         let has_new_failures = failures.count > already_reported;
         if has_new_failures
             && self.config.acks != Acks::None

@@ -65,8 +65,7 @@ impl Delivery {
     ///
     /// If the error is [retriable](crate::ErrorKind::Retriable), the record was not written and can be sent again.
     pub fn wait(self) -> Result<RecordMetadata> {
-        let position = self.batch.queue.sender.wait(&self.batch)?;
-        Ok(self.metadata(position))
+        self.report(self.batch.queue.sender.wait(&self.batch))
     }
 
     /// Like [`Self::wait`], but returns `None` if the record is not acknowledged within `timeout`.
@@ -83,14 +82,14 @@ impl Delivery {
             return Some(result);
         }
         let result = self.batch.queue.sender.wait_timeout(&self.batch, timeout)?;
-        Some(result.map(|position| self.metadata(position)))
+        Some(self.report(result))
     }
 
     /// Returns the result of [`Self::wait`] if it is available without appending, syncing or blocking.
     #[must_use]
     pub fn try_wait(&self) -> Option<Result<RecordMetadata>> {
         let result = self.batch.queue.sender.try_wait(&self.batch)?;
-        Some(result.map(|position| self.metadata(position)))
+        Some(self.report(result))
     }
 
     /// Passes a copy of this delivery to `callback` on the producer's thread, once the batch has a result.
@@ -103,6 +102,14 @@ impl Delivery {
     /// Makes an async producer's thread flush the record's batch.
     pub(super) fn request_flush(&self) -> Result<()> {
         self.batch.request_flush()
+    }
+
+    /// Converts the batch's result into the one that the application receives.
+    fn report(&self, result: Result<Acknowledgement>) -> Result<RecordMetadata> {
+        if result.is_err() {
+            self.batch.queue.context.mark_failures_seen();
+        }
+        result.map(|position| self.metadata(position))
     }
 
     fn metadata(&self, position: Acknowledgement) -> RecordMetadata {

@@ -66,9 +66,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
-#[cfg(doc)]
-use crate::error::Error;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::log::node::Node;
 use crate::log::runtime::client_thread::ClientThread;
 use crate::log::runtime::executor::Task;
@@ -104,9 +102,9 @@ use transaction_manager::TransactionManager;
 /// affect later batches.
 ///
 /// Threads can share a producer by reference or by cloning it. Clones share their batches, memory and producer id.
-/// Dropping the last clone appends the open batches without waiting for a sync, and only logs failures. Use
-/// [`Producer::close`] to wait and to receive errors. In a cluster, the batches are sent in the background for as long
-/// as the log is open.
+/// Dropping the last clone appends the open batches without waiting for a sync. In a cluster, the batches are sent in
+/// the background for as long as the log is open. Use [`Producer::close`] to wait and to receive errors. Otherwise,
+/// [`Log::close`](crate::Log::close) reports them.
 ///
 /// ```
 /// use taffrail::{Log, Record, TopicConfig};
@@ -135,7 +133,7 @@ pub struct Producer {
     context: Arc<ProducerContext>,
     accumulator: Arc<RecordAccumulator>,
     metadata: ProcessLocal<Arc<ProducerMetadata>>,
-    _close_guard: Arc<ProcessLocal<CloseGuard>>,
+    close_guard: Arc<ProcessLocal<CloseGuard>>,
 }
 
 /// A send with a callback blocks if this many jobs are queued for the producer's thread. A job runs the callbacks of at
@@ -157,7 +155,7 @@ impl Producer {
         context.node.scheduler().register(linger_task);
         context.node.scheduler().register(metadata_task);
         let close_guard = Arc::new(ProcessLocal::new(CloseGuard(Arc::clone(&accumulator))));
-        Self { context, accumulator, metadata: ProcessLocal::new(metadata), _close_guard: close_guard }
+        Self { context, accumulator, metadata: ProcessLocal::new(metadata), close_guard }
     }
 
     fn start_thread(node: &Node) -> Result<ClientThread<()>> {
@@ -375,11 +373,34 @@ impl Producer {
 
     /// Flushes the producer, and closes it unless it has other clones. Existing deliveries remain valid.
     ///
+    /// In a cluster, this waits for as long as records are being acknowledged. If too few nodes are left, it gives up
+    /// after [`shutdown_timeout`](crate::config::ClusterConfig::shutdown_timeout()), and the remaining deliveries fail
+    /// unless the producer has other clones. To wait for the whole delivery timeout, call [`Self::flush`] first.
+    ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Self::flush`]. This handle is dropped regardless.
+    /// Returns the same errors as [`Self::flush`]. If the call gives up, the error counts the unacknowledged records, and
+    /// names their partitions. This handle is dropped regardless.
     pub fn close(self) -> Result<()> {
+        if self.context.sends_in_background() {
+            let scheduler = self.context.node.scheduler();
+            let completion = scheduler.executor().call_then_poll_own_tasks(|| self.accumulator.send_all());
+            // If the log closes meanwhile, the flush reports that.
+            if let Ok(Err(error)) = scheduler.block_on(self.accumulator.wait_while_closing(completion)) {
+                self.give_up(error)?;
+            }
+        }
         self.flush()
+    }
+
+    /// Fails the records that a close has stopped waiting for, so that a flush reports them at once. Returns the error
+    /// instead if another clone may still want to wait for them.
+    fn give_up(&self, error: Error) -> Result<()> {
+        if Arc::strong_count(&self.close_guard) > 1 {
+            return Err(error.during_flush());
+        }
+        self.accumulator.fail_unacknowledged(&error);
+        Ok(())
     }
 
     fn send_with_policy(
@@ -453,6 +474,7 @@ impl Producer {
             if !self.context.is_async()
                 && let Some(error) = delivery.size_error()
             {
+                self.context.mark_failures_seen();
                 return Err(error);
             }
         }

@@ -44,7 +44,7 @@ use crate::util::trace;
 pub(super) struct PartitionQueue {
     pub(super) context: Arc<ProducerContext>,
     pub(super) linger_queue: Arc<LingerQueue<Self>>,
-    topic: Arc<str>,
+    pub(super) topic: Arc<str>,
     index: u32,
     limits: BatchLimits,
     pub(super) batch_size: BatchSize,
@@ -80,6 +80,11 @@ pub(super) trait Sender: Any + Send + Sync {
     /// Implements [`PartitionQueue::flush_expired`].
     fn flush_expired(&self, queue: &Arc<PartitionQueue>, last: BatchId) -> Result<()> {
         self.flush(queue, FlushScope::UpTo(last))
+    }
+
+    /// Returns the number of flushed records that wait for other nodes.
+    fn pending_records(&self) -> usize {
+        0
     }
 
     /// Flushes a batch that the calling thread will probably wait for.

@@ -69,6 +69,10 @@ impl PartitionSender for BackgroundSender {
         self.progressed.notify();
     }
 
+    fn pending_records(&self) -> usize {
+        self.state.lock().window.pending_records()
+    }
+
     fn is_idle(&self) -> bool {
         // The window has a deadline whenever it holds a batch.
         self.state.lock().window.deadline().is_none()

@@ -462,6 +462,18 @@ impl Membership for ClusterMember {
         self.publisher.has_applied_image()
     }
 
+    fn has_outage(&self) -> bool {
+        if !self.quorum().is_active {
+            return true;
+        }
+        self.publisher.image().topics().any(|topic| {
+            topic
+                .partitions
+                .iter()
+                .any(|partition| partition.state.leader.is_none() || topic.is_under_min_isr(partition))
+        })
+    }
+
     fn allocate_producer_ids(&self, deadline: MonotonicTime) -> BoxFuture<'_, Result<Range<i64>>> {
         Box::pin(async move {
             // Wait for the first image, which is applied only after this node has registered. Until then, the node

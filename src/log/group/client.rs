@@ -18,6 +18,7 @@ use std::time::Duration;
 use super::coordinator::{GroupCoordinator, GroupRequest, LocalMembers};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, OtherError, Result};
+use crate::log::close_timer::CloseTimer;
 use crate::log::coordinator::keep_alive::{KEEP_ALIVE_INTERVAL, KeepAlive, KeepAlives};
 use crate::log::coordinator::shard_driver::Responder;
 use crate::log::group::state_machine::{
@@ -26,7 +27,7 @@ use crate::log::group::state_machine::{
 };
 use crate::log::manager::local_topics::{LocalTopics, Topic};
 use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::{BoxFuture, Task, join_all};
+use crate::log::runtime::executor::{BoxFuture, Task, join_all, race};
 use crate::log::runtime::next_deadline::earlier;
 use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::log::runtime::scheduler::Scheduler;
@@ -531,6 +532,22 @@ impl<T> PendingReply<T> {
     pub(crate) fn wait(self) -> Result<T> {
         self.drive();
         self.client.scheduler.block_on(self.responder.wait_async())?.and_then(self.convert)
+    }
+
+    /// Like [`Self::wait`], but returns `None` if `timer` expires first.
+    pub(crate) fn wait_while_closing(self, timer: &CloseTimer) -> Option<Result<T>> {
+        self.drive();
+        let replied = async { Some(self.responder.wait_async().await) };
+        let expired = async {
+            // The only progress of a request is its reply.
+            timer.expired(&|| 0).await;
+            None
+        };
+        let reply = self.client.scheduler.block_on(race(replied, expired)).transpose()?.flatten();
+        if reply.is_ok() {
+            timer.restart();
+        }
+        Some(reply.and_then(self.convert))
     }
 }
 

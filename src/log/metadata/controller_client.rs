@@ -171,6 +171,9 @@ pub(crate) trait Membership: Any + Send + Sync {
     /// Returns `false` from the start of this node until it has applied its first metadata.
     fn has_applied_metadata(&self) -> bool;
 
+    /// Returns `true` if this node knows no active controller, or a partition lacks the replicas to commit records.
+    fn has_outage(&self) -> bool;
+
     /// Requests a block of producer ids from the controller.
     fn allocate_producer_ids(&self, deadline: MonotonicTime) -> BoxFuture<'_, Result<Range<i64>>>;
 

@@ -5,8 +5,10 @@
 
 mod sender;
 mod standalone;
+mod unseen_failures;
 
 pub(crate) use sender::{
     Acknowledgement, BatchSender, ClosedBatch, PartitionSender, ProducerTransaction, SenderOptions,
 };
 pub(crate) use standalone::{StandaloneLeader, WeakLeader};
+pub(crate) use unseen_failures::{FailureKey, UnseenFailures};

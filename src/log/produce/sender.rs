@@ -30,6 +30,9 @@ pub(crate) trait PartitionSender: Send + Sync {
     /// Stops sending, and fails the batches that are not acknowledged.
     fn fail_all(&self, error: &Error);
 
+    /// Returns the number of records in the batches that are not complete.
+    fn pending_records(&self) -> usize;
+
     /// Returns `true` if all batches are complete.
     fn is_idle(&self) -> bool;
 

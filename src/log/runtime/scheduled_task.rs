@@ -21,7 +21,7 @@ pub(crate) trait ScheduledTask: Send + Sync {
     fn run(&self, now: ClockReading);
 
     /// Finishes work that needs other nodes. Called only in a cluster, before the node is marked as closed. The future
-    /// is dropped after the shutdown timeout.
+    /// of a coordinator is dropped after the shutdown timeout. That of a client must end by itself.
     fn drain(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }

@@ -259,17 +259,22 @@ impl Scheduler {
         &self.partition_workers
     }
 
-    /// Gives all tasks `timeout` to finish the work that needs other nodes. They do so concurrently, so that an
-    /// unreachable node does not use up the time of unrelated clients.
+    /// Lets all tasks finish the work that needs other nodes, concurrently. The coordinators get `timeout`, because their
+    /// work is optional. The clients decide for themselves when to give up.
     pub(crate) fn drain(self: &Arc<Self>, timeout: Duration) {
         if self.env.check_open().is_err() {
             return;
         }
         let deadline = self.executor.now().after(timeout);
-        let tasks: Vec<_> = self.client_tasks.all().into_iter().chain(self.coordinators()).collect();
-        let drained = join_all(tasks.iter().map(|task| task.drain()).collect());
-        // The shutdown continues even if the tasks time out or the node fails meanwhile.
-        let _ = self.block_on(self.executor.timeout_at(deadline, drained));
+        let clients = self.client_tasks.all();
+        let mut drains: Vec<_> = clients.iter().map(|client| client.drain()).collect();
+        for coordinator in self.coordinators() {
+            drains.push(Box::pin(async move {
+                self.executor.timeout_at(deadline, coordinator.drain()).await;
+            }));
+        }
+        // The shutdown continues even if the node fails meanwhile.
+        let _ = self.block_on(join_all(drains));
     }
 
     /// Closes the coordinators and the client tasks, then stops the threads. The caller must not hold the

@@ -105,7 +105,7 @@ impl AppenderBuilder {
 ///
 /// An appender works on any node, and follows leader changes. It always uses [`Acks::All`](crate::Acks::All) and the
 /// topic's compression, and cannot join a transaction. It can be idle for any time. Dropping it does not cancel its
-/// batches.
+/// batches: [`Log::close`](crate::Log::close) waits for them, and reports a failure that you have not received.
 ///
 /// ```
 /// use taffrail::{Error, Log, Record, TopicConfig};
@@ -219,10 +219,11 @@ impl Appender {
 
     fn check_usable(&self) -> Result<()> {
         self.producer.accumulator.check_open()?;
-        match self.producer.context.last_failure() {
-            None => Ok(()),
-            Some(conflict @ Error::AppendConflict { .. }) => Err(conflict),
-            Some(cause) => Err(Error::Other(OtherError::AppenderFailed { cause: Arc::new(cause) })),
+        let Some(failure) = self.producer.context.last_failure() else { return Ok(()) };
+        self.producer.context.mark_failures_seen();
+        match failure {
+            conflict @ Error::AppendConflict { .. } => Err(conflict),
+            cause => Err(Error::Other(OtherError::AppenderFailed { cause: Arc::new(cause) })),
         }
     }
 

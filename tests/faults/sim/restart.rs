@@ -86,7 +86,11 @@ impl World {
         self.trace.count("closes");
         self.pins.clear();
         self.model.group_corruption_reported |= self.reports_group_corruption();
-        let result = self.log.take().unwrap().close();
+        let result = match self.log.take().unwrap().close() {
+            // The shutdown was clean. Stopping the producers checks each failed delivery.
+            Err(taffrail::Error::FlushIncomplete { .. }) => Ok(()),
+            result => result,
+        };
         self.trace.log(format_args!("closes: {result:?}"));
         if self.storage.has_lost_power() {
             self.stop_producers(LogState::PowerLost);

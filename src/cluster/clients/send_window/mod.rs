@@ -147,6 +147,10 @@ impl SendWindow {
         self.completed_count
     }
 
+    pub(super) fn pending_records(&mut self) -> usize {
+        self.batches.iter_mut().map(|batch| batch.records.builder().len()).sum()
+    }
+
     /// Returns `true` if the newest batch is waiting to be sent or resent.
     pub(super) fn has_backlog(&self) -> bool {
         self.batches.back().is_some_and(|batch| matches!(batch.progress, Progress::Queued | Progress::AwaitingHead))

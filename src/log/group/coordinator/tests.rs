@@ -9,6 +9,7 @@ use crate::config::{Durability, TopicConfig};
 use crate::consumer::MembershipManager;
 use crate::error::OtherError;
 use crate::ids::PartitionId;
+use crate::log::close_timer::CloseTimer;
 use crate::log::group::state_machine::{MemberConfig, MemberDetails, PartitionSet, Subscription};
 use crate::log::metadata::internal_topics::STANDALONE_PARTITIONS;
 use crate::log::metadata::state_machine::Command as AdminCommand;
@@ -428,7 +429,7 @@ fn departed_static_member_expires() {
     let mut members = vec![static_member, TestMember::new(fixture.join("g", "orders", None))];
     fixture.run_for(&mut members, Duration::from_secs(15));
     let static_member = members.remove(0);
-    static_member.membership.close().unwrap();
+    static_member.membership.close(&CloseTimer::new(&fixture.node)).unwrap();
     fixture.run_for(&mut members, Duration::from_secs(40));
     assert_eq!(members[0].owned.len(), 2);
     fixture.run_for(&mut members, Duration::from_secs(15));

@@ -30,6 +30,7 @@ macro_rules! in_every_setup {
 
 mod appender;
 mod cancellation;
+mod closing;
 mod consumer;
 mod executor;
 mod fixture;

@@ -1,6 +1,8 @@
 //! Tests of several nodes, on `support::cluster::TestCluster`.
 
 mod appender;
+#[cfg(feature = "raft")]
+mod closing;
 mod controller;
 mod conversion;
 #[cfg(debug_assertions)]

@@ -509,7 +509,7 @@ fn closing_the_log_resolves_all_deliveries() {
         }
         let deliveries = send_each(&producer, "abcdefghijklmno");
         let _producer = (!is_dropped).then_some(producer);
-        cluster.stop(follower);
+        assert_eq!(cluster.log(follower).close().is_ok(), is_reachable);
         for delivery in deliveries {
             let result = delivery.try_wait().unwrap();
             assert!(

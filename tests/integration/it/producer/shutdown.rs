@@ -56,3 +56,29 @@ fn record_acknowledged_by_the_leader_survives_a_kill() {
     let mut reader = fixture.log.reader().topics(["orders"]).open().unwrap();
     assert_eq!(fixture.drain_values(&mut reader), ["a"]);
 }
+
+#[test]
+fn closing_the_log_reports_a_failure_that_nobody_has_seen() {
+    for is_seen in [false, true] {
+        let fixture = ClientFixture::with_topic(Mode::Local, "orders", 1);
+        let mut appender = fixture.log.appender(("orders", 0)).open().unwrap();
+        fixture.log.appender(("orders", 0)).open().unwrap();
+        let delivery = appender.append(&[Record::new("a")]).unwrap();
+        drop(appender);
+        if is_seen {
+            delivery.wait().unwrap_err();
+        }
+        assert_eq!(fixture.log.clone().close().is_ok(), is_seen);
+    }
+}
+
+#[test]
+fn closing_the_log_reports_a_batch_that_it_cannot_append() {
+    let fixture = Fixture::unsynced(Mode::Local, 1);
+    let producer = fixture.lingering_producer();
+    producer.send("orders", Record::new(&"v".repeat(2000))).unwrap();
+    let config = fixture.log.describe_topic("orders").unwrap().config;
+    fixture.log.set_topic_config("orders", config.max_message_bytes(1024)).unwrap();
+    let error = fixture.log.clone().close().unwrap_err();
+    assert!(matches!(error, taffrail::Error::FlushIncomplete { .. }), "{error}");
+}
