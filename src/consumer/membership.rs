@@ -112,7 +112,11 @@ impl MembershipManager {
     /// Fails if the consumer cannot read because its heartbeats fail. Returns each failure once.
     pub(crate) fn check_heartbeats(&self) -> Result<()> {
         let failure = self.member.lock().take_failure(self.now(), self.coordinator_timeout());
-        failure.map_or(Ok(()), Err)
+        let Some(error) = failure else { return Ok(()) };
+        match self.node.controller().cluster() {
+            Some(member) if !member.has_applied_metadata() => Err(member.explain_timeout(error)),
+            _ => Err(error),
+        }
     }
 
     fn coordinator_timeout(&self) -> Duration {

@@ -474,6 +474,10 @@ impl Membership for ClusterMember {
         })
     }
 
+    fn explain_timeout(&self, error: Error) -> Error {
+        self.connection.explain_timeout(error)
+    }
+
     fn allocate_producer_ids(&self, deadline: MonotonicTime) -> BoxFuture<'_, Result<Range<i64>>> {
         Box::pin(async move {
             // Wait for the first image, which is applied only after this node has registered. Until then, the node

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::standalone_controller::StandaloneController;
 use crate::clock::MonotonicTime;
 use crate::config::TopicConfig;
-use crate::error::{CloseReason, Result};
+use crate::error::{CloseReason, Error, Result};
 use crate::log::metadata::state_machine::{Command, Reply};
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{BoxFuture, Executor, race};
@@ -173,6 +173,9 @@ pub(crate) trait Membership: Any + Send + Sync {
 
     /// Returns `true` if this node knows no active controller, or a partition lacks the replicas to commit records.
     fn has_outage(&self) -> bool;
+
+    /// Replaces the error of a call that has timed out, if the lack of a controller explains it.
+    fn explain_timeout(&self, error: Error) -> Error;
 
     /// Requests a block of producer ids from the controller.
     fn allocate_producer_ids(&self, deadline: MonotonicTime) -> BoxFuture<'_, Result<Range<i64>>>;

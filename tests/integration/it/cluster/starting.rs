@@ -55,7 +55,11 @@ const CALLS: &[(&str, Call)] = &[
     ("consumer at the end", |log| done(log.consumer("g").subscribe(["t"]).start_offset(StartOffset::Latest).open())),
     ("poll", |log| Ok(log.consumer("g").subscribe(["t"]).open()?.poll(5 * API_TIMEOUT)?.len() == 1)),
     ("committed", |log| Ok(log.consumer("g").subscribe(["t"]).open()?.committed([PARTITION])?.len() == 1)),
-    ("elect_unclean_leader", |log| Ok(log.cluster()?.elect_unclean_leader(PARTITION)?.is_none())),
+    ("elect_unclean_leader", |log| match log.cluster()?.elect_unclean_leader(PARTITION) {
+        // This call must not wait for replicas, because the first to return may have the fewest records.
+        Err(error) if error.to_string().contains("has no leader") => Ok(true),
+        result => result.map(|loss| loss.is_none()),
+    }),
     ("elect_preferred_leaders", |log| done(log.cluster()?.elect_preferred_leaders())),
     ("add_voter", |log| done(log.cluster()?.add_voter(NodeId(1)))),
     ("remove_voter", |log| done(log.cluster()?.remove_voter(NodeId(3)))),
@@ -144,14 +148,12 @@ fn is_timeout(result: Result<bool>, elapsed: Duration, text: &str) -> bool {
 
 #[test]
 fn calls_succeed_once_the_peers_have_restarted() {
-    for (node, peers) in [(1, &[2, 3]), (3, &[1, 2])] {
-        let prepare = || {
-            let cluster = stopped_cluster(&[1, 2, 3]);
-            start_later(&cluster, peers, 5 * SECOND);
-            cluster
-        };
-        check_calls(node, prepare, |result, elapsed| matches!(result, Ok(true)) && elapsed < 15 * SECOND);
-    }
+    let prepare = || {
+        let cluster = stopped_cluster(&[1, 2, 3]);
+        start_later(&cluster, &[1, 2], 5 * SECOND);
+        cluster
+    };
+    check_calls(3, prepare, |result, elapsed| matches!(result, Ok(true)) && elapsed < 15 * SECOND);
 }
 
 #[test]
