@@ -149,7 +149,8 @@ impl ClusterConfig {
         self
     }
 
-    /// Sets how long a blocking call keeps retrying, unless the call has a timeout of its own.
+    /// Sets how long a blocking call keeps retrying, unless the call has a timeout of its own. The steps of a call
+    /// share this time, including the wait of a starting node for its peers.
     /// Default: 60 s. Kafka: `default.api.timeout.ms`.
     #[doc(alias = "default.api.timeout.ms")]
     pub const fn api_timeout(mut self, duration: Duration) -> Self {
@@ -165,8 +166,11 @@ impl ClusterConfig {
         self
     }
 
-    /// Sets how long [`Log::close`](crate::Log::close) waits for other nodes to acknowledge pending work.
-    /// Default: 5 s.
+    /// Sets how long closing a producer, a consumer or the log waits without progress during an outage: while there is no
+    /// active controller, or a partition lacks the replicas to commit records. Default: 5 s.
+    ///
+    /// At other times, such as during a failover, a close waits for [`api_timeout`](Self::api_timeout()) without progress.
+    /// This setting also limits each optional step of [`Log::close`](crate::Log::close).
     pub const fn shutdown_timeout(mut self, duration: Duration) -> Self {
         self.shutdown_timeout = duration;
         self

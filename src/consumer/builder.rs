@@ -13,6 +13,7 @@ use super::handle::Consumer;
 use super::position::{OffsetResetPolicy, StartOffset};
 use super::position_initializer::PositionInitializer;
 use super::rebalance::RebalanceListener;
+use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::log::group::state_machine::{
     Assignor, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberDetails, Subscription, check_group_id,
@@ -276,25 +277,26 @@ impl ConsumerBuilder {
     ///   timeout is not between 1 ms and 2^31 ms, or if `max_poll_records` is 0.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a manually assigned partition does not exist.
     /// - With [`StartOffset::Latest`] or [`StartOffset::Offset`], a storage error if the group cannot be read or created.
-    ///   In a cluster, a retriable error if a node that this needs stays unavailable for
-    ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
+    /// - In a cluster, a retriable error if such a start or a manual assignment needs a node that stays
+    ///   unavailable for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     /// - [`Error::Closed`] if the log is closed.
     pub fn open(self) -> Result<Consumer> {
         self.node.check_open()?;
         self.options.validate()?;
         self.start_offset.validate()?;
         check_group_id(&self.group)?;
+        let deadline = self.node.env().api_deadline();
         let mut fetcher = Fetcher::new(Arc::clone(&self.node), self.options);
         let is_manual = !self.partitions.is_empty();
         if is_manual {
             self.check_no_subscription()?;
             for (topic, partition) in &self.partitions {
-                let topic = self.node.find_topic(topic, Some(*partition))?;
+                let topic = self.node.find_topic(topic, Some(*partition), deadline)?;
                 fetcher.assignment_mut().assign_uninitialized(&topic, *partition)?;
             }
         }
         let settings = if is_manual { None } else { Some(self.member_settings()?) };
-        let remaining_start = self.start_group()?;
+        let remaining_start = self.start_group(deadline)?;
         let mut initializer = PositionInitializer::new(remaining_start);
         if is_manual {
             initializer.schedule_now();
@@ -308,7 +310,7 @@ impl ConsumerBuilder {
 
     /// Stores the start of a new group if necessary. Returns the start offset for the partitions that still have no
     /// committed offset.
-    fn start_group(&self) -> Result<StartOffset> {
+    fn start_group(&self, deadline: MonotonicTime) -> Result<StartOffset> {
         let offset = match self.start_offset {
             StartOffset::Earliest | StartOffset::Time(_) => return Ok(self.start_offset),
             StartOffset::Latest => None,
@@ -322,7 +324,7 @@ impl ConsumerBuilder {
             isolation: self.options.isolation,
             offset,
         };
-        self.node.scheduler().block_on(start.store(self.node.env().api_deadline()))??;
+        self.node.scheduler().block_on(start.store(deadline))??;
         Ok(StartOffset::Earliest)
     }
 

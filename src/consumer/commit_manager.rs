@@ -34,6 +34,7 @@ use super::subscription_state::SubscriptionState;
 use super::txn_offset_tracker::TxnOffsetTracker;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, MembershipProblem, Result};
+use crate::log::close_timer::{close_timed_out, list_partitions};
 use crate::log::group::client::{PendingReply, RouteProperties};
 use crate::log::group::state_machine::{MemberIdentity, OffsetAndMetadata, TransactionOffsets};
 use crate::types::{TopicId, TopicPartition};
@@ -142,12 +143,13 @@ impl CommitManager {
 
     /// Commits the changed fetch positions and waits for the result.
     pub(super) fn commit(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> Result<()> {
+        let deadline = fetcher.node().env().api_deadline();
         // Wait first, so that this commit includes the offsets of any earlier commits that fail.
         self.wait_for_pending(fetcher, session);
         fetcher.refresh_metadata()?;
         fetcher.resolve_start_positions();
         let offsets = self.uncommitted_offsets(fetcher.assignment_mut());
-        self.send_commit_and_wait(fetcher, session, offsets)?;
+        self.send_commit_and_wait(fetcher, session, offsets, deadline)?;
         self.txn_offsets.clear_revoked();
         Ok(())
     }
@@ -158,11 +160,12 @@ impl CommitManager {
         session: &GroupSession,
         offsets: PartitionOffsets,
     ) -> Result<()> {
+        let deadline = fetcher.node().env().api_deadline();
         self.wait_for_pending(fetcher, session);
         self.txn_offsets.apply_outcome(fetcher.assignment_mut());
         fetcher.refresh_metadata()?;
-        let topic_ids = resolve_topic_ids(fetcher, &offsets)?;
-        self.send_commit_and_wait(fetcher, session, OffsetsWithTopicIds { offsets, topic_ids })
+        let topic_ids = resolve_topic_ids(fetcher, &offsets, deadline)?;
+        self.send_commit_and_wait(fetcher, session, OffsetsWithTopicIds { offsets, topic_ids }, deadline)
     }
 
     /// Invokes the callbacks of completed commits, then starts a new one.
@@ -196,11 +199,12 @@ impl CommitManager {
             fetcher.resolve_start_positions();
         }
         let offsets = self.uncommitted_offsets(fetcher.assignment_mut());
+        let deadline = fetcher.node().env().api_deadline();
         let Some(mut queued) = self.take_mergeable_commit(fetcher) else {
-            return AsyncCommit::new(self.send_commit(fetcher, session, offsets));
+            return AsyncCommit::new(self.send_commit(fetcher, session, offsets, deadline));
         };
         let merged_offsets = queued.commit.merge(offsets);
-        queued.commit = self.send_commit(fetcher, session, merged_offsets);
+        queued.commit = self.send_commit(fetcher, session, merged_offsets, deadline);
         queued
     }
 
@@ -343,8 +347,9 @@ impl CommitManager {
         fetcher: &mut Fetcher,
         session: &GroupSession,
         offsets: OffsetsWithTopicIds,
+        deadline: MonotonicTime,
     ) -> Result<()> {
-        let mut commit = self.send_commit(fetcher, session, offsets);
+        let mut commit = self.send_commit(fetcher, session, offsets, deadline);
         self.poll_commit(fetcher, session, &mut commit, Wait::Block).unwrap_or(Ok(()))
     }
 
@@ -355,9 +360,9 @@ impl CommitManager {
         fetcher: &mut Fetcher,
         session: &GroupSession,
         offsets: OffsetsWithTopicIds,
+        deadline: MonotonicTime,
     ) -> InFlightCommit {
         let mut commit = InFlightCommit { requests: VecDeque::new(), result: Ok(()) };
-        let deadline = fetcher.node().env().api_deadline();
         for mut request in split_into_requests(session.group(), offsets, deadline) {
             // Cache the offsets as committed now, so that later commits omit them while they are in flight.
             fetcher.assignment_mut().cache_committed(&request.contents.offsets);
@@ -544,7 +549,7 @@ impl CommitRequest {
             if !self.is_sent() {
                 ready!(self.poll_send(fetcher, session, wait))?;
             }
-            let Some(result) = self.take_response(wait) else { return Poll::Pending };
+            let Some(result) = self.take_response(session, wait) else { return Poll::Pending };
             match result {
                 Err(Error::StaleMemberEpoch { .. }) if self.retries_left > 0 => {
                     self.retries_left -= 1;
@@ -560,11 +565,11 @@ impl CommitRequest {
     }
 
     /// Takes the coordinator's response to a sent request. Returns `None` if it has not arrived yet.
-    fn take_response(&mut self, wait: Wait) -> Option<Result<()>> {
+    fn take_response(&mut self, session: &GroupSession, wait: Wait) -> Option<Result<()>> {
         let state = std::mem::replace(&mut self.state, RequestState::Unsent);
         let RequestState::Sent { member, reply } = state else { return None };
         let result = if wait == Wait::Block {
-            reply.wait()
+            self.wait_for_reply(reply, session)
         } else if let Some(result) = reply.try_take() {
             result
         } else {
@@ -575,6 +580,14 @@ impl CommitRequest {
             self.state = RequestState::StaleEpoch(member);
         }
         Some(result)
+    }
+
+    fn wait_for_reply(&self, reply: PendingReply<()>, session: &GroupSession) -> Result<()> {
+        let Some(timer) = &session.close_timer else { return reply.wait() };
+        reply.wait_while_closing(timer).unwrap_or_else(|| {
+            let partitions = list_partitions(self.contents.offsets.iter().map(|(partition, _)| partition));
+            Err(close_timed_out(&format!("commit the offsets of group {:?} for {partitions}", session.group())))
+        })
     }
 
     /// Sends a queued or rejected request with the current member epoch. A request that was rejected for a stale epoch
@@ -614,10 +627,10 @@ fn route_properties(fetcher: &Fetcher) -> RouteProperties {
 }
 
 /// Returns the topic id for each of `offsets`. Fails if a partition is not in this node's metadata.
-fn resolve_topic_ids(fetcher: &Fetcher, offsets: &PartitionOffsets) -> Result<Vec<TopicId>> {
+fn resolve_topic_ids(fetcher: &Fetcher, offsets: &PartitionOffsets, deadline: MonotonicTime) -> Result<Vec<TopicId>> {
     let mut topic_ids = Vec::with_capacity(offsets.len());
     for (partition, _) in offsets {
-        let topic = fetcher.node().find_topic(&partition.topic, Some(partition.partition))?;
+        let topic = fetcher.node().find_topic(&partition.topic, Some(partition.partition), deadline)?;
         topic_ids.push(topic.id);
     }
     Ok(topic_ids)

@@ -236,7 +236,12 @@ impl Fetcher {
 
     /// Returns the fetch position, or `None` if it is not initialized yet. If the position is not resolved to an offset
     /// yet, this can block on a lookup at the leader.
-    pub(super) fn position(&self, topic: &str, partition_index: u32) -> Result<Option<Position>> {
+    pub(super) fn position(
+        &self,
+        topic: &str,
+        partition_index: u32,
+        deadline: MonotonicTime,
+    ) -> Result<Option<Position>> {
         let index = self.index_of(topic, partition_index)?;
         let state = &self.assignment.states()[index];
         let route = state.route()?;
@@ -251,7 +256,7 @@ impl Fetcher {
             }
             FetchPosition::AwaitingLookup(spec) => spec,
         };
-        let mut positions = self.look_up(&[index], spec)?;
+        let mut positions = self.look_up(&[index], spec, deadline)?;
         Ok(positions.pop())
     }
 
@@ -268,12 +273,17 @@ impl Fetcher {
     }
 
     /// Like [`Self::position`], but also completes a pending lookup, so that the next fetch starts at the result.
-    pub(super) fn resolve_position(&mut self, topic: &str, partition_index: u32) -> Result<Option<Position>> {
+    pub(super) fn resolve_position(
+        &mut self,
+        topic: &str,
+        partition_index: u32,
+        deadline: MonotonicTime,
+    ) -> Result<Option<Position>> {
         if let Some(prefetcher) = &mut self.prefetcher {
             prefetcher.receive(&mut self.assignment);
         }
         let index = self.index_of(topic, partition_index)?;
-        let position = self.position(topic, partition_index)?;
+        let position = self.position(topic, partition_index, deadline)?;
         let state = &self.assignment.states()[index];
         if state.fetch_position.is_awaiting_lookup()
             && let Some(position) = position
@@ -290,7 +300,7 @@ impl Fetcher {
         if self.prefetcher.is_some() || RemoteLookups::is_needed(&self.assignment.states()[index], spec) {
             return Ok(position);
         }
-        match self.look_up(&[index], spec) {
+        match self.look_up(&[index], spec, self.node.env().api_deadline()) {
             Ok(positions) => Ok(FetchPosition::At(positions[0])),
             // The topic was deleted. Any position will do, because the next fetch handles the deletion.
             Err(Error::UnknownTopic { .. }) => Ok(FetchPosition::Earliest),
@@ -299,15 +309,18 @@ impl Fetcher {
     }
 
     /// Looks up an offset in each of the given partitions, waiting for their leaders.
-    fn look_up(&self, indexes: &[usize], spec: OffsetSpec) -> Result<Vec<Position>> {
+    fn look_up(&self, indexes: &[usize], spec: OffsetSpec, deadline: MonotonicTime) -> Result<Vec<Position>> {
         let states = self.assignment.states();
         let mut queries = Vec::with_capacity(indexes.len());
         for &index in indexes {
             let state = &states[index];
             queries.push(PartitionQuery::new(state.topic_id(), state.partition_index, spec));
         }
-        let results =
-            self.node.scheduler().block_on(self.node.partitions().list_offsets(&queries, self.options.isolation))?;
+        let results = self.node.scheduler().block_on(self.node.partitions().list_offsets(
+            &queries,
+            self.options.isolation,
+            deadline,
+        ))?;
 
         let mut positions = Vec::with_capacity(indexes.len());
         for (&index, result) in indexes.iter().zip(results) {
@@ -350,16 +363,21 @@ impl Fetcher {
 
     /// Seeks a consumer's selected partitions to the offsets that `spec` refers to now, so that any commit can include
     /// them. Fails if no partition is selected. If an error occurs, no position changes.
-    pub(super) fn seek_to_current(&mut self, selector: PartitionSelector<'_>, spec: OffsetSpec) -> Result<()> {
+    pub(super) fn seek_to_current(
+        &mut self,
+        selector: PartitionSelector<'_>,
+        spec: OffsetSpec,
+        deadline: MonotonicTime,
+    ) -> Result<()> {
         let indexes = self.select_existing(selector)?;
         if indexes.is_empty() {
             return Err(Error::Other(OtherError::NothingAssigned));
         }
-        self.look_up_and_seek(&indexes, spec)
+        self.look_up_and_seek(&indexes, spec, deadline)
     }
 
-    fn look_up_and_seek(&mut self, indexes: &[usize], spec: OffsetSpec) -> Result<()> {
-        let positions = self.look_up(indexes, spec)?;
+    fn look_up_and_seek(&mut self, indexes: &[usize], spec: OffsetSpec, deadline: MonotonicTime) -> Result<()> {
+        let positions = self.look_up(indexes, spec, deadline)?;
         for (&index, position) in indexes.iter().zip(positions) {
             self.assignment.seek(index, FetchPosition::At(position));
         }
@@ -387,8 +405,9 @@ impl Fetcher {
             return;
         }
         let scheduler = self.node.scheduler();
-        let lookup = self.node.partitions().list_offsets(&queries, self.options.isolation);
-        let lookup = scheduler.executor().timeout_at(self.now().after(START_LOOKUP_TIMEOUT), lookup);
+        let deadline = self.now().after(START_LOOKUP_TIMEOUT);
+        let lookup = self.node.partitions().list_offsets(&queries, self.options.isolation, deadline);
+        let lookup = scheduler.executor().timeout_at(deadline, lookup);
         let mut results = scheduler.block_on(lookup).ok().flatten().unwrap_or_default().into_iter();
         for index in indexes {
             match results.next() {
@@ -401,10 +420,20 @@ impl Fetcher {
     /// Seeks a reader's selected partitions to `target`, which can block on lookups at their leaders. If an error
     /// occurs, no position changes.
     pub(super) fn seek_to(&mut self, selector: PartitionSelector<'_>, target: StartOffset) -> Result<()> {
+        self.seek_with_deadline(selector, target, self.node.env().api_deadline())
+    }
+
+    /// Like [`Self::seek_to`], as one step of a longer call.
+    pub(super) fn seek_with_deadline(
+        &mut self,
+        selector: PartitionSelector<'_>,
+        target: StartOffset,
+        deadline: MonotonicTime,
+    ) -> Result<()> {
         let indexes = self.select_existing(selector)?;
         let position = target.position();
         if let FetchPosition::AwaitingLookup(spec) = position {
-            return self.look_up_and_seek(&indexes, spec);
+            return self.look_up_and_seek(&indexes, spec, deadline);
         }
         for index in indexes {
             self.assignment.seek(index, position);

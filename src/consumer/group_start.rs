@@ -79,7 +79,7 @@ impl GroupStart<'_> {
         for (topic_id, name) in partitions {
             queries.push(PartitionQuery::new(*topic_id, name.partition, OffsetSpec::Latest));
         }
-        let lookup = self.node.partitions().list_offsets(&queries, self.isolation);
+        let lookup = self.node.partitions().list_offsets(&queries, self.isolation, deadline);
         let Some(results) = self.node.scheduler().executor().timeout_at(deadline, lookup).await else {
             let condition = format!("the leaders of the partitions that the new group {:?} reads", self.group);
             return Err(Error::WaitTimedOut { condition });

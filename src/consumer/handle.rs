@@ -15,6 +15,7 @@ use super::subscription_state::PartitionSelector;
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
+use crate::log::close_timer::{CloseTimer, close_timed_out};
 use crate::log::fetch::read_service::OffsetSpec;
 use crate::log::group::state_machine::{Subscription, TransactionOffsets};
 use crate::types::{Timestamp, TopicPartition};
@@ -445,6 +446,7 @@ impl Consumer {
             self.core.session.group(),
             Some(partitions),
             /* require_stable */ false,
+            node.env().api_deadline(),
         )?;
         let mut sorted = SortedMap::new();
         for (partition, committed) in offsets {
@@ -500,8 +502,9 @@ impl Consumer {
     /// - Any error from looking up the committed offset or resolving the start offset.
     pub fn position(&mut self, partition: impl Into<TopicPartition>) -> Result<Position> {
         let TopicPartition { topic, partition } = partition.into();
+        let deadline = self.core.fetcher.node().env().api_deadline();
         self.await_assignment()?;
-        self.core.position(&topic, partition)
+        self.core.position(&topic, partition, deadline)
     }
 
     /// Sets a partition's fetch position to an [`Offset`](crate::Offset) or a saved [`Position`].
@@ -529,8 +532,7 @@ impl Consumer {
     /// Returns the same errors as [`Consumer::seek_to_end`].
     #[doc(alias = "seekToBeginning")]
     pub fn seek_to_beginning<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
-        self.await_assignment()?;
-        self.core.fetcher.seek_to_current(partitions.into(), OffsetSpec::Earliest)
+        self.seek_to_current(partitions.into(), OffsetSpec::Earliest)
     }
 
     /// Seeks past the last visible record of each selected partition, so that only new records are read.
@@ -541,8 +543,7 @@ impl Consumer {
     /// [`Reader::seek_to_end`](crate::Reader::seek_to_end).
     #[doc(alias = "seekToEnd")]
     pub fn seek_to_end<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
-        self.await_assignment()?;
-        self.core.fetcher.seek_to_current(partitions.into(), OffsetSpec::Latest)
+        self.seek_to_current(partitions.into(), OffsetSpec::Latest)
     }
 
     /// Seeks to the first record whose timestamp is at or after `timestamp` (milliseconds since the Unix epoch).
@@ -557,8 +558,13 @@ impl Consumer {
         partitions: impl Into<PartitionSelector<'a>>,
         timestamp: Timestamp,
     ) -> Result<()> {
+        self.seek_to_current(partitions.into(), OffsetSpec::Time(timestamp))
+    }
+
+    fn seek_to_current(&mut self, partitions: PartitionSelector<'_>, spec: OffsetSpec) -> Result<()> {
+        let deadline = self.core.fetcher.node().env().api_deadline();
         self.await_assignment()?;
-        self.core.fetcher.seek_to_current(partitions.into(), OffsetSpec::Time(timestamp))
+        self.core.fetcher.seek_to_current(partitions, spec, deadline)
     }
 
     /// Seeks to the group's committed offsets, or to the
@@ -671,8 +677,7 @@ impl Consumer {
             let reason = "a consumer with manually assigned partitions has no subscription; pause or close it instead";
             return Err(Error::InvalidConfig { setting: "unsubscribe", reason: reason.to_owned() });
         }
-        self.core.wait_for_pending_commits();
-        let result = self.rebalancer.leave_group(&mut self.core);
+        let result = self.close_in_place();
         self.core.unassign_all();
         self.core.commits.end_revocation();
         let core = &mut *self.core;
@@ -697,6 +702,10 @@ impl Consumer {
     /// listener that all partitions are revoked. Other members can take them over immediately, except that a static
     /// member's partitions stay reserved for one session timeout.
     ///
+    /// If too few nodes of a cluster are left, this gives up after
+    /// [`shutdown_timeout`](crate::config::ClusterConfig::shutdown_timeout()). That is an error only if a commit is
+    /// unfinished.
+    ///
     /// Dropping a consumer also leaves the group, but does not commit, wait or notify the listener.
     ///
     /// # Errors
@@ -707,11 +716,20 @@ impl Consumer {
         self.close_in_place()
     }
 
-    /// Like [`Self::close`]. The consumer must not be used afterwards.
+    /// Like [`Self::close`]. Afterwards, the consumer must be unsubscribed or dropped.
     pub(super) fn close_in_place(&mut self) -> Result<()> {
+        let timer = Arc::new(CloseTimer::new(self.core.fetcher.node()));
+        self.core.session.close_timer = Some(Arc::clone(&timer));
         // Finish the pending commits first, because the coordinator rejects commits once the member has left.
         self.core.wait_for_pending_commits();
-        self.rebalancer.leave_group(&mut self.core)
+        let has_abandoned_commits = timer.has_expired();
+        let result = self.rebalancer.leave_group(&mut self.core, &timer);
+        self.core.session.close_timer = None;
+        result?;
+        if has_abandoned_commits {
+            return Err(close_timed_out(&format!("commit the offsets of group {:?}", self.core.session.group())));
+        }
+        Ok(())
     }
 }
 

@@ -19,6 +19,7 @@ use super::subscription_state::PartitionSelector;
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
+use crate::log::close_timer::CloseTimer;
 use crate::log::group::state_machine::{AssignmentChanges, PartitionSet};
 use crate::types::TopicPartition;
 
@@ -158,7 +159,8 @@ impl RebalanceContext<'_> {
     /// Returns the same errors as [`Consumer::position`](crate::Consumer::position).
     pub fn position(&mut self, partition: impl Into<TopicPartition>) -> Result<Position> {
         let TopicPartition { topic, partition } = partition.into();
-        self.core.position(&topic, partition)
+        let deadline = self.core.fetcher.node().env().api_deadline();
+        self.core.position(&topic, partition, deadline)
     }
 
     /// Sets a partition's fetch position.
@@ -301,7 +303,7 @@ impl Rebalancer {
     }
 
     /// Releases all partitions and leaves the group.
-    pub(super) fn leave_group(&mut self, core: &mut ConsumerCore) -> Result<()> {
+    pub(super) fn leave_group(&mut self, core: &mut ConsumerCore, timer: &CloseTimer) -> Result<()> {
         let membership = core.session.membership().cloned();
         let Some(membership) = membership else { return core.auto_commit_now() };
         let is_member = membership.identity().is_some();
@@ -313,7 +315,7 @@ impl Rebalancer {
             let listener_result = self.lose_all_partitions(core, &PartitionSet::default());
             commit_result.and(listener_result)
         };
-        let leave_result = membership.close();
+        let leave_result = membership.close(timer);
         release_result?;
         leave_result
     }

@@ -614,11 +614,13 @@ impl Log {
     /// Returns a topic's configuration and partition statistics.
     ///
     /// In a cluster, this waits up to two seconds for the leaders. Partitions whose leader has not responded by then
-    /// are listed in [`TopicDescription::unavailable`].
+    /// are listed in [`TopicDescription::unavailable`]. A node that is starting instead waits for its metadata and the
+    /// leaders for up to [`ClusterConfig::api_timeout()`].
     ///
     /// # Errors
     ///
     /// Returns [`Error::UnknownTopic`] if the topic does not exist, or [`Error::Closed`] if the log is closed.
+    /// Returns a retriable error if this node does not know the topic, and the controller does not respond in time.
     pub fn describe_topic(&self, name: &str) -> Result<TopicDescription> {
         topics::describe_topic(self.node(), name)
     }
@@ -629,6 +631,7 @@ impl Log {
     /// # Errors
     ///
     /// Returns [`Error::UnknownTopic`] if this node does not know the topic, or [`Error::Closed`] if the log is closed.
+    /// Returns a retriable error if the node is starting, and has no metadata yet.
     pub fn partition_states(&self, topic: &str) -> Result<Vec<PartitionState>> {
         let topic = self.node().find_known_topic(topic, None)?;
         Ok(topic.routes.iter().map(|route| route.state.clone()).collect())
@@ -636,21 +639,30 @@ impl Log {
 
     /// Returns the sorted names of all topics, excluding [internal topics](Log::list_internal_topics).
     ///
-    /// In a cluster, this uses the node's own metadata, which may be out of date and is empty until it has registered.
-    #[must_use]
-    pub fn list_topics(&self) -> Vec<String> {
+    /// In a cluster, this uses the node's own metadata, which may be slightly out of date. A node that is starting waits
+    /// for its metadata.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Closed`] if the log is closed, or a retriable error if a starting node does not join its cluster
+    /// within [`ClusterConfig::api_timeout()`].
+    pub fn list_topics(&self) -> Result<Vec<String>> {
         self.topic_names_matching(|name| !is_internal(name))
     }
 
     /// Returns the sorted names of the existing internal topics: `__consumer_offsets` and `__transaction_state`.
     ///
     /// They are created on first use and cannot be deleted. Use [`Log::set_topic_config`] to change their durability.
-    #[must_use]
-    pub fn list_internal_topics(&self) -> Vec<String> {
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Log::list_topics`].
+    pub fn list_internal_topics(&self) -> Result<Vec<String>> {
         self.topic_names_matching(is_internal)
     }
 
-    fn topic_names_matching(&self, predicate: impl Fn(&str) -> bool) -> Vec<String> {
+    fn topic_names_matching(&self, predicate: impl Fn(&str) -> bool) -> Result<Vec<String>> {
+        self.node().wait_for_metadata(self.node().env().api_deadline())?;
         let image = self.node().metadata().image();
         let mut names = Vec::new();
         for topic in image.topics() {
@@ -658,7 +670,7 @@ impl Log {
                 names.push(topic.name.clone());
             }
         }
-        names
+        Ok(names)
     }
 
     /// Returns a partition's high watermark: the offset after its last committed record.
@@ -728,7 +740,7 @@ impl Log {
 
     /// Returns the partition behind [`Log::partition`].
     pub(crate) fn raw_partition(&self, topic: &str, partition: u32) -> Result<Partition> {
-        self.node().find_topic(topic, Some(partition))?.partition(partition).cloned()
+        self.node().find_topic(topic, Some(partition), self.node().env().api_deadline())?.partition(partition).cloned()
     }
 
     /// Recovers a partition that was poisoned by a failed write or sync.
@@ -755,7 +767,7 @@ impl Log {
     /// Returns the errors of [`Log::partition`] and [`Partition::compact_all`].
     pub fn compact(&self, partition: impl Into<TopicPartition>) -> Result<CompactionReport> {
         let TopicPartition { topic, partition } = partition.into();
-        self.node().find_topic(&topic, Some(partition))?;
+        self.node().find_topic(&topic, Some(partition), self.node().env().api_deadline())?;
         self.node().log_manager().cleaner().compact(&topic, partition)
     }
 
@@ -1012,15 +1024,18 @@ impl Log {
     /// does the same, but only logs errors. If records were appended and the log was open for less than a minute, it
     /// also applies retention and the disk quota, and spends up to five seconds on compaction that is due.
     ///
-    /// A node of a cluster first waits up to [`ClusterConfig::shutdown_timeout()`] for its clients' pending requests.
+    /// A node of a cluster first waits for its producers, like [`Producer::close`](crate::Producer::close). Meanwhile,
+    /// its consumers have [`ClusterConfig::shutdown_timeout()`] to leave their groups, without committing.
+    ///
     /// It then waits up to four heartbeat intervals for the controller to move its leaderships to other nodes.
     /// With several voters, the second wait lasts up to two election timeouts if that is longer. If the node is the
     /// active controller, it also hands that role over to another voter.
     ///
-    /// A wait that times out is not an error, so call [`Producer::close`](crate::Producer::close) first to learn
-    /// whether all records were acknowledged.
-    ///
     /// # Errors
+    ///
+    /// Returns [`Error::FlushIncomplete`] if records are still unacknowledged. The same applies if a producer or appender,
+    /// even a dropped one, has failed to deliver records and has returned no failure since. The shutdown is still clean.
+    /// This does not cover transactions, deleted topics or [`Acks::None`](crate::Acks::None).
     ///
     /// Returns the first error from closing a partition or writing a file. The log is still closed, and the next open
     /// recovers it. In a forked child process, returns [`Error::Forked`] without closing anything.

@@ -1,6 +1,8 @@
 //! Tests of several nodes, on `support::cluster::TestCluster`.
 
 mod appender;
+#[cfg(feature = "raft")]
+mod closing;
 mod controller;
 mod conversion;
 mod default_replicas;
@@ -27,6 +29,8 @@ mod repair;
 mod replication;
 mod scrubbing;
 mod slow_disks;
+#[cfg(feature = "raft")]
+mod starting;
 #[cfg(feature = "wire")]
 mod stranded_leaders;
 mod test_cluster;
