@@ -584,7 +584,7 @@ impl CommitRequest {
 
     fn wait_for_reply(&self, reply: PendingReply<()>, session: &GroupSession) -> Result<()> {
         let Some(timer) = &session.close_timer else { return reply.wait() };
-        reply.wait_while_closing(timer).unwrap_or_else(|| {
+        timer.wait_for_reply(reply).unwrap_or_else(|| {
             let partitions = list_partitions(self.contents.offsets.iter().map(|(partition, _)| partition));
             Err(close_timed_out(&format!("commit the offsets of group {:?} for {partitions}", session.group())))
         })

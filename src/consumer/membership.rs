@@ -185,7 +185,7 @@ impl MembershipManager {
     pub(crate) fn close(&self, timer: &CloseTimer) -> Result<()> {
         let Some(leave) = self.close_locally(CloseReason::ConsumerClosed) else { return Ok(()) };
         let reply = self.node.groups().begin_leave(leave.clone(), self.node.env().api_deadline())?;
-        if let Some(result) = reply.wait_while_closing(timer) {
+        if let Some(result) = timer.wait_for_reply(reply) {
             return result;
         }
         self.node.groups().leave_in_background(leave);

@@ -8,8 +8,9 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::group::client::PendingReply;
 use super::node::Node;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::types::TopicPartition;
 use crate::util::sync::Mutex;
 
@@ -45,7 +46,7 @@ impl CloseTimer {
     }
 
     /// Records that the close has made progress.
-    pub(crate) fn restart(&self) {
+    fn restart(&self) {
         *self.waited.lock() = Waited::default();
     }
 
@@ -53,6 +54,16 @@ impl CloseTimer {
         let Some(config) = self.node.env().cluster() else { return false };
         let Waited { total, in_outage } = *self.waited.lock();
         in_outage > config.shutdown_timeout || total > config.api_timeout.max(config.shutdown_timeout)
+    }
+
+    /// Blocks until a request to a group's coordinator has finished. Returns `None` if the timer expires first.
+    pub(crate) fn wait_for_reply(&self, reply: PendingReply<()>) -> Option<Result<()>> {
+        // The only progress of a request is its success.
+        let result = reply.wait_until(self.expired(&|| 0))?;
+        if result.is_ok() {
+            self.restart();
+        }
+        Some(result)
     }
 
     /// Waits until the close should give up, which never happens in a standalone log. The timer restarts whenever the

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use taffrail::clock::{Clock, ManualClock};
 use taffrail::consumer::ConsumerRecords;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::tiering::{MemoryObjectStore, StoreMethod};
 use taffrail::{Log, ReadOptions, Result};
 
@@ -45,7 +46,7 @@ impl ClientTier {
 
     fn try_evict(&self, log: &Log) -> Result<()> {
         let mut pending = Vec::new();
-        for name in log.list_topics().unwrap() {
+        for name in log.known_topics() {
             let config = log.describe_topic(&name)?.config;
             for index in 0..config.get_partitions() {
                 let partition = log.partition((name.as_str(), index))?;
@@ -78,7 +79,7 @@ impl ClientTier {
     /// Evicts the records and then downloads them all, so that no poll has to wait for the store.
     pub(crate) fn fill_cache(&self, log: &Log) {
         self.evict(log);
-        for name in log.list_topics().unwrap() {
+        for name in log.known_topics() {
             for partition in (0..).map_while(|index| log.partition((name.as_str(), index)).ok()) {
                 let mut next = partition.log_start_offset();
                 while next < partition.local_log_start_offset() {

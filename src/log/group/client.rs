@@ -18,7 +18,6 @@ use std::time::Duration;
 use super::coordinator::{GroupCoordinator, GroupRequest, LocalMembers};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, OtherError, Result};
-use crate::log::close_timer::CloseTimer;
 use crate::log::coordinator::keep_alive::{KEEP_ALIVE_INTERVAL, KeepAlive, KeepAlives};
 use crate::log::coordinator::shard_driver::Responder;
 use crate::log::group::state_machine::{
@@ -539,20 +538,16 @@ impl<T> PendingReply<T> {
         self.client.scheduler.block_on(self.responder.wait_async())?.and_then(self.convert)
     }
 
-    /// Like [`Self::wait`], but returns `None` if `timer` expires first.
-    pub(crate) fn wait_while_closing(self, timer: &CloseTimer) -> Option<Result<T>> {
+    /// Like [`Self::wait`], but returns `None` if `timeout` finishes first.
+    pub(crate) fn wait_until(self, timeout: impl Future<Output = ()> + Send) -> Option<Result<T>> {
         self.drive();
         let replied = async { Some(self.responder.wait_async().await) };
-        let expired = async {
-            // The only progress of a request is its reply.
-            timer.expired(&|| 0).await;
+        let timed_out = async {
+            timeout.await;
             None
         };
-        let reply = self.client.scheduler.block_on(race(replied, expired)).transpose()?.flatten();
-        if reply.is_ok() {
-            timer.restart();
-        }
-        Some(reply.and_then(self.convert))
+        let reply = self.client.scheduler.block_on(race(replied, timed_out)).transpose()?;
+        Some(reply.flatten().and_then(self.convert))
     }
 }
 

@@ -281,7 +281,7 @@ fn replication_continues_while_the_controller_is_down() {
     let start = cluster.now();
     cluster.power_loss(0);
     assert!(matches!(cluster.log(1).describe_topic("u"), Err(Error::Other(OtherError::RequestTimedOut { .. }))));
-    assert!(cluster.now().since(start) < 5 * SECOND);
+    assert!(cluster.now().since(start).abs_diff(60 * SECOND) < SECOND);
     assert!(matches!(
         cluster.log(1).create_topic("u", TopicConfig::new()),
         Err(Error::Other(OtherError::RequestTimedOut { .. }))

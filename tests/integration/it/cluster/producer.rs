@@ -603,7 +603,7 @@ fn stalled_producer_does_not_keep_another_from_finishing_at_close() {
     cluster.block(client, leader);
     let lost = send(&stalled, "a");
     let delivery = healthy.send("other", Record::new("b").partition(partition)).unwrap();
-    cluster.stop(client);
+    assert!(matches!(cluster.log(client).close(), Err(Error::FlushIncomplete { .. })));
     assert!(matches!(lost.wait(), Err(Error::Closed { .. })));
     delivery.wait().unwrap();
 }
