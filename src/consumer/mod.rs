@@ -37,7 +37,6 @@ mod consumer_records;
 mod core;
 mod fetcher;
 mod group_session;
-mod group_start;
 mod handle;
 mod membership;
 mod poll_waiter;

@@ -6,6 +6,8 @@
 //! A partition is not read until its position is initialized. While a transactional offset commit is pending for it, the
 //! lookup is retried (KIP-447).
 
+pub(super) mod group_start;
+
 use std::time::Duration;
 
 use super::committed_offset::CommittedOffset;

@@ -4,8 +4,8 @@
 //! records if such a start offset applied whenever a partition has no committed offset. The first consumer therefore
 //! creates the group with an offset for each partition that exists, and all others are read from the beginning.
 
-use super::committed_offset::CommittedOffset;
 use crate::clock::MonotonicTime;
+use crate::consumer::committed_offset::CommittedOffset;
 use crate::error::{Error, Result};
 use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
 use crate::log::group::coordinator::GroupRequest;
@@ -16,19 +16,19 @@ use crate::types::{IsolationLevel, Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedSet;
 
 /// The settings of a consumer that determine where its group starts.
-pub(super) struct GroupStart<'a> {
-    pub(super) node: &'a Node,
-    pub(super) group: &'a str,
-    pub(super) subscription: &'a Subscription,
-    pub(super) manual_assignment: &'a SortedSet<(String, u32)>,
-    pub(super) isolation: IsolationLevel,
+pub(in crate::consumer) struct GroupStart<'a> {
+    pub(in crate::consumer) node: &'a Node,
+    pub(in crate::consumer) group: &'a str,
+    pub(in crate::consumer) subscription: &'a Subscription,
+    pub(in crate::consumer) manual_assignment: &'a SortedSet<(String, u32)>,
+    pub(in crate::consumer) isolation: IsolationLevel,
     /// `None` stands for the end of each partition.
-    pub(super) offset: Option<Offset>,
+    pub(in crate::consumer) offset: Option<Offset>,
 }
 
 impl GroupStart<'_> {
     /// Creates the group with its start offsets, unless it exists.
-    pub(super) async fn store(&self, deadline: MonotonicTime) -> Result<()> {
+    pub(in crate::consumer) async fn store(&self, deadline: MonotonicTime) -> Result<()> {
         match self.node.groups().describe_async(self.group, deadline).await {
             Ok(_) => return Ok(()),
             Err(Error::UnknownGroup { .. }) => {}
