@@ -51,8 +51,13 @@ impl PreviousBackup {
 
     /// Fails if the log's metadata does not follow from that of this backup.
     pub(super) fn check_topics(&self, dir: &BackupDir, image: &MetadataImage) -> Result<()> {
+        let is_known =
+            |previous: &PartitionEnd| has_topic(image, previous) || image.recently_deleted().contains(&previous.topic_id);
+        // Any log can have forgotten deletions, so that excuses only a log that knows another topic of this backup.
+        let may_have_forgotten =
+            image.may_have_forgotten_deletions(self.metadata_version) && self.partitions.iter().any(is_known);
         for previous in &self.partitions {
-            if !has_topic(image, previous) && !image.may_have_deleted(previous.topic_id, self.metadata_version) {
+            if !is_known(previous) && !may_have_forgotten {
                 return Err(other_history(dir, &previous.name.to_string()));
             }
         }

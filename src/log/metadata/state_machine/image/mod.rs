@@ -373,12 +373,10 @@ impl MetadataImage {
         self.recently_deleted.len() < MAX_RECENTLY_DELETED
     }
 
-    /// Returns whether the topic `id` was deleted, or so many topics were deleted after the metadata had `version` that
-    /// it may have been forgotten.
-    pub(crate) fn may_have_deleted(&self, id: TopicId, version: u64) -> bool {
+    /// Returns whether [`Self::recently_deleted`] may lack a topic that was deleted after the metadata had `version`.
+    pub(crate) fn may_have_forgotten_deletions(&self, version: u64) -> bool {
         let later_events = self.version.saturating_sub(version);
-        let may_be_forgotten = !self.remembers_all_deletions() && later_events > MAX_RECENTLY_DELETED as u64;
-        may_be_forgotten || self.recently_deleted.contains(&id)
+        !self.remembers_all_deletions() && later_events > MAX_RECENTLY_DELETED as u64
     }
 
     pub(crate) const fn first_leader_epoch(&self) -> Option<LeaderEpoch> {
