@@ -26,7 +26,7 @@ pub(crate) const SYNCED_ROW: &str = "transaction of 1 record, synced";
 fn prepare(log: &Log, durability: Durability) -> Result<TransactionalProducer> {
     log.create_topic(TOPIC, TopicConfig::new().durability(durability))?;
     let producer = log.transactional_producer("bench").buffer_full_policy(BufferFullPolicy::Fail).open()?;
-    for topic in log.list_internal_topics().unwrap() {
+    for topic in log.list_internal_topics()? {
         let config = log.describe_topic(&topic)?.config.durability(durability);
         log.set_topic_config(&topic, config)?;
     }

@@ -128,6 +128,7 @@ enum BoundProgress {
 }
 
 /// Result of one fetch attempt.
+#[allow(clippy::large_enum_variant, reason = "boxing the records would allocate in every poll")]
 pub(super) enum FetchOutcome {
     Records(ConsumerRecords),
     /// There are no records, but the position or the metadata changed. Fetch again without waiting.

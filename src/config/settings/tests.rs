@@ -58,8 +58,8 @@ fn any_change() -> impl Strategy<Value = Change> {
         change(any_variant(CleanupPolicy::NAMES), TopicConfig::cleanup_policy),
         change(retention, |config, (age, bytes, hold)| {
             let (held_groups, max_held_bytes) = hold.unwrap_or_default();
-            let held_groups = held_groups.into_iter().collect();
-            config.retention(Retention { age, bytes, held_groups, max_held_bytes })
+            let limits = Retention { age, bytes, ..Retention::forever() };
+            config.retention(limits.hold_for_groups(held_groups, max_held_bytes))
         }),
         change(any_bytes(), TopicConfig::segment_bytes),
         change(of(any_millis()), TopicConfig::max_segment_age),

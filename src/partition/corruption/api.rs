@@ -199,7 +199,7 @@ impl Repair<'_> {
             match repair.advance()? {
                 RepairStep::Copied => {}
                 RepairStep::Unreadable(wanted) if wanted.offsets.start >= unused_from => {
-                    repair.skip_to(wanted.offsets.end)
+                    repair.skip_to(wanted.offsets.end);
                 }
                 RepairStep::Unreadable(_) => return Err(range.to_error()),
                 RepairStep::Complete => return repair.install(),

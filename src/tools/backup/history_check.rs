@@ -51,8 +51,9 @@ impl PreviousBackup {
 
     /// Fails if the log's metadata does not follow from that of this backup.
     pub(super) fn check_topics(&self, dir: &BackupDir, image: &MetadataImage) -> Result<()> {
-        let is_known =
-            |previous: &PartitionEnd| has_topic(image, previous) || image.recently_deleted().contains(&previous.topic_id);
+        let is_known = |previous: &PartitionEnd| {
+            has_topic(image, previous) || image.recently_deleted().contains(&previous.topic_id)
+        };
         // Any log can have forgotten deletions, so that excuses only a log that knows another topic of this backup.
         let may_have_forgotten =
             image.may_have_forgotten_deletions(self.metadata_version) && self.partitions.iter().any(is_known);

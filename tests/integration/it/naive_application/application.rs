@@ -253,8 +253,8 @@ impl<D: Deployment> Application<D> {
         for group in topic.groups.keys() {
             log.lag(group)?;
         }
-        for (index, records) in (0..).zip(&topic.partitions) {
-            assert_eq!(log.end_offset((name, index))?.0, records.len() as u64, "an end offset is wrong");
+        for index in 0..topic.partition_count() {
+            assert!(Some(log.end_offset((name, index))?) > topic.last_offset(index), "an end offset is too low");
         }
         let result = log.ensure_topic(name, TopicConfig::new().partitions(topic.partition_count()))?;
         assert!(!result.created, "a topic has disappeared");
@@ -271,10 +271,10 @@ impl<D: Deployment> Application<D> {
             let value = self.random.u64(..).to_string();
             let metadata = producer.send(name, Record::new(&value).key(&key))?.wait()?;
             self.model.history.push(value.clone());
-            let record = SentRecord::new(key, value, self.today);
-            let records = &mut self.topic(name).partitions[metadata.partition as usize];
-            assert_eq!(metadata.offset.0, records.len() as u64, "a record has the wrong offset");
-            records.push(record);
+            let record = SentRecord::new(metadata.offset, key, value, self.today);
+            let topic = self.topic(name);
+            assert!(Some(metadata.offset) > topic.last_offset(metadata.partition), "an offset was used again");
+            topic.partitions[metadata.partition as usize].push(record);
         }
         self.producers.insert(node, producer);
         Ok(())
@@ -296,13 +296,16 @@ impl<D: Deployment> Application<D> {
     fn run_job(&mut self, log: &Log, name: &str, Job { group, actions }: Job) -> Result<()> {
         let topic = self.model.topics.get_mut(name).unwrap();
         let mut builder = log.consumer(group).subscribe([name]);
-        let mut start = topic.beginning();
         if group == LATEST_GROUP {
             builder = builder.start_offset(StartOffset::Latest);
-            start = topic.end();
         }
-        let mut places = topic.groups.get(group).cloned().unwrap_or(start);
         let mut consumer = builder.open()?;
+        if group == LATEST_GROUP && !self.model.has_latest_group {
+            self.model.has_latest_group = true;
+            topic.groups.insert(group, topic.end());
+            topic.allow_cleanup(self.today);
+        }
+        let mut places = topic.groups.get(group).cloned().unwrap_or_else(|| topic.beginning());
         for action in actions {
             let mut poll = |places: &mut [Place]| {
                 let polled = self.deployment.poll(|timeout| consumer.poll(timeout));
@@ -411,7 +414,17 @@ impl<D: Deployment> Application<D> {
             let _ = self.run_job(&self.deployment.log(node).unwrap(), topic, job);
         }
         self.deployment.kill(node);
-        self.deployment.start(node)
+        self.deployment.start(node)?;
+        // A standalone partition that recovery could not read is offline until the operator does what its error says.
+        // The model still expects all of its records.
+        let log = self.deployment.log(node).unwrap();
+        for (name, _) in log.recovery_problems() {
+            let partition = log.partition(name)?;
+            if partition.is_offline() {
+                partition.acknowledge_corruption()?;
+            }
+        }
+        Ok(())
     }
 
     fn back_up(&mut self, log: &Log, directory: &'static str) -> Result<()> {
@@ -500,9 +513,7 @@ fn check_poll(
     }
     for record in &polled? {
         let partition = record.partition() as usize;
-        let offset = usize::try_from(record.offset().0).unwrap();
-        topic.check_next(partition, places[partition], offset, record.value_str());
-        places[partition] = Place::At(offset + 1);
+        places[partition] = topic.check_next(partition, places[partition], record.offset(), record.value_str());
     }
     Ok(None)
 }

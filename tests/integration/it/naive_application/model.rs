@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use taffrail::{CleanupPolicy, Durability, Retention, TopicConfig};
+use taffrail::{CleanupPolicy, Durability, Offset, Retention, TopicConfig};
 
 pub(super) const DAY: Duration = Duration::from_secs(86_400);
 
 #[derive(Clone, Default)]
 pub(super) struct Model {
     pub(super) topics: BTreeMap<&'static str, Topic>,
+    /// Whether a consumer of the group that starts at the end has ever been opened.
+    pub(super) has_latest_group: bool,
     /// The values of all records that were ever sent to this log, or to the log that it was restored from.
     pub(super) history: Vec<String>,
 }
@@ -78,7 +80,7 @@ impl Settings {
 #[derive(Clone)]
 pub(super) struct Topic {
     pub(super) settings: Settings,
-    /// The records of each partition, by offset.
+    /// The records of each partition, in order.
     pub(super) partitions: Vec<Vec<SentRecord>>,
     /// The committed place of each group in each partition.
     pub(super) groups: BTreeMap<&'static str, Vec<Place>>,
@@ -86,6 +88,7 @@ pub(super) struct Topic {
 
 #[derive(Clone)]
 pub(super) struct SentRecord {
+    offset: Offset,
     key: String,
     value: String,
     day: u32,
@@ -94,8 +97,8 @@ pub(super) struct SentRecord {
 }
 
 impl SentRecord {
-    pub(super) const fn new(key: String, value: String, day: u32) -> Self {
-        Self { key, value, day, may_have_expired: false, may_be_compacted: false }
+    pub(super) const fn new(offset: Offset, key: String, value: String, day: u32) -> Self {
+        Self { offset, key, value, day, may_have_expired: false, may_be_compacted: false }
     }
 }
 
@@ -104,14 +107,15 @@ impl SentRecord {
 pub(super) enum Place {
     /// At the oldest record that retention has left.
     Beginning,
+    /// At the record with this index.
     At(usize),
 }
 
 impl Place {
-    const fn offset(self) -> usize {
+    const fn index(self) -> usize {
         match self {
             Self::Beginning => 0,
-            Self::At(offset) => offset,
+            Self::At(index) => index,
         }
     }
 }
@@ -151,19 +155,19 @@ impl Topic {
 
     /// Marks the records that the current settings allow the log to remove.
     pub(super) fn allow_cleanup(&mut self, today: u32) {
-        for (index, records) in self.partitions.iter_mut().enumerate() {
+        for (partition, records) in self.partitions.iter_mut().enumerate() {
             let first_held = match &self.settings.held_group {
-                Some(group) => self.groups.get(group.as_str()).map_or(0, |places| places[index].offset()),
+                Some(group) => self.groups.get(group.as_str()).map_or(0, |places| places[partition].index()),
                 None => records.len(),
             };
-            for offset in 0..records.len() {
-                let is_replaced = records[offset + 1..].iter().any(|later| later.key == records[offset].key);
-                let record = &mut records[offset];
+            for index in 0..records.len() {
+                let is_replaced = records[index + 1..].iter().any(|later| later.key == records[index].key);
+                let record = &mut records[index];
                 let is_old = self.settings.max_age.is_some_and(|age| DAY * (today - record.day) >= age);
                 if self.settings.policy == CleanupPolicy::Compact {
                     record.may_be_compacted |= is_replaced;
                 } else {
-                    record.may_have_expired |= is_old && offset < first_held;
+                    record.may_have_expired |= is_old && index < first_held;
                 }
             }
         }
@@ -171,22 +175,28 @@ impl Topic {
 
     /// Returns whether a consumer at `places` has yet to receive a record that must exist.
     pub(super) fn has_unread_records(&self, places: &[Place]) -> bool {
-        let mut unread = self.partitions.iter().zip(places).flat_map(|(records, place)| &records[place.offset()..]);
+        let mut unread = self.partitions.iter().zip(places).flat_map(|(records, place)| &records[place.index()..]);
         unread.any(|record| !record.may_have_expired && !record.may_be_compacted)
     }
 
     pub(super) fn may_have_expired(&self, partition: usize, place: Place) -> bool {
-        self.partitions[partition][place.offset()..].iter().any(|record| record.may_have_expired)
+        self.partitions[partition][place.index()..].iter().any(|record| record.may_have_expired)
     }
 
-    /// Checks the next record that a consumer at `place` has received.
-    pub(super) fn check_next(&self, partition: usize, place: Place, offset: usize, value: Option<&str>) {
+    pub(super) fn last_offset(&self, partition: u32) -> Option<Offset> {
+        self.partitions[partition as usize].last().map(|record| record.offset)
+    }
+
+    /// Checks the next record that a consumer at `place` has received, and returns the place after it.
+    pub(super) fn check_next(&self, partition: usize, place: Place, offset: Offset, value: Option<&str>) -> Place {
         let records = &self.partitions[partition];
-        assert_eq!(records.get(offset).map(|record| record.value.as_str()), value, "a record was never sent");
-        assert!(offset >= place.offset(), "records were repeated: got {offset} at {place:?}");
-        for skipped in &records[place.offset()..offset] {
+        let index = records.iter().position(|record| record.offset == offset && Some(&*record.value) == value);
+        let index = index.expect("a record was never sent");
+        assert!(index >= place.index(), "records were repeated: got {index} at {place:?}");
+        for skipped in &records[place.index()..index] {
             let is_before_beginning = skipped.may_have_expired && matches!(place, Place::Beginning);
-            assert!(is_before_beginning || skipped.may_be_compacted, "records were skipped: got {offset} at {place:?}");
+            assert!(is_before_beginning || skipped.may_be_compacted, "records were skipped: got {index} at {place:?}");
         }
+        Place::At(index + 1)
     }
 }
