@@ -25,7 +25,8 @@
 //!    8  for a segment: offset after its last batch
 //! ```
 //!
-//! Then come the version of the log's metadata (8) and a partition count (8), followed by these for each partition:
+//! Then come the version of the log's metadata (8), the leader epoch with which the log was last restored or -1 (4),
+//! and a partition count (8), followed by these for each partition:
 //!
 //! ```text
 //! size  field
@@ -165,6 +166,8 @@ pub(crate) struct FileList {
     pub(crate) created: Timestamp,
     pub(crate) files: Vec<BackupFile>,
     pub(crate) metadata_version: u64,
+    /// Identifies the log's history, because each restore chooses another epoch. `None` if it was never restored.
+    pub(crate) restore_epoch: Option<LeaderEpoch>,
     pub(crate) partitions: Vec<PartitionEnd>,
 }
 
@@ -185,13 +188,14 @@ impl FileList {
             files.push(BackupFile::decode(&mut reader)?);
         }
         let metadata_version = reader.u64("the metadata version")?;
+        let restore_epoch = LeaderEpoch::from_i32(reader.i32("a leader epoch")?);
         let partition_count = reader.u64("the partition count")?;
         let mut partitions = Vec::new();
         for _ in 0..partition_count {
             partitions.push(PartitionEnd::decode(&mut reader)?);
         }
         reader.finish()?;
-        Ok(Self { cluster_id, created, files, metadata_version, partitions })
+        Ok(Self { cluster_id, created, files, metadata_version, restore_epoch, partitions })
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -203,6 +207,7 @@ impl FileList {
             file.encode(&mut bytes);
         }
         bytes.extend(self.metadata_version.to_be_bytes());
+        bytes.extend(self.restore_epoch.map_or(-1, |epoch| epoch.0).to_be_bytes());
         bytes.extend((self.partitions.len() as u64).to_be_bytes());
         for partition in &self.partitions {
             partition.encode(&mut bytes);

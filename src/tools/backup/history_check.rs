@@ -3,6 +3,7 @@
 //! The cluster id does not show this. A log that was created again can have the same one, and a log that was restored
 //! or copied always has. The log must therefore account for the contents of the previous backup:
 //!
+//! - If another history has made the backup, the log was restored from that backup or from a later one.
 //! - Its metadata is not older, and it has each topic id, or has deleted that topic.
 //! - Each partition reaches the previous end, in the same leader epoch. A restore starts a leader epoch of its own, so
 //!   this finds a restored log even after compaction has removed the records in which it differs.
@@ -20,17 +21,18 @@ use crate::config::UNKNOWN_TOPIC_DECOMPRESSED_BYTES;
 use crate::error::{Error, LogDirProblem, Result};
 use crate::log::manager::backup_dir::{BackupDir, BackupFile, FileCopy, FileList, PartitionEnd};
 use crate::log::manager::log_dir::METADATA_DIR;
-use crate::log::metadata::state_machine::MetadataImage;
+use crate::log::metadata::state_machine::{BackupPoint, MetadataImage};
 use crate::record::batches::Batches;
 use crate::record::header::{BatchHeader, HEADER_BYTES};
 use crate::record::owned::{OwnedRecord, OwnedRecords};
-use crate::types::{Offset, TopicPartition};
+use crate::types::{LeaderEpoch, Offset, TopicPartition};
 use crate::util::collections::SortedMap;
 
 /// The backup that an update replaces. It is empty before the first backup.
 #[derive(Default)]
 pub(super) struct PreviousBackup {
     metadata_version: u64,
+    restore_epoch: Option<LeaderEpoch>,
     partitions: Vec<PartitionEnd>,
     /// The files by directory.
     files: SortedMap<String, Vec<BackupFile>>,
@@ -42,7 +44,12 @@ impl PreviousBackup {
         for file in list.files {
             files.entry(file.directory.clone()).or_default().push(file);
         }
-        Self { metadata_version: list.metadata_version, partitions: list.partitions, files }
+        Self {
+            metadata_version: list.metadata_version,
+            restore_epoch: list.restore_epoch,
+            partitions: list.partitions,
+            files,
+        }
     }
 
     pub(super) fn files_of(&self, name: &TopicPartition) -> &[BackupFile] {
@@ -62,7 +69,9 @@ impl PreviousBackup {
                 return Err(other_history(dir, &previous.name.to_string()));
             }
         }
-        if image.version() < self.metadata_version {
+        let point = backup_point(self.metadata_version, self.partitions.iter().map(|partition| partition.offset));
+        let has_diverged = self.restore_epoch != image.first_leader_epoch() && point > image.backup_point();
+        if has_diverged || image.version() < self.metadata_version {
             return Err(other_history(dir, METADATA_DIR));
         }
         Ok(())
@@ -114,6 +123,11 @@ impl PreviousBackup {
         }
         Ok(true)
     }
+}
+
+pub(super) fn backup_point(metadata_version: u64, end_offsets: impl Iterator<Item = Offset>) -> BackupPoint {
+    let total = end_offsets.map(|offset| offset.0).fold(0, u64::saturating_add);
+    BackupPoint { metadata_version, total_offsets: total.min(Offset::MAX.0) }
 }
 
 fn other_history(dir: &BackupDir, directory: &str) -> Error {

@@ -51,7 +51,7 @@ use crate::types::{Offset, Timestamp, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::{sync, trace};
 use cut::{Cut, Window, find_cut};
-use history_check::PreviousBackup;
+use history_check::{PreviousBackup, backup_point};
 use partition_copy::PartitionCopy;
 use staging::Staging;
 
@@ -107,7 +107,7 @@ impl Log {
     /// Fails like [`backup`](Self::backup).
     pub fn backup_with(&self, directory: impl AsRef<Path>, options: &BackupOptions) -> Result<BackupReport> {
         let node = self.node();
-        node.check_open()?;
+        node.wait_for_metadata(node.env().api_deadline())?;
         let source = LogSource::new(Arc::clone(self.storage()), node.directory());
         #[cfg(feature = "tiering")]
         let source = source.with_bucket(node.log_manager().tier().map(|tier| tier.gate().remote.bucket.clone()));
@@ -211,7 +211,14 @@ impl Backup<'_> {
                 last_epoch,
             });
         }
-        let list = FileList { cluster_id, created: now, files, metadata_version: image.version(), partitions };
+        let list = FileList {
+            cluster_id,
+            created: now,
+            files,
+            metadata_version: image.version(),
+            restore_epoch: image.first_leader_epoch(),
+            partitions,
+        };
         self.staging.dir.commit(&list)?;
         Ok(report)
     }
@@ -328,7 +335,8 @@ impl Backup<'_> {
             }
         }
         let highest_epoch = self.copies.values().filter_map(PartitionCopy::latest_epoch).max().unwrap_or_default();
-        for (name, bytes) in files_for_image(&image.to_backup(highest_epoch))? {
+        let point = backup_point(image.version(), cut.values().map(|end| end.offset));
+        for (name, bytes) in files_for_image(&image.to_backup(highest_epoch, point))? {
             // A node that is not a voter has no metadata log whose permissions the backup could take.
             if has_credentials(&bytes) {
                 self.staging.dir.make_private()?;

@@ -392,6 +392,37 @@ fn restored_log_does_not_assign_a_producer_id_again() {
     assert_ne!(lost, restored);
 }
 
+#[test]
+fn restored_log_does_not_replace_a_later_backup_without_common_records() {
+    let changes: [fn(&Log); 2] = [
+        |log| append(log, &["b"]),
+        |log| log.set_topic_config("t", TopicConfig::new().max_message_bytes(5000)).unwrap(),
+    ];
+    for change in changes {
+        let machine = Machine::new();
+        let original = machine.create(&["a"]);
+        original.backup("backup").unwrap();
+        let restored = machine.restore("backup");
+        change(&original);
+        original.backup("backup").unwrap();
+        append(&restored, &["x", "y"]);
+        restored.delete_records(PARTITION, Offset(3)).unwrap();
+        machine.assert_backup_is_refused(&restored, "backup");
+    }
+}
+
+#[test]
+fn forgotten_deletions_do_not_excuse_an_unrelated_log() {
+    let machine = Machine::new();
+    machine.create(&["a"]).backup("backup").unwrap();
+    let log = machine.create_empty();
+    for _ in 0..260 {
+        log.create_topic("scratch", topic()).unwrap();
+        log.delete_topic("scratch").unwrap();
+    }
+    machine.assert_backup_is_refused(&log, "backup");
+}
+
 /// What has happened to one log. Each step of a run has a unique number.
 #[derive(Clone, Debug, Default)]
 struct History {

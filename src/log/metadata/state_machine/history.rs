@@ -26,6 +26,16 @@ const MIN_SKIPPED_EPOCHS: u64 = 100_000;
 const MAX_SKIPPED_EPOCHS: u64 = 1_000_000;
 
 stored_struct! {
+    /// How far a log had come when it was backed up. Within one history, a later backup never compares as lower.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+    pub(crate) struct BackupPoint {
+        pub(crate) metadata_version: u64,
+        /// The sum of the end offsets of all partitions.
+        pub(crate) total_offsets: u64,
+    }
+}
+
+stored_struct! {
     /// Identifies a metadata image and the events that led to it.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub(crate) struct MetadataPosition {

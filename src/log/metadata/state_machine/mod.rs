@@ -63,7 +63,7 @@ pub(crate) use command::{
     Command, DiskSpeed, DiskVerdict, Heartbeat, IsrChange, IsrRejection, LogComparison, PreviousRun, Registration,
     ReplicaCondition, ReplicaLog, ReplicaReport, Reply, SettingChange,
 };
-pub(crate) use history::{MetadataPosition, SKIPPED_PRODUCER_IDS, epoch_after_restore};
+pub(crate) use history::{BackupPoint, MetadataPosition, SKIPPED_PRODUCER_IDS, epoch_after_restore};
 pub(crate) use image::capacity::MAX_SNAPSHOT_BYTES;
 pub(crate) use image::settings::{SettingName, Settings};
 pub(crate) use image::{MetadataImage, TopicImage};

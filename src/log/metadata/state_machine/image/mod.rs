@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::settings::Settings;
-use super::history::{History, MetadataPosition};
+use super::history::{BackupPoint, History, MetadataPosition};
 use super::node::Sessions;
 use super::{Event, LossReport, NodeImage, NodeStatus, PartitionImage, Registration};
 use crate::clock::MonotonicTime;
@@ -53,6 +53,8 @@ stored_struct! {
         first_leader_epoch: Option<LeaderEpoch> [tag 0],
         /// In a backup, the highest leader epoch of any partition. The first start of the restored log clears it.
         backed_up_epoch: Option<LeaderEpoch> [tag 1],
+        /// In a backup and in the log that is restored from it, the point at which the backup was made.
+        backup_point: BackupPoint [tag 2],
     } not stored {
         topic_ids: SortedMap<String, TopicId>,
         /// The heartbeat sessions of the nodes.
@@ -383,6 +385,10 @@ impl MetadataImage {
         self.first_leader_epoch
     }
 
+    pub(crate) const fn backup_point(&self) -> BackupPoint {
+        self.backup_point
+    }
+
     pub(crate) const fn backed_up_epoch(&self) -> Option<LeaderEpoch> {
         self.backed_up_epoch
     }
@@ -408,8 +414,9 @@ impl MetadataImage {
 
     /// Returns the metadata of a standalone log with the same cluster id, topics, settings and producer ids. It has no
     /// bucket, and no topic has remote storage. `highest_epoch` is the highest leader epoch in the backup.
-    pub(crate) fn to_backup(&self, highest_epoch: LeaderEpoch) -> Self {
+    pub(crate) fn to_backup(&self, highest_epoch: LeaderEpoch, backup_point: BackupPoint) -> Self {
         let mut image = Self {
+            backup_point,
             backed_up_epoch: Some(highest_epoch),
             recently_deleted: self.recently_deleted.clone(),
             cluster_id: self.cluster_id.clone(),
