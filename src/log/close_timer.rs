@@ -2,13 +2,14 @@
 //!
 //! A fixed timeout would be either too short for a backlog or a failover, or too long for the last node of a cluster.
 //! The timer therefore restarts whenever the close makes progress, and is short only during an *outage*: while there is
-//! no active controller, or a partition lacks the replicas to commit records.
+//! no active controller, or a topic that the close waits for lacks the replicas to commit records.
 
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::group::client::PendingReply;
+use super::group::state_machine::OFFSETS_TOPIC;
 use super::node::Node;
 use crate::error::{Error, Result};
 use crate::types::TopicPartition;
@@ -59,7 +60,7 @@ impl CloseTimer {
     /// Blocks until a request to a group's coordinator has finished. Returns `None` if the timer expires first.
     pub(crate) fn wait_for_reply(&self, reply: PendingReply<()>) -> Option<Result<()>> {
         // The only progress of a request is its success.
-        let result = reply.wait_until(self.expired(&|| 0))?;
+        let result = reply.wait_until(self.expired(&[OFFSETS_TOPIC], &|| 0))?;
         if result.is_ok() {
             self.restart();
         }
@@ -67,14 +68,14 @@ impl CloseTimer {
     }
 
     /// Waits until the close should give up, which never happens in a standalone log. The timer restarts whenever the
-    /// value of `progress` changes.
-    pub(crate) async fn expired(&self, progress: &(dyn Fn() -> u64 + Sync)) {
+    /// value of `progress` changes. `topics` are those that the close needs to write to.
+    pub(crate) async fn expired(&self, topics: &[&str], progress: &(dyn Fn() -> u64 + Sync)) {
         let Some(member) = self.node.controller().cluster() else { return pending().await };
         while !self.has_expired() {
             let earlier_progress = progress();
             self.node.scheduler().executor().sleep(CHECK_INTERVAL).await;
             if progress() == earlier_progress {
-                let has_outage = member.has_outage();
+                let has_outage = topics.iter().any(|topic| member.has_outage(topic));
                 let mut waited = self.waited.lock();
                 waited.total += CHECK_INTERVAL;
                 waited.in_outage = if has_outage { waited.in_outage + CHECK_INTERVAL } else { Duration::ZERO };

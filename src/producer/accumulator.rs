@@ -239,7 +239,11 @@ impl RecordAccumulator {
         };
         let expired = async {
             let timer = CloseTimer::new(&self.context.node);
-            timer.expired(&|| self.context.acknowledged_batches.load(Ordering::Relaxed)).await;
+            let queues = self.linger_queue.incomplete_queues();
+            let mut topics: Vec<_> = queues.iter().map(|queue| &*queue.topic).collect();
+            topics.sort_unstable();
+            topics.dedup();
+            timer.expired(&topics, &|| self.context.acknowledged_batches.load(Ordering::Relaxed)).await;
             self.check_no_pending_records()
         };
         race(completed, expired).await

@@ -472,16 +472,13 @@ impl Membership for ClusterMember {
         self.publisher.has_applied_image()
     }
 
-    fn has_outage(&self) -> bool {
+    fn has_outage(&self, topic: &str) -> bool {
         if !self.quorum().is_active {
             return true;
         }
-        self.publisher.image().topics().any(|topic| {
-            topic
-                .partitions
-                .iter()
-                .any(|partition| partition.state.leader.is_none() || topic.is_under_min_isr(partition))
-        })
+        let image = self.publisher.image();
+        let Some(topic) = image.topic(topic) else { return false };
+        topic.partitions.iter().any(|partition| partition.state.leader.is_none() || topic.is_under_min_isr(partition))
     }
 
     fn explain_timeout(&self, error: Error) -> Error {

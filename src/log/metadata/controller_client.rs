@@ -171,8 +171,8 @@ pub(crate) trait Membership: Any + Send + Sync {
     /// Returns `false` from the start of this node until it has applied its first metadata.
     fn has_applied_metadata(&self) -> bool;
 
-    /// Returns `true` if this node knows no active controller, or a partition lacks the replicas to commit records.
-    fn has_outage(&self) -> bool;
+    /// Returns `true` if this node knows no active controller, or a partition of `topic` cannot commit records.
+    fn has_outage(&self, topic: &str) -> bool;
 
     /// Replaces the error of a call that has timed out, if the lack of a controller explains it.
     fn explain_timeout(&self, error: Error) -> Error;

@@ -150,3 +150,14 @@ fn close_outlasts_a_slow_failover() {
         assert_eq!(delivery.wait().unwrap().offset, Offset(2));
     }
 }
+
+#[test]
+fn offline_topic_does_not_cut_short_a_close_that_waits_for_another() {
+    let cluster = TestCluster::builder(4).config(|config| config.session_timeout(9 * SECOND)).start();
+    cluster.create_topic("scratch", TopicConfig::new().replication_factor(1));
+    cluster.stop(cluster.leader("scratch", 0));
+    cluster.log(0).create_topic("t", TopicConfig::new()).unwrap();
+    sending_producer(&cluster.log(0), 0).close().unwrap();
+    cluster.kill(cluster.leader("t", 0));
+    sending_producer(&cluster.log(0), 0).close().unwrap();
+}
