@@ -276,6 +276,7 @@ impl ConsumerBuilder {
     /// - [`Error::InvalidConfig`] if the consumer has both a subscription and a manual assignment or has neither, if a
     ///   timeout is not between 1 ms and 2^31 ms, or if `max_poll_records` is 0.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a manually assigned partition does not exist.
+    /// - [`Error::InvalidConfig`] if a new group would start beyond the end of a partition.
     /// - With [`StartOffset::Latest`] or [`StartOffset::Offset`], a storage error if the group cannot be read or created.
     /// - In a cluster, a retriable error if such a start or a manual assignment needs a node that stays
     ///   unavailable for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).

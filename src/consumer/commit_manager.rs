@@ -26,11 +26,11 @@ use std::collections::VecDeque;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
-use super::committed_offset::{CommittedOffset, PartitionOffsets};
+use super::committed_offset::{CommittedOffset, ExplicitOffsets, PartitionOffsets};
 use super::fetcher::Fetcher;
 use super::group_session::{GroupSession, Wait};
 use super::membership::MembershipManager;
-use super::subscription_state::SubscriptionState;
+use super::subscription_state::{ReturnedRecords, SubscriptionState};
 use super::txn_offset_tracker::TxnOffsetTracker;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, MembershipProblem, Result};
@@ -158,14 +158,14 @@ impl CommitManager {
         &mut self,
         fetcher: &mut Fetcher,
         session: &GroupSession,
-        offsets: PartitionOffsets,
+        offsets: ExplicitOffsets,
     ) -> Result<()> {
         let deadline = fetcher.node().env().api_deadline();
         self.wait_for_pending(fetcher, session);
         self.txn_offsets.apply_outcome(fetcher.assignment_mut());
+        let offsets = resolve_topic_ids(fetcher, offsets, deadline)?;
         fetcher.refresh_metadata()?;
-        let topic_ids = resolve_topic_ids(fetcher, &offsets, deadline)?;
-        self.send_commit_and_wait(fetcher, session, OffsetsWithTopicIds { offsets, topic_ids }, deadline)
+        self.send_commit_and_wait(fetcher, session, offsets, deadline)
     }
 
     /// Invokes the callbacks of completed commits, then starts a new one.
@@ -247,6 +247,10 @@ impl CommitManager {
         if self.revocation != Revocation::AwaitingAutoCommit {
             self.revocation = Revocation::AwaitingEarlierCommits;
             if !self.has_pending() && self.auto_commit_interval.is_some() {
+                if let Err(error) = self.txn_offsets.check_no_aborted_input(fetcher) {
+                    self.end_revocation();
+                    return Poll::Ready(Err(error));
+                }
                 self.revocation = Revocation::AwaitingAutoCommit;
                 self.begin_auto_commit(fetcher, session);
             }
@@ -269,7 +273,11 @@ impl CommitManager {
 
     /// Commits if auto-commit is enabled, regardless of the interval.
     pub(super) fn auto_commit_now(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> Result<()> {
-        if self.auto_commit_interval.is_some() { self.commit(fetcher, session) } else { Ok(()) }
+        if self.auto_commit_interval.is_none() {
+            return Ok(());
+        }
+        self.txn_offsets.check_no_aborted_input(fetcher)?;
+        self.commit(fetcher, session)
     }
 
     /// Returns the changed fetch positions for a transaction to commit, and tracks their outcome.
@@ -626,14 +634,27 @@ fn route_properties(fetcher: &Fetcher) -> RouteProperties {
     fetcher.node().groups().route_properties()
 }
 
-/// Returns the topic id for each of `offsets`. Fails if a partition is not in this node's metadata.
-fn resolve_topic_ids(fetcher: &Fetcher, offsets: &PartitionOffsets, deadline: MonotonicTime) -> Result<Vec<TopicId>> {
-    let mut topic_ids = Vec::with_capacity(offsets.len());
-    for (partition, _) in offsets {
+/// Adds the topic id to each of `offsets`. Fails if a partition does not exist, or an offset belongs to an earlier topic
+/// with the same name.
+fn resolve_topic_ids(
+    fetcher: &Fetcher,
+    offsets: ExplicitOffsets,
+    deadline: MonotonicTime,
+) -> Result<OffsetsWithTopicIds> {
+    let mut resolved = OffsetsWithTopicIds::default();
+    for (partition, mut offset) in offsets {
         let topic = fetcher.node().find_topic(&partition.topic, Some(partition.partition), deadline)?;
-        topic_ids.push(topic.id);
+        offset.topic_id = offset.topic_id.or(polled_topic_id(fetcher.assignment(), &partition));
+        offset.position().check_topic(&partition.topic, topic.id)?;
+        resolved.push(OffsetEntry { partition, offset: offset.into(), topic_id: topic.id });
     }
-    Ok(topic_ids)
+    Ok(resolved)
+}
+
+/// Returns the topic from which polls have returned the records of `partition`, if they have returned any.
+fn polled_topic_id(assignment: &SubscriptionState, partition: &TopicPartition) -> Option<TopicId> {
+    let state = &assignment.states()[assignment.index_of(&partition.topic, partition.partition)?];
+    if state.returned_records == ReturnedRecords::None { None } else { Some(state.topic_id()) }
 }
 
 /// Splits a commit into requests that fit within `MAX_REQUEST_BYTES`.

@@ -2,7 +2,7 @@
 
 use super::position::Position;
 use crate::log::group::state_machine;
-use crate::types::{LeaderEpoch, Offset, TopicPartition};
+use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
 /// A consumer group's committed offset for one partition. Equivalent to Kafka's `OffsetAndMetadata`.
 ///
@@ -24,6 +24,9 @@ pub struct CommittedOffset {
     pub leader_epoch: Option<LeaderEpoch>,
     /// Application-defined metadata of at most 4,096 bytes. Kafka: `offset.metadata.max.bytes`.
     pub metadata: String,
+    /// The topic of the [`Position`] that this offset was made from. A commit checks the id, but the group's offsets do
+    /// not return it.
+    pub topic_id: Option<TopicId>,
 }
 
 impl CommittedOffset {
@@ -37,7 +40,7 @@ impl CommittedOffset {
     /// Returns the offset and leader epoch as a position to seek to.
     #[must_use]
     pub fn position(&self) -> Position {
-        Position::new(self.offset, self.leader_epoch)
+        Position { offset: self.offset, leader_epoch: self.leader_epoch, topic_id: self.topic_id }
     }
 }
 
@@ -48,8 +51,8 @@ impl From<Offset> for CommittedOffset {
 }
 
 impl From<Position> for CommittedOffset {
-    fn from(Position { offset, leader_epoch, .. }: Position) -> Self {
-        Self { offset, leader_epoch, metadata: String::new() }
+    fn from(Position { offset, leader_epoch, topic_id }: Position) -> Self {
+        Self { offset, leader_epoch, metadata: String::new(), topic_id }
     }
 }
 
@@ -57,27 +60,23 @@ impl From<state_machine::OffsetAndMetadata> for CommittedOffset {
     fn from(
         state_machine::OffsetAndMetadata { offset, leader_epoch, metadata, .. }: state_machine::OffsetAndMetadata,
     ) -> Self {
-        Self { offset, leader_epoch, metadata }
+        Self { offset, leader_epoch, metadata, topic_id: None }
     }
 }
 
 impl From<CommittedOffset> for state_machine::OffsetAndMetadata {
-    fn from(CommittedOffset { offset, leader_epoch, metadata }: CommittedOffset) -> Self {
+    fn from(CommittedOffset { offset, leader_epoch, metadata, .. }: CommittedOffset) -> Self {
         Self { offset, leader_epoch, metadata, negative_offset: None }
     }
 }
 
 pub(super) type PartitionOffsets = Vec<(TopicPartition, state_machine::OffsetAndMetadata)>;
 
-/// Converts offsets to the coordinator's representation.
-pub(super) fn to_partition_offsets(
+/// The offsets that an application has passed to a commit.
+pub(super) type ExplicitOffsets = Vec<(TopicPartition, CommittedOffset)>;
+
+pub(super) fn to_explicit_offsets(
     offsets: impl IntoIterator<Item = (impl Into<TopicPartition>, impl Into<CommittedOffset>)>,
-) -> PartitionOffsets {
-    let mut converted = Vec::new();
-    for (partition, offset) in offsets {
-        let partition: TopicPartition = partition.into();
-        let offset: CommittedOffset = offset.into();
-        converted.push((partition, state_machine::OffsetAndMetadata::from(offset)));
-    }
-    converted
+) -> ExplicitOffsets {
+    offsets.into_iter().map(|(partition, offset)| (partition.into(), offset.into())).collect()
 }

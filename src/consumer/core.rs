@@ -1,7 +1,7 @@
 //! Consumer state that is separate from the rebalance listener, so that listener callbacks can borrow it mutably.
 
 use super::commit_manager::CommitManager;
-use super::committed_offset::PartitionOffsets;
+use super::committed_offset::ExplicitOffsets;
 use super::fetcher::Fetcher;
 use super::group_session::{GroupSession, Wait};
 use super::position::Position;
@@ -71,7 +71,7 @@ impl ConsumerCore {
         self.commits.commit(&mut self.fetcher, &self.session)
     }
 
-    pub(super) fn commit_offsets(&mut self, offsets: PartitionOffsets) -> Result<()> {
+    pub(super) fn commit_offsets(&mut self, offsets: ExplicitOffsets) -> Result<()> {
         self.commits.commit_offsets(&mut self.fetcher, &self.session, offsets)
     }
 

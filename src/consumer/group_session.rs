@@ -188,6 +188,16 @@ impl GroupSession {
         }
     }
 
+    /// Fails if the next poll will find that the consumer has lost its partitions.
+    pub(super) fn check_assignment_not_lost(&self) -> Result<()> {
+        match self.membership() {
+            Some(membership) if !membership.pending_changes().lost.is_empty() || membership.identity().is_none() => {
+                Err(self.not_a_member_error())
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Returns whether the consumer has asked to join, and does not know all of its partitions yet.
     pub(super) fn is_joining(&self) -> bool {
         let Some(subscription) = &self.subscription else { return false };

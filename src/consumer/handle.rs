@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::committed_offset::{CommittedOffset, to_partition_offsets};
+use super::committed_offset::{CommittedOffset, to_explicit_offsets};
 use super::consumer_records::ConsumerRecords;
 use super::core::ConsumerCore;
 use super::fetcher::{FetchOutcome, Fetcher};
@@ -412,6 +412,7 @@ impl Consumer {
     /// # Errors
     ///
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a partition does not exist. Nothing is committed.
+    /// - [`Error::TopicIdMismatch`] if a topic was created again after the position was taken, or after the last poll.
     /// - A non-retriable error if the metadata exceeds the size limit.
     /// - [`Error::InvalidRecord`] if an offset is 2^63 or greater.
     /// - Any error of [`Consumer::commit`].
@@ -420,7 +421,7 @@ impl Consumer {
         &mut self,
         offsets: impl IntoIterator<Item = (impl Into<TopicPartition>, impl Into<CommittedOffset>)>,
     ) -> Result<()> {
-        self.core.commit_offsets(to_partition_offsets(offsets))
+        self.core.commit_offsets(to_explicit_offsets(offsets))
     }
 
     /// Returns the group's committed offsets for `partitions`, which need not be assigned to this consumer. The
@@ -492,6 +493,9 @@ impl Consumer {
 /// can fail like [`Consumer::poll`]. In a cluster, they wait for up to
 /// [`api_timeout`](crate::config::ClusterConfig::api_timeout()). They do not wait for other members to release
 /// partitions.
+///
+/// If the consumer was removed from its group since its last poll, a seek fails like [`Consumer::commit`], because the
+/// next poll discards the positions. Poll, and then seek again.
 impl Consumer {
     /// Returns the position of the next fetch from a partition, looking up the committed offset if necessary.
     ///
@@ -522,6 +526,7 @@ impl Consumer {
     pub fn seek(&mut self, partition: impl Into<TopicPartition>, position: impl Into<Position>) -> Result<()> {
         let TopicPartition { topic, partition } = partition.into();
         self.await_assignment()?;
+        self.core.session.check_assignment_not_lost()?;
         self.core.fetcher.seek(&topic, partition, position.into())
     }
 
@@ -539,7 +544,7 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// Returns a non-retriable error if the consumer has no partitions, or any error of
+    /// Returns a retriable error if the consumer has no partitions, or any error of
     /// [`Reader::seek_to_end`](crate::Reader::seek_to_end).
     #[doc(alias = "seekToEnd")]
     pub fn seek_to_end<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
@@ -550,7 +555,7 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// Returns a non-retriable error if the consumer has no partitions, or any error of
+    /// Returns a retriable error if the consumer has no partitions, or any error of
     /// [`Reader::seek_to_time`](crate::Reader::seek_to_time).
     #[doc(alias = "offsetsForTimes")]
     pub fn seek_to_time<'a>(
@@ -564,6 +569,7 @@ impl Consumer {
     fn seek_to_current(&mut self, partitions: PartitionSelector<'_>, spec: OffsetSpec) -> Result<()> {
         let deadline = self.core.fetcher.node().env().api_deadline();
         self.await_assignment()?;
+        self.core.session.check_assignment_not_lost()?;
         self.core.fetcher.seek_to_current(partitions, spec, deadline)
     }
 

@@ -12,7 +12,7 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::task::{Poll, ready};
 
-use super::committed_offset::{CommittedOffset, to_partition_offsets};
+use super::committed_offset::{CommittedOffset, to_explicit_offsets};
 use super::core::ConsumerCore;
 use super::position::Position;
 use super::subscription_state::PartitionSelector;
@@ -149,7 +149,7 @@ impl RebalanceContext<'_> {
         offsets: impl IntoIterator<Item = (impl Into<TopicPartition>, impl Into<CommittedOffset>)>,
     ) -> Result<()> {
         self.check_not_lost()?;
-        self.core.commit_offsets(to_partition_offsets(offsets))
+        self.core.commit_offsets(to_explicit_offsets(offsets))
     }
 
     /// Returns a partition's fetch position.

@@ -715,7 +715,10 @@ pub enum Error {
     /// The operation requires an empty group. Close the group's consumers first.
     ///
     /// A static member stays in the group for one session timeout after it is closed, or after the log is reopened.
-    #[error("group {group:?} is not empty; close its consumers first")]
+    #[error(
+        "group {group:?} is not empty; close its consumers first, and wait for the session timeout of any that are \
+         static or could not leave"
+    )]
     #[doc(alias = "NON_EMPTY_GROUP")]
     #[non_exhaustive]
     GroupNotEmpty {

@@ -290,6 +290,7 @@ impl OtherError {
             | Self::NotController { .. }
             | Self::NodeUnavailable { .. }
             | Self::MetadataNotLoaded
+            | Self::NothingAssigned
             | Self::StaleNodeEpoch { .. }
             | Self::StalePartitionEpoch { .. }
             | Self::IneligibleReplica { .. }
@@ -310,7 +311,6 @@ impl OtherError {
             | Self::ManagedPartition { .. }
             | Self::InvalidLeaderEpoch { .. }
             | Self::NotAssigned { .. }
-            | Self::NothingAssigned
             | Self::InputNotCommitted { .. }
             | Self::AppenderFailed { .. }
             | Self::InvalidPattern { .. }

@@ -848,7 +848,8 @@ impl Log {
     ///
     /// - [`Error::GroupNotEmpty`] if the group has members. Close its consumers first.
     /// - A non-retriable error if the target is a shift and a partition has no committed offset.
-    /// - [`Error::UnknownGroup`] if the selector is `All` and the group does not exist.
+    /// - [`Error::UnknownGroup`] if the selector is `All` and the group does not exist, or [`Error::InvalidConfig`] if
+    ///   it has no offsets.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a selected partition does not exist.
     /// - [`Error::InvalidName`] if the group id is invalid.
     /// - Any error from [`Partition::offset_for_timestamp`].

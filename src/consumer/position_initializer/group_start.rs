@@ -5,6 +5,7 @@
 //! creates the group with an offset for each partition that exists, and all others are read from the beginning.
 
 use crate::clock::MonotonicTime;
+use crate::config::invalid_setting;
 use crate::consumer::committed_offset::CommittedOffset;
 use crate::error::{Error, Result};
 use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
@@ -37,13 +38,15 @@ impl GroupStart<'_> {
         // A partition that this node does not know yet would be read from the beginning.
         self.node.controller().sync_metadata(deadline).await?;
         let partitions = self.partitions()?;
-        let starts = match self.offset {
-            Some(offset) => vec![offset; partitions.len()],
-            None => self.end_offsets(&partitions, deadline).await?,
-        };
+        let ends = self.end_offsets(&partitions, deadline).await?;
         let mut topic_ids = Vec::new();
         let mut offsets = Vec::new();
-        for ((topic_id, partition), start) in partitions.into_iter().zip(starts) {
+        for ((topic_id, partition), end) in partitions.into_iter().zip(ends) {
+            let start = self.offset.unwrap_or(end);
+            // The group would keep a mistyped offset, and skip the records that are written up to it.
+            if start > end {
+                return Err(invalid_setting("start_offset", format!("is {start}, but {partition} ends at {end}")));
+            }
             topic_ids.push(topic_id);
             offsets.push((partition, CommittedOffset::from(start).into()));
         }

@@ -216,6 +216,8 @@ fn select_partitions(
             // If there are no offsets, the group might not exist. `describe` returns an error in that case.
             if current_offsets.is_empty() {
                 node.groups().describe(group, deadline)?;
+                let reason = format!("group {group:?} has no committed offsets to reset; select a topic instead");
+                return Err(Error::InvalidConfig { setting: "selector", reason });
             }
             Ok(current_offsets.keys().cloned().collect())
         }

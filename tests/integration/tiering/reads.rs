@@ -204,7 +204,8 @@ fn read_every_way(log: &Log, topic: &str, first_time: Timestamp) -> Vec<String> 
         }
         for time in (0..150).step_by(3).chain([100_000]).map(|delta| Timestamp(first_time.0 + delta)) {
             reader.seek_to_time(topic, time).unwrap();
-            results.push(format!("{:?} {:?}", reader.position((topic, 0)), partition.offset_for_timestamp(time)));
+            let position = reader.position((topic, 0)).map(|position| (position.offset, position.leader_epoch));
+            results.push(format!("{position:?} {:?}", partition.offset_for_timestamp(time)));
         }
     }
     results

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use taffrail::admin::OffsetResetTarget;
 use taffrail::consumer::PartitionSelector::All;
 use taffrail::testkit::OtherError;
-use taffrail::{Consumer, Error, Offset, Result, Timestamp};
+use taffrail::{Consumer, Error, Offset, Result, StartOffset, Timestamp};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 use crate::support::consumers::committed_offset;
@@ -14,6 +15,11 @@ local_and_remote!(
     seek_before_first_poll_moves_the_group,
     pause_before_first_poll_takes_effect,
     seek_without_partitions_fails,
+    seek_of_a_removed_member_fails,
+    offset_of_an_earlier_topic_is_not_committed,
+    close_does_not_commit_the_input_of_an_aborted_transaction,
+    group_does_not_start_beyond_the_end,
+    reset_without_offsets_fails,
     seek_is_committed_after_another_client_has_moved_the_group,
     close_reports_that_a_removed_member_cannot_auto_commit,
     poll_does_not_pass_the_input_of_an_aborted_transaction,
@@ -176,4 +182,55 @@ fn input_of_an_aborted_transaction_can_be_retried_or_skipped(mode: Mode) {
         }
         assert_eq!(fixture.drain(&mut consumer).len(), 1);
     }
+}
+
+fn seek_of_a_removed_member_fails(mode: Mode) {
+    let fixture = setup(mode);
+    let mut consumer = fixture.member("t").max_poll_interval(Duration::from_secs(3)).open().unwrap();
+    fixture.join_and_drain(&mut consumer);
+    fixture.poll_for(&mut [], 6);
+    for (seek, _) in SEEKS {
+        let result = seek(&mut consumer);
+        assert!(matches!(result, Err(Error::UnknownMemberId { .. })), "{result:?}");
+    }
+}
+
+fn offset_of_an_earlier_topic_is_not_committed(mode: Mode) {
+    let fixture = setup(mode);
+    let mut consumer = assigned(&fixture);
+    assert_eq!(fixture.drain(&mut consumer).len(), 2);
+    let position = consumer.position(PARTITION).unwrap();
+    fixture.log.delete_topic("t").unwrap();
+    fixture.create_topic("t", 1);
+    let plain = consumer.commit_offsets([(PARTITION, position.offset)]);
+    let saved = assigned(&fixture).commit_offsets([(PARTITION, position)]);
+    for result in [plain, saved] {
+        assert!(matches!(result, Err(Error::TopicIdMismatch { .. })), "{result:?}");
+    }
+}
+
+fn close_does_not_commit_the_input_of_an_aborted_transaction(mode: Mode) {
+    let fixture = setup(mode);
+    let mut consumer = fixture.member("t").auto_commit(HOUR).open().unwrap();
+    assert_eq!(fixture.join_and_drain(&mut consumer).len(), 2);
+    let mut producer = fixture.log.transactional_producer("p").open().unwrap();
+    producer.begin().unwrap().send_offsets(consumer.transaction_offsets()).unwrap_err();
+    consumer.close().unwrap_err();
+    assert_eq!(committed(&fixture), Some(3));
+}
+
+fn group_does_not_start_beyond_the_end(mode: Mode) {
+    let fixture = setup(mode);
+    let open = |offset| fixture.log.consumer("new").subscribe(["t"]).start_offset(StartOffset::Offset(offset)).open();
+    assert!(matches!(open(Offset(8)), Err(Error::InvalidConfig { .. })));
+    assert_eq!(fixture.join_and_drain(&mut open(Offset(2)).unwrap()).len(), 3);
+}
+
+fn reset_without_offsets_fails(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "t", 1);
+    let mut consumer = fixture.member("t").open().unwrap();
+    fixture.join_and_drain(&mut consumer);
+    consumer.close().unwrap();
+    let result = fixture.log.reset_group_offsets("g", All, OffsetResetTarget::Latest);
+    assert!(matches!(result, Err(Error::InvalidConfig { .. })), "{result:?}");
 }

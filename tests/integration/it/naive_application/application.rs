@@ -250,8 +250,11 @@ impl<D: Deployment> Application<D> {
 
     fn inspect(&mut self, log: &Log, name: &str) -> Result<()> {
         let topic = self.topic(name);
-        for group in topic.groups.keys() {
-            log.lag(group)?;
+        for (group, places) in &topic.groups {
+            // A commit before the first poll does not create the group.
+            if places.iter().any(|place| matches!(place, Place::At(_))) {
+                log.lag(group)?;
+            }
         }
         for index in 0..topic.partition_count() {
             assert!(Some(log.end_offset((name, index))?) > topic.last_offset(index), "an end offset is too low");
