@@ -277,7 +277,7 @@ impl<'a> History<'a> {
 
     fn compact(&mut self) -> Result<()> {
         let mut names: Vec<TopicPartition> = Vec::new();
-        for topic in self.log.list_internal_topics().unwrap() {
+        for topic in self.log.list_internal_topics()? {
             names.push((topic, 0).into());
         }
         for (name, partition) in &self.model.partitions {
@@ -296,7 +296,7 @@ impl<'a> History<'a> {
     fn change_topic(&mut self, log: &Log) -> Result<()> {
         let name_count = if self.machine.plan.is_cluster() { 12 } else { 3 };
         let name = format!("extra{}", self.rng.u8(..name_count));
-        let exists = self.log.list_topics().unwrap().contains(&name);
+        let exists = self.log.list_topics()?.contains(&name);
         let setting = if exists && self.rng.bool() { None } else { Some(self.rng.u64(1000..1_000_000)) };
         self.model.record_request(Variable::Setting(name.clone()), setting);
         match setting.map(|bytes| TopicConfig::new().max_message_bytes(bytes as u32)) {
@@ -318,6 +318,11 @@ impl<'a> History<'a> {
         self.machine.free_disk();
         self.in_flight.clear();
         self.machine.pass_time(self.log, Duration::from_secs(2));
+        // Receive the failures of the dropped deliveries, which closing the log would otherwise report.
+        for (_, producer) in &self.producers {
+            let result = producer.flush();
+            trace(format_args!("after a full disk: {result:?}"));
+        }
         self.send_and_wait()
     }
 

@@ -147,7 +147,11 @@ fn repeated_backup_copies_only_the_changes() {
     let first = backup();
     assert_eq!((first.copied_bytes, backup().copied_bytes), (first.size_bytes, 0));
     append_numbers(&log, "t", 100..101);
-    assert!(backup().copied_bytes < 200);
+    let copied_bytes = backup().copied_bytes;
+    // The metadata is written again, because it records where the backup ends.
+    let metadata = storage.paths().into_iter().filter(|path| path.starts_with("backup/__taffrail_metadata-0"));
+    let metadata_bytes: usize = metadata.filter_map(|path| storage.contents(path)).map(|bytes| bytes.len()).sum();
+    assert!(copied_bytes < 200 + metadata_bytes as u64);
 
     let partition = log.raw_partition("t", 0).unwrap();
     partition.delete_records(Some(Offset(12))).unwrap();

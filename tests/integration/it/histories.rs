@@ -234,6 +234,7 @@ fn old_copy_does_not_remove_topics_or_settings_from_the_backup() {
 #[test]
 fn backup_follows_more_deletions_than_the_log_remembers() {
     let log = Machine::new().create(&["a"]);
+    log.create_topic("lasting", topic()).unwrap();
     log.backup("backup").unwrap();
     for _ in 0..260 {
         log.delete_topic("t").unwrap();

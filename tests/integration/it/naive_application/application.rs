@@ -422,9 +422,10 @@ impl<D: Deployment> Application<D> {
         // The model still expects all of its records.
         let log = self.deployment.log(node).unwrap();
         for (name, _) in log.recovery_problems() {
-            let partition = log.partition(name)?;
+            let partition = log.partition(&name)?;
             if partition.is_offline() {
                 partition.acknowledge_corruption()?;
+                self.topic(&name.topic).has_unused_offsets = true;
             }
         }
         Ok(())

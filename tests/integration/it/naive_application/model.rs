@@ -84,6 +84,8 @@ pub(super) struct Topic {
     pub(super) partitions: Vec<Vec<SentRecord>>,
     /// The committed place of each group in each partition.
     pub(super) groups: BTreeMap<&'static str, Vec<Place>>,
+    /// Whether recovery has skipped offsets. A consumer before them gets an error once retention has passed them.
+    pub(super) has_unused_offsets: bool,
 }
 
 #[derive(Clone)]
@@ -130,7 +132,12 @@ impl Topic {
             max_message_bytes: 1_048_588,
         };
         settings.apply(setting);
-        Self { settings, partitions: vec![Vec::new(); partitions as usize], groups: BTreeMap::new() }
+        Self {
+            settings,
+            partitions: vec![Vec::new(); partitions as usize],
+            groups: BTreeMap::new(),
+            has_unused_offsets: false,
+        }
     }
 
     pub(super) fn partition_count(&self) -> u32 {
@@ -180,7 +187,8 @@ impl Topic {
     }
 
     pub(super) fn may_have_expired(&self, partition: usize, place: Place) -> bool {
-        self.partitions[partition][place.index()..].iter().any(|record| record.may_have_expired)
+        let unread = &self.partitions[partition][place.index()..];
+        self.has_unused_offsets || unread.iter().any(|record| record.may_have_expired)
     }
 
     pub(super) fn last_offset(&self, partition: u32) -> Option<Offset> {

@@ -60,7 +60,11 @@ fn concurrent_clients_survive_failover_and_restart() {
             if is_abrupt {
                 network.disconnect(FAILING_NODE);
             }
-            third.close().unwrap();
+            match third.close() {
+                // A node that is cut off reports the record that it could not deliver.
+                Err(taffrail::Error::FlushIncomplete { .. }) if is_abrupt => {}
+                result => result.unwrap(),
+            }
             interrupted_clients.into_iter().for_each(join);
             wait_until_fenced(&first, FAILING_NODE);
             wait_for_progress();
