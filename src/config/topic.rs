@@ -1,8 +1,8 @@
 //! Topic configuration: topic-wide settings, and the settings applied to each partition.
 
+use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
-use super::settings::changes::{Change, NamedSettings, PARTITIONS, REPLICATION_FACTOR};
 use super::{CleanupPolicy, Durability, PartitionConfig, Ratio, Retention, TimestampType};
 use crate::error::{Error, Result};
 use crate::types::Compression;
@@ -490,6 +490,36 @@ partition_setters! {
 /// otherwise 1.
 pub(crate) const fn default_min_isr(replication_factor: u32) -> u32 {
     if replication_factor >= 3 { 2 } else { 1 }
+}
+
+pub(super) const PARTITIONS: &str = "num.partitions";
+pub(super) const REPLICATION_FACTOR: &str = "replication.factor";
+
+/// What the application has asked for.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Change {
+    /// The value in the configuration, even if that is the default.
+    Set,
+    /// The default of the topic to which the configuration is applied.
+    Reset,
+}
+
+/// The settings that the application has named, by key.
+///
+/// They describe a request rather than a topic, so they are neither stored nor compared.
+#[derive(Clone, Debug)]
+pub(super) struct NamedSettings(pub(super) SortedMap<&'static str, Change>);
+
+impl PartialEq for NamedSettings {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for NamedSettings {}
+
+impl Hash for NamedSettings {
+    fn hash<H: Hasher>(&self, _: &mut H) {}
 }
 
 #[cfg(test)]

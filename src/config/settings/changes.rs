@@ -1,41 +1,10 @@
 //! Applies the settings that an application has named to an existing topic.
 
-use std::hash::{Hash, Hasher};
-
 use super::table::{self, MIN_INSYNC_REPLICAS};
+use crate::config::topic::{Change, NamedSettings, PARTITIONS, REPLICATION_FACTOR};
 use crate::config::{TopicConfig, default_min_isr, invalid_setting};
 use crate::error::Result;
 use crate::util::collections::SortedMap;
-
-pub(in crate::config) const PARTITIONS: &str = "num.partitions";
-pub(in crate::config) const REPLICATION_FACTOR: &str = "replication.factor";
-
-/// What the application has asked for.
-#[derive(Clone, Copy, Debug)]
-pub(in crate::config) enum Change {
-    /// The value in the configuration, even if that is the default.
-    Set,
-    /// The default of the topic to which the configuration is applied.
-    Reset,
-}
-
-/// The settings that the application has named, by key.
-///
-/// They describe a request rather than a topic, so they are neither stored nor compared.
-#[derive(Clone, Debug)]
-pub(in crate::config) struct NamedSettings(pub(in crate::config) SortedMap<&'static str, Change>);
-
-impl PartialEq for NamedSettings {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for NamedSettings {}
-
-impl Hash for NamedSettings {
-    fn hash<H: Hasher>(&self, _: &mut H) {}
-}
 
 impl TopicConfig {
     /// Returns a setting to its default. [`Log::set_topic_config`](crate::Log::set_topic_config) then does the same for

@@ -4,7 +4,7 @@
 //! table of the Kafka properties that are [`Unsupported`]. A [`Lookup`] searches such tables for one key. No value is
 //! silently ignored: an unsupported property is accepted with at most one value, usually Kafka's default.
 
-pub(super) mod changes;
+mod changes;
 pub(crate) mod kafka_type;
 mod protection;
 #[cfg(feature = "serde")]

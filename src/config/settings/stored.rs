@@ -6,9 +6,9 @@
 //! 2. The default of the server that created the topic, at that time.
 //! 3. The built-in default of [`TopicConfig::new`]. It is not stored, so changing it would change existing topics.
 
-use super::changes::Change;
 use super::setting::Setting;
 use super::table::{self, INTERNAL_SEGMENT_BYTES, MIN_INSYNC_REPLICAS, SETTINGS};
+use crate::config::topic::Change;
 use crate::config::{SettingValues, TopicConfig, TopicTiering, invalid_setting};
 use crate::error::Result;
 

@@ -1,11 +1,11 @@
 //! Converts a topic's configuration to and from key-value pairs.
 
-use super::changes::{PARTITIONS, REPLICATION_FACTOR};
 use super::setting::Support;
 use super::table::{self, SETTINGS};
 use super::{Lookup, Setter, parse_number};
 #[cfg(doc)]
 use crate::config::Durability;
+use crate::config::topic::{PARTITIONS, REPLICATION_FACTOR};
 use crate::config::{TopicConfig, invalid_setting};
 #[cfg(doc)]
 use crate::error::Error;

@@ -461,6 +461,8 @@ impl Run {
     fn step(&mut self, step: u32, rng: &mut fastrand::Rng) {
         let (mut log, mut history) = self.logs.swap_remove(rng.usize(..2));
         let slot = rng.usize(..2);
+        // With the same seed, two logs would otherwise generate the same topic id.
+        self.machine.clock.advance(Duration::from_millis(1));
         match rng.u32(..24) {
             0 => (log, history) = (self.machine.create(&[]), History { topic: step, ..History::default() }),
             1 => {

@@ -71,9 +71,14 @@ fn backup_fails_until_the_loss_is_acknowledged() {
 
         log.partition((topic, index)).unwrap().acknowledge_corruption().unwrap();
         log.backup("new").unwrap();
-        // The earlier backup has the last copy of the lost records.
-        let error = log.backup("backup").unwrap_err();
-        assert!(error.to_string().contains("neither has nor has deleted"), "{error}");
+        let result = log.backup("backup");
+        if topic == "t" {
+            // The partition now ends before its backup, and will use the lost offsets again.
+            assert!(result.unwrap_err().to_string().contains("neither has nor has deleted"));
+        } else {
+            // The acknowledged loss is a gap in the offsets.
+            result.unwrap();
+        }
     }
 }
 

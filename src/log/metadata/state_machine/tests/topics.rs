@@ -115,7 +115,7 @@ fn cordoned_and_unregistered_nodes_get_no_replicas() {
     cluster.replace_directory(1);
     cluster.shut_down(3);
     cluster.run(Command::UnregisterNode { node: NodeId(3) }).unwrap();
-    cluster.run(create("t", 1, TopicConfig::new().partitions(4))).unwrap();
+    cluster.run(create("t", 1, TopicConfig::new().partitions(4).replication_factor(1))).unwrap();
     assert_eq!(load(&cluster, 1), [0, 4]);
     assert!(plan_rebalance(&cluster.image).is_empty());
 }
