@@ -53,7 +53,9 @@ fn credentials_are_private_in_a_log_and_its_copies() {
         for path in snapshot_directory(&directory).keys() {
             fs::set_permissions(path, fs::Permissions::from_mode(if path.is_dir() { 0o755 } else { 0o644 })).unwrap();
         }
-        Log::open(&directory).unwrap().close().unwrap();
+        let builder = Log::builder(&directory);
+        let log = if directory.ends_with("backup") { builder.restore_in_place() } else { builder.open() };
+        log.unwrap().close().unwrap();
         assert_private(&directory);
     }
     let mut bytes = Vec::new();
