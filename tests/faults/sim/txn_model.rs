@@ -83,6 +83,12 @@ impl Model {
         sent.transaction.is_some_and(|txn_index| self.transactions[txn_index].state == TxnState::Aborted)
     }
 
+    /// Returns whether the record belongs to a transaction that has ended with an unknown outcome.
+    pub(super) fn is_in_doubt(&self, serial: u64) -> bool {
+        let sent = &self.sent[usize::try_from(serial).unwrap()];
+        sent.transaction.is_some_and(|txn_index| self.transactions[txn_index].state == TxnState::InDoubt)
+    }
+
     /// Returns whether the record is non-transactional or its transaction's outcome is known.
     pub(super) fn is_decided(&self, serial: u64) -> bool {
         let sent = &self.sent[usize::try_from(serial).unwrap()];
