@@ -481,6 +481,9 @@ impl Fetcher {
             }
             state.listener = None;
         }
+        if selector == PartitionSelector::All {
+            self.assignment.is_fully_paused = true;
+        }
         self.assignment.bump_revision();
         Ok(())
     }
@@ -490,6 +493,7 @@ impl Fetcher {
         for index in self.select(selector)? {
             self.assignment.state_mut(index).paused = false;
         }
+        self.assignment.is_fully_paused = false;
         self.assignment.bump_revision();
         Ok(())
     }

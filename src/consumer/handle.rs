@@ -592,7 +592,9 @@ impl Consumer {
 
     /// Stops fetching from the selected partitions until [`Consumer::resume`] is called.
     ///
-    /// They stay assigned and keep their positions. A partition that is revoked and assigned again is no longer paused.
+    /// They stay assigned and keep their positions. [`PartitionSelector::All`] also pauses the partitions that the
+    /// group assigns before the next `resume`, so the consumer can poll to stay in its group without receiving records.
+    /// With any other selector, a partition that is revoked and assigned again is no longer paused.
     ///
     /// # Errors
     ///

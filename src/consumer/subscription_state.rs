@@ -399,6 +399,8 @@ pub(super) struct SubscriptionState {
     states: Vec<TopicPartitionState>,
     /// Topics assigned as a whole, including partitions that are added later.
     assigned_topics: SortedSet<Arc<str>>,
+    /// Whether the partitions that a group assigns start paused, because the application has paused all partitions.
+    pub(super) is_fully_paused: bool,
     /// Index in `states` of the next partition to fetch from.
     next_fetch_index: usize,
     /// Version of the topic metadata that was last applied.
@@ -561,6 +563,7 @@ impl SubscriptionState {
         self.retain(&|state| state.key() != (&topic.name, partition_index));
         let index = self.states.partition_point(|state| state.key() < (&topic.name, partition_index));
         self.insert(index, topic, partition_index, route, FetchPosition::Uninitialized);
+        self.states[index].paused = self.is_fully_paused;
         Ok(self.states[index].topic_partition())
     }
 

@@ -823,7 +823,8 @@ impl Log {
     /// Resets the committed offsets of a group that has no members, and returns the new offsets.
     ///
     /// `selector` is a topic (`"orders"`), one partition (`("orders", 2)`), or [`PartitionSelector::All`] for every
-    /// partition with a committed offset. Selecting a topic or partition creates the group if it does not exist.
+    /// topic in which the group has committed offsets. If the target is an offset or a shift, `All` leaves out the
+    /// partitions without a committed offset. Selecting a topic or partition creates the group if it does not exist.
     ///
     /// # Examples
     ///

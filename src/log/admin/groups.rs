@@ -167,7 +167,7 @@ pub(crate) fn reset_offsets(
 ) -> Result<Vec<(TopicPartition, Offset)>> {
     let deadline = node.env().api_deadline();
     let current_offsets = node.groups().committed_offsets(name, deadline)?;
-    let selected = select_partitions(node, name, selector, &current_offsets, deadline)?;
+    let selected = select_partitions(node, name, selector, target, &current_offsets, deadline)?;
     let mut topic_ids = Vec::new();
     for partition in &selected {
         let topic = node.find_topic(&partition.topic, Some(partition.partition), deadline)?;
@@ -203,11 +203,12 @@ pub(crate) fn reset_offsets(
     Ok(new_offsets)
 }
 
-/// Returns the partitions that `selector` names. `All` stands for those in which the group has committed offsets.
+/// Returns the partitions that `selector` names. `All` stands for the topics in which the group has offsets.
 fn select_partitions(
     node: &Node,
     group: &str,
     selector: PartitionSelector<'_>,
+    target: OffsetResetTarget,
     current_offsets: &SortedMap<TopicPartition, Offset>,
     deadline: MonotonicTime,
 ) -> Result<Vec<TopicPartition>> {
@@ -219,22 +220,31 @@ fn select_partitions(
                 let reason = format!("group {group:?} has no committed offsets to reset; select a topic instead");
                 return Err(Error::InvalidConfig { setting: "selector", reason });
             }
-            Ok(current_offsets.keys().cloned().collect())
-        }
-        PartitionSelector::Topic(topic) => {
-            // The selection must include partitions that were just created on another node.
-            node.sync_metadata(deadline)?;
-            let count = node.find_known_topic(topic, None)?.partition_count();
-            let mut partitions = Vec::new();
-            for index in 0..count {
-                partitions.push(TopicPartition::from((topic, index)));
+            // An offset or a shift means nothing in a partition that the group has never read.
+            if matches!(target, OffsetResetTarget::Offset(_) | OffsetResetTarget::Shift(_)) {
+                return Ok(current_offsets.keys().cloned().collect());
             }
-            Ok(partitions)
+            let mut topics: Vec<_> = current_offsets.keys().map(|partition| partition.topic.as_str()).collect();
+            topics.dedup();
+            current_partitions(node, &topics, deadline)
         }
+        PartitionSelector::Topic(topic) => current_partitions(node, &[topic], deadline),
         PartitionSelector::Partition(topic, partition) => {
             Ok(vec![TopicPartition { topic: topic.to_owned(), partition }])
         }
     }
+}
+
+/// Returns all partitions of `topics`, including those that were just created on another node.
+fn current_partitions(node: &Node, topics: &[&str], deadline: MonotonicTime) -> Result<Vec<TopicPartition>> {
+    node.sync_metadata(deadline)?;
+    let mut partitions = Vec::new();
+    for &topic in topics {
+        for index in 0..node.find_known_topic(topic, None)?.partition_count() {
+            partitions.push(TopicPartition::from((topic, index)));
+        }
+    }
+    Ok(partitions)
 }
 
 impl OffsetResetTarget {

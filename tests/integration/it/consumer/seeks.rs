@@ -14,12 +14,14 @@ local_and_remote!(
     every_commit_stores_every_seek,
     seek_before_first_poll_moves_the_group,
     pause_before_first_poll_takes_effect,
+    pause_of_all_partitions_covers_those_assigned_later,
     seek_without_partitions_fails,
     seek_of_a_removed_member_fails,
     offset_of_an_earlier_topic_is_not_committed,
     close_does_not_commit_the_input_of_an_aborted_transaction,
     group_does_not_start_beyond_the_end,
     reset_without_offsets_fails,
+    reset_of_all_partitions_covers_added_partitions,
     seek_is_committed_after_another_client_has_moved_the_group,
     close_reports_that_a_removed_member_cannot_auto_commit,
     poll_does_not_pass_the_input_of_an_aborted_transaction,
@@ -110,6 +112,22 @@ fn pause_before_first_poll_takes_effect(mode: Mode) {
     let mut consumer = fixture.member("t").open().unwrap();
     consumer.pause(All).unwrap();
     assert_eq!(fixture.join_and_drain(&mut consumer), []);
+}
+
+fn pause_of_all_partitions_covers_those_assigned_later(mode: Mode) {
+    let fixture = setup(mode);
+    let mut owner = fixture.member("t").open().unwrap();
+    fixture.join_and_drain(&mut owner);
+    let mut spare = fixture.member("t").open().unwrap();
+    spare.pause(All).unwrap();
+    owner.commit().unwrap();
+    owner.close().unwrap();
+    fixture.send("t", 0, 2);
+    fixture.advance(Duration::from_secs(6));
+    assert_eq!(fixture.join_and_drain(&mut spare), []);
+    assert_eq!(spare.paused(), [PARTITION.into()]);
+    spare.resume(All).unwrap();
+    assert_eq!(fixture.drain(&mut spare).len(), 2);
 }
 
 fn seek_without_partitions_fails(mode: Mode) {
@@ -233,4 +251,14 @@ fn reset_without_offsets_fails(mode: Mode) {
     consumer.close().unwrap();
     let result = fixture.log.reset_group_offsets("g", All, OffsetResetTarget::Latest);
     assert!(matches!(result, Err(Error::InvalidConfig { .. })), "{result:?}");
+}
+
+fn reset_of_all_partitions_covers_added_partitions(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "t", 1);
+    fixture.log.reset_group_offsets("g", "t", OffsetResetTarget::Earliest).unwrap();
+    fixture.log.add_partitions("t", 2).unwrap();
+    fixture.send("t", 1, 3);
+    let reset = |target| fixture.log.reset_group_offsets("g", All, target).unwrap();
+    assert_eq!(reset(OffsetResetTarget::Shift(1)), [(PARTITION.into(), Offset(0))]);
+    assert_eq!(reset(OffsetResetTarget::Latest), [(PARTITION.into(), Offset(0)), (("t", 1).into(), Offset(3))]);
 }
