@@ -35,7 +35,7 @@ pub(crate) struct Arguments {
     /// Move the group to a position, or shift it by +N or -N offsets
     #[arg(long, value_name = "POSITION", requires = "group", allow_negative_numbers = true, value_parser = parse_target)]
     reset: Option<Target>,
-    /// Reset this topic or partition, instead of all that have a committed offset
+    /// Reset this topic or partition, instead of all topics that have committed offsets
     #[arg(long, value_name = "TOPIC[:PARTITION]", requires = "reset")]
     topic: Option<Selector>,
     /// Apply the reset; this also removes the members that a stopped application left in any group
@@ -189,7 +189,10 @@ fn reset(arguments: &Arguments, group: &str, target: Target, out: Output) -> Res
     };
     let partitions = match selector {
         Some(selector) => selector.open(&log)?,
-        None => committed.keys().map(|name| log.partition(name)).collect::<Result<_, _>>()?,
+        None if matches!(target, Target::Shift(_) | Target::Position(Position::Offset(_))) => {
+            committed.keys().map(|name| log.partition(name)).collect::<Result<_, _>>()?
+        }
+        None => open_topics_of(&log, &committed)?,
     };
     // Predict the new offsets even with `--write`, so that an invalid target fails before the log is changed.
     let mut offsets = Vec::new();
@@ -215,6 +218,17 @@ fn reset(arguments: &Arguments, group: &str, target: Target, out: Output) -> Res
         note_dry_run();
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Opens all partitions of the topics in which a group has committed offsets.
+fn open_topics_of(log: &ReadOnlyLog, committed: &BTreeMap<TopicPartition, Offset>) -> Result<Vec<ReadOnlyPartition>> {
+    let mut topics: Vec<_> = committed.keys().map(|name| name.topic.clone()).collect();
+    topics.dedup();
+    let mut partitions = Vec::new();
+    for topic in topics {
+        partitions.extend(Selector { topic, partition: None }.open(log)?);
+    }
+    Ok(partitions)
 }
 
 /// Returns the offset that a reset to `target` would commit, limited to the readable offsets of the partition.
