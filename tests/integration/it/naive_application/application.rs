@@ -391,8 +391,8 @@ impl<D: Deployment> Application<D> {
         Ok(())
     }
 
-    /// Makes the segments of one directory unreadable while a node starts, and then runs a job. The calls of this run
-    /// may fail, but must not return wrong records.
+    /// Makes the segments of one directory unreadable while a node starts, and runs a job before and after the disk
+    /// recovers. The calls of these runs may fail, but must not return wrong records.
     fn restart_with_read_errors(&mut self, node: NodeId, topic: &str, job: Job) -> Result<()> {
         self.stop(node)?;
         let storage = self.deployment.storage(node);
@@ -412,6 +412,9 @@ impl<D: Deployment> Application<D> {
         }
         let started = self.deployment.start(node);
         self.deployment.run_for(SECOND);
+        if started.is_ok() {
+            let _ = self.run_job(&self.deployment.log(node).unwrap(), topic, job);
+        }
         storage.clear_faults();
         if started.is_ok() {
             let _ = self.run_job(&self.deployment.log(node).unwrap(), topic, job);
