@@ -389,8 +389,11 @@ impl PartitionConfig {
     /// be at least 1 ms. Default: 24 hours.
     ///
     /// Inactivity is measured from whichever is latest: the producer's newest record timestamp, its last append, or the
-    /// time the partition was opened. A producer with an open transaction never expires. After expiration, a retried
-    /// batch is no longer recognized as a duplicate.
+    /// time the partition was opened. A producer with an open transaction never expires.
+    ///
+    /// After expiration, the partition no longer recognizes the producer's retries, so keep this above the delivery
+    /// timeout. Otherwise, a retry of this crate's producer can fail with an unknown outcome, and a retry of a Kafka
+    /// client or of a batch that the application has numbered can be appended again.
     #[doc(alias = "producer.id.expiration.ms")]
     pub const fn producer_id_expiration(mut self, expiration: Duration) -> Self {
         self.producer_id_expiration = expiration;

@@ -93,6 +93,12 @@ pub enum OtherError {
         partition.map(|index| format!("partition {index} of ")).unwrap_or_default()
     )]
     NotAssigned { topic: String, partition: Option<u32> },
+    /// A retry has arrived so late that the partition may have forgotten the original batch.
+    #[error(
+        "the partition may have forgotten the batches of producer {producer_id}, so it cannot recognize a retry; set \
+         the topic's `producer_id_expiration` above the producer's delivery timeout"
+    )]
+    UnknownProducerId { producer_id: ProducerId },
     /// A seek has selected all partitions of a consumer that has none.
     #[error(
         "this consumer has no partitions to seek in; poll until it has some, or close the group's consumers and call \
@@ -312,6 +318,7 @@ impl OtherError {
             | Self::InvalidLeaderEpoch { .. }
             | Self::NotAssigned { .. }
             | Self::InputNotCommitted { .. }
+            | Self::UnknownProducerId { .. }
             | Self::AppenderFailed { .. }
             | Self::InvalidPattern { .. }
             | Self::UnknownInstanceId { .. }

@@ -203,6 +203,7 @@ error_codes! {
         NotAssigned { topic, partition } in Other = 104,
         NothingAssigned in Other = 210,
         InputNotCommitted { partition } in Other = 211,
+        UnknownProducerId { producer_id } in Other = 213,
         BufferExhausted { limit } = 105,
         ProducerIdsExhausted in Other = 106,
         Internal { reason } = 107;

@@ -312,7 +312,7 @@ fn variant_codes_are_stable() {
          FencedInstanceId GroupSubscribedToTopic NullKey InvalidRecord UnstableOffsetCommit ProducerFenced
          StalePartitionEpoch UnknownTopicId DuplicateNodeId InconsistentTopicId InconsistentClusterId
          IneligibleReplica FencedMemberEpoch StaleMemberEpoch TransactionAbortable InvalidPattern FlushIncomplete Tier
-         AppendConflict AppenderFailed NothingAssigned InputNotCommitted TopicIdMismatch",
+         AppendConflict AppenderFailed NothingAssigned InputNotCommitted TopicIdMismatch UnknownProducerId",
     );
     assert_variant_codes(
         crate::error::TierProblem::VARIANT_CODES,

@@ -187,6 +187,7 @@ fn check_batches<'a>(
                         topic_id: target.topic.id,
                         leader_epoch: None,
                         condition: None,
+                        retry_age: None,
                         deadline,
                         source: BatchSource::Remote { recompression: recompression(&target.topic, &batch.records) },
                     };

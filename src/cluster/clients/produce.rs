@@ -57,6 +57,8 @@ pub(super) struct Destination<'a> {
     pub(super) condition: Option<AppendCondition>,
     /// Whether the batch before this one has not been acknowledged.
     pub(super) is_pipelined: bool,
+    /// Set if an earlier attempt may have written the batch: an upper bound on the time since then.
+    pub(super) retry_age: Option<Duration>,
 }
 
 impl ProduceClient {
@@ -83,6 +85,7 @@ impl ProduceClient {
             current_leader_epoch: Some(to.leader.epoch),
             is_pipelined: to.is_pipelined,
             condition: to.condition.map(encode_condition),
+            retry_age_ms: to.retry_age.map(|age| i64::try_from(age.as_millis()).unwrap_or(i64::MAX)),
         };
         let mut requests = self.requests.lock();
         let latest = requests.latest.entry(to.leader.node).or_default();
@@ -151,6 +154,7 @@ impl ProduceClient {
                     topic_id: to.topic_id,
                     leader_epoch: Some(to.leader.epoch),
                     condition: to.condition,
+                    retry_age: to.retry_age,
                     deadline: self.router.executor().now().after(self.request_timeout),
                     source: BatchSource::Local(LocalBatch::of(batch.builder())),
                 };

@@ -7,6 +7,7 @@
 
 use std::future::ready;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -49,6 +50,8 @@ pub(crate) struct AppendOptions {
     pub(crate) leader_epoch: Option<LeaderEpoch>,
     /// Set for a conditional append, which only the public `Appender` makes.
     pub(crate) condition: Option<AppendCondition>,
+    /// See [`AppendPreconditions::retry_age`].
+    pub(crate) retry_age: Option<Duration>,
     /// Limits the wait for the transaction coordinator.
     pub(crate) deadline: MonotonicTime,
     pub(crate) source: BatchSource,
@@ -74,7 +77,12 @@ impl BatchSource {
 
 impl AppendOptions {
     const fn preconditions(&self) -> AppendPreconditions {
-        AppendPreconditions { log_end: None, leader_epoch: self.leader_epoch, condition: self.condition }
+        AppendPreconditions {
+            log_end: None,
+            leader_epoch: self.leader_epoch,
+            condition: self.condition,
+            retry_age: self.retry_age,
+        }
     }
 }
 

@@ -5,13 +5,14 @@
 
 use std::ops::Range;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use super::condition::AppendCondition;
 use super::flusher::AppendTicket;
 use super::log_validator::{LogValidator, ValidatedBatch};
 use super::roll::{Roll, RollOutcome};
 use super::writer::{OFFSET_OVERFLOW, Writer};
-use crate::error::{Error, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::partition::Partition;
 use crate::partition::producers::state::{AppendOrigin, DuplicateBatch};
 use crate::partition::producers::state_manager::ProducerCheck;
@@ -60,11 +61,13 @@ pub(crate) struct AppendPreconditions {
     /// Set by an `Appender`, the producer that writes only while nobody else does. Unlike `log_end`, this also checks
     /// the preceding batch, and the offset of a retry's original.
     pub(crate) condition: Option<AppendCondition>,
+    /// Set if an earlier attempt may have written the batch: an upper bound on the time since then.
+    pub(crate) retry_age: Option<Duration>,
 }
 
 impl AppendPreconditions {
     pub(crate) const fn in_epoch(leader_epoch: Option<LeaderEpoch>) -> Self {
-        Self { log_end: None, leader_epoch, condition: None }
+        Self { log_end: None, leader_epoch, condition: None, retry_age: None }
     }
 }
 
@@ -185,7 +188,7 @@ impl Partition {
         expected_end: Option<Offset>,
         batch: &mut BatchBuilder,
     ) -> Result<AppendInfo<'_>> {
-        let expected = AppendPreconditions { log_end: expected_end, leader_epoch: None, condition: None };
+        let expected = AppendPreconditions { log_end: expected_end, ..AppendPreconditions::default() };
         // Unwrapping the result would copy it, which is measurable in a small append.
         let result = self.seal_and_append(batch, origin, expected);
         if result.is_ok() {
@@ -297,6 +300,13 @@ impl Partition {
         };
         if let Some(original) = original {
             return Ok(AppendOutcome::Duplicate(original));
+        }
+        // An unknown producer has either written nothing, or has expired since it wrote this very batch.
+        if expected.retry_age.is_some_and(|age| age >= writer.config().producer_id_expiration)
+            && let Some(producer_id) = header.producer_id()
+            && !self.has_producer(producer_id)
+        {
+            return Err(Error::Other(OtherError::UnknownProducerId { producer_id }));
         }
 
         // 2. Check that the log may continue at its end. Even a corrupt partition accepts transaction markers, so that

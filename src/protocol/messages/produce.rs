@@ -44,6 +44,8 @@ structs! {
         is_pipelined: bool [tag 10001],
         /// Set only in a [`ConditionalProduceRequest`].
         condition: Option<ProduceCondition> [tag 10002],
+        /// Set if an earlier attempt may have written the batch: an upper bound on the milliseconds since then.
+        retry_age_ms: Option<i64> [tag 10003],
     }
 
     struct ProduceCondition {

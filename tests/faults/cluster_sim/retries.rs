@@ -1,7 +1,8 @@
 //! Checks that a retry is recognized by whichever replica leads by then, which the main simulation seldom reaches.
 //!
-//! A producer's acknowledgements are lost while the partition goes through random changes: records are deleted, and
-//! replicas leave, return, move and are damaged. Each record must then have been appended at most once.
+//! A producer's acknowledgements are lost while the partition goes through random changes: time passes, records are
+//! deleted, settings change, and replicas leave, return, move and are damaged. Each record must then have been appended
+//! at most once.
 
 use std::time::Duration;
 
@@ -25,6 +26,36 @@ const BATCH_RECORDS: u64 = 2;
 #[test]
 fn retries_are_recognized_after_any_change_of_replicas() {
     crate::episodes::for_each_seed(run);
+}
+
+/// Sends a record whose replies are lost for 80 s.
+fn retry_after_lost_replies(expiration: Duration) -> taffrail::Result<Offset> {
+    let cluster = TestCluster::builder(CLIENT).start();
+    cluster.create_topic(EVENTS, TopicConfig::new().producer_id_expiration(expiration));
+    move_replicas(&cluster, &mut Rng::seeded(0));
+    let producer = cluster.log(CLIENT).producer().open().unwrap();
+    producer.send(EVENTS, Record::new("acknowledged")).unwrap().wait().unwrap();
+    for host in HOSTS {
+        cluster.block(host, CLIENT);
+    }
+    let delivery = producer.send(EVENTS, Record::new("value")).unwrap();
+    cluster.run_for(80 * SECOND);
+    cluster.heal();
+    let result = delivery.wait().map(|metadata| metadata.offset);
+    assert_eq!(leader(&cluster).log_end_offset(), Offset(2), "duplicate, with the result {result:?}");
+    result
+}
+
+#[test]
+fn retry_after_the_producer_has_expired_has_an_unknown_outcome() {
+    let error = retry_after_lost_replies(30 * SECOND).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::OutcomeUnknown);
+    assert!(format!("{error:#}").contains("producer_id_expiration"), "{error:#}");
+}
+
+#[test]
+fn retry_before_the_producer_expires_gets_the_original_offset() {
+    assert_eq!(retry_after_lost_replies(110 * SECOND).unwrap(), Offset(1));
 }
 
 #[test]
@@ -140,8 +171,8 @@ fn run(seed: u64) {
         }
         other.flush().unwrap();
     }
-    let changes: [fn(&TestCluster, &mut Rng); 5] =
-        [delete_records, delete_records, compact, move_replicas, restart_replica];
+    let changes: [fn(&TestCluster, &mut Rng); 7] =
+        [delete_records, delete_records, compact, move_replicas, restart_replica, wait, set_expiration];
     for _ in 0..rng.between(2, 6) {
         rng.pick(&changes)(&cluster, rng);
     }
@@ -169,6 +200,15 @@ fn delete_records(cluster: &TestCluster, rng: &mut Rng) {
     let offset = leader.high_watermark().0.saturating_sub(rng.pick(&[0, 0, 1, 1, 2]));
     leader.delete_records(Some(Offset(offset))).unwrap();
     cluster.run_for(SECOND);
+}
+
+fn wait(cluster: &TestCluster, rng: &mut Rng) {
+    cluster.run_for(rng.pick(&[5, 35, 70]) * SECOND);
+}
+
+fn set_expiration(cluster: &TestCluster, rng: &mut Rng) {
+    let config = TopicConfig::new().producer_id_expiration(rng.pick(&[1, 10, 40, 86_400]) * SECOND);
+    cluster.log(0).set_topic_config(EVENTS, config).unwrap();
 }
 
 fn compact(cluster: &TestCluster, _: &mut Rng) {

@@ -7,6 +7,7 @@
 //!
 //! - A batch in doubt keeps its producer id, epoch and sequence. If the leader rejects those values, the batch fails.
 //!   If the producer is not idempotent, a batch in doubt fails without a retry.
+//! - A batch in doubt is sent with its age. The leader rejects it if the producer may have expired in that time.
 //! - Batches are pipelined only after an acknowledgement in the same leader epoch and producer epoch, because a
 //!   partition accepts any first sequence from an unknown producer. Before that acknowledgement, a later batch could
 //!   therefore overtake the head undetected.
@@ -23,8 +24,9 @@ mod sequencer;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
-use self::retries::{Retries, ends_transaction, may_have_been_written, may_succeed_on_retry};
+use self::retries::{FirstAttempt, Retries, ends_transaction, may_have_been_written, may_succeed_on_retry};
 use self::sequencer::{NextSequence, Sequencer};
 use super::produce::{Destination, ProduceClient};
 use crate::clock::MonotonicTime;
@@ -96,6 +98,7 @@ struct Batch {
     deadline: MonotonicTime,
     /// The producer id and epoch under which the batch's sequence was assigned. `None` if it has no sequence.
     producer: Option<ProducerIdentity>,
+    first_attempt: Option<FirstAttempt>,
     is_in_doubt: bool,
     progress: Progress,
 }
@@ -134,7 +137,14 @@ impl SendWindow {
 
     pub(super) fn push(&mut self, records: Box<dyn ClosedBatch>, deadline: MonotonicTime) {
         let progress = Progress::Queued;
-        self.batches.push_back(Batch { records, deadline, producer: None, is_in_doubt: false, progress });
+        self.batches.push_back(Batch {
+            records,
+            deadline,
+            producer: None,
+            first_attempt: None,
+            is_in_doubt: false,
+            progress,
+        });
     }
 
     /// Returns the number of batches pushed so far.
@@ -404,7 +414,11 @@ impl SendWindow {
                         .condition()
                         .map(|condition| condition.with_previous_kept_in(previous_epoch)),
                     is_pipelined,
+                    retry_age: batch.retry_age(&self.context),
                 };
+                if !batch.is_in_doubt {
+                    batch.first_attempt = Some(FirstAttempt::begin(&self.context, self.topic_id));
+                }
                 let attempt = self.context.client.send(destination, &mut *batch.records);
                 batch.progress = Progress::InFlight { attempt, epoch: leader.epoch, is_pipelined };
                 batch.poll(cx);
@@ -436,6 +450,15 @@ impl Batch {
     /// exhausted.
     fn can_be_fenced(&self) -> bool {
         self.producer.is_some_and(|producer| producer.epoch.0 < i16::MAX)
+    }
+
+    /// Returns the age to send with a batch in doubt, if only the producer's state can prevent a duplicate. An open
+    /// transaction keeps that state from expiring, and an appender's condition does not hold twice.
+    fn retry_age(&self, context: &SendContext) -> Option<Duration> {
+        if !self.is_in_doubt || context.options.transaction.is_some() || self.records.condition().is_some() {
+            return None;
+        }
+        Some(self.first_attempt?.age_on_arrival(context.executor.now(), self.deadline))
     }
 
     /// Numbers the batch from `next`. A batch keeps its existing sequence if it is in doubt, or if the producer id and

@@ -1,8 +1,12 @@
 //! Classifies the errors of an attempt to send a batch, and schedules the next attempt.
 
+use std::time::Duration;
+
+use super::SendContext;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, ErrorKind, OtherError};
 use crate::log::leader::{is_leader_starting, is_routing_error};
+use crate::types::TopicId;
 use crate::util::backoff::Backoff;
 
 /// The retries since a batch was last acknowledged or the leader changed.
@@ -22,6 +26,33 @@ impl Retries {
         let backoff = if is_leader_starting(&error) { &mut self.election_backoff } else { &mut self.backoff };
         self.paused_until = Some(now.after(backoff.next_delay()));
         self.last_error = Some(error);
+    }
+}
+
+/// The first attempt that may have written a batch.
+#[derive(Clone, Copy)]
+pub(super) struct FirstAttempt {
+    sent_at: MonotonicTime,
+    /// The topic's `producer_id_expiration` at that time.
+    expiration: Duration,
+}
+
+impl FirstAttempt {
+    pub(super) fn begin(context: &SendContext, topic_id: TopicId) -> Self {
+        let topic = context.topics.get_by_id(topic_id);
+        let expiration = topic.map_or(Duration::ZERO, |topic| topic.config.partition.producer_id_expiration);
+        Self { sent_at: context.executor.now(), expiration }
+    }
+
+    /// Returns an upper bound on the age of this attempt when a retry that is sent `now` reaches the leader. No result
+    /// is accepted after the batch's `deadline`.
+    pub(super) fn age_on_arrival(self, now: MonotonicTime, deadline: MonotonicTime) -> Duration {
+        /// Far longer than a stalled connection keeps a request.
+        const MAX_REQUEST_DELAY: Duration = Duration::from_secs(3600);
+
+        let age = deadline.min(now.after(MAX_REQUEST_DELAY)).since(self.sent_at);
+        // The leader compares the age with its current setting, which may have been raised after the producer expired.
+        if age >= self.expiration { Duration::MAX } else { age }
     }
 }
 

@@ -79,6 +79,7 @@ impl ProduceHandler {
                     topic_id,
                     leader_epoch,
                     condition: None,
+                    retry_age: None,
                     deadline,
                     source: BatchSource::Remote { recompression: None },
                 };
@@ -117,6 +118,7 @@ impl ProduceHandler {
 
     fn append(&self, data: PartitionProduceData, mut options: AppendOptions) -> Result<Attempt> {
         options.condition = data.condition.as_ref().map(decode_condition).transpose()?;
+        options.retry_age = data.retry_age_ms.map(|millis| Duration::from_millis(millis.unsigned_abs()));
         let topic = self.appender.reads.topics().get_by_id(options.topic_id)?;
         if is_internal(&topic.name) {
             return Err(Error::InvalidName {
