@@ -27,8 +27,8 @@ impl LogBuilder {
     /// The voters of a new cluster must have been [formatted](Log::format). Other nodes start with an empty directory.
     ///
     /// [`open`](Self::open) returns without waiting for other nodes, so they can start in any order. A call that needs
-    /// them waits for up to [`ClusterConfig::api_timeout()`]. If the cluster rejects the node, all later calls return the
-    /// reason.
+    /// them waits for up to [`ClusterConfig::api_timeout()`]. If the cluster rejects the node, all later calls return
+    /// the reason.
     ///
     /// # Examples
     ///

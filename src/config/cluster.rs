@@ -166,11 +166,11 @@ impl ClusterConfig {
         self
     }
 
-    /// Sets how long closing a producer, a consumer or the log waits without progress during an outage: while there is no
-    /// active controller, or a topic that it writes to lacks the replicas to commit records. Default: 5 s.
+    /// Sets how long closing a producer, a consumer or the log waits without progress during an outage: while there is
+    /// no active controller, or a topic that it writes to lacks the replicas to commit records. Default: 5 s.
     ///
-    /// At other times, such as during a failover, a close waits for [`api_timeout`](Self::api_timeout()) without progress.
-    /// This setting also limits each optional step of [`Log::close`](crate::Log::close).
+    /// At other times, such as during a failover, a close waits for [`api_timeout`](Self::api_timeout()) without
+    /// progress. This setting also limits each optional step of [`Log::close`](crate::Log::close).
     pub const fn shutdown_timeout(mut self, duration: Duration) -> Self {
         self.shutdown_timeout = duration;
         self

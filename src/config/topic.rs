@@ -116,8 +116,8 @@ impl TopicConfig {
     /// Sets the number of replicas per partition (Kafka: `replication.factor`). To change it later, call
     /// `Cluster::set_replication_factor`.
     ///
-    /// Default: 3 in a cluster, or `min_insync_replicas` if that is higher. Creating a topic waits until every voter has
-    /// joined the cluster once. If fewer than three of the registered nodes hold data by then, the default is their
+    /// Default: 3 in a cluster, or `min_insync_replicas` if that is higher. Creating a topic waits until every voter
+    /// has joined the cluster once. If fewer than three of the registered nodes hold data by then, the default is their
     /// number, and [`Log::background_errors`](crate::Log::background_errors) reports the topic until you name a factor.
     /// A standalone log has one replica, and rejects higher values.
     #[doc(alias = "replication.factor")]

@@ -202,11 +202,11 @@ impl ConsumerBuilder {
     /// Sets where a new group starts. A committed offset always takes precedence.
     ///
     /// With [`StartOffset::Latest`] or [`StartOffset::Offset`], [`open`](Self::open) creates the group and commits its
-    /// start, so the group receives every later record even if this consumer never polls. If the group exists, these two
-    /// values have no effect. It then reads each partition without a committed offset from the beginning, such as an
-    /// added partition, a recreated topic, or a topic that is added to the subscription. Kafka would skip their records.
-    /// To skip them, seek or call [`Log::reset_group_offsets`](crate::Log::reset_group_offsets). To start at the end in
-    /// every run, use a [`Reader`](crate::Reader).
+    /// start, so the group receives every later record even if this consumer never polls. If the group exists, these
+    /// two values have no effect. It then reads each partition without a committed offset from the beginning, such as
+    /// an added partition, a recreated topic, or a topic that is added to the subscription. Kafka would skip their
+    /// records. To skip them, seek or call [`Log::reset_group_offsets`](crate::Log::reset_group_offsets). To start at
+    /// the end in every run, use a [`Reader`](crate::Reader).
     ///
     /// [`StartOffset::Time`] applies to every partition without a committed offset, including those added later.
     ///
@@ -277,7 +277,8 @@ impl ConsumerBuilder {
     ///   timeout is not between 1 ms and 2^31 ms, or if `max_poll_records` is 0.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a manually assigned partition does not exist.
     /// - [`Error::InvalidConfig`] if a new group would start beyond the end of a partition.
-    /// - With [`StartOffset::Latest`] or [`StartOffset::Offset`], a storage error if the group cannot be read or created.
+    /// - With [`StartOffset::Latest`] or [`StartOffset::Offset`], a storage error if the group cannot be read or
+    ///   created.
     /// - In a cluster, a retriable error if such a start or a manual assignment needs a node that stays
     ///   unavailable for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     /// - [`Error::Closed`] if the log is closed.

@@ -634,8 +634,8 @@ fn route_properties(fetcher: &Fetcher) -> RouteProperties {
     fetcher.node().groups().route_properties()
 }
 
-/// Adds the topic id to each of `offsets`. Fails if a partition does not exist, or an offset belongs to an earlier topic
-/// with the same name.
+/// Adds the topic id to each of `offsets`. Fails if a partition does not exist, or an offset belongs to an earlier
+/// topic with the same name.
 fn resolve_topic_ids(
     fetcher: &Fetcher,
     offsets: ExplicitOffsets,

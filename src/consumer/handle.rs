@@ -489,8 +489,8 @@ impl Consumer {
 /// These methods apply to the partitions of this consumer, not to those of other members. To move a whole group, use
 /// [`Log::reset_group_offsets`](crate::Log::reset_group_offsets).
 ///
-/// If the consumer has not joined its group yet, all but `seek_to_committed`, `resume` and `paused` join it first, which
-/// can fail like [`Consumer::poll`]. In a cluster, they wait for up to
+/// If the consumer has not joined its group yet, all but `seek_to_committed`, `resume` and `paused` join it first,
+/// which can fail like [`Consumer::poll`]. In a cluster, they wait for up to
 /// [`api_timeout`](crate::config::ClusterConfig::api_timeout()). They do not wait for other members to release
 /// partitions.
 ///

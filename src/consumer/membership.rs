@@ -180,8 +180,8 @@ impl MembershipManager {
 
     /// Leaves the group and waits until the coordinator has committed the change.
     ///
-    /// If `timer` expires first, the request continues in the background. That is no error, because nothing is lost, and
-    /// the session expires anyway.
+    /// If `timer` expires first, the request continues in the background. That is no error, because nothing is lost,
+    /// and the session expires anyway.
     pub(crate) fn close(&self, timer: &CloseTimer) -> Result<()> {
         let Some(leave) = self.close_locally(CloseReason::ConsumerClosed) else { return Ok(()) };
         let reply = self.node.groups().begin_leave(leave.clone(), self.node.env().api_deadline())?;

@@ -941,8 +941,8 @@ pub enum Error {
         /// The error of the last attempt.
         cause: Arc<Error>,
     },
-    /// A flush or sync failed for a transient reason, or the log was closed with undelivered records. Some or all of the
-    /// records may be in the log, so writing them again can duplicate them.
+    /// A flush or sync failed for a transient reason, or the log was closed with undelivered records. Some or all of
+    /// the records may be in the log, so writing them again can duplicate them.
     #[error("not all records were flushed, and writing them again may duplicate some; last error: {cause}")]
     #[non_exhaustive]
     FlushIncomplete {

@@ -639,13 +639,13 @@ impl Log {
 
     /// Returns the sorted names of all topics, excluding [internal topics](Log::list_internal_topics).
     ///
-    /// In a cluster, this uses the node's own metadata, which may be slightly out of date. A node that is starting waits
-    /// for its metadata.
+    /// In a cluster, this uses the node's own metadata, which may be slightly out of date. A node that is starting
+    /// waits for its metadata.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Closed`] if the log is closed, or a retriable error if a starting node does not join its cluster
-    /// within [`ClusterConfig::api_timeout()`].
+    /// Returns [`Error::Closed`] if the log is closed, or a retriable error if a starting node does not join its
+    /// cluster within [`ClusterConfig::api_timeout()`].
     pub fn list_topics(&self) -> Result<Vec<String>> {
         self.topic_names_matching(|name| !is_internal(name))
     }
@@ -1035,9 +1035,9 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::FlushIncomplete`] if records are still unacknowledged. The same applies if a producer or appender,
-    /// even a dropped one, has failed to deliver records and has returned no failure since. The shutdown is still clean.
-    /// This does not cover transactions, deleted topics or [`Acks::None`](crate::Acks::None).
+    /// Returns [`Error::FlushIncomplete`] if records are still unacknowledged. The same applies if a producer or
+    /// appender, even a dropped one, has failed to deliver records and has returned no failure since. The shutdown is
+    /// still clean. This does not cover transactions, deleted topics or [`Acks::None`](crate::Acks::None).
     ///
     /// Returns the first error from closing a partition or writing a file. The log is still closed, and the next open
     /// recovers it. In a forked child process, returns [`Error::Forked`] without closing anything.

@@ -379,8 +379,8 @@ impl Producer {
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Self::flush`]. If the call gives up, the error counts the unacknowledged records, and
-    /// names their partitions. This handle is dropped regardless.
+    /// Returns the same errors as [`Self::flush`]. If the call gives up, the error counts the unacknowledged records,
+    /// and names their partitions. This handle is dropped regardless.
     pub fn close(self) -> Result<()> {
         if self.context.sends_in_background() {
             let scheduler = self.context.node.scheduler();

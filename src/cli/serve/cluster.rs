@@ -190,8 +190,8 @@ fn check_standalone_log(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the cluster has `node_count` nodes, turns out not to be new, or the process is interrupted. Prints notes in
-/// the meantime.
+/// Waits until the cluster has `node_count` nodes, turns out not to be new, or the process is interrupted. Prints notes
+/// in the meantime.
 fn wait_for_nodes(log: &Log, node_count: usize, transport: &TcpTransport, interrupt: &Interrupt) -> Result<()> {
     let mut noted_at = Instant::now();
     while !interrupt.is_requested() {

@@ -126,7 +126,8 @@ impl ControllerConnection {
         })
     }
 
-    /// Replaces `error` with its cause if the cluster has not formed yet, or has several voters but no active controller.
+    /// Replaces `error` with its cause if the cluster has not formed yet, or has several voters but no active
+    /// controller.
     pub(super) fn explain_timeout(&self, error: Error) -> Error {
         if let Some(condition) = self.locator.describe_unformed_cluster() {
             return Error::WaitTimedOut { condition };

@@ -68,8 +68,8 @@ impl TopicAdmin<'_> {
         })
     }
 
-    /// Waits until as many nodes have joined as `config` asks for, unless `topic` exists. Kafka clients do not use this,
-    /// because they expect an immediate error.
+    /// Waits until as many nodes have joined as `config` asks for, unless `topic` exists. Kafka clients do not use
+    /// this, because they expect an immediate error.
     pub(super) async fn wait_for_data_nodes(&self, topic: &str, config: &TopicConfig) -> Result<()> {
         self.wait_for_voters(topic).await?;
         let requested = config.replication_factor.or(config.min_insync_replicas).unwrap_or(1);

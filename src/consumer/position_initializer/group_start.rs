@@ -1,8 +1,9 @@
 //! Stores where a new group starts.
 //!
-//! The end of a partition moves, and a given offset means nothing in a partition that is added later. A group would skip
-//! records if such a start offset applied whenever a partition has no committed offset. The first consumer therefore
-//! creates the group with an offset for each partition that exists, and all others are read from the beginning.
+//! The end of a partition moves, and a given offset means nothing in a partition that is added later. A group would
+//! skip records if such a start offset applied whenever a partition has no committed offset. The first consumer
+//! therefore creates the group with an offset for each partition that exists, and all others are read from the
+//! beginning.
 
 use crate::clock::MonotonicTime;
 use crate::config::invalid_setting;

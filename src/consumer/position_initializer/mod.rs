@@ -3,8 +3,8 @@
 //! A consumer's poll calls [`PositionInitializer::initialize`] after an assignment or a `seek_to_committed`, and again
 //! until every partition has a position. A committed offset is *stable* if no open transaction is about to replace it.
 //!
-//! A partition is not read until its position is initialized. While a transactional offset commit is pending for it, the
-//! lookup is retried (KIP-447).
+//! A partition is not read until its position is initialized. While a transactional offset commit is pending for it,
+//! the lookup is retried (KIP-447).
 
 pub(super) mod group_start;
 

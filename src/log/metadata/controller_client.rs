@@ -95,8 +95,8 @@ impl ControllerClient {
         member.sync_metadata(deadline, deadline).await
     }
 
-    /// Like [`Self::sync_metadata`], for a caller that can continue without the controller. Fails if the controller does
-    /// not respond within a few seconds, even if `deadline` has not passed yet.
+    /// Like [`Self::sync_metadata`], for a caller that can continue without the controller. Fails if the controller
+    /// does not respond within a few seconds, even if `deadline` has not passed yet.
     pub(crate) async fn try_sync_metadata(&self, deadline: MonotonicTime) -> Result<()> {
         let Some(member) = self.cluster() else { return Ok(()) };
         let response_deadline = deadline.min(self.env.clock().monotonic().after(OPTIONAL_CALL_TIMEOUT));

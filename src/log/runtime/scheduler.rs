@@ -259,8 +259,8 @@ impl Scheduler {
         &self.partition_workers
     }
 
-    /// Lets all tasks finish the work that needs other nodes, concurrently. The coordinators get `timeout`, because their
-    /// work is optional. The clients decide for themselves when to give up.
+    /// Lets all tasks finish the work that needs other nodes, concurrently. The coordinators get `timeout`, because
+    /// their work is optional. The clients decide for themselves when to give up.
     pub(crate) fn drain(self: &Arc<Self>, timeout: Duration) {
         if self.env.check_open().is_err() {
             return;

@@ -95,8 +95,8 @@ impl Log {
     ///
     /// Returns [`Error::Tier`] if the log has no store or cannot use it, or if `timeout` passes.
     /// The uploads then continue in the background, so a timeout of zero starts them without waiting.
-    /// Returns [`Error::NotLeader`] if a leader changes meanwhile, or another retriable error if this node has not joined
-    /// its cluster in time.
+    /// Returns [`Error::NotLeader`] if a leader changes meanwhile, or another retriable error if this node has not
+    /// joined its cluster in time.
     pub fn upload(&self, timeout: Duration) -> Result<()> {
         let node = self.node();
         let uploads = require_store(node, "upload")?;

@@ -269,8 +269,8 @@ impl World {
             if offset >= snapshot.high_watermark {
                 first_unstable = first_unstable.min(txn.first_offset);
             }
-            // A transaction of one batch is synced together with its marker. If that sync fails, both can still be lost,
-            // so the marker does not settle a commit that is in doubt.
+            // A transaction of one batch is synced together with its marker. If that sync fails, both can still be
+            // lost, so the marker does not settle a commit that is in doubt.
             let is_unsynced = txn.first_offset >= snapshot.high_watermark;
             if is_commit && is_unsynced && txn.records.iter().all(|serial| self.model.is_in_doubt(*serial)) {
                 continue;

@@ -4,7 +4,8 @@
 //! retry. Its `deployment` starts and stops it at any time, but a node is never down for longer than a call waits. So
 //! every call must succeed, and have the result that the `model` expects.
 //!
-//! `TEST_SEED=17 TEST_SEED_COUNT=1` repeats one seed, and prints its steps. `SIM_KEEP_GOING=1` continues after a failure.
+//! `TEST_SEED=17 TEST_SEED_COUNT=1` repeats one seed, and prints its steps. `SIM_KEEP_GOING=1` continues after a
+//! failure.
 
 mod application;
 mod deployment;
