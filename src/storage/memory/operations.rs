@@ -385,11 +385,10 @@ impl SimulatedMachine {
         content.truncate(len);
         let copy = self.add_inode(content);
         self.change_namespace(NamespaceChange::Add { path: Arc::clone(path), node: Node::File(copy) });
-        self.namespace.sync(parent(path));
         for handle in self.handles.values_mut().filter(|handle| handle.inode == inode && handle.path == *path) {
             handle.inode = copy;
         }
-        Ok(())
+        self.sync_directory(parent(path))
     }
 
     pub(super) fn rename_handle(&mut self, handle: u64, to: &str) -> io::Result<()> {
