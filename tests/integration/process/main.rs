@@ -12,6 +12,8 @@ mod cluster;
 mod compaction_memory;
 mod compatibility;
 mod directory_lock;
+#[cfg(target_os = "linux")]
+mod failed_syncs;
 mod file_storage;
 #[cfg(unix)]
 mod fork;
@@ -19,6 +21,8 @@ mod growth;
 mod heap;
 mod idle_memory;
 mod isolation;
+#[cfg(target_os = "linux")]
+mod kept_bytes;
 mod kill_journal;
 mod kill_log;
 mod kill_partition;

@@ -5,8 +5,10 @@ use std::path::Path;
 use std::process::Command;
 
 use taffrail::config::Durability;
+use taffrail::storage::{FileStorage, Storage as _};
 use taffrail::{Log, TopicConfig};
 
+use crate::kept_bytes::is_mapped;
 use crate::mapped_writes;
 use crate::support::child;
 use crate::support::on_disk::{assert_locked, names, open_partition, open_with_topic, send, values};
@@ -110,5 +112,25 @@ fn mapped_appends_return_an_error_on_a_full_disk() {
         partition.close().unwrap();
         let reopened = mapped_writes::open(&root.join("t-0"), Durability::Os);
         assert_eq!(mapped_writes::check_records(&reopened), count + 10);
+    });
+}
+
+/// On an overlay, a map refers to the underlying file, so it does not keep the locks of its descriptor.
+#[test]
+fn mapped_bytes_outlive_their_handle_on_an_overlay() {
+    with_private_mounts(|root| {
+        mount_empty_disk(root);
+        for name in ["lower", "upper", "work", "merged"] {
+            fs::create_dir(root.join(name)).unwrap();
+        }
+        let options = "lowerdir=lower,upperdir=upper,workdir=work";
+        run(Command::new("mount").args(["-t", "overlay", "-o", options, "overlay", "merged"]).current_dir(root));
+        let path = root.join("merged/file");
+        fs::write(&path, "old").unwrap();
+        let storage = FileStorage::new();
+        let kept = storage.open(&path, 1 << 20).unwrap().read(0..3).unwrap();
+        assert!(is_mapped(&kept));
+        storage.open(&path, 0).unwrap().write_hint(0, b"new").unwrap();
+        assert_eq!(kept, "old");
     });
 }

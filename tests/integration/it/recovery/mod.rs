@@ -4,6 +4,7 @@ mod corrupt_headers;
 mod corruption;
 mod deleted_files;
 mod embedded_batches;
+mod every_sync;
 mod failed_sync;
 mod failing_open;
 mod header_flips;
