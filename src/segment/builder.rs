@@ -131,7 +131,7 @@ impl SegmentBuilder {
     }
 }
 
-/// Returns a storage without memory maps, which another writer of the same file could invalidate.
+/// Returns a storage without memory maps, which a Kafka broker that writes the same file could invalidate.
 fn default_storage() -> Arc<dyn Storage> {
     Arc::new(FileStorage::new().read_mode(ReadMode::Buffered))
 }

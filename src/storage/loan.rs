@@ -1,7 +1,7 @@
 //! Coordinates zero-copy readers of a mapped file with a writer that may truncate or overwrite it.
 //!
 //! A mapped read borrows bytes of the file. Loaned bytes must never change, and must never be truncated away, since
-//! accessing them would raise `SIGBUS`. Each file has an [`Extent`] to track this:
+//! accessing them would raise `SIGBUS`. Each descriptor has an [`Extent`] to track this:
 //!
 //! ```text
 //!  0              loaned_end         stable_end                 length          capacity
@@ -32,7 +32,7 @@ use std::ops::Range;
 use crate::util::sync::atomic::{AtomicU64, Ordering};
 use crate::util::sync::{Arc, RwLock};
 
-/// The length of one inode and the bounds of its loans.
+/// The length of a file, and the bounds of the loans from one of its descriptors.
 pub(super) struct Extent {
     length: AtomicU64,
     stable_end: AtomicU64,
@@ -54,11 +54,6 @@ impl Extent {
     /// Returns the file length in bytes.
     pub(super) fn length(&self) -> u64 {
         self.length.load(Ordering::Acquire)
-    }
-
-    /// Returns the number of live maps created for this extent.
-    pub(super) fn map_count(&self) -> u64 {
-        self.map_count.load(Ordering::Acquire)
     }
 
     /// Returns the position below which bytes can be loaned.
@@ -85,10 +80,14 @@ impl Extent {
         self.length.store(length, Ordering::Release);
     }
 
-    /// Returns whether readers may hold bytes beyond `position`. `stable_end` must be lowered first.
-    fn is_loaned_beyond(&self, position: u64) -> bool {
+    /// Prevents new loans beyond `position`, and returns the position below which readers may hold bytes. Only the
+    /// writer may call this.
+    pub(super) fn stop_lending_from(&self, position: u64) -> u64 {
+        if position < self.stable_end.load(Ordering::Relaxed) {
+            self.stable_end.store(position, Ordering::Release);
+        }
         // `fetch_max(0)` changes nothing. It replaces a plain load, because the protocol needs a read-modify-write.
-        self.loaned_end.fetch_max(0, Ordering::AcqRel) > position
+        self.loaned_end.fetch_max(0, Ordering::AcqRel)
     }
 
     /// Marks all bytes below `end` as loaned. Returns `false` if they are not all stable.
@@ -205,26 +204,16 @@ impl<M> MmapSlot<M> {
         mapping
     }
 
-    /// Removes the map from the slot. Existing loans stay valid.
-    pub(super) fn take(&self) -> Option<Arc<Mapping<M>>> {
-        self.state.write().map.take()
-    }
-
     /// Prevents new loans beyond `position`, and returns `true` if no existing loan can extend beyond it. Only the
     /// writer may call this.
-    pub(super) fn try_reclaim_from(&self, extent: &Extent, position: u64) -> bool {
-        if position < extent.stable_end.load(Ordering::Relaxed) {
-            extent.stable_end.store(position, Ordering::Release);
-        }
-        if !extent.is_loaned_beyond(position) {
+    ///
+    /// `has_forked` tells whether a child process may have inherited loans, whose end this process cannot see.
+    pub(super) fn try_reclaim_from(&self, extent: &Extent, position: u64, has_forked: impl FnOnce() -> bool) -> bool {
+        let loaned_end = extent.stop_lending_from(position);
+        if loaned_end <= position {
             return true;
         }
-        self.try_reset_loaned_end(extent, position)
-    }
-
-    /// Lowers `loaned_end` to `position` and returns `true` if no reader holds any map of the file. Only the writer may
-    /// call this.
-    fn try_reset_loaned_end(&self, extent: &Extent, position: u64) -> bool {
+        // `loaned_end` can be lowered if no reader holds any map.
         let mut state = self.state.write();
         let is_held_by_reader = state.map.as_mut().is_some_and(|map| Arc::get_mut(map).is_none());
         if is_held_by_reader {
@@ -232,14 +221,15 @@ impl<M> MmapSlot<M> {
         }
         let maps_in_slot = u64::from(state.map.is_some());
         let has_earlier_maps = extent.map_count.load(Ordering::Acquire) != maps_in_slot;
-        if has_earlier_maps {
+        // Look for a fork last, because a reader can fork just before it drops its loan.
+        if has_earlier_maps || has_forked() {
             return false;
         }
         extent.loaned_end.store(position, Ordering::Release);
         true
     }
 
-    /// Switches to the extent of a replacement file and clears the map. Only the writer may call this.
+    /// Switches to the extent of another descriptor and clears the map. Only the writer may call this.
     pub(super) fn replace(&self, extent: Arc<Extent>) {
         let mut state = self.state.write();
         let old_map = state.map.take();
@@ -285,12 +275,12 @@ mod tests {
         let (slot, extent) = new_slot(100, 100);
         let held = slot.install((), 100);
         assert_eq!(lend(&held, 0..50), Ok(0..50));
-        assert!(slot.try_reclaim_from(&extent, 50), "the loan ends at the truncation point");
-        assert!(!slot.try_reclaim_from(&extent, 49));
-        slot.take();
-        assert!(!slot.try_reclaim_from(&extent, 49), "a map removed from the slot may still be loaned");
+        assert!(slot.try_reclaim_from(&extent, 50, || false), "the loan ends at the truncation point");
+        assert!(!slot.try_reclaim_from(&extent, 49, || false));
+        slot.install((), 100);
+        assert!(!slot.try_reclaim_from(&extent, 49, || false), "a replaced map may still be loaned");
         drop(held);
-        assert!(slot.try_reclaim_from(&extent, 49));
+        assert!(slot.try_reclaim_from(&extent, 49, || false));
     }
 
     #[test]
@@ -298,7 +288,7 @@ mod tests {
         let (slot, extent) = new_slot(100, 100);
         let old = slot.install((), 100);
         assert_eq!(lend(&old, 0..100), Ok(0..100));
-        assert!(!slot.try_reclaim_from(&extent, 40));
+        assert!(!slot.try_reclaim_from(&extent, 40, || false));
         extent.set_length(40);
         slot.replace(Arc::new(Extent::new(40, 40)));
         slot.state.read().extent.advance_stable_end(70);
@@ -341,7 +331,7 @@ mod loom_tests {
 
     /// Truncates to 40 bytes as the file handle does, and returns the file that the writer continues with.
     fn truncate(slot: &MmapSlot<Arc<Inode>>, extent: Arc<Extent>, inode: Arc<Inode>) -> (Arc<Extent>, Arc<Inode>) {
-        let in_place = slot.try_reclaim_from(&extent, 40);
+        let in_place = slot.try_reclaim_from(&extent, 40, || false);
         extent.set_length(40);
         if in_place {
             inode.length.store(40, Ordering::Relaxed);
@@ -366,7 +356,6 @@ mod loom_tests {
                 loom::thread::spawn(move || read(&slot))
             };
             if remap {
-                slot.take();
                 slot.install(Arc::clone(&inode), 100);
             }
             let (extent, inode) = truncate(&slot, extent, inode);

@@ -1,4 +1,4 @@
-//! Memory maps, writeback, asynchronous reads and fork detection.
+//! Memory maps, range locks, writeback, asynchronous reads and fork detection.
 //!
 //! # Soundness
 //!
@@ -12,32 +12,34 @@
 //!    within the file.
 //! 3. *The bytes are not truncated.* The writer truncates a file in place only if no affected byte is loaned. Otherwise
 //!    it replaces the file with a truncated copy, and existing loans keep the original (see [`loan`](super::loan),
-//!    checked with loom). A file handle tracks only its own loans, so after a file is closed and reopened, the new
-//!    handle cannot see older loans. The maps of each file are therefore also counted process-wide, and the writer uses
-//!    a copy while a map from an earlier handle is alive.
+//!    checked with loom).
 //! 4. *The bytes do not change.* The handle overwrites in place only if no affected byte is loaned, or if the new bytes
 //!    equal the old ones (recovery rewrites bytes to make them durable). Appends land after all loaned bytes. Maps are
 //!    read-only, except for an [`AppendMap`], which the handle drops before it overwrites or truncates anything.
 //! 5. *No reference covers other bytes.* The map is held as a raw pointer and is never sliced as a whole.
+//! 6. *No other descriptor interferes.* A handle tracks only the loans of its current descriptor. Before it maps or
+//!    changes a file, it therefore claims the bytes with a lock that all processes see (`file/claims.rs`). Files are
+//!    mapped only where such a lock can last as long as the map.
+//! 7. *A fork hides no loan.* A child inherits the loans and shares the descriptor. It neither writes nor lends through
+//!    that descriptor, and the parent assumes that the loans from before the fork never end ([`ForkMark`]).
 //!
-//! These rules cannot prevent another process or a second handle from truncating or modifying the file. On Linux, a
-//! loan is only handed out if its pages are in memory, but reloading one that is evicted later can still fail
-//! (`SIGBUS`). [`ReadMode`](super::ReadMode) documents this, and `ReadMode::Buffered` avoids maps entirely.
+//! These rules cannot prevent another program from truncating or modifying the file. A loan is only handed out if its
+//! pages are in memory, but reloading one that is evicted later can still fail (`SIGBUS`).
+//! [`ReadMode`](super::ReadMode) documents this, and `ReadMode::Buffered` avoids maps entirely.
 #![allow(unsafe_code)] // required for slicing memory maps and for `madvise`
 
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::sync::atomic::{Ordering, compiler_fence, fence};
+use std::sync::atomic::{AtomicU64, Ordering, compiler_fence, fence};
 
 use bytes::Bytes;
 use memmap2::{MmapOptions, MmapRaw};
 
 use super::loan::MmapLoan;
-use super::platform::{FileId, address_space_limit, file_info};
+use super::platform::address_space_limit;
 #[cfg(target_os = "linux")]
 use super::residency::Residency;
-use crate::util::collections::{Entry, SortedMap};
 use crate::util::sync::{ProcessLocal, StaticMutex};
 
 /// A file mapped for reading.
@@ -45,23 +47,29 @@ pub(super) struct FileMap {
     raw: MmapRaw,
     #[cfg(target_os = "linux")]
     residency: Residency,
-    _accounting: ProcessLocal<(MapCountGuard, MapReservation)>,
+    _reservation: ProcessLocal<MapReservation>,
+    created: ForkMark,
+    _claim_holder: Option<Box<dyn Send + Sync>>,
 }
 
 impl FileMap {
     /// Maps `len` bytes from the start of the file. `len` may exceed the file's length.
     ///
+    /// The descriptor must have claimed the file (rule 6). If the map alone does not keep that claim, `claim_holder`
+    /// must keep it.
+    ///
     /// Fails if the map would exceed the process-wide limit on the number or total size of maps.
-    pub(super) fn new(file: &File, len: u64) -> io::Result<Self> {
+    pub(super) fn new(file: &File, len: u64, claim_holder: Option<Box<dyn Send + Sync>>) -> io::Result<Self> {
         let len = usize::try_from(len).map_err(|_| io::Error::from(io::ErrorKind::OutOfMemory))?;
         let reservation = MapReservation::new(len).ok_or(io::ErrorKind::OutOfMemory)?;
-        let guard = MapCountGuard::new(file_info(file)?.id);
         let raw = MmapOptions::new().len(len).map_raw_read_only(file)?;
         Ok(Self {
             raw,
             #[cfg(target_os = "linux")]
             residency: Residency::new(len.div_ceil(page_bytes())),
-            _accounting: ProcessLocal::new((guard, reservation)),
+            _reservation: ProcessLocal::new(reservation),
+            created: ForkMark::now(),
+            _claim_holder: claim_holder,
         })
     }
 
@@ -92,7 +100,8 @@ pub(super) struct AppendMap {
 }
 
 impl AppendMap {
-    /// Maps `range`, which must stay within the file. The limits of [`FileMap::new`] apply.
+    /// Maps `range`, which must stay within the file. The descriptor must have claimed the file both for writes and
+    /// for a map, for as long as this value lives. The limits of [`FileMap::new`] apply.
     pub(super) fn new(file: &File, range: Range<u64>) -> io::Result<Self> {
         let len = usize::try_from(range.end.saturating_sub(range.start)).unwrap_or(usize::MAX);
         let reservation = MapReservation::new(len).ok_or(io::ErrorKind::OutOfMemory)?;
@@ -116,8 +125,9 @@ impl AppendMap {
         }
         let map = self.raw.as_mut_ptr();
         let mut copy = |piece: &[u8]| {
-            // SAFETY: the pieces add up to `bytes`, which fits in the map (checked above). The destination is not
-            // loaned, so no reference covers it (rule 5), not even `piece`.
+            // SAFETY: the pieces add up to `bytes`, which fits in the map (checked above). No other descriptor
+            // truncates or lends the destination (rule 6). This one has not loaned it either, so no reference covers
+            // it (rule 5), not even `piece`.
             unsafe { map.add(index).copy_from_nonoverlapping(piece.as_ptr(), piece.len()) };
             compiler_fence(Ordering::Release);
             index += piece.len();
@@ -177,35 +187,6 @@ impl Drop for MapReservation {
     }
 }
 
-/// The number of live maps per file, across all handles in the process.
-static MAP_COUNTS: StaticMutex<SortedMap<FileId, u64>> = StaticMutex::new(SortedMap::new());
-
-/// Returns the number of live maps of a file, across all handles in the process.
-pub(super) fn process_map_count(id: FileId) -> u64 {
-    MAP_COUNTS.lock().get(&id).copied().unwrap_or(0)
-}
-
-/// Counts one map in [`MAP_COUNTS`] until dropped.
-struct MapCountGuard(FileId);
-
-impl MapCountGuard {
-    fn new(id: FileId) -> Self {
-        *MAP_COUNTS.lock().entry(id).or_insert(0) += 1;
-        Self(id)
-    }
-}
-
-impl Drop for MapCountGuard {
-    fn drop(&mut self) {
-        if let Entry::Occupied(mut count) = MAP_COUNTS.lock().entry(self.0) {
-            *count.get_mut() -= 1;
-            if *count.get() == 0 {
-                count.remove();
-            }
-        }
-    }
-}
-
 impl AsRef<[u8]> for MmapLoan<FileMap> {
     fn as_ref(&self) -> &[u8] {
         let Range { start, end } = self.range();
@@ -216,8 +197,63 @@ impl AsRef<[u8]> for MmapLoan<FileMap> {
         #[expect(clippy::cast_possible_truncation, reason = "the value is at most the map's length, a usize")]
         let start = start as usize;
         // SAFETY: the range is within the map (asserted above). Because it is loaned, it is also within the file, and
-        // is neither truncated nor modified while `self` holds the map (rules 2, 3 and 4).
+        // is neither truncated nor modified while `self` holds the map, whether by this handle (rules 2 to 4) or by
+        // another handle or process (rules 6 and 7).
         unsafe { std::slice::from_raw_parts(map.as_ptr().add(start), len) }
+    }
+}
+
+/// A byte range for the locks that belong to an open file description, which only Linux has. No call waits.
+#[derive(Clone, Copy)]
+#[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "nothing is locked"))]
+pub(super) enum LockRange {
+    FirstByte,
+    From(u64),
+}
+
+#[cfg(target_os = "linux")]
+impl LockRange {
+    pub(super) fn lock_shared(self, file: &File) -> io::Result<()> {
+        self.control(file, libc::F_OFD_SETLK, libc::F_RDLCK).map(drop)
+    }
+
+    pub(super) fn unlock(self, file: &File) {
+        // After a failure, the lock ends with the descriptor and its maps.
+        let _ = self.control(file, libc::F_OFD_SETLK, libc::F_UNLCK);
+    }
+
+    pub(super) fn is_locked_by_others(self, file: &File) -> io::Result<bool> {
+        Ok(self.control(file, libc::F_OFD_GETLK, libc::F_WRLCK)? != libc::F_UNLCK)
+    }
+
+    /// Runs a lock command, and returns the type of lock that it reports.
+    fn control(self, file: &File, command: libc::c_int, lock_type: libc::c_int) -> io::Result<libc::c_int> {
+        use std::os::fd::AsRawFd;
+
+        // SAFETY: the structure consists of integers. Zeros describe the range from the start of the file onwards.
+        let mut lock: libc::flock = unsafe { std::mem::zeroed() };
+        lock.l_type = lock_type.try_into().map_err(io::Error::other)?;
+        match self {
+            Self::FirstByte => lock.l_len = 1,
+            Self::From(start) => lock.l_start = start.try_into().unwrap_or(libc::off_t::MAX),
+        }
+        // SAFETY: each lock command takes a pointer to one `flock`, and `file` keeps the descriptor open.
+        let status = unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) };
+        if status == 0 { Ok(lock.l_type.into()) } else { Err(io::Error::last_os_error()) }
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+#[expect(clippy::unused_self, reason = "Linux uses the range")]
+impl LockRange {
+    pub(super) fn lock_shared(self, _file: &File) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    pub(super) const fn unlock(self, _file: &File) {}
+
+    pub(super) fn is_locked_by_others(self, _file: &File) -> io::Result<bool> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 }
 
@@ -331,10 +367,13 @@ impl Drop for AioContext {
 }
 
 /// Wraps a loan in `Bytes` without copying. On Linux, returns `None` if any of its pages is not in memory, because only
-/// a read call can report a failure to load it.
+/// a read call can report a failure to load it. Also returns `None` for the map of a parent process (rule 7).
 pub(super) fn loan_into_bytes(loan: MmapLoan<FileMap>) -> Option<Bytes> {
     if loan.range().is_empty() {
         return Some(Bytes::new());
+    }
+    if loan.map().created.is_inherited() {
+        return None;
     }
     is_resident(&loan).then(|| Bytes::from_owner(loan))
 }
@@ -366,6 +405,65 @@ fn page_bytes() -> usize {
     let bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
     // The size is a power of two. In this form, the compiler turns divisions by it into shifts.
     1 << bytes.trailing_zeros()
+}
+
+static STARTED_FORKS: AtomicU64 = AtomicU64::new(0);
+static FINISHED_FORKS: AtomicU64 = AtomicU64::new(0);
+/// A child's value is one more than its parent's.
+static FORK_DEPTH: AtomicU64 = AtomicU64::new(0);
+
+/// A point in time from which calls to `fork` are noticed. Unlike a [`ForkDetector`], this also works in the parent,
+/// and is cheap enough to create for each descriptor.
+#[derive(Clone, Copy)]
+pub(super) struct ForkMark {
+    finished_forks: u64,
+    depth: u64,
+}
+
+impl ForkMark {
+    pub(super) fn now() -> Self {
+        if !Self::is_supported() {
+            return Self { finished_forks: 0, depth: 0 };
+        }
+        Self { finished_forks: FINISHED_FORKS.load(Ordering::SeqCst), depth: FORK_DEPTH.load(Ordering::Relaxed) }
+    }
+
+    /// Returns whether the mark was made by an ancestor of this process.
+    #[inline]
+    pub(super) fn is_inherited(self) -> bool {
+        FORK_DEPTH.load(Ordering::Relaxed) != self.depth
+    }
+
+    /// Returns whether another process may have a copy of the values that were created after the mark.
+    pub(super) fn has_forked_since(self) -> bool {
+        STARTED_FORKS.load(Ordering::SeqCst) != self.finished_forks
+    }
+
+    /// Returns whether forks are counted. The first call starts the counting.
+    #[cfg(target_os = "linux")]
+    pub(super) fn is_supported() -> bool {
+        extern "C" fn before_fork() {
+            STARTED_FORKS.fetch_add(1, Ordering::SeqCst);
+        }
+        extern "C" fn in_parent() {
+            FINISHED_FORKS.fetch_add(1, Ordering::SeqCst);
+        }
+        extern "C" fn in_child() {
+            FINISHED_FORKS.store(STARTED_FORKS.load(Ordering::SeqCst), Ordering::SeqCst);
+            FORK_DEPTH.fetch_add(1, Ordering::Relaxed);
+        }
+        static IS_REGISTERED: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
+            // SAFETY: the handlers only update atomics, which is allowed even in the child of a process with threads.
+            let status = unsafe { libc::pthread_atfork(Some(before_fork), Some(in_parent), Some(in_child)) };
+            status == 0
+        });
+        *IS_REGISTERED
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    pub(super) const fn is_supported() -> bool {
+        false
+    }
 }
 
 /// Detects whether the current process is a fork of the one that created this value.
@@ -428,7 +526,7 @@ mod tests {
         let file = File::open(&path).unwrap();
         let extent = Arc::new(Extent::new(6, 6));
         let slot = MmapSlot::new(Arc::clone(&extent));
-        let map = slot.install(FileMap::new(&file, 1 << 20).unwrap(), 1 << 20);
+        let map = slot.install(FileMap::new(&file, 1 << 20, None).unwrap(), 1 << 20);
         let LoanResult::Granted(loan) = Mapping::lend(map, 2..1000) else {
             panic!("a stable range should be leasable")
         };

@@ -118,7 +118,7 @@ pub trait Storage: Send + Sync + fmt::Debug + 'static {
 
     /// Opens an existing file only for reading, while another handle or process may be changing it.
     ///
-    /// Reads must stay safe if the file is truncated, so they must not use a memory map. The default calls
+    /// Reads must stay safe if another program truncates the file, so they must not use a memory map. The default calls
     /// [`open`](Self::open). A storage that wraps [`FileStorage`] must therefore forward this method, because the
     /// `open` of `FileStorage` may map the file.
     ///

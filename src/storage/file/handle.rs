@@ -3,17 +3,19 @@
 //! The descriptor and memory map are opened on demand, and the [pool](super::pool) may close them between operations.
 //!
 //! A mapped read returns a *loan*: a reference to bytes in the memory map, which must not change while it is held. Only
-//! bytes before the *stable end* can be loaned. An `Extent` tracks that position and the file's length.
+//! bytes before the *stable end* can be loaned. An `Extent` tracks that position and the file's length. The
+//! descriptor's [claims](super::claims) protect the loans from other handles and processes.
 //!
 //! Locks are acquired in this order:
 //!
 //! | Lock | Guards | Held during |
 //! |---|---|---|
-//! | `writer` | the writer's descriptor and extent | write, extend, truncate |
-//! | `location` | the file's path and identity | open, map, rename, truncate |
+//! | `writer` | the writer's descriptor, extent and claims | write, extend, truncate, map, close |
+//! | `location` | the file's path and identity | open, rename, truncate |
 //! | `file`, [`MmapSlot`] | pointers | a pointer clone or swap |
 //!
-//! A reader of an open file therefore never waits for another thread's I/O, and a write takes one uncontended lock.
+//! A reader that needs a new map while the writer is busy copies instead. A reader of an open file therefore never
+//! waits for another thread's I/O, and a write takes one uncontended lock.
 //!
 //! A closed file is reopened at its current path and must have the same identity.
 //!
@@ -40,12 +42,14 @@ use bytes::Bytes;
 
 use super::super::StorageFile;
 use super::super::loan::{Extent, LoanResult, Mapping, MmapSlot};
-use super::super::mmap::{AppendMap, FileMap, loan_into_bytes, process_map_count};
+use super::super::mmap::{AppendMap, FileMap, loan_into_bytes};
 use super::super::platform::{
     self, Directory, FileExt as _, FileId, FileInfo, Location, file_info, id_and_len_at, removed_error,
 };
+use super::claims::Claims;
 use super::pool::{CloseResult, DescriptorPool, PooledFile};
 use super::resolver::Resolver;
+use super::system;
 use super::{
     OpenedFile, allocate_buffer, copy_prefix, failed_sync, open_with_eviction, retry_with_eviction, write_slices,
 };
@@ -139,6 +143,7 @@ struct FileLocation {
 struct Writer {
     file: Option<Arc<fs::File>>,
     extent: sync::Arc<Extent>,
+    claims: Claims,
     /// A map of the preallocated space. It must be dropped before the file is truncated.
     append_map: Option<AppendMap>,
     /// Whether this handle has made sure that the file is not a link to another one.
@@ -148,6 +153,19 @@ struct Writer {
 impl Writer {
     fn file(&self) -> &fs::File {
         self.file.as_deref().expect("ensure_writer_open was called first")
+    }
+
+    /// Returns whether the maps of other descriptors allow changing the bytes from `position` onwards.
+    #[inline]
+    fn try_claim_writes(&mut self, position: u64) -> io::Result<bool> {
+        let file = self.file.as_deref().expect("ensure_writer_open was called first");
+        self.claims.try_claim_writes(file, position)
+    }
+
+    /// Returns whether the file is open, and may be mapped.
+    fn try_claim_map(&mut self) -> bool {
+        let Some(file) = &self.file else { return false };
+        self.claims.try_claim_map(file, self.extent.length())
     }
 
     /// Writes the slices, through the map if it covers them, and returns the end position.
@@ -195,6 +213,17 @@ impl Writer {
     }
 }
 
+impl Drop for Writer {
+    /// Reduces the descriptor's claims to those that its loans still need.
+    fn drop(&mut self) {
+        self.append_map = None;
+        let loaned_end = self.extent.stop_lending_from(0);
+        if let Some(file) = &self.file {
+            self.claims.release(file, loaned_end);
+        }
+    }
+}
+
 /// Device, inode and creation time. The creation time is needed because inode numbers are reused.
 #[derive(PartialEq, Eq)]
 struct FileIdentity {
@@ -237,6 +266,7 @@ impl FileHandle {
         let maps_reads = methods.maps_reads && is_writable && capacity.max(length) >= MIN_MAPPED_BYTES;
         let extent = sync::Arc::new(Extent::new(length, length));
         let file = Arc::new(file);
+        let claims = Claims::new();
         let handle = Arc::new_cyclic(|weak_self| Self {
             weak_self: Weak::clone(weak_self),
             pool: Arc::clone(pool),
@@ -255,7 +285,7 @@ impl FileHandle {
             location: Mutex::new(FileLocation { path: resolver.absolute(path), identity: identity(&metadata) }),
             file: RwLock::new(Some(Arc::clone(&file))),
             mmap_slot: MmapSlot::new(sync::Arc::clone(&extent)),
-            writer: Mutex::new(Writer { file: Some(file), extent, append_map: None, is_unshared: false }),
+            writer: Mutex::new(Writer { file: Some(file), extent, claims, append_map: None, is_unshared: false }),
         });
         pool.register(handle.as_pooled_file());
         handle
@@ -374,20 +404,34 @@ impl FileHandle {
     /// Returns the memory map, creating a new one if necessary. Returns `None` if the file cannot be mapped.
     fn get_or_map(&self, request: MapRequest) -> io::Result<Option<sync::Arc<Mapping<FileMap>>>> {
         self.descriptor()?;
-        let location = self.location.lock();
-        if request == MapRequest::Any
-            && let Some(map) = self.mmap_slot.map()
-        {
-            return Ok(Some(map));
+        let Some(mut writer) = self.writer.try_lock() else { return Ok(None) };
+        let previous = self.mmap_slot.map();
+        if request == MapRequest::Any && previous.is_some() {
+            return Ok(previous);
         }
-        let file = self.descriptor_locked(&location)?;
         let len = self.map_len(request);
-        let Ok(map) = FileMap::new(&file, len) else { return Ok(None) };
+        let Some(map) = self.try_map(&mut writer, len) else { return Ok(None) };
         let map = self.mmap_slot.install(map, len);
-        if self.file.read().is_none() {
-            self.mmap_slot.take(); // closed concurrently, so the pool would never release this map
-        }
+        // Unlock first, so that appends do not wait while the previous map is unmapped.
+        drop(writer);
+        drop(previous);
         Ok(Some(map))
+    }
+
+    fn try_map(&self, writer: &mut Writer, len: u64) -> Option<FileMap> {
+        // The pool may have closed the file again.
+        let file = self.file.read().clone()?;
+        writer.file = Some(Arc::clone(&file));
+        let mut claim_holder: Option<Box<dyn Send + Sync>> = None;
+        if !system::map_keeps_locks(&file) {
+            let slot = self.pool.reserve_for_lock()?;
+            claim_holder = Some(Box::new((Arc::clone(&file), slot)));
+        }
+        let is_claimed = writer.try_claim_map();
+        if !is_claimed {
+            return None;
+        }
+        FileMap::new(&file, len, claim_holder).ok()
     }
 
     /// Reads `range` without copying. Returns `None` if a buffered read is required.
@@ -466,24 +510,35 @@ impl FileHandle {
         Ok(())
     }
 
-    /// Opens the file for a modification that must not reach any other path.
+    /// Opens the file for a modification after its stable end, which must reach neither another path nor another map.
     #[inline]
     fn prepare_modification(&self, writer: &mut Writer) -> io::Result<()> {
         self.ensure_writer_open(writer)?;
-        if writer.is_unshared {
-            return Ok(());
+        if !writer.is_unshared {
+            self.check_writable()?;
+            self.copy_if_shared(writer)?;
         }
-        self.check_writable()?;
-        self.copy_if_shared(writer)
+        let stable_end = writer.extent.stable_end();
+        let is_claimed = writer.try_claim_writes(stable_end)?;
+        if !is_claimed {
+            self.switch_to_full_copy(writer)?;
+        }
+        Ok(())
     }
 
     #[cold]
     fn copy_if_shared(&self, writer: &mut Writer) -> io::Result<()> {
-        let mut location = self.location.lock();
-        if !self.is_shared(&location, &file_info(writer.file())?)? {
-            writer.is_unshared = true;
-            return Ok(());
+        let is_shared = self.is_shared(&self.location.lock(), &file_info(writer.file())?)?;
+        if is_shared {
+            return self.switch_to_full_copy(writer);
         }
+        writer.is_unshared = true;
+        Ok(())
+    }
+
+    #[cold]
+    fn switch_to_full_copy(&self, writer: &mut Writer) -> io::Result<()> {
+        let mut location = self.location.lock();
         let length = writer.extent.length();
         let stable_end = writer.extent.stable_end();
         let result = self.switch_to_copy(writer, &mut location, length, stable_end);
@@ -514,28 +569,25 @@ impl FileHandle {
         }
     }
 
-    /// Prevents new loans beyond `position`, and returns whether those bytes can be modified in place.
-    ///
-    /// Returns `false` if a reader has loaned those bytes from this handle. Also returns `false` if an earlier handle
-    /// to the same file has left a memory map behind, since that map may cover any range.
-    fn try_reclaim_from(&self, writer: &Writer, metadata: &FileInfo, position: u64) -> bool {
-        let is_reclaimed = self.mmap_slot.try_reclaim_from(&writer.extent, position);
-        if !is_reclaimed {
-            return false;
+    /// Returns whether the bytes beyond `position` can be modified in place, because no reader of any handle holds
+    /// them. If so, also prevents new loans of them.
+    fn try_reclaim_from(&self, writer: &mut Writer, position: u64) -> io::Result<bool> {
+        let is_claimed = writer.try_claim_writes(position)?;
+        if !is_claimed {
+            return Ok(false);
         }
-        let has_earlier_maps = process_map_count(metadata.id) > writer.extent.map_count();
-        !has_earlier_maps
+        Ok(self.mmap_slot.try_reclaim_from(&writer.extent, position, || writer.claims.has_forked()))
     }
 
     /// Prevents new loans on the bytes that are about to be overwritten. If a reader may already hold those bytes and
-    /// the write would change them, switches to a copy of the file. The caller must restore the stable end.
+    /// the write would change them, switches to a copy of the file. The caller must restore the stable end, also after
+    /// an error. Otherwise, the next overwrite would pass for an append.
     #[cold]
     fn prepare_overwrite(&self, writer: &mut Writer, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()> {
         writer.append_map = None;
         let length = writer.extent.length();
         let stable_end = writer.extent.stable_end();
-        let metadata = file_info(writer.file())?;
-        let is_reclaimed = self.try_reclaim_from(writer, &metadata, position);
+        let is_reclaimed = self.try_reclaim_from(writer, position)?;
         if !is_reclaimed && !contents_match(writer.file(), position, stable_end, slices)? {
             let mut location = self.location.lock();
             self.switch_to_copy(writer, &mut location, length, position)?;
@@ -560,7 +612,7 @@ impl FileHandle {
         if result.is_err() {
             let _ = temporary.remove(); // report the original error
         }
-        let (copy, metadata) = result?;
+        let (copy, metadata, claims) = result?;
         let copy = Arc::new(copy);
         let extent = sync::Arc::new(Extent::new(len, stable_end));
         location.identity = identity(&metadata);
@@ -570,7 +622,7 @@ impl FileHandle {
             self.pool.register(self.as_pooled_file());
         }
         self.mmap_slot.replace(sync::Arc::clone(&extent));
-        *writer = Writer { file: Some(copy), extent, append_map: None, is_unshared: true };
+        *writer = Writer { file: Some(copy), extent, claims, append_map: None, is_unshared: true };
         drop(previous);
         directory.sync_all().map_err(failed_sync)
     }
@@ -583,7 +635,7 @@ impl FileHandle {
         temporary: &Location,
         target: &Location,
         len: u64,
-    ) -> io::Result<(fs::File, FileInfo)> {
+    ) -> io::Result<(fs::File, FileInfo, Claims)> {
         let copy = retry_with_eviction(&self.pool, || copy_prefix(writer.file(), temporary, len))?;
         if !platform::CAN_REPLACE_OPEN_FILES {
             writer.file = None;
@@ -621,7 +673,11 @@ impl StorageFile for FileHandle {
         self.check_path_if_due(&writer)?;
         let previous_stable_end = writer.extent.stable_end();
         if position < previous_stable_end {
-            self.prepare_overwrite(&mut writer, position, slices)?;
+            let prepared = self.prepare_overwrite(&mut writer, position, slices);
+            if prepared.is_err() {
+                writer.extent.advance_stable_end(previous_stable_end);
+                return prepared;
+            }
         }
         match writer.write(position, slices) {
             Ok(end) => {
@@ -649,6 +705,10 @@ impl StorageFile for FileHandle {
         }
         let mut writer = self.writer.lock();
         self.prepare_modification(&mut writer)?;
+        let is_claimed = writer.try_claim_writes(position)?;
+        if !is_claimed {
+            self.switch_to_full_copy(&mut writer)?;
+        }
         write_slices(writer.file(), position, &slices)?;
         Ok(())
     }
@@ -712,7 +772,10 @@ impl StorageFile for FileHandle {
         let len = writer.extent.length();
         if is_mapped && len >= range.end {
             // Without a map, the appends use system calls.
-            writer.append_map = AppendMap::new(writer.file(), range.start..len).ok();
+            let is_claimed = writer.try_claim_map();
+            if is_claimed {
+                writer.append_map = AppendMap::new(writer.file(), range.start..len).ok();
+            }
         }
         Some(len)
     }
@@ -740,7 +803,7 @@ impl StorageFile for FileHandle {
         let is_shared = self.is_shared(&location, &metadata)?;
         let extent = sync::Arc::clone(&writer.extent);
         let stable_end = extent.stable_end();
-        let is_reclaimed = self.try_reclaim_from(&writer, &metadata, len);
+        let is_reclaimed = self.try_reclaim_from(&mut writer, len)?;
         let in_place = is_reclaimed && !is_shared;
         extent.set_length(len);
         let result = if in_place {
@@ -835,10 +898,12 @@ impl PooledFile for FileHandle {
         if self.is_dirty() {
             return CloseResult::Dirty;
         }
-        writer.file = None;
-        writer.append_map = None;
+        // The loans and claims belong to the descriptor, so the next one starts without any.
+        let extent = sync::Arc::new(Extent::new(writer.extent.length(), writer.extent.stable_end()));
+        self.mmap_slot.replace(sync::Arc::clone(&extent));
+        let claims = Claims::new();
+        *writer = Writer { file: None, extent, claims, append_map: None, is_unshared: writer.is_unshared };
         let file = self.file.write().take();
-        let _map = self.mmap_slot.take();
         if file.is_some() { CloseResult::Closed } else { CloseResult::AlreadyClosed }
     }
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use super::super::platform::{CreationMode, FileExt as _, Location, Lock, file_info};
 use super::super::{LockMode, StorageLock};
+use super::claims::Claims;
 use super::pool::{DescriptorPool, LockSlot};
 use super::resolver::{LockedDirectory, Resolver};
 use crate::error::is_out_of_space;
@@ -125,8 +126,13 @@ fn open_lock_file(location: &Location, mode: CreationMode) -> io::Result<fs::Fil
     }
 }
 
-/// Replaces the contents of the lock file with the process id.
+/// Replaces the contents of the lock file with the process id, unless a handle has mapped them.
 fn write_process_id(file: &fs::File) -> io::Result<()> {
+    let mut claims = Claims::new();
+    let is_claimed = claims.try_claim_writes(file, 0)?;
+    if !is_claimed {
+        return Ok(());
+    }
     let process_id = std::process::id().to_string();
     let written = file.set_len(0).and_then(|()| file.write_all_at(process_id.as_bytes(), 0));
     match written {

@@ -5,6 +5,7 @@
 //! directory changes or a locked directory is renamed ([`resolver`]). The calls that differ between operating systems
 //! are in [`platform`].
 
+mod claims;
 #[cfg(target_os = "linux")]
 mod direct;
 mod handle;
@@ -26,6 +27,7 @@ use crate::types::{Timestamp, named_variants};
 use crate::util::collections::SortedMap;
 use crate::util::sort::sort_by;
 use crate::util::sync::{Mutex, ProcessLocal};
+use claims::Claims;
 use handle::{AccessMethods, FileHandle};
 use lock::DirectoryLock;
 use pool::DescriptorPool;
@@ -34,15 +36,18 @@ use system::FileSystem;
 
 /// Selects memory-mapped or buffered reads for a [`FileStorage`].
 ///
-/// Mapped reads avoid a copy. On Linux, they only return pages that were in the page cache at most 10 ms earlier. Other
-/// data is copied with a read call, so an unreadable block causes an ordinary error. Two risks remain, from that check
-/// until the application drops the records:
+/// Mapped reads avoid a copy. No call of this crate changes the bytes that a read has returned, whichever handle or
+/// process makes it. A writer that would change them replaces the file with a copy instead, which needs disk space.
+///
+/// Mapped reads only return pages that were in the page cache at most 10 ms earlier. Other data is copied with a read
+/// call, so an unreadable block causes an ordinary error. Two risks remain until the application drops the records:
 ///
 /// - If the operating system evicts a page, the next access reloads it without verifying its checksum again. If the
 ///   block has become unreadable, the process is terminated with `SIGBUS`.
-/// - Truncation by another process or handle raises `SIGBUS` too.
+/// - If a program that does not use this crate truncates the file, that raises `SIGBUS` too. If it overwrites the
+///   file, the records change, which is undefined behaviour.
 ///
-/// Other systems do not make the check. [`Buffered`](Self::Buffered) has none of these risks.
+/// [`Buffered`](Self::Buffered) has neither risk.
 ///
 /// A map takes at most twice the size of its file or 64 KiB, whichever is larger. All storages together keep at most
 /// 32,768 maps, which take at most a quarter of the process's address space (`ulimit -v`). Beyond that, reads are
@@ -54,23 +59,23 @@ use system::FileSystem;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ReadMode {
-    /// Uses mapped reads on known local file systems (detected only on Linux), and buffered reads otherwise. This is
-    /// the default.
+    /// Returns slices of a memory map, on the known local file systems of Linux. This is the default.
+    ///
+    /// Elsewhere, a map cannot be protected from other processes, so reads are copied. So are the reads of a file that
+    /// is small or read-only, or that another open handle has written to.
     #[default]
-    Auto,
-    /// Returns slices of a memory map. Files that are small, read-only or cannot be mapped are still copied. So are
-    /// all files on Windows, which can neither truncate nor delete a mapped file.
     Mapped,
     /// Copies every read into a new buffer.
     Buffered,
 }
 
-named_variants!(ReadMode { Auto = "auto", Mapped = "mapped", Buffered = "buffered" });
+named_variants!(ReadMode { Mapped = "mapped", Buffered = "buffered" });
 
 /// A [`Storage`] backed by the operating system's file system.
 ///
 /// An open file must be modified only through its handle, and should have one handle at a time. A second handle sees
-/// the length that the file had when that handle was opened.
+/// the length that the file had when that handle was opened. If it writes to a file that the first handle has mapped,
+/// it replaces the file. On Linux, handles find each other through shared `fcntl` locks on the files.
 ///
 /// Relative paths are resolved against the working directory at the time the storage was created. If that directory
 /// cannot be determined, they are passed to the operating system unchanged.
@@ -121,11 +126,11 @@ impl Default for FileStorage {
 }
 
 impl FileStorage {
-    /// Creates a storage with [`ReadMode::Auto`] and the default [`max_open_files`](Self::max_open_files).
+    /// Creates a storage with [`ReadMode::Mapped`] and the default [`max_open_files`](Self::max_open_files).
     #[must_use]
     pub fn new() -> Self {
         Self {
-            read_mode: ReadMode::Auto,
+            read_mode: ReadMode::Mapped,
             mapped_writes: false,
             pool: DescriptorPool::shared(system::default_max_open_files()),
             resolver: Arc::new(Resolver::new()),
@@ -140,7 +145,7 @@ impl FileStorage {
         Self { creation_mode: CreationMode::private(), ..Self::new() }
     }
 
-    /// Sets how files are read. The default is [`ReadMode::Auto`].
+    /// Sets how files are read. The default is [`ReadMode::Mapped`].
     #[must_use]
     pub fn read_mode(mut self, mode: ReadMode) -> Self {
         self.read_mode = mode;
@@ -162,7 +167,7 @@ impl FileStorage {
     /// A write to memory cannot return an error. The process is terminated with `SIGBUS` instead if:
     ///
     /// - the disk fails, or the file system becomes read-only because of an error;
-    /// - another process truncates the active segment;
+    /// - another program truncates the active segment;
     /// - the disk is full, and a reflink copy shares the blocks of the active segment.
     #[must_use]
     pub fn mapped_writes(mut self, enabled: bool) -> Self {
@@ -173,7 +178,9 @@ impl FileStorage {
     /// Gives this storage its own limit on open file descriptors. A value of 0 is treated as 1.
     ///
     /// By default, all storages in the process share one limit: half of the process's soft limit on open files (`ulimit
-    /// -n`), clamped to between 8 and 16,384. Up to a quarter of these descriptors hold locks on partition directories.
+    /// -n`), clamped to between 8 and 16,384. Up to a quarter of these descriptors hold locks on partition directories,
+    /// and on the mapped files of an overlay file system.
+    ///
     /// Some locks do not count towards the limit: each log, and each partition opened without a log, uses two more
     /// descriptors. A partition of a log uses one more if its directory is a symbolic link or a mount point.
     ///
@@ -250,11 +257,7 @@ impl FileStorage {
         let device = opened.metadata.id.device;
         let file_system = *self.file_systems.lock().entry(device).or_insert_with(|| FileSystem::of(&opened.file));
         AccessMethods {
-            maps_reads: match self.read_mode {
-                ReadMode::Mapped => platform::CAN_MAP_FILES,
-                ReadMode::Buffered => false,
-                ReadMode::Auto => file_system.is_local,
-            },
+            maps_reads: self.read_mode == ReadMode::Mapped && file_system.is_local,
             maps_appends: self.mapped_writes && file_system.overwrites_in_place,
             preallocates: file_system.has_large_folios,
             allocates_in_steps: file_system.frees_whole_extents,
@@ -502,13 +505,18 @@ fn write_coalesced(file: &fs::File, mut position: u64, slices: &[IoSlice<'_>]) -
 }
 
 /// Writes a synced copy of the first `len` bytes of `file` to `target`.
-fn copy_prefix(file: &fs::File, target: &Location, len: u64) -> io::Result<(fs::File, FileInfo)> {
+fn copy_prefix(file: &fs::File, target: &Location, len: u64) -> io::Result<(fs::File, FileInfo, Claims)> {
     const BLOCK_BYTES: u64 = 256 << 10;
     // A leftover of an interrupted copy may itself be a link by now.
     if target.has_entry() {
         target.remove()?;
     }
     let copy = target.open_or_create(0o600)?;
+    let mut claims = Claims::new();
+    let is_claimed = claims.try_claim_writes(&copy, 0)?;
+    if !is_claimed {
+        return Err(io::Error::new(io::ErrorKind::ResourceBusy, "another handle is using the file's temporary copy"));
+    }
     platform::copy_permissions(&copy, file)?;
     let mut block = Vec::new();
     let mut position = 0;
@@ -521,5 +529,5 @@ fn copy_prefix(file: &fs::File, target: &Location, len: u64) -> io::Result<(fs::
     }
     copy.sync_all()?;
     let metadata = file_info(&copy)?;
-    Ok((copy, metadata))
+    Ok((copy, metadata, claims))
 }

@@ -9,6 +9,7 @@ use crate::storage::platform::open_file_limit;
 
 const BTRFS: i128 = 0x9123_683e;
 const EXT4: i128 = 0x0000_ef53; // also ext2 and ext3
+const OVERLAY: i128 = 0x794c_7630;
 const TMPFS: i128 = 0x0102_1994;
 const XFS: i128 = 0x5846_5342;
 
@@ -17,6 +18,7 @@ const XFS: i128 = 0x5846_5342;
 const LOCAL_FILE_SYSTEMS: &[i128] = &[
     BTRFS,
     EXT4,
+    OVERLAY,
     TMPFS,
     XFS,
     0xca45_1a4e, // bcachefs
@@ -27,7 +29,6 @@ const LOCAL_FILE_SYSTEMS: &[i128] = &[
     0x0000_4d44, // msdos, vfat
     0x0000_3434, // nilfs2
     0x7366_746e, // ntfs3
-    0x794c_7630, // overlay
     0x8584_58f6, // ramfs
     0x5265_4973, // reiserfs
     0x2fc1_2fc1, // zfs
@@ -76,6 +77,17 @@ impl FileSystem {
             frees_whole_extents: magic_number(f_type) == BTRFS,
         }
     }
+}
+
+/// Returns whether `file` is on a local file system, or `None` if its file system is unknown.
+pub(super) fn is_local(file: &fs::File) -> Option<bool> {
+    type_of(file).map(is_local_type)
+}
+
+/// Returns whether a map of a local `file` keeps the descriptor's locks after the descriptor is closed. On an overlay,
+/// the map refers to the underlying file instead.
+pub(super) fn map_keeps_locks(file: &fs::File) -> bool {
+    type_of(file).is_some_and(|f_type| f_type != OVERLAY)
 }
 
 /// Returns the `statfs` magic number of the file system that contains `file`.

@@ -9,9 +9,9 @@ use std::io;
 use std::time::Duration;
 
 pub(super) use self::os::{
-    CAN_MAP_FILES, CAN_REPLACE_OPEN_FILES, CreationMode, Directory, FileExt, IO_ERROR_CODE, Location, Lock,
-    address_space_limit, boot_id, copy_permissions, file_info, id_and_len_at, open_file_limit, restrict, sync_data,
-    write_at, write_vectored_at,
+    CAN_REPLACE_OPEN_FILES, CreationMode, Directory, FileExt, IO_ERROR_CODE, Location, Lock, address_space_limit,
+    boot_id, copy_permissions, file_info, id_and_len_at, open_file_limit, restrict, sync_data, write_at,
+    write_vectored_at,
 };
 pub(super) use self::os::{is_sparse, make_private};
 

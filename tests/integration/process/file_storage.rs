@@ -6,7 +6,7 @@
 
 use std::fs;
 use std::io::{ErrorKind, IoSlice};
-#[cfg(unix)]
+#[cfg(target_os = "linux")]
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
@@ -156,7 +156,7 @@ fn evicted_file_detects_external_truncation() {
     assert_eq!(file.read(0..7).unwrap_err().to_string(), "the file was truncated externally");
 }
 
-#[cfg(unix)]
+#[cfg(target_os = "linux")]
 fn inode(path: &Path) -> u64 {
     fs::metadata(path).unwrap().ino()
 }
@@ -164,7 +164,7 @@ fn inode(path: &Path) -> u64 {
 /// Every segment roll truncates the preallocated space at the end of the file. That must not copy the segment just
 /// because a reader has borrowed its data.
 #[test]
-#[cfg(unix)]
+#[cfg(target_os = "linux")]
 fn truncation_after_borrowed_range_does_not_copy() {
     let temp_dir = tempfile::tempdir().unwrap();
     let path = temp_dir.path().join("0.log");
@@ -187,7 +187,7 @@ fn truncation_after_borrowed_range_does_not_copy() {
 }
 
 #[test]
-#[cfg(unix)]
+#[cfg(target_os = "linux")]
 fn copy_on_write_keeps_permissions_and_cleans_up() {
     let temp_dir = tempfile::tempdir().unwrap();
     let path = temp_dir.path().join("0.log");
@@ -205,7 +205,7 @@ fn copy_on_write_keeps_permissions_and_cleans_up() {
 
 /// Recovery writes back bytes that it has just read and still borrows. That must not copy the file.
 #[test]
-#[cfg(unix)]
+#[cfg(target_os = "linux")]
 fn rewriting_identical_bytes_does_not_copy() {
     let temp_dir = tempfile::tempdir().unwrap();
     let path = temp_dir.path().join("0.log");

@@ -21,7 +21,6 @@ pub(crate) use self::location::{Location, id_and_len_at};
 pub(crate) use self::lock::Lock;
 use super::{FileId, FileInfo};
 
-pub(crate) const CAN_MAP_FILES: bool = true;
 pub(crate) const CAN_REPLACE_OPEN_FILES: bool = true;
 pub(crate) const IO_ERROR_CODE: i32 = Errno::IO.raw_os_error();
 

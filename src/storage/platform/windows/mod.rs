@@ -25,7 +25,6 @@ pub(crate) use self::location::{Directory, Location, id_and_len_at};
 pub(crate) use self::lock::Lock;
 use super::{FileId, FileInfo};
 
-pub(crate) const CAN_MAP_FILES: bool = false;
 pub(crate) const CAN_REPLACE_OPEN_FILES: bool = false;
 pub(crate) const IO_ERROR_CODE: i32 = ERROR_IO_DEVICE.cast_signed();
 
