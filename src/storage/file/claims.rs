@@ -15,6 +15,9 @@
 //! Linux keeps a descriptor's locks for as long as a map of it exists. Suppose that an application keeps a record that
 //! ends at byte 500, and closes its partition. The descriptor then gives up all claims but the one on the first 500
 //! bytes, which ends with the record. The next writer appends in place, and needs a copy only to truncate below 500.
+//!
+//! Linux searches the locks of a file linearly. A new claim is therefore slow if the application keeps records from
+//! thousands of closed descriptors of the same file.
 
 use std::fs::File;
 use std::io;
