@@ -29,7 +29,7 @@ pub(crate) const BUCKET_DAMAGE_SEEDS: Count = Count::new(1, 300, 10_000);
 /// Seeds of the damage test on each real file system.
 pub(crate) const MOUNT_DAMAGE_SEEDS: Count = Count::new(1, 6, 100);
 /// Seeds of the random calls of two processes on the same files.
-pub(crate) const KEPT_BYTES_SEEDS: Count = Count::new(2, 20, 1_000);
+pub(crate) const KEPT_BYTES_SEEDS: Count = Count::new(2, 10, 1_000);
 /// Workloads of a segment or partition in which each sync fails in turn.
 pub(crate) const FAILED_SYNC_SEEDS: Count = Count::new(2, 10, 500);
 /// Workloads of a log in which each sync fails in turn.

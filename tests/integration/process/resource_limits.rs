@@ -98,9 +98,13 @@ fn mappings_that_readers_keep_alive_are_bounded() {
     isolated(|| {
         let directory = tempfile::tempdir().unwrap();
         let storage = mapped_storage();
-        let path = directory.path().join("file");
-        fs::write(&path, "v").unwrap();
-        let reads: Vec<_> = (0..33_000).map(|_| storage.open(&path, 1 << 30).unwrap().read(0..1).unwrap()).collect();
+        let mut reads = Vec::new();
+        // Each of these mappings keeps a lock, and Linux searches the locks of one file linearly.
+        for name in 0..330 {
+            let path = directory.path().join(name.to_string());
+            fs::write(&path, "v").unwrap();
+            reads.extend((0..100).map(|_| storage.open(&path, 1 << 30).unwrap().read(0..1).unwrap()));
+        }
         assert!(reads.iter().all(|bytes| bytes == "v"));
         // `FileStorage` keeps at most 32,768 mappings, about half of Linux's default `vm.max_map_count`. The remaining
         // reads copy their bytes instead.
