@@ -4,8 +4,9 @@ use std::io;
 use std::path::Path;
 
 use super::checkpoint::{partition_metadata, read_all};
+use super::unreadable::is_media_error;
 use super::{DirEntry, LockMode, Storage, StorageFile, StorageLock};
-use crate::error::{Error, LogDirProblem, Result};
+use crate::error::{Error, LogDirProblem, Result, is_out_of_descriptors, is_out_of_space};
 
 /// The name of a directory's lock file, which holds the owner's process id.
 pub(crate) const LOCK_FILE_NAME: &str = ".lock";
@@ -224,8 +225,12 @@ pub(crate) fn sync_ancestors(storage: &dyn Storage, directory: &Path) -> Result<
     sync_parent(storage, directory)?;
     let mut current = parent;
     while let Some(ancestor) = parent_of(current) {
-        // Best effort: higher ancestors may be inaccessible, in which case their creator is responsible for them.
-        let _ = storage.sync_directory(ancestor);
+        // A higher ancestor may be inaccessible or support no sync, in which case its creator is responsible for it.
+        if let Err(error) = storage.sync_directory(ancestor)
+            && (is_media_error(&error) || is_out_of_space(&error) || is_out_of_descriptors(&error))
+        {
+            return Err(Error::io(Error::SYNC, ancestor, error));
+        }
         current = ancestor;
     }
     Ok(())

@@ -29,8 +29,8 @@ const MEDIA_ERRORS: &[i32] = &[5];
 #[error(transparent)]
 struct BadBlock(io::Error);
 
-/// Returns whether the `error` of a read may concern the stored bytes, unlike a lack of permissions or descriptors.
-fn is_media_error(error: &io::Error) -> bool {
+/// Returns whether the `error` of a call may concern the stored bytes, unlike a lack of permissions or descriptors.
+pub(super) fn is_media_error(error: &io::Error) -> bool {
     match error.raw_os_error() {
         Some(code) => MEDIA_ERRORS.contains(&code),
         None => matches!(error.kind(), io::ErrorKind::Other | io::ErrorKind::InvalidData),
