@@ -357,7 +357,8 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
     /// # Errors
     ///
     /// Fails on an I/O error. The file then has its old length, with one exception. An implementation may truncate by
-    /// replacing the file with a shorter copy. If it then fails to sync the directory, the file has the new length.
+    /// replacing the file with a shorter copy. If it then fails to sync the directory, the file has the new length,
+    /// and the handle behaves as after such a failure of [`unshare`](Self::unshare).
     fn truncate(&self, len: u64) -> io::Result<()>;
 
     /// Detaches the file from its other hard links ([`Storage::link`]), if any, by durably replacing it with a copy.
@@ -366,7 +367,8 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     ///
-    /// Fails if the file cannot be inspected, or the copy cannot be written and synced.
+    /// Fails if the file cannot be inspected, or the copy cannot be written and synced. If only the sync of the
+    /// directory fails, the handle must repeat that sync before any later modification or sync can succeed.
     fn unshare(&self) -> io::Result<()>;
 
     /// Renames the file within its directory, replacing any file at `to`.

@@ -20,7 +20,8 @@
 //! A closed file is reopened at its current path and must have the same identity.
 //!
 //! A file may be a hard or symbolic link to a file of another log, for example after `cp -al`. Before its first
-//! modification, a handle therefore replaces such a link with a copy.
+//! modification, a handle therefore replaces such a link with a copy. If the directory's sync then fails, a power loss
+//! could bring the original back. Each later modification or sync repeats the directory's sync until it succeeds.
 //!
 //! Writes to a file that was removed or replaced would succeed, and be lost. A write therefore first checks that the
 //! path still refers to the file, if there has been a sync or [`PATH_CHECK_INTERVAL`] has passed since the last check.
@@ -120,6 +121,8 @@ pub(super) struct FileHandle {
     /// The OS error code of a failed sync by the pool, not yet returned to the owner. The lock is held during that
     /// sync, so the owner cannot miss an error that the OS has reported but the pool has not yet stored.
     deferred_sync_error: Mutex<Option<i32>>,
+    /// Whether a copy has replaced the file since the directory was last synced. Changed under the `location` lock.
+    needs_directory_sync: AtomicBool,
     location: Mutex<FileLocation>,
     file: RwLock<Option<Arc<fs::File>>>,
     mmap_slot: MmapSlot<FileMap>,
@@ -282,6 +285,7 @@ impl FileHandle {
             changes: AtomicU64::new(0),
             synced_changes: AtomicU64::new(0),
             deferred_sync_error: Mutex::new(None),
+            needs_directory_sync: AtomicBool::new(false),
             location: Mutex::new(FileLocation { path: resolver.absolute(path), identity: identity(&metadata) }),
             file: RwLock::new(Some(Arc::clone(&file))),
             mmap_slot: MmapSlot::new(sync::Arc::clone(&extent)),
@@ -507,6 +511,25 @@ impl FileHandle {
         if writer.file.is_none() {
             writer.file = Some(self.descriptor()?);
         }
+        self.finish_replacement()
+    }
+
+    /// Repeats the last step of [`Self::switch_to_copy`] if it has failed.
+    #[inline]
+    fn finish_replacement(&self) -> io::Result<()> {
+        if !self.needs_directory_sync.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        self.sync_directory()
+    }
+
+    #[cold]
+    fn sync_directory(&self) -> io::Result<()> {
+        let location = self.location.lock();
+        let parent = self.resolver.resolve(&location.path)?.parent();
+        let directory = retry_with_eviction(&self.pool, || parent.open_for_sync())?;
+        directory.sync_all().map_err(failed_sync)?;
+        self.needs_directory_sync.store(false, Ordering::Release);
         Ok(())
     }
 
@@ -613,6 +636,7 @@ impl FileHandle {
             let _ = temporary.remove(); // report the original error
         }
         let (copy, metadata, claims) = result?;
+        self.needs_directory_sync.store(true, Ordering::Release);
         let copy = Arc::new(copy);
         let extent = sync::Arc::new(Extent::new(len, stable_end));
         location.identity = identity(&metadata);
@@ -624,7 +648,9 @@ impl FileHandle {
         self.mmap_slot.replace(sync::Arc::clone(&extent));
         *writer = Writer { file: Some(copy), extent, claims, append_map: None, is_unshared: true };
         drop(previous);
-        directory.sync_all().map_err(failed_sync)
+        directory.sync_all().map_err(failed_sync)?;
+        self.needs_directory_sync.store(false, Ordering::Release);
+        Ok(())
     }
 
     /// Copies the first `len` bytes to `temporary`, and renames that to `target`. May close this file. The caller holds
@@ -637,6 +663,11 @@ impl FileHandle {
         len: u64,
     ) -> io::Result<(fs::File, FileInfo, Claims)> {
         let copy = retry_with_eviction(&self.pool, || copy_prefix(writer.file(), temporary, len))?;
+        if self.is_dirty() {
+            // After a failed writeback, the copy may have been read from outdated blocks. Only the original can report
+            // that failure, which the owner's next sync then returns.
+            self.sync_for_eviction();
+        }
         if !platform::CAN_REPLACE_OPEN_FILES {
             writer.file = None;
             *self.file.write() = None;
@@ -871,6 +902,7 @@ impl StorageFile for FileHandle {
             return Err(failed_sync(io::Error::from_raw_os_error(code)));
         }
         result.map_err(failed_sync)?;
+        self.finish_replacement()?;
         self.synced_changes.fetch_max(changes, Ordering::AcqRel);
         Ok(())
     }

@@ -33,6 +33,8 @@ pub(super) struct Handle {
     pub(super) inode: u64,
     pub(super) path: Arc<str>,
     pub(super) state: HandleState,
+    /// Whether a copy has replaced the file, and the sync of the directory has not succeeded yet.
+    pub(super) needs_directory_sync: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -279,7 +281,8 @@ impl SimulatedMachine {
     pub(super) fn add_handle(&mut self, inode: u64, path: &str) -> u64 {
         let number = self.next_handle;
         self.next_handle += 1;
-        self.handles.insert(number, Handle { inode, path: Arc::from(path), state: HandleState::Open });
+        let handle = Handle { inode, path: Arc::from(path), state: HandleState::Open, needs_directory_sync: false };
+        self.handles.insert(number, handle);
         number
     }
 

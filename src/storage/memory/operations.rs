@@ -230,6 +230,7 @@ impl SimulatedMachine {
 /// Operations on open files.
 impl SimulatedMachine {
     pub(super) fn write(&mut self, handle: u64, position: u64, bytes: Bytes) -> io::Result<()> {
+        self.finish_replacement(handle)?;
         let Handle { inode, path, .. } = self.use_handle(handle)?;
         let end = position.saturating_add(to_u64(bytes.len()));
         let operation = PendingOperation::new(OperationKind::Write, &path).with_range(position..end);
@@ -241,6 +242,7 @@ impl SimulatedMachine {
     }
 
     pub(super) fn extend(&mut self, handle: u64, len: u64) -> io::Result<()> {
+        self.finish_replacement(handle)?;
         let Handle { inode, path, .. } = self.use_handle(handle)?;
         let current_len = self.inode_len(inode);
         let zeros = current_len..len.max(current_len);
@@ -343,6 +345,7 @@ impl SimulatedMachine {
     }
 
     pub(super) fn truncate(&mut self, handle: u64, len: u64) -> io::Result<()> {
+        self.finish_replacement(handle)?;
         let Handle { inode, path, .. } = self.use_handle(handle)?;
         let current_len = self.inode_len(inode);
         let removed = len.min(current_len)..current_len;
@@ -350,7 +353,7 @@ impl SimulatedMachine {
         if len < current_len {
             if self.has_other_link(inode, &path) {
                 self.check_replaceable(&path, Some(handle))?;
-                self.replace_with_prefix_copy(inode, &path, len)?;
+                self.replace_with_prefix_copy(handle, len)?;
             } else {
                 self.change_inode(inode, Change::Truncate(len));
             }
@@ -359,13 +362,14 @@ impl SimulatedMachine {
     }
 
     pub(super) fn unshare(&mut self, handle: u64) -> io::Result<()> {
+        self.finish_replacement(handle)?;
         let Handle { inode, path, .. } = self.use_handle(handle)?;
         let current_len = self.inode_len(inode);
         if self.has_other_link(inode, &path) {
             let operation = PendingOperation::new(OperationKind::Truncate, &path).with_range(current_len..current_len);
             self.begin_operation(&operation)?;
             self.check_replaceable(&path, Some(handle))?;
-            self.replace_with_prefix_copy(inode, &path, current_len)?;
+            self.replace_with_prefix_copy(handle, current_len)?;
         }
         Ok(())
     }
@@ -378,17 +382,35 @@ impl SimulatedMachine {
             .any(|(name, file)| file == inode && name != path && !pending_removals::is_pending_removal(name))
     }
 
-    /// Durably replaces `path` with a copy of the first `len` bytes. Other hard links keep the original inode.
-    fn replace_with_prefix_copy(&mut self, inode: u64, path: &Arc<str>, len: u64) -> io::Result<()> {
-        self.check_free(len, &PendingOperation::new(OperationKind::Truncate, path))?;
+    /// Durably replaces a file with a copy of the first `len` bytes. Other hard links keep the original inode.
+    fn replace_with_prefix_copy(&mut self, handle: u64, len: u64) -> io::Result<()> {
+        let Handle { inode, path, .. } = self.use_handle(handle)?;
+        self.check_free(len, &PendingOperation::new(OperationKind::Truncate, &path))?;
         let mut content = self.inode_content(inode);
         content.truncate(len);
         let copy = self.add_inode(content);
-        self.change_namespace(NamespaceChange::Add { path: Arc::clone(path), node: Node::File(copy) });
-        for handle in self.handles.values_mut().filter(|handle| handle.inode == inode && handle.path == *path) {
+        self.change_namespace(NamespaceChange::Add { path: Arc::clone(&path), node: Node::File(copy) });
+        for handle in self.handles.values_mut().filter(|handle| handle.inode == inode && handle.path == path) {
             handle.inode = copy;
         }
-        self.sync_directory(parent(path))
+        self.set_needs_directory_sync(handle, true);
+        self.finish_replacement(handle)
+    }
+
+    /// Syncs the directory if the handle has replaced its file since it last did so.
+    fn finish_replacement(&mut self, handle: u64) -> io::Result<()> {
+        let Handle { path, needs_directory_sync, .. } = self.use_handle(handle)?;
+        if needs_directory_sync {
+            self.sync_directory(parent(&path))?;
+            self.set_needs_directory_sync(handle, false);
+        }
+        Ok(())
+    }
+
+    fn set_needs_directory_sync(&mut self, handle: u64, is_needed: bool) {
+        if let Some(handle) = self.handles.get_mut(&handle) {
+            handle.needs_directory_sync = is_needed;
+        }
     }
 
     pub(super) fn rename_handle(&mut self, handle: u64, to: &str) -> io::Result<()> {
@@ -404,6 +426,7 @@ impl SimulatedMachine {
     }
 
     pub(super) fn sync(&mut self, handle: u64) -> io::Result<()> {
+        self.finish_replacement(handle)?;
         let Handle { inode, path, .. } = self.use_handle(handle)?;
         match self.evaluate_faults(&PendingOperation::new(OperationKind::Sync, &path))? {
             FaultDecision::Proceed => {
