@@ -11,7 +11,7 @@ use super::segment::Segment;
 use crate::config::invalid_setting;
 use crate::error::{Error, Result};
 use crate::storage::checkpoint::parent_directory;
-use crate::storage::directory::{list_or_create, lock_out_partition, sync_directory};
+use crate::storage::directory::{list_or_create, lock_out_partition, sync_ancestors, sync_directory};
 use crate::storage::{FileStorage, ReadMode, Storage};
 use crate::types::{Offset, Timestamp};
 
@@ -44,7 +44,10 @@ impl Segment {
     /// or broker. The segment has the batches that the file holds now, and preallocated zeros mark its end. Open it
     /// again to see what another writer appends later.
     ///
-    /// This reads the `.log` from its last index entry onwards. If the last batch is incomplete, it waits up to a
+    /// The first append writes the existing batches again, because an earlier writer's sync may have failed. Keep a
+    /// large segment open between appends.
+    ///
+    /// Opening reads the `.log` from its last index entry onwards. If the last batch is incomplete, it waits up to a
     /// quarter of a second for a writer to finish that batch. If none does, reading the batch reports corruption.
     ///
     /// # Errors
@@ -104,6 +107,7 @@ impl SegmentBuilder {
         let storage = self.storage.unwrap_or_else(default_storage);
         prepare_directory(&*storage, &self.directory, self.base_offset)?;
         let locks = lock_out_partition(&*storage, &self.directory)?;
+        sync_ancestors(&*storage, &self.directory)?;
         // Only a partition uses the creation time, to roll its segments.
         let created = Timestamp::default();
         let mut segment = Segment::create_unsynced(&storage, &self.directory, self.base_offset, &self.config, created)?;

@@ -305,7 +305,7 @@ impl SegmentFiles {
     /// The operating system reports a failed writeback to only one sync, and the others succeed although the data is
     /// lost. The syncs of a segment therefore run one at a time, and all that follow a failure return its error. A
     /// sync that cannot reopen the file has not begun, so it has consumed no such report.
-    fn sync_file(&self, kind: FileKind, file: &dyn StorageFile) -> Result<()> {
+    pub(super) fn sync_file(&self, kind: FileKind, file: &dyn StorageFile) -> Result<()> {
         let mut failure = self.sync_failure.lock();
         if let Some(error) = &*failure {
             return Err(Error::clone(error));

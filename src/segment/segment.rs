@@ -42,7 +42,7 @@ use crate::error::{Error, OtherError, Result};
 use crate::record::batches::Batches;
 use crate::record::builder::BatchBuilder;
 use crate::record::header::BatchHeader;
-use crate::storage::directory::lock_out_partition;
+use crate::storage::directory::{lock_out_partition, sync_directory};
 use crate::storage::{Storage, StorageLock};
 use crate::types::{Offset, Timestamp};
 
@@ -93,6 +93,8 @@ pub struct Segment {
 #[derive(Debug)]
 enum LastAppend {
     None,
+    /// The batches up to this offset were in the file when it was opened, and have not been written again yet.
+    ByEarlierWriter(Offset),
     EndedAt(Offset),
     Poisoned(Box<Error>),
 }
@@ -166,17 +168,29 @@ impl Segment {
         Ok(Self::from_files(files, base_offset, size, config))
     }
 
-    /// Opens the files of a read-only segment again for writing, and removes any preallocated zeros.
+    /// Prepares a segment that was opened for its first append.
     fn make_writable(&mut self) -> Result<()> {
-        if !self.files().is_read_only() {
-            return Ok(());
+        if self.files().is_read_only() {
+            self.reopen_writable()?;
         }
+        if let LastAppend::ByEarlierWriter(end) = self.last_append {
+            // Nothing shows how far that writer has synced the file and its name, or whether one of its syncs failed.
+            self.check_no_other_writer()?;
+            self.rewrite(0)?;
+            sync_directory(&**self.files().storage(), self.files().directory())?;
+            self.last_append = LastAppend::EndedAt(end);
+        }
+        Ok(())
+    }
+
+    /// Opens the files of a read-only segment again for writing, and removes any preallocated zeros.
+    fn reopen_writable(&mut self) -> Result<()> {
         let storage = self.files().storage();
         let directory = self.files().directory();
         let directory_locks = lock_out_partition(&**storage, directory)?;
         // Another writer may have changed the file since it was opened.
         let current = Self::open_read_only(storage, directory, self.base_offset(), &self.config)?;
-        let last_append = LastAppend::EndedAt(current.end_offset()?);
+        let last_append = LastAppend::ByEarlierWriter(current.end_offset()?);
         let file_len = current.read_file_len()?;
         if !current.has_only_zeros_after_data(file_len)? {
             return Err(self.other_writer_error());
@@ -199,6 +213,10 @@ impl Segment {
     fn read_file_len(&self) -> Result<u64> {
         let file = self.files().storage().open_read_only(&self.reader.path());
         file.and_then(|file| file.len()).map_err(|e| self.reader.log.read_error(e))
+    }
+
+    fn check_no_other_writer(&self) -> Result<()> {
+        if self.read_file_len()? == self.file_len { Ok(()) } else { Err(self.other_writer_error()) }
     }
 
     fn other_writer_error(&self) -> Error {
@@ -263,7 +281,7 @@ impl Segment {
     /// - [`Error::Io`] if the file cannot be read.
     pub fn end_offset(&self) -> Result<Offset> {
         match &self.last_append {
-            LastAppend::EndedAt(offset) => Ok(*offset),
+            LastAppend::ByEarlierWriter(offset) | LastAppend::EndedAt(offset) => Ok(*offset),
             LastAppend::Poisoned(error) => Err(Error::clone(error)),
             LastAppend::None => self.reader.clean_end_offset()?.ok_or_else(|| {
                 let reason = "it does not end with a complete batch; open the directory as a partition to recover it";
@@ -317,9 +335,7 @@ impl Segment {
         let (Some(first), Some(last)) = (headers.first(), headers.last()) else {
             return Err(Error::invalid_record("there is no batch to append"));
         };
-        if self.read_file_len()? != self.file_len {
-            return Err(self.other_writer_error());
-        }
+        self.check_no_other_writer()?;
         if let Err(error) = self.append_unchecked(bytes, &headers) {
             if matches!(error, Error::Poisoned { .. }) {
                 self.last_append = LastAppend::Poisoned(Box::new(error.clone()));

@@ -187,7 +187,7 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
         let Some((files, kind)) = &self.file else { return Ok(()) };
         self.write_entries(self.len() - self.written.load(Ordering::Relaxed))?;
         let file = files.open_or_create_index(*kind)?;
-        truncate_file(&**file, *kind, (self.len() * E::BYTES) as u64)
+        truncate_file(files, &**file, *kind, (self.len() * E::BYTES) as u64)
     }
 
     /// Writes the next `count` unwritten entries to the file, creating the file if necessary.
@@ -238,18 +238,18 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
         if let Some((files, kind)) = &self.file
             && let Ok(Some(file)) = files.open_index(*kind)
         {
-            let _ = truncate_file(&**file, *kind, (written * E::BYTES) as u64);
+            let _ = truncate_file(files, &**file, *kind, (written * E::BYTES) as u64);
         }
         table
     }
 }
 
 /// Truncates an index file. Offset index entries are removed durably, because one that returned after a power loss
-/// could point into the value of a newer record.
-fn truncate_file(file: &dyn StorageFile, kind: FileKind, len: u64) -> io::Result<()> {
+/// could point into the value of a newer record. If that sync fails, so do the later syncs of the segment.
+fn truncate_file(files: &SegmentFiles, file: &dyn StorageFile, kind: FileKind, len: u64) -> io::Result<()> {
     let removes_positions = kind == FileKind::OffsetIndex && file.len()? > len;
     file.truncate(len)?;
-    if removes_positions { file.sync() } else { Ok(()) }
+    if removes_positions { files.sync_file(kind, file).map_err(io::Error::other) } else { Ok(()) }
 }
 
 /// Returns the `N` bytes of an encoded entry that start at byte `start`. A missing field reads as zero.
