@@ -382,18 +382,18 @@ impl BackupDir {
         self.sync()
     }
 
-    /// Renames each staged file into place, or appends it to the segment that it extends. Returns the directories into
-    /// which a file was renamed.
+    /// Renames each staged file into place, or appends it to the segment that it extends. Returns the directories of
+    /// those files. An earlier attempt to extend a linked segment may have replaced it, and failed to sync that change.
     fn move_staged_files<'a>(&self, new: &'a FileList) -> Result<SortedSet<&'a str>> {
         let storage = &*self.storage;
         let mut changed_directories = SortedSet::new();
         for BackupFile { directory, name, copy } in new.staged_files() {
             let staged = self.staged_path(copy.staged);
             let path = self.path(directory, name);
+            changed_directories.insert(directory.as_str());
             if copy.reused == 0 {
                 // An interrupted attempt may have renamed the file already.
                 ignore_not_found(storage.rename(&staged, &path)).map_err(|error| Error::io("rename", staged, error))?;
-                changed_directories.insert(directory.as_str());
             } else {
                 self.modify(&path, &|target| {
                     let staged_file = storage.open_read_only(&staged)?;
