@@ -373,7 +373,9 @@ fn is_valid_name(name: &str) -> bool {
 /// Returns whether a sync was rejected because this process cannot write to the store.
 fn is_read_only(error: &io::Error) -> bool {
     match error.kind() {
-        ErrorKind::ReadOnlyFilesystem | ErrorKind::InvalidInput => true,
+        ErrorKind::InvalidInput => true,
+        // Linux syncs a read-only mount without an error, unless a failure has made it read-only.
+        ErrorKind::ReadOnlyFilesystem => !cfg!(target_os = "linux"),
         ErrorKind::PermissionDenied => cfg!(windows),
         _ => false,
     }
