@@ -15,7 +15,6 @@ use taffrail::config::{Durability, JournalConfig, Retention};
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind, Storage as _};
 use taffrail::testkit::LogTestExt as _;
-use taffrail::tools::BackupOptions;
 use taffrail::{Log, LogBuilder, Offset, Partition, Record, Result, Segment, Timestamp, TopicConfig};
 
 use crate::support::{counts, sample, wal};
@@ -228,7 +227,7 @@ impl Subject for Log {
             }
             Step::Backup => {
                 promises.facts.retain(|fact, _| !fact.starts_with("backup of "));
-                self.backup_with(BACKUP, &BackupOptions::new().hard_links(true))?;
+                self.backup(BACKUP)?;
                 for (fact, is_present) in promises.facts.clone() {
                     promises.facts.insert(format!("backup of {fact}"), is_present);
                 }
