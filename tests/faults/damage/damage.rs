@@ -9,6 +9,7 @@ use bytes::Bytes;
 use fastrand::Rng;
 
 use crate::disk::Files;
+use crate::exemptions::stored_synced_offset;
 use crate::machine::Machine;
 use crate::plan::{one_in, weighted};
 
@@ -73,6 +74,64 @@ impl Damage {
             Change::Outdated { .. } => machine.disk.write(target, &earlier[&path]),
         }
         Self { path, change, intact }
+    }
+
+    /// Flips a bit in a transaction marker or a batch header, if there is a batch that is known to be synced. No crash
+    /// explains such damage.
+    pub(crate) fn inflict_on_batch(machine: &Machine, directory: &Path, rng: &mut Rng) -> Option<Self> {
+        let intact = machine.disk.files(directory);
+        let mut targets = Vec::new();
+        for (path, bytes) in intact.iter().filter(|(path, _)| is_segment(path) && path.components().count() == 2) {
+            let weight = if path.to_str().unwrap().starts_with("__") { 1 } else { 8 };
+            let synced_offset = stored_synced_offset(&intact, path.parent().unwrap().to_str().unwrap());
+            for batch in batch_ranges(bytes) {
+                let header = &bytes[batch.start..];
+                if u64::from_be_bytes(header[..8].try_into().unwrap()) >= synced_offset {
+                    break;
+                }
+                targets.push((weight, (path, batch.start..batch.start + BATCH_HEADER_BYTES)));
+                let is_marker = header[22] & 0x20 != 0;
+                if is_marker {
+                    targets.push((2 * weight, (path, batch)));
+                }
+            }
+        }
+        if targets.is_empty() {
+            return None;
+        }
+        let (path, positions) = weighted(rng, &targets);
+        let position = rng.usize(positions);
+        let bit = rng.u8(..8);
+        let mut bytes = intact[path].to_vec();
+        bytes[position] ^= 1 << bit;
+        machine.disk.write(&directory.join(path), &bytes);
+        Some(Self { path: path.clone(), change: Change::Flipped { position, bit }, intact })
+    }
+
+    /// Returns whether the damaged partition still has its first segment, and so needs no producer snapshot.
+    pub(crate) fn allows_full_replay(&self) -> bool {
+        self.intact.contains_key(&self.path.with_file_name("00000000000000000000.log"))
+    }
+
+    /// Returns the files of the damaged partition whose absence only makes it read more batches.
+    pub(crate) fn optional_files(&self) -> impl Iterator<Item = &PathBuf> {
+        let is_optional = |path: &Path| path.extension().is_some_and(|it| it == "snapshot" || it == "timeindex");
+        self.intact.keys().filter(move |path| path.starts_with(self.directory()) && is_optional(path))
+    }
+
+    /// Flips the bit back. Returns `false` if the log has cut or replaced the damaged batch.
+    pub(crate) fn undo(&self, machine: &Machine, directory: &Path) -> bool {
+        let Change::Flipped { position, bit } = self.change else { return false };
+        let intact = &self.intact[&self.path];
+        let batch = batch_ranges(intact).into_iter().find(|batch| batch.contains(&position)).unwrap();
+        let mut bytes = machine.disk.files(directory).remove(&self.path).unwrap_or_default().to_vec();
+        let Some(byte) = bytes.get_mut(position) else { return false };
+        *byte ^= 1 << bit;
+        if !bytes.starts_with(&intact[..batch.end]) {
+            return false;
+        }
+        machine.disk.write(&directory.join(&self.path), &bytes);
+        true
     }
 
     /// Returns the name of the partition's directory, which is empty for a file of the whole log.

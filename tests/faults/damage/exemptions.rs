@@ -8,6 +8,7 @@ use bytes::Buf as _;
 use taffrail::{CleanupPolicy, TopicPartition};
 
 use crate::damage::{Change, Damage, base_offset, batch_ranges, is_segment};
+use crate::disk::Files;
 use crate::model::{Guarantee, Sent, Variable};
 use crate::observers::Observer;
 use crate::oracle::Oracle;
@@ -52,13 +53,13 @@ pub(crate) fn may_lose_record(oracle: &Oracle<'_>, name: &TopicPartition, sent: 
     {
         return true;
     }
-    if sent.offset < Some(stored_synced_offset(damage, directory)) {
+    if sent.offset < Some(stored_synced_offset(&damage.intact, directory)) {
         return false;
     }
     match oracle.stop {
         Stop::Clean => false,
         // A torn list of segments no longer shows that there was no reboot.
-        Stop::Kill if frame(damage, directory, SEGMENT_LIST, FIRST_FRAME_BYTES..).is_none() => {
+        Stop::Kill if frame(&damage.intact, directory, SEGMENT_LIST, FIRST_FRAME_BYTES..).is_none() => {
             resembles_power_loss(damage, directory)
         }
         Stop::Kill => sent.guarantee == Guarantee::Written && resembles_interrupted_write(damage, directory),
@@ -123,7 +124,7 @@ fn resembles_compaction(damage: &Damage, directory: &str) -> bool {
     }
     let entry =
         [base_offset(&damage.path).to_be_bytes(), (damage.intact[&damage.path].len() as u64).to_be_bytes()].concat();
-    let list = frame(damage, directory, SEGMENT_LIST, FIRST_FRAME_BYTES..).unwrap_or_default();
+    let list = frame(&damage.intact, directory, SEGMENT_LIST, FIRST_FRAME_BYTES..).unwrap_or_default();
     let is_first =
         !damage.intact.keys().any(|path| path.starts_with(directory) && is_segment(path) && *path < damage.path);
     let resembles_retention = is_first && damage.change == Change::Deleted && list.is_empty();
@@ -140,20 +141,20 @@ fn is_earlier_compaction(damage: &Damage, directory: &str) -> bool {
 }
 
 fn has_gaps(damage: &Damage, directory: &str) -> bool {
-    frame(damage, directory, "flags.taffrail", ..).is_none_or(|flags| flags[0] & 1 == 1)
+    frame(&damage.intact, directory, "flags.taffrail", ..).is_none_or(|flags| flags[0] & 1 == 1)
 }
 
 fn last_segment<'a>(damage: &'a Damage, directory: &str) -> Option<&'a PathBuf> {
     damage.intact.keys().rfind(|path| path.starts_with(directory) && is_segment(path))
 }
 
-fn stored_synced_offset(damage: &Damage, directory: &str) -> u64 {
-    frame(damage, directory, SEGMENT_LIST, ..FIRST_FRAME_BYTES)
+pub(crate) fn stored_synced_offset(files: &Files, directory: &str) -> u64 {
+    frame(files, directory, SEGMENT_LIST, ..FIRST_FRAME_BYTES)
         .map_or(0, |field| u64::from_be_bytes(field.try_into().unwrap()))
 }
 
 fn listed_log_start(damage: &Damage, directory: &str) -> u64 {
-    let Some(mut list) = frame(damage, directory, SEGMENT_LIST, FIRST_FRAME_BYTES..) else { return 0 };
+    let Some(mut list) = frame(&damage.intact, directory, SEGMENT_LIST, FIRST_FRAME_BYTES..) else { return 0 };
     let boot_id_len = list.get_u16();
     list.advance(boot_id_len.into());
     let segment_count = list.get_u32();
@@ -161,14 +162,14 @@ fn listed_log_start(damage: &Damage, directory: &str) -> u64 {
     list.get_u64()
 }
 
-/// Returns the content that the frame in `range` of a file had before the damage, if it was valid.
+/// Returns the content of the frame in `range` of a file, if it is valid.
 fn frame<'a>(
-    damage: &'a Damage,
+    files: &'a Files,
     directory: &str,
     name: &str,
     range: impl SliceIndex<[u8], Output = [u8]>,
 ) -> Option<&'a [u8]> {
-    let frame = damage.intact.get(&Path::new(directory).join(name))?.get(range)?;
+    let frame = files.get(&Path::new(directory).join(name))?.get(range)?;
     let content = frame.get(10..)?;
     (frame.starts_with(b"TAFF") && frame[4..8] == crc32fast::hash(&frame[8..]).to_be_bytes()).then_some(content)
 }

@@ -92,6 +92,13 @@ impl<'a> History<'a> {
         }
     }
 
+    /// Idles until the recovery points are checkpointed.
+    pub(crate) fn wait_for_checkpoint(&self) {
+        for _ in 0..3 {
+            self.machine.pass_time(self.log, Duration::from_secs(10));
+        }
+    }
+
     /// No client hears from a process that has stopped, even if the call during which it stopped returns success.
     fn is_running(&self) -> bool {
         !self.machine.process.has_stopped()
@@ -101,10 +108,11 @@ impl<'a> History<'a> {
         let plan = &self.machine.plan;
         let internal = u32::from(plan.internal_topics != InternalTopics::Unused);
         let cluster = u32::from(plan.is_cluster());
+        let transactions = if plan.workload == Workload::Transactions { 120 } else { 16 * internal };
         let steps = [
             (20, Step::Send),
             (20, Step::SendAndWait),
-            (16 * internal, Step::Transaction),
+            (transactions, Step::Transaction),
             (8 * internal, Step::CommitOffset),
             (2, Step::Sync),
             (8, Step::Roll),

@@ -4,7 +4,8 @@
 //!
 //! 1. `history`: clients use the log. The `model` records what they sent and were told.
 //! 2. `process`: the log is closed, or stops at any storage operation because of a kill or a power loss.
-//! 3. `damage`: a file is damaged, the directory is copied, or the `disk` is filled.
+//! 3. `damage`: a file is damaged, the directory is copied, or the `disk` is filled. Some damage is undone after the
+//!    log has been opened with it, and must then leave no trace.
 //! 4. `observers`: the log is verified, read, backed up, exported, opened and repaired. The `oracle` compares each
 //!    result with the model and with the other results. `exemptions` lists all that it tolerates.
 //!

@@ -224,3 +224,11 @@ impl Oracle<'_> {
         }
     }
 }
+
+/// Checks that no transaction holds back the readers of an open log.
+pub(crate) fn check_readers_reach_the_end(view: &View) {
+    for (name, seen) in &view.partitions {
+        let end = seen.stable_end;
+        assert!(seen.records.values().all(|record| record.offset < end), "readers of {name} stall at offset {end}");
+    }
+}

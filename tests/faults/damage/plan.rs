@@ -25,6 +25,8 @@ pub(crate) enum Workload {
     Mixed,
     /// The same on a cluster of one node, which accepts concurrent changes to its metadata.
     SoleVoter,
+    /// Mostly transactions, whose batches are then damaged.
+    Transactions,
     /// Each later round restores the first backup, and repeats the same work with a few different values.
     Replays,
     /// Starts with weeks in which the log is open for half a second a day.
@@ -63,6 +65,8 @@ pub(crate) enum Stop {
 pub(crate) enum Incident {
     None,
     DamagedFile,
+    /// A batch is damaged while one process opens the log, and is intact again for the next.
+    UndoneDamage,
     FullDisk,
     Copy,
     CopyAndFullDisk,
@@ -114,15 +118,23 @@ impl Plan {
     pub(crate) fn small(seed: u64) -> Self {
         let rng = &mut Rng::with_seed(seed);
         let limit = rng.choice([Limit::Age, Limit::Size, Limit::Quota]).unwrap();
-        let workloads =
-            [(80, Workload::Mixed), (12, Workload::SoleVoter), (6, Workload::Replays), (2, Workload::ShortRuns(limit))];
+        let workloads = [
+            (80, Workload::Mixed),
+            (20, Workload::Transactions),
+            (12, Workload::SoleVoter),
+            (6, Workload::Replays),
+            (2, Workload::ShortRuns(limit)),
+        ];
         Self::with_workload(seed, weighted(rng, &workloads), rng)
     }
 
     fn with_workload(seed: u64, workload: Workload, rng: &mut Rng) -> Self {
         let topics = (0..rng.u32(1..=2)).map(|index| Topic::new(index, rng)).collect();
-        let internal_topics =
-            weighted(rng, &[(120, InternalTopics::Unused), (80, InternalTopics::Small), (1, InternalTopics::Default)]);
+        let unused = if workload == Workload::Transactions { 0 } else { 120 };
+        let internal_topics = weighted(
+            rng,
+            &[(unused, InternalTopics::Unused), (80, InternalTopics::Small), (1, InternalTopics::Default)],
+        );
         let journal_bytes = rng.choice([0, 8 << 10, 64 << 10]).unwrap();
         let journal = JournalConfig::new().max_bytes(journal_bytes).min_partitions(rng.usize(1..=2));
         let corruption_policy = weighted(rng, &[(3, CorruptionPolicy::default()), (1, CorruptionPolicy::Tolerate)]);
@@ -145,9 +157,11 @@ impl Round {
         let incidents: &[_] = match workload {
             Workload::Replays => &[(1, Incident::None)],
             Workload::SoleVoter => &[(2, Incident::None), (1, Incident::DamagedFile)],
+            Workload::Transactions => &[(1, Incident::DamagedFile), (4, Incident::UndoneDamage)],
             _ => &[
                 (5, Incident::None),
                 (12, Incident::DamagedFile),
+                (3, Incident::UndoneDamage),
                 (1, Incident::FullDisk),
                 (1, Incident::Copy),
                 (1, Incident::CopyAndFullDisk),

@@ -14,7 +14,7 @@ use crate::history::History;
 use crate::machine::Machine;
 use crate::model::{Model, Outcome};
 use crate::observers::{Observer, Observers, Report, Subject, View};
-use crate::oracle::Oracle;
+use crate::oracle::{Oracle, check_readers_reach_the_end};
 use crate::plan::{Incident, Plan, Round, Stop, Workload, one_in};
 use crate::{exemptions, space, trace};
 
@@ -169,6 +169,9 @@ impl World {
             self.earlier_files = machine.disk.files(&current.directory);
         }
         history.take_steps(6);
+        if round.incident == Incident::UndoneDamage && !one_in(rng, 4) {
+            history.wait_for_checkpoint();
+        }
         if round.stop != Stop::Clean {
             machine.process.stop_soon(rng);
             history.take_steps(4);
@@ -210,6 +213,7 @@ impl World {
                 self.current.damage = Some(damage);
                 self.backup_source = None;
             }
+            Incident::UndoneDamage => self.open_with_passing_damage(),
             Incident::Copy => self.use_copy(Incident::None),
             Incident::CopyAndFullDisk => self.use_copy(Incident::FullDisk),
         }
@@ -251,6 +255,47 @@ impl World {
             self.machine.pass_time(&log, Duration::from_secs(2));
         }
         Some(log)
+    }
+
+    /// Damages a batch, lets a process open the log, and undoes the damage. The oracle then allows for no damage at all.
+    fn open_with_passing_damage(&mut self) {
+        let directory = self.current.directory.clone();
+        let Some(damage) = Damage::inflict_on_batch(&self.machine, &directory, &mut self.rng) else { return };
+        self.note(&damage);
+        if one_in(&mut self.rng, 3) && damage.allows_full_replay() {
+            self.note("without snapshots and indexes");
+            for path in damage.optional_files() {
+                self.machine.disk.remove(&directory.join(path));
+            }
+        }
+        self.current.damage = Some(damage);
+        self.backup_source = None;
+        if one_in(&mut self.rng, 4) {
+            self.interrupt_recovery();
+        } else {
+            let (log, _) = self.open();
+            self.stop_idle(log);
+        }
+        if self.current.damage.as_ref().unwrap().undo(&self.machine, &directory) {
+            self.note("undo");
+            self.current.damage = None;
+            // The other observers repeat the stored findings until the log has been opened.
+            let (log, view) = self.open();
+            check_readers_reach_the_end(&view);
+            self.stop_idle(log);
+        }
+    }
+
+    fn stop_idle(&mut self, log: Option<Log>) {
+        let is_killed = self.rng.bool();
+        self.note(if is_killed { "kill" } else { "close" });
+        if is_killed {
+            self.machine.process.stop();
+        }
+        drop(log);
+        // A damaged log may fail to close cleanly.
+        self.current.stop = self.current.stop.max(Stop::Kill);
+        self.restart(Stop::Kill);
     }
 
     fn fill_disk(&mut self) {
