@@ -512,6 +512,34 @@ fn transactions_keep_their_outcome_if_their_markers_are_lost() {
 }
 
 #[test]
+fn outcome_is_not_uploaded_while_its_marker_is_corrupt() {
+    let mut fixture = Fixture::new();
+    set_outage(&fixture, true);
+    let log = fixture.open(plain());
+    let mut producer = log.transactional_producer("id").open().unwrap();
+    for numbers in [0..100, 100..101] {
+        let transaction = producer.begin().unwrap();
+        for number in numbers {
+            transaction.send(TOPIC, Record::new(&format!("{number:0100}"))).unwrap().wait().unwrap();
+        }
+        log.partition((TOPIC, 0)).unwrap().roll().unwrap();
+        transaction.commit().unwrap();
+    }
+    drop(producer);
+    crash(&mut fixture, log);
+    set_outage(&fixture, false);
+    remove_files(&fixture.storage, ".snapshot");
+    for is_restored in [false, true] {
+        fixture.storage.flip_bit(segment(100), 69, 0).unwrap();
+        let log = open(&fixture, CorruptionPolicy::Tolerate);
+        assert_eq!(log.upload(TIMEOUT).is_ok(), is_restored);
+    }
+    let log = restored(&fixture);
+    let fetched = log.partition((TOPIC, 0)).unwrap().read(Offset(0), ReadOptions::new()).unwrap();
+    assert_eq!(fetched.records().next().map(|record| record.offset()), Some(Offset(0)));
+}
+
+#[test]
 fn group_coordinator_waits_for_the_download() {
     let (fixture, log) = uploaded(plain());
     commit(&log, 25);

@@ -149,6 +149,33 @@ fn marker_that_is_deleted_before_its_repair_leaves_no_transaction_open() {
 }
 
 #[test]
+fn crashes_do_not_reopen_a_transaction_whose_corrupt_marker_was_deleted() {
+    let (cluster, [_, follower, _]) = start(topic());
+    // The record and the marker are at offsets 12 and 13, in the same segment.
+    let mut transactional = cluster.log(0).transactional_producer("p").open().unwrap();
+    let transaction = transactional.begin().unwrap();
+    transaction.send("t", Record::new("in")).unwrap().wait().unwrap();
+    transaction.commit().unwrap();
+    cluster.run_for(SECOND);
+    let producer = cluster.log(0).producer().open().unwrap();
+    for _ in 0..2 {
+        producer.send("t", Record::new("on")).unwrap().wait().unwrap();
+    }
+    cluster.run_for(SECOND);
+    cluster.kill(follower);
+    Damage::Flip(BATCH_BYTES + 60).apply(&cluster.storage(follower), segment_path(12));
+    cluster.log(0).delete_records(("t", 0), Offset(14)).unwrap();
+    for stop in [TestCluster::kill, TestCluster::power_loss, TestCluster::kill] {
+        cluster.restart(follower);
+        cluster.run_for(3 * SECOND);
+        assert_eq!(replica(&cluster, follower).last_stable_offset(), Offset(16));
+        stop(&cluster, follower);
+        // Recovery discards this snapshot too, unless a checkpoint has passed it.
+        cluster.storage(follower).set_contents("/log/t-0/00000000000000000016.snapshot", &[]).unwrap();
+    }
+}
+
+#[test]
 fn verify_finds_a_segment_that_was_deleted_while_open() {
     for base in [0, 4, 8] {
         let (cluster, [_, node, _]) = start(topic());

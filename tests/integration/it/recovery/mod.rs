@@ -3,6 +3,7 @@
 mod corrupt_headers;
 mod corruption;
 mod deleted_files;
+mod derived_state;
 mod embedded_batches;
 mod every_sync;
 mod failed_sync;
