@@ -13,6 +13,7 @@ use super::sparse_index::SparseIndex;
 use super::time_index::TimeIndex;
 use crate::error::Result;
 use crate::record::header::BatchHeader;
+use crate::segment::file_scan::Region;
 use crate::segment::log_file::LogFile;
 use crate::segment::validator::BatchValidator;
 use crate::types::Timestamp;
@@ -63,6 +64,10 @@ impl ActiveIndexes {
         indexer.last_position = last_indexed.map_or(0, |entry| entry.position);
         indexer.max_time_entry = time_index.last();
         scan_tail_timestamps(log, &mut indexer, &validator)?;
+        if log.is_corrupt() {
+            // New entries would ignore the timestamps of the corrupt batches, and be wrong once those are restored.
+            time_index = Arc::new(TimeIndex(time_index.0.move_to_memory()));
+        }
         let first_timestamp = log.first_timestamp()?;
         let restored = Self { offset_index, time_index, first_timestamp, indexer, has_seen_all_batches: false };
         restored.publish(cache);
@@ -114,12 +119,16 @@ impl ActiveIndexes {
     }
 }
 
-/// Updates the indexer's max timestamp from the batches at and after the last offset index entry.
+/// Updates the indexer's max timestamp from the batches at and after the last offset index entry. Marks the log as
+/// corrupt if one of them is.
 fn scan_tail_timestamps(log: &LogFile, indexer: &mut Indexer, validator: &BatchValidator<'_>) -> Result<()> {
     let mut scan = log.scan(indexer.last_position..log.size(), validator);
-    while let Some(header) = scan.peek_header().map_err(|e| log.read_error(e))? {
-        indexer.update_max_timestamp(&header);
-        scan.advance(&header);
+    while let Some((_, region)) = scan.next_region().map_err(|e| log.read_error(e))? {
+        match region {
+            Region::Batch(header, _) => indexer.update_max_timestamp(&header),
+            Region::Corrupt { .. } => log.mark_corrupt(),
+            Region::Zeros | Region::Legacy => {}
+        }
     }
     Ok(())
 }

@@ -173,6 +173,8 @@ impl IndexCache {
         let (builder, readability) = index_log(log, validator).map_err(|e| log.read_error(e))?;
         let (offset_index, time_index) = builder.finish();
         let (offset_index, time_index) = match readability {
+            // The time index lacks the timestamps of the corrupt batches, and would be wrong once they are restored.
+            Readability::Complete if log.is_corrupt() => (spill_offset_index(offset_index), time_index),
             Readability::Complete => spill_indexes(offset_index, time_index),
             // Keep the files, which may describe batches that become readable again.
             Readability::Partial => (offset_index, time_index),
@@ -226,14 +228,19 @@ fn load_time_index(log: &LogFile, offset_index: &OffsetIndex, from: Timestamp) -
 
 /// Writes the indexes to disk and releases their memory. An index that cannot be written stays in memory.
 pub(crate) fn spill_indexes(
-    mut offset_index: Arc<OffsetIndex>,
+    offset_index: Arc<OffsetIndex>,
     mut time_index: Arc<TimeIndex>,
 ) -> (Arc<OffsetIndex>, Arc<TimeIndex>) {
-    if let Some(spilled) = offset_index.0.spill() {
-        offset_index = Arc::new(OffsetIndex(spilled));
-    }
+    let offset_index = spill_offset_index(offset_index);
     if let Some(spilled) = time_index.0.spill() {
         time_index = Arc::new(TimeIndex(spilled));
     }
     (offset_index, time_index)
+}
+
+fn spill_offset_index(index: Arc<OffsetIndex>) -> Arc<OffsetIndex> {
+    match index.0.spill() {
+        Some(spilled) => Arc::new(OffsetIndex(spilled)),
+        None => index,
+    }
 }

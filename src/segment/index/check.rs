@@ -66,7 +66,8 @@ fn is_entry_missing_after(log: &LogFile, last_indexed: u64) -> io::Result<bool> 
 pub(crate) fn time_index_matches_log(log: &LogFile, index: &TimeIndex, offset_index: &OffsetIndex) -> io::Result<bool> {
     let scan_from = |position| log.scan(position..log.size(), &BatchValidator::new(log.base_offset));
     if index.is_empty() {
-        return is_largest_timestamp(&mut scan_from(0), None);
+        let mut scan = scan_from(0);
+        return Ok(is_largest_timestamp(&mut scan, None)? && scan.is_at_end());
     }
     if index.0.is_fully_checked() {
         let Some(first) = index.first() else { return Ok(false) };
@@ -87,11 +88,12 @@ pub(crate) fn time_index_matches_log(log: &LogFile, index: &TimeIndex, offset_in
 
 /// Moves to the batch that ends at the entry's offset. Returns whether it exists and has the entry's timestamp.
 ///
-/// Also returns `true` on reaching an invalid header, because corruption in the log does not invalidate the index.
+/// Also returns `true` on reaching an invalid batch, because corruption in the log does not invalidate the index.
 fn skip_to_time_entry(scan: &mut FileScan<'_>, entry: TimeIndexEntry) -> io::Result<bool> {
     while let Some(header) = scan.peek_header()? {
         if header.last_offset() >= entry.offset {
-            return Ok(header.last_offset() == entry.offset && header.max_timestamp() == Some(entry.timestamp));
+            let is_match = header.last_offset() == entry.offset && header.max_timestamp() == Some(entry.timestamp);
+            return Ok(is_match || scan.verify()?.is_err());
         }
         scan.advance(&header);
     }

@@ -16,7 +16,7 @@ use crate::error::Corruption;
 use crate::record::header::BatchHeader;
 use crate::segment::file_scan::FileScan;
 use crate::segment::log_file::LogFile;
-use crate::segment::scan::{HEADER_CHUNK_BYTES, VERIFY_CHUNK_BYTES};
+use crate::segment::scan::VERIFY_CHUNK_BYTES;
 use crate::segment::validator::BatchValidator;
 use crate::types::Timestamp;
 
@@ -115,22 +115,11 @@ pub(crate) enum Readability {
     Partial,
 }
 
-/// Indexes a log from its batch headers. If one is invalid, starts again and indexes the batches that pass
-/// verification.
+/// Indexes the batches that pass verification. Marks the log as corrupt if it has others.
 pub(crate) fn index_log(log: &LogFile, validator: &BatchValidator<'_>) -> io::Result<(IndexBuilder, Readability)> {
     let end = log.size();
     let mut builder = IndexBuilder::new(log);
-    let mut scan = FileScan::with_validator(log.file(), end, validator, HEADER_CHUNK_BYTES);
-    while let Some(header) = scan.peek_header()? {
-        builder.add_batch(&scan, &header);
-        scan.advance(&header);
-    }
-    if scan.is_at_end() {
-        return Ok((builder, Readability::Complete));
-    }
-
-    builder = IndexBuilder::new(log);
-    scan = log.scan(0..end, validator);
+    let mut scan = log.scan(0..end, validator);
     scan.move_to(0, validator.expected_at_start());
     scan.set_chunk_bytes(VERIFY_CHUNK_BYTES);
     let mut readability = Readability::Complete;
@@ -143,6 +132,10 @@ pub(crate) fn index_log(log: &LogFile, validator: &BatchValidator<'_>) -> io::Re
             Err(reason) => {
                 if reason == Corruption::Unreadable {
                     readability = Readability::Partial;
+                }
+                let is_preallocation = log.header_cursor(end).is_zero_filled(scan.position())?;
+                if !is_preallocation && !scan.is_legacy()? {
+                    log.mark_corrupt();
                 }
                 scan.skip_corruption()?;
             }

@@ -125,6 +125,16 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
         Ok(table.map(|table| Self { table, ..*self }))
     }
 
+    /// Returns a copy that is never written, and empties the file. The next load therefore rebuilds the index.
+    pub(crate) fn move_to_memory(&self) -> Self {
+        let copy = Self::new(self.base_offset);
+        for entry in self.table.entries() {
+            copy.table.push(entry);
+        }
+        self.table.truncated(0);
+        copy
+    }
+
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.table.len() * E::BYTES);
         for entry in self.table.entries() {
