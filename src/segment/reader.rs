@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::bounds::{Decoding, ReadBounds, SegmentBatches};
+use super::file_scan::{FileScan, Region};
 use super::files::Deletion;
 use super::index::cache::{IndexCache, LoadedIndexes};
 use super::index::offset_index::OffsetIndex;
@@ -18,13 +19,12 @@ use super::log_file::LogFile;
 use super::offset_search::{BatchLocation, OffsetSearch};
 use super::read_batches::read_batches_strict;
 use super::recovery::SegmentCorruption;
-use super::scan::VERIFY_CHUNK_BYTES;
 use super::timestamp_search::TimestampSearch;
 use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::{Corruption, Error, OtherError, Result};
 use crate::record::batches::Batches;
 use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
-use crate::storage::unreadable::{if_readable, read_or_zeros};
+use crate::storage::unreadable::read_or_zeros;
 use crate::storage::{Storage, StorageFile};
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 
@@ -124,6 +124,11 @@ impl SegmentReader {
     /// Makes reads verify the batches that they skip.
     pub(crate) fn mark_corrupt(&self) {
         self.log.mark_corrupt();
+    }
+
+    /// Returns whether a scan has found an invalid batch.
+    pub(crate) fn is_corrupt(&self) -> bool {
+        self.log.is_corrupt()
     }
 
     pub(crate) fn is_incomplete(&self) -> bool {
@@ -386,11 +391,15 @@ impl SegmentReader {
     /// offset if there is none.
     pub(crate) fn valid_end_offset(&self, offset: Offset) -> Result<Offset> {
         let mut end = self.log.base_offset;
-        self.for_each_batch(self.log.base_offset, offset, &mut |header, bytes| {
-            if header.next_offset() <= offset && verify_checksum(bytes, header).is_ok() {
-                end = end.max(header.next_offset());
-            }
-        })?;
+        self.for_each_batch(
+            self.log.base_offset,
+            &ReadBounds { up_to: offset, ..ReadBounds::default() },
+            &mut |header, _| {
+                if header.next_offset() <= offset {
+                    end = end.max(header.next_offset());
+                }
+            },
+        )?;
         Ok(end)
     }
 
@@ -410,49 +419,53 @@ impl SegmentReader {
         Ok(Some(scan.next_offset()))
     }
 
-    /// Calls `visit` for each batch with a valid header that overlaps `from..to`. Checksums are not verified.
-    ///
-    /// Returns the ranges that it skipped because of an invalid header or unreadable bytes.
+    /// Verifies the batches that overlap `from..bounds.up_to`, and calls `visit` for each valid one. Returns the corrupt
+    /// ranges. Messages in Kafka's old formats are skipped, and are not corrupt.
     pub(crate) fn for_each_batch(
         &self,
         from: Offset,
-        to: Offset,
+        bounds: &ReadBounds<'_>,
         visit: &mut dyn FnMut(&BatchHeader, &[u8]),
     ) -> Result<Vec<SegmentCorruption>> {
         let mut skipped = Vec::new();
-        if self.log.base_offset >= to {
+        let end = bounds.up_to.min(bounds.next_base_offset.unwrap_or(Offset::MAX));
+        if from.max(self.log.base_offset) >= end {
             return Ok(skipped);
         }
-        let validator = BatchValidator::new(self.log.base_offset);
-        let read_error = |e| self.log.read_error(e);
-        let end = self.size();
-        let start = self.indexed_position(from)?;
-        let mut scan = self.log.scan(start..end, &validator);
-        scan.set_chunk_bytes(VERIFY_CHUNK_BYTES);
-        scan.set_index_source(self.index_source());
-        while !scan.is_at_end() && scan.next_offset() < to {
-            if let Some(header) = scan.peek_header_with_lookahead().map_err(read_error)? {
-                if header.base_offset() >= to {
-                    break;
-                }
-                if header.last_offset() < from {
-                    scan.advance(&header);
-                    continue;
-                }
-                if let Some(bytes) = if_readable(scan.peek_bytes(header.size())).map_err(read_error)? {
-                    visit(&header, bytes);
-                    scan.advance(&header);
-                    continue;
-                }
-            }
-            let position = scan.position();
+        let mut scan = self.scan_from(from, bounds)?;
+        while scan.next_offset() < end {
             let first_offset = scan.next_offset();
-            // If the batch is valid now, then only reading it has failed.
-            let reason = scan.verify().map_err(read_error)?.err().unwrap_or(Corruption::Unreadable);
-            let resume_offset = scan.skip_corruption().map_err(read_error)?;
-            skipped.push(SegmentCorruption { position, offsets: first_offset..resume_offset.unwrap_or(to), reason });
+            let Some((positions, region)) = scan.next_region().map_err(|e| self.log.read_error(e))? else { break };
+            let (reason, resume_offset) = match region {
+                Region::Batch(header, bytes) => {
+                    if header.last_offset() >= from && header.base_offset() < end {
+                        visit(&header, bytes);
+                    }
+                    continue;
+                }
+                Region::Legacy => continue,
+                Region::Zeros => (Corruption::Missing, end),
+                Region::Corrupt { reason, resume_offset } => (reason, resume_offset.unwrap_or(end).min(end)),
+            };
+            self.mark_corrupt();
+            if resume_offset > from {
+                let offsets = first_offset..resume_offset;
+                skipped.push(SegmentCorruption { position: positions.start, offsets, reason });
+            }
         }
         Ok(skipped)
+    }
+
+    /// Starts a scan at the index entry for `from`, or at the first batch if the log does not confirm that entry.
+    fn scan_from<'a>(&'a self, from: Offset, bounds: &ReadBounds<'a>) -> Result<FileScan<'a>> {
+        let base = self.log.base_offset;
+        let mut scan = FileScan::with_len(self.log.file(), self.size(), base, bounds);
+        if from > base {
+            let entry = self.indexes.lookup(&self.log, &BatchValidator::new(base), from)?;
+            scan.seek(entry).map_err(|e| self.log.read_error(e))?;
+        }
+        scan.set_index_source(self.index_source());
+        Ok(scan)
     }
 
     /// Reads up to `max_bytes` of validated batches from byte `position`. The first batch must start at or after

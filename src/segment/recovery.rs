@@ -74,8 +74,6 @@ pub(crate) enum RecoveryMode {
 pub(crate) struct RecoveryOptions {
     /// Whether to stop or continue at a corrupt batch.
     pub(crate) mode: RecoveryMode,
-    /// The byte position of the first batch to verify, usually 0. Earlier batches are indexed from their headers only.
-    pub(crate) start_position: u64,
     /// Whether each batch must start at the offset after the previous batch.
     pub(crate) contiguous: bool,
     /// The base offset of the next segment, or `None` for the last segment.
@@ -96,7 +94,6 @@ impl RecoveryOptions {
     pub(crate) const fn active() -> Self {
         Self {
             mode: RecoveryMode::Active,
-            start_position: 0,
             contiguous: false,
             holes_possible_from: Offset::ZERO,
             synced_offset: Offset::ZERO,
@@ -228,7 +225,6 @@ enum NextStep {
 
 impl RecoveryScan<'_> {
     fn run(&mut self, checks: &mut dyn RecoveryChecks) -> io::Result<()> {
-        self.index_trusted_prefix()?;
         let mut ends_in_corruption = false;
         while !self.batches.is_at_end() {
             let verified = self.verify(checks)?;
@@ -285,22 +281,6 @@ impl RecoveryScan<'_> {
         Ok(is_complete && self.cursor.is_zero_filled(self.batches.position())?)
     }
 
-    /// Indexes the batches before `start_position` from their headers. If those do not lead exactly there, a corrupt
-    /// length may have led into a record's value, so this returns to the start of the segment.
-    fn index_trusted_prefix(&mut self) -> io::Result<()> {
-        let start = self.batches.without_buffer();
-        while self.batches.position() < self.options.start_position {
-            let Some(header) = self.batches.peek_header_with_lookahead()? else { break };
-            self.accept(&header);
-        }
-        if self.batches.position() != self.options.start_position {
-            self.batches = start;
-            self.indexes = IndexBuilder::new(self.log);
-            self.report.next_offset = None;
-        }
-        Ok(())
-    }
-
     /// Indexes the next batch and moves past it.
     fn accept(&mut self, header: &BatchHeader) {
         self.indexes.add_batch(&self.batches, header);
@@ -316,11 +296,6 @@ impl RecoveryScan<'_> {
             Ok(batch) => batch,
             Err(reason) => return Ok(Err(reason)),
         };
-        if position < self.options.start_position {
-            // A corrupt header made `index_trusted_prefix` give up. Skip `checks`, because the caller's state
-            // already includes the batches before `start_position`.
-            return Ok(Ok(header));
-        }
         match checks.check_batch(position, &header, bytes) {
             Ok(Some(aborted)) => self.aborted.push(aborted),
             Ok(None) => {}

@@ -768,15 +768,14 @@ impl Segment {
         self.reader.log.rewrite(from)
     }
 
-    /// Verifies the batches from `options.start_position` to the end of the file, and rebuilds all three indexes.
+    /// Verifies every batch, and rebuilds all three indexes.
     ///
     /// The `.log` is not modified. In [`RecoveryMode::Active`](super::RecoveryMode::Active), pass
     /// [`SegmentRecovery::valid_bytes`] to [`Segment::truncate_bytes`] before appending.
     ///
     /// # Errors
     ///
-    /// - [`Error::Io`] if the log cannot be read or the transaction index cannot be updated.
-    /// - [`Error::CorruptFile`] if `start_position` is not 0 and the existing transaction index is corrupt.
+    /// Returns [`Error::Io`] if the log cannot be read or the transaction index cannot be updated.
     pub(crate) fn recover(
         &mut self,
         options: &RecoveryOptions,
@@ -785,7 +784,7 @@ impl Segment {
         let RecoveryOutput { report, indexes, aborted } = recover_log(&self.reader.log, options, checks)?;
         self.active_indexes = None;
         self.reader.indexes.replace(indexes, IndexState::Rebuilt);
-        self.rebuild_txn_index(options.start_position, &aborted)?;
+        self.rebuild_txn_index(&aborted)?;
         Ok(report)
     }
 
@@ -800,9 +799,9 @@ impl Segment {
         self.txn_writer.append(&self.reader.log, &self.reader.txn_cache, aborted)
     }
 
-    /// Replaces the transaction index entries for the batches from byte `position` onwards, and syncs the file.
-    pub(crate) fn rebuild_txn_index(&mut self, position: u64, aborted: &[AbortedTransaction]) -> Result<()> {
-        self.txn_writer.rebuild(&self.reader.log, &self.reader.txn_cache, position, aborted)
+    /// Replaces the entries of the transaction index, and syncs the file.
+    pub(crate) fn rebuild_txn_index(&mut self, aborted: &[AbortedTransaction]) -> Result<()> {
+        self.txn_writer.rebuild(&self.reader.log, &self.reader.txn_cache, aborted)
     }
 
     pub(crate) fn remove_last_txn_entry(&mut self) -> Result<()> {

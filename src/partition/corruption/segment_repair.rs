@@ -41,8 +41,9 @@ pub(crate) struct SegmentRepair {
     has_gaps: bool,
     /// Whether the copy has batches from another replica.
     is_patched: bool,
-    /// Whether the original's transaction index is missing or corrupt, and must be rebuilt after the repair.
-    lost_txn_index: bool,
+    /// Whether the state that was derived from the original must be rebuilt after the repair, because its transaction
+    /// index is missing or corrupt, or because a corrupt batch has become readable again.
+    needs_replay: bool,
     /// The number of truncations and reopens when the repair started. A later truncation or reopen invalidates the
     /// copy.
     rewind_count: u64,
@@ -120,7 +121,7 @@ impl SegmentRepair {
             unreadable_end: base,
             has_gaps: false,
             is_patched: false,
-            lost_txn_index: aborted.is_none(),
+            needs_replay: aborted.is_none(),
             rewind_count: writer.rewind_count(),
         }))
     }
@@ -148,6 +149,7 @@ impl SegmentRepair {
         match self.original.read_with(start, CHUNK_BYTES, &view.read_bounds(index, end), Decoding::ChecksumOnly) {
             Ok(read) if read.next_offset > start => {
                 let headers: Vec<_> = read.batches.iter().map(|batch| *batch.header()).collect();
+                self.needs_replay |= self.is_any_reported(&headers);
                 self.write(&headers, &read.batches.into_bytes())?;
                 self.skip_to(read.next_offset);
             }
@@ -191,7 +193,7 @@ impl SegmentRepair {
         if !is_current || writer.rewind_count() != self.rewind_count {
             return Err(Error::LogChanged { offset: base });
         }
-        if self.lost_txn_index {
+        if self.needs_replay {
             inner.dir.corruption.with_state(|state| state.findings.require_replay(base));
         }
         inner.dir.save_findings()?;
@@ -215,6 +217,12 @@ impl SegmentRepair {
             expected = header.next_offset();
         }
         self.output.write_run(headers, bytes)
+    }
+
+    /// Returns whether the findings list one of these batches as corrupt.
+    fn is_any_reported(&self, headers: &[BatchHeader]) -> bool {
+        let ranges = self.partition.corruption().findings().ranges;
+        ranges.iter().any(|range| headers.iter().any(|header| range.offsets.contains(&header.last_offset())))
     }
 
     fn index_in(&self, view: &LogSegments) -> Result<usize> {

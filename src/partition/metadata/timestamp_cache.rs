@@ -2,7 +2,7 @@
 //! every segment.
 //!
 //! `timestamps.taffrail` is one checksummed frame (see `storage::checkpoint::framed`). It is written on close, with an
-//! entry for each segment whose largest timestamp is known by then:
+//! entry for each intact segment whose largest timestamp is known by then:
 //!
 //! ```text
 //!  0             8      16                  24                          32
@@ -83,6 +83,7 @@ fn write(dir: &PartitionDir, segments: &SegmentList) -> Result<()> {
         if let Some(segment) = segments.get(index)
             && let Some(cell) = segments.timestamp_cell(index)
             && let Some(largest) = cell.get()
+            && !segment.is_corrupt()
         {
             content.put_u64(segment.base_offset().0);
             content.put_u64(segment.size());

@@ -14,7 +14,7 @@
 //! A missing or corrupt snapshot only causes a longer replay. Snapshots are therefore synced lazily: with sealed
 //! segments, on close, and before the segments they summarize are deleted.
 //!
-//! A snapshot is only valid while the log below it is unchanged. After an unclean shutdown, recovery verifies the
+//! A snapshot is only valid while the log below it is unchanged. After an unclean shutdown, recovery applies the
 //! batches from an offset at or before the recovery point. It trusts only the snapshots at or below that offset,
 //! because the log is synced up to there. It deletes the rest, and the deletion is durable before new appends count as
 //! synced.
@@ -142,9 +142,12 @@ impl SnapshotFiles {
             if ended.is_empty() {
                 continue;
             }
-            let Some(stored) = self.read(dir, offset)? else { continue };
+            let Some(mut stored) = self.read(dir, offset)? else { continue };
             if ended.iter().any(|id| stored.open_transaction_epoch(*id).is_some()) {
-                let bytes = snapshot_codec::encode(&without_transactions(&stored, &ended));
+                for id in &ended {
+                    stored.forget_transaction(*id);
+                }
+                let bytes = snapshot_codec::encode(&stored);
                 checkpoint::write_and_rename(&*dir.storage, &file_path(dir, offset), &bytes)?;
                 self.unsynced.remove(&offset);
                 changed = true;
@@ -258,19 +261,6 @@ impl SnapshotFiles {
         self.unchecked.remove(&offset);
         self.unsynced.remove(&offset);
     }
-}
-
-/// Returns a copy of `snapshot` in which the `ended` producers have no open transaction.
-fn without_transactions(snapshot: &ProducerState, ended: &SortedSet<ProducerId>) -> ProducerState {
-    let mut producers = ProducerState::default();
-    for (id, entry) in snapshot.iter() {
-        let mut entry = entry.clone();
-        if ended.contains(&id) {
-            entry.txn_first_offset = None;
-        }
-        producers.restore(id, entry);
-    }
-    producers
 }
 
 /// Returns whether a sealed segment starts at `offset`.

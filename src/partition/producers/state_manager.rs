@@ -22,7 +22,7 @@ use crate::partition::handles::Handles;
 use crate::partition::health::Health;
 use crate::partition::metadata::partition_dir::{PartitionDir, PartitionFlags};
 use crate::partition::published::PublishedState;
-use crate::partition::recovery::replay::rebuild_producers;
+use crate::partition::recovery::producer_replay::ProducerReplay;
 use crate::partition::retention::clock_monitor::ClockMonitor;
 use crate::record::control::{EndTxnMarker, TransactionVersion};
 use crate::record::header::BatchHeader;
@@ -221,7 +221,7 @@ impl ProducerStateManager {
         let now = self.clock.wall();
         let high_watermark = self.published.high_watermark().min(new_end);
         let mut producers =
-            rebuild_producers(&self.dir, &mut self.files.snapshots, &view.segments, new_end, high_watermark, now)?;
+            ProducerReplay::new(&self.dir, &view, now).rebuild(&mut self.files.snapshots, new_end, high_watermark)?;
         // A snapshot has only each producer's last batch, but earlier ones are retried if their responses were lost.
         producers.restore_recent_batches(&self.producers.lock(), new_end);
         producers.restore_producers_below(&self.producers.lock(), view.local_log_start.min(new_end));
@@ -264,7 +264,8 @@ impl ProducerStateManager {
             self.files.snapshots.untrack(start);
             let view = self.published.view();
             let now = self.clock.wall();
-            let producers = rebuild_producers(&self.dir, &mut self.files.snapshots, &view.segments, start, start, now)?;
+            let producers =
+                ProducerReplay::new(&self.dir, &view, now).rebuild(&mut self.files.snapshots, start, start)?;
             // On a full disk, freeing space takes priority over the producer state.
             if let Err(error) = self.files.snapshots.try_write(&self.dir, start, &producers)
                 && !error.is_disk_full()

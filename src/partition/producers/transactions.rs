@@ -25,6 +25,10 @@ impl UnstableTransactions {
         self.ongoing.insert(first_offset);
     }
 
+    pub(crate) fn forget(&mut self, first_offset: Offset) {
+        self.ongoing.remove(&first_offset);
+    }
+
     /// Completes a transaction. Returns the first offset of the oldest one still open, or the offset after the marker
     /// if there is none.
     pub(crate) fn complete(&mut self, first_offset: Offset, marker_offset: Offset) -> Offset {

@@ -2,8 +2,8 @@
 //!
 //! 1. Clean up leftover files and replay any entries in the log's journal. Then read the checkpoints, leader epochs and
 //!    flags, and compare the segments with the inventory (the stored list of expected segments).
-//! 2. Verify every batch from the recovery point onwards. After a clean shutdown, check only the active segment from
-//!    its last index entry.
+//! 2. Verify the segment that contains the recovery point, and all later ones. After a clean shutdown, check only the
+//!    active segment from its last index entry.
 //! 3. Cut the unsynced tail at its first invalid batch, and delete segments below the log start offset.
 //! 4. Rewrite the data above the recovery point, and sync it if the partition requires syncs.
 //! 5. After an unclean shutdown, start a new leader epoch unless the application manages epochs.
@@ -152,9 +152,7 @@ impl LogLoader<'_> {
         for (base, len) in pending_files {
             self.recover_pending_segment(&mut state, verified_from, base, len)?;
         }
-        if self.dir.is_replica() && state.replay_from.is_some_and(|offset| offset < state.log_start) {
-            state.forget_deleted_transactions(self.dir)?;
-        }
+        state.forget_deleted_transactions(self.dir)?;
         if state.flags != initial_flags {
             self.dir.write_flags(state.flags)?;
         }
@@ -617,36 +615,22 @@ impl LogLoader<'_> {
             let end = if epochs_are_unknown { confirmed_clean_end(state, active, has_active_txn_index)? } else { None };
             state.report.clean_shutdown = end == Some(state.log_start);
         }
-        let unsynced_from =
-            if epochs_are_unknown { LogPosition::start_of_segment(0) } else { state.verification_start()? };
-        let mut from = unsynced_from;
-        // A torn entry of the transaction index can look like an earlier abort, so no entry proves that it was synced.
-        if from.byte > 0 && last_indexed_abort(&state.segments[from.segment])?.is_some() {
-            from = LogPosition::start_of_segment(from.segment);
-        }
-        if let Some(offset) = state.replay_from {
-            from = from.min(LogPosition::start_of_segment(state.segment_index(offset)));
-        }
-        self.scan_segments(state, from)?;
-        Ok(unsynced_from)
+        let verify_from = state.recovery_point.min(state.replay_from.unwrap_or(Offset::MAX));
+        let first = if epochs_are_unknown { 0 } else { state.segment_index(verify_from) };
+        let apply_from = state.first_offset_to_apply(self.dir, first)?;
+        state.rewind_producers(self.dir, apply_from)?;
+        self.scan_segments(state, first, apply_from)?;
+        if epochs_are_unknown { Ok(LogPosition::start_of_segment(0)) } else { state.recovery_point_position() }
     }
 
-    /// Verifies and replays every batch at or after `from`, and truncates an invalid tail.
-    fn scan_segments(&self, state: &mut RecoveryState, from: LogPosition) -> Result<()> {
-        let start = state.offset_at(from)?;
-        // Later snapshots may describe records lost to a truncation or power loss.
-        state.snapshots.remove_above(self.dir, start)?;
-        state.rebuild_producers(self.dir, start)?;
-        self.continue_scan(state, from)
-    }
-
-    /// Like [`Self::scan_segments`], if the producer state already covers the log before `from`.
-    fn continue_scan(&self, state: &mut RecoveryState, from: LogPosition) -> Result<()> {
-        for index in from.segment..state.segments.len() {
-            if index > from.segment {
+    /// Verifies the segments from index `first` onwards, and truncates an invalid tail. The producer state must cover
+    /// the log below `apply_from`.
+    fn scan_segments(&self, state: &mut RecoveryState, first: usize, apply_from: Offset) -> Result<()> {
+        for index in first..state.segments.len() {
+            if index > first {
                 state.write_snapshot(self.dir, index);
             }
-            let scan = state.verify_segment(self.dir, index, from.first_byte_in(index))?;
+            let scan = state.verify_segment(self.dir, index, apply_from)?;
             if let Some(tail) = scan.invalid_tail {
                 self.truncate_tail(state, index, &tail)?;
             }
@@ -687,7 +671,7 @@ impl LogLoader<'_> {
         self.rename(&self.dir.join(&name), &SegmentFileName::log(base).path_in(&self.dir.path))?;
         state.segments.push(self.open_segment(base, len)?);
         state.write_snapshot(self.dir, index);
-        self.continue_scan(state, LogPosition::start_of_segment(index))
+        self.scan_segments(state, index, base)
     }
 
     /// Cuts the invalid tail of a segment, unless the tail held durable records that may still be restored.

@@ -7,6 +7,7 @@ pub(super) mod integrity_check;
 pub(super) mod leftover_files;
 pub(super) mod loader;
 pub(super) mod merged_segments;
+pub(super) mod producer_replay;
 pub(super) mod replay;
 pub(super) mod report;
 pub(super) mod saved_tails;

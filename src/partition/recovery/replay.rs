@@ -2,28 +2,30 @@
 //!
 //! The loader keeps its progress in a [`RecoveryState`], and uses two kinds of scan:
 //!
-//! - *Verifying* a segment checks every batch, and applies it to the producer state. This covers the data that may be
-//!   unsynced.
+//! - *Verifying* a segment also rebuilds its indexes, and finds where the log ends. This covers the segments that may
+//!   have unsynced data.
 //! - *Replaying* only applies batches to the producer state. This covers the data between the newest producer snapshot
-//!   and the point where verification starts. Truncation and retention use it too, through [`rebuild_producers`].
+//!   and the first of those segments. See [`ProducerReplay`].
+//!
+//! Both apply only valid batches, and add the others to the findings.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use super::expected_log::ExpectedLog;
-use super::report::{CorruptRange, RecoveryReport};
+use super::producer_replay::{ProducerReplay, report_corruption};
+use super::report::RecoveryReport;
 use super::saved_tails::SavedTails;
 use crate::error::{Corruption, Error, Result};
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::partition_dir::{PartitionDir, PartitionFlags};
-use crate::partition::producers::snapshot_files::{RemovedMarker, SnapshotFiles};
+use crate::partition::producers::snapshot_files::SnapshotFiles;
 use crate::partition::producers::state::{ProducerState, parse_control_record};
 use crate::partition::producers::txn_index_checksums::TxnIndexChecksums;
 use crate::partition::segment_list::SegmentList;
-use crate::record::header::{BatchHeader, verify_checksum};
+use crate::record::header::BatchHeader;
 use crate::segment::{
-    AbortedTransaction, RecoveryChecks, RecoveryMode, RecoveryOptions, Segment, SegmentCorruption, SegmentReader,
-    SegmentRecovery,
+    AbortedTransaction, RecoveryChecks, RecoveryMode, RecoveryOptions, Segment, SegmentReader, SegmentRecovery,
 };
 use crate::types::{Offset, Timestamp};
 use crate::util::trace;
@@ -102,20 +104,35 @@ impl RecoveryState {
         self.segments.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1)
     }
 
-    /// Returns the indexed position at or before the recovery point. Falls back to the start of the segment if there is
-    /// no valid header at that position.
-    pub(crate) fn verification_start(&self) -> Result<LogPosition> {
-        let index = self.segment_index(self.recovery_point);
-        let Some(segment) = self.segments.get(index) else { return Ok(LogPosition::start_of_segment(index)) };
-        let byte = segment.reader().indexed_position(self.recovery_point)?;
-        if byte > 0 && segment.reader().header_at(byte)?.is_some() {
-            return Ok(LogPosition { segment: index, byte });
+    /// Returns the indexed position at or before the recovery point, whose segment must have been verified.
+    pub(crate) fn recovery_point_position(&self) -> Result<LogPosition> {
+        let segment = self.segment_index(self.recovery_point);
+        let byte = self.segments[segment].reader().approximate_position(self.recovery_point)?;
+        Ok(LogPosition { segment, byte })
+    }
+
+    /// Returns the offset from which the batches of the segment at `index` must be applied to the producer state. That
+    /// is its base offset, unless a later snapshot can be trusted.
+    pub(crate) fn first_offset_to_apply(&mut self, dir: &PartitionDir, index: usize) -> Result<Offset> {
+        let reader = self.segments[index].reader();
+        let base = reader.base_offset();
+        let snapshot = self.snapshots.read_newest(dir, self.recovery_point)?.map_or(base, |(offset, _)| offset);
+        if snapshot <= base || self.replay_from.is_some() || self.epochs.entries().is_empty() {
+            return Ok(base);
         }
-        Ok(LogPosition::start_of_segment(index))
+        // A torn entry of the transaction index can look like an earlier abort, so no entry proves that it was synced.
+        let may_have_aborts = self.txn_checksums.needs_rebuild(reader)? || !reader.txn_index()?.is_empty();
+        Ok(if may_have_aborts { base } else { snapshot })
+    }
+
+    /// Resets the producer state to `offset`. Later snapshots may describe records that were lost or corrupt.
+    pub(crate) fn rewind_producers(&mut self, dir: &PartitionDir, offset: Offset) -> Result<()> {
+        self.snapshots.remove_above(dir, offset)?;
+        self.rebuild_producers(dir, offset)
     }
 
     /// Returns the base offset of the batch at `position`.
-    pub(crate) fn offset_at(&self, position: LogPosition) -> Result<Offset> {
+    fn offset_at(&self, position: LogPosition) -> Result<Offset> {
         let Some(segment) = self.segments.get(position.segment) else { return Ok(self.end) };
         if position.byte > 0
             && let Some(header) = segment.reader().header_at(position.byte)?
@@ -135,12 +152,12 @@ impl RecoveryState {
         Ok(())
     }
 
-    /// Verifies and replays one segment, starting at `start_position`.
+    /// Verifies one segment. The producer state must already cover its batches below `apply_from`.
     pub(crate) fn verify_segment(
         &mut self,
         dir: &PartitionDir,
         index: usize,
-        start_position: u64,
+        apply_from: Offset,
     ) -> Result<SegmentRecovery> {
         let is_last = index + 1 == self.segments.len();
         let next_base_offset = self.segments.get(index + 1).map(Segment::base_offset);
@@ -148,7 +165,6 @@ impl RecoveryState {
         let ExpectedLog { synced_end, holes_possible_from, has_had_gaps, .. } = self.expected;
         let options = RecoveryOptions {
             mode,
-            start_position,
             holes_possible_from,
             synced_offset: if is_last && synced_end > self.log_start { synced_end } else { Offset::ZERO },
             // A batch's checksum does not cover its base offset, so a corrupt base offset in the last batch looks like
@@ -157,6 +173,7 @@ impl RecoveryState {
             next_base_offset,
         };
         let mut replayer = BatchReplayer {
+            apply_from,
             epochs: &mut self.epochs,
             rebuild_epochs: self.rebuild_epochs,
             producers: &mut self.producers,
@@ -166,32 +183,22 @@ impl RecoveryState {
         let Some(segment) = self.segments.get_mut(index) else { return Ok(SegmentRecovery::default()) };
         let base = segment.base_offset();
         let scan = segment.recover(&options, &mut replayer)?;
-        if scan.next_offset.is_none() && start_position > 0 {
-            // The batch at `start_position` was invalid, so scan the whole segment to find where the log ends.
-            self.rebuild_producers(dir, base)?;
-            return self.verify_segment(dir, index, 0);
-        }
         self.end = scan.next_offset.unwrap_or(base);
-        self.report.segments_verified += 1;
-        self.report.bytes_verified += scan.valid_bytes.saturating_sub(start_position);
-        let path = segment.reader().path();
-        for corruption in &scan.corrupt_ranges {
-            let offsets = corruption.offsets.clone();
-            let was_durable = offsets.start.max(self.log_start) < offsets.end;
-            dir.corruption.add(&CorruptRange {
-                path: path.clone(),
-                position: corruption.position,
-                offsets,
-                reason: corruption.reason.clone(),
-                was_durable,
-            });
+        if self.end < apply_from {
+            // The snapshot describes batches that the segment has lost.
+            self.rewind_producers(dir, base)?;
+            return self.verify_segment(dir, index, base);
         }
+        self.report.segments_verified += 1;
+        self.report.bytes_verified += scan.valid_bytes;
+        report_corruption(dir, segment.reader(), &scan.corrupt_ranges, self.log_start);
         Ok(scan)
     }
 }
 
 /// Checks the leader epoch of each well-formed batch and applies the batch to the producer state.
 struct BatchReplayer<'a> {
+    apply_from: Offset,
     epochs: &'a mut LeaderEpochCache,
     rebuild_epochs: bool,
     producers: &'a mut ProducerState,
@@ -207,7 +214,7 @@ impl RecoveryChecks for BatchReplayer<'_> {
         bytes: &[u8],
     ) -> std::result::Result<Option<AbortedTransaction>, Corruption> {
         self.check_epoch(header)?;
-        if header.producer_id().is_none() {
+        if header.producer_id().is_none() || header.last_offset() < self.apply_from {
             return Ok(None);
         }
         self.flags.has_producers = true;
@@ -248,21 +255,18 @@ impl RecoveryState {
         self.replay_producers(dir, &readers, end, end)
     }
 
-    /// Forgets the open transactions whose records are all deleted. If corrupt data is deleted before its repair, their
-    /// markers may be gone with it, and nothing else would end them. One that is still open has no records to hide.
+    /// Calls [`ProducerReplay::forget_deleted_transactions`] for the verified log.
     pub(crate) fn forget_deleted_transactions(&mut self, dir: &PartitionDir) -> Result<()> {
-        let mut markers = Vec::new();
-        for (producer, entry) in self.producers.iter() {
-            let is_deleted = entry.recent_batches.last().is_some_and(|batch| batch.last_offset < self.log_start);
-            if is_deleted && entry.txn_first_offset.is_some() {
-                markers.push(RemovedMarker { producer, previous_marker: None, offset: self.end });
-            }
-        }
-        if markers.is_empty() {
+        if self.producers.open_transactions().is_empty() {
             return Ok(());
         }
-        self.snapshots.close_transactions(dir, &markers)?;
-        self.rebuild_producers(dir, self.end)
+        let readers = SegmentList::from(readers_of(&self.segments));
+        let markers = self.replay(dir, &readers).forget_deleted_transactions(&mut self.producers, self.end)?;
+        self.snapshots.close_transactions(dir, &markers)
+    }
+
+    const fn replay<'a>(&self, dir: &'a PartitionDir, segments: &'a SegmentList) -> ProducerReplay<'a> {
+        ProducerReplay { dir, segments, log_start: self.log_start, contiguous: self.contiguous, now: self.now }
     }
 
     /// Loads the newest snapshot at or below `max_snapshot_offset` and replays the log up to `end`. Rebuilds any
@@ -274,27 +278,24 @@ impl RecoveryState {
         max_snapshot_offset: Offset,
         end: Offset,
     ) -> Result<()> {
-        let snapshot = self.snapshots.read_newest(dir, max_snapshot_offset)?;
-        let (snapshot_offset, mut producers) = snapshot.unwrap_or_default();
-        producers.reset_last_seen(self.now);
-        let uncommitted = self.high_watermark..snapshot_offset;
-        restore_uncommitted(&mut producers, dir, &mut self.snapshots, readers, uncommitted, self.now)?;
-        for index in segment_index(readers, snapshot_offset)..readers.len() {
+        let replay = self.replay(dir, readers);
+        let (snapshot_offset, mut producers) =
+            replay.load_snapshot(&mut self.snapshots, max_snapshot_offset, self.high_watermark)?;
+        for index in self.segment_index(snapshot_offset)..readers.len() {
             let Some(segment) = self.segments.get_mut(index) else { break };
             let Some(reader) = readers.get(index) else { break };
             let is_active = index + 1 == readers.len();
-            if is_active && (snapshot_offset..end).contains(&reader.base_offset()) {
+            if is_active && snapshot_offset < reader.base_offset() && reader.base_offset() <= end {
                 // With this snapshot, the next recovery need not replay the sealed segments.
                 self.snapshots.write(dir, reader.base_offset(), &producers);
             }
-            let offsets = snapshot_offset..end_within(readers, index, end);
-            let aborted = replay_segment(dir, &mut producers, reader, offsets, self.now)?;
+            let aborted = replay.apply_segment(&mut producers, index, snapshot_offset..end)?;
             if self.flags.has_transactions && !is_indexed(reader, &aborted)? {
                 trace::warn(&reader.path(), || "rebuilding transaction index from the log");
                 // The replay has not seen the aborts before the snapshot, so keep their entries.
                 let mut entries = indexed_aborts_below(reader, snapshot_offset)?;
                 entries.extend(aborted);
-                segment.rebuild_txn_index(0, &entries)?;
+                segment.rebuild_txn_index(&entries)?;
             }
         }
         self.flags.has_transactions |= !producers.open_transactions().is_empty();
@@ -325,16 +326,6 @@ impl RecoveryState {
     }
 }
 
-/// Returns the index of the segment that contains `offset`, or 0 if it precedes all segments.
-fn segment_index(readers: &SegmentList, offset: Offset) -> usize {
-    readers.count_starting_up_to(offset).saturating_sub(1)
-}
-
-/// Limits `end` to the end of the segment at `index`.
-fn end_within(readers: &SegmentList, index: usize, end: Offset) -> Offset {
-    readers.get(index + 1).map_or(end, |next| end.min(next.base_offset()))
-}
-
 /// Returns the entries of the segment's transaction index whose abort marker is below `end`.
 fn indexed_aborts_below(reader: &SegmentReader, end: Offset) -> Result<Vec<AbortedTransaction>> {
     if end <= reader.base_offset() {
@@ -354,136 +345,6 @@ fn is_indexed(reader: &SegmentReader, aborted: &[AbortedTransaction]) -> Result<
         let found = indexed.binary_search_by_key(&entry.last_offset, |other| other.last_offset);
         found.is_ok_and(|index| indexed[index] == *entry)
     }))
-}
-
-/// Applies a segment's batches in `range` to `producers`, and returns the transactions they abort.
-fn replay_segment(
-    dir: &PartitionDir,
-    producers: &mut ProducerState,
-    reader: &SegmentReader,
-    range: Range<Offset>,
-    now: Timestamp,
-) -> Result<Vec<AbortedTransaction>> {
-    let mut aborted = Vec::new();
-    let is_replica = dir.is_replica();
-    let mut has_bad_checksum = false;
-    let skipped = reader.for_each_batch(range.start, range.end, &mut |header, bytes| {
-        if is_replica && verify_checksum(bytes, header).is_err() {
-            has_bad_checksum = true;
-        }
-        if let Some(transaction) = producers.apply(header, parse_control_record(header, bytes), now) {
-            aborted.push(transaction);
-        }
-    })?;
-    if is_replica && (!skipped.is_empty() || has_bad_checksum) {
-        report_invalid_segment(dir, reader);
-        dir.corruption.require_replay_after_repair();
-        return Ok(aborted);
-    }
-    // The state lacks these batches. The finding makes recovery replay them if they become readable again.
-    for SegmentCorruption { position, offsets, reason } in skipped {
-        if reason == Corruption::Unreadable {
-            dir.corruption.add(&CorruptRange { path: reader.path(), position, offsets, reason, was_durable: true });
-        }
-    }
-    Ok(aborted)
-}
-
-/// Records that a segment is corrupt, unless that is already known. The recorded offset range is empty, because the
-/// unreadable offsets are not known yet. The repair from other replicas scans the segment to find them.
-fn report_invalid_segment(dir: &PartitionDir, reader: &SegmentReader) {
-    let base = reader.base_offset();
-    let is_reported = dir.corruption.findings().ranges.iter().any(|range| range.segment() == Some(base));
-    if !is_reported {
-        dir.corruption.add(&CorruptRange {
-            path: reader.path(),
-            position: 0,
-            offsets: base..base,
-            reason: Corruption::Malformed { reason: "the segment has an invalid batch".to_owned() },
-            was_durable: true,
-        });
-    }
-}
-
-/// Returns the producer state as of `end`, by replaying the log from the newest valid snapshot at or below it.
-pub(crate) fn rebuild_producers(
-    dir: &PartitionDir,
-    snapshots: &mut SnapshotFiles,
-    readers: &SegmentList,
-    end: Offset,
-    high_watermark: Offset,
-    now: Timestamp,
-) -> Result<ProducerState> {
-    let (snapshot_offset, mut producers) = snapshots.read_newest(dir, end)?.unwrap_or_default();
-    producers.reset_last_seen(now);
-    restore_uncommitted(&mut producers, dir, snapshots, readers, high_watermark..snapshot_offset, now)?;
-    let first = segment_index(readers, snapshot_offset);
-    for (index, reader) in (first..).zip(readers.range(first..readers.len())) {
-        replay_segment(dir, &mut producers, reader, snapshot_offset..end_within(readers, index, end), now)?;
-    }
-    Ok(producers)
-}
-
-/// Restores the state that a snapshot omits for the batches in `range`, which runs from the high watermark to the
-/// snapshot's offset. That state consists of the completed transactions that still hold back the last stable offset,
-/// and the batches that producers may retry.
-fn restore_uncommitted(
-    producers: &mut ProducerState,
-    dir: &PartitionDir,
-    snapshots: &mut SnapshotFiles,
-    readers: &SegmentList,
-    range: Range<Offset>,
-    now: Timestamp,
-) -> Result<()> {
-    if range.is_empty() {
-        return Ok(());
-    }
-    let mut replayed = ProducerState::default();
-    let may_have_marker = replay_range(&mut replayed, readers, range.clone(), now)?;
-    if may_have_marker {
-        // A marker's transaction may have started below the high watermark, so replay again from an earlier snapshot.
-        let (snapshot_offset, snapshot) = snapshots.read_newest(dir, range.start)?.unwrap_or_default();
-        replayed = snapshot;
-        replay_range(&mut replayed, readers, snapshot_offset..range.end, now)?;
-    }
-    producers.restore_from_replay(replayed, range.end);
-    Ok(())
-}
-
-/// Applies the batches in `range` to `producers`, except one that extends beyond its end. The range has been deleted, so
-/// corrupt batches cannot be repaired, and are left out.
-pub(crate) fn replay_batches_below(
-    producers: &mut ProducerState,
-    readers: &SegmentList,
-    range: Range<Offset>,
-) -> Result<()> {
-    for reader in readers.range(segment_index(readers, range.start)..readers.len()) {
-        reader.for_each_batch(range.start, range.end, &mut |header, bytes| {
-            if header.next_offset() <= range.end && verify_checksum(bytes, header).is_ok() {
-                producers.apply(header, parse_control_record(header, bytes), Timestamp::default());
-            }
-        })?;
-    }
-    Ok(())
-}
-
-/// Applies the batches in `range` to `producers`. Returns whether the range has a transaction marker, or offsets that
-/// could not be read.
-pub(crate) fn replay_range(
-    producers: &mut ProducerState,
-    readers: &SegmentList,
-    range: Range<Offset>,
-    now: Timestamp,
-) -> Result<bool> {
-    let mut may_have_marker = false;
-    for reader in readers.range(segment_index(readers, range.start)..readers.len()) {
-        let skipped = reader.for_each_batch(range.start, range.end, &mut |header, bytes| {
-            may_have_marker |= header.is_control();
-            producers.apply(header, parse_control_record(header, bytes), now);
-        })?;
-        may_have_marker |= !skipped.is_empty();
-    }
-    Ok(may_have_marker)
 }
 
 pub(crate) fn readers_of(segments: &[Segment]) -> Vec<Arc<SegmentReader>> {

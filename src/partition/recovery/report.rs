@@ -119,9 +119,9 @@ pub struct CorruptRange {
     /// The kind of corruption. If an earlier open found the range, every kind except [`Corruption::Missing`] becomes
     /// [`Corruption::Malformed`] with the same message.
     pub reason: Corruption,
-    /// Whether the range holds records that the log must have. `false` if it lies below the log start offset, or if it
-    /// is the lost end of a replica, which may never have been committed. Such a range does not take the partition
-    /// offline.
+    /// Whether the range holds records that the log must have. `false` if it lies below the log start offset outside a
+    /// cluster, or if it is the lost end of a replica, which may never have been committed. Such a range does not take
+    /// the partition offline.
     pub was_durable: bool,
 }
 

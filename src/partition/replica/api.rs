@@ -12,7 +12,7 @@ use super::role::CommitStatus;
 use crate::error::{Error, OtherError, Result};
 use crate::partition::producers::snapshot_codec;
 use crate::partition::published::{LogSegments, PublishedState};
-use crate::partition::recovery::replay::replay_batches_below;
+use crate::partition::recovery::producer_replay::ProducerReplay;
 use crate::partition::write::flush_state::FlushState;
 use crate::partition::write::flusher::AppendTicket;
 use crate::partition::write::truncate::Truncation;
@@ -222,7 +222,9 @@ impl PartitionReplication<'_> {
         let has_producers = writer.metadata.flags().has_producers;
         drop(writer);
         if has_producers {
-            replay_batches_below(&mut producers, &view.segments, offset..start)?;
+            // These batches are deleted, so corrupt ones cannot be repaired, and are left out.
+            let replay = ProducerReplay::new(&self.inner.dir, &view, self.inner.clock.wall());
+            replay.apply_valid_batches(&mut producers, offset..start)?;
         }
         Ok(Some(self.complete_snapshot(producers, start)))
     }

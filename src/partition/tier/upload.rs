@@ -14,7 +14,7 @@ use crate::partition::producers::snapshot_codec;
 use crate::partition::producers::state::parse_control_record;
 use crate::partition::published::{LogOffsets, LogSegments};
 use crate::partition::read::fetch::aborted_between;
-use crate::partition::recovery::replay::replay_range;
+use crate::partition::recovery::producer_replay::ProducerReplay;
 use crate::partition::{Partition, ProducerState};
 use crate::record::header::BatchHeader;
 use crate::segment::{Decoding, ReadBounds, SegmentBatches};
@@ -190,8 +190,13 @@ struct ObjectBuilder<'a> {
 impl ObjectBuilder<'_> {
     fn build(mut self, partition: &Partition, start: Offset, config: &TieringConfig) -> Result<Option<Upload>> {
         if self.position.offset < start {
-            let skipped = self.position.offset..start;
-            replay_range(&mut self.position.producers, &self.view.segments, skipped, Timestamp::default())?;
+            let replay = ProducerReplay::new(partition.dir(), self.view, Timestamp::default());
+            let corrupt = replay.apply_valid_batches(&mut self.position.producers, self.position.offset..start)?;
+            // An object never changes, so it must not hold provisional state.
+            if let Some(range) = corrupt.first() {
+                return Err(range.to_error());
+            }
+            replay.forget_deleted_transactions(&mut self.position.producers, start)?;
             self.position.offset = start;
         }
         while self.index.bytes() < config.object_bytes {
@@ -206,6 +211,12 @@ impl ObjectBuilder<'_> {
         let end = self.position.offset;
         if end == start {
             return Ok(None);
+        }
+        // The outcome of a transaction is provisional if its marker may be in a corrupt range.
+        if !self.position.producers.open_transactions().is_empty()
+            && let Some(range) = partition.corruption().findings().ranges.iter().find(|range| range.offsets.end > end)
+        {
+            return Err(range.to_error());
         }
         self.index.aborted.extend(aborted_between(self.view, start, end)?);
         let producers = &mut self.position.producers;

@@ -8,7 +8,6 @@ use super::txn_index_cache::TxnIndexCache;
 use crate::error::{Error, Result};
 use crate::segment::files::{FileKind, SegmentFiles};
 use crate::segment::log_file::LogFile;
-use crate::segment::validator::BatchValidator;
 use crate::storage::rewriter::Rewriter;
 use crate::storage::unreadable::try_read;
 
@@ -47,7 +46,7 @@ impl TxnIndexWriter {
         Ok(())
     }
 
-    /// Keeps the entries for batches before byte `position` of the `.log` file, and replaces the rest with `aborted`.
+    /// Replaces the entries with `aborted`.
     ///
     /// The changes are synced immediately, because entries lost in a crash might never be recreated: recovery skips
     /// batches that are known to be durable.
@@ -55,16 +54,9 @@ impl TxnIndexWriter {
         &mut self,
         log: &LogFile,
         cache: &TxnIndexCache,
-        position: u64,
         aborted: &[AbortedTransaction],
     ) -> Result<()> {
-        let mut index = TxnIndex::new(log.base_offset);
-        if position > 0 {
-            let validator = BatchValidator::new(log.base_offset);
-            let end = log.end_offset_at(0, position, &validator)?;
-            index = cache.get(log)?.truncated(end);
-        }
-        let length = (index.len() * ENTRY_BYTES) as u64;
+        let index = TxnIndex::new(log.base_offset);
         let mut bytes = Vec::new();
         for entry in aborted {
             let is_accepted = index.push(*entry);
@@ -72,7 +64,7 @@ impl TxnIndexWriter {
                 bytes.extend_from_slice(&entry.to_bytes());
             }
         }
-        replace_entries(&log.files, length, &bytes)?;
+        replace_entries(&log.files, &bytes)?;
         cache.replace(Arc::new(index));
         self.may_have_stale_tail = false;
         Ok(())
@@ -117,28 +109,28 @@ fn truncate_if_longer(files: &SegmentFiles, length: u64) -> Result<()> {
     files.sync_txn_index()
 }
 
-/// Makes `bytes` follow the first `length` bytes of the transaction index, and syncs it. The bytes are written even if
+/// Makes `bytes` the content of the transaction index, and syncs it. The bytes are written even if
 /// the file already contains them, because an earlier sync may have failed.
-fn replace_entries(files: &SegmentFiles, length: u64, bytes: &[u8]) -> Result<()> {
+fn replace_entries(files: &SegmentFiles, bytes: &[u8]) -> Result<()> {
     let write_error = |error| files.io_error("write", FileKind::TxnIndex, error);
     let file = match files.open_index(FileKind::TxnIndex).map_err(write_error)? {
         None if bytes.is_empty() => return Ok(()),
         None => files.open_or_create_index(FileKind::TxnIndex).map_err(write_error)?,
-        Some(file) if bytes.is_empty() && file.len().map_err(write_error)? == length => return Ok(()),
+        Some(file) if bytes.is_empty() && file.len().map_err(write_error)? == 0 => return Ok(()),
         Some(file) => file,
     };
     // Correct entries must stay in the file. If a crash or a full disk prevented writing them again, the next recovery
     // would find a valid index without them. An unreadable file is written anew.
-    let stored = try_read(&**file, length..length + bytes.len() as u64).map_err(write_error)?.unwrap_or_default();
+    let stored = try_read(&**file, 0..bytes.len() as u64).map_err(write_error)?.unwrap_or_default();
     let correct_bytes = stored.iter().zip(bytes).take_while(|(stored, new)| stored == new).count();
-    let correct_end = length + correct_bytes as u64;
+    let correct_end = correct_bytes as u64;
     drop(stored); // it may map the bytes that are truncated
     if file.len().map_err(write_error)? > correct_end {
         file.truncate(correct_end).map_err(write_error)?;
     }
     if !bytes.is_empty() {
         let path = files.path(FileKind::TxnIndex);
-        Rewriter::new(&**files.storage(), &path, &**file).write(length, bytes).map_err(write_error)?;
+        Rewriter::new(&**files.storage(), &path, &**file).write(0, bytes).map_err(write_error)?;
     }
     files.mark_txn_index_dirty();
     files.sync_txn_index()?;

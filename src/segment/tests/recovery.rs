@@ -170,25 +170,6 @@ fn offset_gap_is_corruption_only_if_contiguous() {
     assert_eq!(recovery.invalid_tail.unwrap().position, 300);
 }
 
-/// Batches before the start position are indexed but not verified.
-#[test]
-fn recovery_verifies_from_start_position() {
-    let dir = memory_dir();
-    let batches = make_batches(8);
-    let mut segment = load_from_bytes(&dir, &batches.concat());
-    segment.recover(&RecoveryOptions::active(), &mut RecordingChecks::default()).unwrap();
-    let original_files = (dir.read_file(0, "index"), dir.read_file(0, "timeindex"), dir.read_file(0, "txnindex"));
-    let mut checks = RecordingChecks::default();
-    let options = RecoveryOptions { start_position: 500, ..RecoveryOptions::active() };
-    let recovery = segment.recover(&options, &mut checks).unwrap();
-    assert_eq!(checks.seen.iter().map(|seen| seen.0).collect::<Vec<_>>(), [500, 600, 700]);
-    assert_eq!((recovery.valid_bytes, recovery.batches), (800, 3));
-    assert_eq!(
-        (dir.read_file(0, "index"), dir.read_file(0, "timeindex"), dir.read_file(0, "txnindex")),
-        original_files
-    );
-}
-
 #[test]
 fn legacy_message_is_reported() {
     let dir = memory_dir();

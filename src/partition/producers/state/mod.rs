@@ -339,6 +339,14 @@ impl ProducerState {
         }
     }
 
+    /// Ends the producer's open transaction without an outcome. It must have no records left.
+    pub(crate) fn forget_transaction(&mut self, id: ProducerId) {
+        let Some(producer) = self.entries.get_mut(&id) else { return };
+        if let Some(first_offset) = producer.txn_first_offset.take() {
+            self.transactions.forget(first_offset);
+        }
+    }
+
     /// Inserts an entry from a snapshot. Returns `false` if the id was already present.
     pub(crate) fn restore(&mut self, id: ProducerId, producer: ProducerStateEntry) -> bool {
         if let Some(first) = producer.txn_first_offset {
