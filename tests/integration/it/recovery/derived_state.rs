@@ -22,6 +22,7 @@ use crate::support::wal::{self, DIRECTORY};
 const SEGMENT: &str = "data/wal-0/00000000000000000000.log";
 
 // Byte positions within a batch.
+const LEADER_EPOCH: usize = 15;
 const MAX_TIMESTAMP: usize = 41;
 const MARKER_TYPE: usize = 69;
 
@@ -217,6 +218,18 @@ fn no_replay_reopens_a_transaction_whose_corrupt_marker_was_deleted() {
     let partition = open(&storage);
     partition.truncate_to(Offset(5), TruncateMode::Force).unwrap();
     assert_eq!(committed_offsets(&partition), [2, 3, 4]);
+}
+
+#[test]
+fn leader_epochs_that_are_rebuilt_across_damage_are_not_stored() {
+    let storage = MemoryStorage::new(1);
+    write_transactions(&storage, &[]).close().unwrap();
+    Damage::Delete.apply(&storage, "data/wal-0/leader-epoch-checkpoint");
+    let flip = flip_at(&storage, SEGMENT, 1, LEADER_EPOCH);
+    flip.apply(&storage, SEGMENT);
+    open(&storage).close().unwrap();
+    flip.apply(&storage, SEGMENT);
+    assert_eq!(committed_offsets(&open(&storage)), [0, 1, 2, 3]);
 }
 
 fn append_at(partition: &Partition, timestamp: i64) {
