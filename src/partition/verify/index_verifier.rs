@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::path::Path;
 
+use super::producer_verifier::ExpectedAbort;
 use super::stored_state::StoredState;
 use crate::error::{Corruption, Error, Result};
 use crate::partition::producers::txn_index_checksums::ChecksumStatus;
@@ -123,12 +124,11 @@ impl IndexVerifier {
         Ok(())
     }
 
-    /// Checks and removes the index entries up to and including the batch at byte `position`. If the batch is an abort
-    /// marker, `aborted_from` is the first known offset of its transaction.
-    pub(crate) fn check_batch(&mut self, position: u64, header: &BatchHeader, aborted_from: Option<Offset>) {
+    /// Checks and removes the index entries up to and including the batch at byte `position`.
+    pub(super) fn check_batch(&mut self, position: u64, header: &BatchHeader, expected: &ExpectedAbort) {
         self.check_offset_entries(position, header);
         self.check_time_entries(header);
-        self.check_txn_entries(header, aborted_from);
+        self.check_txn_entries(header, expected);
     }
 
     fn check_offset_entries(&mut self, position: u64, header: &BatchHeader) {
@@ -150,23 +150,30 @@ impl IndexVerifier {
         }
     }
 
-    fn check_txn_entries(&mut self, header: &BatchHeader, aborted_from: Option<Offset>) {
+    fn check_txn_entries(&mut self, header: &BatchHeader, expected: &ExpectedAbort) {
         let last = header.last_offset();
         // Stays set if the batch is an abort marker that no transaction index entry covers.
-        let mut unindexed_txn_start = aborted_from;
+        let mut unindexed = expected.required;
         while let Some(entry) = self.aborted.pop_front_if(|entry| entry.last_offset <= last) {
             let refers_to_batch =
                 header.is_control() && entry.last_offset == last && header.producer_id() == Some(entry.producer_id);
-            if refers_to_batch {
-                if unindexed_txn_start.is_some_and(|first| entry.first_offset <= first) {
-                    unindexed_txn_start = None;
+            if entry.last_offset >= header.base_offset() && !expected.allows(&entry) {
+                let offsets = entry.first_offset..entry.last_offset;
+                let description = format!("offsets {}..{} are not an aborted transaction", offsets.start, offsets.end);
+                self.report(IndexKind::Transaction, description);
+            } else if refers_to_batch {
+                if let Some(seen) = unindexed
+                    && entry.first_offset <= seen.first_offset
+                    && entry.last_stable_offset <= seen.last_stable_offset
+                {
+                    unindexed = None;
                 }
             } else if entry.last_offset >= header.base_offset() && !self.accepts_lost_markers {
                 // Only an entry within this batch is wrong. An earlier one is in a gap, where its marker may have been.
                 self.report_txn_entry(entry);
             }
         }
-        if unindexed_txn_start.is_some() {
+        if unindexed.is_some() {
             self.report(IndexKind::Transaction, format!("no entry matches the abort marker at offset {last}"));
         }
     }

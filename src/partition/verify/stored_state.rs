@@ -32,7 +32,7 @@ use crate::storage::checkpoint::{
 use crate::storage::directory::{LOCK_FILE_NAME, NODE_STATE_FILE, file_exists, if_exists, list_partition, parent_of};
 use crate::storage::{DirEntry, Storage};
 use crate::types::{Offset, TopicId, TopicPartition};
-use crate::util::collections::SortedMap;
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// The offset checkpoints and the clean-shutdown file of a log, or of a partition that is used without a log.
 #[derive(Default)]
@@ -122,6 +122,8 @@ pub(crate) struct StoredState {
     /// The corruption and data loss that were recorded earlier and are still unresolved.
     pub(crate) findings: Findings,
     pub(crate) txn_checksums: TxnIndexChecksums,
+    /// The offsets of the producer snapshots that recovery may use.
+    pub(crate) snapshots: SortedSet<Offset>,
     pub(crate) tier: StoredTier,
     pub(crate) problems: Vec<Problem>,
 }
@@ -195,6 +197,7 @@ impl StoredState {
             epochs,
             findings,
             txn_checksums,
+            snapshots: files_with_suffix(&entries, ".snapshot").into_iter().map(|(offset, _)| offset).collect(),
             tier: StoredTier::default(),
             problems: Vec::new(),
         };
@@ -215,6 +218,7 @@ impl StoredState {
         for (base, _) in files_with_suffix(&entries, ".log.swap") {
             files.problems.extend(check_swap_file(storage, path, base)?);
         }
+        state.snapshots.retain(|offset| is_clean || *offset <= state.recovery_point);
         files.check_snapshots(&state)?;
         state.tier.local_log_start = state.log_start;
         let tier_result = state.tier.read_file(storage, path, &entries);

@@ -3,7 +3,7 @@
 //! The verify and repair tools call [`PartitionVerifier::run`] for each partition. It takes these steps:
 //!
 //! 1. Read the metadata files, which say what the segments should contain ([`StoredState`]).
-//! 2. Scan each segment, and compare its indexes with its batches.
+//! 2. Scan each segment, and compare its indexes and the producer snapshots with its batches.
 //! 3. Check the leader epoch checkpoint, the log start offset and the topic id.
 //! 4. Add the findings of earlier opens.
 
@@ -15,27 +15,26 @@ use bytes::Bytes;
 
 use super::index_verifier::IndexVerifier;
 use super::problem::{PartitionSummary, Problem, ProblemKind};
+use super::producer_verifier::ProducerVerifier;
 use super::stored_state::{SegmentStatus, StoredCheckpoints, StoredState, Swap};
 use crate::error::{Corruption, Error, Result};
 use crate::partition::corruption::findings::{FINDINGS_FILE, Findings};
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::EPOCH_CHECKPOINT_FILE;
-use crate::partition::producers::state::{ProducerState, parse_control_record};
+use crate::partition::producers::snapshot_codec;
+use crate::partition::producers::snapshot_files::{self, MAX_SNAPSHOT_BYTES};
 use crate::partition::recovery::unsynced_tail::is_end_of_log;
 use crate::record::batches::Batches;
-use crate::record::control::ControlRecord;
 use crate::record::header::BatchHeader;
 use crate::segment::{FileScan, IndexSource, ReadBounds, Region, SegmentFileName};
-use crate::storage::checkpoint::partition_metadata;
+use crate::storage::checkpoint::{partition_metadata, read_all};
 use crate::storage::directory::{file_exists, if_exists};
 use crate::storage::{Storage, StorageFile};
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
 /// Once a segment has this many problems, further ones are merged into the last.
 const MAX_PROBLEMS_PER_SEGMENT: usize = 64;
-/// Limits the memory of a scan. On reaching this number, the scan forgets the open transactions.
-const MAX_OPEN_TRANSACTIONS: usize = 100_000;
 
 /// A partition directory to check.
 pub(crate) struct PartitionVerifier<'a> {
@@ -123,10 +122,7 @@ struct Scan<'a> {
     epochs_start: Offset,
     /// Set if a batch's leader epoch contradicts the checkpoint or an earlier batch.
     epoch_mismatch: Option<Corruption>,
-    /// The producers that are known to have an open transaction.
-    producers: ProducerState,
-    /// The offset after the last batch that `producers` includes.
-    producers_end: Offset,
+    producers: ProducerVerifier,
     result: VerifiedPartition,
 }
 
@@ -156,8 +152,7 @@ impl<'a> Scan<'a> {
             // Without a checkpoint, recovery derives the epochs from all batches, including deleted ones.
             epochs_start: if epochs.entries().is_empty() { Offset::ZERO } else { state.log_start },
             epoch_mismatch: None,
-            producers: ProducerState::default(),
-            producers_end: Offset::ZERO,
+            producers: ProducerVerifier::new(state.log_start),
             result,
         };
         let mut segments = state.segments.iter().peekable();
@@ -220,11 +215,12 @@ impl<'a> Scan<'a> {
             }
             let (kind, resume_offset, description) = match region {
                 Region::Batch(header, batch) => {
-                    let aborted_from = self.track_transactions(&header, batch);
+                    let expected = self.producers.add_batch(&header, batch);
                     if let Some(indexes) = &mut indexes {
-                        indexes.check_batch(bytes.start, &header, aborted_from);
+                        indexes.check_batch(bytes.start, &header, &expected);
                     }
                     self.add_batch(path, bytes.start, &header, batch);
+                    self.check_snapshot(header.next_offset())?;
                     valid_bytes = bytes.end;
                     continue;
                 }
@@ -298,32 +294,24 @@ impl<'a> Scan<'a> {
         scan
     }
 
-    /// Updates the open transactions with the next batch. If the batch is an abort marker, returns the offset at which
-    /// this scan first saw the aborted transaction.
-    fn track_transactions(&mut self, header: &BatchHeader, bytes: &[u8]) -> Option<Offset> {
-        // An offset gap may have contained markers, so the transactions are no longer known to be open.
-        if header.base_offset() != self.producers_end || self.producers.iter().len() >= MAX_OPEN_TRANSACTIONS {
-            self.producers = ProducerState::default();
+    /// Compares the producer snapshot at `offset`, if there is a valid one, with the batches that end there.
+    fn check_snapshot(&mut self, offset: Offset) -> Result<()> {
+        if offset <= self.state.log_start || !self.state.snapshots.contains(&offset) {
+            return Ok(());
         }
-        self.producers_end = header.next_offset();
-        if !header.is_transactional() {
-            return None;
+        let name = snapshot_files::file_name(offset);
+        let bytes = match read_all(self.verifier.storage, &self.verifier.path.join(&name), MAX_SNAPSHOT_BYTES) {
+            // `StoredState` reports an invalid file.
+            Err(Error::CorruptFile { .. }) => None,
+            result => result?,
+        };
+        if let Some(bytes) = bytes
+            && let Ok(snapshot) = snapshot_codec::parse(&bytes, offset)
+            && let Some(producer) = self.producers.find_contradiction(&snapshot)
+        {
+            self.report_file(&name, &format!("the state of producer {} does not match its batches", producer.0));
         }
-        if !header.is_control() {
-            // A transaction whose records compaction has removed needs no index entry.
-            if header.record_count() > 0 {
-                self.producers.track_transactions(header, None);
-            }
-            return None;
-        }
-        let control = parse_control_record(header, bytes);
-        if matches!(control, Some(ControlRecord::Abort { .. })) {
-            let aborted = self.producers.track_transactions(header, control)?;
-            return Some(aborted.first_offset);
-        }
-        // Like a commit, a marker that compaction has emptied ends its transaction without an index entry.
-        self.producers.track_transactions(header, Some(ControlRecord::Commit { coordinator_epoch: 0 }));
-        None
+        Ok(())
     }
 
     /// Checks the leader epoch and the records of a batch whose checksum is valid, and adds it to the summary.

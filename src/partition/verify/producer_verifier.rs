@@ -1,0 +1,145 @@
+//! Compares transaction index entries and producer snapshots with the batches from which they were derived.
+//!
+//! A valid checksum shows only that such a file is unchanged, not that it was right. Compaction, retention and repairs
+//! remove batches, so a file can know more than the log does. It is reported only if the batches contradict it.
+
+use crate::partition::producers::state::{ProducerState, ProducerStateEntry, parse_control_record};
+use crate::record::control::ControlRecord;
+use crate::record::header::BatchHeader;
+use crate::segment::AbortedTransaction;
+use crate::types::{Offset, ProducerId, Sequence};
+use crate::util::collections::SortedMap;
+
+/// Limits the memory of a scan. On reaching this number, the scan forgets the producers.
+const MAX_PRODUCERS: usize = 100_000;
+
+/// What the batches so far prove about their producers.
+#[derive(Default)]
+pub(super) struct ProducerVerifier {
+    log_start: Offset,
+    /// The producers that are known to have an open transaction.
+    open: ProducerState,
+    /// `open` includes every transaction that has started at or after this offset.
+    complete_from: Offset,
+    /// The offset after the last batch.
+    end: Offset,
+    latest: SortedMap<ProducerId, LatestBatches>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct LatestBatches {
+    /// The last offset and the last sequence number of the latest batch that has sequence numbers.
+    data: Option<(Offset, Sequence)>,
+    marker: Option<Offset>,
+}
+
+/// What a batch proves about the transaction index entry that ends at it.
+#[derive(Clone, Copy)]
+pub(super) struct ExpectedAbort {
+    /// Set if the batch is the abort marker of a transaction that the scan has seen. The index must then have an entry
+    /// whose first offset and last stable offset are no higher.
+    pub(super) required: Option<AbortedTransaction>,
+    /// The producer's previous marker. An entry that starts before it hides the records of another transaction.
+    previous_marker: Option<Offset>,
+    /// The batch aborts no transaction that has started at or after this offset.
+    first_offset_limit: Offset,
+}
+
+impl ExpectedAbort {
+    pub(super) fn allows(&self, entry: &AbortedTransaction) -> bool {
+        self.previous_marker < Some(entry.first_offset) && entry.first_offset < self.first_offset_limit
+    }
+}
+
+impl ProducerVerifier {
+    pub(super) fn new(log_start: Offset) -> Self {
+        Self { log_start, ..Self::default() }
+    }
+
+    /// Processes the next valid batch.
+    pub(super) fn add_batch(&mut self, header: &BatchHeader, bytes: &[u8]) -> ExpectedAbort {
+        let mut expected = ExpectedAbort { required: None, previous_marker: None, first_offset_limit: Offset::MAX };
+        // Damage to deleted batches is never repaired, so the derived state may lack them.
+        if header.last_offset() < self.log_start {
+            return expected;
+        }
+        self.advance(header);
+        let Some(id) = header.producer_id() else { return expected };
+        let control = parse_control_record(header, bytes);
+        let latest = self.latest.entry(id).or_default();
+        expected.previous_marker = latest.marker;
+        if control.and_then(ControlRecord::transaction_result).is_some() {
+            latest.marker = Some(header.last_offset());
+        } else if let Some(sequence) = header.last_sequence() {
+            latest.data = Some((header.last_offset(), sequence));
+        }
+        let aborted = self.track_transactions(header, control);
+        if matches!(control, Some(ControlRecord::Abort { .. })) {
+            expected.required = aborted;
+        }
+        if aborted.is_none() {
+            expected.first_offset_limit = self.complete_from;
+        }
+        expected
+    }
+
+    fn advance(&mut self, header: &BatchHeader) {
+        let is_full = self.latest.len() >= MAX_PRODUCERS;
+        if is_full {
+            self.latest.clear();
+        }
+        // An offset gap may have contained markers, so the transactions are no longer known to be open.
+        if is_full || header.base_offset() != self.end {
+            self.open = ProducerState::default();
+            self.complete_from = header.base_offset();
+        }
+        self.end = header.next_offset();
+    }
+
+    /// Returns the transaction that the batch aborts, if any.
+    fn track_transactions(
+        &mut self,
+        header: &BatchHeader,
+        control: Option<ControlRecord>,
+    ) -> Option<AbortedTransaction> {
+        let id = header.producer_id()?;
+        if !header.is_transactional() && !self.open.contains(id) {
+            return None;
+        }
+        if header.record_count() > 0 {
+            return self.open.track_transactions(header, control);
+        }
+        // Compaction has emptied the batch. The derived state may or may not still have its transaction.
+        self.complete_from = self.end;
+        if header.is_control() {
+            self.open.forget_transaction(id);
+        }
+        None
+    }
+
+    /// Returns a producer that the batches contradict in `snapshot`, which is the state after the last of them.
+    pub(super) fn find_contradiction(&self, snapshot: &ProducerState) -> Option<ProducerId> {
+        let open = self.open.iter().map(|(id, _)| id);
+        let mut producers = snapshot.iter().map(|(id, _)| id).chain(open);
+        producers.find(|&id| {
+            let entry = snapshot.get(id);
+            self.contradicts_transaction(id, entry.and_then(|entry| entry.txn_first_offset))
+                || entry.is_some_and(|entry| self.contradicts_sequence(id, entry))
+        })
+    }
+
+    /// `stored` is the first offset of the producer's open transaction, according to a snapshot.
+    fn contradicts_transaction(&self, id: ProducerId, stored: Option<Offset>) -> bool {
+        let seen = self.open.get(id).and_then(|entry| entry.txn_first_offset);
+        let Some(stored) = stored else { return seen.is_some() };
+        let has_ended = self.latest.get(&id).is_some_and(|latest| latest.marker > Some(stored));
+        has_ended || (stored >= self.complete_from && seen != Some(stored))
+    }
+
+    fn contradicts_sequence(&self, id: ProducerId, entry: &ProducerStateEntry) -> bool {
+        let Some(stored) = entry.recent_batches.last() else { return false };
+        let Some((offset, sequence)) = self.latest.get(&id).and_then(|latest| latest.data) else { return false };
+        let is_outdated = (self.log_start..offset).contains(&stored.last_offset);
+        is_outdated || (stored.last_offset == offset && stored.last_sequence != Some(sequence))
+    }
+}
