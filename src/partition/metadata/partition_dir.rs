@@ -442,6 +442,11 @@ impl PartitionDir {
         Error::Other(OtherError::ReplicaUnderRepair { partition })
     }
 
+    /// Returns whether the partition rejects clients until an operator has resolved its findings.
+    pub(crate) fn is_offline(&self) -> bool {
+        !self.is_replica() && self.corruption.rejects_clients()
+    }
+
     /// Loads the findings from `findings.taffrail`. If that file is itself corrupt or missing, reports that and makes
     /// recovery verify the whole log.
     pub(crate) fn load_findings(&self, is_required: bool) -> Result<()> {

@@ -904,7 +904,10 @@ impl LogLoader<'_> {
             state.flags.highest_epoch = highest_epoch;
             self.dir.write_flags(state.flags)?;
         }
-        if state.epochs.entries() != previous_entries {
+        if state.rebuild_epochs && self.dir.is_offline() {
+            // These epochs come from damaged batches. Without the file, the next recovery derives them again.
+            self.dir.defer_epochs();
+        } else if state.epochs.entries() != previous_entries {
             self.dir.write_or_defer_epochs(state.epochs.entries())?;
         }
         Ok(())

@@ -734,7 +734,10 @@ impl Writer {
         if was_trimmed || !is_synced || self.dir.is_unmanaged() || has_outdated_epochs {
             self.log.sync_segments()?;
             self.dir.sync_directory()?;
-            skip_if_disk_full(self.dir.write_epochs(self.metadata().epochs.entries()))?;
+            let are_epochs_provisional = self.dir.has_deferred_epochs() && self.dir.is_offline();
+            if !are_epochs_provisional {
+                skip_if_disk_full(self.dir.write_epochs(self.metadata().epochs.entries()))?;
+            }
         }
         // A concurrent sync of another file may have poisoned the partition.
         self.health.check_open()?;
