@@ -419,8 +419,8 @@ impl SegmentReader {
         Ok(Some(scan.next_offset()))
     }
 
-    /// Verifies the batches that overlap `from..bounds.up_to`, and calls `visit` for each valid one. Returns the corrupt
-    /// ranges. Messages in Kafka's old formats are skipped, and are not corrupt.
+    /// Verifies the batches that overlap `from..bounds.up_to`, and calls `visit` for each valid one. Returns the
+    /// corrupt ranges. Messages in Kafka's old formats are skipped, and are not corrupt.
     pub(crate) fn for_each_batch(
         &self,
         from: Offset,

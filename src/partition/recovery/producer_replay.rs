@@ -1,7 +1,7 @@
 //! Derives the producer state from a snapshot and the batches after it.
 //!
-//! Only verified batches are applied. A state that lacks a corrupt batch is provisional: the corrupt range is saved as a
-//! finding before the state is stored, and recovery replays the segment again once that range is readable.
+//! Only verified batches are applied. A state that lacks a corrupt batch is provisional: the corrupt range is saved as
+//! a finding before the state is stored, and recovery replays the segment again once that range is readable.
 
 use std::ops::Range;
 
@@ -119,7 +119,7 @@ impl<'a> ProducerReplay<'a> {
     }
 
     /// Forgets each open transaction whose records are all deleted, if its marker may have been deleted too. Deleted
-    /// batches are never repaired, so nothing else would end it. If it is in fact still open, it has no records to hide.
+    /// batches are never repaired, so nothing else would end it. If it is still open, it has no records to hide.
     ///
     /// `producers` is the state at `end`. Returns the markers that are assumed to be gone.
     pub(crate) fn forget_deleted_transactions(

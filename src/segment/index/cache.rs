@@ -1,7 +1,8 @@
 //! Loads, rebuilds and replaces the offset index and the time index of a segment.
 //!
 //! Indexes are loaded on first use and checked against the batch headers (see `check.rs`). Missing or invalid
-//! ones are rebuilt from the log. An index stays in memory if it cannot be written, or its segment is read-only.
+//! ones are rebuilt from the log. An index stays in memory if it cannot be written, or its segment is read-only. So
+//! does the time index of a segment with corrupt batches.
 //!
 //! As long as all lookups are for recent records, only the last 8 KiB of a large index are read and checked. The first
 //! lookup of an older record loads the index again, and checks all of it.

@@ -257,7 +257,7 @@ impl World {
         Some(log)
     }
 
-    /// Damages a batch, lets a process open the log, and undoes the damage. The oracle then allows for no damage at all.
+    /// Damages a batch, lets a process open the log, and undoes the damage. The oracle then allows for no damage.
     fn open_with_passing_damage(&mut self) {
         let directory = self.current.directory.clone();
         let Some(damage) = Damage::inflict_on_batch(&self.machine, &directory, &mut self.rng) else { return };
