@@ -26,6 +26,8 @@ pub(crate) const GROUP_SEEDS: Count = Count::new(3, 1_000, 10_000);
 pub(crate) const DAMAGE_SEEDS: Count = Count::new(1, 500, 20_000);
 /// Seeds of the damage test with an object store.
 pub(crate) const BUCKET_DAMAGE_SEEDS: Count = Count::new(1, 300, 10_000);
+/// Seeds of the damage test for a partition outside a log.
+pub(crate) const LONE_DAMAGE_SEEDS: Count = Count::new(2, 200, 5_000);
 /// Seeds of the damage test on each real file system.
 pub(crate) const MOUNT_DAMAGE_SEEDS: Count = Count::new(1, 6, 100);
 /// Seeds of the random calls of two processes on the same files.

@@ -27,6 +27,7 @@ mod damage;
 mod disk;
 mod exemptions;
 mod history;
+mod lone;
 mod machine;
 mod model;
 #[cfg(target_os = "linux")]

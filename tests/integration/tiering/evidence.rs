@@ -124,6 +124,100 @@ fn missing_object_is_noticed_before_an_eviction() {
     }
 }
 
+fn empty(store: &MemoryObjectStore, pattern: &str) {
+    put(store, contents(store, pattern).into_iter().map(|(key, _)| (key, Bytes::new())).collect());
+}
+
+#[test]
+fn no_replica_evicts_the_records_of_a_damaged_object() {
+    for damage in [empty, corrupt] {
+        let (store, cluster) = uploaded_cluster(keeping_all());
+        let objects = contents(&store, "0006-");
+        damage(&store, "0006-");
+        cluster.log(0).set_topic_config(TOPIC, tiered_topic()).unwrap();
+        cluster.run_for(SETTLE);
+        assert_eq!(local_starts(&cluster), [0; 3]);
+        for node in 1..=3 {
+            assert!(cluster.log(node).background_errors().iter().any(|error| error.to_string().contains("0006-")));
+        }
+        put(&store, objects);
+        cluster.run_for(2 * SETTLE);
+        assert_eq!(local_starts(&cluster), [60; 3]);
+    }
+}
+
+#[test]
+fn every_cause_of_an_eviction_verifies_the_objects() {
+    let causes: [fn(&Fixture, &Log); 3] = [
+        |fixture, log| {
+            start_outage(&fixture.store);
+            log.set_topic_config(TOPIC, tiered_topic()).unwrap();
+        },
+        |_, log| {
+            log.set_topic_config(TOPIC, tiered_topic()).unwrap();
+            log.partition((TOPIC, 0)).unwrap().maintain().unwrap();
+        },
+        |fixture, log| {
+            fixture.storage.set_capacity(Some(fixture.storage.used_bytes()));
+            let _outcome = log.create_topic("other", TopicConfig::new());
+        },
+    ];
+    let local_starts = causes.map(|cause| {
+        let (fixture, log) = uploaded(keeping_all());
+        corrupt(&fixture.store, "0006-");
+        cause(&fixture, &log);
+        fixture.run(&log, 10);
+        local_start(&log)
+    });
+    assert_eq!(local_starts, [0; 3]);
+}
+
+/// Returns a cluster whose stopped follower has the last intact copy of offset 42, which no node knows.
+fn cluster_with_last_copy_on_follower() -> (TestCluster, u32) {
+    let (store, cluster) = uploaded_cluster(keeping_half());
+    let follower = cluster.followers(TOPIC, 0)[0];
+    cluster.stop(follower);
+    append(&cluster.log(0), 60..120);
+    cluster.run_for(SETTLE);
+    corrupt(&store, "0042-");
+    (cluster, follower)
+}
+
+#[test]
+fn follower_verifies_the_objects_before_it_restarts_from_the_tier() {
+    let (cluster, follower) = cluster_with_last_copy_on_follower();
+    cluster.restart(follower);
+    cluster.run_for(SETTLE);
+    assert_eq!(local_start(&cluster.log(follower)), 33);
+}
+
+#[test]
+fn unclean_leader_sets_aside_the_records_of_a_damaged_object() {
+    let (cluster, follower) = cluster_with_last_copy_on_follower();
+    for node in (1..=3).filter(|node| *node != follower) {
+        cluster.stop(node);
+    }
+    cluster.restart(follower);
+    cluster.run_for(SETTLE);
+    cluster.log(0).cluster().unwrap().elect_unclean_leader((TOPIC, 0)).unwrap();
+    cluster.run_for(SETTLE);
+    assert_eq!(local_start(&cluster.log(follower)), 120);
+    let disk = cluster.storage(follower);
+    let value = format!("{:0100}", 42);
+    let mut files = disk.paths().into_iter().filter_map(|path| disk.contents(path));
+    assert!(files.any(|bytes| String::from_utf8_lossy(&bytes).contains(&value)), "the last copy was deleted");
+}
+
+#[test]
+fn move_verifies_the_objects_whose_records_it_skips() {
+    let (store, cluster) = uploaded_cluster(keeping_all().replication_factor(1));
+    corrupt(&store, "0042-");
+    let target = NodeId(cluster.leader(TOPIC, 0) % 3 + 1);
+    cluster.log(0).cluster().unwrap().reassign(&ReassignmentPlan::new().assign((TOPIC, 0), [target])).unwrap();
+    cluster.run_for(SETTLE);
+    assert_eq!(local_start(&cluster.log(target.0)), 0);
+}
+
 #[test]
 fn deleted_catalog_stops_the_uploads() {
     let (fixture, log) = uploaded(keeping_all());

@@ -188,6 +188,35 @@ fn sweep_keeps_an_uncommitted_upload_until_its_records_are_uploaded_again() {
 }
 
 #[test]
+fn sweep_keeps_an_abandoned_upload_until_its_records_are_uploaded_again() {
+    const SEGMENT: &str = "/log/events-0/00000000000000000000.log";
+    let fixture = Fixture::new();
+    let log = fixture.open(tiered_topic());
+    fixture.run(&log, 2);
+    fixture.store.intercept(|request| (request.method == StoreMethod::Put).then_some(StoreFault::LoseReply));
+    append(&log, 0..5);
+    fixture.run(&log, 5);
+    let abandoned = fixture.store.keys().into_iter().find(|key| key.ends_with("-1-0.data")).unwrap();
+    let flip_last_record = || fixture.storage.flip_bit(SEGMENT, 800, 0).unwrap();
+    flip_last_record();
+    fixture.store.intercept(|_| None);
+    fixture.run(&log, 30);
+    assert!(fixture.store.keys().contains(&abandoned), "after the next commit");
+    fixture.clock.advance(DAY);
+    fixture.run(&log, 5);
+    assert!(fixture.store.keys().contains(&abandoned), "after the daily sweep");
+    log.close().unwrap();
+    let log = fixture.open(tiered_topic());
+    fixture.run(&log, 30);
+    assert!(fixture.store.keys().contains(&abandoned), "after the next claim");
+    log.close().unwrap();
+
+    flip_last_record();
+    fixture.run(&fixture.open(tiered_topic()), 30);
+    assert_no_orphans(&fixture);
+}
+
+#[test]
 fn sweep_after_attaching_keeps_an_uncommitted_upload() {
     let fixture = Fixture::new();
     let (log, uncommitted) = log_with_uncommitted_upload(&fixture);

@@ -28,6 +28,8 @@ pub(super) struct Census {
     pub(super) restorable: Records,
     /// The records that would be restorable if their data objects were still as they were written.
     pub(super) uploaded: Records,
+    /// Those of them whose batches are intact, even if another part of their object is not.
+    pub(super) readable: Records,
     /// The prefixes whose manifest is readable.
     pub(super) manifests: Vec<String>,
     /// The offsets of the manifest that `metadata` leads to.
@@ -69,6 +71,9 @@ impl Census {
                     let written = manifest.objects.iter().filter_map(|key| store.written(key));
                     census.uploaded = written.flat_map(|bytes| records_in(&bytes)).collect();
                     census.uploaded.retain(|record| manifest.offsets.contains(&record.offset));
+                    let current = manifest.objects.iter().filter_map(|key| objects.get(key));
+                    census.readable = current.flat_map(|bytes| records_in(bytes)).collect();
+                    census.readable.retain(|record| census.uploaded.contains(record));
                 }
                 census.offsets = manifest.map(|manifest| manifest.offsets);
             }

@@ -1,4 +1,4 @@
-//! All that the oracle tolerates: faults that no node has seen, and losses that an operator has accepted.
+//! All that the oracle tolerates: damage that leaves no evidence, and losses that an operator has accepted.
 
 use std::ops::Range;
 use std::path::Path;
@@ -10,19 +10,8 @@ use taffrail::tiering::RestoreReport;
 use super::census::Census;
 use super::formats::Record;
 use super::oracle::Oracle;
-use super::store::Sighting;
 use crate::damage::{base_offset, is_segment};
 use crate::exemptions::FIRST_FRAME_BYTES;
-
-/// A committed manifest entry is evidence until the store contradicts it, and eviction need not reread any object.
-/// Returns whether the `holders` of an uploaded record knew of no fault in the bucket when they evicted it.
-pub(super) fn may_evict(oracle: &Oracle, record: &Record, holders: &[u32], sightings: &[Sighting]) -> bool {
-    let was_warned = |sighting: &Sighting| {
-        let is_announced = oracle.announced.iter().any(|announced| announced.key == sighting.key);
-        is_announced || (holders.contains(&sighting.node) && sighting.local.contains(record))
-    };
-    oracle.uploaded.contains(record) && !sightings.iter().any(was_warned)
-}
 
 /// The bucket has nothing to do with a record that damage has destroyed before its upload.
 pub(super) fn lost_before_upload(oracle: &Oracle, record: &Record) -> bool {

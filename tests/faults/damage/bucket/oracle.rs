@@ -16,6 +16,8 @@ pub(super) struct Oracle {
     pub(super) required: Records,
     /// The records whose upload has been committed at some time.
     pub(super) uploaded: Records,
+    /// The records that the latest damage has corrupted before that. Only an unlisted object may still have them.
+    pub(super) corrupt_before_commit: Records,
     /// The prefixes that a user has deleted with their tier or topic.
     pub(super) disabled: Vec<String>,
     /// Whether damage has removed what some node knew about the uploads.
@@ -36,6 +38,7 @@ impl Oracle {
             committed: Records::new(),
             required: Records::new(),
             uploaded: Records::new(),
+            corrupt_before_commit: Records::new(),
             disabled: Vec::new(),
             has_forgotten_uploads: false,
             foreign: Records::new(),
@@ -56,6 +59,7 @@ impl Oracle {
         let known = self.census.local.values().flatten();
         self.committed.extend(known.filter(|record| is_released(record, &self.census)));
         self.released_foreign.extend(self.foreign.iter().filter(|record| is_released(record, &self.census)));
+        self.corrupt_before_commit.retain(|record| !is_released(record, &self.census));
         self.required.retain(|record| self.foreign.contains(record) || !is_released(record, &self.census));
     }
 
@@ -112,6 +116,10 @@ impl Oracle {
                 self.required.remove(record);
             }
         }
+        for record in &self.corrupt_before_commit {
+            let is_deleted = !before.prefixes(record).is_empty() && after.prefixes(record).is_empty();
+            assert!(!is_deleted || after.is_local(record), "the sweep has deleted the last intact copy: {record:?}");
+        }
         for record in &self.required {
             let is_unlisted = before.listed.contains(record) && !after.listed.contains(record);
             let is_unreachable = before.restorable.contains(record) && !after.restorable.contains(record);
@@ -134,8 +142,12 @@ impl Oracle {
                 continue;
             }
             if is_wanted && before.is_local(record) {
-                let is_exempt = exemptions::may_evict(self, record, &before.holders(record), sightings);
-                assert!(is_exempt, "the last local copy was destroyed, but the bucket cannot restore it: {record:?}");
+                let is_readable = after.readable.contains(record);
+                assert!(is_readable, "the last local copy was destroyed, but the bucket cannot restore it: {record:?}");
+                let holders = before.holders(record);
+                let was_warned =
+                    sightings.iter().any(|seen| holders.contains(&seen.node) && seen.local.contains(record));
+                assert!(!was_warned, "a replica has evicted a record after it saw a fault: {record:?}");
             }
             let is_deleted = !before.prefixes(record).is_empty() && after.prefixes(record).is_empty();
             assert!(may_delete || !is_deleted, "the last object was deleted: {record:?}");

@@ -91,6 +91,8 @@ pub(super) enum Step {
     /// Brings back the latest version of each damaged object.
     RecoverObjects,
     StartOutage,
+    /// Writes take effect but time out, until [`Step::EndOutage`].
+    LoseReplies,
     EndOutage,
     /// Stops the nodes and damages their disks.
     DamageDisks(Who, Stop, DiskFault),
@@ -144,6 +146,9 @@ impl Plan {
         plan.add_history(rng);
         plan.steps.push(Step::Snapshot);
         plan.add_history(rng);
+        if one_in(rng, 6) {
+            plan.add_lost_replies(rng);
+        }
         for _ in 0..weighted(rng, &[(3, 1), (2, 2), (1, 3)]) {
             plan.add_incident(rng);
             for _ in 0..rng.u32(..5) {
@@ -175,6 +180,15 @@ impl Plan {
         if one_in(rng, 5) {
             self.add_activity(rng);
         }
+    }
+
+    /// Leaves objects in the bucket that their writer does not know to exist.
+    fn add_lost_replies(&mut self, rng: &mut Rng) {
+        self.steps.extend([Step::LoseReplies, Step::Append(rng.u32(2..10)), Step::Wait { seconds: 3 }]);
+        if !one_in(rng, 4) {
+            self.steps.push(Step::FlipBatch(choose_replicas(rng)));
+        }
+        self.steps.extend([Step::EndOutage, Step::Wait { seconds: 6 }]);
     }
 
     fn cleanup(&self) -> Step {
@@ -269,7 +283,7 @@ fn choose_bucket_damage(rng: &mut Rng) -> Step {
         (3, Objects::Bucket),
     ];
     let faults =
-        [(6, Fault::Missing), (2, Fault::Flipped), (1, Fault::Shortened), (3, Fault::Outdated), (1, Fault::Misplaced)];
+        [(6, Fault::Missing), (3, Fault::Flipped), (2, Fault::Shortened), (3, Fault::Outdated), (1, Fault::Misplaced)];
     Step::DamageBucket(weighted(rng, &objects), weighted(rng, &faults))
 }
 

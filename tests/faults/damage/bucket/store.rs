@@ -51,7 +51,16 @@ struct State {
     catalogs: Vec<Bytes>,
     disks: BTreeMap<u32, MemoryStorage>,
     sightings: Vec<Sighting>,
-    is_down: bool,
+    connection: Connection,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Connection {
+    #[default]
+    Up,
+    Down,
+    /// Writes take effect, but time out.
+    LosesReplies,
 }
 
 impl Store {
@@ -71,12 +80,12 @@ impl Store {
         state.sightings.retain(|sighting| sighting.node != node);
     }
 
-    pub(super) fn set_down(&self, is_down: bool) {
-        self.state.lock().is_down = is_down;
+    pub(super) fn set_connection(&self, connection: Connection) {
+        self.state.lock().connection = connection;
     }
 
     pub(super) fn is_down(&self) -> bool {
-        self.state.lock().is_down
+        self.state.lock().connection == Connection::Down
     }
 
     pub(super) fn objects(&self) -> Contents {
@@ -189,13 +198,14 @@ struct Client {
 
 impl Client {
     fn check_reachable(&self) -> io::Result<()> {
+        let is_down = self.store.is_down();
         let state = self.store.state.lock();
         match self.node {
-            Some(node) if state.is_down || state.disks.get(&node).is_some_and(MemoryStorage::is_killed) => {
+            Some(node) if is_down || state.disks.get(&node).is_some_and(MemoryStorage::is_killed) => {
                 Err(io::ErrorKind::TimedOut.into())
             }
             // A tool would retry other errors in real time.
-            None if state.is_down => Err(io::ErrorKind::PermissionDenied.into()),
+            None if is_down => Err(io::ErrorKind::PermissionDenied.into()),
             _ => Ok(()),
         }
     }
@@ -257,6 +267,9 @@ impl ObjectStore for Client {
         state.given_up.retain(|other| other != key);
         state.written.insert(key.to_owned(), bytes);
         state.sightings.retain(|sighting| sighting.key != key);
+        if state.connection == Connection::LosesReplies {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
         Ok(outcome)
     }
 

@@ -17,7 +17,7 @@ use super::formats::{Record, Records};
 use super::nodes::{Nodes, SECOND};
 use super::oracle::Oracle;
 use super::plan::{DiskFault, Layout, Plan, Step, Topic, Who};
-use super::store::{Contents, Store};
+use super::store::{Connection, Contents, Store};
 use crate::damage::{batch_ranges, is_segment};
 use crate::plan::Stop;
 use crate::trace;
@@ -118,14 +118,19 @@ impl<'a> World<'a> {
                 self.store.recover_objects();
                 self.accept_damage();
             }
-            Step::StartOutage => self.store.set_down(true),
-            Step::EndOutage => self.store.set_down(false),
+            Step::StartOutage => self.store.set_connection(Connection::Down),
+            Step::LoseReplies => self.store.set_connection(Connection::LosesReplies),
+            Step::EndOutage => self.store.set_connection(Connection::Up),
             Step::DamageDisks(who, how, fault) => {
                 let nodes = self.nodes.select(who);
                 self.stop(&nodes, how);
                 self.damage_disks(&nodes, fault);
             }
-            Step::FlipBatch(who) => self.damage_disks(&self.nodes.select(who), DiskFault::FlippedBatch),
+            Step::FlipBatch(who) => {
+                let required = self.oracle.required.clone();
+                self.damage_disks(&self.nodes.select(who), DiskFault::FlippedBatch);
+                self.oracle.corrupt_before_commit = &required - &self.oracle.required;
+            }
             Step::Stop(who, how) => self.stop(&self.nodes.select(who), how),
             Step::Start => self.start(),
             Step::StartAndCrash => self.start_and_crash(),
@@ -177,6 +182,7 @@ impl<'a> World<'a> {
     pub(super) fn accept_damage(&mut self) {
         let before = self.oracle.census.clone();
         self.oracle.accept(self.census());
+        self.oracle.corrupt_before_commit.clear();
         let mut required = self.oracle.required.clone();
         required.retain(|record| !exemptions::lost_before_upload(&self.oracle, record));
         required.retain(|record| !exemptions::forgotten_everywhere(&self.oracle, record));

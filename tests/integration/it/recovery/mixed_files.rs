@@ -1,5 +1,6 @@
 //! An older copy of a partition, or of one of its files, is copied over its directory. Records that are then missing
 //! must not pass for an offset gap that compaction has left, and newer files must not affect the older records.
+//! Nor must the segments that remain when the directory is copied over an older copy.
 
 use std::ops::Range;
 
@@ -93,6 +94,82 @@ fn segment_from_an_older_copy_is_reported_as_too_short() {
                 assert_loss_is_reported(&storage, 6..9);
             }
         }
+    }
+}
+
+#[test]
+fn segment_that_remains_of_an_older_copy_is_reported_and_set_aside() {
+    // Without a new key in the merged segment, nothing overlaps the remaining one.
+    for new_keys in [4..5, 4..4] {
+        let storage = MemoryStorage::new(1);
+        let log = create(&storage);
+        let config = log.describe_topic("t").unwrap().config;
+        log.set_topic_config("t", config.set("delete.retention.ms", "0").unwrap()).unwrap();
+        send(&log, 0..3);
+        roll(&log);
+        send(&log, 3..4);
+        log.close().unwrap();
+        let copy = storage.snapshot();
+
+        let log = builder(&storage).open().unwrap();
+        let producer = log.producer().idempotent(false).open().unwrap();
+        producer.send("t", Record::tombstone("3")).unwrap().wait().unwrap();
+        send(&log, new_keys);
+        roll(&log);
+        compact(&log);
+        compact(&log);
+        let expected = offsets_in(&log);
+        log.close().unwrap();
+        copy_over(&storage, &copy, "/data");
+
+        let mut read_only = builder(&copy.snapshot()).open_read_only().unwrap().partition(("t", 0)).unwrap();
+        for problem_count in [1, 0] {
+            let problems = Verifier::new("data").storage(copy.shared()).verify().unwrap().problems;
+            let log = builder(&copy).open().unwrap();
+            assert_eq!(offsets_in(&log), expected);
+            assert_eq!((problems.len(), log.recovery_problems().len()), (problem_count, problem_count), "{problems:?}");
+            log.close().unwrap();
+        }
+        assert!(copy.contents("data/t-0/00000000000000000003.log.kept").is_some());
+        assert!(read_only.read(ReadOptions::new()).unwrap().records().map(|record| record.offset().0).eq(expected));
+    }
+}
+
+fn offsets_in(log: &Log) -> Vec<u64> {
+    let partition = log.raw_partition("t", 0).unwrap();
+    let mut offsets = Vec::new();
+    let mut next = Offset(0);
+    while next < partition.log_end_offset() {
+        let fetched = partition.try_read(next, ReadOptions::new()).unwrap();
+        offsets.extend(fetched.records().map(|record| record.offset().0));
+        next = fetched.next_offset();
+    }
+    offsets
+}
+
+#[test]
+fn truncated_segment_that_remains_of_an_older_copy_is_reported() {
+    let storage = MemoryStorage::new(1);
+    let partition = wal::open(&storage, wal::config());
+    for _ in 0..2 {
+        partition.roll().unwrap();
+        wal::append(&partition, 1, "old");
+        wal::append(&partition, 1, "old");
+    }
+    partition.close().unwrap();
+    let copy = storage.snapshot();
+    let partition = wal::open(&storage, wal::config());
+    partition.truncate_to(Offset(1), taffrail::partition::TruncateMode::Force).unwrap();
+    for _ in 0..3 {
+        wal::append(&partition, 1, "new");
+    }
+    partition.close().unwrap();
+    copy_over(&storage, &copy, "/data");
+    for _ in 0..2 {
+        assert_ne!(Verifier::new(wal::DIRECTORY).storage(copy.shared()).verify().unwrap().problems, []);
+        let partition = wal::open(&copy, wal::config());
+        assert!(!partition.recovery().is_intact(), "{:?}", wal::read_all(&partition));
+        partition.close().unwrap();
     }
 }
 

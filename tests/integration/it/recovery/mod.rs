@@ -28,4 +28,5 @@ mod unacknowledged_loss;
 mod unreadable_blocks;
 mod unrelated_files;
 mod unsynced_tail;
+mod unverified_deletion;
 mod verify;
