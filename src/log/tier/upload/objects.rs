@@ -19,8 +19,6 @@ pub(crate) struct ClaimObjects {
     in_use: ObjectsInUse,
     /// In the order of their offsets.
     uploads: VecDeque<RunningUpload>,
-    /// The keys of abandoned uploads. They become garbage with the next commit, which shows that the store works.
-    abandoned: Vec<String>,
     garbage: Garbage,
 }
 
@@ -53,15 +51,22 @@ pub(crate) struct Garbage {
     pub(crate) needs_sweep: bool,
 }
 
-/// The objects that are listed or may yet be. An old copy of this errs only towards keeping an object.
+/// The objects that are listed or may yet be needed. An old copy of this errs only towards keeping an object.
 #[derive(Clone)]
 pub(crate) struct ObjectsInUse {
     pub(crate) manifest: Arc<Manifest>,
     next_number: u64,
     uncommitted: SortedSet<u64>,
+    /// The key and the end offset of each abandoned upload. Its object may exist, and is the last intact copy if the
+    /// disk has failed since. It becomes garbage once the manifest reaches its end.
+    abandoned: Vec<(String, Offset)>,
 }
 
 impl ObjectsInUse {
+    pub(crate) fn is_abandoned(&self, key: &str) -> bool {
+        self.abandoned.iter().any(|(other, _)| other == key)
+    }
+
     /// Returns whether a later manifest may list an object that this one does not.
     pub(crate) fn may_be_listed_later(&self, id: ObjectId) -> bool {
         if id.claim != self.manifest.claim {
@@ -75,8 +80,8 @@ impl ObjectsInUse {
 impl ClaimObjects {
     pub(crate) fn new(manifest: Arc<Manifest>) -> Self {
         let garbage = Garbage { keys: Vec::new(), needs_sweep: manifest.claim > 1 };
-        let in_use = ObjectsInUse { manifest, next_number: 0, uncommitted: SortedSet::new() };
-        Self { in_use, uploads: VecDeque::new(), abandoned: Vec::new(), garbage }
+        let in_use = ObjectsInUse { manifest, next_number: 0, uncommitted: SortedSet::new(), abandoned: Vec::new() };
+        Self { in_use, uploads: VecDeque::new(), garbage }
     }
 
     pub(crate) fn in_use(&self) -> ObjectsInUse {
@@ -122,7 +127,7 @@ impl ClaimObjects {
         for upload in self.uploads.drain(first..) {
             let id = upload.object.entry.id;
             self.in_use.uncommitted.remove(&id.number);
-            self.abandoned.push(prefix.data_key(id));
+            self.in_use.abandoned.push((prefix.data_key(id), upload.object.entry.end));
         }
         Some(start)
     }
@@ -143,7 +148,9 @@ impl ClaimObjects {
         for id in added {
             self.in_use.uncommitted.remove(&id.number);
         }
-        self.garbage.keys.append(&mut self.abandoned);
+        let tiered_offset = self.in_use.manifest.end;
+        let replaced = self.in_use.abandoned.extract_if(.., |(_, end)| *end <= tiered_offset);
+        self.garbage.keys.extend(replaced.map(|(key, _)| key));
         self.add_garbage(garbage);
     }
 

@@ -7,10 +7,10 @@ use super::led_partition::{Activity, LedPartition};
 use super::objects::ClaimObjects;
 use crate::error::Result;
 use crate::partition::Destruction;
-use crate::tiering::bucket::{Bucket, is_fault};
+use crate::tiering::bucket::{Bucket, is_fault, unless_damaged};
 use crate::tiering::format::{Manifest, ObjectId, Page};
 use crate::tiering::manifest_reader::ManifestReader;
-use crate::types::Offset;
+use crate::types::{Offset, Timestamp};
 use crate::util::sync::Mutex;
 
 /// A write can take effect long after its writer has given up, so a sweep after each claim is not enough.
@@ -20,7 +20,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 pub(crate) struct Sweeper {
     pub(crate) led: Arc<LedPartition>,
     pub(crate) objects: Arc<Mutex<ClaimObjects>>,
-    /// The end of the records that an earlier leader may have uploaded without committing them.
+    /// The end of the records that an earlier claim may have uploaded without committing them.
     pub(crate) inherited_end: Offset,
 }
 
@@ -64,12 +64,21 @@ impl Sweeper {
     }
 
     /// Returns whether the object at `key` may have inherited records that are not committed yet.
-    ///
-    /// Keys have no end offsets, but an object ends where the next one of its claim starts, unless it was abandoned.
-    fn could_be_last_copy(&self, key: &str, stored: &[ObjectId]) -> bool {
+    async fn could_be_last_copy(&self, key: &str, stored: &[ObjectId]) -> bool {
+        let prefix = self.led.prefix;
         let Some(unverified) = self.first_unverified_offset() else { return false };
-        let Some(id) = self.led.prefix.parse_key(key) else { return false };
-        !stored.iter().any(|next| next.claim == id.claim && id.start < next.start && next.start <= unverified)
+        let Some(id) = prefix.parse_key(key).filter(|id| key == prefix.data_key(*id)) else { return false };
+        // Keys have no end offsets. The next upload of the claim starts at the end of this one, or else starts over.
+        let is_next = |next: &&ObjectId| next.claim == id.claim && next.number.checked_sub(1) == Some(id.number);
+        if let Some(next) = stored.iter().find(is_next)
+            && id.start < next.start
+        {
+            return next.start > unverified;
+        }
+        // Damage to an unlisted object is no fault of the bucket.
+        let scan = move |bucket: &Bucket| unless_damaged(|| bucket.unobserved().scan_object(prefix, id, Timestamp(0)));
+        let scanned = self.led.retry_request(Activity::Sweep, scan).await;
+        scanned.is_none_or(|object| object.entry.end > unverified)
     }
 
     /// Waits until the bucket has neither a fault nor a conflict. Retention continues meanwhile.
@@ -110,11 +119,18 @@ impl Sweeper {
             let Some(last) = keys.last() else { return kept };
             after = Some(last.clone());
             // Each attempt uses the latest manifest, because retention may have deleted a page of an earlier one.
-            let mut unused = self.led.retry(Activity::Sweep, || self.select_unused(&keys)).await;
-            self.wait_until_permitted().await;
+            let unused = self.led.retry(Activity::Sweep, || self.select_unused(&keys)).await;
             let stored: Vec<_> = keys.iter().filter_map(|key| self.led.prefix.parse_key(key)).collect();
-            kept.extend(unused.extract_if(.., |key| self.could_be_last_copy(key, &stored)));
-            self.delete(unused).await;
+            let mut deletable = Vec::new();
+            for key in unused {
+                if self.could_be_last_copy(&key, &stored).await {
+                    kept.push(key);
+                } else {
+                    deletable.push(key);
+                }
+            }
+            self.wait_until_permitted().await;
+            self.delete(deletable).await;
         }
     }
 
@@ -124,7 +140,7 @@ impl Sweeper {
         let mut unused = Vec::new();
         for key in keys {
             let Some(id) = self.led.prefix.parse_key(key) else { continue };
-            if in_use.may_be_listed_later(id) {
+            if in_use.may_be_listed_later(id) || in_use.is_abandoned(key) {
                 continue;
             }
             let is_listed = self.is_listed(&in_use.manifest, id, &mut page).await?;

@@ -165,8 +165,9 @@ impl Uploader {
         let executor = led.remote.executor();
         let tiered_offset = claimed.value.end;
         let objects = Arc::new(Mutex::new(ClaimObjects::new(Arc::new(claimed.value.clone()))));
-        let sweeper =
-            Sweeper { led: Arc::clone(led), objects: Arc::clone(&objects), inherited_end: self.inherited_end };
+        // An earlier claim of this leader may have uploaded more than the leader has inherited.
+        let inherited_end = led.partition().log_end_offset();
+        let sweeper = Sweeper { led: Arc::clone(led), objects: Arc::clone(&objects), inherited_end };
         let _sweeper = executor.spawn(sweeper.run());
         let start_copier = |due| {
             let copier = Copier::new(Arc::clone(led), Arc::clone(&self.resources), Arc::clone(&objects), due);
