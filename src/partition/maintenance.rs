@@ -80,8 +80,8 @@ impl Partition {
     /// The first two tasks are postponed if the disk is too full for them, so that retention still runs.
     ///
     /// A `Log` maintains its own partitions. A direct call does not know the committed offsets, so
-    /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) treats all records as unread. It
-    /// sends no request to an object store either, and evicts what the latest check of the store permits.
+    /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) treats all records as unread. Before it
+    /// removes uploaded segments from the disk, it downloads and verifies their objects. They stay if that fails.
     ///
     /// # Errors
     ///
@@ -90,7 +90,7 @@ impl Partition {
     /// always reported. Compaction errors are only available from [`Partition::compaction_error`].
     pub fn maintain(&self) -> Result<MaintenanceReport> {
         let report = self.maintenance().run_at(self.inner.clock.now())?;
-        let evicted = self.inner.retention.evict_requested();
+        let evicted = self.downloader().evict_requested();
         // Deletions must be reported, so the error then waits for the next attempt.
         if report.deleted_segments.is_empty() {
             evicted?;

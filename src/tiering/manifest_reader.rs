@@ -57,6 +57,18 @@ impl ManifestReader {
         object.ok_or_else(|| self.unlisted(offset))
     }
 
+    /// Returns the first `max_count` objects that have any of `offsets` from the log start offset onwards.
+    pub(crate) fn first_objects_in(&mut self, offsets: Range<Offset>, max_count: usize) -> Result<Vec<ObjectEntry>> {
+        let mut objects = Vec::new();
+        let mut offset = offsets.start.max(self.manifest.log_start);
+        while offset < offsets.end && objects.len() < max_count {
+            let object = self.object_at(offset)?;
+            offset = object.end;
+            objects.push(object);
+        }
+        Ok(objects)
+    }
+
     /// Returns the size of the batches in the objects that follow `object`.
     pub(crate) fn bytes_after(&mut self, object: &ObjectEntry) -> Result<u64> {
         let mut bytes = 0_u64;

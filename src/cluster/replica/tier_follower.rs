@@ -151,7 +151,7 @@ impl TierFollower {
         let download = match &mut self.download {
             Some(download) if download.prefix == prefix => download,
             _ => {
-                self.download = Some(Box::new(Download::start(log, fetcher, prefix)?));
+                self.download = Some(Box::new(Download::start(log, fetcher, prefix, summary.log_start_offset)?));
                 return Ok(RestartPointStatus::Requested);
             }
         };
@@ -171,13 +171,19 @@ impl TierFollower {
 }
 
 impl Download {
-    fn start(log: &DetachedLog, fetcher: &Arc<WorkQueue>, prefix: PartitionPrefix) -> Result<Self> {
+    fn start(
+        log: &DetachedLog,
+        fetcher: &Arc<WorkQueue>,
+        prefix: PartitionPrefix,
+        leader_local_start: Offset,
+    ) -> Result<Self> {
         let gate = log.tier.gate(&log.partition)?;
         let executor = Arc::clone(gate.remote.executor());
         let fetcher = Arc::clone(fetcher);
         let id = log.id;
+        let local = log.partition.local_log_start_offset()..log.partition.log_end_offset();
         let task = executor.spawn(async move {
-            let point = restart::load(&gate, prefix).await;
+            let point = restart::load(&gate, prefix, local, leader_local_start).await;
             fetcher.push(id);
             point
         });

@@ -13,7 +13,7 @@ use crate::log::manager::local_topics::LocalTopics;
 use crate::log::runtime::executor::race;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::tier::restart;
-use crate::tiering::bucket::StoreBackoff;
+use crate::tiering::bucket::{StoreBackoff, is_fault};
 use crate::tiering::format::PartitionPrefix;
 use crate::types::Offset;
 
@@ -73,6 +73,15 @@ impl TierClaims {
             gate.remote.conflicts.remove(&prefix.manifest_key());
         }
         let point = restart::fence_and_load(&gate, prefix, claim.leader_epoch).await;
+        let offsets = replica.partition().log_state();
+        let matching_end = offsets.matching_end(&point.manifest);
+        if matching_end < point.manifest.end {
+            // The replica is about to drop these records. Once it knows of a fault, it sets them aside instead.
+            match gate.remote.verifier.verify(prefix, &point.manifest, offsets.local_log_start..matching_end).await {
+                Err(error) if is_fault(&error) => {}
+                result => result?,
+            }
+        }
         let replica = Arc::clone(replica);
         self.scheduler.executor().run_blocking(move || replica.adopt_uploads(claim, &point)).await
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::local_topics::{LocalTopics, Topics};
-use crate::error::Error;
+use crate::error::{Error, TierProblem};
 use crate::log::runtime::environment::Environment;
 use crate::partition::{DiskFullHandler, Partition, QuotaUsage};
 use crate::types::{Offset, Timestamp};
@@ -102,13 +102,23 @@ impl Evictor {
         has_evicted
     }
 
-    /// Evicts without checking that the uploaded objects still exist. Returns whether it has evicted a segment.
+    /// Verifies the uploaded objects and evicts on the calling thread. Returns whether it has evicted a segment.
+    ///
+    /// An outage must not stop the appends. If the store does not answer, the committed manifest has to suffice.
     fn evict_now(&self, bytes: u64, now: Timestamp) -> bool {
         let topics = self.topics.snapshot();
         let plan = self.plan(&topics, bytes, now);
         let mut has_evicted = false;
+        let mut is_store_available = true;
         for &(partition, end) in &plan.evictions {
             let previous_start = partition.local_log_start_offset();
+            if is_store_available && let Err(error) = partition.downloader().verify_uploaded(end) {
+                self.report(&error);
+                match error {
+                    Error::Tier { problem: TierProblem::Unavailable, .. } => is_store_available = false,
+                    _ => continue,
+                }
+            }
             if let Err(error) = partition.retention().evict(end) {
                 self.report(&error);
             }
@@ -118,7 +128,7 @@ impl Evictor {
         has_evicted
     }
 
-    /// Asks for segments to be evicted after a check that their uploaded objects still exist.
+    /// Asks for segments to be evicted once their uploaded objects have been verified.
     fn evict_later(&self, bytes: u64, now: Timestamp) {
         let topics = self.topics.snapshot();
         let plan = self.plan(&topics, bytes, now);

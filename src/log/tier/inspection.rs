@@ -11,16 +11,15 @@ use std::time::Duration;
 use super::catalog_gate::CatalogGate;
 use super::upload::claim::{manifest_gone, manifest_outdated};
 use crate::error::Error;
-use crate::log::runtime::executor::race;
-use crate::partition::Partition;
+use crate::partition::{Destruction, Partition};
 use crate::tiering::bucket::{Bucket, StoreBackoff, is_fault};
 use crate::tiering::format::PartitionPrefix;
 use crate::tiering::manifest_reader::ManifestReader;
 use crate::types::{Fault, Offset};
 use crate::util::sync::Mutex;
 
-/// The longest time for which a slow store delays an eviction.
-const MAX_EVICTION_DELAY: Duration = Duration::from_secs(5);
+/// The time between attempts to evict while the store is unavailable.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The work on one replica, which lasts while it has faults or an eviction is due.
 pub(super) struct Inspection {
@@ -43,33 +42,30 @@ impl Inspection {
     pub(super) async fn run(self) {
         self.resolve_faults().await;
         let Some(end) = self.partition.tiered_log().requested_eviction() else { return };
-        // The second future never ends. It keeps a slow check from filling the disk.
-        race(self.check_before_eviction(end), self.evict_periodically()).await;
-        self.evict(end).await;
+        if let Err(error) = self.verify_and_evict(end).await {
+            if is_fault(&error) {
+                self.partition.tiered_log().update_faults(self.prefix.tier, |faults| faults.add_seen(Fault::Manifest));
+            } else {
+                self.gate.remote.env().background_errors().report("check the uploaded records", &error);
+                self.gate.remote.executor().sleep(RETRY_DELAY).await;
+            }
+        }
+        // The next maintenance repeats the request if it still applies.
+        self.partition.tier().end_eviction_request(end);
         self.resolve_faults().await;
     }
 
-    /// Checks that the catalog, the manifest and the objects of the local records below `end` still exist.
-    async fn check_before_eviction(&self, end: Offset) {
-        let offsets = self.partition.local_log_start_offset()..end;
+    /// Evicts the segments below `end`, each as soon as its records have been found intact in the bucket.
+    async fn verify_and_evict(&self, end: Offset) -> Result<(), Error> {
         let remote = &self.gate.remote;
-        let result = match self.read_manifest(remote.bucket.clone()).await {
-            Ok(mut reader) => remote.call(move |_| reader.check_objects_exist(offsets)).await,
-            Err(error) => Err(error),
-        };
-        // Any other error contradicts nothing, and the uploader reports an outage.
-        if result.is_err_and(|error| is_fault(&error)) {
-            self.partition.tiered_log().update_faults(self.prefix.tier, |faults| faults.add_seen(Fault::Manifest));
+        let end = end.min(self.partition.tier().permitted_end(Destruction::Evict));
+        let manifest = self.read_manifest(remote.bucket.clone()).await?.manifest;
+        let mut verified_end = self.partition.local_log_start_offset();
+        while verified_end < end {
+            verified_end = remote.verifier.verify_first_objects(self.prefix, &manifest, verified_end..end).await?;
+            self.evict(verified_end).await;
         }
-    }
-
-    async fn evict_periodically(&self) {
-        loop {
-            self.gate.remote.executor().sleep(MAX_EVICTION_DELAY).await;
-            if let Some(end) = self.partition.tiered_log().requested_eviction() {
-                self.evict(end).await;
-            }
-        }
+        Ok(())
     }
 
     async fn evict(&self, end: Offset) {

@@ -8,6 +8,7 @@ pub(crate) mod catalog_gate;
 mod inspection;
 pub(crate) mod manager;
 pub(crate) mod node_tier;
+mod object_verifier;
 pub(crate) mod reader;
 pub(crate) mod remote;
 pub(crate) mod restart;

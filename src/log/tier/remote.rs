@@ -1,7 +1,9 @@
 //! A node's connection to its object store.
 
+use std::ops::Range;
 use std::sync::Arc;
 
+use super::object_verifier::ObjectVerifier;
 use super::trigger::Trigger;
 use super::trust::conflicts::Conflicts;
 use super::trust::fault_router::FaultRouter;
@@ -17,6 +19,7 @@ use crate::partition::{CopySource, LastWrite, Partition};
 use crate::tiering::bucket::{Bucket, Replacement, StoreBackoff};
 use crate::tiering::format::{Manifest, PartitionPrefix};
 use crate::tiering::store::{ObjectStore, ObjectVersion};
+use crate::types::Offset;
 
 /// The options of a node that concern tiered storage.
 #[derive(Clone, Debug, Default)]
@@ -47,6 +50,7 @@ pub(crate) struct Remote {
     pub(super) faults: Arc<FaultRouter>,
     /// Fires after each maintenance, which may have requested evictions.
     pub(crate) inspections: Trigger,
+    pub(crate) verifier: ObjectVerifier,
     /// Runs the small requests, so that they do not queue behind uploads or downloads.
     pool: Arc<RequestPool>,
     /// Runs the work that reads much of a partition's copy.
@@ -64,6 +68,7 @@ impl Remote {
         let bucket = Bucket::new(options.store.clone()?).observed_by(Arc::clone(&faults) as _);
         let pool = RequestPool::with_spare_threads(scheduler, "taffrail-tier", options.config.copier_threads);
         let repair_pool = RequestPool::with_spare_threads(scheduler, "taffrail-repair", options.config.copier_threads);
+        let verifier = ObjectVerifier::new(scheduler, bucket.clone(), options.config.reader_threads);
         let env = scheduler.env();
         let sequences = if env.has_failover() { None } else { Some(Arc::new(SequenceFiles::new(Arc::clone(env)))) };
         Some(Arc::new(Self {
@@ -75,6 +80,7 @@ impl Remote {
             conflicts: Conflicts::new(Arc::clone(metadata)),
             faults,
             inspections: Trigger::default(),
+            verifier,
             pool,
             repair_pool,
         }))
@@ -145,6 +151,10 @@ impl Remote {
 impl CopySource for Remote {
     fn bucket(&self) -> &Bucket {
         &self.bucket
+    }
+
+    fn verify(&self, prefix: PartitionPrefix, offsets: Range<Offset>) -> Result<()> {
+        self.verifier.verify_blocking(prefix, offsets)
     }
 
     fn last_write(&self, prefix: PartitionPrefix) -> Result<Option<LastWrite>> {

@@ -1,5 +1,6 @@
 //! Prepares a replica's restart from the tier.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::catalog_gate::CatalogGate;
@@ -7,10 +8,28 @@ use super::upload::claim::{Claimable, fenced, manifest_gone};
 use crate::error::Result;
 use crate::tiering::bucket::{Bucket, RestartPoint, StoreBackoff};
 use crate::tiering::format::{PartitionPrefix, Writer};
-use crate::types::LeaderEpoch;
+use crate::types::{LeaderEpoch, Offset};
 
 /// Returns the current end of a partition's manifest. Reports errors and retries until it succeeds.
-pub(crate) async fn load(gate: &CatalogGate, prefix: PartitionPrefix) -> RestartPoint {
+///
+/// A restart drops the follower's records at the offsets `local`. It also skips the leader's from `leader_local_start`
+/// on, which are deleted at the end of a move. The bucket must therefore have both intact.
+pub(crate) async fn load(
+    gate: &CatalogGate,
+    prefix: PartitionPrefix,
+    local: Range<Offset>,
+    leader_local_start: Offset,
+) -> RestartPoint {
+    let mut backoff = StoreBackoff::default();
+    loop {
+        match try_load(gate, prefix, [local.clone(), leader_local_start..Offset::MAX]).await {
+            Ok(point) => return point,
+            Err(error) => gate.remote.back_off("restart a replica from the tier", &error, &mut backoff).await,
+        }
+    }
+}
+
+async fn try_load(gate: &CatalogGate, prefix: PartitionPrefix, on_disks: [Range<Offset>; 2]) -> Result<RestartPoint> {
     let reader = Writer { owner_epoch: gate.metadata.image().owner_epoch(), ..Writer::default() };
     let read = move |bucket: &Bucket| {
         let stored = bucket.manifest(prefix)?.ok_or_else(|| manifest_gone(bucket, prefix))?;
@@ -19,16 +38,16 @@ pub(crate) async fn load(gate: &CatalogGate, prefix: PartitionPrefix) -> Restart
         }
         bucket.restart_point(prefix, Arc::new(stored.value))
     };
-    let mut backoff = StoreBackoff::default();
-    loop {
-        match gate.remote.call(read).await {
-            Ok(point) => return point,
-            Err(error) => gate.remote.back_off("restart a replica from the tier", &error, &mut backoff).await,
-        }
+    let point = gate.remote.call(read).await?;
+    for offsets in on_disks {
+        let uploaded = offsets.start..offsets.end.min(point.manifest.end);
+        gate.remote.verifier.verify(prefix, &point.manifest, uploaded).await?;
     }
+    Ok(point)
 }
 
-/// Like [`load`], but first claims the manifest, so that no leader of an epoch before `epoch` can extend it.
+/// Claims the manifest, so that no leader of an epoch before `epoch` can extend it, and returns its end. Reports errors
+/// and retries until it succeeds.
 pub(crate) async fn fence_and_load(gate: &CatalogGate, prefix: PartitionPrefix, epoch: LeaderEpoch) -> RestartPoint {
     let mut backoff = StoreBackoff::default();
     loop {

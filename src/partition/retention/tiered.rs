@@ -148,12 +148,7 @@ impl<'a> TieredRetention<'a> {
 
     fn evict(&self, end: Offset) -> Result<()> {
         let local = self.local;
-        local.dir.tier.with_state(|state| {
-            // A request for more than this has arrived since the caller looked, and remains to be served.
-            if state.requests.eviction <= end {
-                state.requests.eviction = Offset::ZERO;
-            }
-        });
+        local.dir.tier.end_eviction_request(end);
         let segments = self.evictable_segments(end)?;
         if segments.is_empty() {
             return Ok(());
@@ -247,7 +242,8 @@ impl PartitionRetention {
         Ok(candidates)
     }
 
-    /// Removes the [`Self::eviction_candidates`] that end at or below `end` from the disk.
+    /// Removes the [`Self::eviction_candidates`] that end at or below `end` from the disk. The caller must have
+    /// verified their objects.
     pub(crate) fn evict(&self, end: Offset) -> Result<()> {
         let _removal = self.removal_lock.lock();
         self.health.check_writable()?;
@@ -255,17 +251,11 @@ impl PartitionRetention {
         tiered.evict(end)
     }
 
-    /// Serves the requested eviction without an inspection, or waits for the thread that serves it.
-    pub(crate) fn evict_requested(&self) -> Result<()> {
-        // Another thread may have taken the request. It holds this lock until it has served it.
+    /// Waits for any eviction in progress, and returns the end of the one that is still requested.
+    pub(crate) fn unserved_eviction(&self) -> Option<Offset> {
         let _removal = self.removal_lock.lock();
-        let Some(tiered) = TieredRetention::new(self) else { return Ok(()) };
-        let end = tiered.tier.requests.eviction;
-        if end <= self.published.view().local_log_start {
-            return Ok(());
-        }
-        self.health.check_writable()?;
-        tiered.evict(end)
+        let end = self.dir.tier.with_state(|state| state.requests.eviction)?;
+        (end > self.published.view().local_log_start).then_some(end)
     }
 
     /// Deletes the remote records below `start` and below the end of `planned`, which are about to be deleted too.

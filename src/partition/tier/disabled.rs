@@ -7,20 +7,17 @@ use crate::error::{Error, Result};
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::published::{LogSegments, PublishedState};
 use crate::partition::read::raw_fetch::RawFetch;
-use crate::partition::retention::manager::PartitionRetention;
 use crate::partition::{Components, FetchData, OffsetAndTimestamp, Partition, ReadOptions};
 use crate::types::{Offset, OffsetLocation, Timestamp};
 use crate::util::sync::Notify;
 
 const NOT_REMOTE: Error = Error::Internal { reason: "a partition without a tier has no remote records" };
 
-impl PartitionRetention {
+impl download::CopyDownloader<'_> {
     pub(crate) fn evict_requested(&self) -> Result<()> {
         Ok(())
     }
-}
 
-impl download::CopyDownloader<'_> {
     pub(crate) fn download_if_possible(&self) -> Result<()> {
         Ok(())
     }

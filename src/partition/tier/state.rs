@@ -378,6 +378,15 @@ impl TierTracker {
         self.with_state(|state| state.requests.eviction = state.requests.eviction.max(end));
     }
 
+    /// Forgets the request for an eviction, unless one for more than `end` has arrived since. Does not block.
+    pub(crate) fn end_eviction_request(&self, end: Offset) {
+        self.with_state(|state| {
+            if state.requests.eviction <= end {
+                state.requests.eviction = Offset::ZERO;
+            }
+        });
+    }
+
     /// Returns the offset below which records should not wait for the upload interval. Does not block.
     pub(crate) fn due_offset(&self) -> Offset {
         self.with_state(|state| state.requests.upload_for_commits).unwrap_or_default()

@@ -18,11 +18,11 @@ use self::sources::{Author, LocalCopy, UploadedCopy};
 pub(crate) use self::sources::{CopySource, LastWrite};
 use super::contradiction;
 use super::upload::original_checksum;
-use crate::error::{Error, Result, TierProblem};
+use crate::error::{CloseReason, Error, Result, TierProblem};
 use crate::partition::Partition;
 use crate::partition::recovery::report::PossibleLoss;
 use crate::record::header::BatchHeader;
-use crate::tiering::format::Manifest;
+use crate::tiering::format::{Manifest, PartitionPrefix};
 use crate::types::{LeaderEpoch, Offset};
 
 /// Compares a partition with its copy in the bucket, and restores what it lacks.
@@ -33,6 +33,28 @@ pub(crate) struct CopyDownloader<'a> {
 impl CopyDownloader<'_> {
     pub(crate) fn set_copy_source(&self, source: Weak<dyn CopySource>) {
         self.partition.inner.downloads.source.get_or_init(|| source);
+    }
+
+    /// Fails unless the bucket has an intact copy of the local records below `end`. Blocks while it downloads them.
+    pub(crate) fn verify_uploaded(&self, end: Offset) -> Result<()> {
+        let partition = self.partition;
+        let Some(tier) = partition.tier().id() else { return Ok(()) };
+        let source = partition.inner.downloads.source.get().and_then(Weak::upgrade);
+        let source = source.ok_or_else(|| Error::closed(partition.path(), CloseReason::LogClosed))?;
+        let prefix = PartitionPrefix { tier, partition: partition.name().partition };
+        source.verify(prefix, partition.local_log_start_offset()..end)
+    }
+
+    /// Serves the requested eviction on the calling thread, or waits for the thread that serves it.
+    pub(crate) fn evict_requested(&self) -> Result<()> {
+        let retention = self.partition.retention();
+        let Some(end) = retention.unserved_eviction() else { return Ok(()) };
+        match self.verify_uploaded(end) {
+            Ok(()) => retention.evict(end),
+            // The request remains for the node's inspection, which reports the error.
+            Err(Error::Tier { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns whether it is time to call [`Self::download_missing`]. Does not block.

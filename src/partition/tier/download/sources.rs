@@ -29,6 +29,11 @@ pub(crate) struct LastWrite {
 pub(crate) trait CopySource: Send + Sync {
     fn bucket(&self) -> &Bucket;
 
+    /// Fails unless the bucket has intact records at `offsets`. Blocks while it downloads them.
+    fn verify(&self, _prefix: PartitionPrefix, _offsets: Range<Offset>) -> Result<()> {
+        Err(Error::Internal { reason: "only a running log evicts segments" })
+    }
+
     /// Returns `None` if it is unknown what this directory has written.
     fn last_write(&self, _prefix: PartitionPrefix) -> Result<Option<LastWrite>> {
         Ok(None)
