@@ -139,10 +139,12 @@ impl LogSegments {
         {
             return Ok(indexed);
         }
-        if let Some(largest) = segment.scan_largest_timestamp()? {
-            return Ok(largest);
+        match segment.scan_largest_timestamp()? {
+            // Only their own headers have the timestamps of the batches that the time index does not cover yet.
+            Some(largest) if segment.has_corrupt_unindexed_batch()? => Ok(largest.max(segment.modified()?)),
+            Some(largest) => Ok(largest),
+            None => segment.modified(),
         }
-        segment.modified()
     }
 
     /// Returns the total size of the segments, excluding indexes.
