@@ -232,6 +232,7 @@ impl Repair<'_> {
         report.truncated_tail = None;
         report.lost_offsets = None;
         report.restarted_at = None;
+        report.ignored_files.clear();
         Ok(())
     }
 

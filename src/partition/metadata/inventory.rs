@@ -179,6 +179,16 @@ impl Inventory {
         }
     }
 
+    /// Returns the base offset and size of the sealed segment that starts below `offset` and ends above it. A retracted
+    /// inventory has no answer, because the segments may be changing.
+    pub(crate) fn sealed_segment_around(&self, offset: Offset) -> Option<(Offset, u64)> {
+        let next_index = self.segments.binary_search_by_key(&offset, |segment| segment.base).err()?;
+        if next_index == self.segments.len() || self.newer_segments == NewerSegments::MayHaveGaps {
+            return None;
+        }
+        self.segments[..next_index].last().map(|segment| (segment.base, segment.size))
+    }
+
     fn listed_size(&self, base: Offset) -> u64 {
         self.index_of(base).map_or(ListedSegment::ANY_SIZE, |index| self.segments[index].size)
     }

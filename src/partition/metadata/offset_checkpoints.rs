@@ -12,9 +12,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use super::inventory::{Inventory, NewerSegments};
 use crate::error::{Error, OtherError, Result};
+use crate::segment::SegmentFileName;
 use crate::storage::Storage;
-use crate::storage::checkpoint::{OffsetCheckpoint, left_unchanged, line_checksum, write_atomically};
+use crate::storage::checkpoint::{
+    MAX_CHECKPOINT_BYTES, OffsetCheckpoint, left_unchanged, line_checksum, parent_directory, read_all,
+};
+use crate::storage::directory::file_exists;
 use crate::types::{Offset, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
@@ -49,7 +54,7 @@ impl CheckpointKind {
     /// As in Kafka, a corrupt file is ignored with a warning. So is a cleaner checkpoint with an unsupported version,
     /// since losing it only repeats compaction work.
     pub(crate) fn read(self, storage: &dyn Storage, path: &Path) -> Result<Option<SortedMap<TopicPartition, Offset>>> {
-        match OffsetCheckpoint::read(storage, path) {
+        match self.read_verified(storage, path) {
             Err(Error::CorruptFile { path, reason }) => {
                 trace::warn(&path, || format!("ignoring corrupt checkpoint: {reason}"));
                 Ok(None)
@@ -61,6 +66,38 @@ impl CheckpointKind {
             other => other,
         }
     }
+
+    /// Like [`Self::read`], but a corrupt file is an error.
+    pub(crate) fn read_verified(
+        self,
+        storage: &dyn Storage,
+        path: &Path,
+    ) -> Result<Option<SortedMap<TopicPartition, Offset>>> {
+        let Some(bytes) = read_all(storage, path, MAX_CHECKPOINT_BYTES)? else { return Ok(None) };
+        let entries = OffsetCheckpoint::parse(&bytes).map_err(|error| error.with_path(path))?;
+        if self == Self::LogStart
+            && !line_checksum::is_present(&bytes)
+            && let Some(&log_start) = entries.values().min()
+            && contradicts_inventory(storage, parent_directory(path), log_start)?
+        {
+            return Err(Error::malformed_file(
+                path.to_owned(),
+                "the offset has no checksum, and the inventory has a lower one",
+            ));
+        }
+        Ok(Some(entries))
+    }
+}
+
+/// Returns whether `directory` is a partition whose inventory and segments show no deletion up to `log_start`.
+fn contradicts_inventory(storage: &dyn Storage, directory: &Path, log_start: Offset) -> Result<bool> {
+    let inventory = Inventory::read(storage, directory)?;
+    let Some(first) = inventory.first_base_offset() else { return Ok(false) };
+    let is_retracted = inventory.newer_segments == NewerSegments::MayHaveGaps;
+    if is_retracted || log_start <= inventory.log_start {
+        return Ok(false);
+    }
+    file_exists(storage, &SegmentFileName::log(first).path_in(directory))
 }
 
 /// The checkpoint files of a log.
@@ -274,8 +311,7 @@ impl OffsetCheckpoints {
 
     /// The caller holds the lock of `entries`.
     fn write_file(&self, kind: CheckpointKind, entries: &SortedMap<TopicPartition, Offset>) -> Result<()> {
-        let bytes = line_checksum::add(&OffsetCheckpoint::render(entries));
-        let result = write_atomically(&*self.storage, &self.directory.join(kind.file_name()), &bytes);
+        let result = OffsetCheckpoint::write(&*self.storage, &self.directory.join(kind.file_name()), entries);
         self.state(kind).set_dirty(result.is_err());
         result
     }

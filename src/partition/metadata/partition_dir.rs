@@ -635,6 +635,35 @@ impl PartitionDir {
         Ok(())
     }
 
+    /// Sets a segment aside by renaming it to `.kept`, and removes the indexes that can be rebuilt.
+    pub(crate) fn quarantine(&self, base: Offset, quarantined: &mut Vec<PathBuf>) -> Result<()> {
+        let entries = self.list()?;
+        let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
+        for suffix in [".log", ".txnindex"] {
+            let name = SegmentFileName::new(base, suffix).to_string();
+            if !exists(&name) {
+                continue;
+            }
+            let mut kept_name = format!("{name}.kept");
+            let mut attempt = 1;
+            while exists(&kept_name) {
+                attempt += 1;
+                kept_name = format!("{name}.{attempt}.kept");
+            }
+            let from = self.join(&name);
+            let to = self.join(&kept_name);
+            self.rename(&from, &to)?;
+            quarantined.push(to);
+        }
+        self.remove_segment_files(base)
+    }
+
+    /// Renames a file through a handle, which works even if readers have the file open.
+    pub(crate) fn rename(&self, from: &Path, to: &Path) -> Result<()> {
+        let file = self.storage.open(from, 0).map_err(|error| Error::io("open", from, error))?;
+        file.rename(to).map_err(|error| Error::io("rename", from, error))
+    }
+
     /// Creates the file that tells the next recovery that unsynced data may be lost. If the file cannot be created,
     /// closing the partition tries again.
     pub(crate) fn mark_failed_sync(&self) {
@@ -736,6 +765,23 @@ impl PartitionDir {
         }
     }
 
+    /// Returns the paths of the partition's own checkpoints that are corrupt, and resets them to `log_start`.
+    pub(crate) fn reset_corrupt_checkpoints(&self, log_start: Offset) -> Result<Vec<PathBuf>> {
+        let mut paths = Vec::new();
+        if !self.is_unmanaged() && !self.had_lock_file {
+            return Ok(paths);
+        }
+        for kind in CheckpointKind::ALL {
+            let path = self.join(kind.file_name());
+            // `read_checkpoints` handles the other errors.
+            if let Err(Error::CorruptFile { .. }) = kind.read_verified(&*self.storage, &path) {
+                checkpoint::skip_if_disk_full(self.write_checkpoint(kind, log_start))?;
+                paths.push(path);
+            }
+        }
+        Ok(paths)
+    }
+
     /// Sets a checkpoint durably.
     pub(crate) fn write_checkpoint(&self, kind: CheckpointKind, offset: Offset) -> Result<()> {
         match &self.store {
@@ -785,8 +831,7 @@ impl PartitionDir {
     }
 
     pub(crate) fn write_epochs(&self, entries: &[(LeaderEpoch, Offset)]) -> Result<()> {
-        let text = checkpoint::render_epochs(entries);
-        let bytes = if self.is_unmanaged() { text.into_bytes() } else { line_checksum::add(&text) };
+        let bytes = line_checksum::add(&checkpoint::render_epochs(entries));
         self.write_file(EPOCH_CHECKPOINT_FILE, &bytes)?;
         self.has_deferred_epochs.store(false, Ordering::Relaxed);
         Ok(())

@@ -24,6 +24,7 @@ use crate::partition::metadata::partition_dir::{
 use crate::partition::metadata::synced_marker;
 use crate::partition::recovery::expected_log::{Evidence, ExpectedLog, UnsyncedWrites};
 use crate::partition::recovery::merged_segments::{Merge, current_segments, find_merges};
+use crate::partition::recovery::stale_segments::hide_stale_segments;
 use crate::partition::recovery::unsynced_tail::find_torn_segment;
 use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, read_epochs};
@@ -205,7 +206,8 @@ impl PartitionSource {
         let mut checkpoints = self.read_progress()?;
 
         // List the segment files.
-        let entries = list_partition(storage, &directory)?;
+        let mut entries = list_partition(storage, &directory)?;
+        hide_stale_segments(storage, &directory, &mut entries, &inventory)?;
         self.check_journal_exists(&directory, &entries, &inventory)?;
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
         let has_flags = exists(FLAGS_FILE);

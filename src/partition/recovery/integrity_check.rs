@@ -8,6 +8,7 @@
 //! 4. `save_findings` stores the findings, and `retract_lost_data` removes what is gone from the inventory.
 //! 5. `finish` writes the new inventory.
 
+use std::cmp::Ordering;
 use std::ops::Range;
 
 use super::expected_log::{Evidence, ExpectedLog, UnsyncedWrites};
@@ -97,8 +98,8 @@ impl<'a> IntegrityCheck<'a> {
         Ok(())
     }
 
-    /// Reports the sealed segments that end too early, among those that the inventory does not describe. Call this
-    /// after the segments are verified.
+    /// Reports the sealed segments that end too early or too late, among those that the inventory does not describe.
+    /// Call this after the segments are verified.
     pub(crate) fn check_segment_ends(&self, state: &RecoveryState) -> Result<()> {
         let known_ranges = self.dir.corruption.findings().ranges;
         for (segment, next) in state.segments.iter().zip(state.segments.iter().skip(1)) {
@@ -108,8 +109,10 @@ impl<'a> IntegrityCheck<'a> {
             if !self.must_check_end(state, base) || known_ranges.iter().any(covers_end) {
                 continue;
             }
-            if segment.reader().end_offset_before(Offset::MAX)? < end {
-                self.report_missing_end(segment, state.log_start, end)?;
+            match segment.reader().end_offset_before(Offset::MAX)?.cmp(&end) {
+                Ordering::Less => self.report_missing_end(segment, state.log_start, end)?,
+                Ordering::Equal => {}
+                Ordering::Greater => self.report_overlap(segment, end)?,
             }
         }
         Ok(())
@@ -136,6 +139,17 @@ impl<'a> IntegrityCheck<'a> {
             let range = CorruptRange { path, position: segment.size(), offsets, reason, was_durable: true };
             self.dir.corruption.add(&range);
         }
+        Ok(())
+    }
+
+    /// Reports that a sealed segment continues beyond `end`, where the next one starts. Reads would never notice.
+    fn report_overlap(&self, segment: &Segment, end: Offset) -> Result<()> {
+        let reader = segment.reader();
+        let offsets = reader.valid_end_offset(end)?..end;
+        let position = reader.approximate_position(offsets.start)?;
+        let reason = format!("the segment overlaps the one at offset {end}, which may remain of an older copy");
+        let reason = Corruption::Malformed { reason };
+        self.dir.corruption.add(&CorruptRange { path: reader.path(), position, offsets, reason, was_durable: true });
         Ok(())
     }
 

@@ -5,7 +5,7 @@
 //! - A `.cleaned` file indicates an uncommitted swap. All `.swap` files with the same or a higher base offset are
 //!   removed, and then the `.cleaned` file.
 //! - Remaining `.log.swap` files belong to a committed swap. They replace the segments that share a base offset with
-//!   them or start within their combined offset range.
+//!   them or start within their combined offset range. If one is corrupt, those segments are set aside as `.kept`.
 //! - A `.log.swap` file that follows all segments comes from a truncation in the middle of a batch, and holds the
 //!   shortened batch (see `batch_split.rs`). The original batch is removed from the last segment.
 //! - An index loses its `.swap` suffix only after the `.log.swap` file has been renamed. A `.swap` index without a
@@ -18,7 +18,7 @@
 
 use std::ops::Range;
 
-use super::merged_segments::swap_end_offset;
+use super::merged_segments::{is_swap_corrupt, swap_end_offset};
 use super::saved_tails::SavedTails;
 use crate::error::{Error, Result};
 use crate::partition::journal::JournalStamp;
@@ -32,6 +32,7 @@ use crate::segment::{PENDING_LOG_SUFFIX, Segment, SegmentFileName};
 use crate::storage::DirEntry;
 use crate::types::Offset;
 use crate::util::collections::SortedSet;
+use crate::util::trace;
 
 /// Opens the segment with the given base offset and file size.
 type OpenSegment<'a> = &'a dyn Fn(Offset, u64) -> Result<Segment>;
@@ -248,17 +249,30 @@ impl<'a> SwapFiles<'a> {
         Ok(covered)
     }
 
+    fn has_corruption(&self, dir: &PartitionDir) -> Result<bool> {
+        for &base in &self.log_bases {
+            if is_swap_corrupt(&*dir.storage, &dir.path, base)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Removes the files of the old segments that the `.log.swap` files replace.
     fn remove_replaced_files(&self, dir: &PartitionDir, entries: &[DirEntry]) -> Result<()> {
         let Some(covered) = self.covered_offsets(dir, entries)? else { return Ok(()) };
-        for name in file_names(entries) {
-            let Some(base) = file_base_offset(name) else { continue };
-            if self.is_installed(base) {
-                continue;
+        let is_old = |base| !self.is_installed(base) && (self.log_bases.contains(&base) || covered.contains(&base));
+        if self.has_corruption(dir)? {
+            for (base, _) in files_with_suffix(entries, ".log") {
+                if is_old(base) {
+                    trace::warn(&dir.path, || format!("setting aside segment {base}, whose replacement is corrupt"));
+                    dir.quarantine(base, &mut Vec::new())?;
+                }
             }
-            let is_old = self.log_bases.contains(&base) || covered.contains(&base);
+        }
+        for name in file_names(entries) {
             // Producer snapshots remain valid, because they describe the state before their offset.
-            if is_old && !name.ends_with(".snapshot") {
+            if file_base_offset(name).is_some_and(is_old) && !name.ends_with(".snapshot") {
                 dir.remove(name)?;
             }
         }

@@ -28,6 +28,7 @@ use super::merged_segments::{Merge, find_merges, replace_sources};
 use super::replay::{LogPosition, RecoveryState, readers_of};
 use super::report::{PossibleLoss, RecoveryReport, TruncatedTail};
 use super::segment_split::SegmentSplit;
+use super::stale_segments::find_stale_segments;
 use super::unsynced_tail::find_torn_segment;
 use crate::clock::Clock;
 use crate::config::{CorruptionPolicy, Durability, HighWatermarkMode, PartitionConfig};
@@ -123,7 +124,8 @@ impl LogLoader<'_> {
 
     fn recover(mut self) -> Result<LoadedLog> {
         // Read the directory, and work out which data it should have.
-        let mut contents = self.prepare_directory()?;
+        let mut ignored_files = Vec::new();
+        let mut contents = self.prepare_directory(&mut ignored_files)?;
         let journal_stamps = std::mem::take(&mut contents.journal_stamps);
         let pending_files = std::mem::take(&mut contents.pending_files);
         let DirectoryContents { has_failed_sync, has_active_txn_index, .. } = contents;
@@ -141,8 +143,10 @@ impl LogLoader<'_> {
         }
         let integrity = IntegrityCheck::start(self.dir, &contents, cause)?;
         let expected = integrity.expect(&mut contents, checkpoints, stored_flags)?;
+        ignored_files.extend(self.dir.reset_corrupt_checkpoints(expected.log_start)?);
         let obsolete = split_off_obsolete(&mut contents.segment_files, expected.log_start);
         let mut state = self.load_or_create_segments(contents, &checkpoints, stored_flags, expected)?;
+        state.report.ignored_files = ignored_files;
 
         // Verify the batches, and record any loss.
         self.cut_after_torn_segment(&mut state)?;
@@ -326,10 +330,10 @@ impl LogLoader<'_> {
 
     /// Removes leftover files and the sources of merged segments, and replays the journal. If the directory came from a
     /// Kafka broker and is opened for the first time, also splits the segments whose offsets do not fit in an index
-    /// entry.
+    /// entry. Sets stale segments aside, and adds their new paths to `ignored_files`.
     ///
     /// Journal stamps remain only if a file of the journal is missing.
-    fn prepare_directory(&mut self) -> Result<DirectoryContents> {
+    fn prepare_directory(&mut self, ignored_files: &mut Vec<PathBuf>) -> Result<DirectoryContents> {
         let mut contents = self.clean_up_and_list()?;
         if !contents.journal_stamps.is_empty() {
             self.replay_journal(&contents.journal_stamps)?;
@@ -339,9 +343,11 @@ impl LogLoader<'_> {
             return Ok(contents);
         }
         loop {
-            let merges = self.find_merges(&contents)?;
-            if !merges.is_empty() {
-                let set_aside = |base| self.quarantine(base, &mut Vec::new());
+            let (stale, merges) = self.find_overlaps(&contents)?;
+            if !stale.is_empty() {
+                self.set_aside_stale_segments(&stale, ignored_files)?;
+            } else if !merges.is_empty() {
+                let set_aside = |base| self.dir.quarantine(base, &mut Vec::new());
                 for merge in &merges {
                     replace_sources(self.dir, &mut contents.snapshots, merge, self.segment_config, &set_aside)?;
                 }
@@ -363,13 +369,26 @@ impl LogLoader<'_> {
         result
     }
 
-    fn find_merges(&self, contents: &DirectoryContents) -> Result<Vec<Merge>> {
-        if contents.segment_files.len() < 2 {
-            return Ok(Vec::new());
+    /// Returns the base offsets of the stale segments, and the merged segments.
+    fn find_overlaps(&self, contents: &DirectoryContents) -> Result<(Vec<Offset>, Vec<Merge>)> {
+        let files = &contents.segment_files;
+        if files.len() < 2 {
+            return Ok((Vec::new(), Vec::new()));
         }
         let storage = &*self.dir.storage;
         let inventory = Inventory::read(storage, &self.dir.path)?;
-        find_merges(storage, &self.dir.path, &contents.segment_files, contents.has_flags, &inventory)
+        let stale = find_stale_segments(storage, &self.dir.path, files, &inventory)?;
+        let merges = find_merges(storage, &self.dir.path, files, contents.has_flags, &inventory)?;
+        Ok((stale, merges))
+    }
+
+    fn set_aside_stale_segments(&self, stale: &[Offset], new_paths: &mut Vec<PathBuf>) -> Result<()> {
+        for &base in stale {
+            trace::warn(&self.dir.path, || format!("setting aside segment {base}, which remains of an older copy"));
+            self.dir.remove(&SegmentFileName::new(base, ".snapshot").to_string())?;
+            self.dir.quarantine(base, new_paths)?;
+        }
+        self.dir.sync_directory()
     }
 
     /// Returns whether records may have been lost with the journal, given the stamps that remain after the replay.
@@ -423,35 +442,6 @@ impl LogLoader<'_> {
             self.dir.remove_segment_files(*base)?;
         }
         self.dir.sync_directory()
-    }
-
-    /// Sets a segment aside by renaming it to `.kept`, and removes the indexes that can be rebuilt.
-    fn quarantine(&self, base: Offset, quarantined: &mut Vec<PathBuf>) -> Result<()> {
-        let entries = self.dir.list()?;
-        let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
-        for suffix in [".log", ".txnindex"] {
-            let name = SegmentFileName::new(base, suffix).to_string();
-            if !exists(&name) {
-                continue;
-            }
-            let mut kept_name = format!("{name}.kept");
-            let mut attempt = 1;
-            while exists(&kept_name) {
-                attempt += 1;
-                kept_name = format!("{name}.{attempt}.kept");
-            }
-            let from = self.dir.join(&name);
-            let to = self.dir.join(&kept_name);
-            self.rename(&from, &to)?;
-            quarantined.push(to);
-        }
-        self.dir.remove_segment_files(base)
-    }
-
-    /// Renames a file through a handle, which works even if readers have the file open.
-    fn rename(&self, from: &Path, to: &Path) -> Result<()> {
-        let file = self.dir.storage.open(from, 0).map_err(|error| Error::io("open", from, error))?;
-        file.rename(to).map_err(|error| Error::io("rename", from, error))
     }
 
     /// Opens the segments and reads the remaining metadata files, without verifying any batch.
@@ -668,7 +658,7 @@ impl LogLoader<'_> {
             segment.reader().sync()?;
         }
         self.dir.sync_directory()?;
-        self.rename(&self.dir.join(&name), &SegmentFileName::log(base).path_in(&self.dir.path))?;
+        self.dir.rename(&self.dir.join(&name), &SegmentFileName::log(base).path_in(&self.dir.path))?;
         state.segments.push(self.open_segment(base, len)?);
         state.write_snapshot(self.dir, index);
         self.scan_segments(state, index, base)
@@ -766,14 +756,14 @@ impl LogLoader<'_> {
         });
         for segment in state.segments.drain(..).rev() {
             if segment.size() > 0 {
-                self.quarantine(segment.base_offset(), &mut state.report.quarantined)?;
+                self.dir.quarantine(segment.base_offset(), &mut state.report.quarantined)?;
             } else {
                 segment.reader().mark_deleted(0, Deletion::Recorded)?;
             }
             self.dir.sync_directory()?;
         }
         for (base, _) in obsolete.iter().rev() {
-            self.quarantine(*base, &mut state.report.quarantined)?;
+            self.dir.quarantine(*base, &mut state.report.quarantined)?;
             self.dir.sync_directory()?;
         }
         for path in &state.report.quarantined {

@@ -315,6 +315,22 @@ pub(crate) fn swap_end_offset(
     Ok(if is_confirmed { last.header.next_offset() } else { previous_end })
 }
 
+/// Returns whether the segment at `base` has a valid batch with an offset at or after `offset`.
+pub(super) fn has_batch_from(storage: &dyn Storage, directory: &Path, base: Offset, offset: Offset) -> Result<bool> {
+    let file = ScannedFile::open(storage, directory, base, "")?;
+    let mut batches = file.batches_from(offset)?;
+    batches.skip_below(offset)?;
+    Ok(batches.current.is_some())
+}
+
+/// Verifies every batch of the `.log.swap` file at `base`.
+pub(super) fn is_swap_corrupt(storage: &dyn Storage, directory: &Path, base: Offset) -> Result<bool> {
+    let file = ScannedFile::open(storage, directory, base, ".swap")?;
+    let mut batches = file.batches()?;
+    batches.skip_below(Offset::MAX)?;
+    Ok(batches.has_corruption)
+}
+
 /// A `.log` or `.log.swap` file that is open for reading.
 struct ScannedFile<'a> {
     storage: &'a dyn Storage,

@@ -12,4 +12,5 @@ pub(super) mod replay;
 pub(super) mod report;
 pub(super) mod saved_tails;
 pub(super) mod segment_split;
+pub(super) mod stale_segments;
 pub(super) mod unsynced_tail;

@@ -36,6 +36,12 @@ pub struct RecoveryReport {
     ///
     /// To restore them, close the partition, move all other files out of its directory, and remove the `.kept` suffix.
     pub quarantined: Vec<PathBuf>,
+    /// The files that recovery did not use. The partition stays online, and later opens do not list them again.
+    ///
+    /// - A corrupt offset checkpoint of a partition outside a log, which has been replaced. Deleted records may have
+    ///   returned, and a manual high watermark may have moved back.
+    /// - A segment that remained when the directory was copied over an older copy. It now has a `.kept` suffix.
+    pub ignored_files: Vec<PathBuf>,
     /// The leader epoch that was started because of an unclean shutdown.
     pub new_leader_epoch: Option<LeaderEpoch>,
     pub(crate) possible_loss: PossibleLoss,
@@ -53,11 +59,14 @@ pub(crate) enum PossibleLoss {
 }
 
 impl RecoveryReport {
-    /// Returns `true` if recovery found no missing or corrupt data. An unsynced tail that a crash has damaged counts as
-    /// neither.
+    /// Returns `true` if recovery found no missing or corrupt data, and ignored no file. An unsynced tail that a crash
+    /// has damaged does not count.
     #[must_use]
     pub fn is_intact(&self) -> bool {
-        self.corrupt_ranges.is_empty() && self.lost_offsets.is_none() && self.restarted_at.is_none()
+        self.corrupt_ranges.is_empty()
+            && self.lost_offsets.is_none()
+            && self.restarted_at.is_none()
+            && self.ignored_files.is_empty()
     }
 
     pub(super) fn suspect(&mut self, loss: PossibleLoss) {

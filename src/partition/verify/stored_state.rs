@@ -24,11 +24,10 @@ use crate::partition::producers::txn_index_checksums::TxnIndexChecksums;
 use crate::partition::recovery::expected_log::{Evidence, ExpectedLog, UnsyncedWrites};
 use crate::partition::recovery::leftover_files::files_with_suffix;
 use crate::partition::recovery::merged_segments::{Merge, current_segments, find_merges};
+use crate::partition::recovery::stale_segments::hide_stale_segments;
 use crate::partition::recovery::unsynced_tail::find_torn_segment;
 use crate::segment::{FileScan, ReadBounds, Region, SegmentFileName};
-use crate::storage::checkpoint::{
-    OffsetCheckpoint, clean_shutdown_file, partition_metadata, read_all, read_epochs, read_framed,
-};
+use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, read_epochs, read_framed};
 use crate::storage::directory::{LOCK_FILE_NAME, NODE_STATE_FILE, file_exists, if_exists, list_partition, parent_of};
 use crate::storage::{DirEntry, Storage};
 use crate::types::{Offset, TopicId, TopicPartition};
@@ -52,7 +51,7 @@ impl StoredCheckpoints {
         let is_cluster_node = file_exists(storage, &directory.join(NODE_STATE_FILE))?;
         let mut stored = Self { is_clean, is_cluster_node, ..Self::default() };
         for kind in CheckpointKind::ALL {
-            let entries = OffsetCheckpoint::read(storage, &directory.join(kind.file_name()));
+            let entries = kind.read_verified(storage, &directory.join(kind.file_name()));
             stored.by_kind[kind as usize] = Problem::record_if_invalid(&mut stored.problems, entries)?;
         }
         Ok(stored)
@@ -139,10 +138,12 @@ impl StoredState {
         // Read the synced offsets before the listing, so that a running writer cannot make the log appear too short.
         let local = StoredCheckpoints::read(storage, path)?;
         let inventory = Inventory::read(storage, path)?;
-        let entries = list_partition(storage, path)?;
+        let mut entries = list_partition(storage, path)?;
+        let stale = hide_stale_segments(storage, path, &mut entries, &inventory)?;
         check_tier_supported(path, &entries)?;
         let checkpoints = local.offsets(name, parent);
         let mut files = FileChecker { storage, path, entries: &entries, problems: local.problems };
+        files.report_stale_segments(&stale);
         // A lock file shows that the partition was last opened without its log, so the log's clean-shutdown file does
         // not apply to the partition.
         let is_clean = local.is_clean || (parent.is_clean && !files.exists(LOCK_FILE_NAME));
@@ -294,6 +295,14 @@ impl FileChecker<'_> {
         let Err(Error::CorruptFile { path, reason }) = &result else { return result };
         self.problems.push(Problem::new(kind, path, reason.to_string()));
         Ok(())
+    }
+
+    fn report_stale_segments(&mut self, bases: &[Offset]) {
+        for &base in bases {
+            let path = SegmentFileName::log(base).path_in(self.path);
+            let description = "the segment remains of an older copy of the directory, and is not part of the log";
+            self.problems.push(Problem::new(ProblemKind::DerivedFile, &path, description));
+        }
     }
 
     /// Reads the partition's flags as recovery does. An invalid file is reported, even if it can be corrected.

@@ -19,13 +19,21 @@ pub(crate) fn add(text: &str) -> Vec<u8> {
 
 /// Returns `false` if the file has a checksum that does not match.
 pub(super) fn is_valid(bytes: &[u8]) -> bool {
-    let Some(without_newline) = bytes.strip_suffix(b"\n") else { return true };
-    let Some((content, stored)) = without_newline.split_last_chunk::<CHECKSUM_CHARS>() else { return true };
+    split(bytes).is_none_or(|(content, stored)| *stored == encode(content))
+}
+
+pub(crate) fn is_present(bytes: &[u8]) -> bool {
+    split(bytes).is_some()
+}
+
+/// Returns the content of a file and its checksum, if it has one.
+fn split(bytes: &[u8]) -> Option<(&[u8], &[u8; CHECKSUM_CHARS])> {
+    let (content, stored) = bytes.strip_suffix(b"\n")?.split_last_chunk::<CHECKSUM_CHARS>()?;
     // Decide whether there is a checksum without looking at its first character. A flipped bit can turn a space there
     // into the digit 0, which multiplies the preceding offset by ten. If that character counted, such a file would
     // appear to have no checksum and would be accepted.
     let has_checksum = stored[1..].iter().all(|byte| matches!(byte, b' ' | b'\t'));
-    !has_checksum || *stored == encode(content)
+    has_checksum.then_some((content, stored))
 }
 
 fn encode(content: &[u8]) -> [u8; CHECKSUM_CHARS] {

@@ -188,9 +188,9 @@ impl OffsetCheckpoint {
         Ok(Some(offsets))
     }
 
-    /// Atomically and durably replaces the checkpoint.
+    /// Atomically and durably replaces the checkpoint, which gets a [`line_checksum`].
     pub(crate) fn write(storage: &dyn Storage, path: &Path, offsets: &SortedMap<TopicPartition, Offset>) -> Result<()> {
-        write_atomically(storage, path, Self::render(offsets).as_bytes())
+        write_atomically(storage, path, &line_checksum::add(&Self::render(offsets)))
     }
 
     /// Parses a checkpoint. As in Kafka, the last entry for a partition wins.

@@ -35,7 +35,7 @@ fn offset_checkpoint_matches_kafka() {
     assert!(OffsetCheckpoint::read(&file.storage, &file.path).unwrap().is_none());
     let offsets = SortedMap::from([(partition("orders", 0), Offset(1020)), (partition("a.b_c-d", 12), Offset(5))]);
     OffsetCheckpoint::write(&file.storage, &file.path, &offsets).unwrap();
-    assert_eq!(std::fs::read(&file.path).unwrap(), b"0\n2\na.b_c-d 12 5\norders 0 1020\n");
+    assert_eq!(std::fs::read(&file.path).unwrap().trim_ascii_end(), b"0\n2\na.b_c-d 12 5\norders 0 1020");
     assert_eq!(OffsetCheckpoint::read(&file.storage, &file.path).unwrap(), Some(offsets.clone()));
     let kafka_bytes = b"0\n2\norders 0 1020\na.b_c-d 12 5\n";
     assert_eq!(OffsetCheckpoint::parse(kafka_bytes).unwrap(), offsets);

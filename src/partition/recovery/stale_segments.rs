@@ -1,0 +1,62 @@
+//! Finds the segments that remain when a directory is copied over an older copy of itself.
+//!
+//! Compaction or a truncation has removed such a *stale* segment from the log. If it counted, its records would return,
+//! and would hide those that the previous segment has at the same offsets.
+
+use std::path::Path;
+
+use super::leftover_files::files_with_suffix;
+use super::merged_segments::has_batch_from;
+use crate::error::{Error, Result};
+use crate::partition::metadata::inventory::Inventory;
+use crate::partition::metadata::partition_dir::{PartitionFlags, file_base_offset, read_findings};
+use crate::storage::{DirEntry, Storage};
+use crate::types::Offset;
+
+/// Returns the base offsets of the stale segments among `files`, which holds the base offset and size of each segment
+/// in ascending order. Reads nothing unless a file starts inside a segment of the inventory.
+pub(crate) fn find_stale_segments(
+    storage: &dyn Storage,
+    directory: &Path,
+    files: &[(Offset, u64)],
+    inventory: &Inventory,
+) -> Result<Vec<Offset>> {
+    let mut stale = Vec::new();
+    for &(base, len) in files {
+        let Some(listed) = inventory.sealed_segment_around(base) else { continue };
+        // Otherwise it may be the inventory that is outdated.
+        if files.binary_search(&listed).is_err() {
+            continue;
+        }
+        let hides_records = has_batch_from(storage, directory, listed.0, base)?;
+        if hides_records || (len > 0 && is_deliberate_gap(storage, directory, base)?) {
+            stale.push(base);
+        }
+    }
+    Ok(stale)
+}
+
+/// Removes the files of the stale segments from a listing, and returns their base offsets.
+pub(crate) fn hide_stale_segments(
+    storage: &dyn Storage,
+    directory: &Path,
+    entries: &mut Vec<DirEntry>,
+    inventory: &Inventory,
+) -> Result<Vec<Offset>> {
+    let stale = find_stale_segments(storage, directory, &files_with_suffix(entries, ".log"), inventory)?;
+    for base in &stale {
+        entries.retain(|entry| file_base_offset(&entry.name) != Some(*base));
+    }
+    Ok(stale)
+}
+
+/// Returns `false` if the records from `offset` on may have been lost, so that a file with them restores them.
+fn is_deliberate_gap(storage: &dyn Storage, directory: &Path, offset: Offset) -> Result<bool> {
+    let is_lost = match read_findings(storage, directory) {
+        Ok(findings) => findings.ranges.iter().any(|range| range.is_stand_in() || range.offsets.contains(&offset)),
+        Err(Error::CorruptFile { .. }) => true,
+        Err(error) => return Err(error),
+    };
+    let flags = PartitionFlags::read_or_unknown(storage, directory)?;
+    Ok(!is_lost && flags.is_some_and(|flags| flags.has_gaps))
+}
