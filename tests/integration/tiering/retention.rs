@@ -16,7 +16,7 @@ use taffrail::error::TierProblem;
 use taffrail::lag::LagAlert;
 use taffrail::partition::CleanupStall;
 use taffrail::storage::{Fault, MemoryStorage, Storage};
-use taffrail::tiering::{RestoreMode, StoreFault};
+use taffrail::tiering::{RestoreMode, StoreFault, StoreMethod};
 use taffrail::{CleanupPolicy, Error, Log, Offset, Partition, Record, Retention, Timestamp, TopicConfig};
 
 use crate::evidence::{TIMEOUT, contents, put};
@@ -50,6 +50,13 @@ fn set_outage(fixture: &Fixture, error: Option<ErrorKind>) {
     fixture.store.intercept(move |_| error.map(StoreFault::Fail));
 }
 
+/// Stops the uploads, but lets the log verify its objects.
+fn fail_writes(fixture: &Fixture) {
+    fixture
+        .store
+        .intercept(|request| (request.method == StoreMethod::Put).then_some(StoreFault::Fail(ErrorKind::TimedOut)));
+}
+
 fn commit(log: &Log, offset: u64) {
     log.reset_group_offsets("group", TOPIC, OffsetResetTarget::Offset(Offset(offset))).unwrap();
 }
@@ -67,7 +74,7 @@ fn assert_readable(log: &Log, numbers: std::ops::Range<u64>) {
 fn only_uploaded_segments_leave_the_disk() {
     let (fixture, log) = uploaded(keeping_local(20));
     assert_eq!(offsets(&log), [0, 33, 60]);
-    set_outage(&fixture, Some(ErrorKind::TimedOut));
+    fail_writes(&fixture);
     append(&log, 60..120);
     fixture.run(&log, 3);
     assert_eq!(offsets(&log), [0, 55, 60]);
@@ -196,7 +203,7 @@ fn compaction_waits_for_the_upload_and_nothing_is_evicted() {
 fn full_disk_allows_eviction_and_deletion() {
     let (mut fixture, log) = uploaded(keeping_local(60));
     log.set_topic_config(TOPIC, keeping_local(20)).unwrap();
-    set_outage(&fixture, Some(ErrorKind::TimedOut));
+    fail_writes(&fixture);
     append(&log, 60..70);
     fixture.storage.set_disk_full();
     fixture.run(&log, 1);

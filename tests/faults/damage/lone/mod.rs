@@ -105,17 +105,17 @@ fn damage_and_undo(history: &History, path: &Path, rng: &mut Rng) {
         // No record has expired, so this must delete none, whether or not the damage makes it fail.
         let _outcome = damaged.partition.maintain();
     }
+    // The partition rebuilds its other files, and a segment without batches has nothing to restore.
+    let has_records_to_restore = is_reported_loss && !batch_ranges(&original).is_empty();
+    if is_reported_loss && !has_records_to_restore {
+        damaged.partition.acknowledge_corruption().unwrap();
+    }
     damaged.partition.close().unwrap();
 
-    // The partition rebuilds its other files.
-    if is_reported_loss {
+    if has_records_to_restore {
         storage.set_contents(path, &original).unwrap();
     }
     let partition = history.open(&storage).unwrap();
-    if is_reported_loss && batch_ranges(&original).is_empty() {
-        // An empty file does not show that the lost one was empty too.
-        partition.acknowledge_corruption().unwrap();
-    }
     let records =
         read(&partition).unwrap_or_else(|error| panic!("the damage outlasts its undoing: {context}: {error}"));
     assert!(records == history.records, "undoing the damage does not restore the records: {context}");

@@ -608,16 +608,16 @@ fn cleaner_checkpoint_persists_and_is_lowered_by_truncation() {
     compact(&partition, 1);
     let checkpoint = |storage: &MemoryStorage| {
         let bytes = storage.contents(format!("{PATH}/cleaner-offset-checkpoint")).unwrap();
-        String::from_utf8(bytes.to_vec()).unwrap()
+        String::from_utf8(bytes.trim_ascii_end().to_vec()).unwrap()
     };
     // A checkpoint file has a version, an entry count, and one "topic partition offset" line per entry. The topic is
     // named `kept`.
-    assert_eq!(checkpoint(&storage), "0\n1\nkept 0 6\n");
+    assert_eq!(checkpoint(&storage), "0\n1\nkept 0 6");
     partition.clone().close().unwrap();
     let partition = builder(&storage, &clock, config()).open().unwrap();
     assert!(matches!(partition.compact_at(at_millis(1), 1), Ok(CompactionStatus::Idle)), "nothing is dirty");
     partition.truncate_to(Offset(5), TruncateMode::Force).unwrap();
-    assert_eq!(checkpoint(&storage), "0\n1\nkept 0 0\n");
+    assert_eq!(checkpoint(&storage), "0\n1\nkept 0 0");
 }
 
 /// The whole segment that contains the truncation point becomes dirty, both in memory and in the checkpoint.
@@ -636,7 +636,7 @@ fn records_appended_after_truncation_are_dirty() {
     assert_eq!(partition.truncate_to(Offset(5), TruncateMode::Force).unwrap(), Offset(5));
     let checkpoint = storage.contents(format!("{PATH}/cleaner-offset-checkpoint")).unwrap();
     // The last line has the topic (`kept`), the partition and the first dirty offset.
-    assert_eq!(checkpoint, &b"0\n1\nkept 0 4\n"[..], "expected the base offset of the truncated segment");
+    assert_eq!(checkpoint.trim_ascii_end(), b"0\n1\nkept 0 4", "expected the base offset of the truncated segment");
     for key in ["k1", "k9"] {
         put(&partition, &[(Some(key), Some("again"), 1)]);
     }

@@ -53,6 +53,8 @@ fn corrupt_log_start_offset_quarantines_segments() {
             storage.kill()
         };
         for round in 1..=2 {
+            // The inventory would show that the offset is wrong.
+            storage.set_contents("data/wal-0/inventory.taffrail", &[]).unwrap();
             // A checkpoint file has a version, an entry count, and one "topic partition offset" line per entry.
             storage.set_contents(CHECKPOINT, format!("0\n1\nwal 0 {}\n", 900 * round).as_bytes()).unwrap();
             let partition = open(&storage);
