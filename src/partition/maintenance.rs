@@ -80,8 +80,8 @@ impl Partition {
     /// The first two tasks are postponed if the disk is too full for them, so that retention still runs.
     ///
     /// A `Log` maintains its own partitions. A direct call does not know the committed offsets, so
-    /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) treats all records as unread. Before it
-    /// removes uploaded segments from the disk, it downloads and verifies their objects. They stay if that fails.
+    /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) treats all records as unread. Before
+    /// it removes uploaded segments from the disk, it downloads and verifies their objects. They stay if that fails.
     ///
     /// # Errors
     ///

@@ -180,3 +180,15 @@ impl VerifiedChunk {
         &self.batches[skipped..]
     }
 }
+
+pub(crate) fn manifest_gone(bucket: &Bucket, prefix: PartitionPrefix) -> Error {
+    bucket.raise(&prefix.manifest_key(), TierProblem::Missing, "the manifest existed before, but is gone")
+}
+
+pub(crate) fn manifest_outdated(bucket: &Bucket, prefix: PartitionPrefix, lacking: Range<Offset>) -> Error {
+    let Range { start, end } = lacking;
+    let detail = format!(
+        "the manifest is an earlier version, which lacks the uploaded offsets {start}..{end} (attaching replaces it)"
+    );
+    bucket.raise(&prefix.manifest_key(), TierProblem::Diverged, detail)
+}

@@ -9,12 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::catalog_gate::CatalogGate;
-use super::upload::claim::{manifest_gone, manifest_outdated};
 use crate::error::Error;
 use crate::partition::{Destruction, Partition};
 use crate::tiering::bucket::{Bucket, StoreBackoff, is_fault};
 use crate::tiering::format::PartitionPrefix;
-use crate::tiering::manifest_reader::ManifestReader;
+use crate::tiering::manifest_reader::{ManifestReader, manifest_gone, manifest_outdated};
 use crate::types::{Fault, Offset};
 use crate::util::sync::Mutex;
 

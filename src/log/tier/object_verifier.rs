@@ -9,14 +9,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use super::upload::claim::{manifest_gone, manifest_outdated};
 use crate::error::{Error, Result, TierProblem};
 use crate::log::runtime::executor::{BoxFuture, join_all};
 use crate::log::runtime::request_pool::RequestPool;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::tiering::bucket::Bucket;
 use crate::tiering::format::{CATALOG_KEY, Manifest, ObjectEntry, PartitionPrefix};
-use crate::tiering::manifest_reader::ManifestReader;
+use crate::tiering::manifest_reader::{ManifestReader, manifest_gone, manifest_outdated};
 use crate::types::Offset;
 use crate::util::sync::{self, Signal, signal_waker};
 

@@ -4,10 +4,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::catalog_gate::CatalogGate;
-use super::upload::claim::{Claimable, fenced, manifest_gone};
+use super::upload::claim::{Claimable, fenced};
 use crate::error::Result;
 use crate::tiering::bucket::{Bucket, RestartPoint, StoreBackoff};
 use crate::tiering::format::{PartitionPrefix, Writer};
+use crate::tiering::manifest_reader::manifest_gone;
 use crate::types::{LeaderEpoch, Offset};
 
 /// Returns the current end of a partition's manifest. Reports errors and retries until it succeeds.

@@ -1,6 +1,5 @@
 //! Makes a leader the only writer of a manifest.
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use crate::error::{Error, Result, TierProblem};
@@ -9,7 +8,8 @@ use crate::log::tier::trust::write_marks;
 use crate::tiering::ObjectVersion;
 use crate::tiering::bucket::{Bucket, Replacement, Stored};
 use crate::tiering::format::{Manifest, PartitionPrefix, Writer};
-use crate::types::{LeaderEpoch, Offset};
+use crate::tiering::manifest_reader::manifest_gone;
+use crate::types::LeaderEpoch;
 
 /// A manifest that a leader has read, and is entitled to claim.
 pub(crate) struct Claimable {
@@ -63,18 +63,6 @@ impl Claimable {
             Authorization::Pending => Ok(None),
         }
     }
-}
-
-pub(crate) fn manifest_gone(bucket: &Bucket, prefix: PartitionPrefix) -> Error {
-    bucket.raise(&prefix.manifest_key(), TierProblem::Missing, "the manifest existed before, but is gone")
-}
-
-pub(crate) fn manifest_outdated(bucket: &Bucket, prefix: PartitionPrefix, lacking: Range<Offset>) -> Error {
-    let Range { start, end } = lacking;
-    let detail = format!(
-        "the manifest is an earlier version, which lacks the uploaded offsets {start}..{end} (attaching replaces it)"
-    );
-    bucket.raise(&prefix.manifest_key(), TierProblem::Diverged, detail)
 }
 
 /// Returns the error of `writer` after it has lost a manifest to `successor`.

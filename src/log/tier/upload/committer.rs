@@ -4,7 +4,7 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::claim::{fenced, manifest_gone};
+use super::claim::fenced;
 use super::draft::Draft;
 use super::led_partition::{Activity, LedPartition};
 use super::objects::ClaimObjects;
@@ -17,6 +17,7 @@ use crate::partition::Destruction;
 use crate::tiering::ObjectVersion;
 use crate::tiering::bucket::{Replacement, StoreBackoff, Stored, is_fault};
 use crate::tiering::format::{Encoded, Manifest};
+use crate::tiering::manifest_reader::manifest_gone;
 use crate::types::Offset;
 use crate::util::mutants;
 use crate::util::sync::Mutex;

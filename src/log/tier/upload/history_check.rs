@@ -4,13 +4,13 @@
 
 use std::sync::Arc;
 
-use super::claim::manifest_outdated;
 use super::led_partition::LedPartition;
 use crate::error::{Error, Result, TierProblem};
 use crate::log::tier::catalog_gate::CatalogGate;
 use crate::log::tier::trust::conflicts::Scope;
 use crate::tiering::bucket::is_fault;
 use crate::tiering::format::Manifest;
+use crate::tiering::manifest_reader::manifest_outdated;
 
 pub(super) struct HistoryCheck<'a> {
     pub(super) led: &'a LedPartition,

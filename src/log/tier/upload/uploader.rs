@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::claim::{Claimable, manifest_gone};
+use super::claim::Claimable;
 use super::committer::{Committer, is_worth_replacing};
 use super::copier::Copier;
 use super::history_check::HistoryCheck;
@@ -18,6 +18,7 @@ use crate::log::tier::trust::conflicts::Scope;
 use crate::partition::Partition;
 use crate::tiering::bucket::{StoreBackoff, Stored, is_fault};
 use crate::tiering::format::Manifest;
+use crate::tiering::manifest_reader::manifest_gone;
 use crate::types::Offset;
 use crate::util::sync::Mutex;
 
