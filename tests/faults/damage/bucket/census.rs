@@ -9,7 +9,7 @@ use taffrail::storage::MemoryStorage;
 use super::formats::{Manifest, Record, Records, objects_in_page, prefix_of, records_in, unframe};
 use super::plan::Topic;
 use super::store::{METADATA, Store};
-use crate::damage::is_segment;
+use crate::damage::{batch_ranges, is_segment};
 use crate::support::cluster::DIRECTORY;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -71,8 +71,10 @@ impl Census {
                     let written = manifest.objects.iter().filter_map(|key| store.written(key));
                     census.uploaded = written.flat_map(|bytes| records_in(&bytes)).collect();
                     census.uploaded.retain(|record| manifest.offsets.contains(&record.offset));
-                    let current = manifest.objects.iter().filter_map(|key| objects.get(key));
-                    census.readable = current.flat_map(|bytes| records_in(bytes)).collect();
+                    for key in &manifest.objects {
+                        let (Some(written), Some(current)) = (store.written(key), objects.get(key)) else { continue };
+                        census.readable.extend(unchanged_records(&written, current));
+                    }
                     census.readable.retain(|record| census.uploaded.contains(record));
                 }
                 census.offsets = manifest.map(|manifest| manifest.offsets);
@@ -126,6 +128,13 @@ impl Census {
     pub(super) fn is_available(&self, record: &Record) -> bool {
         self.restorable.contains(record) || self.is_local(record)
     }
+}
+
+/// Returns the records of the batches that a data object still has as they were written.
+fn unchanged_records(written: &[u8], current: &[u8]) -> Records {
+    let mut batches = batch_ranges(written);
+    batches.retain(|batch| current.get(batch.clone()) == written.get(batch.clone()));
+    batches.into_iter().flat_map(|batch| records_in(&written[batch])).collect()
 }
 
 pub(super) fn directory_of(topic: Topic) -> PathBuf {

@@ -192,8 +192,9 @@ fn tiered_mode_downloads_every_record() {
         append(&fixture, "t", 0, 5);
         assert_eq!(fixture.drain(&mut reader).len(), 5);
         assert_eq!(fixture.partition("t", 0).stats().bytes, 0);
-        // Each round adds an object, which takes one request for its index and one for its only chunk.
-        assert_eq!(fixture.tier.as_ref().unwrap().downloads(), 2 * round);
+        // Each round adds an object, which takes one request for its index and one for its only chunk. Its
+        // verification before the eviction takes the same two, and one for its producer snapshot.
+        assert_eq!(fixture.tier.as_ref().unwrap().downloads(), 5 * round);
     }
 }
 
