@@ -1,8 +1,8 @@
 //! Timestamp lookups in a segment.
 //!
-//! The time index gives a lower bound for the search. From there, headers are scanned for the first batch whose max
-//! timestamp reaches the target, and that batch is read. If a header is invalid, the search falls back to reading batch
-//! by batch, which reports the corruption.
+//! The time index gives a lower bound for the search. From there, the batches are verified up to the first one whose
+//! max timestamp reaches the target, and that batch is read. A corrupt batch could have any timestamp, so the search
+//! reads that batch too, which reports the corruption.
 
 use super::bounds::{Decoding, ReadBounds};
 use super::index::cache::IndexCache;
@@ -10,7 +10,6 @@ use super::log_file::{HeaderSearch, LogFile};
 use super::offset_search::OffsetSearch;
 use super::validator::BatchValidator;
 use crate::error::Result;
-use crate::record::header::BatchHeader;
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 
 /// Finds records by timestamp, using both indexes.
@@ -82,7 +81,7 @@ impl TimestampSearch<'_> {
         }
     }
 
-    /// Finds the first batch that ends at or after `from`, and whose max timestamp is at least `timestamp`.
+    /// Finds the first batch that ends at or after `from`, and is corrupt or reaches `timestamp`.
     fn find_candidate(
         &self,
         timestamp: Timestamp,
@@ -90,9 +89,19 @@ impl TimestampSearch<'_> {
         validator: &BatchValidator<'_>,
     ) -> Result<HeaderSearch> {
         let position = self.indexes.lookup(self.log, validator, from)?.position;
-        let is_candidate = |header: &BatchHeader| {
-            header.last_offset() >= from && header.max_timestamp().is_some_and(|max| max >= timestamp)
-        };
-        self.log.find_header(position, validator, is_candidate)
+        let mut scan = self.log.scan(position..self.log.size(), validator);
+        if position == 0 {
+            scan.move_to(0, validator.expected_at_start());
+        }
+        while let Some(header) = scan.peek_header().map_err(|e| self.log.read_error(e))? {
+            if header.last_offset() >= from {
+                let is_match = header.max_timestamp().is_some_and(|max| max >= timestamp);
+                if is_match || scan.verify().map_err(|e| self.log.read_error(e))?.is_err() {
+                    return Ok(HeaderSearch::Found(header));
+                }
+            }
+            scan.advance(&header);
+        }
+        if scan.is_at_end() { Ok(HeaderSearch::NotFound) } else { Ok(HeaderSearch::InvalidHeader) }
     }
 }

@@ -3,6 +3,7 @@
 //! `storage.kill()` simulates a process crash, and returns the storage as the next process finds it. Flipping the same
 //! bit twice restores it.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -232,6 +233,9 @@ fn leader_epochs_that_are_rebuilt_across_damage_are_not_stored() {
     assert_eq!(committed_offsets(&open(&storage)), [0, 1, 2, 3]);
 }
 
+/// The size of a batch of [`append_at`].
+const RECORD_BATCH_BYTES: usize = 69;
+
 fn append_at(partition: &Partition, timestamp: i64) {
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new("v").timestamp(Timestamp(timestamp))).unwrap();
@@ -265,6 +269,26 @@ fn time_index_does_not_keep_a_damaged_timestamp() {
         partition.close().unwrap();
         flip.apply(&storage, SEGMENT);
         assert_eq!(find_timestamp(&open(&storage), 200), Some(Offset(damaged.into())), "killed: {is_killed}");
+    }
+}
+
+#[test]
+fn timestamp_lookup_does_not_pass_a_damaged_timestamp() {
+    for damaged in 0..40_u8 {
+        let storage = MemoryStorage::new(1);
+        let partition = open(&storage);
+        for offset in 0..40 {
+            append_at(&partition, 256 + offset);
+        }
+        partition.close().unwrap();
+        let mut segments = files_in(&storage, DIRECTORY);
+        segments.retain(|path| path.extension().is_some_and(|extension| extension == "log"));
+        let base_of = |path: &Path| path.file_stem().unwrap().to_str().unwrap().parse::<u8>().unwrap();
+        let segment = segments.iter().filter(|path| base_of(path) <= damaged).max().unwrap();
+        let position = usize::from(damaged - base_of(segment)) * RECORD_BATCH_BYTES + MAX_TIMESTAMP;
+        storage.flip_bit(segment, position as u64, 0).unwrap();
+        let result = open(&storage).offset_for_timestamp(Timestamp(256 + i64::from(damaged)));
+        assert!(result.is_err(), "offset {damaged}: {result:?}");
     }
 }
 
