@@ -139,11 +139,11 @@ impl StoredState {
         let local = StoredCheckpoints::read(storage, path)?;
         let inventory = Inventory::read(storage, path)?;
         let mut entries = list_partition(storage, path)?;
-        let stale = hide_stale_segments(storage, path, &mut entries, &inventory)?;
+        let stale_bases = hide_stale_segments(storage, path, &mut entries, &inventory)?;
         check_tier_supported(path, &entries)?;
         let checkpoints = local.offsets(name, parent);
         let mut files = FileChecker { storage, path, entries: &entries, problems: local.problems };
-        files.report_stale_segments(&stale);
+        files.report_stale_segments(&stale_bases);
         // A lock file shows that the partition was last opened without its log, so the log's clean-shutdown file does
         // not apply to the partition.
         let is_clean = local.is_clean || (parent.is_clean && !files.exists(LOCK_FILE_NAME));

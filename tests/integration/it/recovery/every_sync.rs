@@ -164,7 +164,7 @@ fn log_builder(storage: &MemoryStorage, directory: &str) -> LogBuilder {
 
 fn log_facts(log: &Log) -> Result<BTreeSet<String>> {
     let mut facts = BTreeSet::from_iter(log.list_topics()?);
-    facts.extend(log.list_groups()?.into_iter().map(|group| group.name.to_string()));
+    facts.extend(log.list_groups()?.into_iter().map(|group| group.name.clone()));
     for index in 0..PARTITIONS {
         for record in log.partition(("t", index))?.range(..) {
             facts.insert(record?.value_str().unwrap().to_owned());
