@@ -170,7 +170,10 @@ impl TopicConfig {
 
     /// Copies the replication factor and `min.insync.replicas` from `current` if they are unset.
     pub(crate) fn inherit_replica_counts(mut self, current: &Self) -> Self {
-        self.replication_factor = self.replication_factor.or(current.replication_factor);
+        if self.replication_factor.is_none() {
+            self.replication_factor = current.replication_factor;
+            self.has_reduced_default_factor = current.has_reduced_default_factor;
+        }
         if self.min_insync_replicas.is_none() {
             // Copy both the value that was asked for, which may exceed the replication factor, and the one in effect.
             if let Some(requested) = current.requested_min_insync_replicas() {
