@@ -230,7 +230,7 @@ fn recreated_topic_inherits_no_offsets_after_failed_deletion_and_crash() {
 fn recreated_topic_inherits_no_offsets_after_failed_deletion_and_io_error() {
     for fault in sample([Fault::SyncFailure, Fault::NoSpace, Fault::Io]) {
         let mut failed = 0;
-        for fault_point in (0..).step_by(fault_stride()) {
+        for fault_point in 0.. {
             let (storage, clock, log, id) = setup_failed_deletion();
             let operation = storage.operation_count() + fault_point;
             storage.fail_at(operation, fault);
@@ -247,6 +247,6 @@ fn recreated_topic_inherits_no_offsets_after_failed_deletion_and_io_error() {
             drop(log);
             assert!(check_recreated_topic(&open(&survivor, &clock), id));
         }
-        assert!(failed * fault_stride() > 3, "{failed}");
+        assert!(failed > 3, "{failed}");
     }
 }
