@@ -139,8 +139,8 @@ pub enum CorruptionPolicy {
     /// Reads and appends fail with [`Error::PartitionOffline`], and retention stops. Other partitions are unaffected.
     #[default]
     Offline,
-    /// The partition stays available, and only reads of the affected offsets fail. If the end of the log was lost, its
-    /// offsets are reused under a new leader epoch, unless the topic is tiered.
+    /// The partition stays available, and only reads of the affected offsets fail. If the end of the log was lost, new
+    /// records follow the lost offsets.
     Tolerate,
 }
 

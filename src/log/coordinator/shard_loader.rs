@@ -67,10 +67,9 @@ fn recheck_known_damage<M: CoordinatorShard>(partition: &Partition, policy: Corr
             skip_damage::<M>(partition, policy, &error)?;
         }
     }
-    // Recovery cuts a corrupt end off the log, so no read reports it.
+    // No read reports some losses, such as that of a log which ended below its start offset.
     let findings = partition.corruption().findings();
-    if M::SKIPS_CORRUPT_RECORDS
-        && policy != CorruptionPolicy::Tolerate
+    if policy != CorruptionPolicy::Tolerate
         && let Some(reason) = findings.describe_loss()
     {
         return Err(Error::UnacknowledgedLoss { partition: partition.name().clone(), reason });

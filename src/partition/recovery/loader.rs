@@ -31,7 +31,7 @@ use super::segment_split::SegmentSplit;
 use super::stale_segments::find_stale_segments;
 use super::unsynced_tail::find_torn_segment;
 use crate::clock::Clock;
-use crate::config::{CorruptionPolicy, Durability, HighWatermarkMode, PartitionConfig};
+use crate::config::{Durability, HighWatermarkMode, PartitionConfig};
 use crate::error::{Corruption, Error, OtherError, Result};
 use crate::partition::corruption::tracker::CorruptionHandling;
 use crate::partition::journal::{JournalContents, JournalStamp};
@@ -235,13 +235,9 @@ impl LogLoader<'_> {
         let offsets = expected.log_start..expected.end;
         let has_no_segments = contents.segment_files.is_empty();
         let has_history = checkpoints.log_start.is_some() || offsets != (FIRST_OFFSET..FIRST_OFFSET);
-        let mut log_start = offsets.start;
+        let log_start = offsets.start;
         if has_no_segments && !offsets.is_empty() {
-            self.record_loss_of_all_segments(offsets.clone())?;
-            if !self.dir.fails_on_corruption() && !self.reserves_lost_offsets() {
-                // The loss is tolerated, so continue after the last synced offset.
-                log_start = offsets.end;
-            }
+            self.record_loss_of_all_segments(offsets)?;
         }
         let mut state = self.load_state(contents, checkpoints, stored_flags, expected, log_start)?;
         if has_no_segments && !has_history {
@@ -250,9 +246,6 @@ impl LogLoader<'_> {
         }
         if may_have_lost_tail {
             state.report.suspect(PossibleLoss::Unsynced);
-        }
-        if log_start > offsets.start {
-            state.record_lost(offsets);
         }
         if state.segments.is_empty() {
             state.segments.push(self.create_segment(log_start)?);
@@ -272,15 +265,15 @@ impl LogLoader<'_> {
         Ok(())
     }
 
-    /// Reports any durable records that are missing from the end of the log. If their offsets must not be reused, also
-    /// starts a new segment after them.
+    /// Reports any durable records that are missing from the end of the log. Starts a new segment after them, so
+    /// that their offsets are not reused and they can still be restored.
     fn handle_lost_tail(&self, state: &mut RecoveryState, integrity: &IntegrityCheck<'_>) -> Result<()> {
         let missing = state.end.max(state.log_start)..state.expected.end;
         if missing.is_empty() {
             return Ok(());
         }
         state.record_lost(missing.clone());
-        if self.reserves_lost_offsets() || state.corrupt_tail.is_some() {
+        if !self.dir.fails_on_corruption() {
             integrity.record_lost_tail(state, missing)?;
             state.end = state.expected.end;
             state.segments.push(self.create_segment(state.end)?);
@@ -419,19 +412,6 @@ impl LogLoader<'_> {
             contents.replay(storage, stamp, &open_file)?;
         }
         Ok(())
-    }
-
-    /// Returns whether new records must skip the offsets lost from the end of the log, so that the lost records can
-    /// still be restored.
-    fn reserves_lost_offsets(&self) -> bool {
-        // The lost records may be uploaded, and the log must not contradict its manifest.
-        if self.dir.tier.id().is_some() {
-            return true;
-        }
-        matches!(
-            self.dir.corruption.handling(),
-            CorruptionHandling::Repair | CorruptionHandling::Report(CorruptionPolicy::Offline)
-        )
     }
 
     fn delete_below_log_start(&self, obsolete: &[(Offset, u64)]) -> Result<()> {
@@ -682,14 +662,14 @@ impl LogLoader<'_> {
         if tail.all_zeros {
             return segment.truncate_zeros(position);
         }
-        if is_corruption && (reason == Corruption::Unreadable || self.reserves_lost_offsets()) {
+        if is_corruption {
             state.corrupt_tail = Some((position, reason));
             return Ok(());
         }
         let saved_to = match state.saved_tails.copy_tail(self.dir, segment, position) {
             Ok(copy) => Some(copy),
             // Opening on a full disk takes priority over keeping a copy of unsynced data.
-            Err(error) if lacked_space(&error) && !is_corruption => None,
+            Err(error) if lacked_space(&error) => None,
             Err(error) => return Err(error),
         };
         let bytes_in_later_segments = state.report.truncated_tail.as_ref().map_or(0, |later| later.bytes);

@@ -25,9 +25,7 @@ pub struct RecoveryReport {
     pub corrupt_ranges: Vec<CorruptRange>,
     /// Durable offsets that were missing from the end of the log, because files were modified or the disk lost data.
     ///
-    /// The log continues after this range. Under
-    /// [`CorruptionPolicy::Tolerate`](crate::config::CorruptionPolicy::Tolerate), the offsets are instead reused under
-    /// a new leader epoch, provided that a segment survived and the topic is not tiered.
+    /// The log continues after this range, so that the records can still be restored.
     pub lost_offsets: Option<Range<Offset>>,
     /// The log start offset, if the log ended below it and was restarted there as an empty log.
     pub restarted_at: Option<Offset>,

@@ -62,14 +62,11 @@ fn external_truncation_at_batch_boundary_is_reported() {
     assert!(!recovery.clean_shutdown && recovery.lost_offsets == Some(Offset(3)..Offset(6)), "{recovery:?}");
     let mut reader = log.reader().topics(["t"]).open().unwrap();
     reader.seek(("t", 0), position).unwrap();
-    assert!(matches!(reader.try_poll(), Err(Error::LogTruncation { divergent_offset: Offset(3), .. })));
-    // The reader still detects the truncation after the offsets are reused.
+    reader.try_poll().expect("the position should still be valid");
     let partition = log.raw_partition("t", 0).unwrap();
-    (3..9).for_each(|offset| assert_eq!(append(&partition, "other"), Offset(offset)));
-    reader.seek(("t", 0), position).unwrap();
-    let detected =
-        (0..2).any(|_| matches!(reader.try_poll(), Err(Error::LogTruncation { divergent_offset: Offset(3), .. })));
-    assert!(detected, "truncation before {position:?} was not detected");
+    let result = partition.try_read(Offset(3), taffrail::ReadOptions::new());
+    assert!(matches!(result, Err(Error::Corrupt { offsets, .. }) if offsets == (Offset(3)..Offset(6))));
+    assert_eq!(append(&partition, "other"), Offset(6));
     log.close().unwrap();
     assert_eq!(open(&storage).recovery_problems()[0].1.lost_offsets, Some(Offset(3)..Offset(6)));
 }
@@ -93,7 +90,7 @@ fn partition_with_deleted_files_resumes_at_previous_end() {
         assert_eq!((name.to_string().as_str(), recovery.lost_offsets.clone()), ("t-1", Some(Offset(0)..Offset(6))));
         assert!(!recovery.clean_shutdown);
         let partition = log.raw_partition("t", 1).unwrap();
-        assert_eq!((partition.log_start_offset(), partition.log_end_offset()), (Offset(6), Offset(6)));
+        assert_eq!((partition.log_start_offset(), partition.log_end_offset()), (Offset(0), Offset(6)));
         assert_eq!(append(&partition, "other"), Offset(6));
         partition.acknowledge_corruption().unwrap();
         drop(partition);

@@ -21,6 +21,7 @@ mod page_cache;
 mod path_conflicts;
 mod power_loss;
 mod recovery_point;
+mod restored_tail;
 mod scrubbing;
 mod sparse_files;
 mod truncate_corruption;

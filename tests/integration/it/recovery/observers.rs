@@ -388,6 +388,9 @@ fn transactional_id_stays_usable_after_its_latest_state_is_lost() {
         let storage = killed.snapshot();
         storage.set_contents(&path, &bytes[..len]).unwrap();
         let log = builder(&storage).open().unwrap();
+        for (name, _) in log.recovery_problems() {
+            log.partition(&name).unwrap().acknowledge_corruption().unwrap();
+        }
         let mut producer = log.transactional_producer("id").open().unwrap();
         let transaction = producer.begin().unwrap();
         transaction.send("t", Record::new("committed")).unwrap();

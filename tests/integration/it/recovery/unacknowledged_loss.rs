@@ -71,14 +71,8 @@ fn backup_fails_until_the_loss_is_acknowledged() {
 
         log.partition((topic, index)).unwrap().acknowledge_corruption().unwrap();
         log.backup("new").unwrap();
-        let result = log.backup("backup");
-        if topic == "t" {
-            // The partition now ends before its backup, and will use the lost offsets again.
-            assert!(result.unwrap_err().to_string().contains("neither has nor has deleted"));
-        } else {
-            // The acknowledged loss is a gap in the offsets.
-            result.unwrap();
-        }
+        // The acknowledged loss is a gap in the offsets.
+        log.backup("backup").unwrap();
     }
 }
 

@@ -1,0 +1,89 @@
+//! Tests that a damaged end of a partition that stays online can be restored.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use taffrail::admin::OffsetResetTarget;
+use taffrail::clock::ManualClock;
+use taffrail::config::CorruptionPolicy;
+use taffrail::storage::MemoryStorage;
+use taffrail::testkit::LogTestExt as _;
+use taffrail::{Log, Offset, ReadOptions, Record, Timestamp, TopicConfig};
+
+use crate::support::damage::Damage;
+use crate::support::wal;
+
+/// Opens the log, and lets it run until any open transaction has timed out.
+fn open(storage: &MemoryStorage, policy: CorruptionPolicy) -> Log {
+    let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
+    let builder = Log::builder("data").storage(storage.shared()).clock(clock.clone()).corruption_policy(policy);
+    let log = builder.background_threads(false).disk_reserve_bytes(0).open().unwrap();
+    for _ in 0..10 {
+        clock.advance(Duration::from_secs(30));
+        log.tick();
+    }
+    log
+}
+
+/// For each policy and kind of damage to the end of `topic`, runs a damaged copy of the log, restores the segment, and
+/// passes the reopened log to `check`.
+fn damage_and_restore(killed: &MemoryStorage, topic: &str, check: impl Fn(&Log)) {
+    let path = format!("data/{topic}-0/00000000000000000000.log");
+    let original = killed.contents(&path).unwrap().to_vec();
+    let last_byte = original.iter().rposition(|&byte| byte != 0).unwrap();
+    for policy in [CorruptionPolicy::Offline, CorruptionPolicy::Tolerate] {
+        for damage in [Damage::Flip(last_byte), Damage::Empty, Damage::Delete] {
+            println!("{topic}, {policy:?}, {damage:?}");
+            let storage = killed.snapshot();
+            damage.apply(&storage, &path);
+            open(&storage, policy).close().unwrap();
+            storage.set_contents(&path, &original).unwrap();
+            check(&open(&storage, policy));
+        }
+    }
+}
+
+#[test]
+fn transaction_stays_atomic_when_its_decision_is_restored() {
+    let topics = ["debits", "credits"];
+    for operation in 0..8 {
+        println!("killed at operation {operation}");
+        let storage = MemoryStorage::new(1);
+        let log = open(&storage, CorruptionPolicy::Offline);
+        let mut producer = log.transactional_producer("bank").open().unwrap();
+        let transaction = producer.begin().unwrap();
+        for topic in topics {
+            log.create_topic(topic, TopicConfig::new().partitions(1)).unwrap();
+            transaction.send(topic, Record::new("1")).unwrap().wait().unwrap();
+        }
+        storage.kill_at(storage.operation_count() + operation);
+        let _ = transaction.commit();
+        damage_and_restore(&storage.kill(), "__transaction_state", |log| {
+            let [debits, credits] = topics.map(|topic| {
+                let partition = log.partition((topic, 0)).unwrap();
+                partition.try_read(Offset(0), ReadOptions::new()).unwrap().records().count()
+            });
+            assert_eq!(debits, credits);
+        });
+    }
+}
+
+#[test]
+fn last_records_and_offset_commits_can_be_restored() {
+    let storage = MemoryStorage::new(1);
+    let log = open(&storage, CorruptionPolicy::Offline);
+    log.create_topic("t", TopicConfig::new().partitions(1)).unwrap();
+    for _ in 0..2 {
+        log.producer().open().unwrap().send("t", Record::new("v")).unwrap().wait().unwrap();
+        log.reset_group_offsets("g", "t", OffsetResetTarget::Latest).unwrap();
+    }
+    let killed = storage.kill();
+    for topic in ["t", "__consumer_offsets"] {
+        damage_and_restore(&killed, topic, |log| {
+            assert!(log.recovery_problems().is_empty(), "{:?}", log.recovery_problems());
+            assert_eq!(wal::offsets(&log.raw_partition("t", 0).unwrap()).unwrap().len(), 2);
+            let mut consumer = log.consumer("g").assign([("t", 0)]).open().unwrap();
+            assert_eq!(consumer.position(("t", 0)).unwrap().offset, Offset(2));
+        });
+    }
+}
