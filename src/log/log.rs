@@ -938,6 +938,9 @@ impl Log {
     /// skipped record was the tombstone for an offset in a deleted topic, a new topic with the same name inherits that
     /// offset.
     ///
+    /// While a standalone log lists an error, retention holds treat the groups of that partition as having read
+    /// nothing. Repair the log and open it again to release their records.
+    ///
     /// Records truncated during recovery are reported by [`Log::recovery_problems`] instead.
     #[must_use]
     pub fn group_load_errors(&self) -> Vec<Error> {

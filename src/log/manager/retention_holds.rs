@@ -45,8 +45,10 @@ impl HoldingGroups for LocalHoldingGroups {
     fn take_offsets(&self, groups: &SortedSet<&String>, _now: MonotonicTime) -> HeldGroupOffsets {
         let mut fetched = Vec::new();
         for &group in groups {
+            // A skipped commit may have moved the group back, so an earlier one does not justify a deletion.
             if let Ok(offsets) =
                 self.groups.fetch_offsets(group, None, /* require_stable */ false, MonotonicTime(u64::MAX))
+                && self.groups.local_coordinator().has_all_commits(group)
             {
                 fetched.push((group.clone(), offsets));
             }

@@ -228,6 +228,14 @@ impl GroupCoordinator {
         errors
     }
 
+    /// Returns whether the shard that stores `group` is loaded, and has skipped no corrupt record.
+    pub(crate) fn has_all_commits(&self, group: &str) -> bool {
+        let Some(context) = self.runtime.context_for(group) else { return false };
+        let context = context.lock();
+        let driver = &context.inner.driver;
+        driver.shard().is_some() && driver.load_errors().is_empty()
+    }
+
     /// Returns the log end offset of the partition that stores `group`, if this node coordinates it.
     pub(crate) fn log_end_offset(&self, group: &str) -> Option<Offset> {
         self.runtime.context_for(group)?.lock().inner.driver.partition().map(Partition::log_end_offset)

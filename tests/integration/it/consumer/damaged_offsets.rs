@@ -1,10 +1,13 @@
 //! A coordinator that cannot read its partition returns errors, instead of forgetting what is stored there.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::config::CorruptionPolicy;
+use taffrail::admin::OffsetResetTarget;
+use taffrail::clock::ManualClock;
+use taffrail::config::{CorruptionPolicy, Retention};
 use taffrail::storage::MemoryStorage;
-use taffrail::{Consumer, ErrorKind, Log, LogBuilder, Offset, Record, Result, TopicConfig};
+use taffrail::{Consumer, ErrorKind, Log, LogBuilder, Offset, Record, Result, Timestamp, TopicConfig};
 
 use crate::support::bad_blocks::BadBlocks;
 use crate::support::cluster::TestCluster;
@@ -124,5 +127,35 @@ fn cluster_keeps_offsets_that_no_replica_can_read_for_a_while() {
         assert_eq!(consumer.position(("t", 0)).map_err(|error| error.kind()), Err(ErrorKind::Retriable), "{nodes}");
         (1..=nodes).for_each(|id| cluster.bad_blocks(id).clear());
         assert_eq!(consumer.position(("t", 0)).unwrap().offset, Offset(2), "{nodes}");
+    }
+}
+
+#[test]
+fn retention_hold_does_not_believe_the_commit_before_a_skipped_one() {
+    for (is_damaged, log_start) in [(false, 1), (true, 0)] {
+        let storage = MemoryStorage::new(1);
+        let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
+        let disk = BadBlocks::new(storage.shared());
+        let open = || builder(&disk).clock(clock.clone()).corruption_policy(CorruptionPolicy::Tolerate).open().unwrap();
+        let log = open();
+        let config = TopicConfig::new().partitions(1).retention(Retention::forever().hold_for_groups(["g"], 1 << 30));
+        log.create_topic("t", config.set("retention.ms", "1000").unwrap()).unwrap();
+        for _ in 0..6 {
+            log.producer().open().unwrap().send("t", Record::new("v")).unwrap().wait().unwrap();
+            log.partition(("t", 0)).unwrap().roll().unwrap();
+        }
+        for offset in [5, 1] {
+            log.reset_group_offsets("g", "t", OffsetResetTarget::Offset(Offset(offset))).unwrap();
+        }
+        log.close().unwrap();
+        if is_damaged {
+            storage.flip_bit(OFFSETS, storage.contents(OFFSETS).unwrap().len() as u64 - 3, 0).unwrap();
+        }
+        let log = open();
+        for _ in 0..4 {
+            clock.advance(Duration::from_secs(400));
+            log.tick();
+        }
+        assert_eq!(log.partition(("t", 0)).unwrap().log_start_offset(), Offset(log_start));
     }
 }
