@@ -54,7 +54,11 @@ impl CheckpointKind {
     /// As in Kafka, a corrupt file is ignored with a warning. So is a cleaner checkpoint with an unsupported version,
     /// since losing it only repeats compaction work.
     pub(crate) fn read(self, storage: &dyn Storage, path: &Path) -> Result<Option<SortedMap<TopicPartition, Offset>>> {
-        match self.read_verified(storage, path) {
+        self.ignore_if_invalid(path, self.read_verified(storage, path))
+    }
+
+    fn ignore_if_invalid<T>(self, path: &Path, result: Result<Option<T>>) -> Result<Option<T>> {
+        match result {
             Err(Error::CorruptFile { path, reason }) => {
                 trace::warn(&path, || format!("ignoring corrupt checkpoint: {reason}"));
                 Ok(None)
@@ -123,6 +127,8 @@ struct CheckpointState {
     /// Whether the entries may differ from the file, apart from those of a `write` in progress. It changes only under
     /// the lock. Reading it needs none, so that a roll does not wait for another partition's `write`.
     is_dirty: AtomicBool,
+    /// Whether the file was corrupt when the log started.
+    was_corrupt: bool,
 }
 
 impl CheckpointState {
@@ -169,6 +175,11 @@ impl OffsetCheckpoints {
             OffsetCheckpoint::write(storage, &to.join(kind.file_name()), &entries)?;
         }
         Ok(())
+    }
+
+    /// Returns the path of a checkpoint if it was corrupt when the log started.
+    pub(crate) fn corrupt_file(&self, kind: CheckpointKind) -> Option<PathBuf> {
+        self.state(kind).was_corrupt.then(|| self.directory.join(kind.file_name()))
     }
 
     /// Returns whether the partition can skip recovery.
@@ -318,6 +329,8 @@ impl OffsetCheckpoints {
 }
 
 fn read_state(storage: &dyn Storage, kind: CheckpointKind, path: &Path) -> Result<CheckpointState> {
-    let entries = kind.read(storage, path)?.unwrap_or_default();
-    Ok(CheckpointState { entries: Mutex::new(entries), is_dirty: AtomicBool::new(false) })
+    let result = kind.read_verified(storage, path);
+    let was_corrupt = matches!(result, Err(Error::CorruptFile { .. }));
+    let entries = kind.ignore_if_invalid(path, result)?.unwrap_or_default();
+    Ok(CheckpointState { entries: Mutex::new(entries), is_dirty: AtomicBool::new(was_corrupt), was_corrupt })
 }

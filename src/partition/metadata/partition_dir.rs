@@ -782,6 +782,17 @@ impl PartitionDir {
         Ok(paths)
     }
 
+    /// Returns the path of a standalone log's shared log start checkpoint if it was corrupt, so that deleted records
+    /// may have returned. A replica does not report this, because its node would take the report for a loss of records.
+    pub(crate) fn corrupt_shared_checkpoint(&self) -> Option<PathBuf> {
+        match (&self.store, self.corruption.handling()) {
+            (CheckpointStore::Log { checkpoints }, CorruptionHandling::Report(_)) => {
+                checkpoints.corrupt_file(CheckpointKind::LogStart)
+            }
+            _ => None,
+        }
+    }
+
     /// Sets a checkpoint durably.
     pub(crate) fn write_checkpoint(&self, kind: CheckpointKind, offset: Offset) -> Result<()> {
         match &self.store {

@@ -144,6 +144,9 @@ impl LogLoader<'_> {
         let integrity = IntegrityCheck::start(self.dir, &contents, cause)?;
         let expected = integrity.expect(&mut contents, checkpoints, stored_flags)?;
         ignored_files.extend(self.dir.reset_corrupt_checkpoints(expected.log_start)?);
+        if contents.has_flags && cause != RecoveryCause::Reopen {
+            ignored_files.extend(self.dir.corrupt_shared_checkpoint());
+        }
         let obsolete = split_off_obsolete(&mut contents.segment_files, expected.log_start);
         let mut state = self.load_or_create_segments(contents, &checkpoints, stored_flags, expected)?;
         state.report.ignored_files = ignored_files;

@@ -118,3 +118,21 @@ fn unmanaged_partition_reports_external_truncation() {
         assert!(recovery.new_leader_epoch.is_some() && !recovery.is_intact());
     }
 }
+
+#[test]
+fn log_reports_its_corrupt_log_start_checkpoint_once() {
+    const CHECKPOINT: &str = "data/log-start-offset-checkpoint";
+    let storage = closed_log();
+    let log = open(&storage);
+    log.delete_records(("t", 0), Offset(3)).unwrap();
+    log.close().unwrap();
+    storage.flip_bit(CHECKPOINT, 8, 0).unwrap();
+
+    let log = open(&storage);
+    log.create_topic("new", TopicConfig::new()).unwrap();
+    let problems = log.recovery_problems();
+    assert_eq!(problems.len(), 2, "{problems:?}");
+    assert_eq!(problems[0].1.ignored_files, [std::path::Path::new(CHECKPOINT)]);
+    log.close().unwrap();
+    assert!(open(&storage).recovery_problems().is_empty());
+}
