@@ -11,11 +11,12 @@ use super::raw_fetch::RawFetch;
 use crate::clock::{Clock as _, SystemClock};
 #[cfg(doc)]
 use crate::error::OtherError;
-use crate::error::{Error, Result};
+use crate::error::{Corruption, Error, Result};
 use crate::partition::Partition;
 use crate::partition::health::Status;
 use crate::partition::metadata::leader_epochs::divergent_offset;
 use crate::partition::published::{LogOffsets, LogSegments, ReadLimit};
+use crate::partition::recovery::report::CorruptRange;
 use crate::record::batches::{Batch, BatchIter, Batches};
 use crate::record::control::ControlRecord;
 use crate::record::decode::{RecordView, Records};
@@ -445,7 +446,8 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::OffsetOutOfRange`] if `offset` is below the log start offset or above the log end offset.
-    /// - [`Error::Corrupt`] if the batch at `offset` is corrupt. Reading can resume at the end of the reported range.
+    /// - [`Error::Corrupt`] if the batch at `offset` is corrupt, or if corruption hides whether its transaction was
+    ///   committed. Reading can resume at the end of the reported range.
     /// - [`Error::DecompressedSizeExceeded`] or another non-retriable error if the batch cannot be decoded.
     /// - [`Error::PartitionOffline`] if the partition is [offline](Partition::is_offline), or a retriable error while a
     ///   replica in a cluster restores corrupt data.
@@ -470,7 +472,7 @@ impl Partition {
 
     /// Reads without waiting for new records.
     fn read_existing(&self, offset: Offset, options: ReadOptions) -> Result<FetchData> {
-        let result = self.with_view(|view, offsets| read_view(self.name(), view, offsets, offset, options));
+        let result = self.with_view(|view, offsets| read_view(self, view, offsets, offset, options));
         if let Some(offset) = remote_offset(&result) {
             return self.remote().read(offset, options);
         }
@@ -503,7 +505,7 @@ impl Partition {
     ) -> Result<FetchData> {
         let result = self.with_view(|view, offsets| {
             check_epoch(self.name(), view, offsets, offset, epoch)?;
-            read_view(self.name(), view, offsets, offset, options)
+            read_view(self, view, offsets, offset, options)
         });
         if let Some(offset) = remote_offset(&result) {
             return self.remote().try_read(offset, options);
@@ -533,7 +535,7 @@ impl Partition {
         epoch: Option<LeaderEpoch>,
         options: ReadOptions,
     ) -> Result<RawFetch> {
-        self.with_view(|view, offsets| read_view_raw(self.name(), view, offsets, offset, epoch, options))
+        self.with_view(|view, offsets| read_view_raw(self, view, offsets, offset, epoch, options))
     }
 
     /// Makes the checks of [`Self::read_local_raw`], and returns the offsets of a read of all visible records. The caller
@@ -568,7 +570,7 @@ impl Partition {
             if offset < options.max_offset(offsets).max(view.local_log_start) {
                 return Ok(None);
             }
-            read_view_raw(self.name(), view, offsets, offset, epoch, options).map(Some)
+            read_view_raw(self, view, offsets, offset, epoch, options).map(Some)
         })
     }
 
@@ -689,16 +691,14 @@ pub(in crate::partition) fn remote_offset<T>(local_result: &Result<T>) -> Option
 
 /// Reads and decodes batches for a reader in this process.
 pub(crate) fn read_view(
-    partition: &TopicPartition,
+    partition: &Partition,
     view: &LogSegments,
     offsets: LogOffsets,
     offset: Offset,
     options: ReadOptions,
 ) -> Result<FetchData> {
-    check_range(partition, view, offsets, offset)?;
-    let mut fetched = read_segments(view, offsets, offset, options, Decoding::Records)?;
-    if fetched.may_have_aborted_batches(options.isolation_level) {
-        let transactions = collect_aborted_transactions(view, &fetched)?;
+    let (mut fetched, transactions) = read_with_aborts(partition, view, offsets, offset, options, Decoding::Records)?;
+    if let Some(transactions) = transactions {
         fetched.aborted = aborted_batches(transactions, &fetched);
     }
     Ok(fetched)
@@ -706,23 +706,17 @@ pub(crate) fn read_view(
 
 /// Like [`read_view`], but checks the reader's epoch, and does not decode the batches.
 fn read_view_raw(
-    partition: &TopicPartition,
+    partition: &Partition,
     view: &LogSegments,
     offsets: LogOffsets,
     offset: Offset,
     epoch: Option<LeaderEpoch>,
     options: ReadOptions,
 ) -> Result<RawFetch> {
-    check_epoch(partition, view, offsets, offset, epoch)?;
-    check_range(partition, view, offsets, offset)?;
-    let fetched = read_segments(view, offsets, offset, options, Decoding::ChecksumOnly)?;
-    let aborted = if fetched.may_have_aborted_batches(options.isolation_level) {
-        collect_aborted_transactions(view, &fetched)?
-    } else {
-        Vec::new()
-    };
+    check_epoch(partition.name(), view, offsets, offset, epoch)?;
+    let (fetched, aborted) = read_with_aborts(partition, view, offsets, offset, options, Decoding::ChecksumOnly)?;
     Ok(RawFetch {
-        aborted,
+        aborted: aborted.unwrap_or_default(),
         records: fetched.batches.into_bytes(),
         next_offset: fetched.next_offset,
         leader_epoch: fetched.leader_epoch,
@@ -730,6 +724,62 @@ fn read_view_raw(
         last_stable_offset: offsets.last_stable,
         log_start_offset: view.log_start(),
     })
+}
+
+/// Reads batches and, if the reader needs them, the aborted transactions that overlap them.
+///
+/// A transaction whose marker is corrupt is indexed as aborted, although it may have been committed. The read ends
+/// before a batch of such a transaction, or fails if that batch is the first.
+#[inline]
+fn read_with_aborts(
+    partition: &Partition,
+    view: &LogSegments,
+    offsets: LogOffsets,
+    offset: Offset,
+    options: ReadOptions,
+    decoding: Decoding,
+) -> Result<(FetchData, Option<Vec<AbortedRange>>)> {
+    check_range(partition.name(), view, offsets, offset)?;
+    let mut fetched = read_segments(view, offsets, offset, options, decoding)?;
+    if !fetched.may_have_aborted_batches(options.isolation_level) {
+        return Ok((fetched, None));
+    }
+    let aborted = collect_aborted_transactions(view, &fetched)?;
+    if options.up_to == ReadLimit::HighWatermark
+        && let Some(undecided) = first_undecided_batch(partition, &fetched, &aborted)
+    {
+        if undecided.offsets.start <= offset {
+            return Err(undecided.to_error());
+        }
+        let offsets = LogOffsets { last_stable: undecided.offsets.start, ..offsets };
+        fetched = read_segments(view, offsets, offset, options, decoding)?;
+    }
+    Ok((fetched, Some(aborted)))
+}
+
+/// Finds the first aborted batch whose real marker may be in a known corrupt range. Returns the location of that range
+/// with the offsets of the batch.
+fn first_undecided_batch(partition: &Partition, fetched: &FetchData, aborted: &[AbortedRange]) -> Option<CorruptRange> {
+    // A replica rejects readers until it has restored the range.
+    if !partition.corruption().needs_repair() || partition.is_replicated() {
+        return None;
+    }
+    let ranges = partition.corruption().findings().ranges;
+    for batch in fetched.batches.iter().filter(|batch| is_transactional_data(*batch)) {
+        let header = batch.header();
+        let offsets = header.base_offset()..header.next_offset();
+        let transaction = aborted.iter().find(|entry| {
+            header.producer_id() == Some(entry.producer_id)
+                && (entry.first_offset..entry.last_offset).contains(&offsets.start)
+        });
+        let Some(transaction) = transaction else { continue };
+        let before_abort = offsets.end..transaction.last_offset;
+        if let Some(range) = ranges.iter().find(|range| before_abort.contains(&range.offsets.start)) {
+            let reason = format!("the transaction's marker may be in the damage at offset {}", range.offsets.start);
+            return Some(CorruptRange { offsets, reason: Corruption::Malformed { reason }, ..range.clone() });
+        }
+    }
+    None
 }
 
 /// Reads from the first segment in `view` that has batches at or after `offset`.

@@ -56,7 +56,7 @@ impl Partition {
             if is_beyond_log {
                 return Ok(None);
             }
-            let fetched = read_view(self.name(), view, offsets, offset, options)?;
+            let fetched = read_view(self, view, offsets, offset, options)?;
             Ok(record_at(&fetched, offset))
         });
         if remote_offset(&result).is_some() {
@@ -379,7 +379,7 @@ impl RecordRange<'_> {
         // offset to make the read stop elsewhere.
         let read = |last_stable, max_bytes| {
             let options = ReadOptions::new().max_bytes(max_bytes);
-            read_view(self.partition.name(), view, LogOffsets { last_stable, ..offsets }, range.start, options)
+            read_view(self.partition, view, LogOffsets { last_stable, ..offsets }, range.start, options)
         };
         let fetched = read(range.end, self.fetch_bytes)?;
         if fetched.next_offset() > range.start {

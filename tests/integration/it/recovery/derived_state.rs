@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use taffrail::clock::ManualClock;
+use taffrail::config::CorruptionPolicy;
 use taffrail::partition::TruncateMode;
 use taffrail::record::TransactionResult::{Aborted, Committed};
 use taffrail::record::{BatchHeader, EndTxnMarker, TransactionResult, TransactionVersion};
@@ -15,7 +16,7 @@ use taffrail::storage::MemoryStorage;
 use taffrail::testkit::{LogTestExt as _, PartitionTestExt as _};
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::types::{ProducerEpoch, ProducerId, Sequence};
-use taffrail::{BatchBuilder, Log, Offset, Partition, ReadOptions, Record, Timestamp, TopicConfig};
+use taffrail::{BatchBuilder, Error, Log, Offset, Partition, ReadOptions, Record, Timestamp, TopicConfig};
 
 use crate::support::damage::{Damage, assert_verifies, files_in};
 use crate::support::wal::{self, DIRECTORY};
@@ -338,4 +339,21 @@ fn verifier_finds_an_ended_transaction_that_is_open_in_a_snapshot() {
     wal::append(&partition, 7, "v");
     partition.close().unwrap();
     assert_contradiction_is_repaired(&storage, "snapshot");
+}
+
+#[test]
+fn read_fails_at_a_record_whose_marker_is_corrupt() {
+    let storage = MemoryStorage::new(1);
+    let _killed = write_transactions(&storage, &[Committed; 3]);
+    let storage = storage.kill();
+    flip_at(&storage, SEGMENT, 3, MARKER_TYPE).apply(&storage, SEGMENT);
+    let builder = Partition::builder(DIRECTORY).config(wal::config()).storage(storage.shared());
+    let partition = builder.corruption_policy(CorruptionPolicy::Tolerate).open().unwrap();
+
+    let before = partition.try_read(Offset(0), ReadOptions::new()).unwrap();
+    assert_eq!((before.records().count(), before.next_offset()), (1, Offset(2)));
+    let result = partition.try_read(Offset(2), ReadOptions::new());
+    assert!(matches!(result, Err(Error::Corrupt { offsets, .. }) if offsets == (Offset(2)..Offset(3))));
+    partition.acknowledge_corruption().unwrap();
+    assert_eq!(committed_offsets(&partition), [0, 4, 6, 7, 8, 9]);
 }

@@ -396,8 +396,8 @@ fn corrupt_abort_marker_exposes_no_aborted_records() {
         let builder = Partition::builder(DIRECTORY).config(config()).storage(storage.shared());
         let partition = builder.corruption_policy(taffrail::config::CorruptionPolicy::Tolerate).open().unwrap();
         partition.advance_high_watermark(partition.log_end_offset()).unwrap();
-        let first = partition.try_read(Offset(100), ReadOptions::new()).unwrap();
-        assert_eq!((first.next_offset(), first.records().count()), (Offset(101), 0), "round {round}");
+        let first = partition.try_read(Offset(100), ReadOptions::new());
+        assert!(matches!(first, Err(taffrail::Error::Corrupt { .. })), "round {round}: {first:?}");
         assert_eq!(committed_record_offsets(&partition, 102), [102, 103], "round {round}");
         partition.close().unwrap();
     }
