@@ -32,6 +32,7 @@
 
 mod format;
 mod replay;
+mod stale_entries;
 
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};

@@ -12,9 +12,10 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 
 use super::format::{Entry, FILE_NAMES, JournalStamp, VERSION};
+use super::stale_entries::are_stale;
 use crate::error::{Corruption, Error, LogDirProblem, OtherError, Result};
 use crate::segment::SegmentFileName;
-use crate::storage::checkpoint::{framed, read_all};
+use crate::storage::checkpoint::{framed, read_all, write_and_rename};
 use crate::storage::directory::{list, list_partition, remove_if_exists, sync_directory};
 use crate::storage::rewriter::Rewriter;
 use crate::storage::unreadable::read_or_zeros;
@@ -22,6 +23,7 @@ use crate::storage::{DirEntry, Storage, StorageFile};
 use crate::types::{Offset, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::sort::sort_by_key;
+use crate::util::trace;
 
 /// The maximum size of one of the two files: half of the largest configurable journal.
 const MAX_FILE_BYTES: u64 = 1 << 30;
@@ -81,7 +83,7 @@ impl JournalContents {
     }
 
     /// Writes a stamp's entries into the segments, syncs them, and removes the stamp. An interrupted call can be
-    /// repeated.
+    /// repeated. Entries that describe another version of their segment are set aside instead.
     ///
     /// If a file of the journal was lost, the stamp is the only evidence of that. The stamp is then kept, and the
     /// partition's recovery removes it after recording the loss.
@@ -104,6 +106,10 @@ impl JournalContents {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(Error::io("open", &path, error)),
             };
+            if are_stale(storage, &path, &*file, entries)? {
+                set_aside(storage, stamp, &path, entries)?;
+                continue;
+            }
             write_and_sync(storage, &path, &*file, entries)
                 .map_err(|error| Error::io("replay the journal into", &path, error))?;
         }
@@ -113,16 +119,20 @@ impl JournalContents {
         stamp.remove(storage)
     }
 
-    /// Returns whether the segments have the data of all of a stamp's entries.
-    fn matches_segments(&self, storage: &dyn Storage, stamp: &JournalStamp) -> io::Result<bool> {
+    /// Returns whether a replay of the stamp's entries would leave the segments unchanged.
+    fn matches_segments(&self, storage: &dyn Storage, stamp: &JournalStamp) -> Result<bool> {
         for SegmentEntries { path, entries, .. } in self.segments(stamp) {
             let file = match storage.open_read_only(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                result => result?,
+                result => result.map_err(|error| Error::io("open", &path, error))?,
             };
+            if are_stale(storage, &path, &*file, entries)? {
+                continue;
+            }
             for Entry { position, data, .. } in entries {
                 let start = u64::from(*position);
-                if file.read(start..start + data.len() as u64)? != data {
+                let stored = file.read(start..start + data.len() as u64);
+                if stored.map_err(|error| Error::io("read", &path, error))? != data {
                     return Ok(false);
                 }
             }
@@ -148,6 +158,15 @@ impl JournalContents {
 fn salvage(storage: &dyn Storage, path: &Path) -> io::Result<Bytes> {
     let file = storage.open_read_only(path)?;
     read_or_zeros(&*file, 0..file.len()?.min(MAX_FILE_BYTES))
+}
+
+/// Durably saves the batches of `entries` in a `.kept` file beside their segment.
+fn set_aside(storage: &dyn Storage, stamp: &JournalStamp, segment: &Path, entries: &[Entry]) -> Result<()> {
+    let path = segment.with_extension(format!("journal-{:016x}.kept", stamp.id));
+    trace::warn(&path, || "setting aside journal entries that belong to another copy of the segment");
+    let batches: Vec<&[u8]> = entries.iter().map(|entry| entry.data.as_ref()).collect();
+    write_and_rename(storage, &path, &batches.concat())?;
+    sync_directory(storage, &stamp.directory)
 }
 
 /// Writes `entries` into a segment's `.log` file, and syncs it.

@@ -189,6 +189,12 @@ impl Inventory {
         self.segments[..next_index].last().map(|segment| (segment.base, segment.size))
     }
 
+    /// Returns whether the segment at `base` is known to be sealed, and complete with `len` bytes.
+    pub(crate) fn is_sealed_with_size(&self, base: Offset, len: u64) -> bool {
+        let Some((_active, sealed)) = self.segments.split_last() else { return false };
+        self.newer_segments == NewerSegments::Contiguous && sealed.contains(&ListedSegment { base, size: len })
+    }
+
     fn listed_size(&self, base: Offset) -> u64 {
         self.index_of(base).map_or(ListedSegment::ANY_SIZE, |index| self.segments[index].size)
     }

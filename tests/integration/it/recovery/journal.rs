@@ -311,6 +311,56 @@ fn replay_can_be_interrupted_at_every_operation() {
 }
 
 #[test]
+fn journal_of_an_older_copy_does_not_overwrite_compacted_segments() {
+    // The compacted segment is shorter than the journal's entries in one case, and longer in the other.
+    for value in ["new".to_owned(), "new".repeat(200)] {
+        let storage = MemoryStorage::new(1);
+        let log = builder(&storage).open().unwrap();
+        log.create_topic("t", config()).unwrap();
+        let mut model = Model::default();
+        for _ in 0..3 {
+            model.round(&log).unwrap();
+        }
+        let copy = storage.snapshot().kill();
+        let partition = log.raw_partition("t", 0).unwrap();
+        append(&partition, &value).unwrap();
+        partition.roll().unwrap();
+        partition.sync().unwrap();
+        log.compact(("t", 0)).unwrap();
+        let expected = records(&partition).unwrap();
+        log.close().unwrap();
+        crate::support::trees::copy_over(&storage, &copy, "/data");
+
+        assert_eq!(Verifier::new("data").storage(copy.shared()).verify().unwrap().problems, []);
+        let log = builder(&copy).open().unwrap();
+        assert_eq!(records(&log.raw_partition("t", 0).unwrap()).unwrap(), expected);
+        assert!(log.recovery_problems().is_empty());
+        assert!(copy.paths().iter().any(|path| path.extension().is_some_and(|extension| extension == "kept")));
+    }
+}
+
+#[test]
+fn clean_shutdown_file_and_inventory_of_an_older_copy_do_not_cancel_the_journal() {
+    let storage = MemoryStorage::new(1);
+    let log = builder(&storage).open().unwrap();
+    log.create_topic("t", config()).unwrap();
+    let mut model = Model::default();
+    model.round(&log).unwrap();
+    log.close().unwrap();
+    let copy = storage.snapshot();
+    let log = builder(&storage).open().unwrap();
+    model.rounds(&log, 2).unwrap();
+    let storage = lose_unsynced_records(&storage);
+    assert_ne!(journal_files(&storage), 0);
+    for path in ["data/.kafka_cleanshutdown", "data/t-0/inventory.taffrail"] {
+        storage.set_contents(path, &copy.contents(path).unwrap()).unwrap();
+    }
+
+    let log = builder(&storage).open().unwrap();
+    assert_eq!(records(&log.raw_partition("t", 0).unwrap()).unwrap().len(), 3);
+}
+
+#[test]
 fn partitions_share_one_fsync() {
     let storage = MemoryStorage::new(1);
     let (log, mut model) = start(builder(&storage), 1);
