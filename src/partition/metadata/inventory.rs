@@ -209,6 +209,12 @@ impl Inventory {
         self.segments.binary_search_by_key(&base, |segment| segment.base).ok()
     }
 
+    /// Returns the base offset of the active segment if that segment starts below `offset`, and is synced beyond it.
+    pub(crate) fn active_segment_around(&self, offset: Offset) -> Option<Offset> {
+        let is_synced = self.newer_segments == NewerSegments::Contiguous && offset < self.synced_offset();
+        self.active_base_offset().filter(|base| is_synced && *base < offset)
+    }
+
     pub(crate) fn first_base_offset(&self) -> Option<Offset> {
         self.segments.first().map(|segment| segment.base)
     }

@@ -379,12 +379,14 @@ impl LogLoader<'_> {
     }
 
     fn set_aside_stale_segments(&self, stale: &[Offset], new_paths: &mut Vec<PathBuf>) -> Result<()> {
-        for &base in stale {
+        // The first segment can be the only evidence that the later ones are stale, so it goes last.
+        for &base in stale.iter().rev() {
             trace::warn(&self.dir.path, || format!("setting aside segment {base}, which remains of an older copy"));
             self.dir.remove(&SegmentFileName::new(base, ".snapshot").to_string())?;
             self.dir.quarantine(base, new_paths)?;
+            self.dir.sync_directory()?;
         }
-        self.dir.sync_directory()
+        Ok(())
     }
 
     /// Returns whether records may have been lost with the journal, given the stamps that remain after the replay.

@@ -22,7 +22,15 @@ pub(crate) fn find_stale_segments(
     inventory: &Inventory,
 ) -> Result<Vec<Offset>> {
     let mut stale = Vec::new();
-    for &(base, len) in files {
+    for (index, &(base, len)) in files.iter().enumerate() {
+        if let Some(active) = inventory.active_segment_around(base)
+            && files.iter().any(|(other, _)| *other == active)
+            && has_batch_from(storage, directory, active, base)?
+        {
+            // The later files continue this one, and not the active segment.
+            stale.extend(files[index..].iter().map(|(later, _)| *later));
+            break;
+        }
         let Some(listed) = inventory.sealed_segment_around(base) else { continue };
         // Otherwise it may be the inventory that is outdated.
         if files.binary_search(&listed).is_err() {

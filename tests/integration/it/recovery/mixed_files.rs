@@ -165,11 +165,50 @@ fn truncated_segment_that_remains_of_an_older_copy_is_reported() {
     }
     partition.close().unwrap();
     copy_over(&storage, &copy, "/data");
-    for _ in 0..2 {
-        assert_ne!(Verifier::new(wal::DIRECTORY).storage(copy.shared()).verify().unwrap().problems, []);
+    for is_set_aside in [false, true] {
+        let problems = Verifier::new(wal::DIRECTORY).storage(copy.shared()).verify().unwrap().problems;
         let partition = wal::open(&copy, wal::config());
-        assert!(!partition.recovery().is_intact(), "{:?}", wal::read_all(&partition));
+        assert_eq!((problems.is_empty(), partition.recovery().is_intact()), (is_set_aside, is_set_aside));
+        assert_eq!(partition.log_end_offset(), Offset(4));
         partition.close().unwrap();
+    }
+    assert!(copy.paths().iter().any(|path| path.ends_with("00000000000000000002.log.kept")));
+}
+
+/// Returns a log whose topic `write_old` has filled, overwritten by a later copy in which the topic was created again.
+fn recreated_over_older_copy(write_old: impl Fn(&Log), write_new: impl Fn(&Log)) -> MemoryStorage {
+    let storage = MemoryStorage::new(1);
+    let log = create(&storage);
+    write_old(&log);
+    log.close().unwrap();
+    let copy = storage.snapshot();
+    let log = builder(&storage).seed(2).open().unwrap();
+    log.delete_topic("t").unwrap();
+    log.create_topic("t", TopicConfig::new()).unwrap();
+    write_new(&log);
+    log.close().unwrap();
+    copy_over(&storage, &copy, "/data");
+    copy
+}
+
+#[test]
+fn segments_of_a_deleted_topic_do_not_replace_the_active_segment() {
+    let write_old = |log: &Log| {
+        for keys in [0..2, 2..7, 7..9] {
+            roll(log);
+            send(log, keys);
+        }
+    };
+    let storage = recreated_over_older_copy(write_old, |log| {
+        write_in_transaction(log, "new", 6);
+        log.delete_records(("t", 0), Offset(4)).unwrap();
+    });
+    for is_set_aside in [false, true] {
+        let problems = Verifier::new("data").storage(storage.shared()).verify().unwrap().problems;
+        let log = builder(&storage).open().unwrap();
+        assert_eq!(committed_values(&log), ["new", "new"]);
+        assert_eq!((problems.is_empty(), log.recovery_problems().is_empty()), (is_set_aside, is_set_aside));
+        log.close().unwrap();
     }
 }
 
