@@ -333,7 +333,11 @@ impl Observers<'_> {
     pub(crate) fn read_open(self, log: &Log) -> View {
         let mut view = View::new(Observer::Open);
         for (name, report) in log.recovery_problems() {
-            view.report(Subject::of_partition(&name), format_args!("{name}: {report:?}"));
+            // An ignored file excuses no missing record.
+            let has_loss =
+                !report.corrupt_ranges.is_empty() || report.lost_offsets.is_some() || report.restarted_at.is_some();
+            let subject = if has_loss { Subject::of_partition(&name) } else { Subject::DerivedFile };
+            view.report(subject, format_args!("{name}: {report:?}"));
         }
         if let Ok(description) = log.cluster().and_then(|cluster| cluster.describe()) {
             for name in description.offline {

@@ -418,8 +418,9 @@ impl World {
             }
         }
         if self.observers().verify().reports.is_empty() {
-            // These errors describe the last time that the groups were loaded.
-            if !log.group_load_errors().is_empty() {
+            // Both describe the last time that the log was opened.
+            let has_ignored_files = log.recovery_problems().iter().any(|(_, report)| !report.ignored_files.is_empty());
+            if has_ignored_files || !log.group_load_errors().is_empty() {
                 log.close().unwrap();
                 log = self.machine.open(&self.current.directory).unwrap();
             }
