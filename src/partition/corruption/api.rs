@@ -233,6 +233,7 @@ impl Repair<'_> {
         report.lost_offsets = None;
         report.restarted_at = None;
         report.ignored_files.clear();
+        report.unexpected_segment = None;
         Ok(())
     }
 

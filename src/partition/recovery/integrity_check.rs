@@ -15,6 +15,7 @@ use super::expected_log::{Evidence, ExpectedLog, UnsyncedWrites};
 use super::leftover_files::DirectoryContents;
 use super::replay::RecoveryState;
 use super::report::CorruptRange;
+use super::stale_segments::segment_after_clean_end;
 use crate::error::{Corruption, Error, Result};
 use crate::partition::corruption::tracker::{CorruptionHandling, CorruptionState};
 use crate::partition::metadata::inventory::{Inventory, NewerSegments, UpdateMethod};
@@ -95,6 +96,10 @@ impl<'a> IntegrityCheck<'a> {
             }
         }
         state.replay_from = tracker.findings().replay_from;
+        if self.writes == UnsyncedWrites::None {
+            let base = segment_after_clean_end(&state.segment_sizes(), &self.inventory, Some(state.recovery_point));
+            state.report.unexpected_segment = base.map(|base| SegmentFileName::log(base).path_in(&self.dir.path));
+        }
         Ok(())
     }
 

@@ -41,6 +41,10 @@ pub struct RecoveryReport {
     /// - A corrupt log start checkpoint of a standalone log, which has been replaced. Each existing partition lists it.
     /// - A segment that remained when the directory was copied over an older copy. It now has a `.kept` suffix.
     pub ignored_files: Vec<PathBuf>,
+    /// A segment that continues the log beyond the end that its clean shutdown recorded, because the directory mixes
+    /// two copies. Its records are served, but may have been truncated or belong to a deleted topic. The partition
+    /// stays online, and later opens do not report the segment again.
+    pub unexpected_segment: Option<PathBuf>,
     /// The leader epoch that was started because of an unclean shutdown.
     pub new_leader_epoch: Option<LeaderEpoch>,
     pub(crate) possible_loss: PossibleLoss,
@@ -66,6 +70,7 @@ impl RecoveryReport {
             && self.lost_offsets.is_none()
             && self.restarted_at.is_none()
             && self.ignored_files.is_empty()
+            && self.unexpected_segment.is_none()
     }
 
     pub(super) fn suspect(&mut self, loss: PossibleLoss) {

@@ -58,6 +58,21 @@ pub(crate) fn hide_stale_segments(
     Ok(stale)
 }
 
+/// Returns the unlisted segment with data that starts just where a cleanly closed log ended. Either that segment or
+/// the record of the shutdown is from another copy. Nothing shows which, so the segment stays in the log.
+///
+/// A Kafka broker leaves the inventory outdated, but moves the recovery point when it shuts down.
+pub(crate) fn segment_after_clean_end(
+    files: &[(Offset, u64)],
+    inventory: &Inventory,
+    recovery_point: Option<Offset>,
+) -> Option<Offset> {
+    let active = inventory.active_base_offset()?;
+    let end = inventory.synced_offset();
+    let &(base, len) = files.iter().find(|(base, _)| *base > active)?;
+    (len > 0 && base == end && recovery_point == Some(end)).then_some(base)
+}
+
 /// Returns `false` if the records from `offset` on may have been lost, so that a file with them restores them.
 fn is_deliberate_gap(storage: &dyn Storage, directory: &Path, offset: Offset) -> Result<bool> {
     let is_lost = match read_findings(storage, directory) {

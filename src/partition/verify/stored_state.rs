@@ -24,7 +24,7 @@ use crate::partition::producers::txn_index_checksums::TxnIndexChecksums;
 use crate::partition::recovery::expected_log::{Evidence, ExpectedLog, UnsyncedWrites};
 use crate::partition::recovery::leftover_files::files_with_suffix;
 use crate::partition::recovery::merged_segments::{Merge, current_segments, find_merges};
-use crate::partition::recovery::stale_segments::hide_stale_segments;
+use crate::partition::recovery::stale_segments::{hide_stale_segments, segment_after_clean_end};
 use crate::partition::recovery::unsynced_tail::find_torn_segment;
 use crate::segment::{FileScan, ReadBounds, Region, SegmentFileName};
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, read_epochs, read_framed};
@@ -169,6 +169,9 @@ impl StoredState {
 
         // Determine the offsets that the segments must cover.
         let logs = files_with_suffix(&entries, ".log");
+        if is_clean && let Some(base) = segment_after_clean_end(&logs, &inventory, checkpoints.recovery_point) {
+            files.report_unexpected_segment(base);
+        }
         let swap = find_swap(&entries, &logs, &inventory);
         let current: Vec<_> =
             current_segments(storage, path, &entries).iter().map(|(base, file)| (*base, file.len)).collect();
@@ -295,6 +298,12 @@ impl FileChecker<'_> {
         let Err(Error::CorruptFile { path, reason }) = &result else { return result };
         self.problems.push(Problem::new(kind, path, reason.to_string()));
         Ok(())
+    }
+
+    fn report_unexpected_segment(&mut self, base: Offset) {
+        let path = SegmentFileName::log(base).path_in(self.path);
+        let description = "the log was closed without this segment, which may belong to another copy of the directory";
+        self.problems.push(Problem::new(ProblemKind::DerivedFile, &path, description));
     }
 
     fn report_stale_segments(&mut self, bases: &[Offset]) {

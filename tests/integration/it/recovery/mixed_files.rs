@@ -226,6 +226,23 @@ fn short_segment_is_reported_without_the_segment_list_if_the_log_was_never_compa
 }
 
 #[test]
+fn segment_that_continues_a_closed_log_is_kept_and_reported() {
+    let write_old = |log: &Log| {
+        send(log, 0..2);
+        roll(log);
+        send(log, 2..3);
+    };
+    let storage = recreated_over_older_copy(write_old, |log| send(log, 0..2));
+    for problem_count in [1, 0] {
+        let problems = Verifier::new("data").storage(storage.shared()).verify().unwrap().problems;
+        let log = builder(&storage).open().unwrap();
+        assert_eq!(offsets_in(&log), [0, 1, 2]);
+        assert_eq!((problems.len(), log.recovery_problems().len()), (problem_count, problem_count), "{problems:?}");
+        log.close().unwrap();
+    }
+}
+
+#[test]
 fn power_loss_does_not_hide_the_loss_of_a_compacted_segment() {
     for later_rolls in 0..3 {
         let storage = MemoryStorage::new(1);
