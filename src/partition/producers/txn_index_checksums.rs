@@ -135,6 +135,16 @@ impl TxnIndexChecksums {
         self.write_if_dirty(dir);
     }
 
+    pub(crate) fn contains(&self, base: Offset) -> bool {
+        self.by_segment.contains_key(&base)
+    }
+
+    /// Removes the checksum of the segment at `base`.
+    pub(crate) fn forget(&mut self, dir: &PartitionDir, base: Offset) {
+        self.set(base, &[]);
+        self.write_if_dirty(dir);
+    }
+
     /// Records the checksums of segments written by compaction.
     pub(crate) fn record_cleaned(&mut self, dir: &PartitionDir, cleaned: &[Segment]) {
         for reader in cleaned.iter().map(Segment::reader) {

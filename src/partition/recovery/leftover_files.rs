@@ -44,6 +44,8 @@ pub(crate) struct DirectoryContents {
     /// Base offset and file size of each `.log.pending` file: a segment that received appends while the previous one
     /// was still being synced. There can be several, because a power loss can undo the rename to `.log`.
     pub(crate) pending_files: Vec<(Offset, u64)>,
+    /// Base offset and file size of each transaction index. This can include removed ones that had no segment.
+    pub(crate) txn_index_files: Vec<(Offset, u64)>,
     pub(crate) snapshots: SnapshotFiles,
     pub(crate) saved_tails: SavedTails,
     /// The offset in the name of `synced-<offset>.taffrail`, or of the tier file.
@@ -85,6 +87,7 @@ pub(crate) fn clean_up_directory(
     Ok(DirectoryContents {
         segment_files,
         pending_files: files_with_suffix(&entries, PENDING_LOG_SUFFIX),
+        txn_index_files: files_with_suffix(&entries, ".txnindex"),
         has_active_txn_index: active_txn_index.is_some_and(|name| exists(&name)),
         has_flags: exists(FLAGS_FILE),
         has_failed_sync: exists(SYNC_FAILED_FILE),

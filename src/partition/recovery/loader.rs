@@ -29,6 +29,7 @@ use super::replay::{LogPosition, RecoveryState, readers_of};
 use super::report::{PossibleLoss, RecoveryReport, TruncatedTail};
 use super::segment_split::SegmentSplit;
 use super::stale_segments::find_stale_segments;
+use super::stale_txn_indexes::remove_stale_txn_indexes;
 use super::unsynced_tail::find_torn_segment;
 use crate::clock::Clock;
 use crate::config::{Durability, HighWatermarkMode, PartitionConfig};
@@ -352,7 +353,14 @@ impl LogLoader<'_> {
             {
                 split.commit(self.dir, &mut contents.snapshots)?;
             } else {
-                return Ok(contents);
+                let removed = remove_stale_txn_indexes(self.dir, &contents)?;
+                if removed.is_empty() {
+                    return Ok(contents);
+                }
+                // After a crash, such an index may merely be torn.
+                if self.clean_shutdown {
+                    ignored_files.extend(removed);
+                }
             }
             contents = self.clean_up_and_list()?;
         }

@@ -332,7 +332,7 @@ pub(super) fn is_swap_corrupt(storage: &dyn Storage, directory: &Path, base: Off
 }
 
 /// A `.log` or `.log.swap` file that is open for reading.
-struct ScannedFile<'a> {
+pub(super) struct ScannedFile<'a> {
     storage: &'a dyn Storage,
     base_offset: Offset,
     path: PathBuf,
@@ -341,19 +341,19 @@ struct ScannedFile<'a> {
 }
 
 impl<'a> ScannedFile<'a> {
-    fn open(storage: &'a dyn Storage, directory: &Path, base_offset: Offset, suffix: &str) -> Result<Self> {
+    pub(super) fn open(storage: &'a dyn Storage, directory: &Path, base_offset: Offset, suffix: &str) -> Result<Self> {
         let path = SegmentFileName::new(base_offset, &format!(".log{suffix}")).path_in(directory);
         let index_path = SegmentFileName::new(base_offset, &format!(".index{suffix}")).path_in(directory);
         let file = storage.open_read_only(&path).map_err(|error| Error::io("open", &path, error))?;
         Ok(Self { storage, base_offset, path, index_path, file })
     }
 
-    fn batches(&self) -> Result<BatchReader<'_>> {
+    pub(super) fn batches(&self) -> Result<BatchReader<'_>> {
         BatchReader::new(self.scan()?, &self.path)
     }
 
     /// Returns the batches from some point below `offset` onwards.
-    fn batches_from(&self, offset: Offset) -> Result<BatchReader<'_>> {
+    pub(super) fn batches_from(&self, offset: Offset) -> Result<BatchReader<'_>> {
         let mut scan = self.scan()?;
         // The index is only a hint, so an unreadable one counts as empty.
         let bytes = match read_all(self.storage, &self.index_path, MAX_INDEX_BYTES) {
@@ -388,15 +388,15 @@ impl<'a> ScannedFile<'a> {
 }
 
 /// Steps through the valid batches of a file, and skips any invalid bytes.
-struct BatchReader<'a> {
+pub(super) struct BatchReader<'a> {
     scan: FileScan<'a>,
     path: &'a Path,
     /// `None` at the end of the file.
-    current: Option<StoredBatch>,
+    pub(super) current: Option<StoredBatch>,
     /// Whether invalid bytes directly precede the current batch or the end of the file.
     follows_corruption: bool,
     /// Whether any invalid bytes have been skipped.
-    has_corruption: bool,
+    pub(super) has_corruption: bool,
     /// The number of records up to and including the current batch.
     records: u64,
 }
@@ -409,7 +409,7 @@ impl<'a> BatchReader<'a> {
         Ok(batches)
     }
 
-    fn advance(&mut self) -> Result<()> {
+    pub(super) fn advance(&mut self) -> Result<()> {
         self.current = None;
         self.follows_corruption = false;
         while let Some((bytes, region)) =
@@ -433,7 +433,7 @@ impl<'a> BatchReader<'a> {
     }
 
     /// Moves to the first batch that has an offset at or after `offset`.
-    fn skip_below(&mut self, offset: Offset) -> Result<()> {
+    pub(super) fn skip_below(&mut self, offset: Offset) -> Result<()> {
         while self.current.as_ref().is_some_and(|batch| batch.header.next_offset() <= offset) {
             self.advance()?;
         }
@@ -441,10 +441,10 @@ impl<'a> BatchReader<'a> {
     }
 }
 
-struct StoredBatch {
+pub(super) struct StoredBatch {
     position: u64,
-    header: BatchHeader,
-    bytes: Bytes,
+    pub(super) header: BatchHeader,
+    pub(super) bytes: Bytes,
 }
 
 impl StoredBatch {

@@ -13,4 +13,5 @@ pub(super) mod report;
 pub(super) mod saved_tails;
 pub(super) mod segment_split;
 pub(super) mod stale_segments;
+pub(super) mod stale_txn_indexes;
 pub(super) mod unsynced_tail;

@@ -39,6 +39,7 @@ pub struct RecoveryReport {
     /// - A corrupt offset checkpoint of a partition outside a log, which has been replaced. Deleted records may have
     ///   returned, and a manual high watermark may have moved back.
     /// - A corrupt log start checkpoint of a standalone log, which has been replaced. Each existing partition lists it.
+    /// - A transaction index whose segment has no aborted transaction. It has been removed.
     /// - A segment that remained when the directory was copied over an older copy. It now has a `.kept` suffix.
     pub ignored_files: Vec<PathBuf>,
     /// A segment that continues the log beyond the end that its clean shutdown recorded, because the directory mixes

@@ -396,6 +396,28 @@ fn interrupted_deletion_on_a_full_disk_exposes_no_aborted_records() {
 }
 
 #[test]
+fn transaction_index_of_a_deleted_topic_hides_no_records() {
+    // A later abort replaces the checksum of the stale index, which otherwise remains too.
+    for aborts_later in [false, true] {
+        let write_old = |log: &Log| write_in_transaction(log, "aborted", 1);
+        let storage = recreated_over_older_copy(write_old, |log| {
+            write_in_transaction(log, "new", 3);
+            if aborts_later {
+                roll(log);
+                write_in_transaction(log, "aborted", 1);
+            }
+        });
+        for is_removed in [false, true] {
+            let problems = Verifier::new("data").storage(storage.shared()).verify().unwrap().problems;
+            let log = builder(&storage).open().unwrap();
+            assert_eq!(committed_values(&log), ["new", "new", "new"]);
+            assert_eq!((problems.is_empty(), log.recovery_problems().is_empty()), (is_removed, is_removed));
+            log.close().unwrap();
+        }
+    }
+}
+
+#[test]
 fn newer_transaction_index_hides_no_later_records() {
     for has_earlier_transaction in [false, true] {
         for aborts_again in [false, true] {
