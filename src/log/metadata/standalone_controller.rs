@@ -206,7 +206,9 @@ impl StandaloneController {
     /// all records until it is configured.
     fn import_topic(&self, import: TopicImport) -> Result<()> {
         let TopicImport { topic: name, id, partitions, absent } = import;
-        trace::info(self.env.directory(), || format!("importing topic {name} with {partitions} partitions"));
+        trace::warn(self.env.directory(), || {
+            format!("importing topic {name} with {partitions} partitions, because the metadata lacks its directories")
+        });
         if !absent.is_empty() {
             trace::warn(self.env.directory(), || format!("partitions {absent:?} of {name} are absent and start empty"));
             self.absent_partitions.lock().extend(absent.into_iter().map(|index| TopicPartition::from((&*name, index))));
