@@ -97,6 +97,7 @@ pub use write::truncate::TruncateMode;
 pub(crate) use compaction::CloseBudget;
 pub(crate) use producers::snapshot_codec::{fuzz as fuzz_snapshot, parse as parse_producer_snapshot};
 pub(crate) use producers::state::ProducerState;
+pub(crate) use recovery::journal_replay::{JournalContents, PendingReplays};
 pub(crate) use retention::clock_monitor::ClockMonitor;
 #[cfg(feature = "tiering")]
 pub(crate) use tier::{

@@ -30,7 +30,7 @@ use crate::storage::{DirEntry, Storage};
 use crate::types::Offset;
 
 pub(crate) const FILE_NAMES: [&str; 2] = ["journal-0.taffrail", "journal-1.taffrail"];
-pub(super) const VERSION: u16 = 1;
+pub(crate) const VERSION: u16 = 1;
 pub(super) const ENTRY_HEADER_BYTES: usize = 32;
 const STAMP_PREFIX: &str = "journaled-";
 const MAGIC: [u8; 4] = *b"TAFJ";

@@ -30,9 +30,8 @@
 //! The journal's locks are never held during I/O or a call to a partition. The exception is `Journal::writer`, which
 //! only the committing thread takes. A thread that holds a partition's writer lock must not wait for a commit.
 
+mod files;
 mod format;
-mod replay;
-mod stale_entries;
 
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
@@ -50,9 +49,9 @@ use crate::util::mutants;
 use crate::util::random::Random;
 use crate::util::sync::{Condvar, Mutex, wait_for};
 
+pub(crate) use files::{LogStamps, check_exists, remove_files};
 use format::ENTRY_HEADER_BYTES;
-pub(crate) use format::{Entry, FILE_NAMES, JournalStamp};
-pub(crate) use replay::{JournalContents, LogStamps, PendingReplays, check_exists, remove_files};
+pub(crate) use format::{Entry, FILE_NAMES, JournalStamp, VERSION};
 
 /// The maximum size of a tail that goes into the journal. A larger tail is synced in its segment instead, because
 /// writing it twice would cost more than an fsync.

@@ -15,7 +15,7 @@ use super::files::{Extent, PartitionFiles, SegmentFile};
 use super::remote::{RemoteRecords, RemoteSource};
 use crate::error::{Error, Result};
 use crate::partition::corruption::findings::Findings;
-use crate::partition::journal::{self, JournalStamp, PendingReplays};
+use crate::partition::journal::{self, JournalStamp};
 use crate::partition::metadata::inventory::Inventory;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::{
@@ -23,6 +23,7 @@ use crate::partition::metadata::partition_dir::{
 };
 use crate::partition::metadata::synced_marker;
 use crate::partition::recovery::expected_log::{Evidence, ExpectedLog, UnsyncedWrites};
+use crate::partition::recovery::journal_replay::PendingReplays;
 use crate::partition::recovery::merged_segments::{Merge, current_segments, find_merges};
 use crate::partition::recovery::stale_segments::hide_stale_segments;
 use crate::partition::recovery::unsynced_tail::find_torn_segment;

@@ -23,6 +23,7 @@ use std::sync::Arc;
 
 use super::expected_log::{CrashDamage, ExpectedLog};
 use super::integrity_check::{IntegrityCheck, RecoveryCause};
+use super::journal_replay::JournalContents;
 use super::leftover_files::{DirectoryContents, clean_up_directory};
 use super::merged_segments::{Merge, find_merges, replace_sources};
 use super::replay::{LogPosition, RecoveryState, readers_of};
@@ -35,7 +36,7 @@ use crate::clock::Clock;
 use crate::config::{Durability, HighWatermarkMode, PartitionConfig};
 use crate::error::{Corruption, Error, OtherError, Result};
 use crate::partition::corruption::tracker::CorruptionHandling;
-use crate::partition::journal::{JournalContents, JournalStamp};
+use crate::partition::journal::JournalStamp;
 use crate::partition::metadata::inventory::Inventory;
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;

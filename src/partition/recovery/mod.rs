@@ -4,6 +4,7 @@
 
 pub(super) mod expected_log;
 pub(super) mod integrity_check;
+pub(super) mod journal_replay;
 pub(super) mod leftover_files;
 pub(super) mod loader;
 pub(super) mod merged_segments;
@@ -12,6 +13,7 @@ pub(super) mod replay;
 pub(super) mod report;
 pub(super) mod saved_tails;
 pub(super) mod segment_split;
+mod stale_journal_entries;
 pub(super) mod stale_segments;
 pub(super) mod stale_txn_indexes;
 pub(super) mod unsynced_tail;

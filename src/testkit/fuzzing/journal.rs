@@ -8,7 +8,8 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use crate::partition::journal::{Entry, FILE_NAMES, JournalContents, JournalStamp, PendingReplays};
+use crate::partition::journal::{Entry, FILE_NAMES, JournalStamp};
+use crate::partition::{JournalContents, PendingReplays};
 use crate::storage::{MemoryStorage, Storage};
 use crate::types::Offset;
 

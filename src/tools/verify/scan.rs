@@ -20,8 +20,9 @@ use crate::log::manager::log_dir::{
 };
 use crate::log::metadata::metadata_log::METADATA_TOPIC_ID;
 use crate::log::metadata::state_machine::MetadataImage;
-use crate::partition::journal::PendingReplays;
-use crate::partition::{PartitionVerifier, Problem, ProblemKind, StoredCheckpoints, VerifiedPartition, enclosing_log};
+use crate::partition::{
+    PartitionVerifier, PendingReplays, Problem, ProblemKind, StoredCheckpoints, VerifiedPartition, enclosing_log,
+};
 use crate::storage::checkpoint::{partition_metadata, properties};
 use crate::storage::directory::{file_exists, list, parent_of};
 use crate::storage::{DirEntry, Storage};

@@ -6,8 +6,8 @@
 use std::io;
 use std::path::Path;
 
-use super::format::Entry;
 use crate::error::{Error, Result};
+use crate::partition::journal::Entry;
 use crate::partition::metadata::inventory::Inventory;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::segment::{FileScan, ReadBounds, Region};
