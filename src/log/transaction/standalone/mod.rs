@@ -53,6 +53,18 @@ impl StandaloneTransactions {
         }
     }
 
+    /// Ends the *hanging* transactions: those that were open in a partition at startup, but that no shard still tracks.
+    /// They occur if a power loss has dropped a marker, or if a shard has lost records.
+    fn end_hanging_transactions(&self, coordinator: &Arc<TransactionCoordinator>) {
+        let runtime = coordinator.runtime();
+        self.startup_check.resolve(runtime);
+        for context in runtime.contexts_if_initialized() {
+            coordinator.advance(context);
+            wait_for_hanging_markers(context);
+            runtime.schedule_context(context);
+        }
+    }
+
     /// Writes and syncs the markers of the prepared transaction of the transactional id `id`. Failed markers are
     /// retried later.
     ///
@@ -93,15 +105,8 @@ impl TransactionMode for StandaloneTransactions {
         for context in contexts {
             self.load(coordinator, &mut context.lock());
         }
-        // End the *hanging* transactions: those that are open in a partition, but that no shard still tracks. They
-        // occur if a power loss has dropped a marker.
         self.startup_check.list_open_transactions();
-        self.startup_check.resolve(runtime);
-        for context in contexts {
-            coordinator.advance(context);
-            wait_for_hanging_markers(context);
-            runtime.schedule_context(context);
-        }
+        self.end_hanging_transactions(coordinator);
     }
 
     fn waits_for_peers(&self) -> bool {
@@ -151,7 +156,7 @@ impl TransactionMode for StandaloneTransactions {
             // Resolve the transactions that were open at startup first. The shard remembers only the latest result for
             // each transactional id, and the command may overwrite it.
             sync_shard(coordinator, context);
-            self.startup_check.resolve(coordinator.runtime());
+            self.end_hanging_transactions(coordinator);
         }
         Ok(context)
     }
