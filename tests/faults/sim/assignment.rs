@@ -130,7 +130,7 @@ impl World {
 
     /// If the member uses auto-commit, records the commit that precedes a revocation. The outcome of that commit is
     /// unknown.
-    fn record_auto_commit_on_revoke(&mut self, group_index: usize, member_index: usize) {
+    pub(super) fn record_auto_commit_on_revoke(&mut self, group_index: usize, member_index: usize) {
         if let CommitMode::Auto(..) = self.groups[group_index].members[member_index].commit_mode {
             let commit = self.begin_commit(group_index, member_index, /* include unchanged */ true);
             self.end_commit(group_index, &commit, CommitOutcome::Unknown);

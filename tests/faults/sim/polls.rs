@@ -138,6 +138,12 @@ impl World {
         );
         let PolledOffsets { from, delivered } =
             self.check_member_records(group_index, member_index, &topic_partition, assigned, records);
+        if matches!(assigned.position, ExpectedPosition::Offset(offset) if offset != from) {
+            // The poll has reset the position. Before it fetched again, it may have revoked a deleted topic, of which
+            // the listener does not hear.
+            self.set_expected_position(group_index, member_index, &topic_partition, ExpectedPosition::Offset(from));
+            self.record_auto_commit_on_revoke(group_index, member_index);
+        }
         let next = records.next_offset().0;
         self.check_member_visibility(group_index, member_index, &topic_partition, partition_id, from..next, &delivered);
         self.trace.log(format_args!(
