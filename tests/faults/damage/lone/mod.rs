@@ -131,10 +131,7 @@ fn copy_over_older_copy(history: &History, index: usize) {
     }
     let lacks_records = mixed.problems.unwrap().iter().any(|problem| problem.kind == ProblemKind::Records);
     assert!(!lacks_records, "only the verifier objects: {context}");
-    // A truncated segment that starts just at the end of the log is a valid continuation of it.
-    let mut records = mixed.records.unwrap();
-    records.retain(|offset, _| *offset < history.end);
-    assert!(records == history.records, "the records have changed: {context}");
+    assert!(mixed.records.unwrap() == history.records, "the records have changed: {context}");
 }
 
 fn check_histories(check: fn(&History, &mut Rng)) {

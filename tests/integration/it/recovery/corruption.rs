@@ -201,6 +201,8 @@ fn torn_tail_is_truncated() {
                 continue; // The batch ends in zeros, so it is still complete.
             }
             torn.set_contents(path, &contents).unwrap();
+            // Only a power loss explains arbitrary bytes.
+            let torn = if filler == Some(0xff) { reboot(&torn) } else { torn };
             let partition = open(&torn).unwrap();
             assert_eq!(
                 partition.log_end_offset(),

@@ -320,7 +320,11 @@ fn damaged_segment_list_and_checkpoints_are_not_reported_as_data_loss() {
                     let storage = original.snapshot();
                     damage.apply(&storage, &path);
                     let log = open(&storage, CorruptionPolicy::Offline);
-                    assert!(log.recovery_problems().is_empty(), "{name}: {damage:?}");
+                    for (_, report) in log.recovery_problems() {
+                        assert_eq!(report.ignored_files.len(), 1, "{name}: {damage:?}");
+                        assert_eq!(report.ignored_files[0].file_name(), path.file_name());
+                        assert!(report.corrupt_ranges.is_empty() && report.lost_offsets.is_none(), "{report:?}");
+                    }
                     assert_eq!(
                         wal::offsets(&log.raw_partition("t", 0).unwrap()).unwrap().len(),
                         12,

@@ -605,8 +605,9 @@ fn quarantined_segment_leaves_no_indexes() {
     send_three(&log);
     let outdated = storage.contents(SEGMENT).unwrap();
     send_three(&log);
-    log.partition(("t", 0)).unwrap().delete_records(Some(Offset(5))).unwrap();
+    log.partition(("t", 0)).unwrap().delete_records(Some(Offset(6))).unwrap();
     log.close().unwrap();
+    let _may_not_exist = storage.remove(&Path::new(SEGMENT).with_file_name("00000000000000000006.log"));
     storage.set_contents(SEGMENT, &outdated).unwrap();
     let _log = builder(&storage).corruption_policy(CorruptionPolicy::Tolerate).open().unwrap();
     storage.contents(format!("{SEGMENT}.kept")).unwrap();
