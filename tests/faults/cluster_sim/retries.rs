@@ -28,10 +28,10 @@ fn retries_are_recognized_after_any_change_of_replicas() {
     crate::episodes::for_each_seed(run);
 }
 
-/// Sends a record whose replies are lost for 80 s.
-fn retry_after_lost_replies(expiration: Duration) -> taffrail::Result<Offset> {
+/// Sends a record whose replies are lost for 80 s. During that time, producers expire after `expiration`.
+fn retry_after_lost_replies(usual_expiration: Duration, expiration: Duration) -> taffrail::Result<Offset> {
     let cluster = TestCluster::builder(CLIENT).start();
-    cluster.create_topic(EVENTS, TopicConfig::new().producer_id_expiration(expiration));
+    cluster.create_topic(EVENTS, TopicConfig::new().producer_id_expiration(usual_expiration));
     move_replicas(&cluster, &mut Rng::seeded(0));
     let producer = cluster.log(CLIENT).producer().open().unwrap();
     producer.send(EVENTS, Record::new("acknowledged")).unwrap().wait().unwrap();
@@ -39,7 +39,16 @@ fn retry_after_lost_replies(expiration: Duration) -> taffrail::Result<Offset> {
         cluster.block(host, CLIENT);
     }
     let delivery = producer.send(EVENTS, Record::new("value")).unwrap();
-    cluster.run_for(80 * SECOND);
+    cluster.run_for(SECOND);
+    if expiration != usual_expiration {
+        for host in HOSTS {
+            cluster.block(CLIENT, host);
+        }
+    }
+    for (setting, seconds) in [(expiration, 78), (usual_expiration, 1)] {
+        cluster.log(0).set_topic_config(EVENTS, TopicConfig::new().producer_id_expiration(setting)).unwrap();
+        cluster.run_for(seconds * SECOND);
+    }
     cluster.heal();
     let result = delivery.wait().map(|metadata| metadata.offset);
     assert_eq!(leader(&cluster).log_end_offset(), Offset(2), "duplicate, with the result {result:?}");
@@ -48,14 +57,20 @@ fn retry_after_lost_replies(expiration: Duration) -> taffrail::Result<Offset> {
 
 #[test]
 fn retry_after_the_producer_has_expired_has_an_unknown_outcome() {
-    let error = retry_after_lost_replies(30 * SECOND).unwrap_err();
+    let error = retry_after_lost_replies(30 * SECOND, 30 * SECOND).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::OutcomeUnknown);
     assert!(format!("{error:#}").contains("producer_id_expiration"), "{error:#}");
 }
 
 #[test]
+fn retry_after_a_temporarily_short_expiration_has_an_unknown_outcome() {
+    let error = retry_after_lost_replies(86_400 * SECOND, 10 * SECOND).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::OutcomeUnknown);
+}
+
+#[test]
 fn retry_before_the_producer_expires_gets_the_original_offset() {
-    assert_eq!(retry_after_lost_replies(110 * SECOND).unwrap(), Offset(1));
+    assert_eq!(retry_after_lost_replies(110 * SECOND, 110 * SECOND).unwrap(), Offset(1));
 }
 
 #[test]

@@ -172,6 +172,20 @@ fn every_cause_of_an_eviction_verifies_the_objects() {
     assert_eq!(local_starts, [0; 3]);
 }
 
+#[test]
+fn one_unreadable_object_is_not_an_outage() {
+    for name in ["0006-", "manifest", "metadata"] {
+        let (fixture, log) = uploaded(keeping_all());
+        fixture
+            .store
+            .intercept(move |request| request.key.contains(name).then_some(StoreFault::Fail(ErrorKind::Other)));
+        fixture.storage.set_capacity(Some(fixture.storage.used_bytes()));
+        let _outcome = log.create_topic("other", TopicConfig::new());
+        fixture.run(&log, 10);
+        assert_eq!(local_start(&log), 0, "{name}");
+    }
+}
+
 /// Returns a cluster whose stopped follower has the last intact copy of offset 42, which no node knows.
 fn cluster_with_last_copy_on_follower() -> (TestCluster, u32) {
     let (store, cluster) = uploaded_cluster(keeping_half());

@@ -341,6 +341,30 @@ fn lost_files_never_advance_the_log_start() {
 }
 
 #[test]
+fn no_changed_bit_in_the_name_of_the_tier_file_deletes_records() {
+    let (mut fixture, log) = uploaded(keeping_local(20));
+    log.close().unwrap();
+    let disk = Arc::clone(&fixture.storage);
+    let objects = contents(&fixture.store, "");
+    let path = tier_file(&fixture);
+    let name = path.file_name().unwrap().to_str().unwrap();
+    for (position, _) in name.match_indices(char::is_numeric) {
+        fixture.storage = Arc::new(disk.snapshot());
+        fixture.store = Arc::default();
+        put(&fixture.store, objects.clone());
+        let mut changed = name.as_bytes().to_vec();
+        changed[position] ^= 1;
+        let changed = path.with_file_name(String::from_utf8(changed).unwrap());
+        fixture.storage.rename(&path, &changed).unwrap();
+
+        let log = fixture.open(keeping_local(20));
+        log.upload(TIMEOUT).unwrap();
+        assert_eq!(offsets(&log), [0, 33, 60], "{}", changed.display());
+        assert_eq!(fixture.storage.contents(&changed), None);
+    }
+}
+
+#[test]
 fn uploads_resume_after_lost_segments_are_acknowledged() {
     for policy in [CorruptionPolicy::Offline, CorruptionPolicy::Tolerate] {
         for first_lost in [33, 55] {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use taffrail::clock::ManualClock;
 use taffrail::config::{CorruptionPolicy, Durability};
-use taffrail::partition::ReadLimit;
+use taffrail::partition::{ReadLimit, TruncateMode};
 use taffrail::record::BatchHeader;
 use taffrail::storage::MemoryStorage;
 use taffrail::types::IsolationLevel;
@@ -17,7 +17,7 @@ use taffrail::{Error, ErrorKind, Offset, Partition, PartitionConfig, ReadOptions
 
 use crate::support::damage::reboot;
 use crate::support::oracle::{Oracle, read_content};
-use crate::support::sample;
+use crate::support::{sample, wal};
 
 const DIRECTORY: &str = "data/wal-0";
 
@@ -319,4 +319,55 @@ fn mismatched_epoch_checkpoint_is_reported() {
         matches!(error, Error::Corrupt { reason: taffrail::error::Corruption::Epoch { found: 0, .. }, .. }),
         "{error}"
     );
+}
+
+#[test]
+fn truncation_removes_no_record_below_its_offset_whatever_is_corrupt() {
+    let (original, _) = setup(/* close */ true);
+    let (path, batches) = layout(&original).swap_remove(0);
+    let intact = original.contents(&path).unwrap().to_vec();
+    for &(position, _) in &batches {
+        let mut damaged = intact.clone();
+        damaged[usize::try_from(position).unwrap()..][..61].fill(0);
+        for (_, header) in &batches {
+            let storage = original.snapshot();
+            storage.set_contents(&path, &damaged).unwrap();
+            let partition = open(&storage).unwrap();
+            let end = partition.log_end_offset();
+            match partition.truncate_to(header.last_offset(), TruncateMode::Force) {
+                Ok(new_end) => assert_eq!(new_end, header.last_offset(), "corrupt at byte {position}"),
+                Err(Error::Corrupt { offsets, .. }) => {
+                    assert_eq!(partition.log_end_offset(), end);
+                    assert_eq!(partition.truncate_to(offsets.start, TruncateMode::Force).unwrap(), offsets.start);
+                }
+                Err(error) => panic!("corrupt at byte {position}: {error}"),
+            }
+        }
+    }
+}
+
+#[test]
+fn outdated_epoch_checkpoint_does_not_overrule_intact_batches() {
+    let path = format!("{DIRECTORY}/leader-epoch-checkpoint");
+    for rolls in [false, true] {
+        let (mut storage, _) = setup(/* close */ false);
+        let outdated = storage.contents(&path).unwrap();
+        // Each recovery starts an epoch.
+        for _ in 0..3 {
+            let partition = open(&storage).unwrap();
+            wal::append(&partition, 1, "first");
+            wal::append(&partition, 1, "second");
+            if rolls {
+                partition.roll().unwrap();
+            }
+            let records = wal::read_all(&partition).unwrap();
+            let killed = storage.snapshot().kill();
+            partition.close().unwrap();
+            for stopped in [storage.snapshot(), killed.snapshot()] {
+                stopped.set_contents(&path, &outdated).unwrap();
+                assert_eq!(wal::read_all(&open(&stopped).unwrap()).unwrap(), records);
+            }
+            storage = killed;
+        }
+    }
 }

@@ -729,6 +729,19 @@ fn deleted_journal_is_reported_after_an_interrupted_recovery() {
 }
 
 #[test]
+fn entries_of_a_missing_active_segment_are_kept_and_reported() {
+    let (storage, _) = only_in_journal();
+    // A power loss can take the inventory, which is never synced.
+    remove_durably(&storage, &["t-0/00000000000000000000.log", "t-0/inventory.taffrail"]);
+    let verdict = Verifier::new("data").storage(storage.shared()).verify();
+    assert!(!verdict.is_ok_and(|report| report.problems.is_empty()));
+    assert!(builder(&storage).open().unwrap().partition(("t", 0)).unwrap().is_offline());
+    let kept = files_in(&storage, "data/t-0").into_iter().find(|path| path.to_str().unwrap().ends_with(".kept"));
+    let batches = storage.contents(kept.unwrap()).unwrap();
+    assert!(batches.windows(4).any(|value| value == b"0: 2"));
+}
+
+#[test]
 fn loss_of_either_journal_file_is_reported() {
     let storage = MemoryStorage::new(1);
     let (log, mut model) = start(builder(&storage), 0);
