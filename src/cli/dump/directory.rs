@@ -5,7 +5,7 @@
 //! - `leader-epoch-checkpoint` holds the start offset of each leader epoch.
 //! - `partition.metadata` holds the topic id.
 //! - `flags.taffrail` holds state that cannot be derived from the records.
-//! - `tier-<id>-<log start offset>-<tiered offset>.taffrail` is empty, and exists if the partition is tiered.
+//! - `tier-<id>-<log start offset>-<tiered offset>-*.taffrail` is empty, and exists if the partition is tiered.
 //!
 //! The offset checkpoints and `.kafka_cleanshutdown` are usually in the parent directory. An unmanaged partition has
 //! them in its own directory.

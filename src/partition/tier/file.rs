@@ -2,8 +2,10 @@
 //!
 //! ```text
 //! tier-<tier id>-<log start offset>-<tiered offset>
-//!     [-t<largest evicted timestamp>][-d<damaged offset>][-s<synced offset>].taffrail
+//!     [-t<largest evicted timestamp>][-d<damaged offset>][-s<synced offset>]-c<checksum>.taffrail
 //! ```
+//!
+//! The checksum is the CRC-32 of the name before it, in hexadecimal. A file whose name does not match counts as lost.
 //!
 //! A change is a rename, which is atomic and needs no free space. When the partition leaves a tier, the name gets the
 //! prefix `former-`. The file is kept, because a node whose metadata is out of date may return to that tier.
@@ -45,12 +47,17 @@ impl TierFile {
         Self::parse_all(entries).iter().filter(|file| !file.is_former).map(|file| file.synced_offset).min()
     }
 
+    fn is_damaged(name: &str) -> bool {
+        name.starts_with("tier-") && name.ends_with(".taffrail") && Self::parse(name).is_none()
+    }
+
     fn parse_all(entries: &[DirEntry]) -> Vec<Self> {
         entries.iter().filter_map(|entry| Self::parse(&entry.name)).collect()
     }
 
     fn parse(name: &str) -> Option<Self> {
         let stem = name.trim_start_matches(FORMER_PREFIX).strip_suffix(".taffrail")?;
+        let (stem, _checksum) = stem.rsplit_once("-c")?;
         let mut fields = stem.strip_prefix("tier-")?.split('-');
         let id = u128::from_str_radix(fields.next()?, 16).ok()?;
         let mut file = Self {
@@ -79,10 +86,11 @@ impl TierFile {
         let damage = self.damaged_offset.map(|offset| format!("-d{offset}")).unwrap_or_default();
         let synced =
             if self.synced_offset > Offset::ZERO { format!("-s{}", self.synced_offset) } else { String::new() };
-        format!(
-            "{prefix}tier-{}-{:020}-{:020}{timestamp}{damage}{synced}.taffrail",
+        let stem = format!(
+            "{prefix}tier-{}-{:020}-{:020}{timestamp}{damage}{synced}",
             self.id, self.log_start.0, self.tiered_offset.0
-        )
+        );
+        format!("{stem}-c{:08x}.taffrail", crc32fast::hash(stem.as_bytes()))
     }
 }
 
@@ -144,10 +152,14 @@ impl TierFiles {
         Ok(())
     }
 
-    /// Creates `file` durably, so that a crash cannot leave only former tiers.
+    /// Creates `file` durably, so that a crash cannot leave only former tiers. It replaces any file whose name is
+    /// damaged, which would make the directory look tiered for ever.
     fn create(&mut self, file: TierFile) -> Result<()> {
         self.is_durable = false;
-        store_in_name(&*self.storage, &self.directory, None, &file.name())?;
+        let entries = list(&*self.storage, &self.directory)?;
+        let mut names = entries.iter().map(|entry| entry.name.as_str());
+        let damaged = names.find(|name| TierFile::is_damaged(name));
+        store_in_name(&*self.storage, &self.directory, damaged, &file.name())?;
         self.files.push(file);
         sync_directory(&*self.storage, &self.directory)?;
         self.is_durable = true;
