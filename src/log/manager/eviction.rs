@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::local_topics::{LocalTopics, Topics};
-use crate::error::{Error, TierProblem};
+use crate::error::Error;
 use crate::log::runtime::environment::Environment;
 use crate::partition::{DiskFullHandler, Partition, QuotaUsage};
 use crate::types::{Offset, Timestamp};
@@ -109,15 +109,12 @@ impl Evictor {
         let topics = self.topics.snapshot();
         let plan = self.plan(&topics, bytes, now);
         let mut has_evicted = false;
-        let mut is_store_available = true;
+        let is_store_down = plan.evictions.first().is_some_and(|(first, _)| first.downloader().is_store_down());
         for &(partition, end) in &plan.evictions {
             let previous_start = partition.local_log_start_offset();
-            if is_store_available && let Err(error) = partition.downloader().verify_uploaded(end) {
+            if !is_store_down && let Err(error) = partition.downloader().verify_uploaded(end) {
                 self.report(&error);
-                match error {
-                    Error::Tier { problem: TierProblem::Unavailable, .. } => is_store_available = false,
-                    _ => continue,
-                }
+                continue;
             }
             if let Err(error) = partition.retention().evict(end) {
                 self.report(&error);

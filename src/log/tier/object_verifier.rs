@@ -81,15 +81,28 @@ impl ObjectVerifier {
 
     /// Like [`Self::verify`] with the current manifest, but blocks the thread for as long as the store keeps answering.
     pub(super) fn verify_blocking(&self, prefix: PartitionPrefix, offsets: Range<Offset>) -> Result<()> {
-        let mut verification = pin!(async {
+        self.block_on(prefix, async {
             let manifest = self.call(move |bucket| current_manifest(bucket, prefix)).await?;
             self.verify(prefix, &manifest, offsets).await
+        })
+    }
+
+    /// Blocks to find out whether the whole store is unavailable. One object that cannot be read does not show that.
+    pub(super) fn is_store_down(&self, prefix: PartitionPrefix) -> bool {
+        let probe = self.call(move |bucket| match bucket.manifest(prefix) {
+            Err(Error::Tier { problem: TierProblem::Unavailable, .. }) => bucket.catalog().map(drop),
+            result => result.map(drop),
         });
+        matches!(self.block_on(prefix, probe), Err(Error::Tier { problem: TierProblem::Unavailable, .. }))
+    }
+
+    fn block_on(&self, prefix: PartitionPrefix, requests: impl Future<Output = Result<()>>) -> Result<()> {
+        let mut requests = pin!(requests);
         let signal = sync::Arc::new(Signal::default());
         let waker = signal_waker(&signal);
         loop {
             self.scheduler.env().check_open()?;
-            if let Poll::Ready(result) = verification.as_mut().poll(&mut Context::from_waker(&waker)) {
+            if let Poll::Ready(result) = requests.as_mut().poll(&mut Context::from_waker(&waker)) {
                 return result;
             }
             if !self.scheduler.has_background_threads() {

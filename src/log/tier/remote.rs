@@ -157,6 +157,10 @@ impl CopySource for Remote {
         self.verifier.verify_blocking(prefix, offsets)
     }
 
+    fn is_store_down(&self, prefix: PartitionPrefix) -> bool {
+        self.verifier.is_store_down(prefix)
+    }
+
     fn last_write(&self, prefix: PartitionPrefix) -> Result<Option<LastWrite>> {
         let Some(sequences) = &self.sequences else { return Ok(None) };
         let owner_epoch = self.metadata.image().owner_epoch();

@@ -45,6 +45,14 @@ impl CopyDownloader<'_> {
         source.verify(prefix, partition.local_log_start_offset()..end)
     }
 
+    /// Blocks to find out whether the store answers no requests at all.
+    pub(crate) fn is_store_down(&self) -> bool {
+        let partition = self.partition;
+        let Some(tier) = partition.tier().id() else { return false };
+        let Some(source) = partition.inner.downloads.source.get().and_then(Weak::upgrade) else { return false };
+        source.is_store_down(PartitionPrefix { tier, partition: partition.name().partition })
+    }
+
     /// Serves the requested eviction on the calling thread, or waits for the thread that serves it.
     pub(crate) fn evict_requested(&self) -> Result<()> {
         let retention = self.partition.retention();

@@ -34,6 +34,11 @@ pub(crate) trait CopySource: Send + Sync {
         Err(Error::Internal { reason: "only a running log evicts segments" })
     }
 
+    /// Blocks to find out whether the store answers no requests at all.
+    fn is_store_down(&self, _prefix: PartitionPrefix) -> bool {
+        false
+    }
+
     /// Returns `None` if it is unknown what this directory has written.
     fn last_write(&self, _prefix: PartitionPrefix) -> Result<Option<LastWrite>> {
         Ok(None)
