@@ -9,12 +9,14 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
+use super::leftover_files::files_with_suffix;
 use super::stale_journal_entries::are_stale;
 use crate::error::{Corruption, Error, LogDirProblem, OtherError, Result};
 use crate::partition::journal::{Entry, FILE_NAMES, JournalStamp, LogStamps, VERSION, check_exists};
+use crate::partition::metadata::inventory::Inventory;
 use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::{framed, read_all, write_and_rename};
-use crate::storage::directory::sync_directory;
+use crate::storage::directory::{list, sync_directory};
 use crate::storage::rewriter::Rewriter;
 use crate::storage::unreadable::read_or_zeros;
 use crate::storage::{Storage, StorageFile};
@@ -81,10 +83,10 @@ impl JournalContents {
     }
 
     /// Writes a stamp's entries into the segments, syncs them, and removes the stamp. An interrupted call can be
-    /// repeated. Entries that describe another version of their segment are set aside instead.
+    /// repeated. Entries whose segment is lost, or that describe another version of it, are set aside instead.
     ///
-    /// If a file of the journal was lost, the stamp is the only evidence of that. The stamp is then kept, and the
-    /// partition's recovery removes it after recording the loss.
+    /// If a file of the journal or the active segment was lost, the stamp can be the only evidence of that. The stamp
+    /// is then kept, and the partition's recovery removes it after recording the loss.
     ///
     /// `open_file` returns a segment's `.log` file if this process already has it open.
     pub(crate) fn replay(
@@ -93,6 +95,7 @@ impl JournalContents {
         stamp: &JournalStamp,
         open_file: &dyn Fn(Offset) -> Option<Arc<dyn StorageFile>>,
     ) -> Result<()> {
+        let mut has_loss = self.is_incomplete;
         for SegmentEntries { base_offset, path, entries } in self.segments(stamp) {
             let opened = match open_file(base_offset) {
                 Some(file) => Ok(file),
@@ -100,8 +103,13 @@ impl JournalContents {
             };
             let file = match opened {
                 Ok(file) => file,
-                // Retention has deleted the segment. If the segment was lost instead, recovery reports the loss.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    if is_lost_active_segment(storage, &stamp.directory, base_offset)? {
+                        set_aside(storage, stamp, &path, entries)?;
+                        has_loss = true;
+                    }
+                    continue;
+                }
                 Err(error) => return Err(Error::io("open", &path, error)),
             };
             if are_stale(storage, &path, &*file, entries)? {
@@ -111,7 +119,7 @@ impl JournalContents {
             write_and_sync(storage, &path, &*file, entries)
                 .map_err(|error| Error::io("replay the journal into", &path, error))?;
         }
-        if self.is_incomplete {
+        if has_loss {
             return Ok(());
         }
         stamp.remove(storage)
@@ -119,9 +127,14 @@ impl JournalContents {
 
     /// Returns whether a replay of the stamp's entries would leave the segments unchanged.
     fn matches_segments(&self, storage: &dyn Storage, stamp: &JournalStamp) -> Result<bool> {
-        for SegmentEntries { path, entries, .. } in self.segments(stamp) {
+        for SegmentEntries { base_offset, path, entries } in self.segments(stamp) {
             let file = match storage.open_read_only(&path) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    if is_lost_active_segment(storage, &stamp.directory, base_offset)? {
+                        return Ok(false);
+                    }
+                    continue;
+                }
                 result => result.map_err(|error| Error::io("open", &path, error))?,
             };
             if are_stale(storage, &path, &*file, entries)? {
@@ -158,10 +171,20 @@ fn salvage(storage: &dyn Storage, path: &Path) -> io::Result<Bytes> {
     read_or_zeros(&*file, 0..file.len()?.min(MAX_FILE_BYTES))
 }
 
+/// Returns whether the missing segment at `base` was the active one, and a reboot has left its last records only in the
+/// journal. A segment that has a successor was synced, and recovery can tell its loss from its deletion by retention.
+fn is_lost_active_segment(storage: &dyn Storage, directory: &Path, base: Offset) -> Result<bool> {
+    let segments = files_with_suffix(&list(storage, directory)?, ".log");
+    if segments.iter().any(|(other, _)| *other > base) {
+        return Ok(false);
+    }
+    Ok(!Inventory::read(storage, directory)?.is_from_current_boot(storage))
+}
+
 /// Durably saves the batches of `entries` in a `.kept` file beside their segment.
 fn set_aside(storage: &dyn Storage, stamp: &JournalStamp, segment: &Path, entries: &[Entry]) -> Result<()> {
     let path = segment.with_extension(format!("journal-{:016x}.kept", stamp.id));
-    trace::warn(&path, || "setting aside journal entries that belong to another copy of the segment");
+    trace::warn(&path, || "setting aside journal entries whose segment is missing, or is another copy");
     let batches: Vec<&[u8]> = entries.iter().map(|entry| entry.data.as_ref()).collect();
     write_and_rename(storage, &path, &batches.concat())?;
     sync_directory(storage, &stamp.directory)

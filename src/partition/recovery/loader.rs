@@ -330,7 +330,7 @@ impl LogLoader<'_> {
     /// Kafka broker and is opened for the first time, also splits the segments whose offsets do not fit in an index
     /// entry. Sets stale segments aside, and adds their new paths to `ignored_files`.
     ///
-    /// Journal stamps remain only if a file of the journal is missing.
+    /// Journal stamps remain only if the active segment or a file of the journal is missing.
     fn prepare_directory(&mut self, ignored_files: &mut Vec<PathBuf>) -> Result<DirectoryContents> {
         let mut contents = self.clean_up_and_list()?;
         if !contents.journal_stamps.is_empty() {
