@@ -45,7 +45,14 @@ impl BatchSplit {
         let Some(segment) = view.segments.get(index) else { return Ok(false) };
         match segment.header_for_offset(offset, bounds) {
             Ok(header) => Ok(header.is_some_and(|header| header.base_offset() < offset)),
-            Err(Error::Corrupt { .. }) => Ok(false),
+            Err(Error::Corrupt { path, position, offsets, reason }) => {
+                let valid_end = segment.truncation_point_at(position, offset)?.max(view.local_log_start);
+                if valid_end < offset {
+                    // The damage hides where to cut. Cutting where it starts would remove records that must stay.
+                    return Err(Error::Corrupt { path, position, offsets: valid_end..offsets.end, reason });
+                }
+                Ok(false)
+            }
             Err(error) => Err(error),
         }
     }

@@ -36,11 +36,10 @@ impl Partition {
     /// rewritten batch keeps its compression, its leader epoch and its producer, whose sequence numbers continue after
     /// the last remaining record.
     ///
-    /// The log then ends at `offset`, with three exceptions:
+    /// The log then ends at `offset`, with two exceptions:
     ///
     /// - An offset at or beyond the log end removes no records.
     /// - If there is a gap in the offsets before `offset`, the log ends after the last remaining batch.
-    /// - If the batch at `offset` is corrupt, the log ends after the last valid batch before it.
     ///
     /// Under [`HighWatermarkMode::Automatic`], forced truncation below the high watermark starts a new leader epoch, so
     /// that consumers that read the removed records get [`Error::LogTruncation`]. Under [`HighWatermarkMode::Manual`],
@@ -68,6 +67,8 @@ impl Partition {
     ///
     /// - [`Error::OffsetOutOfRange`] if `offset` is below the log start offset. Use [`Partition::reset_to`] instead.
     /// - A non-retriable error if the log would end below the high watermark and `mode` is not [`TruncateMode::Force`].
+    /// - [`Error::Corrupt`] if `offset` is inside a corrupt range. Restore the segment, or truncate to the start of that
+    ///   range.
     /// - [`Error::DecompressedSizeExceeded`] or another non-retriable error if the batch to rewrite cannot be decoded.
     /// - A non-retriable error if the partition is part of a cluster.
     /// - [`Error::Io`] if a file operation fails before truncation starts.
@@ -102,7 +103,8 @@ impl Partition {
     /// if the log would end below it. A replica can be repaired by truncating to the offset in [`Error::Corrupt`] and
     /// fetching again.
     ///
-    /// Gaps, corrupt batches and leader epochs are handled as in [`Partition::truncate_to`].
+    /// If `offset` is inside a corrupt range, the whole range is removed. Gaps and leader epochs are handled as in
+    /// [`Partition::truncate_to`].
     ///
     /// # Errors
     ///

@@ -76,7 +76,8 @@ fn truncation_at_corruption_keeps_preceding_batches() {
                     partition.close().unwrap();
                     partition = open(&storage);
                 }
-                let result = partition.truncate_to(Offset(segment_base + relative_offset), TruncateMode::Force);
+                let result =
+                    partition.truncate_as_follower(Offset(segment_base + relative_offset), TruncateMode::Force);
                 let context =
                     format!("byte {byte} of batch {batch_index}, truncated to {relative_offset}, reopened: {reopened}");
                 assert_eq!(result.expect(&context), expected, "{context}");
@@ -196,7 +197,7 @@ fn truncation_does_not_turn_corrupt_batches_into_a_gap() {
                 let context = format!("offsets {offsets:?} with {damages:?}, truncated to {target}");
                 let partition = open_damaged(&offsets, &damages);
                 let was_readable = offsets.map(|offset| is_readable(&partition, offset, &context));
-                let end = partition.truncate_to(Offset(target), TruncateMode::Force).expect(&context);
+                let end = partition.truncate_as_follower(Offset(target), TruncateMode::Force).expect(&context);
                 assert!(end.0 <= target, "{context}: the log ends at {end}");
                 for (offset, was_readable) in offsets.into_iter().zip(was_readable) {
                     if offset >= end.0 {
