@@ -417,17 +417,28 @@ impl SegmentReader {
     /// Returns the end offset of a cleanly closed segment, or `None` if the headers after the last index entry do not
     /// lead exactly to the end of the file.
     pub(crate) fn clean_end_offset(&self) -> Result<Option<Offset>> {
+        let (last, end_position) = self.last_header()?;
+        let end_offset = last.map_or(self.base_offset(), |header| header.next_offset());
+        Ok((end_position == self.size()).then_some(end_offset))
+    }
+
+    /// Returns the unverified leader epoch of the last batch.
+    pub(crate) fn last_epoch(&self) -> Result<Option<LeaderEpoch>> {
+        let (last, _) = self.last_header()?;
+        Ok(last.and_then(|header| header.leader_epoch()))
+    }
+
+    /// Follows the headers from the last index entry. Returns the last valid one, and the position after its batch.
+    fn last_header(&self) -> Result<(Option<BatchHeader>, u64)> {
         let validator = BatchValidator::new(self.base_offset());
         let start = self.indexed_position(Offset::MAX)?;
-        let size = self.size();
-        let mut scan = self.log.scan(start..size, &validator);
+        let mut scan = self.log.scan(start..self.size(), &validator);
+        let mut last = None;
         while let Some(header) = scan.peek_header().map_err(|e| self.log.read_error(e))? {
             scan.advance(&header);
+            last = Some(header);
         }
-        if scan.position() != size {
-            return Ok(None);
-        }
-        Ok(Some(scan.next_offset()))
+        Ok((last, scan.position()))
     }
 
     /// Verifies the batches that overlap `from..bounds.up_to`, and calls `visit` for each valid one. Returns the

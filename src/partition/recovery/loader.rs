@@ -154,6 +154,7 @@ impl LogLoader<'_> {
         state.report.ignored_files = ignored_files;
 
         // Verify the batches, and record any loss.
+        state.check_last_epoch(self.dir)?;
         self.cut_after_torn_segment(&mut state)?;
         integrity.prepare(&mut state)?;
         let initial_flags = state.flags;

@@ -8,6 +8,7 @@ pub(super) mod journal_replay;
 pub(super) mod leftover_files;
 pub(super) mod loader;
 pub(super) mod merged_segments;
+mod missing_epochs;
 pub(super) mod producer_replay;
 pub(super) mod replay;
 pub(super) mod report;

@@ -13,6 +13,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::expected_log::ExpectedLog;
+use super::missing_epochs::add_missing_epochs;
 use super::producer_replay::{ProducerReplay, report_corruption};
 use super::report::RecoveryReport;
 use super::saved_tails::SavedTails;
@@ -184,16 +185,36 @@ impl RecoveryState {
         let base = segment.base_offset();
         let scan = segment.recover(&options, &mut replayer)?;
         self.end = scan.next_offset.unwrap_or(base);
-        if self.end < apply_from {
-            // The snapshot describes batches that the segment has lost.
+        let mut lacked_epochs = false;
+        if !self.rebuild_epochs && has_epoch_mismatch(&scan) {
+            lacked_epochs = add_missing_epochs(dir, &self.segments, &mut self.epochs)?;
+        }
+        if lacked_epochs || self.end < apply_from {
+            // The scan has skipped valid batches, or the snapshot describes batches that the segment has lost.
             self.rewind_producers(dir, base)?;
             return self.verify_segment(dir, index, base);
         }
         self.report.segments_verified += 1;
         self.report.bytes_verified += scan.valid_bytes;
-        report_corruption(dir, segment.reader(), &scan.corrupt_ranges, self.log_start);
+        report_corruption(dir, self.segments[index].reader(), &scan.corrupt_ranges, self.log_start);
         Ok(scan)
     }
+
+    /// Compares the leader epochs with the last batch of the log, unless its segment is going to be verified.
+    pub(crate) fn check_last_epoch(&mut self, dir: &PartitionDir) -> Result<()> {
+        let Some(index) = self.segments.iter().rposition(|segment| segment.size() > 0) else { return Ok(()) };
+        let is_trusted = self.report.clean_shutdown || index < self.segment_index(self.recovery_point);
+        if is_trusted && !self.rebuild_epochs && self.segments[index].reader().last_epoch()? > self.epochs.latest() {
+            add_missing_epochs(dir, &self.segments, &mut self.epochs)?;
+        }
+        Ok(())
+    }
+}
+
+fn has_epoch_mismatch(scan: &SegmentRecovery) -> bool {
+    let skipped = scan.corrupt_ranges.iter().map(|range| &range.reason);
+    let tail = scan.invalid_tail.iter().map(|tail| &tail.reason);
+    skipped.chain(tail).any(|reason| matches!(reason, Corruption::Epoch { .. }))
 }
 
 /// Checks the leader epoch of each well-formed batch and applies the batch to the producer state.

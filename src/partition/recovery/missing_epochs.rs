@@ -1,0 +1,60 @@
+//! Completes a leader epoch checkpoint that is older than the log, as after a write that the disk has lost.
+//!
+//! A batch's checksum does not cover its epoch, so the checkpoint normally overrules a batch. An outdated checkpoint has
+//! a valid checksum too, however, and would make every newer batch look corrupt.
+
+use super::merged_segments::ScannedFile;
+use crate::error::Result;
+use crate::partition::metadata::leader_epochs::LeaderEpochCache;
+use crate::partition::metadata::partition_dir::PartitionDir;
+use crate::segment::Segment;
+use crate::types::LeaderEpoch;
+use crate::util::trace;
+
+/// One batch with a newer epoch may just as well be corrupt.
+const MIN_NEWER_BATCHES: u64 = 2;
+
+/// If the log ends in batches whose epochs are newer than all of `epochs`, adds and stores those epochs. Returns whether
+/// it has done so.
+pub(super) fn add_missing_epochs(
+    dir: &PartitionDir,
+    segments: &[Segment],
+    epochs: &mut LeaderEpochCache,
+) -> Result<bool> {
+    let Some(latest) = epochs.latest() else { return Ok(false) };
+    let mut missing = Vec::new();
+    let mut newer_batches = 0;
+    for segment in &segments[last_segment_starting_by(latest, segments)?..] {
+        let file = ScannedFile::open(&*dir.storage, &dir.path, segment.base_offset(), "")?;
+        let mut batches = file.batches()?;
+        while let Some(batch) = &batches.current {
+            let epoch = batch.header.leader_epoch().unwrap_or(latest);
+            // Epochs never decrease, so any higher one before this batch was corrupt.
+            missing.retain(|(earlier, _)| *earlier <= epoch);
+            if epoch > missing.last().map_or(latest, |(last, _)| *last) {
+                missing.push((epoch, batch.header.base_offset()));
+            }
+            newer_batches = if epoch > latest { newer_batches + 1 } else { 0 };
+            batches.advance()?;
+        }
+    }
+    if newer_batches < MIN_NEWER_BATCHES {
+        return Ok(false);
+    }
+    trace::warn(&dir.path, || format!("taking the leader epochs after {latest} from the log"));
+    for (epoch, start) in missing {
+        epochs.assign(epoch, start);
+    }
+    dir.write_or_defer_epochs(epochs.entries())?;
+    Ok(true)
+}
+
+/// Returns the index of the last segment whose first batch is not newer than `epoch`, or 0 if there is none.
+fn last_segment_starting_by(epoch: LeaderEpoch, segments: &[Segment]) -> Result<usize> {
+    for (index, segment) in segments.iter().enumerate().rev() {
+        if segment.reader().header_at(0)?.is_some_and(|header| header.leader_epoch() <= Some(epoch)) {
+            return Ok(index);
+        }
+    }
+    Ok(0)
+}
