@@ -39,6 +39,8 @@ pub(crate) const PRODUCER_EXPIRATION_CHECK_INTERVAL: Duration = Duration::from_s
 pub(crate) struct ProducerStateManager {
     files: ProducerFiles,
     last_expiration_check: MonotonicTime,
+    /// When a producer last expired, and what [`Self::remembered_time`] was then.
+    last_expiry: Option<(MonotonicTime, Duration)>,
     producers: Arc<Mutex<ProducerState>>,
     dir: Arc<PartitionDir>,
     clock: Arc<dyn Clock>,
@@ -67,6 +69,7 @@ impl ProducerStateManager {
         Self {
             files,
             last_expiration_check: now,
+            last_expiry: None,
             producers: Arc::clone(&handles.producers),
             dir: Arc::clone(&handles.dir),
             clock: Arc::clone(&handles.clock),
@@ -208,7 +211,19 @@ impl ProducerStateManager {
             return 0;
         }
         self.last_expiration_check = now.monotonic;
-        self.producers.lock().expire(now.wall, expiration)
+        let expired = self.producers.lock().expire(now.wall, expiration);
+        if expired > 0 {
+            self.last_expiry = Some((now.monotonic, self.remembered_time(expiration)));
+        }
+        expired
+    }
+
+    /// Returns how far back every producer that has written is still known. That is less than `expiration` if the
+    /// setting was recently lower.
+    pub(crate) fn remembered_time(&self, expiration: Duration) -> Duration {
+        let Some((expired_at, remembered)) = self.last_expiry else { return expiration };
+        let elapsed = self.clock.monotonic().since(expired_at);
+        expiration.min(remembered.saturating_add(elapsed))
     }
 
     /// Restores the producer state as of `new_end`. Removing a marker reopens its transaction, so the last stable

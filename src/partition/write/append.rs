@@ -302,7 +302,8 @@ impl Partition {
             return Ok(AppendOutcome::Duplicate(original));
         }
         // An unknown producer has either written nothing, or has expired since it wrote this very batch.
-        if expected.retry_age.is_some_and(|age| age >= writer.config().producer_id_expiration)
+        if let Some(age) = expected.retry_age
+            && age >= writer.producers.remembered_time(writer.config().producer_id_expiration)
             && let Some(producer_id) = header.producer_id()
             && !self.has_producer(producer_id)
         {
