@@ -483,8 +483,8 @@ pub enum Error {
     },
     /// A record in the metadata log cannot be read. Nothing was changed.
     #[error(
-        "metadata log in {} is corrupt at offset {offset}: {reason}; repair it with `Verifier::repair` \
-         (Cargo feature `tools`)",
+        "metadata log in {} is corrupt at offset {offset}: {reason}; restore its files, or repair it with \
+         `Verifier::repair` (Cargo feature `tools`)",
         path.display()
     )]
     #[non_exhaustive]

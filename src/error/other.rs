@@ -161,7 +161,10 @@ pub enum OtherError {
     /// If the error persists, one of that transaction's partitions is poisoned. Find it with
     /// [`Partition::poison_cause`](crate::Partition::poison_cause) and recover it with
     /// `Log::reopen_partition`.
-    #[error("the previous transaction is still completing; retry, and reopen any poisoned partition that it wrote to")]
+    #[error(
+        "the previous transaction is still completing; retry, and if that keeps failing, look in \
+         `Log::background_errors` for a corrupt or poisoned partition"
+    )]
     ConcurrentTransactions,
     /// A newer transaction coordinator has already written a marker for the producer. Nothing was written.
     #[error("coordinator epoch {epoch} is fenced by coordinator epoch {current}, for producer {}", producer_id.0)]

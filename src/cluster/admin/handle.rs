@@ -200,6 +200,9 @@ impl Cluster {
     /// replica of the target becomes the leader if it is in sync. A partition that is already moving gets the plan's
     /// target and throttle.
     ///
+    /// A new replica verifies every batch that it copies. A plan that only removes replicas reads nothing, so call
+    /// [`Partition::verify`](crate::Partition::verify) on the remaining ones first, while they can still be repaired.
+    ///
     /// # Errors
     ///
     /// If one target is rejected, no partition is changed.
