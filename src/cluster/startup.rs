@@ -48,6 +48,7 @@ pub(crate) fn open_member(
     let scheduler = Arc::new(Scheduler::new(Arc::clone(&env), options.background_threads));
     let router = Router::new(Arc::clone(&env), Arc::clone(scheduler.executor()), transport);
     let base = startup.finish(env, scheduler, loaded.metadata_partition().cloned(), reserve);
+    base.log_manager.start_journal(None);
     let member = start_member(&base, &router, &disk, loaded);
     let peers = ClusterPeers {
         scheduler: Arc::clone(&base.scheduler),

@@ -117,7 +117,7 @@ impl<'a> Startup<'a> {
         )
     }
 
-    /// Passes the directory to a new log manager, and starts its journal.
+    /// Passes the directory to a new log manager. The caller must start its journal.
     pub(crate) fn finish(
         self,
         env: Arc<Environment>,
@@ -136,7 +136,6 @@ impl<'a> Startup<'a> {
             tier: NodeTier::new(&scheduler, &options.tier, &metadata),
         };
         let log_manager = LogManager::new(Arc::clone(&scheduler), log_dir, checkpoints, metadata_partition, settings);
-        log_manager.start_journal();
         BaseComponents { env, scheduler, metadata, log_manager: Arc::new(log_manager), meta, was_clean }
     }
 
@@ -196,6 +195,7 @@ pub(super) fn open_standalone(options: &mut NodeOptions) -> Result<(BaseComponen
     let env = options.environment(node_id, None, seed);
     let scheduler = Arc::new(Scheduler::new(Arc::clone(&env), options.background_threads));
     let base = startup.finish(env, scheduler, Some(controller.partition().clone()), reserve);
+    base.log_manager.start_journal(Some(&controller.image()));
     Ok((base, controller))
 }
 

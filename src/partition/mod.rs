@@ -125,6 +125,7 @@ pub(crate) use self::write::{
 #[cfg(feature = "log")]
 pub(crate) use self::{
     compaction::{CompactionBacklog, DirtyRatio, EarlyRemoval},
+    corruption::findings::FINDINGS_FILE,
     corruption::scrub::{ScrubCursor, ScrubStep},
     internal_api::{ListenerGuard, WeakPartition},
     metadata::offset_checkpoints::{CheckpointKind, OffsetCheckpoints},

@@ -7,20 +7,24 @@ use std::path::Path;
 
 use super::disk_reserve::DiskReserve;
 use super::log_dir::LogDir;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::log::runtime::scheduler::Scheduler;
 use crate::partition::journal::{LogStamps, remove_files};
-use crate::partition::{JournalContents, SYNC_FAILED_FILE};
+use crate::partition::{FINDINGS_FILE, JournalContents, SYNC_FAILED_FILE};
+use crate::segment::SegmentFileName;
 use crate::storage::Storage;
-use crate::storage::directory::sync_directory;
+use crate::storage::directory::{list_partition, sync_directory};
+use crate::types::TopicPartition;
 use crate::util::trace;
 
 /// Restores the segments of all partitions from the journal, and removes it. No partition with a stamp may be open.
 /// With a `scheduler`, the partitions are restored in parallel.
 ///
 /// After an error the journal is kept, and each partition that still has a stamp repeats the replay when it is opened.
+/// It is an error if the directory of an `expected` partition is lost, because it may return with a stamp.
 pub(crate) fn replay_journal(
     log_dir: &LogDir,
+    expected: &[TopicPartition],
     reserve: Option<&DiskReserve>,
     scheduler: Option<&Scheduler>,
 ) -> Result<()> {
@@ -45,6 +49,9 @@ pub(crate) fn replay_journal(
     if let Some(error) = search_error {
         return Err(error);
     }
+    for name in expected {
+        check_not_lost(storage, &log_dir.path(&name.to_string()))?;
+    }
     // The previous process may have removed a stamp without syncing its directory. If a power loss brought that stamp
     // back, the journal would look lost.
     for_each(scheduler, &without_stamp, |partition| {
@@ -56,6 +63,21 @@ pub(crate) fn replay_journal(
     })?;
     trace::info(directory, || format!("replayed the journal into {} partitions", stamps.len()));
     remove_files(storage, directory)
+}
+
+/// Fails if a partition's directory is missing or empty, or if an earlier recovery has recreated it and the loss is not
+/// acknowledged yet.
+fn check_not_lost(storage: &dyn Storage, partition: &Path) -> Result<()> {
+    let entries = list_partition(storage, partition)?;
+    let has_records =
+        entries.iter().any(|entry| entry.len > 0 && SegmentFileName::parse_offset(&entry.name, ".log").is_some());
+    let has_findings = entries.iter().any(|entry| entry.name == FINDINGS_FILE);
+    if entries.is_empty() || (has_findings && !has_records) {
+        let reason =
+            "its files are missing, and the journal may have its last records; restore them or accept the loss";
+        return Err(Error::malformed_file(partition, reason));
+    }
+    Ok(())
 }
 
 /// Runs `operation` on every item, even after a failure, and returns the first error.

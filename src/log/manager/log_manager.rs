@@ -218,9 +218,17 @@ impl LogManager {
 
     /// Replays and removes the journal of the previous run, which allows this run to use a new one. Call this before
     /// opening any partition other than the metadata log.
-    pub(crate) fn start_journal(&self) {
+    ///
+    /// A standalone log passes its metadata, so that the journal is kept for a partition whose directory is missing. A
+    /// node of a cluster copies such a partition from the other replicas.
+    pub(crate) fn start_journal(&self, image: Option<&MetadataImage>) {
+        let mut expected = Vec::new();
+        for topic in image.into_iter().flat_map(MetadataImage::topics) {
+            expected.extend((0..topic.config.partitions).map(|index| TopicPartition::from((&*topic.name, index))));
+        }
+        expected.retain(|name| self.checkpoints.contains(name));
         let reserve = Some(&*self.reserve);
-        match replay_journal(&self.log_dir, reserve, Some(&self.scheduler)) {
+        match replay_journal(&self.log_dir, &expected, reserve, Some(&self.scheduler)) {
             Ok(()) => self.journal.enable(),
             Err(error) => {
                 self.replay_error.get_or_init(|| error);

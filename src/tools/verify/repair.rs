@@ -55,7 +55,7 @@ pub(crate) fn repair(
 
     let lock = Lock::acquire(storage, path, scanner.layout)?;
     if let Lock::Log(log_dir) = &lock {
-        match replay_journal(log_dir, None, None) {
+        match replay_journal(log_dir, &[], None, None) {
             // A partition's directory is a dangling link, which the scan will report. The other partitions were
             // replayed, and the journal is kept for that one.
             Err(Error::InvalidLogDir { reason: LogDirProblem::DanglingLink, .. }) => {}

@@ -742,6 +742,28 @@ fn entries_of_a_missing_active_segment_are_kept_and_reported() {
 }
 
 #[test]
+fn journal_is_kept_until_a_missing_directory_returns() {
+    let (storage, model) = only_in_journal();
+    let original = storage.snapshot();
+    let empty_directory = || {
+        for path in files_in(&storage, "data/t-0") {
+            storage.shared().remove(&path).unwrap();
+        }
+    };
+    empty_directory();
+    for _ in 0..2 {
+        let log = builder(&storage).open().unwrap();
+        assert!(log.partition(("t", 0)).unwrap().is_offline());
+        log.close().unwrap();
+    }
+    empty_directory();
+    crate::support::trees::copy_over(&original, &storage, "/data/t-0");
+    let log = builder(&storage).open().unwrap();
+    model.check_partition(&log.raw_partition("t", 0).unwrap(), "restored");
+    assert_eq!(journal_files(&storage), 0);
+}
+
+#[test]
 fn loss_of_either_journal_file_is_reported() {
     let storage = MemoryStorage::new(1);
     let (log, mut model) = start(builder(&storage), 0);
