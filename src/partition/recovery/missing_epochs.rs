@@ -1,7 +1,7 @@
 //! Completes a leader epoch checkpoint that is older than the log, as after a write that the disk has lost.
 //!
-//! A batch's checksum does not cover its epoch, so the checkpoint normally overrules a batch. An outdated checkpoint has
-//! a valid checksum too, however, and would make every newer batch look corrupt.
+//! A batch's checksum does not cover its epoch, so the checkpoint normally overrules a batch. An outdated checkpoint
+//! has a valid checksum too, however, and would make every newer batch look corrupt.
 
 use super::merged_segments::ScannedFile;
 use crate::error::Result;
@@ -14,8 +14,8 @@ use crate::util::trace;
 /// One batch with a newer epoch may just as well be corrupt.
 const MIN_NEWER_BATCHES: u64 = 2;
 
-/// If the log ends in batches whose epochs are newer than all of `epochs`, adds and stores those epochs. Returns whether
-/// it has done so.
+/// If the log ends in batches whose epochs are newer than all of `epochs`, adds and stores those epochs. Returns
+/// whether it has done so.
 pub(super) fn add_missing_epochs(
     dir: &PartitionDir,
     segments: &[Segment],

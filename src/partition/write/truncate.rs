@@ -67,8 +67,8 @@ impl Partition {
     ///
     /// - [`Error::OffsetOutOfRange`] if `offset` is below the log start offset. Use [`Partition::reset_to`] instead.
     /// - A non-retriable error if the log would end below the high watermark and `mode` is not [`TruncateMode::Force`].
-    /// - [`Error::Corrupt`] if `offset` is inside a corrupt range. Restore the segment, or truncate to the start of that
-    ///   range.
+    /// - [`Error::Corrupt`] if `offset` is inside a corrupt range. Restore the segment, or truncate to the start of
+    ///   that range.
     /// - [`Error::DecompressedSizeExceeded`] or another non-retriable error if the batch to rewrite cannot be decoded.
     /// - A non-retriable error if the partition is part of a cluster.
     /// - [`Error::Io`] if a file operation fails before truncation starts.
