@@ -168,7 +168,6 @@ fn configure(builder: LogBuilder, plan: &Plan) -> LogBuilder {
         .tiering(TieringConfig::new().object_bytes(plan.object_bytes))
         .cleaner(CleanerConfig::new().dedupe_buffer_size(16 << 10).backoff(5 * SECOND))
         .journal(JournalConfig::new().max_bytes(0))
-        .retention_check_interval(SECOND)
         .disk_reserve_bytes(0)
 }
 
