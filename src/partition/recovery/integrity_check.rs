@@ -81,6 +81,11 @@ impl<'a> IntegrityCheck<'a> {
         Ok(expected)
     }
 
+    /// Returns the base offset of the active segment according to the inventory.
+    pub(crate) fn listed_active_base(&self) -> Option<Offset> {
+        self.inventory.active_base_offset()
+    }
+
     /// Adds the missing ranges to the findings, removes earlier findings whose data has been restored, and tells
     /// `state` what to verify.
     pub(crate) fn prepare(&self, state: &mut RecoveryState) -> Result<()> {
@@ -258,7 +263,7 @@ fn create_missing_segments(
     Ok(())
 }
 
-/// Returns whether a previously corrupt range now contains at least one batch and no corruption.
+/// Returns whether a previously corrupt range has no corruption, and at least one batch has returned.
 fn is_restored(state: &RecoveryState, range: &CorruptRange) -> Result<bool> {
     let mut segments = state.segments.iter().peekable();
     let mut offset = range.offsets.start;
@@ -273,6 +278,10 @@ fn is_restored(state: &RecoveryState, range: &CorruptRange) -> Result<bool> {
             contiguous: state.contiguous,
             ..ReadBounds::default()
         };
+        // Compaction may have removed all of the segment's batches above the log start offset.
+        if range.segment() == Some(segment.base_offset()) && range.offsets.start <= state.log_start {
+            has_batches |= range.is_missing() && segment.size() > range.position;
+        }
         let end_in_segment = up_to.min(next_base_offset.unwrap_or(Offset::MAX));
         while offset < end_in_segment {
             match segment.reader().read_with(offset, READ_BYTES, &bounds, Decoding::ChecksumOnly) {

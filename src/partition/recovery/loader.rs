@@ -150,7 +150,7 @@ impl LogLoader<'_> {
             ignored_files.extend(self.dir.corrupt_shared_checkpoint());
         }
         let obsolete = split_off_obsolete(&mut contents.segment_files, expected.log_start);
-        let mut state = self.load_or_create_segments(contents, &checkpoints, stored_flags, expected)?;
+        let mut state = self.load_or_create_segments(contents, &checkpoints, stored_flags, expected, &integrity)?;
         state.report.ignored_files = ignored_files;
 
         // Verify the batches, and record any loss.
@@ -231,6 +231,7 @@ impl LogLoader<'_> {
         checkpoints: &CheckpointedOffsets,
         stored_flags: Option<PartitionFlags>,
         mut expected: ExpectedLog,
+        integrity: &IntegrityCheck<'_>,
     ) -> Result<RecoveryState> {
         // The node detects a lost directory by itself.
         let may_have_lost_tail = expected.end > expected.known_end && contents.has_flags;
@@ -242,8 +243,12 @@ impl LogLoader<'_> {
         let has_no_segments = contents.segment_files.is_empty();
         let has_history = checkpoints.log_start.is_some() || offsets != (FIRST_OFFSET..FIRST_OFFSET);
         let log_start = offsets.start;
+        let mut first_base = log_start;
         if has_no_segments && !offsets.is_empty() {
             self.record_loss_of_all_segments(offsets)?;
+            // The empty segment takes the name of the lost one. Otherwise a restored file would seem to end below the
+            // log start offset, and would be deleted.
+            first_base = integrity.listed_active_base().map_or(log_start, |base| base.min(log_start));
         }
         let mut state = self.load_state(contents, checkpoints, stored_flags, expected, log_start)?;
         if has_no_segments && !has_history {
@@ -254,7 +259,7 @@ impl LogLoader<'_> {
             state.report.suspect(PossibleLoss::Unsynced);
         }
         if state.segments.is_empty() {
-            state.segments.push(self.create_segment(log_start)?);
+            state.segments.push(self.create_segment(first_base)?);
             self.sync_first_segment()?;
         }
         Ok(state)
@@ -707,6 +712,9 @@ impl LogLoader<'_> {
         }
         match (state.expected.crash_damage_at(state.end), &tail.cause) {
             (CrashDamage::None, _) | (_, TailCause::InterruptedWrite) => {}
+            // The damage is in a deleted batch, and the synced offset shows that no acknowledged record follows it.
+            (CrashDamage::LastWrite, TailCause::Other)
+                if state.end < state.log_start && self.acknowledges_after_sync() => {}
             (CrashDamage::LastWrite, TailCause::Other) => self.record_unknown_loss(state),
             // The records may have been acknowledged without a sync.
             (CrashDamage::LastWrite | CrashDamage::Any, _) => {
@@ -715,6 +723,10 @@ impl LogLoader<'_> {
                 }
             }
         }
+    }
+
+    fn acknowledges_after_sync(&self) -> bool {
+        self.config.durability != Durability::Os && !self.dir.is_replica()
     }
 
     /// Fails if synced records are corrupt or missing.

@@ -41,7 +41,6 @@ pub(super) struct History {
     /// Copies that were made earlier, while the partition was closed.
     pub(super) copies: Vec<MemoryStorage>,
     pub(super) records: Records,
-    pub(super) end: u64,
 }
 
 impl History {
@@ -58,7 +57,6 @@ impl History {
             storage: MemoryStorage::new(rng.u64(..)),
             copies: Vec::new(),
             records: Records::new(),
-            end: 0,
         };
         let steps = [
             (20, Step::Append),
@@ -76,7 +74,6 @@ impl History {
             trace(format_args!("{step:?}: {}..{}", partition.log_start_offset(), partition.log_end_offset()));
         }
         assert_eq!(read(&partition).unwrap(), history.records);
-        history.end = partition.log_end_offset().0;
         match rng.u8(..4) {
             0 => history.storage = history.storage.kill(),
             1 => history.storage = reboot(&history.storage),

@@ -87,3 +87,17 @@ fn last_records_and_offset_commits_can_be_restored() {
         });
     }
 }
+
+#[test]
+fn only_segment_can_be_restored_after_its_first_records_were_deleted() {
+    let storage = MemoryStorage::new(1);
+    let log = open(&storage, CorruptionPolicy::Offline);
+    log.create_topic("t", TopicConfig::new().partitions(1)).unwrap();
+    for _ in 0..3 {
+        log.producer().open().unwrap().send("t", Record::new("v")).unwrap().wait().unwrap();
+    }
+    log.delete_records(("t", 0), Offset(1)).unwrap();
+    damage_and_restore(&storage.kill(), "t", |log| {
+        assert_eq!(wal::offsets(&log.raw_partition("t", 0).unwrap()).unwrap(), [1, 2]);
+    });
+}
