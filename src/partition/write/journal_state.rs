@@ -19,7 +19,7 @@ pub(crate) struct JournalState {
     /// The stamp, which exists from the first entry until the log is rewritten, reopened or closed.
     stamp: Option<JournalStamp>,
     /// The byte position in the active segment at which the next entry starts. Earlier bytes are durable, or are part
-    /// of a segment sync or journal commit in progress. Zero is always safe, because it only copies more bytes.
+    /// of a segment sync or journal commit in progress. A lower position only copies more bytes.
     tail_start: u64,
     /// The offsets that have been copied to the journal but are not synced in the segment. All of them are in the
     /// active segment, except just after a roll, when they can be in the previous segment until that one is synced.
@@ -57,6 +57,11 @@ impl JournalState {
         active: &SegmentReader,
         unsynced: Range<Offset>,
     ) -> Result<Option<Entry>> {
+        // The first tail can include old batches, and no checksum covers their base offsets. A replay must not damage
+        // such a batch again after it has been restored.
+        if active.is_corrupt() {
+            return Ok(None);
+        }
         let len = self.tail_bytes(active);
         let Some(data) = self.read_tail(active, len) else { return Ok(None) };
         if !Entry::can_hold(&data) {
