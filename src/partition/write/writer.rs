@@ -639,6 +639,11 @@ impl Writer {
     ) -> Result<()> {
         self.producers.close_transactions(removed_markers)?;
         self.metadata.ensure_cleaner_checkpoint()?;
+        if self.high_watermark.is_manual() {
+            // After a crash, the records that supersede the removed ones must still count as committed.
+            let high_watermark = self.published.high_watermark();
+            skip_if_disk_full(self.dir.write_checkpoint(CheckpointKind::HighWatermark, high_watermark))?;
+        }
         self.replace_segments(old, new, /* has_gaps */ true)
     }
 
