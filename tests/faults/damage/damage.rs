@@ -119,7 +119,8 @@ impl Damage {
         self.intact.keys().filter(move |path| path.starts_with(self.directory()) && is_optional(path))
     }
 
-    /// Flips the bit back. Returns `false` if the log has cut or replaced the damaged batch.
+    /// Flips the bit back. Returns `false` if the log has cut or replaced the damaged batch, or if that would not
+    /// repair the segment: a torn write that follows a corrupt batch is kept as part of the corrupt range.
     pub(crate) fn undo(&self, machine: &Machine, directory: &Path) -> bool {
         let Change::Flipped { position, bit } = self.change else { return false };
         let intact = &self.intact[&self.path];
@@ -127,7 +128,7 @@ impl Damage {
         let mut bytes = machine.disk.files(directory).remove(&self.path).unwrap_or_default().to_vec();
         let Some(byte) = bytes.get_mut(position) else { return false };
         *byte ^= 1 << bit;
-        if !bytes.starts_with(&intact[..batch.end]) {
+        if !bytes.starts_with(&intact[..batch.end]) || (is_torn(intact) && is_torn(&bytes)) {
             return false;
         }
         machine.disk.write(&directory.join(&self.path), &bytes);
@@ -185,6 +186,22 @@ pub(crate) fn batch_ranges(segment: &[u8]) -> Vec<Range<usize>> {
         start = end;
     }
     ranges
+}
+
+/// Returns whether a segment has anything other than valid batches, followed by preallocated zeros.
+fn is_torn(segment: &[u8]) -> bool {
+    let mut valid_end = 0;
+    let mut previous_base_offset = None;
+    for range in batch_ranges(segment) {
+        let batch = &segment[range.clone()];
+        let base_offset = Some(&batch[..8]);
+        if base_offset <= previous_base_offset || batch[17..21] != crc_fast::crc32_iscsi(&batch[21..]).to_be_bytes() {
+            break;
+        }
+        previous_base_offset = base_offset;
+        valid_end = range.end;
+    }
+    segment[valid_end..].iter().any(|byte| *byte != 0)
 }
 
 /// Chooses a segment, or any kind of file with equal probability.
