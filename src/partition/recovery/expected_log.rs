@@ -210,7 +210,7 @@ impl Evidence<'_> {
         for mut offsets in incomplete {
             if self.has_had_gaps()
                 && let Some((base, len)) = self.file_at(offsets.start)
-                && self.inventory.has_other_size(base, len)
+                && self.has_changed_size(base, len)
                 && let Some(&(next_base, _)) = self.files.iter().find(|(other, _)| *other > base)
                 && next_base <= self.known_end()
             {
@@ -220,6 +220,12 @@ impl Evidence<'_> {
         }
         joined.dedup();
         joined
+    }
+
+    fn has_changed_size(&self, base: Offset, len: u64) -> bool {
+        // The inventory lists an empty segment like one that may have any size.
+        let was_filled = len > 0 && self.inventory.is_sealed_with_size(base, 0);
+        was_filled || self.inventory.has_other_size(base, len)
     }
 
     /// Returns the offsets before the first file that were not deleted on purpose.
