@@ -44,6 +44,7 @@ pub(crate) fn corrupt_segment(world: &World, rng: &mut Rng, node: u32) {
     let choice = rng.index(candidates.len());
     let Some(((topic, index), partition)) = candidates.get_mut(choice) else { return };
     partition.damage_since_open.insert(node, Damage::Corruption);
+    partition.once_corrupted.insert(node);
     let directory = Path::new(DIRECTORY).join(format!("{topic}-{index}"));
     let is_segment =
         |path: &PathBuf| path.starts_with(&directory) && path.extension().is_some_and(|extension| extension == "log");

@@ -70,6 +70,8 @@ pub(crate) struct PartitionModel {
     pub(crate) applied_epochs: BTreeMap<u32, u32>,
     /// The damage that each replica has suffered since it was last opened on a working disk, by node id.
     pub(crate) damage_since_open: Damaged,
+    /// The nodes on which this partition has ever been corrupted.
+    pub(crate) once_corrupted: BTreeSet<u32>,
     /// Whether the partition was ever offline with only damaged replicas to elect. A replica may rejoin the ISR while it
     /// is being repaired. If it is then the last candidate, the controller cannot rule out a loss and reports one. The
     /// committed log must survive all the same.
@@ -93,6 +95,7 @@ impl PartitionModel {
             replicas,
             applied_epochs,
             damage_since_open,
+            once_corrupted: BTreeSet::new(),
             may_report_loss: false,
             states,
             leaders,
@@ -326,10 +329,14 @@ impl PartitionModel {
         let replica = &self.replicas[&node];
         // A node stops counting as damaged when its last damaged replica is moved away, which it learns only later.
         let may_be_damaged = damaged.contains_key(&node) || !self.state().replicas.contains(&NodeId(node));
+        // A verification skips deleted batches, so damage to those stays until a recovery finds it.
+        let may_have_deleted_damage =
+            self.once_corrupted.contains(&node) && replica.partition.log_start_offset() > Offset::ZERO;
+        let may_need_repair = may_be_damaged || may_have_deleted_damage;
         let entries = match Entry::read(&replica.partition, offsets.clone()) {
             Ok(entries) => entries,
             Err(_) if !replica.is_healthy() => return false,
-            Err(Error::Other(OtherError::ReplicaUnderRepair { .. })) if may_be_damaged => return false,
+            Err(Error::Other(OtherError::ReplicaUnderRepair { .. })) if may_need_repair => return false,
             Err(error) => panic!("cannot read {offsets:?} of {id:?} on node {node}: {error}"),
         };
         self.compare_entries(format_args!("on node {node}"), offsets, entries, history);
