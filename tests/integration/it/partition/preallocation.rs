@@ -46,6 +46,23 @@ fn only_a_busy_partition_preallocates() {
     assert_eq!(storage.history().iter().filter(|operation| operation.kind == OperationKind::Extend).count(), 2);
 }
 
+/// Each write visits all blocks of the last step of zeros, so large steps make small appends slow.
+#[test]
+#[cfg(target_os = "linux")]
+fn small_appends_to_a_real_file_preallocate_in_small_steps() {
+    for (value_bytes, max_zeros) in [(100, 16 << 10), (1024, 32 << 10), (4096, 64 << 10)] {
+        let directory = tempfile::tempdir().unwrap();
+        let config = PartitionConfig::new().durability(Durability::Os);
+        let partition = Partition::builder(directory.path().join("t-0")).config(config).open().unwrap();
+        while partition.stats().bytes < 300 << 10 {
+            wal::append(&partition, 1, &"x".repeat(value_bytes));
+            let file_len = std::fs::metadata(directory.path().join(SEGMENT)).unwrap().len();
+            let zeros = file_len - partition.stats().bytes;
+            assert!(zeros <= max_zeros, "{zeros} zeros follow records of {value_bytes} bytes");
+        }
+    }
+}
+
 #[test]
 fn recovery_removes_preallocation_from_a_sealed_segment() {
     let storage = MemoryStorage::new(1);
