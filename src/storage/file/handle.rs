@@ -72,8 +72,6 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 /// Ahead of unsynced appends, the file is extended with zeros in steps. A step is a power of two between these sizes.
 const MIN_PREALLOCATION_BYTES: u64 = 16 << 10;
 const MAX_PREALLOCATION_BYTES: u64 = 256 << 10;
-/// Within those limits, a step has room for this many appends of the current size.
-const APPENDS_PER_FOLIO: u64 = 32;
 
 /// For larger appends, a map saves little over a system call.
 const MAX_MAPPED_APPEND_BYTES: u64 = 16 << 10;
@@ -237,6 +235,18 @@ struct FileIdentity {
 
 const fn identity(metadata: &FileInfo) -> FileIdentity {
     FileIdentity { id: metadata.id, created: metadata.created }
+}
+
+/// Returns the size of the steps in which to extend a file with zeros, ahead of appends of `append_bytes` each.
+///
+/// Each step costs a system call, which favors large folios. However, each append visits every block of its folio. The
+/// sum of these costs is lowest if the folio grows with the square root of the append: 32 KiB for appends of 1 KiB, and
+/// 128 KiB for those of 16 KiB.
+fn folio_bytes(append_bytes: u64) -> u64 {
+    /// Measured on ext4.
+    const SCALE_BYTES: u64 = 512 << 10;
+    let best = (append_bytes * SCALE_BYTES).isqrt();
+    best.next_power_of_two().clamp(MIN_PREALLOCATION_BYTES, MAX_PREALLOCATION_BYTES)
 }
 
 fn file_replaced_error() -> io::Error {
@@ -780,10 +790,7 @@ impl StorageFile for FileHandle {
         if !is_worthwhile || range.end >= self.capacity {
             return None;
         }
-        // A write call visits every block of its folio, so small writes are faster in a smaller folio.
-        let folio_bytes =
-            (APPENDS_PER_FOLIO * bytes).next_power_of_two().clamp(MIN_PREALLOCATION_BYTES, MAX_PREALLOCATION_BYTES);
-        let alignment = if is_mapped { MAX_PREALLOCATION_BYTES } else { folio_bytes };
+        let alignment = if is_mapped { MAX_PREALLOCATION_BYTES } else { folio_bytes(bytes) };
         let target_len = range.end.checked_next_multiple_of(alignment)?.min(self.capacity);
 
         let mut writer = self.writer.lock();
