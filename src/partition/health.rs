@@ -14,6 +14,7 @@ use super::metadata::partition_dir::PartitionDir;
 use super::published::PublishedState;
 use super::write::flush_state::FlushState;
 use crate::error::{CloseReason, Error, Result};
+use crate::storage::{FileStorage, ForkDetector};
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
@@ -27,6 +28,8 @@ pub(crate) struct Health {
     /// Whether the partition is poisoned because the `Log` that owns it has failed. Nothing will reopen the partition,
     /// so readers stop waiting.
     has_log_failed: AtomicBool,
+    /// That of the storage, if it has real files. Asking the storage would add dynamic calls to every read and append.
+    fork_detector: Option<Arc<ForkDetector>>,
     dir: Arc<PartitionDir>,
     published: Arc<PublishedState>,
     flush: Arc<FlushState>,
@@ -57,6 +60,7 @@ impl Health {
             poison_cause: Mutex::new(None),
             failed_write: Mutex::new(None),
             has_log_failed: AtomicBool::new(false),
+            fork_detector: dir.storage.as_file_storage().map(FileStorage::fork_detector),
             dir: Arc::clone(dir),
             published: Arc::clone(published),
             flush: Arc::clone(flush),
@@ -79,7 +83,7 @@ impl Health {
     /// Fails if the partition is closed or the process has forked.
     #[inline]
     pub(super) fn check_readable(&self) -> Result<()> {
-        if self.dir.storage.is_forked() {
+        if self.fork_detector.as_deref().is_some_and(ForkDetector::is_forked) {
             return Err(Error::Forked);
         }
         match self.status() {
@@ -174,11 +178,13 @@ impl Health {
         self.failed_write.lock().take()
     }
 
+    #[cold]
     fn closed_error(&self) -> Error {
         let reason = self.close_reason.get().copied().unwrap_or(CloseReason::PartitionClosed);
         Error::closed(&self.dir.path, reason)
     }
 
+    #[cold]
     fn poisoned_error(&self) -> Error {
         let cause =
             self.poison_cause.lock().clone().unwrap_or_else(|| {

@@ -489,14 +489,21 @@ impl Components {
     #[inline]
     fn ensure_writable(&self) -> Result<()> {
         match self.health.check_writable() {
-            // A replica and the metadata log are reopened by their owners, whose state depends on their records.
-            Err(error) if error.is_shortage() && self.role.is_none() && !self.dir.fails_on_corruption() => {
-                // Another thread may have reopened or poisoned the partition in the meantime.
-                self.reopen_if(|health| health.check_open().is_err_and(|error| error.is_shortage()))?;
-                self.health.check_open()
-            }
-            result => result,
+            Ok(()) => Ok(()),
+            Err(error) => self.reopen_after_shortage(error),
         }
+    }
+
+    /// Reopens the partition if `error` is a shortage from which it can recover by itself. Otherwise returns `error`.
+    #[cold]
+    fn reopen_after_shortage(&self, error: Error) -> Result<()> {
+        // A replica and the metadata log are reopened by their owners, whose state depends on their records.
+        if !error.is_shortage() || self.role.is_some() || self.dir.fails_on_corruption() {
+            return Err(error);
+        }
+        // Another thread may have reopened or poisoned the partition in the meantime.
+        self.reopen_if(|health| health.check_open().is_err_and(|error| error.is_shortage()))?;
+        self.health.check_open()
     }
 
     /// Acquires the writer lock if the partition is writable. The health is also checked before locking, because in a

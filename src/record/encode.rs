@@ -177,6 +177,7 @@ impl BatchEncoder {
 
     /// Compresses the records with the codec in `header`, fills in the length and checksum, and writes the header. The
     /// encoder is unchanged on error.
+    #[inline]
     pub(super) fn seal(&mut self, header: BatchHeader) -> Result<&BatchHeader> {
         let codec = header.compression();
         let batch = if codec == Compression::None {

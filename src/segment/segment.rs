@@ -602,6 +602,7 @@ impl Segment {
     }
 
     /// Returns the creation time. For a loaded segment, this is the file's modification time at the first call.
+    #[inline]
     fn created(&mut self, now: Timestamp) -> Timestamp {
         if let Some(created) = self.created {
             return created;

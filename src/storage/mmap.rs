@@ -471,7 +471,7 @@ impl ForkMark {
 /// On Linux it uses a `MADV_WIPEONFORK` page, which a child sees as zeros, so a check costs one load. On other systems,
 /// and on kernels without that feature, it compares process ids.
 #[derive(Debug)]
-pub(super) struct ForkDetector {
+pub(crate) struct ForkDetector {
     page: Option<memmap2::MmapMut>,
     pid: u32,
 }
@@ -481,7 +481,8 @@ impl ForkDetector {
         Self { page: map_wipe_on_fork_page(), pid: std::process::id() }
     }
 
-    pub(super) fn is_forked(&self) -> bool {
+    #[inline]
+    pub(crate) fn is_forked(&self) -> bool {
         match &self.page {
             Some(page) => {
                 let sentinel: *const u8 = page.as_ptr();

@@ -52,6 +52,7 @@ use bytes::Bytes;
 pub use self::file::{FileStorage, ReadMode};
 #[cfg(any(test, feature = "testkit"))]
 pub use self::memory::{Fault, MemoryStorage, Operation, OperationKind};
+pub(crate) use self::mmap::ForkDetector;
 use crate::types::Timestamp;
 
 /// A directory entry, returned by [`Storage::list`].

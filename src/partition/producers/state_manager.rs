@@ -115,23 +115,27 @@ impl ProducerStateManager {
     #[inline]
     pub(crate) fn check(&self, check: ProducerCheck<'_>, header: &BatchHeader) -> Result<Option<DuplicateBatch>> {
         match check {
-            ProducerCheck::Batch(origin) if header.producer_id().is_some() => {
-                self.producers.lock().check_batch(header, origin)
-            }
+            ProducerCheck::Batch(origin) if header.producer_id().is_some() => self.check_batch(header, origin),
             ProducerCheck::Batch(_) | ProducerCheck::Skip => Ok(None),
-            ProducerCheck::Marker(marker, version) => {
-                let mut producers = self.producers.lock();
-                // Any marker shows that the coordinator is ending the transaction. Revoke the producer's permission to
-                // open it (the verification guard) even if the marker is then rejected.
-                producers.clear_verification_guard(marker.producer_id, version.max_ended_epoch(marker.producer_epoch));
-                let status = producers.check_marker(marker, version)?;
-                drop(producers);
-                let end = self.published.log_end();
-                match status {
-                    MarkerStatus::New => Ok(None),
-                    MarkerStatus::Duplicate => Ok(Some(DuplicateBatch { offsets: end..end, timestamp: None })),
-                }
-            }
+            ProducerCheck::Marker(marker, version) => self.check_marker(marker, version),
+        }
+    }
+
+    fn check_batch(&self, header: &BatchHeader, origin: AppendOrigin) -> Result<Option<DuplicateBatch>> {
+        self.producers.lock().check_batch(header, origin)
+    }
+
+    fn check_marker(&self, marker: &EndTxnMarker, version: TransactionVersion) -> Result<Option<DuplicateBatch>> {
+        let mut producers = self.producers.lock();
+        // Any marker shows that the coordinator is ending the transaction. Revoke the producer's permission to
+        // open it (the verification guard) even if the marker is then rejected.
+        producers.clear_verification_guard(marker.producer_id, version.max_ended_epoch(marker.producer_epoch));
+        let status = producers.check_marker(marker, version)?;
+        drop(producers);
+        let end = self.published.log_end();
+        match status {
+            MarkerStatus::New => Ok(None),
+            MarkerStatus::Duplicate => Ok(Some(DuplicateBatch { offsets: end..end, timestamp: None })),
         }
     }
 

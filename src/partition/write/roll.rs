@@ -48,6 +48,12 @@ impl<'w> Roll<'w> {
         if self.writer.roll_state.is_idle() && !self.writer.log.needs_roll(self.base, bytes, headers, max_age) {
             return Ok(RollOutcome::Done);
         }
+        self.run_for_append()
+    }
+
+    /// Like [`Self::run`], but starts a pending segment instead if that is possible.
+    #[cold]
+    fn run_for_append(self) -> Result<RollOutcome> {
         if self.can_start_pending_segment() {
             self.start_pending_segment()?;
             return Ok(RollOutcome::Done);

@@ -116,7 +116,7 @@ pub struct FileStorage {
     creation_mode: CreationMode,
     /// The file systems that have been used, by device id.
     file_systems: Mutex<SortedMap<u64, FileSystem>>,
-    fork_detector: ForkDetector,
+    fork_detector: Arc<ForkDetector>,
 }
 
 impl Default for FileStorage {
@@ -136,7 +136,7 @@ impl FileStorage {
             resolver: Arc::new(Resolver::new()),
             creation_mode: CreationMode::Inherited,
             file_systems: Mutex::new(SortedMap::new()),
-            fork_detector: ForkDetector::new(),
+            fork_detector: Arc::new(ForkDetector::new()),
         }
     }
 
@@ -198,6 +198,10 @@ impl FileStorage {
     #[must_use]
     pub fn is_forked(&self) -> bool {
         self.fork_detector.is_forked()
+    }
+
+    pub(crate) fn fork_detector(&self) -> Arc<ForkDetector> {
+        Arc::clone(&self.fork_detector)
     }
 
     /// Returns whether a file takes less disk space than its length, as after `cp --sparse=always`.
