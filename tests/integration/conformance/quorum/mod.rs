@@ -6,3 +6,5 @@ mod multi_voter;
 mod raft;
 mod single_node;
 mod single_voter;
+#[cfg(feature = "raft")]
+mod slow_elections;
