@@ -88,7 +88,8 @@ impl ClusterConfig {
     }
 
     /// Sets how long the active controller may be silent before the voters elect another one. It should be several
-    /// times as long as a network round trip plus an fsync, and must be at least 10 ms.
+    /// times as long as a network round trip plus an fsync, and must be at least 10 ms. After an election fails, the
+    /// next one gets three times as long, up to nine times this timeout.
     /// Default: 1 s. Kafka: `controller.quorum.election.timeout.ms`.
     #[doc(alias = "controller.quorum.election.timeout.ms")]
     pub const fn election_timeout(mut self, duration: Duration) -> Self {

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use raft::eraftpb::{ConfChange, ConfChangeType, Message, MessageType};
 use raft::{ProgressState, RawNode, SnapshotStatus, StateRole};
 
+use super::election_timer::{ELECTION_TICKS, ElectionTimer, TIMEOUT_LIMIT_TICKS};
 use super::message::{VoterState, require};
 use super::outbox::{Announcement, Outbox};
 use super::storage::{
@@ -25,12 +26,12 @@ use crate::log::metadata::quorum::{EntryId, HardState, QuorumContext, RaftLog, R
 use crate::types::Offset;
 use crate::util::collections::SortedSet;
 use crate::util::mutants;
-use crate::util::random::Random;
 
-/// The number of ticks in the election timeout.
-pub(super) const ELECTION_TICKS: u16 = 50;
 /// The number of ticks between a leader's heartbeats.
 pub(super) const HEARTBEAT_TICKS: u16 = 10;
+/// The most ticks by which the timers advance at once. A longer gap is time in which this node could not listen to the
+/// others, for example because it was writing its vote.
+const MAX_TICKS_PER_STEP: usize = 2 * HEARTBEAT_TICKS as usize;
 const MAX_APPENDS_IN_FLIGHT: usize = 16;
 /// The largest term increase that one message may cause. It exceeds the number of elections that a member can plausibly
 /// miss. Without a limit, one bad message could use up all the epochs.
@@ -40,9 +41,7 @@ const MAX_TERM_INCREASE: u64 = 1 << 22;
 pub(super) struct Engine {
     node: RawNode<LogStore>,
     local: ReplicaKey,
-    random: Random,
-    /// The current randomized election timeout. It overrides the `raft` crate's, which is not deterministic.
-    election_ticks: usize,
+    timer: ElectionTimer,
     /// The latest voter set in the log. Empty if there is none.
     voter_set: VoterSet,
     /// The index of the entry that held `voter_set` when it was loaded, or `None` if it came from a snapshot.
@@ -57,6 +56,7 @@ impl Engine {
     pub(super) fn new(context: &QuorumContext<'_>, max_append_bytes: usize) -> Result<Self, String> {
         let config = raft::Config {
             election_tick: ELECTION_TICKS.into(),
+            max_election_tick: TIMEOUT_LIMIT_TICKS,
             heartbeat_tick: HEARTBEAT_TICKS.into(),
             applied: context.log.start_index().0,
             max_size_per_msg: max_append_bytes as u64,
@@ -67,12 +67,10 @@ impl Engine {
         };
         let store = LogStore { log: context.log.clone(), snapshot: context.snapshot.clone() };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let mut random = Random::seeded(context.seed);
         let mut engine = Self {
             node: RawNode::new(&config, store, &logger).map_err(|error| error.to_string())?,
             local: context.local,
-            election_ticks: random_election_ticks(&mut random),
-            random,
+            timer: ElectionTimer::new(context.seed),
             voter_set: VoterSet::default(),
             voter_set_index: None,
             received_voter_set: None,
@@ -222,28 +220,35 @@ impl Engine {
         acknowledged >= end && !lacks_voter_set
     }
 
-    /// Returns the number of ticks until the next heartbeat or election timeout, or `None` if no timer is running.
-    pub(super) fn ticks_until_timeout(&self) -> Option<u32> {
+    /// Returns the number of ticks after which the timers must advance, or `None` if no timer is running.
+    pub(super) fn ticks_until_step(&self) -> Option<u32> {
         let raft = &self.node.raft;
         let ticks = if self.is_leader() {
             usize::from(HEARTBEAT_TICKS).saturating_sub(raft.heartbeat_elapsed())
         } else if self.can_campaign() || raft.leader_id != raft::INVALID_ID {
-            self.election_ticks.saturating_sub(raft.election_elapsed)
+            self.timer.timeout_ticks(raft.state).saturating_sub(raft.election_elapsed)
         } else {
             return None;
         };
-        u32::try_from(ticks.max(1)).ok()
+        u32::try_from(ticks.clamp(1, MAX_TICKS_PER_STEP)).ok()
     }
 
     /// Advances the timers by one tick. Returns `true` if the leader sent heartbeats. Unless `may_lead` is set, a
     /// timeout starts no election.
     pub(super) fn tick(&mut self, may_lead: bool) -> bool {
         let was_resigning = self.node.raft.lead_transferee.is_some();
-        let times_out = !self.is_leader() && self.node.raft.election_elapsed + 1 >= self.election_ticks;
-        self.node.raft.set_randomized_election_timeout(self.election_ticks);
+        if self.is_leader() {
+            let is_in_grace_period = self.timer.take_grace_tick();
+            if is_in_grace_period {
+                self.node.raft.election_elapsed = 0;
+            }
+        }
+        let timeout_ticks = self.timer.timeout_ticks(self.node.raft.state);
+        let times_out = !self.is_leader() && self.node.raft.election_elapsed + 1 >= timeout_ticks;
+        self.node.raft.set_randomized_election_timeout(timeout_ticks);
         self.node.tick();
         if times_out {
-            self.election_ticks = random_election_ticks(&mut self.random);
+            self.timer.randomize();
         }
         // Become a follower without a leader in two cases that the `raft` crate does not handle:
         // - The election timeout has expired on a node that must not campaign, such as a learner.
@@ -282,7 +287,23 @@ impl Engine {
         }
         // Ignore the result: `step` fails only for a late response from a former member.
         let _ = self.node.step(message);
+        self.avoid_split_vote();
         Ok(())
+    }
+
+    /// Stops asking for pre-votes if this node has just granted one to a node with a lower id. Two voters that time out
+    /// within half a round trip would otherwise grant each other's pre-vote, and then each vote for itself.
+    fn avoid_split_vote(&mut self) {
+        let raft = &self.node.raft;
+        let supports_lower_id = |message: &Message| {
+            message.msg_type == MessageType::MsgRequestPreVoteResponse && !message.reject && message.to < raft.id
+        };
+        if raft.state == StateRole::PreCandidate && raft.msgs.iter().any(supports_lower_id) {
+            // Keep the timer running, because the other node may be unable to win.
+            let elapsed = raft.election_elapsed;
+            self.step_down();
+            self.node.raft.election_elapsed = elapsed;
+        }
     }
 
     /// Checks a snapshot message against the log, records its voter set, and prepares it for the `raft` crate.
@@ -422,6 +443,9 @@ impl Engine {
             self.node.on_persist_ready(number);
             self.node.advance_apply();
         }
+        if self.node.raft.commit_to_current_term() {
+            self.timer.on_commit();
+        }
         outbox.announce(self.announcement());
         for message in &mut messages {
             self.complete_message(message);
@@ -473,6 +497,10 @@ impl Engine {
             quorum_id: self.log().hard_state().quorum_id,
         };
         mutants::inject!(CLUSTER_VOTE_NOT_PERSISTED, hard_state.vote = None);
+        let is_new_vote = hard_state.vote.is_some() && hard_state != self.log().hard_state();
+        if is_new_vote {
+            self.timer.on_vote();
+        }
         if hard_state.quorum_id.is_none() && (has_snapshot || !entries.is_empty()) {
             hard_state.quorum_id = Some(quorum_id);
         }
@@ -538,12 +566,6 @@ impl Engine {
         let term = self.node.raft.term;
         self.node.raft.become_follower(term, raft::INVALID_ID);
     }
-}
-
-/// Returns between one and one and a half election timeouts.
-fn random_election_ticks(random: &mut Random) -> usize {
-    let extra_ticks = random.below(u64::from(ELECTION_TICKS / 2));
-    usize::from(ELECTION_TICKS) + usize::try_from(extra_ticks).unwrap_or(0)
 }
 
 fn to_raft_ids(keys: &[ReplicaKey]) -> SortedSet<u64> {

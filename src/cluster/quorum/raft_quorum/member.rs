@@ -17,7 +17,8 @@ use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 
 use super::discovery::Discovery;
-use super::engine::{ELECTION_TICKS, Engine, HEARTBEAT_TICKS};
+use super::election_timer::ELECTION_TICKS;
+use super::engine::{Engine, HEARTBEAT_TICKS};
 use super::leader::LeaderState;
 use super::message::{
     Body, Chunk, DiscoveryRequest, HEADER_BYTES, Header, MAX_APPEND_BYTES, MESSAGE_OVERHEAD_BYTES, VoterState, require,
@@ -101,7 +102,7 @@ impl Member {
 
     pub(super) fn deadline(&self) -> Option<MonotonicTime> {
         let Some(last_tick) = self.last_tick else { return Some(self.now) };
-        let timeout = self.engine.ticks_until_timeout().map(|ticks| last_tick.after(self.duration_of(ticks)));
+        let timeout = self.engine.ticks_until_step().map(|ticks| last_tick.after(self.duration_of(ticks)));
         let discovery_deadline = self.discovery.as_ref().and_then(Discovery::deadline);
         [timeout, discovery_deadline, self.vote_guard.deadline()].into_iter().flatten().min()
     }
@@ -138,12 +139,12 @@ impl Member {
         let last_tick = self.last_tick.unwrap_or(now);
         let elapsed_ticks = now.since(last_tick).as_nanos() / self.tick_interval.as_nanos();
         let elapsed_ticks = u32::try_from(elapsed_ticks).unwrap_or(u32::MAX);
-        let ticks_until_timeout = self.engine.ticks_until_timeout().unwrap_or(0);
-        if elapsed_ticks > ticks_until_timeout {
-            // After a long pause, advance only as far as the first timeout and drop the remaining ticks. Peers then
-            // have time to respond before the next timeout.
+        let ticks_until_step = self.engine.ticks_until_step().unwrap_or(0);
+        if elapsed_ticks > ticks_until_step {
+            // After a pause or a slow write, advance by only one step and drop the remaining ticks. Peers then have
+            // time to respond before the next timeout.
             self.last_tick = Some(now);
-            ticks_until_timeout
+            ticks_until_step
         } else {
             self.last_tick = Some(last_tick.after(self.duration_of(elapsed_ticks)));
             elapsed_ticks

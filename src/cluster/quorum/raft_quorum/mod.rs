@@ -9,6 +9,7 @@
 //! ```
 
 mod discovery;
+mod election_timer;
 mod engine;
 mod leader;
 mod member;
@@ -47,6 +48,7 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 /// - **Elections.** A leader sends five heartbeats per election timeout. A voter that misses them for 1 to 1.5 timeouts
 ///   starts an election, but only if a majority would vote for it (pre-vote, KIP-996). A leader that cannot reach a
 ///   majority steps down within two timeouts. A leader that resigns hands over without waiting for a timeout.
+///   After an election fails, the next one gets three times as long, up to nine timeouts.
 /// - **Voter changes** happen one at a time, and a new voter first catches up as a learner (KIP-853). A removal is
 ///   rejected unless a majority of the remaining voters has responded within the election timeout.
 /// - **Rollbacks.** A voter that starts asks the others where their logs end, and elects no leader that lacks their
