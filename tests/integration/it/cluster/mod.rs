@@ -1,6 +1,7 @@
 //! Tests of several nodes, on `support::cluster::TestCluster`.
 
 mod appender;
+mod blocking_transport;
 #[cfg(feature = "raft")]
 mod closing;
 mod controller;
