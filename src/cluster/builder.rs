@@ -9,6 +9,7 @@ use super::conversion::convert_to_cluster;
 use super::membership::{MemberOptions, QuorumProtocol};
 use super::replica_manager::ReplicationFactory;
 use super::replication::{Replication, ReplicationContext};
+use super::rpc::transport_monitor::NamedTransport;
 use super::startup::{format_voter, open_member};
 use super::transport::Transport;
 use crate::config::ClusterConfig;
@@ -51,7 +52,7 @@ impl LogBuilder {
     /// ```
     #[doc(alias = "node.id")]
     pub fn cluster(mut self, node_id: NodeId, config: ClusterConfig, transport: impl Transport) -> Self {
-        self.cluster_settings().node = Some((node_id, config, Arc::new(transport)));
+        self.cluster_settings().node = Some((node_id, config, NamedTransport::new(transport)));
         self
     }
 
@@ -202,7 +203,7 @@ impl Log {
 #[derive(Debug, Default)]
 struct ClusterSettings {
     /// The arguments of [`LogBuilder::cluster`]. Without them, the log is standalone and ignores the other settings.
-    node: Option<(NodeId, ClusterConfig, Arc<dyn Transport>)>,
+    node: Option<(NodeId, ClusterConfig, NamedTransport)>,
     rack: Option<String>,
     client_only: bool,
     replication: ReplicationFactory,

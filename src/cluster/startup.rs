@@ -8,7 +8,7 @@ use super::peers::ClusterPeers;
 use super::replica_manager::ReplicaManager;
 use super::rpc::handlers;
 use super::rpc::router::Router;
-use super::transport::Transport;
+use super::rpc::transport_monitor::{MonitoredTransport, NamedTransport};
 use crate::config::{ClusterConfig, invalid_setting};
 use crate::error::{Error, LogDirProblem, OtherError, Result};
 use crate::log::manager::log_dir::{LogDir, METADATA_DIR, NODE_STATE_FILE, check_meta_properties};
@@ -24,7 +24,7 @@ use crate::types::NodeId;
 pub(crate) fn open_member(
     mut options: NodeOptions,
     member: MemberOptions,
-    transport: Arc<dyn Transport>,
+    transport: NamedTransport,
 ) -> Result<Arc<Node>> {
     let disk = DiskMonitor::new(Arc::clone(&options.storage), &options.directory);
     options.storage = disk.storage();
@@ -46,6 +46,8 @@ pub(crate) fn open_member(
 
     let env = options.environment(node_id, Some(config.clone()), seed);
     let scheduler = Arc::new(Scheduler::new(Arc::clone(&env), options.background_threads));
+    let transport = Arc::new(MonitoredTransport::new(transport, Arc::clone(&env)));
+    scheduler.set_watchdog(Arc::downgrade(&transport) as _);
     let router = Router::new(Arc::clone(&env), Arc::clone(scheduler.executor()), transport);
     let base = startup.finish(env, scheduler, loaded.metadata_partition().cloned(), reserve);
     base.log_manager.start_journal(None);

@@ -954,7 +954,7 @@ impl Log {
     /// cause lasts, and for about 15 seconds afterwards.
     ///
     /// In a cluster, it also lists each topic whose [default replication factor](TopicConfig::replication_factor()) is
-    /// below three.
+    /// below three, and a transport that blocks.
     ///
     /// An error that [scrubbing](LogBuilder::scrub_interval) finds stays listed until its segment is removed, rewritten
     /// or scrubbed again.

@@ -11,3 +11,4 @@ pub(crate) mod kafka_append;
 pub(crate) mod router;
 pub(crate) mod session_reads;
 mod stats_messages;
+pub(crate) mod transport_monitor;

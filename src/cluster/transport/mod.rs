@@ -101,6 +101,9 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
     ///
     /// Any thread can call this method, even while another thread is in [`recv`](Self::recv). The implementation must
     /// not call back into the [`Log`](crate::Log).
+    ///
+    /// A call that blocks holds up the node's work with all its peers. If one call takes about a second, or the calls
+    /// for one peer keep taking over 10 ms, [`Log::background_errors`](crate::Log::background_errors) reports it.
     fn send(&self, to: NodeId, frame: Frame);
 
     /// Returns the next frame and its sender, or `None` if none arrives within `timeout`. Does not block if `timeout`

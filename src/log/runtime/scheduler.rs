@@ -122,6 +122,12 @@ pub(crate) trait NetworkPoller: Send + Sync {
     fn close(&self);
 }
 
+/// Looks for calls that have not returned. Any thread may be in such a call, so the standby thread and the thread of
+/// each [`Worker`] all run the check whenever they wake up.
+pub(crate) trait Watchdog: Send + Sync {
+    fn check(&self);
+}
+
 /// The background work of the node's own components. Each list is in the order in which it runs.
 pub(crate) struct NodeTasks {
     pub(crate) coordinators: Vec<Weak<dyn ScheduledTask>>,
@@ -136,6 +142,7 @@ pub(crate) struct Scheduler {
     background_threads: bool,
     client_tasks: ClientTasks,
     node_tasks: OnceLock<NodeTasks>,
+    watchdog: OnceLock<Weak<dyn Watchdog>>,
     executor: Arc<Executor>,
     partition_workers: Arc<PartitionWorkers>,
     /// Raises the signals passed to `listen`.
@@ -177,6 +184,7 @@ impl Scheduler {
             background_threads,
             client_tasks: ClientTasks::default(),
             node_tasks: OnceLock::new(),
+            watchdog: OnceLock::new(),
             partition_workers: PartitionWorkers::new(&executor),
             executor,
             listeners,
@@ -184,6 +192,11 @@ impl Scheduler {
             threads: Mutex::new(Threads::default()),
             stopping: AtomicBool::new(false),
         }
+    }
+
+    /// Sets the watchdog. Only the first call has an effect.
+    pub(crate) fn set_watchdog(&self, watchdog: Weak<dyn Watchdog>) {
+        self.watchdog.get_or_init(|| watchdog);
     }
 
     /// Schedules the node's own tasks, and starts the background threads if they are enabled.
@@ -611,10 +624,12 @@ impl Scheduler {
     fn standby_loop(self: &Arc<Self>, network: &dyn NetworkPoller, stop: &Signal) {
         let mut previous_dispatch = None;
         while !stop.wait(STANDBY_INTERVAL) {
+            self.run_watchdog();
             self.executor.run_control_tasks();
             if let Some(dispatch) = previous_dispatch {
                 // The network thread is stuck if it is still in the same dispatch as one interval ago.
                 while network.current_dispatch() == Some(dispatch) && !self.stopping.load(Ordering::Acquire) {
+                    self.run_watchdog();
                     network.receive(STANDBY_NETWORK_WAIT);
                     self.executor.run_control_tasks();
                 }
@@ -661,6 +676,7 @@ impl Scheduler {
                 if has_left || scheduler.stopping.load(Ordering::Acquire) {
                     break;
                 }
+                scheduler.run_watchdog();
                 scheduler.replace_blocked_threads();
                 worker.run(clock.now());
             }
@@ -684,6 +700,12 @@ impl Scheduler {
             }
         }
         Ok(())
+    }
+
+    fn run_watchdog(&self) {
+        if let Some(watchdog) = self.watchdog.get().and_then(Weak::upgrade) {
+            watchdog.check();
+        }
     }
 
     fn replace_blocked_threads(self: &Arc<Self>) {

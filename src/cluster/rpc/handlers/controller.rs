@@ -316,6 +316,7 @@ mod tests {
     use crate::cluster::membership::{ClusterMember, MemberOptions, QuorumProtocol};
     use crate::cluster::peers::testing::router_of;
     use crate::cluster::replica_manager::ReplicationFactory;
+    use crate::cluster::rpc::transport_monitor::NamedTransport;
     use crate::cluster::startup::{format_voter, open_member};
     use crate::cluster::transport::InProcessNetwork;
     use crate::config::{CleanerConfig, ClusterConfig, GroupConfig};
@@ -354,7 +355,7 @@ mod tests {
             replication: ReplicationFactory::default(),
             quorum: QuorumProtocol::default(),
         };
-        let transport = Arc::new(InProcessNetwork::new().join(node_id));
+        let transport = NamedTransport::new(InProcessNetwork::new().join(node_id));
         format_voter(&options, node_id, &config).unwrap();
         let node = open_member(options, member, transport).unwrap();
         ClusterMember::of(node.controller()).unwrap().wait_for_nodes(1, Duration::MAX).unwrap();
