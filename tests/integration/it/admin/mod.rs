@@ -2,6 +2,7 @@
 
 mod add_partitions;
 mod close;
+mod concurrent_deletions;
 mod groups;
 mod invalid_input;
 mod late_commits;
