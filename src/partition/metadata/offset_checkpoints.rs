@@ -7,10 +7,11 @@
 //! recovery point or high watermark only causes work to be repeated after a restart.
 //!
 //! A checkpoint's lock is held while its file is written, so the file is always a consistent snapshot of the entries.
+//! The calls to `write` that wait for the lock meanwhile share the next write of the file.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use super::inventory::{Inventory, NewerSegments};
 use crate::error::{Error, OtherError, Result};
@@ -124,11 +125,20 @@ pub(crate) struct OffsetCheckpoints {
 #[derive(Debug, Default)]
 struct CheckpointState {
     entries: Mutex<SortedMap<TopicPartition, Offset>>,
+    /// The calls to `write` that wait for the lock of `entries`. No other lock is acquired while this one is held.
+    queued: Mutex<Vec<Arc<QueuedWrite>>>,
     /// Whether the entries may differ from the file, apart from those of a `write` in progress. It changes only under
     /// the lock. Reading it needs none, so that a roll does not wait for another partition's `write`.
     is_dirty: AtomicBool,
     /// Whether the file was corrupt when the log started.
     was_corrupt: bool,
+}
+
+#[derive(Debug)]
+struct QueuedWrite {
+    partition: TopicPartition,
+    offset: Offset,
+    result: OnceLock<Result<()>>,
 }
 
 impl CheckpointState {
@@ -259,19 +269,47 @@ impl OffsetCheckpoints {
     /// Sets an entry and writes the file. On error the entry remains set in memory, and may or may not be on disk. The
     /// exception is a log start offset whose file is known to be unchanged: its previous entry is restored.
     pub(crate) fn write(&self, kind: CheckpointKind, partition: &TopicPartition, offset: Offset) -> Result<()> {
-        let mut entries = self.state(kind).entries.lock();
-        if entries.get(partition) == Some(&offset) && !self.state(kind).is_dirty() {
-            return Ok(());
+        let state = self.state(kind);
+        let write = Arc::new(QueuedWrite { partition: partition.clone(), offset, result: OnceLock::new() });
+        state.queued.lock().push(Arc::clone(&write));
+        let mut entries = state.entries.lock();
+        if write.result.get().is_none() {
+            self.write_queued(kind, &mut entries);
         }
-        let previous = entries.insert(partition.clone(), offset);
-        let result = self.write_file(kind, &entries);
-        if kind == CheckpointKind::LogStart && result.as_ref().is_err_and(left_unchanged) {
-            match previous {
-                Some(previous) => entries.insert(partition.clone(), previous),
-                None => entries.remove(partition),
-            };
+        let abandoned = Error::Internal { reason: "another thread panicked while it wrote a checkpoint" };
+        write.result.get().cloned().unwrap_or(Err(abandoned))
+    }
+
+    /// Completes all queued writes, with at most one write of the file. The caller holds the lock of `entries`.
+    fn write_queued(&self, kind: CheckpointKind, entries: &mut SortedMap<TopicPartition, Offset>) {
+        let state = self.state(kind);
+        let queued = std::mem::take(&mut *state.queued.lock());
+        let mut changes = Vec::new();
+        for write in queued {
+            let previous = entries.get(&write.partition).copied();
+            if previous == Some(write.offset) && !state.is_dirty() {
+                write.result.get_or_init(|| Ok(()));
+            } else {
+                changes.push((write, previous));
+            }
         }
-        result
+        if changes.is_empty() {
+            return;
+        }
+        for (write, _) in &changes {
+            entries.insert(write.partition.clone(), write.offset);
+        }
+        let result = self.write_file(kind, entries);
+        let must_restore = kind == CheckpointKind::LogStart && result.as_ref().is_err_and(left_unchanged);
+        for (write, previous) in changes {
+            if must_restore {
+                match previous {
+                    Some(previous) => entries.insert(write.partition.clone(), previous),
+                    None => entries.remove(&write.partition),
+                };
+            }
+            write.result.get_or_init(|| result.clone());
+        }
     }
 
     /// Removes a deleted partition's entries in memory. The next write of each file persists the removal.
@@ -332,5 +370,10 @@ fn read_state(storage: &dyn Storage, kind: CheckpointKind, path: &Path) -> Resul
     let result = kind.read_verified(storage, path);
     let was_corrupt = matches!(result, Err(Error::CorruptFile { .. }));
     let entries = kind.ignore_if_invalid(path, result)?.unwrap_or_default();
-    Ok(CheckpointState { entries: Mutex::new(entries), is_dirty: AtomicBool::new(was_corrupt), was_corrupt })
+    Ok(CheckpointState {
+        entries: Mutex::new(entries),
+        queued: Mutex::default(),
+        is_dirty: AtomicBool::new(was_corrupt),
+        was_corrupt,
+    })
 }
