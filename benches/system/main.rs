@@ -3,6 +3,7 @@
 #![expect(clippy::cast_precision_loss, reason = "casts only compute displayed figures")]
 
 mod connections;
+mod delays;
 mod deployment;
 mod failover;
 mod growth;
@@ -29,6 +30,8 @@ enum Command {
     Scenario(scenario::Arguments),
     /// The fixed cost of a batch
     Rounds(workload::Layouts),
+    /// Blocking calls when syncs and round trips take milliseconds
+    Delays(delays::Arguments),
     /// The pause when one of three processes fails
     Failover(failover::Arguments),
     /// `taffrail serve` with busy and idle connections
@@ -49,6 +52,7 @@ fn main() -> anyhow::Result<()> {
         Command::Sustained(arguments) => sustained::run(&arguments),
         Command::Scenario(arguments) => scenario::run(&arguments),
         Command::Rounds(layouts) => rounds::run(&layouts),
+        Command::Delays(arguments) => delays::run(&arguments),
         Command::Failover(arguments) => failover::run(&arguments),
         Command::Connections(arguments) => connections::run(&arguments),
         Command::Isolation => isolation::run(),
