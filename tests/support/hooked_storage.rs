@@ -29,6 +29,8 @@ pub enum HookPoint {
     BeforeSync,
     /// After a file is synced successfully.
     AfterSync,
+    /// Before a directory is synced.
+    BeforeDirectorySync,
     /// Before any operation that may need a new descriptor, if files can be closed between their uses.
     BeforeDescriptorUse,
 }
@@ -177,6 +179,7 @@ impl Storage for HookedStorage {
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        self.run_hook(HookPoint::BeforeDirectorySync, path)?;
         self.run_hook(HookPoint::BeforeDescriptorUse, path)?;
         self.inner.sync_directory(path)
     }

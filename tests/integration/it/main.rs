@@ -31,6 +31,7 @@ mod segment;
 mod settings;
 mod short_runs;
 mod storage;
+mod sync_counts;
 mod time;
 mod transactions;
 mod waiting;
