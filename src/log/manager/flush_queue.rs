@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use crate::clock::{Clock, MonotonicTime};
 use crate::error::Result;
+use crate::log::runtime::parallelism::Parallelism;
 use crate::log::runtime::thread_group::{DiskJob, ThreadGroup};
 use crate::partition::journal::Journal;
 use crate::partition::{AppendTicket, FlushListener, Partition, WeakPartition};
@@ -84,7 +85,7 @@ impl FlushQueue {
 
     /// Syncs the records that readers are waiting for. Later appends are left to the next round, so that a single sync
     /// of the journal can cover the whole round. Returns the round's number.
-    fn sync_round(&self) -> u64 {
+    fn sync_round(&self, parallelism: Parallelism) -> u64 {
         let mut round = self.next_round.lock();
         round.number += 1;
         let number = round.number;
@@ -99,18 +100,22 @@ impl FlushQueue {
                 self.round_syncs.lock().push_back((flusher, ticket));
             }
         }
-        loop {
-            let Some((flusher, ticket)) = self.round_syncs.lock().pop_front() else { return number };
-            let Some(partition) = flusher.partition() else { continue };
-            let _job = self.threads.begin(DiskJob::Flush);
-            flusher.sync_or_defer(&|| partition.flusher().wait_durable(ticket));
-        }
+        let count = self.round_syncs.lock().len();
+        parallelism.sync_each(count, &|_| self.run_next_round_sync());
+        number
+    }
+
+    fn run_next_round_sync(&self) {
+        let Some((flusher, ticket)) = self.round_syncs.lock().pop_front() else { return };
+        let Some(partition) = flusher.partition() else { return };
+        let _job = self.threads.begin(DiskJob::Flush);
+        flusher.sync_or_defer(&|| partition.flusher().wait_durable(ticket));
     }
 
     /// Syncs a round, and calls `sleep` with the pause before the next round can start.
     fn run_round(&self, clock: &dyn Clock, sleep: impl FnOnce(Duration)) {
         let started = clock.monotonic();
-        let number = self.sync_round();
+        let number = self.sync_round(Parallelism::Threads);
         let elapsed = clock.monotonic().since(started);
         sleep(elapsed.min(MAX_ROUND_PAUSE));
         self.finish_round(number);
@@ -136,7 +141,7 @@ impl FlushQueue {
                     FlushMessage::Partition(flusher) => self.pending.lock().schedule(flusher, now),
                     FlushMessage::Request(flusher) => flusher.run_request(),
                     FlushMessage::Round => {
-                        let number = self.sync_round();
+                        let number = self.sync_round(Parallelism::Serial);
                         self.finish_round(number);
                     }
                     FlushMessage::Checkpoint(journal) => self.continue_checkpoint(&journal),
@@ -191,7 +196,11 @@ impl FlushQueue {
         let mut has_handled_deadlines = false;
         loop {
             let now = clock.monotonic();
-            while self.run_next_expired(now) {
+            let expired = self.pending.lock().count_expired(now);
+            if expired > 0 {
+                Parallelism::Threads.sync_each(expired, &|_| {
+                    self.run_next_expired(now);
+                });
                 has_handled_deadlines = true;
             }
             let has_left = self.threads.leave_if_surplus();
@@ -208,8 +217,8 @@ impl FlushQueue {
             has_handled_deadlines = false;
 
             let mut message = self.channel.try_receive();
-            // Schedule all consecutive `Partition` messages before syncing anything. With a sync after each, the
-            // messages behind them would wait for too long.
+            // Schedule all `Partition` messages before syncing anything. If the requests pile up, their partitions then
+            // reach their deadlines together, and those syncs overlap.
             while let Some(FlushMessage::Partition(flusher)) = message {
                 has_handled_deadlines = true;
                 self.pending.lock().schedule(flusher, clock.monotonic());
@@ -266,16 +275,25 @@ struct FlushChannel {
 
 #[derive(Default)]
 struct ChannelState {
-    messages: VecDeque<FlushMessage>,
+    /// The messages that only announce a deadline. They are received first, because handling them takes no I/O.
+    deadlines: VecDeque<FlushMessage>,
+    urgent: VecDeque<FlushMessage>,
     /// The number of threads in [`FlushChannel::wait_for_urgent`]. They soon look for messages without being woken.
     coalescing_threads: usize,
+}
+
+impl ChannelState {
+    fn is_empty(&self) -> bool {
+        self.deadlines.is_empty() && self.urgent.is_empty()
+    }
 }
 
 impl FlushChannel {
     fn send(&self, message: FlushMessage) {
         let mut state = self.state.lock();
         let must_wake = message.is_urgent() || state.coalescing_threads == 0;
-        state.messages.push_back(message);
+        let queue = if message.is_urgent() { &mut state.urgent } else { &mut state.deadlines };
+        queue.push_back(message);
         drop(state);
         if must_wake {
             self.has_messages.notify_one();
@@ -283,13 +301,16 @@ impl FlushChannel {
     }
 
     fn is_empty(&self) -> bool {
-        self.state.lock().messages.is_empty()
+        self.state.lock().is_empty()
     }
 
     fn try_receive(&self) -> Option<FlushMessage> {
         let mut state = self.state.lock();
-        let message = state.messages.pop_front()?;
-        if message.is_urgent() && !state.messages.is_empty() {
+        if !state.deadlines.is_empty() {
+            return state.deadlines.pop_front();
+        }
+        let message = state.urgent.pop_front()?;
+        if !state.is_empty() {
             // This thread is about to wait for the disk, and no other may have been woken for the remaining messages.
             self.has_messages.notify_one();
         }
@@ -299,7 +320,7 @@ impl FlushChannel {
     /// If the channel is empty, waits for a message or the timeout.
     fn wait(&self, timeout: Option<Duration>) {
         let mut state = self.state.lock();
-        if !state.messages.is_empty() {
+        if !state.is_empty() {
             return;
         }
         match timeout {
@@ -311,7 +332,7 @@ impl FlushChannel {
     /// If the channel is empty, waits for an urgent message or the timeout. Other messages wake no thread meanwhile.
     fn wait_for_urgent(&self, timeout: Duration) {
         let mut state = self.state.lock();
-        if !state.messages.is_empty() {
+        if !state.is_empty() {
             return;
         }
         state.coalescing_threads += 1;
@@ -472,6 +493,10 @@ impl PendingFlushes {
 
     fn next_deadline(&self) -> Option<MonotonicTime> {
         self.by_deadline.keys().next().map(|(deadline, _)| *deadline)
+    }
+
+    fn count_expired(&self, now: MonotonicTime) -> usize {
+        self.by_deadline.keys().take_while(|(deadline, _)| *deadline <= now).count()
     }
 
     /// Removes the earliest flusher if its deadline has passed.

@@ -43,6 +43,7 @@ pub(crate) mod environment;
 pub(crate) mod executor;
 pub(crate) mod job_queue;
 pub(crate) mod next_deadline;
+pub(crate) mod parallelism;
 pub(crate) mod partition_workers;
 #[cfg(feature = "tiering")]
 pub(crate) mod request_pool;

@@ -8,6 +8,7 @@
 //! | cleaner | its backoff or throttle expiring, or the coordinators | compaction |
 //! | maintenance | a fixed interval | reconciliation, retention, checkpoints, metrics |
 //! | removal (on demand) | the deletion of a topic or a replica | removes its files |
+//! | helper (on demand) | a call that syncs many partitions | shares those syncs; see [`Parallelism`] |
 //! | lag (one per lag monitor) | its interval or a response | checks and alert callbacks |
 //! | network (one of io) | a frame | dispatches it, then runs the [`Executor`] |
 //! | standby (in a cluster) | a fixed interval | runs control tasks if the timer or network thread waits for the disk |
@@ -39,6 +40,7 @@ use super::completion::Completion;
 use super::environment::Environment;
 use super::executor::{Executor, join_all};
 use super::next_deadline::earlier;
+use super::parallelism::Parallelism;
 use super::partition_workers::PartitionWorkers;
 use super::scheduled_task::ScheduledTask;
 use super::thread_group::ThreadGroup;
@@ -262,6 +264,10 @@ impl Scheduler {
 
     pub(crate) const fn has_background_threads(&self) -> bool {
         self.background_threads
+    }
+
+    pub(crate) const fn parallelism(&self) -> Parallelism {
+        if self.background_threads { Parallelism::Threads } else { Parallelism::Serial }
     }
 
     pub(crate) const fn executor(&self) -> &Arc<Executor> {
@@ -514,38 +520,12 @@ impl Scheduler {
         for _ in 0..count {
             slots.push(Completion::new());
         }
-        self.for_each_index(count, &|index| slots[index].complete(operation(index)));
+        self.parallelism().for_each(count, &|index| slots[index].complete(operation(index)));
         let mut results = Vec::with_capacity(count);
         for slot in &slots {
             results.push(slot.wait());
         }
         results
-    }
-
-    fn for_each_index(&self, count: usize, operation: &(dyn Fn(usize) + Sync)) {
-        // The work mostly waits for syncs, so use more threads than cores, but no more than one for every 8 items.
-        let max_threads = count.div_ceil(8);
-        if max_threads <= 1 || !self.background_threads {
-            (0..count).for_each(operation);
-            return;
-        }
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let threads = max_threads.min(cores * 4);
-        let chunk_size = count.div_ceil(threads);
-        std::thread::scope(|scope| {
-            let mut handles = Vec::new();
-            for start in (0..count).step_by(chunk_size) {
-                let chunk = start..count.min(start + chunk_size);
-                let run = move || chunk.clone().for_each(operation);
-                match std::thread::Builder::new().spawn_scoped(scope, run.clone()) {
-                    Ok(handle) => handles.push(handle),
-                    Err(_) => run(),
-                }
-            }
-            for handle in handles {
-                handle.join().expect("partition worker thread panicked");
-            }
-        });
     }
 
     fn coordinators(&self) -> impl Iterator<Item = Arc<dyn ScheduledTask>> {

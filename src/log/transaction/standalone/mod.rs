@@ -22,6 +22,7 @@ use crate::error::Result;
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::group::coordinator::GroupCoordinator;
 use crate::log::runtime::executor::BoxFuture;
+use crate::log::runtime::parallelism::Parallelism;
 use crate::log::startup::BaseComponents;
 use crate::log::state_machine::ProducerIdentity;
 use crate::record::control::TransactionResult;
@@ -32,6 +33,7 @@ use crate::util::sync::Mutex;
 pub(crate) struct StandaloneTransactions {
     targets: Arc<MarkerTargets>,
     startup_check: StartupCheck,
+    parallelism: Parallelism,
 }
 
 impl StandaloneTransactions {
@@ -39,7 +41,7 @@ impl StandaloneTransactions {
         let topics = Arc::clone(base.log_manager.topics());
         let targets = Arc::new(MarkerTargets { env: Arc::clone(&base.env), topics, groups: Arc::clone(groups) });
         let startup_check = StartupCheck::new(Arc::clone(&targets), Arc::clone(&base.metadata));
-        Self { targets, startup_check }
+        Self { targets, startup_check, parallelism: base.scheduler.parallelism() }
     }
 
     /// Loads a shard unless it is empty. Also prevents its producer ids from being allocated again, because
@@ -84,12 +86,13 @@ impl StandaloneTransactions {
         // Collect the results of those appends, and sync all markers.
         coordinator.advance(context);
         let writes = context.lock().unsynced_writes(id);
-        for write in &writes {
+        self.parallelism.sync_each(writes.len(), &|index| {
+            let write = &writes[index];
             if let WriteState::Appended(ticket) = write.state {
                 // If the sync fails, the next `LocalMarkers::poll` sees the error and writes the marker again.
                 let _ = write.replica.partition().flusher().wait_synced(ticket);
             }
-        }
+        });
         coordinator.runtime().schedule_context(context);
     }
 }
