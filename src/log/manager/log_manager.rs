@@ -30,7 +30,7 @@ use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, TopicIm
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::tier::node_tier::NodeTier;
-use crate::partition::journal::Journal;
+use crate::partition::journal::{Journal, Overlap};
 use crate::partition::{
     LogContext, OffsetCheckpoints, Partition, PartitionKind, QuotaShare, QuotaUsage, SYNC_FAILED_FILE,
 };
@@ -107,7 +107,9 @@ impl LogManager {
         let writeback = Arc::new(Writeback::new(Arc::clone(&topics), env.clock().monotonic()));
         let journal = Arc::new_cyclic(|weak| {
             let requester = flush_queue.checkpoint_requester(Weak::clone(weak));
-            Journal::new(Arc::clone(&log_dir.storage), &log_dir.directory, journal, env.next_seed(), requester)
+            let parallelism = scheduler.parallelism();
+            let overlap: Overlap = Box::new(move |count, operation| parallelism.for_each(count, operation));
+            Journal::new(Arc::clone(&log_dir.storage), &log_dir.directory, journal, env.next_seed(), requester, overlap)
         });
         let cleaner = Arc::new(LogCleaner::new(Arc::clone(&env), Arc::clone(&topics), cleaner));
         let metrics = LogMetrics::new(Arc::clone(&topics));
@@ -918,7 +920,9 @@ fn build_topics(
         }
         let mut routes = Vec::new();
         if let Some(existing) = existing {
-            if let Err(error) = reconfigure_partitions(existing, &manager.partition_config(metadata)) {
+            if let Err(error) =
+                reconfigure_partitions(&manager.scheduler, existing, &manager.partition_config(metadata))
+            {
                 failures.insert(name.clone(), error);
                 topics.insert(Arc::clone(&existing.name), Arc::clone(existing));
                 continue;
@@ -940,14 +944,10 @@ fn published_topic<'t>(topics: &'t Topics, metadata: &TopicImage) -> Option<&'t 
 }
 
 /// Applies `config` to the open partitions of `topic`, and returns the first error.
-fn reconfigure_partitions(topic: &Topic, config: &PartitionConfig) -> Result<()> {
-    let mut result = Ok(());
+fn reconfigure_partitions(scheduler: &Scheduler, topic: &Topic, config: &PartitionConfig) -> Result<()> {
+    let partitions: Vec<_> = topic.local_partitions().collect();
     // Update every partition even if one fails, because the new retention settings are already committed.
-    for partition in topic.local_partitions() {
-        let applied = partition.apply_config(config.clone());
-        keep_first_error(&mut result, applied);
-    }
-    result
+    scheduler.parallelism().try_sync_each(partitions.len(), &|index| partitions[index].apply_config(config.clone()))
 }
 
 /// Returns `true` if a replica that was just opened is empty and has lost nothing.

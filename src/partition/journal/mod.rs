@@ -24,6 +24,8 @@
 //! 3. An entry is overwritten only after its bytes are synced in the segment, or its stamp is removed.
 //! 4. Both files are durable before a stamp is created, and are removed only after the removal of every stamp is
 //!    durable. A stamp without both files therefore shows that entries may have been lost.
+//! 5. No entry is acknowledged until its stamp is durable. A commit syncs the directories of the stamps that it has
+//!    created before it ends, even if it fails, because later commits rely on those stamps too.
 //!
 //! # Locks
 //!
@@ -35,6 +37,7 @@ mod format;
 
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -68,12 +71,18 @@ const WRITE_BYTES: usize = 64 << 10;
 /// Whenever a commit has collected this many bytes, it writes them and starts their writeback, so that the disk works
 /// while it collects the rest.
 const WRITEBACK_BYTES: usize = 256 << 10;
-/// The number of segments that one step of a checkpoint writes to disk together.
-const CHECKPOINT_STEP_SEGMENTS: usize = 4;
+/// One step of a checkpoint syncs the segments that are due together, but at least this many.
+const MIN_STEP_SEGMENTS: usize = 4;
+/// A commit of 2 MiB makes about 11 segments due. A step must sync more than that at once, or the checkpoint would fall
+/// behind whenever syncs are slow.
+const MAX_STEP_SEGMENTS: usize = 16;
 /// A checkpoint is behind if more than this many segments are due.
 const MAX_DUE_SEGMENTS: u64 = 16;
 /// The longest that a commit waits for a checkpoint that is behind.
 const MAX_CHECKPOINT_WAIT: Duration = Duration::from_millis(20);
+
+/// Calls an operation with each index below a count, possibly on several threads, and waits for all calls.
+pub(crate) type Overlap = Box<dyn Fn(usize, &(dyn Fn(usize) + Sync)) + Send + Sync>;
 
 /// A partition, as the journal sees it.
 pub(crate) trait JournalClient: Send + Sync {
@@ -83,6 +92,9 @@ pub(crate) trait JournalClient: Send + Sync {
     /// Returns the unsynced tail for a commit. If there is one, the journal must later finish or abort the commit.
     /// Returns `None` if the partition is busy or must sync its own files.
     fn begin_commit(&self) -> Option<UnsyncedTail>;
+
+    /// Makes the stamp that [`Self::begin_commit`] has created durable. Returns `false` if that fails.
+    fn sync_stamp(&self) -> bool;
 
     /// Reports that the entry from [`Self::begin_commit`] has become durable.
     fn finish_commit(&self, end: Offset, reset_count: u64);
@@ -105,6 +117,8 @@ pub(crate) struct UnsyncedTail {
     /// The partition's reset count when `end` was read. Truncating or reopening the partition advances the reset count,
     /// in which `end` may refer to different records.
     pub(crate) reset_count: u64,
+    /// Whether the entry's stamp was just created, and needs [`JournalClient::sync_stamp`].
+    pub(crate) has_new_stamp: bool,
 }
 
 /// The *dependents* of a journal file: the partitions that have entries in it, by stamp id.
@@ -132,20 +146,33 @@ struct Participant {
     client: Arc<dyn JournalClient>,
     end: Offset,
     reset_count: u64,
+    is_stamp_durable: AtomicBool,
+}
+
+impl Participant {
+    fn is_stamp_durable(&self) -> bool {
+        self.is_stamp_durable.load(Ordering::Relaxed)
+    }
+
+    fn sync_stamp(&self) {
+        let is_synced = self.client.sync_stamp();
+        self.is_stamp_durable.store(is_synced, Ordering::Relaxed);
+    }
 }
 
 impl Commit {
     /// Adds the tail of a partition, if it has one to commit, and adds the partition to `dependents`.
     fn add_tail(&mut self, weak_client: Weak<dyn JournalClient>, dependents: &mut Dependents) {
         let Some(client) = weak_client.upgrade() else { return };
-        let Some(UnsyncedTail { entry, end, reset_count }) = client.begin_commit() else { return };
+        let Some(UnsyncedTail { entry, end, reset_count, has_new_stamp }) = client.begin_commit() else { return };
         entry.encode(&mut self.bytes);
         if let crate::util::collections::Entry::Vacant(slot) = dependents.entry(entry.stamp_id) {
             let stamp = JournalStamp::new(client.directory(), entry.stamp_id);
             slot.insert(Dependent { stamp, client: weak_client });
             self.new_sources.push(client.directory().join(SegmentFileName::log(entry.base_offset).to_string()));
         }
-        self.participants.push(Participant { client, end, reset_count });
+        let is_stamp_durable = AtomicBool::new(!has_new_stamp);
+        self.participants.push(Participant { client, end, reset_count, is_stamp_durable });
     }
 }
 
@@ -156,6 +183,7 @@ pub(crate) struct Journal {
     config: JournalConfig,
     /// Asks another thread to call [`Self::checkpoint_step`] until it returns `false`. Must not block.
     request_checkpoint: Box<dyn Fn() + Send + Sync>,
+    overlap: Overlap,
     random: Mutex<Random>,
     state: Mutex<State>,
     commit_finished: Condvar,
@@ -239,12 +267,14 @@ impl Journal {
         config: JournalConfig,
         seed: u64,
         request_checkpoint: Box<dyn Fn() + Send + Sync>,
+        overlap: Overlap,
     ) -> Self {
         Self {
             storage,
             directory: directory.to_owned(),
             config,
             request_checkpoint,
+            overlap,
             random: Mutex::new(Random::seeded(seed)),
             state: Mutex::new(State::default()),
             commit_finished: Condvar::new(),
@@ -329,15 +359,24 @@ impl Journal {
         if let Err(error) = &result {
             self.record_failure(&mut writer, error);
         }
+        self.sync_new_stamps(&commit.participants);
         // Advance the checkpoint before notifying the partitions, because the disk is idle from now until the next
         // commit.
         self.advance_checkpoint(&writer);
-        for Participant { client, end, reset_count } in commit.participants {
-            match result {
-                Ok(()) => client.finish_commit(end, reset_count),
-                Err(_) => client.abort_commit(),
+        for participant in commit.participants {
+            if result.is_ok() && participant.is_stamp_durable() {
+                participant.client.finish_commit(participant.end, participant.reset_count);
+            } else {
+                participant.client.abort_commit();
             }
         }
+    }
+
+    /// Makes the stamps that a commit has created durable (invariant 5). An entry may reach the disk before its stamp,
+    /// because the replay ignores an entry without one.
+    fn sync_new_stamps(&self, participants: &[Participant]) {
+        let unsynced: Vec<_> = participants.iter().filter(|participant| !participant.is_stamp_durable()).collect();
+        (self.overlap)(unsynced.len(), &|index| unsynced[index].sync_stamp());
     }
 
     /// Delays a commit briefly if the checkpoint is behind. Each sync of the checkpoint needs several disk operations
@@ -501,8 +540,9 @@ impl Journal {
             return false;
         }
         state.checkpointer = Checkpointer::Running;
+        let due = usize::try_from(state.unsynced.len() as u64 - state.postponed).unwrap_or(usize::MAX);
         let mut step = Vec::new();
-        for dependent in state.unsynced.values().take(CHECKPOINT_STEP_SEGMENTS) {
+        for dependent in state.unsynced.values().take(due.clamp(MIN_STEP_SEGMENTS, MAX_STEP_SEGMENTS)) {
             step.push(dependent.clone());
         }
         drop(state);
@@ -511,18 +551,20 @@ impl Journal {
                 client.start_writeback();
             }
         }
-        for dependent in &step {
-            let is_released = self.try_release(dependent);
-            let mut state = self.state.lock();
-            state.unsynced.remove(&dependent.stamp.id);
-            if !is_released {
-                state.failed.insert(dependent.stamp.id, dependent.clone());
-            }
-            if !state.is_checkpoint_behind() {
-                self.checkpoint_caught_up.notify_all();
-            }
-        }
+        (self.overlap)(step.len(), &|index| self.checkpoint_dependent(&step[index]));
         true
+    }
+
+    fn checkpoint_dependent(&self, dependent: &Dependent) {
+        let is_released = self.try_release(dependent);
+        let mut state = self.state.lock();
+        state.unsynced.remove(&dependent.stamp.id);
+        if !is_released {
+            state.failed.insert(dependent.stamp.id, dependent.clone());
+        }
+        if !state.is_checkpoint_behind() {
+            self.checkpoint_caught_up.notify_all();
+        }
     }
 
     /// Asks a partition to sync its segment. Returns whether its entries are no longer needed, because the sync has
@@ -602,6 +644,10 @@ mod tests {
             None
         }
 
+        fn sync_stamp(&self) -> bool {
+            true
+        }
+
         fn finish_commit(&self, _end: Offset, _reset_count: u64) {}
 
         fn abort_commit(&self) {}
@@ -621,11 +667,12 @@ mod tests {
     #[test]
     fn one_commit_per_step_waits_for_a_checkpoint_that_is_behind() {
         let config = JournalConfig::new().min_partitions(1);
-        let journal =
-            Arc::new(Journal::new(MemoryStorage::new(1).shared(), Path::new("/"), config, 1, Box::new(|| ())));
+        let storage = MemoryStorage::new(1).shared();
+        let in_order: Overlap = Box::new(|count, operation| (0..count).for_each(operation));
+        let journal = Arc::new(Journal::new(storage, Path::new("/"), config, 1, Box::new(|| ()), in_order));
         journal.enable();
         let client = Arc::new(StalledClient { journal: Arc::clone(&journal), timeouts: Mutex::default() });
-        let segments = MAX_DUE_SEGMENTS + 2 * CHECKPOINT_STEP_SEGMENTS as u64;
+        let segments = MAX_DUE_SEGMENTS + 2 * MAX_STEP_SEGMENTS as u64;
         for id in 0..segments {
             let stamp = JournalStamp::new(client.directory(), id);
             journal.state.lock().unsynced.insert(id, Dependent { stamp, client: Arc::downgrade(&client) as _ });
@@ -634,7 +681,7 @@ mod tests {
 
         let mut expected = vec![false; usize::try_from(segments).unwrap()];
         expected[0] = true;
-        expected[CHECKPOINT_STEP_SEGMENTS] = true;
+        expected[MAX_STEP_SEGMENTS] = true;
         assert_eq!(*client.timeouts.lock(), expected);
     }
 }

@@ -607,6 +607,19 @@ impl PartitionDir {
         self.sync_unless_creating()
     }
 
+    /// Replaces a file atomically, unless it already contains `bytes`.
+    ///
+    /// Such a file gets its name only after a successful sync, so visible contents are durable. The name need not be,
+    /// after a killed process or a failed sync. The caller must therefore sync the directory in either case.
+    fn replace_if_changed(&self, name: &str, bytes: &[u8]) -> Result<()> {
+        let path = self.join(name);
+        match checkpoint::read_all(&*self.storage, &path, bytes.len() as u64) {
+            Ok(Some(stored)) if stored == bytes => Ok(()),
+            Ok(_) | Err(Error::CorruptFile { .. }) => checkpoint::write_and_rename(&*self.storage, &path, bytes),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Replaces a file without syncing it, so a crash may lose or tear it.
     pub(crate) fn write_unsynced(&self, name: &str, bytes: &[u8]) -> Result<()> {
         self.remove(name)?;
@@ -734,7 +747,9 @@ impl PartitionDir {
             }
             CheckpointStore::Unmanaged if self.has_deferred_epochs() => Ok(()),
             CheckpointStore::Unmanaged => {
-                clean_shutdown_file::write(&*self.storage, &self.join(clean_shutdown_file::NAME))
+                // Everything else is durable, and only the existence of this file matters. It may therefore be torn.
+                self.write_unsynced(clean_shutdown_file::NAME, clean_shutdown_file::without_epoch().as_bytes())?;
+                self.sync_directory()
             }
         }
     }
@@ -797,19 +812,38 @@ impl PartitionDir {
     pub(crate) fn write_checkpoint(&self, kind: CheckpointKind, offset: Offset) -> Result<()> {
         match &self.store {
             CheckpointStore::Unmanaged => {
-                let entries = SortedMap::from([(self.name.clone(), offset)]);
-                OffsetCheckpoint::write(&*self.storage, &self.join(kind.file_name()), &entries)
+                self.replace_own_checkpoint(kind, offset)?;
+                self.sync_directory()
             }
             CheckpointStore::Log { checkpoints } => checkpoints.write(kind, &self.name, offset),
         }
     }
 
+    /// Sets a checkpoint of an unmanaged partition. The caller must sync the directory.
+    fn replace_own_checkpoint(&self, kind: CheckpointKind, offset: Offset) -> Result<()> {
+        let entries = SortedMap::from([(self.name.clone(), offset)]);
+        self.replace_if_changed(kind.file_name(), &line_checksum::add(&OffsetCheckpoint::render(&entries)))
+    }
+
     /// Sets a checkpoint that is safe to lose. Inside a log, the write is deferred and shared with other partitions.
     pub(crate) fn stage_checkpoint(&self, kind: CheckpointKind, offset: Offset) -> Result<()> {
+        self.stage_checkpoints(&[(kind, offset)])
+    }
+
+    /// Like [`Self::stage_checkpoint`], for checkpoints that may become durable in any order. In an unmanaged
+    /// partition, they share one sync of the directory.
+    pub(crate) fn stage_checkpoints(&self, offsets: &[(CheckpointKind, Offset)]) -> Result<()> {
         match &self.store {
-            CheckpointStore::Unmanaged => self.write_checkpoint(kind, offset),
+            CheckpointStore::Unmanaged => {
+                let written = offsets.iter().try_for_each(|&(kind, offset)| self.replace_own_checkpoint(kind, offset));
+                // If the disk had room for only some of the files, those still become durable.
+                self.sync_directory()?;
+                written
+            }
             CheckpointStore::Log { checkpoints } => {
-                checkpoints.stage(kind, &self.name, offset);
+                for &(kind, offset) in offsets {
+                    checkpoints.stage(kind, &self.name, offset);
+                }
                 Ok(())
             }
         }
@@ -825,8 +859,10 @@ impl PartitionDir {
 
     /// Checkpoints the recovery point and the high watermark with [`Self::stage_checkpoint`].
     pub(crate) fn stage_progress(&self, recovery_point: Offset, high_watermark: Offset) -> Result<()> {
-        self.stage_checkpoint(CheckpointKind::RecoveryPoint, recovery_point)?;
-        self.stage_checkpoint(CheckpointKind::HighWatermark, high_watermark)
+        self.stage_checkpoints(&[
+            (CheckpointKind::RecoveryPoint, recovery_point),
+            (CheckpointKind::HighWatermark, high_watermark),
+        ])
     }
 
     /// Reads the leader epoch checkpoint. Returns `None` if it is missing or corrupt and must be rebuilt from the log.
@@ -844,6 +880,14 @@ impl PartitionDir {
     pub(crate) fn write_epochs(&self, entries: &[(LeaderEpoch, Offset)]) -> Result<()> {
         let bytes = line_checksum::add(&checkpoint::render_epochs(entries));
         self.write_file(EPOCH_CHECKPOINT_FILE, &bytes)?;
+        self.has_deferred_epochs.store(false, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Writes the epochs of a partition that is closing. The caller must sync the directory before it records a clean
+    /// shutdown.
+    pub(crate) fn write_final_epochs(&self, entries: &[(LeaderEpoch, Offset)]) -> Result<()> {
+        self.replace_if_changed(EPOCH_CHECKPOINT_FILE, &line_checksum::add(&checkpoint::render_epochs(entries)))?;
         self.has_deferred_epochs.store(false, Ordering::Relaxed);
         Ok(())
     }

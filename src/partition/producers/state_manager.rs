@@ -298,16 +298,12 @@ impl ProducerStateManager {
         Ok(())
     }
 
-    /// Makes all snapshots durable.
+    /// Syncs the contents of the unsynced snapshots. The caller must sync the directory.
     pub(crate) fn sync_snapshots(&mut self) -> Result<()> {
         let unsynced = self.files.snapshots.unsynced();
-        if unsynced.is_empty() {
-            return Ok(());
-        }
         for offset in &unsynced {
             snapshot_files::sync(&self.dir, *offset)?;
         }
-        self.dir.sync_directory()?;
         self.files.snapshots.mark_synced(&unsynced);
         Ok(())
     }

@@ -445,7 +445,24 @@ impl JournalClient for Flusher {
         if self.health.check_open().is_err() {
             return None;
         }
+        if !self.state.running_syncs.have_all_succeeded() && self.deadline().is_some() {
+            // Wait for the next commit. Otherwise, each sync of a checkpoint would cause a second sync of the segment.
+            self.state.scheduler.offer_to_journal();
+            return None;
+        }
         writer.take_journal_tail()
+    }
+
+    fn sync_stamp(&self) -> bool {
+        let Err(error) = self.dir.sync_directory() else { return true };
+        let mut writer = self.writer.lock();
+        // If the partition has closed in the meantime, its directory may be gone, or belong to another partition.
+        if self.health.check_open().is_ok() {
+            // This keeps the partition out of the journal until its directory is synced.
+            writer.log.mark_directory_changed();
+            self.health.fail_sync(error);
+        }
+        false
     }
 
     fn finish_commit(&self, end: Offset, reset_count: u64) {

@@ -49,42 +49,41 @@ impl JournalState {
     /// the synced offset to the log end offset.
     ///
     /// Returns `None` if the tail is empty, unreadable or corrupt, if no entry can hold it, or if the stamp cannot be
-    /// created. Fails only if the directory cannot be synced.
+    /// created. A new stamp is not durable until the directory is synced.
     pub(crate) fn take_tail(
         &mut self,
         journal: &Journal,
         dir: &PartitionDir,
         active: &SegmentReader,
         unsynced: Range<Offset>,
-    ) -> Result<Option<Entry>> {
+    ) -> Option<Entry> {
         // The first tail can include old batches, and no checksum covers their base offsets. A replay must not damage
         // such a batch again after it has been restored.
         if active.is_corrupt() {
-            return Ok(None);
+            return None;
         }
         let len = self.tail_bytes(active);
-        let Some(data) = self.read_tail(active, len) else { return Ok(None) };
+        let data = self.read_tail(active, len)?;
         if !Entry::can_hold(&data) {
-            return Ok(None);
+            return None;
         }
-        let Ok(position) = u32::try_from(self.tail_start) else { return Ok(None) };
+        let position = u32::try_from(self.tail_start).ok()?;
         let stamp_id = if let Some(stamp) = &self.stamp {
             stamp.id
         } else {
             let stamp = journal.new_stamp(&dir.path);
             let is_created = dir.storage.create(&stamp.path(), 0).is_ok();
             if !is_created {
-                return Ok(None);
+                return None;
             }
             let id = stamp.id;
             self.stamp = Some(stamp);
-            dir.sync_directory()?;
             id
         };
         self.tail_start += len;
         let journal_only_start = self.journal_only_start().unwrap_or(unsynced.start);
         self.journal_only = Some(journal_only_start..unsynced.end);
-        Ok(Some(Entry { stamp_id, base_offset: active.base_offset(), position, data }))
+        Some(Entry { stamp_id, base_offset: active.base_offset(), position, data })
     }
 
     /// Reads the tail of `active`, which should have `len` bytes. Returns `None` if it is empty, unreadable or corrupt.
@@ -103,7 +102,8 @@ impl JournalState {
         self.journal_only = if remaining.is_empty() { None } else { Some(remaining) };
     }
 
-    /// Removes the stamp, so that the existing entries are never replayed. The segments must already be synced.
+    /// Removes the stamp and syncs the directory, so that the existing entries are never replayed. The segments must
+    /// already be synced.
     pub(crate) fn remove_stamp(&mut self, dir: &PartitionDir) -> Result<()> {
         let Some(stamp) = self.stamp.take() else { return Ok(()) };
         stamp.remove(&*dir.storage)

@@ -509,19 +509,11 @@ impl Writer {
         }
         let end = self.published.log_end();
         let unsynced = self.flush.recovery_point()..end;
-        let entry = match self.journal.take_tail(journal, &self.dir, self.log.active(), unsynced) {
-            Ok(Some(entry)) => entry,
-            Ok(None) => return None,
-            Err(error) => {
-                // The stamp is not durable, so no entry may rely on it until the directory is synced.
-                self.log.mark_directory_changed();
-                self.health.fail_sync(error);
-                return None;
-            }
-        };
+        let has_new_stamp = !self.journal.has_stamp();
+        let entry = self.journal.take_tail(journal, &self.dir, self.log.active(), unsynced)?;
         self.flush.scheduler.on_taken_by_journal();
         self.log.restart_preallocation();
-        Some(UnsyncedTail { entry, end, reset_count: self.flush.reset_count() })
+        Some(UnsyncedTail { entry, end, reset_count: self.flush.reset_count(), has_new_stamp })
     }
 
     /// Syncs the records that are only in the journal, and invalidates the partition's journal entries. This must
@@ -725,25 +717,7 @@ impl Writer {
     pub(crate) fn shut_down(&mut self) -> Result<()> {
         let end = self.published.log_end();
         self.finish_roll()?;
-        self.leave_journal()?;
-        let was_trimmed = self.log.active_mut().trim_preallocation()?;
-        self.log.active_mut().seal()?;
-        self.producers.write_snapshot(self.metadata.flags());
-        self.metadata.flush_flags()?;
-        self.producers.sync_snapshots()?;
-        let is_synced = self.flush.synced_offset() >= end
-            && self.log.unsynced_sealed().is_empty()
-            && self.log.unsynced_directory_version().is_none();
-        // A log can have thousands of idle partitions, so skip the fsync if nothing changed.
-        let has_outdated_epochs = self.dir.has_deferred_epochs() || self.metadata.has_forgotten_epochs();
-        if was_trimmed || !is_synced || self.dir.is_unmanaged() || has_outdated_epochs {
-            self.log.sync_segments()?;
-            self.dir.sync_directory()?;
-            let are_epochs_provisional = self.dir.has_deferred_epochs() && self.dir.is_offline();
-            if !are_epochs_provisional {
-                skip_if_disk_full(self.dir.write_epochs(self.metadata().epochs.entries()))?;
-            }
-        }
+        self.seal_and_sync()?;
         // A concurrent sync of another file may have poisoned the partition.
         self.health.check_open()?;
         self.flush.mark_synced(end, || {
@@ -759,6 +733,54 @@ impl Writer {
         Ok(())
     }
 
+    /// Gives the files their final contents, and leaves the journal. Syncs each file once, and the directory last.
+    fn seal_and_sync(&mut self) -> Result<()> {
+        let end = self.published.log_end();
+        let was_trimmed = self.log.active_mut().trim_preallocation()?;
+        self.log.active_mut().seal()?;
+        self.producers.write_snapshot(self.metadata.flags());
+        self.metadata.flush_flags()?;
+
+        let are_records_synced = self.flush.synced_offset() >= end;
+        let is_directory_synced = self.log.unsynced_directory_version().is_none();
+        let is_synced = are_records_synced
+            && !self.has_journal_only_records()
+            && self.log.unsynced_sealed().is_empty()
+            && is_directory_synced;
+        let has_outdated_epochs = self.dir.has_deferred_epochs() || self.metadata.has_forgotten_epochs();
+        // A log can have thousands of idle partitions, so skip the fsyncs if nothing changed.
+        let has_changed = was_trimmed || !is_synced || has_outdated_epochs;
+        if has_changed || self.dir.is_unmanaged() {
+            self.log.sync_segments()?;
+            // The journal's entries are still needed if a concurrent sync has failed.
+            self.health.check_open()?;
+            self.journal.mark_synced(end);
+            let are_epochs_provisional = self.dir.has_deferred_epochs() && self.dir.is_offline();
+            if !are_epochs_provisional {
+                skip_if_disk_full(self.dir.write_final_epochs(self.metadata().epochs.entries()))?;
+            }
+        }
+        let has_new_snapshots = !self.producers.unsynced_snapshots().is_empty();
+        self.producers.sync_snapshots()?;
+
+        if self.journal.has_stamp() {
+            // This syncs the directory too.
+            return self.journal.remove_stamp(&self.dir);
+        }
+        // A segment's name must be durable before the recovery point passes its records, and already is if they count
+        // as synced. All other names need only precede the clean-shutdown file, so an unmanaged partition leaves them
+        // to the directory sync of its checkpoints.
+        let needs_directory_sync = if self.dir.is_unmanaged() {
+            !are_records_synced && !is_directory_synced
+        } else {
+            has_changed || has_new_snapshots
+        };
+        if needs_directory_sync {
+            self.dir.sync_directory()?;
+        }
+        Ok(())
+    }
+
     /// Replaces [`Self::shut_down`] if the files are about to be deleted.
     pub(crate) fn discard(&mut self) -> Result<()> {
         self.dir.record_unclean_close();
@@ -770,8 +792,11 @@ impl Writer {
         // Recovery may have been unable to save its list of corrupt and lost data, because the disk was full.
         self.dir.save_findings()?;
         self.fit_tier_to_log()?;
-        self.write_checkpoints(self.clock.monotonic())?;
-        self.dir.stage_checkpoint(CheckpointKind::LogStart, self.published.view().local_log_start)?;
+        self.dir.stage_checkpoints(&[
+            (CheckpointKind::RecoveryPoint, self.recovery_point()),
+            (CheckpointKind::HighWatermark, self.published.high_watermark()),
+            (CheckpointKind::LogStart, self.published.view().local_log_start),
+        ])?;
         self.dir.write_clean_shutdown_file()
     }
 

@@ -94,7 +94,12 @@ pub(crate) mod clean_shutdown_file {
 
     /// Durably creates the file, without a node epoch.
     pub(crate) fn write(storage: &dyn Storage, path: &Path) -> Result<()> {
-        write_atomically(storage, path, format!("{PREFIX}-1}}").as_bytes())
+        write_atomically(storage, path, without_epoch().as_bytes())
+    }
+
+    /// Returns the contents of a file without a node epoch.
+    pub(crate) fn without_epoch() -> String {
+        format!("{PREFIX}-1}}")
     }
 
     /// Durably creates the file.
