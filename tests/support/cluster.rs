@@ -169,6 +169,20 @@ impl TestCluster {
         };
     }
 
+    /// Makes all frames queue behind the records on a link with limited bandwidth.
+    pub fn ignore_priorities(&self) {
+        self.inner.nodes().world.network().has_priorities = false;
+    }
+
+    /// Sets the round trip of all links, which is 2 ms at first.
+    pub fn set_round_trip(&self, round_trip: Duration) {
+        self.inner.nodes().world.network().latency = round_trip / 2;
+    }
+
+    pub fn largest_frame_bytes(&self) -> usize {
+        self.inner.nodes().world.network().largest_frame_bytes
+    }
+
     /// Sets the links, as (sender, destination), on which the sender's transport reports a refused connection.
     pub fn set_refusals(&self, links: impl IntoIterator<Item = (u32, u32)>) {
         self.inner.nodes().world.network().refusals =

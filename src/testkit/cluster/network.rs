@@ -8,7 +8,7 @@ use crate::cluster::transport::Frame;
 use crate::types::NodeId;
 use crate::util::random::Random;
 
-/// The faults on all links. Without faults, each frame takes 1 ms.
+/// The faults on all links.
 #[derive(Clone, Copy, Debug, Default)]
 #[doc(hidden)]
 pub struct Faults {
@@ -40,10 +40,15 @@ pub struct Network {
     pub refusals: BTreeSet<(NodeId, NodeId)>,
     pub frames_sent: usize,
     pub bytes_sent: usize,
+    pub largest_frame_bytes: usize,
+    /// The time that a frame takes without faults.
+    pub latency: Duration,
     /// The links that hold back their frames, as (sender, destination), with the time at which they release them.
     pub clogged: BTreeMap<(NodeId, NodeId), MonotonicTime>,
-    /// The bytes per second of the slow links. Only bulk frames queue on them, as with a connection of their own.
+    /// The bytes per second of the slow links.
     pub bandwidths: BTreeMap<(NodeId, NodeId), u64>,
+    /// Whether only bulk frames queue on the slow links, as with a connection of their own.
+    pub has_priorities: bool,
     /// The time at which each slow link has transferred its queued frames.
     busy_until: BTreeMap<(NodeId, NodeId), MonotonicTime>,
     random: Random,
@@ -59,8 +64,11 @@ impl Network {
             refusals: BTreeSet::new(),
             frames_sent: 0,
             bytes_sent: 0,
+            largest_frame_bytes: 0,
+            latency: Duration::from_millis(1),
             clogged: BTreeMap::new(),
             bandwidths: BTreeMap::new(),
+            has_priorities: true,
             busy_until: BTreeMap::new(),
             random: Random::seeded(seed),
             inboxes: BTreeMap::new(),
@@ -70,6 +78,7 @@ impl Network {
     pub fn send(&mut self, from: NodeId, to: NodeId, frame: Frame, now: MonotonicTime) {
         self.frames_sent += 1;
         self.bytes_sent += frame.len();
+        self.largest_frame_bytes = self.largest_frame_bytes.max(frame.len());
         if self.blocked.contains(&(from, to)) {
             return;
         }
@@ -105,14 +114,14 @@ impl Network {
     fn enqueue(&mut self, from: NodeId, to: NodeId, frame: Frame, now: MonotonicTime, max_delay_ms: u64) {
         let mut departure = self.clogged.get(&(from, to)).map_or(now, |until| now.max(*until));
         if let Some(&rate) = self.bandwidths.get(&(from, to))
-            && frame.is_bulk()
+            && (frame.is_bulk() || !self.has_priorities)
         {
             let busy_until = self.busy_until.entry((from, to)).or_default();
             let transfer_time = Duration::from_micros(frame.len() as u64 * 1_000_000 / rate);
             departure = departure.max(*busy_until).after(transfer_time);
             *busy_until = departure;
         }
-        let arrival = departure.after(Duration::from_millis(1 + self.random.below(max_delay_ms + 1)));
+        let arrival = departure.after(self.latency + Duration::from_millis(self.random.below(max_delay_ms + 1)));
         let inbox = self.inboxes.entry(to).or_default();
         let index = inbox.partition_point(|other| other.arrival <= arrival);
         inbox.insert(index, InFlight { arrival, from, frame });

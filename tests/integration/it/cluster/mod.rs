@@ -20,6 +20,7 @@ mod isolation;
 mod lag;
 mod large_topics;
 mod leader_balance;
+mod links;
 mod liveness;
 mod network;
 mod pauses;
