@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::clock::{Clock, MonotonicTime, SystemClock};
-use crate::cluster::transport::{Frame, MAX_FRAME_BYTES, Transport};
+use crate::cluster::transport::{Frame, Transport};
 use crate::types::NodeId;
 use crate::util::collections::SortedSet;
 
@@ -17,6 +17,7 @@ const NODES: [NodeId; 3] = [NodeId(0), NodeId(1), NodeId(2)];
 const UNKNOWN_NODE: NodeId = NodeId(99);
 /// The time after which a frame that is sent repeatedly counts as undeliverable.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
+const LARGEST_FRAME_BYTES: usize = 4_000_000;
 const SHORT_WAIT: Duration = Duration::from_millis(10);
 
 /// The transports of [`NODES`].
@@ -75,7 +76,8 @@ fn frames_of_all_sizes_arrive_unaltered(network: &Network) {
     // This frame has more chunks than one vectored write accepts.
     let one_byte_chunks = (0..3000).map(|index| pattern.slice(index..=index)).collect();
     checker.deliver(0, 1, &Frame::new(one_byte_chunks));
-    let largest_frame = Frame::new(vec![pattern.clone(); MAX_FRAME_BYTES / pattern.len()]);
+    let repeated = Frame::new(vec![pattern.clone(); LARGEST_FRAME_BYTES.div_ceil(pattern.len())]);
+    let largest_frame = Frame::from(repeated.to_bytes().slice(..LARGEST_FRAME_BYTES));
     checker.deliver(0, 1, &largest_frame);
 }
 

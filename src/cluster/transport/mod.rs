@@ -27,7 +27,8 @@ pub use tcp::{PeerStatus, TcpStatus, TcpTransport, TcpTransportBuilder};
 /// The largest `max_message_bytes` that a topic in a cluster can have: 64 MiB.
 pub const MAX_BATCH_BYTES: usize = crate::config::ClusterConfig::MAX_BATCH_BYTES;
 
-/// The size of the largest frame that a node sends or accepts: 128 MiB (Kafka: `socket.request.max.bytes`).
+/// The size of the largest frame that a node accepts: 128 MiB (Kafka: `socket.request.max.bytes`). The frames that
+/// it sends are [much smaller](Transport#frame-size).
 ///
 /// The limit is twice [`MAX_BATCH_BYTES`], because a batch can grow when compaction rewrites it. A transport that reads
 /// a frame's length from the network should check it against this limit before allocating memory.
@@ -41,12 +42,19 @@ pub const MAX_FRAME_BYTES: usize = 2 * MAX_BATCH_BYTES;
 /// 1. A frame arrives whole and unaltered, or not at all. Its division into chunks may change.
 /// 2. A frame arrives only at its destination, with the id of the node that sent it. Nodes trust this id, so the
 ///    transport is responsible for authenticating peers.
-/// 3. A frame of up to [`MAX_FRAME_BYTES`] that is sent repeatedly to a reachable node eventually arrives.
+/// 3. A frame of up to 4,000,000 bytes that is sent repeatedly to a reachable node eventually arrives.
 /// 4. [`send`](Self::send) never blocks. Queues are bounded, and frames that do not fit are dropped.
 /// 5. [`recv`](Self::recv) returns when a frame arrives or the timeout passes.
 ///
 /// A node never sends an empty frame, or a frame to itself. A transport should not let
 /// [bulk frames](Frame::is_bulk) delay the others, which include heartbeats.
+///
+/// # Frame size
+///
+/// A frame has at most 4,000,000 bytes, however large the batches are. It therefore fits gRPC's default limit of 4 MiB,
+/// with room for the application's own envelope. A larger message is sent as several frames in a row, so the queue for
+/// a peer should hold at least 32 MiB. Only with a peer that is limited to version 2 of the protocol, a message is one
+/// frame of up to [`MAX_FRAME_BYTES`].
 ///
 /// # Examples
 ///

@@ -18,6 +18,8 @@
 //!
 //! A rejection ends with the 16-byte ids of any metadata logs whose clusters were recovered into new ones.
 //!
+//! A [`Fragment`] continues with its `u32` index, the `u32` number of fragments, and a part of another frame.
+//!
 //! Any other frame continues with a `u64` session id and the fields of the [`Body`]. The callee gives each caller a
 //! *session*, in which it remembers that caller's outstanding calls. The checksum also covers record batches, because
 //! their own CRC excludes the base offset and the leader epoch.
@@ -34,7 +36,9 @@ use crate::ids::MetadataLogId;
 use crate::protocol::{Encoded, Request};
 
 /// The protocol versions that this build supports. `.ci/run upgrade` also makes builds with other ranges.
-pub(super) const VERSIONS: RangeInclusive<u16> = 2..=2;
+pub(super) const VERSIONS: RangeInclusive<u16> = 2..=3;
+/// The first protocol version that has fragments.
+pub(super) const FRAGMENTS_VERSION: u16 = 3;
 /// The limit on one node's outstanding calls to another, over all API keys.
 pub(super) const MAX_WINDOW_LEN: usize = 16_384;
 /// The size of the largest request or response. The rest of a frame is reserved for the envelope.
@@ -55,6 +59,7 @@ const MISSING: u8 = 6;
 const COMPLETED: u8 = 7;
 const EXPIRED: u8 = 8;
 const NEW_SESSION: u8 = 9;
+const FRAGMENT: u8 = 10;
 /// The bit of `kind` that marks a call that transfers records.
 const BULK_FLAG: u8 = 0x80;
 /// The bit of `kind` that marks a sender that has joined its cluster.
@@ -159,9 +164,27 @@ pub(super) fn response_len(response: &RawResponse) -> usize {
     }
 }
 
+/// A part of a frame that is too large for some transports.
+pub(super) struct Fragment {
+    pub(super) index: usize,
+    pub(super) count: usize,
+    pub(super) chunks: Vec<Bytes>,
+}
+
+impl Fragment {
+    pub(super) fn encode(self, call: CallId, cluster: &ClusterIdentity) -> Frame {
+        let mut header = start_header(FRAGMENT, call, cluster);
+        put_len(&mut header, self.index);
+        put_len(&mut header, self.count);
+        let frame = seal(header, self.chunks);
+        if call.is_bulk { frame.bulk() } else { frame }
+    }
+}
+
 /// A well-formed frame.
 pub(super) enum Decoded {
     Envelope(Envelope),
+    Fragment(CallId, Fragment),
     /// The sender has another protocol version, or belongs to another cluster.
     Incompatible(CallId),
     /// The sender found this node's call incompatible with its own version or cluster.
@@ -304,6 +327,11 @@ pub(super) fn decode(frame: Frame, own_cluster: &ClusterIdentity) -> Option<Deco
     }
     if !VERSIONS.contains(&version) || own_cluster.is_foreign(&cluster) {
         return Some(Decoded::Incompatible(call));
+    }
+    if kind == FRAGMENT {
+        let index = reader.u32()? as usize;
+        let count = reader.u32()? as usize;
+        return Some(Decoded::Fragment(call, Fragment { index, count, chunks: reader.chunks.into() }));
     }
     call.session = reader.u64()?;
     let body = match kind & !BULK_FLAG {

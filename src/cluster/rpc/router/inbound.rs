@@ -100,8 +100,12 @@ impl Inbound {
                 Some(Action::Run { request, timeout, permit })
             }
             Query::Probe { attempt } => session.status(id, attempt).map(Action::Reply),
-            Query::ResendResponse => match session.calls.get(&id)? {
-                CallState::Completed { response, .. } => Some(Action::Reply(Reply::Response(response.clone()))),
+            Query::ResendResponse => match session.calls.get_mut(&id)? {
+                CallState::Completed { response, expires_at, .. } => {
+                    // A response with many fragments can need many transmissions.
+                    *expires_at = now.after(RESPONSE_RETENTION);
+                    Some(Action::Reply(Reply::Response(response.clone())))
+                }
                 _ => None,
             },
         }

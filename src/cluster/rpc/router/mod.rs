@@ -22,8 +22,11 @@
 //! large request is sent again only if a probe finds that it has not arrived. A large response is sent again only if
 //! the caller learns from a probe that it was sent, but has not received it. This keeps a slow link from being flooded
 //! with copies.
+//!
+//! A large request or response travels in [fragments], so that no frame exceeds 4,000,000 bytes.
 
 mod envelope;
+mod fragments;
 #[cfg(any(all(test, not(loom)), feature = "internals"))]
 pub(crate) mod fuzzing;
 mod inbound;
@@ -38,8 +41,10 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use self::envelope::{
-    Body, CallId, Decoded, Envelope, MAX_PAYLOAD_BYTES, Query, RawResponse, Reply, VERSIONS, payload_len,
+    Body, CallId, Decoded, Envelope, FRAGMENTS_VERSION, MAX_PAYLOAD_BYTES, Query, RawResponse, Reply, VERSIONS,
+    payload_len,
 };
+use self::fragments::Reassembly;
 use self::inbound::{Action, Inbound, Permit};
 use self::outbound::{Outbound, Outcome};
 use self::typed::EncodeResponse;
@@ -85,6 +90,7 @@ pub(crate) struct Router {
     dispatch_sequence: AtomicU64,
     inbound: Mutex<Inbound>,
     outbound: Mutex<SortedMap<NodeId, Outbound>>,
+    reassembly: Mutex<Reassembly>,
     /// Wakes the calls that wait because too many others are outstanding.
     call_ended: Notify,
     /// The metadata logs of the clusters that this node knows to be superseded. Rejections name them.
@@ -127,6 +133,7 @@ impl Router {
             dispatch_sequence: AtomicU64::new(0),
             inbound: Mutex::new(Inbound::new(incarnation)),
             outbound: Mutex::default(),
+            reassembly: Mutex::default(),
             call_ended: Notify::default(),
             former_log_ids: Mutex::default(),
             superseded_log_ids: Mutex::default(),
@@ -293,6 +300,7 @@ impl Router {
         }
         let _dropped_after_unlock = std::mem::take(&mut *self.handlers.lock());
         self.inbound.lock().expire(MonotonicTime(u64::MAX));
+        self.reassembly.lock().expire(MonotonicTime(u64::MAX));
         let wakers: Vec<_> = self.outbound.lock().values_mut().flat_map(Outbound::fail_all).collect();
         for waker in wakers {
             waker.wake();
@@ -366,7 +374,15 @@ impl Router {
     }
 
     fn on_frame(&self, from: NodeId, frame: Frame) {
-        match envelope::decode(frame, self.cluster()) {
+        let decoded = match envelope::decode(frame, self.cluster()) {
+            Some(Decoded::Fragment(call, fragment)) => {
+                let joined = self.reassembly.lock().add(from, call, fragment, self.executor.now());
+                let Some(frame) = joined else { return };
+                envelope::decode(frame, self.cluster())
+            }
+            whole => whole,
+        };
+        match decoded {
             Some(Decoded::Envelope(Envelope { call, body: Body::Query(query) })) => self.on_query(from, call, query),
             Some(Decoded::Envelope(Envelope { call, body: Body::Reply(reply) })) => self.on_reply(from, call, reply),
             Some(Decoded::Incompatible(call)) => {
@@ -380,7 +396,7 @@ impl Router {
                 }
                 self.on_rejection(from, call, cluster);
             }
-            None => {
+            None | Some(Decoded::Fragment(..)) => {
                 self.malformed_frames.fetch_add(1, Ordering::Relaxed);
             }
         }
@@ -494,11 +510,24 @@ impl Router {
         loop {
             self.executor.sleep(EXPIRY_INTERVAL).await;
             self.inbound.lock().expire(self.executor.now());
+            self.reassembly.lock().expire(self.executor.now());
         }
     }
 
     fn send(&self, to: NodeId, envelope: Envelope) {
-        self.transport.send(to, envelope.encode(self.cluster()));
+        let call = envelope.call;
+        let frame = envelope.encode(self.cluster());
+        if call.version < FRAGMENTS_VERSION || !fragments::needs_split(&frame) {
+            self.transport.send(to, frame);
+            return;
+        }
+        let mut fragments = fragments::split(frame);
+        // A short queue drops the last fragments of every transmission, so vary which those are.
+        let first = self.env.next_seed() % fragments.len() as u64;
+        fragments.rotate_left(usize::try_from(first).unwrap_or_default());
+        for fragment in fragments {
+            self.transport.send(to, fragment.encode(call, self.cluster()));
+        }
     }
 
     fn cluster(&self) -> &ClusterIdentity {

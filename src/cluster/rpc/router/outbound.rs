@@ -179,6 +179,8 @@ impl Outbound {
                     // The peer has forgotten the old session. Do not resend the outstanding calls, because it may have
                     // run them already.
                     effects.wake = self.fail_all();
+                    // The peer may have restarted for an upgrade.
+                    self.version = *VERSIONS.end();
                 }
             }
         }

@@ -2,6 +2,7 @@
 
 mod bad_input;
 mod calls;
+mod large_messages;
 mod leader_changes;
 mod limits;
 
