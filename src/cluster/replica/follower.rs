@@ -32,7 +32,7 @@ use crate::util::backoff::Backoff;
 use crate::util::trace;
 
 /// The maximum number of bytes to fetch per partition and request. Kafka: `replica.fetch.max.bytes`.
-const MAX_FETCH_BYTES: u32 = 1 << 20;
+const MAX_FETCH_BYTES: u32 = 4 << 20;
 const MIN_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
 /// The time for which a follower serves consumers while its high watermark is stuck below its log end offset.

@@ -46,7 +46,8 @@ impl CatchUpLimit {
         if round_trip > target {
             let scaled = self.max_bytes as u128 * target.as_nanos() / round_trip.as_nanos();
             self.max_bytes = scaled.try_into().unwrap_or(MIN_BYTES);
-        } else if self.used_bytes > self.max_bytes / 2 {
+        } else if self.used_bytes > self.max_bytes / 3 {
+            // A read returns whole batches, so the limit can be the obstacle although less than half of it is used.
             self.max_bytes *= 2;
         }
         // The follower keeps a share of a link that the other partitions fill.

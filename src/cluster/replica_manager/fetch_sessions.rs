@@ -43,6 +43,8 @@ use crate::util::sync::{Mutex, Notify};
 
 /// The size limit of a response, which may be exceeded by one batch. Kafka: `replica.fetch.response.max.bytes`.
 pub(super) const MAX_RESPONSE_BYTES: u32 = 8 << 20;
+/// The size limit of one partition's records in a response, unless the [`CatchUpLimit`] adapts it to the link.
+const MAX_IN_SYNC_BYTES: usize = 1 << 20;
 /// A throttled partition is checked again after at most this time, because its rate may have been raised.
 const MAX_THROTTLE_WAIT: Duration = Duration::from_secs(1);
 /// The time for which offset updates are collected if consumers read from followers, and so wait for them.
@@ -352,7 +354,7 @@ impl FetchSessions {
             None => Some(replica.read_for(&fetch, max_bytes)),
         };
         if !priority.is_catching_up {
-            reads.start(id, draft, &queue, read);
+            reads.start(id, draft, &queue, move |max_bytes| read(max_bytes.min(MAX_IN_SYNC_BYTES)));
         } else if session.catch_up_limit.lock().remaining() == 0 {
             session.catching_up.push(id);
         } else {
