@@ -697,7 +697,7 @@ impl Fetcher {
             }
             Target::Remote(_) | Target::NoLeader => {
                 state.listener = None;
-                if !state.prefetch.has_remainder() {
+                if !state.prefetch.has_records() {
                     self.ready.remove(index);
                 }
             }
@@ -735,6 +735,8 @@ impl Fetcher {
     fn handle_nonempty_fetch(&mut self, index: usize, fetched: FetchData) -> FetchOutcome {
         // The lease may have expired during the read.
         if !self.has_valid_lease() {
+            // The position stays before `fetched`, so the batches after it are of no use.
+            self.assignment.state_mut(index).prefetch.buffered = None;
             return FetchOutcome::Idle;
         }
         let exceeds_bound = self.bound.as_ref().is_some_and(|bound| fetched.next_offset() > bound.end);
@@ -768,7 +770,8 @@ impl Fetcher {
             return FetchOutcome::Idle;
         }
         let buffered = self.assignment.state_mut(index).prefetch.buffered.take();
-        let Some(Buffered::Remainder(splitter)) = buffered else { return FetchOutcome::Idle };
+        let Some(Buffered::Remainder(splitter, later_batches)) = buffered else { return FetchOutcome::Idle };
+        self.assignment.state_mut(index).prefetch.set_later_batches(later_batches);
         let part = self.split(index, *splitter);
         self.advance_position(index, part)
     }
@@ -783,7 +786,8 @@ impl Fetcher {
         if let Some(remainder) = remainder {
             self.discard_previous_remainder();
             let state = self.assignment.state_mut(index);
-            state.prefetch.buffered = Some(Buffered::Remainder(Box::new(remainder)));
+            let later_batches = state.prefetch.take_ready().and_then(Result::ok);
+            state.prefetch.buffered = Some(Buffered::Remainder(Box::new(remainder), later_batches));
             self.remainder_owner = Some((Arc::clone(&state.topic), state.partition_index));
         }
         part
@@ -850,13 +854,19 @@ impl Fetcher {
         }
     }
 
-    /// Decodes the buffered result, if there is one that a poll may return.
+    /// Decodes up to `max_bytes` of the buffered result, if there is one that a poll may return.
     fn take_buffered(&mut self, index: usize) -> Result<Option<FetchData>> {
         let Some(result) = self.assignment.state_mut(index).prefetch.take_ready() else { return Ok(None) };
-        let raw = result?;
+        let mut raw = result?;
+        let later_batches = raw.split_off(self.options.max_bytes);
+        let split_offset = raw.next_offset;
         let state = &self.assignment.states()[index];
         let offset = state.remote_position().unwrap_or_default().offset;
         let fetched = FetchData::from_raw(raw, offset, self.options.isolation, state.max_decompressed_bytes())?;
+        // If decoding has stopped early, the rest is fetched again.
+        if fetched.next_offset() == split_offset {
+            self.assignment.state_mut(index).prefetch.set_later_batches(later_batches);
+        }
         Ok(Some(fetched))
     }
 
@@ -888,7 +898,9 @@ impl Fetcher {
         // The fetch skipped only invisible offsets, so there may be records after them.
         let key = PartitionId::new(state.topic_id(), state.partition_index);
         let skip_limit = *self.skip_limits.entry(key).or_insert(fetched.high_watermark());
-        if fetched.fetch_offset() < skip_limit { FetchOutcome::Retry } else { FetchOutcome::Idle }
+        // Nothing would wake the poll for records that are buffered already.
+        let should_continue = fetched.fetch_offset() < skip_limit || state.prefetch.has_records();
+        if should_continue { FetchOutcome::Retry } else { FetchOutcome::Idle }
     }
 
     /// Resets an out-of-range position, or returns `error` if the policy does not allow that.

@@ -98,6 +98,8 @@ impl ReaderBuilder {
     /// Sets the maximum total size in bytes of the batches returned by one poll. The first batch is returned even if it
     /// is larger.
     ///
+    /// From a distant node of a cluster, each partition fetches records for up to 16 polls at once.
+    ///
     /// Default: 256 KiB. Kafka: `fetch.max.bytes` (50 MiB) and `max.partition.fetch.bytes` (1 MiB).
     #[doc(alias = "fetch.max.bytes")]
     #[doc(alias = "max.partition.fetch.bytes")]

@@ -147,7 +147,16 @@ pub(super) struct Prefetch {
 
 impl Prefetch {
     pub(super) fn has_remainder(&self) -> bool {
-        matches!(self.buffered, Some(Buffered::Remainder(_)))
+        matches!(self.buffered, Some(Buffered::Remainder(..)))
+    }
+
+    pub(super) fn has_records(&self) -> bool {
+        matches!(self.buffered, Some(Buffered::Remainder(..) | Buffered::Ready(Ok(_))))
+    }
+
+    /// Buffers the batches that follow the records that a poll is about to return.
+    pub(super) fn set_later_batches(&mut self, batches: Option<RawFetch>) {
+        self.buffered = batches.map(|batches| Buffered::Ready(Ok(batches)));
     }
 
     /// Takes the buffered result if a poll can return it. Leaves an unconfirmed error or a remainder in place.
@@ -181,7 +190,8 @@ pub(super) enum Buffered {
     /// node confirms that it is still the leader.
     UnconfirmedError(Error),
     /// The records of a fetch that no poll has returned yet, because they exceeded `max_poll_records`.
-    Remainder(Box<FetchSplitter>),
+    /// The second field has the batches after those records, which are not decoded yet.
+    Remainder(Box<FetchSplitter>, Option<RawFetch>),
 }
 
 impl Buffered {

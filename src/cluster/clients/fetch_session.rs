@@ -16,7 +16,7 @@
 //! - A result is used only if the partition would still send the same query. A seek, pause, revocation or leader change
 //!   therefore discards it.
 //! - A partition has at most one buffered result, and no request is sent while the buffered results total
-//!   [`MAX_FETCH_BYTES`] or more.
+//!   the [size of a response](FetchSize) or more.
 //! - A *long poll* is a request that the node holds until it has records. It starts only once the buffered results are
 //!   consumed, and is replaced as soon as another partition becomes fetchable.
 
@@ -26,9 +26,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use super::fetch_size::FetchSize;
 use super::reads::{ReadClient, SessionResponse, fetch_request, fetch_result};
 use crate::cluster::rpc::consumer_sessions::{INITIAL_EPOCH, NO_SESSION};
-use crate::cluster::rpc::fetch_service::{MAX_FETCH_BYTES, needs_consumer_action};
+use crate::cluster::rpc::fetch_service::needs_consumer_action;
 use crate::error::{Error, OtherError, Result};
 use crate::ids::PartitionId;
 use crate::log::fetch::prefetcher::Demand;
@@ -50,6 +51,7 @@ pub(super) struct SessionHandler {
     /// The partitions that the next incremental request must list.
     unsent: SortedSet<PartitionId>,
     totals: Totals,
+    size: FetchSize,
     next_mode: FetchMode,
     in_flight: Option<InFlightFetch>,
 }
@@ -103,6 +105,7 @@ impl SessionHandler {
             partitions: SortedMap::new(),
             unsent: SortedSet::new(),
             totals: Totals::default(),
+            size: FetchSize::new(),
             next_mode: FetchMode::LongPoll,
             in_flight: None,
         }
@@ -181,7 +184,7 @@ impl SessionHandler {
             return false;
         }
         match self.next_mode {
-            FetchMode::Immediate => self.totals.buffered_bytes < MAX_FETCH_BYTES,
+            FetchMode::Immediate => self.totals.buffered_bytes < self.size.response_bytes(),
             FetchMode::LongPoll => self.totals.buffered == 0,
         }
     }
@@ -198,6 +201,10 @@ impl SessionHandler {
             }
         }
         let mut request = fetch_request(&self.take_unsent(), isolation);
+        request.max_bytes = u32::try_from(self.size.response_bytes()).unwrap_or(u32::MAX);
+        for partition in request.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
+            partition.partition_max_bytes = partition.partition_max_bytes.saturating_mul(self.size.polls_per_fetch());
+        }
         request.session_id = self.session_id;
         request.session_epoch = self.next_epoch;
         let mode = mem::replace(&mut self.next_mode, FetchMode::LongPoll);
@@ -236,9 +243,10 @@ impl SessionHandler {
     pub(super) fn receive(&mut self, waker: &Waker, received: &mut Vec<ReceivedFetch>) -> bool {
         let Some(fetch) = &mut self.in_flight else { return false };
         let Poll::Ready(result) = Pin::new(&mut fetch.task).poll(&mut Context::from_waker(waker)) else { return false };
+        let mode = fetch.mode;
         self.in_flight = None;
         match result {
-            Ok(response) => self.apply_response(response, received),
+            Ok(response) => self.apply_response(response, mode, received),
             Err(Error::Other(OtherError::InvalidFetchSession)) => self.needs_full_request = true,
             Err(error) => {
                 self.needs_full_request = true;
@@ -251,7 +259,7 @@ impl SessionHandler {
         true
     }
 
-    fn apply_response(&mut self, response: SessionResponse, received: &mut Vec<ReceivedFetch>) {
+    fn apply_response(&mut self, response: SessionResponse, mode: FetchMode, received: &mut Vec<ReceivedFetch>) {
         self.session_id = response.session_id;
         self.next_epoch = response.next_epoch;
         if response.session_id == NO_SESSION {
@@ -278,8 +286,11 @@ impl SessionHandler {
             }
         }
         // A response that reached the size limit has probably left out records.
-        if response_bytes >= MAX_FETCH_BYTES {
+        if response_bytes >= self.size.response_bytes() {
             self.next_mode = FetchMode::Immediate;
+        }
+        if mode == FetchMode::Immediate {
+            self.size.record(response_bytes, response.duration);
         }
     }
 }

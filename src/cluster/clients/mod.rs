@@ -1,6 +1,7 @@
 //! Sends the requests of this node's producers, consumers and group members to other nodes.
 
 mod fetch_session;
+mod fetch_size;
 pub(crate) mod group_route;
 mod groups;
 pub(crate) mod partitions;

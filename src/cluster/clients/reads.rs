@@ -32,6 +32,8 @@ pub(super) struct SessionResponse {
     pub(super) session_id: i32,
     pub(super) next_epoch: i32,
     pub(super) topics: Vec<FetchableTopicResponse>,
+    /// The time that the last request took.
+    pub(super) duration: Duration,
 }
 
 /// Sends queries to a given node.
@@ -65,6 +67,7 @@ impl ReadClient {
             } else {
                 self.router.env().request_deadline()
             };
+            let sent_at = self.router.executor().now();
             match self.router.call(node, &request, deadline).await {
                 Ok(FetchResponse { error: Some(error), .. }) | Err(error) => {
                     if has_follower || !is_routing_error(&error) {
@@ -80,7 +83,8 @@ impl ReadClient {
                     let previous_id = if is_full { NO_SESSION } else { request.session_id };
                     let has_session_changed = session_id != previous_id;
                     if request.max_wait.is_zero() || !responses.is_empty() || has_session_changed {
-                        return Ok(SessionResponse { session_id, next_epoch, topics: responses });
+                        let duration = self.router.executor().now().since(sent_at);
+                        return Ok(SessionResponse { session_id, next_epoch, topics: responses, duration });
                     }
                     if !is_full {
                         // The session now has the positions, so the next request need not list them.

@@ -33,7 +33,7 @@ use crate::util::sync::Mutex;
 
 pub(crate) const MAX_PARTITIONS_PER_REQUEST: usize = 100_000;
 /// The size limit of a response, which its last batch can exceed. Kafka: `fetch.max.bytes`.
-pub(crate) const MAX_FETCH_BYTES: usize = 4 << 20;
+pub(crate) const MAX_FETCH_BYTES: usize = 16 << 20;
 /// The maximum number of waiting fetches from one node. It exceeds the router's limit on outstanding calls, so it is
 /// reached only if the node has abandoned some fetches.
 const MAX_PARKED_PER_CLIENT: usize = 300;

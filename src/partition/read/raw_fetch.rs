@@ -36,6 +36,30 @@ impl RawFetch {
         }
     }
 
+    /// Keeps the leading batches that fit in `max_bytes`, and at least one. Returns the others, if there are any.
+    pub(crate) fn split_off(&mut self, max_bytes: usize) -> Option<Self> {
+        if self.records.len() <= max_bytes {
+            return None;
+        }
+        let mut last = BatchHeader::parse(&self.records).ok()?;
+        let mut size = usize::try_from(last.size()).ok()?;
+        loop {
+            // If a header is invalid, decoding stops there too.
+            let next = BatchHeader::parse(self.records.get(size..)?).ok()?;
+            let end = size + usize::try_from(next.size()).ok()?;
+            if end > max_bytes {
+                break;
+            }
+            size = end;
+            last = next;
+        }
+        let rest = Self { records: self.records.slice(size..), ..self.clone() };
+        self.records.truncate(size);
+        self.next_offset = last.next_offset();
+        self.leader_epoch = last.leader_epoch();
+        Some(rest)
+    }
+
     /// Validates and decompresses the leading batches. Returns them and the offset for the next read.
     ///
     /// Like a local read, this stops once it holds `max_decompressed_bytes` or reaches an unreadable batch, and fails
