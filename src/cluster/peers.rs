@@ -6,6 +6,7 @@
 
 use std::sync::{Arc, Weak};
 
+use super::clients::flow_control::FlowControl;
 use super::clients::group_route::ClusterRoute;
 use super::clients::partitions::ClusterPartitionClient;
 use super::clients::produce::ProduceClient;
@@ -40,6 +41,7 @@ use crate::partition::DecompressionSlots;
 pub(super) struct ClusterPeers {
     pub(super) scheduler: Arc<Scheduler>,
     pub(super) router: Arc<Router>,
+    pub(super) flow_control: Arc<FlowControl>,
     pub(super) metadata: Arc<MetadataCache>,
     pub(super) topics: Arc<LocalTopics>,
     pub(super) member: Arc<dyn Membership>,
@@ -94,6 +96,7 @@ impl Peers for ClusterPeers {
             continuations: Continuations::new(&self.router),
         };
         handler.register(&self.router);
+        handlers::path_probe::register(&self.router);
     }
 
     fn batch_sender(
@@ -113,6 +116,7 @@ impl Peers for ClusterPeers {
             executor: Arc::clone(self.scheduler.executor()),
             topics: Arc::clone(&self.topics),
             producer_ids: Arc::clone(producer_ids),
+            flow_control: Arc::clone(&self.flow_control),
             client,
             options,
         })

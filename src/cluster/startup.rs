@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::clients::flow_control::FlowControl;
 use super::disk_monitor::DiskMonitor;
 use super::membership::{ClusterDirectory, ClusterMember, LoadedMember, MemberContext, MemberOptions};
 use super::peers::ClusterPeers;
@@ -54,6 +55,7 @@ pub(crate) fn open_member(
     let member = start_member(&base, &router, &disk, loaded);
     let peers = ClusterPeers {
         scheduler: Arc::clone(&base.scheduler),
+        flow_control: FlowControl::new(&router, base.log_manager.topics()),
         router,
         metadata: Arc::clone(&base.metadata),
         topics: Arc::clone(base.log_manager.topics()),

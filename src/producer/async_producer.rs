@@ -89,6 +89,7 @@ impl AsyncProducer {
     /// The record is accepted by the poll that returns `Ok`. If the future is dropped earlier, the record is not sent.
     pub async fn send(&self, topic: &str, record: Record<'_>) -> Result<DeliveryFuture> {
         let context = &self.producer.context;
+        let policy = context.back_pressure.wait_async(topic, context.config.buffer_full_policy).await?;
         let mut metadata_may_lag = context.node.controller().can_metadata_lag();
         let mut memory_deadline = None;
         let mut reservation = None;
@@ -107,7 +108,7 @@ impl AsyncProducer {
                     metadata_may_lag = false;
                 }
                 Error::BufferExhausted { .. } => {
-                    let BufferFullPolicy::Block(timeout) = context.config.buffer_full_policy else { return Err(error) };
+                    let BufferFullPolicy::Block(timeout) = policy else { return Err(error) };
                     let now = context.node.clock().monotonic();
                     // The timeout starts with the first wait for memory.
                     let deadline = match memory_deadline {

@@ -34,6 +34,15 @@ impl BatchSize {
         self.current.load(Ordering::Relaxed)
     }
 
+    /// Halves the size until it is at most `max_bytes`, or is the configured size.
+    pub(super) fn shrink_to(&self, max_bytes: usize) {
+        let mut size = self.get();
+        while size > max_bytes.max(self.min) {
+            size /= 2;
+        }
+        self.current.store(size, Ordering::Relaxed);
+    }
+
     /// Doubles the size after a batch that was more than half full, and halves it after one that was nearly empty.
     pub(super) fn adapt(&self, batch_bytes: usize) {
         let current = self.get();

@@ -60,6 +60,8 @@ impl ClusterSender {
         let ready_at = linger_expiry.min(node.clock().monotonic());
         let deadline = ready_at.after(config.delivery_timeout);
         Arc::clone(&self.background).send(Box::new(SentBatch { batch, shared: None }), deadline);
+        queue.batch_size.shrink_to(self.background.max_batch_bytes());
+        queue.context.back_pressure.update(&queue.topic, &self.background);
         Ok(())
     }
 

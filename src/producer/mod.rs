@@ -39,6 +39,7 @@ mod appender;
 mod async_producer;
 #[cfg(feature = "async")]
 mod async_transaction;
+mod back_pressure;
 mod batch_size;
 mod buffer_pool;
 mod builder;
@@ -188,7 +189,9 @@ impl Producer {
     /// In a standalone log, this call waits for a sync if the producer is too far
     /// [ahead of the disk](ProducerBuilder::max_unsynced_bytes).
     ///
-    /// In a cluster, this call waits for the latest metadata before it reports an unknown topic or partition.
+    /// In a cluster, this call waits for the latest metadata before it reports an unknown topic or partition. It
+    /// also waits while more of the topic's records are queued than the network will carry soon, even if buffer memory
+    /// is free. [`BufferFullPolicy`] limits that wait.
     ///
     /// # Errors
     ///
@@ -214,7 +217,7 @@ impl Producer {
     /// require keys.
     pub fn send<'r>(&self, topic: &str, record: impl Borrow<Record<'r>>) -> Result<Delivery> {
         let record = record.borrow();
-        let policy = self.context.config.buffer_full_policy;
+        let policy = self.context.back_pressure.wait(topic, self.context.config.buffer_full_policy)?;
         match self.send_with_policy(topic, record, policy, None) {
             Err(error) if error.is_missing_metadata() && self.context.node.controller().can_metadata_lag() => {
                 self.context.node.sync_metadata(self.context.node.env().api_deadline())?;

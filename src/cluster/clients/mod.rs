@@ -2,6 +2,7 @@
 
 mod fetch_session;
 mod fetch_size;
+pub(crate) mod flow_control;
 pub(crate) mod group_route;
 mod groups;
 pub(crate) mod partitions;

@@ -82,6 +82,14 @@ impl PartitionSender for BackgroundSender {
         self.state.lock().window.has_backlog()
     }
 
+    fn is_overloaded(&self) -> bool {
+        self.state.lock().window.is_overloaded()
+    }
+
+    fn max_batch_bytes(&self) -> usize {
+        self.state.lock().window.flow.max_batch_bytes()
+    }
+
     fn completion(self: Arc<Self>) -> BoxFuture<'static, ()> {
         let pushed_count = self.state.lock().window.pushed_count();
         Box::pin(async move { self.progressed.until_true(|| self.completed_count() >= pushed_count).await })

@@ -39,6 +39,13 @@ pub(crate) trait PartitionSender: Send + Sync {
     /// Returns `true` if the newest batch is waiting to be sent or resent.
     fn has_backlog(&self) -> bool;
 
+    /// Returns `true` if the application should wait for the network before it sends more. An unavailable partition is
+    /// not overloaded.
+    fn is_overloaded(&self) -> bool;
+
+    /// Returns the size above which a batch would occupy the partition's links for too long.
+    fn max_batch_bytes(&self) -> usize;
+
     /// Returns a future that waits until the batches sent before this call are complete.
     fn completion(self: Arc<Self>) -> BoxFuture<'static, ()>;
 

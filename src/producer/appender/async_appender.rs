@@ -44,7 +44,7 @@ impl AsyncAppender {
     }
 
     /// Sends `records` as one atomic batch, like [`Appender::append`], and returns a future for its acknowledgement.
-    /// The call itself waits only if earlier batches have used up the memory.
+    /// The call itself waits only if earlier batches have used up the memory, or are waiting for a slow link.
     ///
     /// # Errors
     ///
@@ -54,6 +54,8 @@ impl AsyncAppender {
     ///
     /// The batch is accepted by the poll that returns `Ok`. If the future is dropped earlier, it is not sent.
     pub async fn append(&mut self, records: &[Record<'_>]) -> Result<DeliveryFuture> {
+        let context = &self.appender.producer.context;
+        context.back_pressure.wait_async(&self.appender.partition.topic, context.config.buffer_full_policy).await?;
         let mut result = self.appender.append_with_policy(records, BufferFullPolicy::Fail, None);
         if let Err(Error::BufferExhausted { limit }) = result {
             let context = &self.appender.producer.context;

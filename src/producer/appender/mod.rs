@@ -175,7 +175,9 @@ impl Appender {
     /// - A non-retriable error if the topic does not accept a record.
     /// - [`Error::BufferExhausted`] if earlier batches do not make room in time.
     pub fn append(&mut self, records: &[Record<'_>]) -> Result<Delivery> {
-        self.append_with_policy(records, self.producer.context.config.buffer_full_policy, None)
+        let context = &self.producer.context;
+        let policy = context.back_pressure.wait(&self.partition.topic, context.config.buffer_full_policy)?;
+        self.append_with_policy(records, policy, None)
     }
 
     /// Commits the batch that ends earlier appenders.

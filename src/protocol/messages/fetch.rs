@@ -55,6 +55,13 @@ structs! {
 
     struct InterruptFetchResponse {}
 
+    /// Asks a leader to send a probe to each of `followers`, and to respond once they have.
+    struct PathProbeRequest {
+        followers: Vec<NodeId>,
+    }
+
+    struct PathProbeResponse {}
+
     /// Asks another replica, which need not be the leader, for batches that are corrupt in the sender's replica.
     struct RepairFetchRequest {
         topic_id: TopicId,

@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use self::retries::{FirstAttempt, Retries, ends_transaction, may_have_been_written, may_succeed_on_retry};
 use self::sequencer::{NextSequence, Sequencer};
+use super::flow_control::{FlowControl, PartitionFlow};
 use super::produce::{Destination, ProduceClient};
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::appender::Attempt;
@@ -54,6 +55,7 @@ pub(crate) struct SendContext {
     pub(crate) executor: Arc<Executor>,
     pub(crate) topics: Arc<LocalTopics>,
     pub(crate) producer_ids: Arc<ProducerIdManager>,
+    pub(crate) flow_control: Arc<FlowControl>,
     pub(crate) client: ProduceClient,
     pub(crate) options: SenderOptions,
 }
@@ -61,6 +63,7 @@ pub(crate) struct SendContext {
 /// The batches of one partition that accept no more records, and that have no final result yet.
 pub(super) struct SendWindow {
     context: Arc<SendContext>,
+    pub(super) flow: PartitionFlow,
     topic_id: TopicId,
     partition: TopicPartition,
     batches: VecDeque<Batch>,
@@ -121,6 +124,7 @@ impl SendWindow {
     pub(super) fn new(context: &Arc<SendContext>, topic_id: TopicId, partition: TopicPartition) -> Self {
         Self {
             context: Arc::clone(context),
+            flow: PartitionFlow::new(&context.flow_control, topic_id, partition.partition, context.options.acks),
             topic_id,
             partition,
             batches: VecDeque::new(),
@@ -135,7 +139,8 @@ impl SendWindow {
         }
     }
 
-    pub(super) fn push(&mut self, records: Box<dyn ClosedBatch>, deadline: MonotonicTime) {
+    pub(super) fn push(&mut self, mut records: Box<dyn ClosedBatch>, deadline: MonotonicTime) {
+        self.flow.push_batch(records.builder().size_bytes());
         let progress = Progress::Queued;
         self.batches.push_back(Batch {
             records,
@@ -166,6 +171,11 @@ impl SendWindow {
         self.batches.back().is_some_and(|batch| matches!(batch.progress, Progress::Queued | Progress::AwaitingHead))
     }
 
+    /// Returns `true` if batches wait for the network, rather than for a retry, and more would only wait longer.
+    pub(super) fn is_overloaded(&self) -> bool {
+        self.has_backlog() && self.retries.last_error.is_none() && self.flow.is_overloaded()
+    }
+
     /// Returns the time at which [`Self::poll`] must next be called, or `None` if there are no batches.
     pub(super) fn deadline(&self) -> Option<MonotonicTime> {
         let expiry = self.batches.front()?.deadline;
@@ -184,6 +194,7 @@ impl SendWindow {
             return;
         }
 
+        self.flow.refresh_path();
         let leader = match self.find_leader() {
             Ok(leader) => leader,
             Err(error) => {
@@ -371,6 +382,7 @@ impl SendWindow {
     fn complete_head(&mut self, result: Result<Acknowledgement>) {
         let Some(head) = self.batches.pop_front() else { return };
         self.completed_count += 1;
+        self.flow.pop_batch();
         for batch in self.batches.iter_mut().take(MAX_IN_FLIGHT) {
             if matches!(batch.progress, Progress::AwaitingHead) {
                 batch.progress = Progress::Queued;
@@ -403,6 +415,10 @@ impl SendWindow {
 
             let can_pipeline = acknowledged_producer.is_some() && batch.producer == acknowledged_producer;
             if batch.is_queued() && (is_head || can_pipeline) {
+                let has_turn = self.flow.poll_turn(index, cx.waker());
+                if !has_turn {
+                    return;
+                }
                 let is_pipelined = !is_head;
                 let previous_epoch = if is_head { self.acknowledged_epoch } else { None };
                 let destination = Destination {
@@ -420,6 +436,7 @@ impl SendWindow {
                     batch.first_attempt = Some(FirstAttempt::begin(&self.context, self.topic_id));
                 }
                 let attempt = self.context.client.send(destination, &mut *batch.records);
+                let attempt = self.flow.track(attempt);
                 batch.progress = Progress::InFlight { attempt, epoch: leader.epoch, is_pipelined };
                 batch.poll(cx);
             }

@@ -1,0 +1,265 @@
+//! Keeps the producers of this node from filling the links that replication and heartbeats need too.
+//!
+//! A *path* consists of the links that a batch crosses before it is acknowledged: from this node to the leader, and
+//! from the leader to its in-sync followers. All producers and partitions with the same path share a limit on the bytes
+//! in flight, which follows the speed of the path.
+//!
+//! An acknowledgement shows that a batch has crossed its path. A late one does not show that the links are full,
+//! because the batch may be waiting for a disk. While batches are outstanding, the node therefore sends *probes* along
+//! the path. They queue behind records, but use no disk. A batch also counts as having crossed once two consecutive
+//! probes have followed it. One is not enough, because a follower fetches the batch only after the previous response.
+//!
+//! No guarantee depends on this module, which only delays batches.
+
+mod limit;
+mod window;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::Duration;
+
+use self::window::{PathWindow, Turn};
+use crate::clock::MonotonicTime;
+use crate::cluster::rpc::appender::Attempt;
+use crate::cluster::rpc::router::Router;
+use crate::log::manager::local_topics::LocalTopics;
+use crate::protocol::PathProbeRequest;
+use crate::types::{Acks, NodeId, PartitionState, TopicId};
+use crate::util::collections::SortedMap;
+use crate::util::sync::Mutex;
+
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+/// A partition or path that makes no progress for this long is taken to be unavailable rather than slow.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The paths of one node.
+pub(crate) struct FlowControl {
+    router: Arc<Router>,
+    topics: Arc<LocalTopics>,
+    paths: Mutex<SortedMap<PathNodes, Arc<Path>>>,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct PathNodes {
+    leader: NodeId,
+    followers: Vec<NodeId>,
+}
+
+impl FlowControl {
+    pub(crate) fn new(router: &Arc<Router>, topics: &Arc<LocalTopics>) -> Arc<Self> {
+        Arc::new(Self { router: Arc::clone(router), topics: Arc::clone(topics), paths: Mutex::default() })
+    }
+
+    /// Returns `None` if the partition is offline, or if its acknowledgements need no other node.
+    fn path(&self, state: &PartitionState, acks: Acks) -> Option<Arc<Path>> {
+        let leader = state.leader?;
+        let mut followers = if acks == Acks::All { state.isr.clone() } else { Vec::new() };
+        followers.retain(|node| *node != leader);
+        followers.sort_unstable();
+        if leader == self.router.env().node_id() && followers.is_empty() {
+            return None;
+        }
+        let nodes = PathNodes { leader, followers };
+        let mut paths = self.paths.lock();
+        if let Some(path) = paths.get(&nodes) {
+            return Some(Arc::clone(path));
+        }
+        paths.retain(|_, path| Arc::strong_count(path) > 1);
+        let window = Mutex::new(PathWindow::new(self.router.executor().now()));
+        let path = Arc::new(Path { router: Arc::clone(&self.router), nodes: nodes.clone(), window });
+        paths.insert(nodes, Arc::clone(&path));
+        // This probe goes ahead of the first batch, and so measures the empty path.
+        let probed = Arc::clone(&path);
+        self.router.executor().spawn(async move { probed.probe().await }).detach();
+        Some(path)
+    }
+}
+
+/// One producer's use of the path of one partition.
+pub(super) struct PartitionFlow {
+    control: Arc<FlowControl>,
+    topic_id: TopicId,
+    partition: u32,
+    acks: Acks,
+    /// The version of the metadata from which `path` was taken.
+    metadata_version: Option<u64>,
+    path: Option<Arc<Path>>,
+    /// The ticket of the next batch to send.
+    ticket: Option<Ticket>,
+    /// The sizes of the incomplete batches, oldest first.
+    batch_sizes: VecDeque<usize>,
+    backlog_bytes: usize,
+    last_sent_at: MonotonicTime,
+}
+
+impl PartitionFlow {
+    pub(super) fn new(control: &Arc<FlowControl>, topic_id: TopicId, partition: u32, acks: Acks) -> Self {
+        Self {
+            control: Arc::clone(control),
+            topic_id,
+            partition,
+            acks,
+            metadata_version: None,
+            path: None,
+            ticket: None,
+            batch_sizes: VecDeque::new(),
+            backlog_bytes: 0,
+            last_sent_at: MonotonicTime::default(),
+        }
+    }
+
+    pub(super) fn push_batch(&mut self, bytes: usize) {
+        self.batch_sizes.push_back(bytes);
+        self.set_backlog(self.backlog_bytes + bytes);
+    }
+
+    /// Records that the oldest batch is complete.
+    pub(super) fn pop_batch(&mut self) {
+        let bytes = self.batch_sizes.pop_front().unwrap_or_default();
+        self.set_backlog(self.backlog_bytes - bytes);
+        if self.batch_sizes.is_empty() {
+            self.ticket = None;
+        }
+    }
+
+    /// Moves to another path if the leader or the ISR has changed.
+    pub(super) fn refresh_path(&mut self) {
+        let version = Some(self.control.topics.version());
+        if version == self.metadata_version {
+            return;
+        }
+        self.metadata_version = version;
+        let path = self.find_path();
+        if path.as_ref().map(Arc::as_ptr) == self.path.as_ref().map(Arc::as_ptr) {
+            return;
+        }
+        let backlog_bytes = self.backlog_bytes;
+        self.set_backlog(0);
+        self.ticket = None;
+        self.path = path;
+        self.set_backlog(backlog_bytes);
+    }
+
+    /// Returns `true` if the incomplete batch at `index` may be sent. Otherwise, wakes `waker` once it may.
+    pub(super) fn poll_turn(&mut self, index: usize, waker: &Waker) -> bool {
+        let Some(path) = &self.path else { return true };
+        let ticket = self.ticket.get_or_insert_with(|| path.add(self.topic_id, self.batch_sizes[index]));
+        path.window.lock().poll_turn(ticket.turn, waker)
+    }
+
+    /// Counts the batch that has had its turn as in flight, until `attempt` ends.
+    pub(super) fn track(&mut self, attempt: Attempt) -> Attempt {
+        let Some(ticket) = self.ticket.take() else { return attempt };
+        self.last_sent_at = ticket.path.now();
+        Box::pin(async move {
+            let acknowledgement = attempt.await?;
+            ticket.acknowledge();
+            Ok(acknowledgement)
+        })
+    }
+
+    /// Returns `true` if the path is making progress, but has more of a backlog than it will carry soon.
+    pub(super) fn is_overloaded(&self) -> bool {
+        let Some(path) = &self.path else { return false };
+        let window = path.window.lock();
+        if window.backlog_bytes <= window.limit.max_backlog_bytes() {
+            return false;
+        }
+        let progressed_at = if self.ticket.is_some() { window.oldest_send() } else { Some(self.last_sent_at) };
+        progressed_at.is_some_and(|time| path.now().since(time) < STALL_TIMEOUT)
+    }
+
+    pub(super) fn max_batch_bytes(&self) -> usize {
+        let Some(path) = &self.path else { return usize::MAX };
+        path.window.lock().limit.max_batch_bytes(self.backlog_bytes)
+    }
+
+    fn find_path(&self) -> Option<Arc<Path>> {
+        let topic = self.control.topics.get_by_id(self.topic_id).ok()?;
+        let route = topic.route(self.partition).ok()?;
+        self.control.path(&route.state, self.acks)
+    }
+
+    fn set_backlog(&mut self, bytes: usize) {
+        if let Some(path) = &self.path {
+            let mut window = path.window.lock();
+            window.backlog_bytes = window.backlog_bytes - self.backlog_bytes + bytes;
+        }
+        self.backlog_bytes = bytes;
+    }
+}
+
+struct Path {
+    router: Arc<Router>,
+    nodes: PathNodes,
+    window: Mutex<PathWindow>,
+}
+
+impl Path {
+    fn now(&self) -> MonotonicTime {
+        self.router.executor().now()
+    }
+
+    fn add(self: &Arc<Self>, topic: TopicId, bytes: usize) -> Ticket {
+        let mut window = self.window.lock();
+        let turn = window.add(topic, bytes, self.now());
+        let had_prober = std::mem::replace(&mut window.has_prober, true);
+        drop(window);
+        if !had_prober {
+            self.router.executor().spawn(Arc::clone(self).probe_until_idle()).detach();
+        }
+        Ticket { path: Arc::clone(self), turn }
+    }
+
+    /// Sends a probe whenever a batch has been in flight for a whole interval.
+    async fn probe_until_idle(self: Arc<Self>) {
+        let mut previous_start = None;
+        loop {
+            let start = self.now();
+            self.router.executor().sleep(PROBE_INTERVAL).await;
+            let oldest_send = {
+                let mut window = self.window.lock();
+                let Some(time) = window.oldest_send() else {
+                    window.has_prober = false;
+                    return;
+                };
+                time
+            };
+            if oldest_send <= start {
+                self.probe().await;
+                if let Some(time) = previous_start {
+                    self.window.lock().confirm_sent_by(time, self.now());
+                }
+            }
+            previous_start = Some(start);
+        }
+    }
+
+    async fn probe(&self) {
+        let request = PathProbeRequest { followers: self.nodes.followers.clone() };
+        let start = self.now();
+        // An error has crossed the link too. After a timeout, the batches before the probe have timed out as well.
+        let _ = self.router.call(self.nodes.leader, &request, self.router.env().request_deadline()).await;
+        let now = self.now();
+        self.window.lock().limit.record_probe(now.since(start), now);
+    }
+}
+
+/// A batch's place in the window of a path. Dropping it frees the place.
+struct Ticket {
+    path: Arc<Path>,
+    turn: Turn,
+}
+
+impl Ticket {
+    fn acknowledge(self) {
+        self.path.window.lock().acknowledge(self.turn, self.path.now());
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        self.path.window.lock().cancel(self.turn, self.path.now());
+    }
+}
