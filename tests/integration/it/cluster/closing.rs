@@ -127,7 +127,7 @@ fn slow_close_is_not_cut_short_even_without_a_controller() {
         cluster.kill(0);
         cluster.limit_bandwidth(4, leader, Some(20_000));
         for _ in 0..150 {
-            producer.send("t", Record::new(&"v".repeat(9000)).partition(1)).unwrap();
+            producer.try_send("t", Record::new(&"v".repeat(9000)).partition(1)).unwrap();
         }
         let start = cluster.now();
         close(cluster.log(4), producer).unwrap();

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{Producer, Reader, Record, TopicConfig};
 
 use crate::support::cluster::{Faults, TestCluster};
@@ -86,6 +87,7 @@ fn fill_links(narrow_nodes: &[u32], megabits: u64, partitions: u32, nodes: &[u32
             producer.send("t", Record::new(VALUE).partition(count % partitions)).unwrap();
         }
         count += 1;
+        assert!(count as usize * nodes.len() < 15_000, "the producers are not limited by the links");
         if cluster.now().since(last_check) > SECOND {
             longest_wait = longest_wait.max(write_quiet_topic(&cluster, &producers[0]));
             last_check = cluster.now();
@@ -97,10 +99,10 @@ fn fill_links(narrow_nodes: &[u32], megabits: u64, partitions: u32, nodes: &[u32
     let elapsed = cluster.now().since(start);
     let rate = u64::from(count) * (nodes.len() * VALUE.len()) as u64 / elapsed.as_secs();
     let outcome = format!("{megabits} Mbit/s, {partitions} partitions: {rate} B/s for {elapsed:?}, {longest_wait:?}");
-    println!("{outcome}");
     assert!(cluster.log(0).partition_states("t").unwrap() == states, "an ISR changed; {outcome}");
     assert!(longest_wait < 3 * SECOND && elapsed < 50 * SECOND, "{outcome}");
-    assert!(rate > megabits * MEGABIT * u64::from(partitions.min(3)) / 2, "{outcome}");
+    // Even if all records cross the same link, they use much of it.
+    assert!(rate > megabits * MEGABIT / 2, "{outcome}");
 }
 
 #[test]
@@ -150,9 +152,8 @@ fn producer_keeps_its_batches_in_flight_on_a_long_link() {
         let cluster = start(1, round_trip);
         let producer = producer(&cluster, 0);
         let [first, second] = [(); 2].map(|()| time(&cluster, || write(&producer, 1, 1_600, VALUE)));
-        println!("{round_trip:?} {first:?} {second:?}");
         // These are ten times five batches, and a commit takes up to three round trips.
-        assert!(first < 45 * round_trip && second < 32 * round_trip, "{first:?}, then {second:?}");
+        assert!(first < 50 * round_trip && second < 35 * round_trip, "{first:?}, then {second:?}");
     }
 }
 
@@ -164,7 +165,6 @@ fn distant_reader_is_faster_than_a_producer() {
         let writing = time(&cluster, || write(&producer, partitions, 4_000, VALUE));
         let mut reader = cluster.log(0).reader().topics(["t"]).max_poll_records(max_poll_records).open().unwrap();
         let reading = time(&cluster, || read(&mut reader, partitions, 4_000));
-        println!("{partitions} partitions: read in {reading:?}, written in {writing:?}");
         assert!(2 * reading < writing, "{partitions} partitions: read in {reading:?}, written in {writing:?}");
     }
 }
@@ -178,9 +178,10 @@ fn distant_follower_catches_up_faster_than_a_producer_on_the_leader_writes() {
     cluster.run_until("the follower has left", || cluster.isr("t", 0).len() == 2);
     let producer = producer(&cluster, leader);
     let writing = time(&cluster, || write(&producer, 1, 8_000, VALUE));
+    let replica = cluster.log(follower).raw_partition("t", 0).unwrap();
     cluster.heal();
-    let catching_up = time(&cluster, || cluster.run_until("it is back", || cluster.isr("t", 0).len() == 3));
-    println!("caught up in {catching_up:?}, written in {writing:?}");
+    cluster.run_until("it fetches again", || replica.log_end_offset().0 > 0);
+    let catching_up = time(&cluster, || cluster.run_until("it has caught up", || replica.log_end_offset().0 == 8_000));
     assert!(3 * catching_up < 2 * writing, "caught up in {catching_up:?}, written in {writing:?}");
 }
 

@@ -389,6 +389,12 @@ fn only_the_default_batch_size_grows() {
     // The first five batches of 16, 32, 64, 128 and 256 KiB hold 3, 6, 13, 26 and 52 records.
     for (is_default, records_in_flight) in [(true, 100), (false, 15)] {
         let (cluster, [leader, follower, _]) = start();
+        // Another producer shows the node that its links are fast.
+        let other = cluster.log(leader).producer().open().unwrap();
+        for _ in 0..400 {
+            send(&other, &value);
+        }
+        other.flush().unwrap();
         let mut builder = cluster.log(leader).producer();
         if !is_default {
             builder = builder.batch_size(16 << 10);
@@ -399,7 +405,7 @@ fn only_the_default_batch_size_grows() {
         for _ in 0..120 {
             send(&producer, &value);
         }
-        assert_eq!(cluster.values(leader, TOPIC, 0).len(), 1 + records_in_flight);
+        assert_eq!(cluster.values(leader, TOPIC, 0).len(), 401 + records_in_flight);
     }
 }
 
