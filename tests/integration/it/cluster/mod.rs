@@ -40,3 +40,4 @@ mod topic_id;
 mod transactions;
 mod trust;
 mod unclean;
+mod waiting_callers;
