@@ -213,20 +213,20 @@ impl RecordAccumulator {
         }
     }
 
-    /// Sends the open batches of a producer in a cluster. Returns a future that waits until every batch sent so far is
-    /// acknowledged or has failed.
+    /// Sends the open batches of a producer in a cluster as soon as possible. Returns a future that waits until those
+    /// and all earlier batches are acknowledged or have failed.
     pub(super) fn send_all(&self) -> impl Future<Output = ()> + use<> {
-        let mut completions = Vec::new();
+        let mut pending = Vec::new();
         self.context.send_together(|| {
             for queue in self.linger_queue.incomplete_queues() {
-                // A failure is reported through the batch's deliveries and the next `flush`.
-                let _ = queue.flush_all();
-                completions.push(queue.sender.completion());
+                queue.sender.begin_flush(&queue, &mut pending);
             }
         });
+        // The newest batch usually completes last. Waiting for it first saves waking up for the others.
+        let newest = pending.iter().max_by_key(|batch| batch.id).cloned();
         async move {
-            for completion in completions {
-                completion.await;
+            for batch in newest.iter().chain(&pending) {
+                batch.completed().await;
             }
         }
     }
@@ -253,6 +253,8 @@ impl RecordAccumulator {
     fn check_no_pending_records(&self) -> Result<()> {
         let mut queues = SortedMap::new();
         for queue in self.linger_queue.incomplete_queues() {
+            // The sender counts only closed batches. A failure is reported through the batch's deliveries.
+            let _ = queue.flush_all();
             queues.insert(TopicPartition::from((&*queue.topic, queue.index())), queue);
         }
         let records = match queues.values().map(|queue| queue.sender.pending_records()).sum::<usize>() {

@@ -128,9 +128,9 @@ impl ProducerBuilder {
     /// [`Log::tick`](crate::Log::tick) appends it.
     ///
     /// In a cluster, a batch waits for up to 5 ms while the producer has unacknowledged batches, so that requests grow
-    /// with the load. A batch also stays open while an earlier batch for its partition is waiting to be sent. If more
-    /// than half of the buffer memory is in use, or more than 32 batches are unacknowledged, it stays open until the
-    /// earlier batch is acknowledged.
+    /// with the load. If more than half of the buffer memory is in use, or more than 32 batches are unacknowledged, it
+    /// stays open until the earlier batches of its partition are acknowledged. Waiting or flushing ends these delays.
+    /// A batch that cannot be sent yet always stays open, so concurrent callers share it.
     #[doc(alias = "linger.ms")]
     pub fn linger(mut self, linger: Duration) -> Self {
         self.config.linger = linger;
@@ -140,7 +140,8 @@ impl ProducerBuilder {
     /// Sets how long a batch is retried in a cluster before it fails with [`Error::DeliveryTimedOut`] (Kafka:
     /// `delivery.timeout.ms`). Default: 120 s. It has no effect on a standalone log.
     ///
-    /// Unlike in Kafka, it does not include the [`linger`](Self::linger) time.
+    /// Unlike in Kafka, it does not include the [`linger`](Self::linger) time. The records of a batch share its
+    /// deadline, so a record that joins a waiting batch can fail sooner.
     #[doc(alias = "delivery.timeout.ms")]
     pub fn delivery_timeout(mut self, timeout: Duration) -> Self {
         self.config.delivery_timeout = timeout;

@@ -1,9 +1,13 @@
 //! Passes a producer's batches for one partition of a cluster to the [`PartitionSender`] that delivers them in the
 //! background. A batch has its result once it is acknowledged, or has failed and will not be retried.
+//!
+//! A batch is *due* once its linger time has expired or a caller waits for it. A due batch that cannot be sent yet stays
+//! open, and a task closes it later. If 100 threads each send a record and wait, the first five records fill the send
+//! window, and the other 95 share one batch.
 
 use std::mem;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,9 +15,10 @@ use bytes::Bytes;
 use super::context::ProducerContext;
 use super::linger_queue::BatchId;
 use super::partition_queue::{BatchCompletion, BatchMetadata, FlushScope, PartitionQueue, ProducerBatch, Sender};
+use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
-use crate::log::produce::{Acknowledgement, ClosedBatch, PartitionSender};
-use crate::log::runtime::executor::{BoxFuture, Task};
+use crate::log::produce::{Acknowledgement, ClosedBatch, MAX_IN_FLIGHT, PartitionSender, Readiness};
+use crate::log::runtime::executor::Task;
 use crate::partition::AppendCondition;
 use crate::record::builder::BatchBuilder;
 use crate::types::Compression;
@@ -23,28 +28,101 @@ use crate::util::sync::Mutex;
 /// Every batch has a fixed cost, so a queue of nearly empty ones would add more latency than it saves.
 const BUSY_BATCHES: usize = 32;
 
-/// The task, if any, that flushes an expired batch once the partition is no longer congested.
-type DeferredFlush = Option<Task<()>>;
+/// The limit on [`Trigger::gathering_time`]. The latency that it is based on can include a whole failover.
+const MAX_GATHERING_TIME: Duration = Duration::from_millis(50);
 
 pub(super) struct ClusterSender {
     background: Arc<dyn PartitionSender>,
-    send_lock: Mutex<DeferredFlush>,
+    send_lock: Mutex<SendState>,
+}
+
+#[derive(Default)]
+struct SendState {
+    /// Set if the oldest unsent batch is due.
+    deferred: Option<DeferredFlush>,
+    /// The newest batch that the background sender has received. It completes after all earlier ones.
+    last_sent: Weak<BatchCompletion>,
+}
+
+/// Flushes a due batch once it can be sent.
+struct DeferredFlush {
+    due_at: MonotonicTime,
+    trigger: Trigger,
+    _task: Task<()>,
+}
+
+/// Why a batch is due, in order of urgency.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Trigger {
+    LingerExpired,
+    CallerWaits,
+}
+
+impl Trigger {
+    /// Returns how much longer a due batch should collect records, or `None` while it must wait for earlier batches.
+    ///
+    /// An acknowledgement wakes many callers at once. If each sent its next record immediately, the first few would
+    /// fill the send window, and all others would lose a round trip. So if there are more callers than the window has
+    /// batches, those batches are spread evenly over the round trip.
+    #[expect(clippy::cast_possible_truncation, reason = "the constant is small")]
+    fn gathering_time(self, queue: &PartitionQueue, readiness: Readiness) -> Option<Duration> {
+        let latency = match readiness {
+            Readiness::Idle => return Some(Duration::ZERO),
+            Readiness::Blocked => return None,
+            Readiness::CanPipeline { latency } => latency,
+        };
+        match self {
+            Self::LingerExpired if is_producer_busy(queue) => None,
+            Self::CallerWaits if queue.context.waiting_callers() > MAX_IN_FLIGHT => {
+                Some(MAX_GATHERING_TIME.min(latency / MAX_IN_FLIGHT as u32))
+            }
+            Self::LingerExpired | Self::CallerWaits => Some(Duration::ZERO),
+        }
+    }
 }
 
 impl ClusterSender {
     pub(super) fn new(background: Arc<dyn PartitionSender>) -> Self {
-        Self { background, send_lock: Mutex::new(None) }
+        Self { background, send_lock: Mutex::default() }
     }
 
-    fn send_batches(&self, queue: &PartitionQueue, deferred: &mut DeferredFlush, scope: FlushScope) -> Result<()> {
-        queue.take_batches(scope, |batch| {
-            // Cancel any deferred flush. It can only be for the oldest unsent batch, which is this one.
-            *deferred = None;
-            self.send_batch(queue, batch)
-        })
+    /// Sends the batches up to `last`. If that is the open batch, it may stay open until it can be sent.
+    fn flush_due(&self, queue: &Arc<PartitionQueue>, last: BatchId, trigger: Trigger) -> Result<()> {
+        let mut state = self.send_lock.lock();
+        let can_send_now = trigger.gathering_time(queue, self.background.readiness()) == Some(Duration::ZERO);
+        if can_send_now || !queue.is_only_unsent_batch(last) {
+            return self.send_batches(queue, &mut state, FlushScope::UpTo(last));
+        }
+        let due_at = match &state.deferred {
+            Some(deferred) if deferred.trigger >= trigger => return Ok(()),
+            Some(deferred) => deferred.due_at,
+            None => queue.context.node.clock().monotonic(),
+        };
+        queue.linger_queue.mark_in_flight(last);
+        state.deferred =
+            Some(DeferredFlush { due_at, trigger, _task: self.spawn_deferred_flush(queue, last, trigger) });
+        Ok(())
     }
 
-    fn send_batch(&self, queue: &PartitionQueue, mut batch: ProducerBatch) -> Result<()> {
+    /// Makes `batch` due, unless an earlier caller has done so.
+    fn flush_awaited(&self, batch: &BatchCompletion) {
+        let is_first_caller = batch.claim_flush();
+        if is_first_caller {
+            // A failure is stored in the batch.
+            let _ = self.flush_due(&batch.queue, batch.id, Trigger::CallerWaits);
+        }
+    }
+
+    fn send_batches(&self, queue: &PartitionQueue, state: &mut SendState, scope: FlushScope) -> Result<()> {
+        queue.take_batches(scope, |batch| self.send_batch(queue, state, batch))
+    }
+
+    fn send_batch(&self, queue: &PartitionQueue, state: &mut SendState, mut batch: ProducerBatch) -> Result<()> {
+        // A deferred flush can only be for the oldest unsent batch, which is this one. Dropping it cancels its task.
+        let due_at = match state.deferred.take() {
+            Some(deferred) => deferred.due_at,
+            None => queue.context.node.clock().monotonic(),
+        };
         queue.batch_size.adapt(batch.buffer.builder.size_bytes());
         if batch.compression != Compression::None {
             if let Err(error) = batch.with_compression(|builder| queue.limits().check_size(builder)) {
@@ -53,24 +131,28 @@ impl ClusterSender {
             }
             batch.buffer.detach_compression_buffer();
         }
-        let ProducerContext { node, config, txn_manager, .. } = &*queue.context;
+        let ProducerContext { config, txn_manager, .. } = &*queue.context;
         batch.buffer.builder.transactional(txn_manager.is_some());
-        // The delivery timeout starts now, or when the linger time expired if that was earlier.
+        // The delivery timeout starts when the batch becomes due, even if the linger timer is late.
         let linger_expiry = batch.completion.id.opened_at().after(config.linger);
-        let ready_at = linger_expiry.min(node.clock().monotonic());
-        let deadline = ready_at.after(config.delivery_timeout);
+        let deadline = due_at.min(linger_expiry).after(config.delivery_timeout);
+        state.last_sent = Arc::downgrade(&batch.completion);
         Arc::clone(&self.background).send(Box::new(SentBatch { batch, shared: None }), deadline);
         queue.batch_size.shrink_to(self.background.max_batch_bytes());
         queue.context.back_pressure.update(&queue.topic, &self.background);
         Ok(())
     }
 
-    fn spawn_deferred_flush(&self, queue: &Arc<PartitionQueue>, batch_id: BatchId) -> Task<()> {
+    fn spawn_deferred_flush(&self, queue: &Arc<PartitionQueue>, batch_id: BatchId, trigger: Trigger) -> Task<()> {
         let executor = queue.context.node.scheduler().executor();
         let queue = Arc::clone(queue);
         let background = Arc::clone(&self.background);
         executor.spawn(async move {
-            background.progressed().until_true(|| !is_congested(&queue, &*background)).await;
+            let progressed = background.progressed();
+            let gathering_time = progressed.until(|| trigger.gathering_time(&queue, background.readiness())).await;
+            let executor = queue.context.node.scheduler().executor();
+            let idle = progressed.until_true(|| background.readiness() == Readiness::Idle);
+            executor.timeout_at(executor.now().after(gathering_time), idle).await;
             // A failure is reported through the batch's deliveries.
             let _ = queue.flush_batch(batch_id);
         })
@@ -83,47 +165,44 @@ impl Sender for ClusterSender {
     }
 
     fn try_flush(&self, queue: &PartitionQueue, last: BatchId) -> Option<Result<()>> {
-        if !self.background.is_idle() {
+        if self.background.readiness() != Readiness::Idle {
             return None;
         }
-        let mut deferred = self.send_lock.try_lock()?;
-        Some(self.send_batches(queue, &mut deferred, FlushScope::UpTo(last)))
+        let mut state = self.send_lock.try_lock()?;
+        Some(self.send_batches(queue, &mut state, FlushScope::UpTo(last)))
     }
 
     fn flush_expired(&self, queue: &Arc<PartitionQueue>, last: BatchId) -> Result<()> {
-        let mut deferred = self.send_lock.lock();
-        if is_congested(queue, &*self.background) && queue.is_only_unsent_batch(last) {
-            queue.linger_queue.mark_in_flight(last);
-            *deferred = Some(self.spawn_deferred_flush(queue, last));
-            return Ok(());
-        }
-        self.send_batches(queue, &mut deferred, FlushScope::UpTo(last))
+        self.flush_due(queue, last, Trigger::LingerExpired)
     }
 
     fn flush_before_wait(&self, batch: &BatchCompletion) {
-        if self.background.is_idle() {
+        if self.background.readiness() == Readiness::Idle {
             // Save the time of waking another thread.
-            batch.queue.context.node.scheduler().executor().call_then_poll_own_tasks(|| batch.flush());
+            batch.queue.context.node.scheduler().executor().call_then_poll_own_tasks(|| self.flush_awaited(batch));
         } else {
-            batch.flush();
+            self.flush_awaited(batch);
         }
     }
 
     fn wait(&self, batch: &BatchCompletion) -> Result<Acknowledgement> {
-        let scheduler = batch.queue.context.node.scheduler();
-        if batch.result().is_none() {
-            scheduler.executor().call_then_poll_own_tasks(|| batch.flush());
+        if let Some(result) = batch.position() {
+            return result;
         }
-        scheduler.block_on(self.background.progressed().until(|| batch.position()))?
+        let _caller = batch.queue.context.register_waiting_caller();
+        let scheduler = batch.queue.context.node.scheduler();
+        scheduler.executor().call_then_poll_own_tasks(|| self.flush_awaited(batch));
+        scheduler.block_on(batch.completed())?;
+        batch.position().ok_or(Error::Internal { reason: "the batch is complete but has no result" })?
     }
 
     fn wait_timeout(&self, batch: &Arc<BatchCompletion>, timeout: Duration) -> Option<Result<Acknowledgement>> {
+        let _caller = batch.queue.context.register_waiting_caller();
         let scheduler = batch.queue.context.node.scheduler();
         let executor = scheduler.executor();
         let deadline = executor.now().after(timeout);
-        executor.call_then_poll_own_tasks(|| batch.flush());
-        let completion = self.background.progressed().until_true(|| batch.result().is_some());
-        match scheduler.block_on(executor.timeout_at(deadline, completion)) {
+        executor.call_then_poll_own_tasks(|| self.flush_awaited(batch));
+        match scheduler.block_on(executor.timeout_at(deadline, batch.completed())) {
             Ok(_) => batch.position(),
             Err(error) => Some(Err(error)),
         }
@@ -133,8 +212,17 @@ impl Sender for ClusterSender {
         batch.position()
     }
 
-    fn completion(&self) -> BoxFuture<'static, ()> {
-        Arc::clone(&self.background).completion()
+    fn begin_flush(&self, queue: &PartitionQueue, pending: &mut Vec<Arc<BatchCompletion>>) {
+        // With the send lock, no batch is on its way from the queue to the background sender.
+        let state = self.send_lock.lock();
+        pending.extend(state.last_sent.upgrade());
+        let unsent = queue.unsent_batches();
+        drop(state);
+        if let Some(newest) = unsent.last() {
+            // A failure is reported through the batch's deliveries and the flush.
+            let _ = self.flush_due(&newest.queue, newest.id, Trigger::CallerWaits);
+        }
+        pending.extend(unsent);
     }
 
     fn pending_records(&self) -> usize {
@@ -199,11 +287,8 @@ impl ClosedBatch for SentBatch {
     }
 }
 
-/// Returns `true` if earlier batches are waiting to be sent, or are in flight while the producer is busy.
-fn is_congested(queue: &PartitionQueue, sender: &dyn PartitionSender) -> bool {
-    if sender.is_idle() {
-        return false;
-    }
+/// Returns `true` if the producer is short of memory, or has many batches in flight.
+fn is_producer_busy(queue: &PartitionQueue) -> bool {
     let pool = &queue.context.buffer_pool;
-    sender.has_backlog() || pool.used() > pool.limit() / 2 || queue.linger_queue.in_flight_count() > BUSY_BATCHES
+    pool.used() > pool.limit() / 2 || queue.linger_queue.in_flight_count() > BUSY_BATCHES
 }

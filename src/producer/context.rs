@@ -1,6 +1,6 @@
 //! State shared by a producer's partition queues: configuration, identity, buffer pool and failures.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -41,6 +41,16 @@ pub(super) struct ProducerContext {
     /// It is started on first use.
     sync_thread: OnceLock<SyncThread>,
     failures: Mutex<Failures>,
+    waiting_callers: AtomicUsize,
+}
+
+/// Counts a thread in [`ProducerContext::waiting_callers`] until it is dropped.
+pub(super) struct WaitingCaller<'a>(&'a AtomicUsize);
+
+impl Drop for WaitingCaller<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 /// The thread that waits for syncs on behalf of delivery callbacks and futures, and then runs the callbacks and wakes
@@ -99,6 +109,7 @@ impl ProducerContext {
             thread: OnceLock::new(),
             sync_thread: OnceLock::new(),
             failures: Mutex::default(),
+            waiting_callers: AtomicUsize::new(0),
             producer_id,
             config,
         })
@@ -165,6 +176,16 @@ impl ProducerContext {
             Some(sender) => sender.send_together(&mut send),
             None => send(),
         }
+    }
+
+    /// In a cluster, returns the number of threads that are blocked until records are acknowledged.
+    pub(super) fn waiting_callers(&self) -> usize {
+        self.waiting_callers.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn register_waiting_caller(&self) -> WaitingCaller<'_> {
+        self.waiting_callers.fetch_add(1, Ordering::Relaxed);
+        WaitingCaller(&self.waiting_callers)
     }
 
     #[cold]

@@ -50,6 +50,9 @@ impl Delivery {
     /// If the record's batch is still open, this call appends it without waiting for `linger`. With `Acks::All`, it
     /// then waits until the batch is durable, or committed in a cluster. Concurrent waiters share one sync.
     ///
+    /// In a cluster, they also share batches: a batch stays open until it can be sent. If more than five threads are
+    /// waiting and the partition has a batch in flight, it collects their records for a fifth of a round trip.
+    ///
     /// # Errors
     ///
     /// Returns the error from the append or the sync. A batch fails as a whole, so the cause may be another record in

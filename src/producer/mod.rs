@@ -318,6 +318,7 @@ impl Producer {
     pub fn flush(&self) -> Result<()> {
         let already_reported = self.context.reported_failure_count();
         let result = if self.context.sends_in_background() {
+            let _caller = self.context.register_waiting_caller();
             let scheduler = self.context.node.scheduler();
             let completion = scheduler.executor().call_then_poll_own_tasks(|| self.accumulator.send_all());
             scheduler.block_on(completion)
@@ -344,6 +345,7 @@ impl Producer {
         let executor = scheduler.executor();
         let deadline = executor.now().after(timeout);
         let result = if self.context.sends_in_background() {
+            let _caller = self.context.register_waiting_caller();
             let completion = executor.call_then_poll_own_tasks(|| self.accumulator.send_all());
             scheduler.block_on(executor.timeout_at(deadline, completion)).transpose()?
         } else if self.is_idle() {

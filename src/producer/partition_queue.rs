@@ -33,11 +33,10 @@ use super::linger_queue::{BatchId, LingerQueue};
 use crate::error::{Error, Result};
 use crate::log::manager::local_topics::Topic;
 use crate::log::produce::Acknowledgement;
-use crate::log::runtime::executor::BoxFuture;
 use crate::partition::{AppendCondition, AppendTicket, BatchLimits};
 use crate::record::builder::{BatchBuilder, Record};
 use crate::types::{Compression, Timestamp};
-use crate::util::sync::Mutex;
+use crate::util::sync::{Latch, Mutex};
 use crate::util::trace;
 
 /// A producer's state for one partition.
@@ -101,9 +100,11 @@ pub(super) trait Sender: Any + Send + Sync {
     /// Returns the result of [`Self::wait`] if it is available without flushing or blocking.
     fn try_wait(&self, batch: &BatchCompletion) -> Option<Result<Acknowledgement>>;
 
-    /// Returns a future that waits until the flushed batches have a result.
-    fn completion(&self) -> BoxFuture<'static, ()> {
-        Box::pin(async {})
+    /// Flushes all batches for a caller that will wait for them. They have a result once the batches that this adds to
+    /// `pending` are complete.
+    fn begin_flush(&self, queue: &PartitionQueue, _pending: &mut Vec<Arc<BatchCompletion>>) {
+        // A failure is reported through the batch's deliveries and the next `flush`.
+        let _ = queue.flush_all();
     }
 
     /// Fails the flushed batches that have no result yet.
@@ -257,7 +258,35 @@ impl PartitionQueue {
         }))
     }
 
-    /// Sends the records in `buffer` as one batch. Only an appender calls this, so the queue has no open batch.
+    /// Adds all of an appender's `records` to the open batch, or none of them. Returns that batch and the index of the
+    /// last record in it. Returns `None` if the records need a new batch, in which case the queue has no open batch.
+    ///
+    /// The batch keeps its condition, which is about the position of its first record.
+    pub(super) fn join_conditional(
+        self: &Arc<Self>,
+        records: &[Record<'_>],
+        now: Timestamp,
+    ) -> Result<Option<(Arc<BatchCompletion>, u32)>> {
+        let mut batches = self.batches.lock();
+        let Some(batch) = &mut batches.open else { return Ok(None) };
+        let completion = Arc::clone(&batch.completion);
+        let added_bytes: u64 = records.iter().map(Record::max_encoded_size).sum();
+        let has_room = self.make_room(batch, batch.buffer.builder.size_bytes() as u64 + added_bytes);
+        if !has_room {
+            drop(batches);
+            self.flush_full_batch(completion.id);
+            return Ok(None);
+        }
+        let mut last_index = 0;
+        for record in records {
+            // This cannot fail halfway, because the appender has checked the timestamps, and the records fit.
+            last_index = batch.push(record, now)?;
+        }
+        Ok(Some((completion, last_index)))
+    }
+
+    /// Opens a batch with the records in `buffer`, and sends it as soon as possible. Only an appender calls this, after
+    /// [`Self::join_conditional`] has returned `None`.
     pub(super) fn send_conditional(
         self: &Arc<Self>,
         buffer: Buffer,
@@ -265,6 +294,7 @@ impl PartitionQueue {
         condition: AppendCondition,
     ) -> Result<Arc<BatchCompletion>> {
         let mut batches = self.batches.lock();
+        debug_assert!(batches.open.is_none());
         let mut batch = self.new_batch(buffer, compression)?;
         batch.condition = Some(condition);
         let completion = Arc::clone(&batch.completion);
@@ -272,11 +302,16 @@ impl PartitionQueue {
         drop(batches);
 
         if self.context.is_async() {
-            self.flush_full_batch(completion.id);
+            completion.request_flush()?;
         } else {
             self.sender.flush_before_wait(&completion);
         }
         Ok(completion)
+    }
+
+    /// Returns `true` if `batch` can reach `size` bytes.
+    fn make_room(&self, batch: &mut ProducerBatch, size: u64) -> bool {
+        size <= self.fill_limit(batch) as u64
     }
 
     #[inline]
@@ -413,6 +448,12 @@ impl PartitionQueue {
         self.batches.lock().newest().is_some()
     }
 
+    /// Returns the unsent batches, oldest first.
+    pub(super) fn unsent_batches(&self) -> Vec<Arc<BatchCompletion>> {
+        let batches = self.batches.lock();
+        batches.full.iter().chain(&batches.open).map(|batch| Arc::clone(&batch.completion)).collect()
+    }
+
     pub(super) fn is_only_unsent_batch(&self, batch_id: BatchId) -> bool {
         let batches = self.batches.lock();
         batches.full.is_empty() && batches.newest() == Some(batch_id)
@@ -505,6 +546,7 @@ pub(super) struct BatchCompletion {
     /// The callbacks to run on the producer's thread once `result` is set.
     callbacks: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
     is_flush_requested: AtomicBool,
+    completed: Latch,
 }
 
 impl Drop for BatchCompletion {
@@ -526,6 +568,7 @@ impl BatchCompletion {
             result: OnceLock::new(),
             callbacks: Mutex::default(),
             is_flush_requested: AtomicBool::new(false),
+            completed: Latch::default(),
         })
     }
 
@@ -555,6 +598,18 @@ impl BatchCompletion {
             self.submit_callbacks();
         }
         self.queue.linger_queue.remove(self.id);
+        self.completed.open();
+    }
+
+    /// Waits until the batch has a result, and its callbacks are queued for the producer's thread.
+    pub(super) async fn completed(&self) {
+        self.completed.wait().await;
+    }
+
+    /// Records that a caller wants the batch flushed. Returns `true` for the first such caller, which must flush it.
+    pub(super) fn claim_flush(&self) -> bool {
+        let was_requested = self.is_flush_requested.swap(true, Ordering::Relaxed);
+        !was_requested
     }
 
     /// Runs `callback` on the producer's thread, which must have been started, once the result is set.
@@ -590,8 +645,8 @@ impl BatchCompletion {
         if self.result.get().is_some() {
             return Ok(());
         }
-        let was_requested = self.is_flush_requested.swap(true, Ordering::Relaxed);
-        if was_requested {
+        let is_first_caller = self.claim_flush();
+        if !is_first_caller {
             return Ok(());
         }
         let queue = Arc::clone(&self.queue);

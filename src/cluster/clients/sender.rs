@@ -12,15 +12,14 @@ use std::task::{Context, Poll, Waker};
 use super::send_window::{SendContext, SendWindow};
 use crate::clock::MonotonicTime;
 use crate::error::Error;
-use crate::log::produce::{BatchSender, ClosedBatch, PartitionSender};
-use crate::log::runtime::executor::{BoxFuture, LazyTimer, Task, current_waker};
+use crate::log::produce::{BatchSender, ClosedBatch, PartitionSender, Readiness};
+use crate::log::runtime::executor::{LazyTimer, Task, current_waker};
 use crate::types::{TopicId, TopicPartition};
 use crate::util::sync::{Mutex, Notify};
 
 struct BackgroundSender {
     context: Arc<SendContext>,
     state: Mutex<State>,
-    /// Fires when a batch completes, and when the newest batch starts or stops waiting to be sent.
     progressed: Notify,
 }
 
@@ -73,15 +72,6 @@ impl PartitionSender for BackgroundSender {
         self.state.lock().window.pending_records()
     }
 
-    fn is_idle(&self) -> bool {
-        // The window has a deadline whenever it holds a batch.
-        self.state.lock().window.deadline().is_none()
-    }
-
-    fn has_backlog(&self) -> bool {
-        self.state.lock().window.has_backlog()
-    }
-
     fn is_overloaded(&self) -> bool {
         self.state.lock().window.is_overloaded()
     }
@@ -90,9 +80,8 @@ impl PartitionSender for BackgroundSender {
         self.state.lock().window.flow.max_batch_bytes()
     }
 
-    fn completion(self: Arc<Self>) -> BoxFuture<'static, ()> {
-        let pushed_count = self.state.lock().window.pushed_count();
-        Box::pin(async move { self.progressed.until_true(|| self.completed_count() >= pushed_count).await })
+    fn readiness(&self) -> Readiness {
+        self.state.lock().window.readiness()
     }
 
     fn progressed(&self) -> &Notify {
@@ -101,10 +90,6 @@ impl PartitionSender for BackgroundSender {
 }
 
 impl BackgroundSender {
-    fn completed_count(&self) -> u64 {
-        self.state.lock().window.completed_count()
-    }
-
     /// The background task.
     async fn run(sender: Weak<Self>, context: Arc<SendContext>) {
         // Wake this task whenever the metadata changes, because the partition may have a new leader.
@@ -126,9 +111,9 @@ impl BackgroundSender {
 
     fn poll_window(&self, window: &mut SendWindow, waker: &Waker) {
         let completed_before = window.completed_count();
-        let had_backlog = window.has_backlog();
+        let readiness_before = window.readiness();
         window.poll(&mut Context::from_waker(waker));
-        if window.completed_count() != completed_before || window.has_backlog() != had_backlog {
+        if window.completed_count() != completed_before || window.readiness() != readiness_before {
             self.progressed.notify();
         }
     }

@@ -8,7 +8,8 @@ mod standalone;
 mod unseen_failures;
 
 pub(crate) use sender::{
-    Acknowledgement, BatchSender, ClosedBatch, PartitionSender, ProducerTransaction, SenderOptions,
+    Acknowledgement, BatchSender, ClosedBatch, MAX_IN_FLIGHT, PartitionSender, ProducerTransaction, Readiness,
+    SenderOptions,
 };
 pub(crate) use standalone::{StandaloneLeader, WeakLeader};
 pub(crate) use unseen_failures::{FailureKey, UnseenFailures};

@@ -1,12 +1,12 @@
 //! The interface through which a producer reaches the leaders of a cluster.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
-use crate::log::runtime::executor::BoxFuture;
 use crate::log::state_machine::ProducerIdentity;
 use crate::partition::AppendCondition;
 use crate::record::builder::BatchBuilder;
@@ -33,11 +33,7 @@ pub(crate) trait PartitionSender: Send + Sync {
     /// Returns the number of records in the batches that are not complete.
     fn pending_records(&self) -> usize;
 
-    /// Returns `true` if all batches are complete.
-    fn is_idle(&self) -> bool;
-
-    /// Returns `true` if the newest batch is waiting to be sent or resent.
-    fn has_backlog(&self) -> bool;
+    fn readiness(&self) -> Readiness;
 
     /// Returns `true` if the application should wait for the network before it sends more. An unavailable partition is
     /// not overloaded.
@@ -46,11 +42,22 @@ pub(crate) trait PartitionSender: Send + Sync {
     /// Returns the size above which a batch would occupy the partition's links for too long.
     fn max_batch_bytes(&self) -> usize;
 
-    /// Returns a future that waits until the batches sent before this call are complete.
-    fn completion(self: Arc<Self>) -> BoxFuture<'static, ()>;
-
-    /// Fires when a batch completes, or when the backlog is cleared.
+    /// Fires when a batch completes, and when the [`Readiness`] changes.
     fn progressed(&self) -> &Notify;
+}
+
+/// The maximum number of batches in flight. A leader deduplicates only this many recent batches of each producer.
+pub(crate) const MAX_IN_FLIGHT: usize = 5;
+
+/// What a [`PartitionSender`] would do with another batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Readiness {
+    /// All earlier batches are complete.
+    Idle,
+    /// The batch would be sent while earlier ones are in flight. The latest acknowledgement took `latency`.
+    CanPipeline { latency: Duration },
+    /// The batch would wait for earlier ones.
+    Blocked,
 }
 
 /// A batch that takes no more records.

@@ -43,7 +43,7 @@ impl AsyncAppender {
         self.appender.next_offset()
     }
 
-    /// Sends `records` as one atomic batch, like [`Appender::append`], and returns a future for its acknowledgement.
+    /// Appends `records` atomically, like [`Appender::append`], and returns a future for its acknowledgement.
     /// The call itself waits only if earlier batches have used up the memory, or are waiting for a slow link.
     ///
     /// # Errors

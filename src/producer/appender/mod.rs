@@ -36,7 +36,7 @@ pub struct AppenderBuilder {
 
 impl AppenderBuilder {
     pub(crate) fn new(node: Arc<Node>, partition: TopicPartition) -> Self {
-        // Every batch is sent at once, so none needs a timer.
+        // Every batch is sent as soon as possible, so none needs a timer.
         let producer = ProducerBuilder::new(node).linger(Duration::MAX);
         Self { producer, partition, position: None }
     }
@@ -150,10 +150,12 @@ impl Appender {
         self.next.offset().unwrap_or_default()
     }
 
-    /// Sends `records` as one atomic batch, and returns the delivery of the last one. [`Record::partition`] is ignored.
+    /// Appends `records` atomically, and returns the delivery of the last one. [`Record::partition`] is ignored.
     ///
-    /// You can append again without waiting. A batch is written only if all earlier ones were, so it is enough to wait
-    /// for the last delivery.
+    /// You can append again without waiting. The records are written only if all earlier ones were, so it is enough to
+    /// wait for the last delivery. Appends that cannot be sent at once share a batch, and succeed or fail together. The
+    /// records of one call are always in the same batch. Threads can share an appender through a mutex, and should wait
+    /// for their deliveries after unlocking it.
     ///
     /// A failed delivery ends the appender. After [`Error::AppendConflict`], neither that batch nor a later one was
     /// written. [`Delivery::wait`] lists the other errors, some of which leave the outcome unknown. To learn it, take
@@ -210,20 +212,24 @@ impl Appender {
         }
         let queue = route.queue(self.partition.partition)?;
         let Some(last) = records.last() else { return Err(Error::invalid_record("the batch is empty")) };
-        let now = context.node.clock().wall();
+        let now = context.node.clock().wall().max(Timestamp(0));
         let bytes = self.validate(records, queue.limits(), now)?;
-
-        if let BufferFullPolicy::Block(timeout) = policy {
-            context.wait_for_sync_backlog(timeout)?;
-        }
-        let mut buffer = accumulator.allocate_buffer(bytes, context.config.batch_size, policy, reservation)?;
-        encode(records, now, &mut buffer.builder)?;
-        let batch = queue.send_conditional(buffer, route.compression, self.next)?;
 
         // A batch has fewer than 2^31 records.
         let count = u32::try_from(records.len()).unwrap_or(u32::MAX);
+        let joined = queue.join_conditional(records, now)?;
+        let (batch, last_index) = if let Some(joined) = joined {
+            joined
+        } else {
+            if let BufferFullPolicy::Block(timeout) = policy {
+                context.wait_for_sync_backlog(timeout)?;
+            }
+            let mut buffer = accumulator.allocate_buffer(bytes, context.config.batch_size, policy, reservation)?;
+            encode(records, now, &mut buffer.builder)?;
+            (queue.send_conditional(buffer, route.compression, self.next)?, count - 1)
+        };
         self.next = AppendCondition::AfterOwnBatch { offset: self.next_offset().plus(count.into()), kept_in: None };
-        Ok(Delivery::new(batch, count - 1, last.timestamp.unwrap_or(now)))
+        Ok(Delivery::new(batch, last_index, last.timestamp.unwrap_or(now)))
     }
 
     fn check_usable(&self) -> Result<()> {

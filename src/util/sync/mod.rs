@@ -7,13 +7,15 @@
 //! - [`GroupCommit`] shares one fsync among concurrent waiters.
 //! - [`ArcCell`] publishes immutable snapshots.
 //!
-//! [`Notify`] is the counterpart of [`Event`] for futures. [`ProcessLocal`] guards handles against `fork`.
+//! [`Notify`] is the counterpart of [`Event`] for futures, and [`Latch`] is for what happens only once.
+//! [`ProcessLocal`] guards handles against `fork`.
 
 mod arc_cell;
 #[cfg(all(feature = "internals", debug_assertions, not(loom)))]
 pub(crate) mod disk_waits;
 mod event;
 mod group_commit;
+mod latch;
 mod notify;
 mod process_local;
 mod signal;
@@ -21,6 +23,7 @@ mod signal;
 pub(crate) use arc_cell::ArcCell;
 pub(crate) use event::Event;
 pub(crate) use group_commit::GroupCommit;
+pub(crate) use latch::Latch;
 pub(crate) use notify::{Notify, NotifyGuard, listener_waker, signal_waker};
 pub(crate) use process_local::ProcessLocal;
 pub(crate) use signal::Signal;

@@ -36,7 +36,7 @@ use crate::error::{Error, OtherError, Result};
 use crate::log::leader::Leader;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::producer_ids::ProducerIdManager;
-use crate::log::produce::{Acknowledgement, ClosedBatch, SenderOptions};
+use crate::log::produce::{Acknowledgement, ClosedBatch, MAX_IN_FLIGHT, Readiness, SenderOptions};
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::Executor;
 use crate::log::runtime::next_deadline::earlier;
@@ -44,8 +44,6 @@ use crate::log::state_machine::ProducerIdentity;
 use crate::types::{Acks, LeaderEpoch, NodeId, TopicId, TopicPartition};
 use crate::util::mutants;
 
-/// The maximum number of batches in flight. A leader deduplicates only this many recent batches of each producer.
-const MAX_IN_FLIGHT: usize = 5;
 /// The number of send rounds after which a poll yields, so that a long backlog does not starve other tasks.
 const MAX_ROUNDS_PER_POLL: usize = 16;
 
@@ -94,6 +92,8 @@ struct LeaderAndEpoch {
 struct LastAcknowledged {
     leader_epoch: LeaderEpoch,
     producer: ProducerIdentity,
+    /// The time from sending the batch to its acknowledgement.
+    latency: Duration,
 }
 
 struct Batch {
@@ -152,11 +152,6 @@ impl SendWindow {
         });
     }
 
-    /// Returns the number of batches pushed so far.
-    pub(super) fn pushed_count(&self) -> u64 {
-        self.completed_count + self.batches.len() as u64
-    }
-
     /// Returns the number of batches completed so far.
     pub(super) const fn completed_count(&self) -> u64 {
         self.completed_count
@@ -166,14 +161,27 @@ impl SendWindow {
         self.batches.iter_mut().map(|batch| batch.records.builder().len()).sum()
     }
 
-    /// Returns `true` if the newest batch is waiting to be sent or resent.
-    pub(super) fn has_backlog(&self) -> bool {
-        self.batches.back().is_some_and(|batch| matches!(batch.progress, Progress::Queued | Progress::AwaitingHead))
+    pub(super) fn readiness(&self) -> Readiness {
+        let Some(newest) = self.batches.back() else { return Readiness::Idle };
+        let has_room = self.batches.len() < MAX_IN_FLIGHT && newest.is_sent();
+        match self.acknowledged_by_leader() {
+            Some(last) if has_room && newest.producer == Some(last.producer) => {
+                Readiness::CanPipeline { latency: last.latency }
+            }
+            _ => Readiness::Blocked,
+        }
+    }
+
+    /// Returns the latest acknowledgement, if it is from the current leader epoch.
+    fn acknowledged_by_leader(&self) -> Option<LastAcknowledged> {
+        let leader = self.leader?;
+        self.last_acknowledged.filter(|last| last.leader_epoch == leader.epoch)
     }
 
     /// Returns `true` if batches wait for the network, rather than for a retry, and more would only wait longer.
     pub(super) fn is_overloaded(&self) -> bool {
-        self.has_backlog() && self.retries.last_error.is_none() && self.flow.is_overloaded()
+        let has_backlog = self.batches.back().is_some_and(|newest| !newest.is_sent());
+        has_backlog && self.retries.last_error.is_none() && self.flow.is_overloaded()
     }
 
     /// Returns the time at which [`Self::poll`] must next be called, or `None` if there are no batches.
@@ -293,7 +301,9 @@ impl SendWindow {
         }
         match std::mem::replace(&mut head.progress, Progress::Queued) {
             Progress::Acknowledged(acknowledgement, leader_epoch) => {
-                self.last_acknowledged = head.producer.map(|producer| LastAcknowledged { leader_epoch, producer });
+                let latency = head.first_attempt.map_or(Duration::ZERO, |attempt| now.since(attempt.sent_at));
+                self.last_acknowledged =
+                    head.producer.map(|producer| LastAcknowledged { leader_epoch, producer, latency });
                 self.acknowledged_epoch = Some(leader_epoch);
                 self.retries = Retries::new(self.context.env.backoff());
                 self.complete_head(Ok(acknowledgement));
@@ -397,10 +407,7 @@ impl SendWindow {
         if self.retries.paused_until.is_some() || self.expired_attempt.is_some() {
             return;
         }
-        let acknowledged_producer = match self.last_acknowledged {
-            Some(last) if last.leader_epoch == leader.epoch => Some(last.producer),
-            _ => None,
-        };
+        let acknowledged_producer = self.acknowledged_by_leader().map(|last| last.producer);
         for index in 0..self.batches.len().min(MAX_IN_FLIGHT) {
             let is_head = index == 0;
             let batch = &mut self.batches[index];
@@ -441,8 +448,7 @@ impl SendWindow {
                 batch.poll(cx);
             }
 
-            let is_sent = matches!(batch.progress, Progress::InFlight { .. } | Progress::Acknowledged(..));
-            if !can_pipeline || !is_sent {
+            if !can_pipeline || !batch.is_sent() {
                 return;
             }
         }
@@ -461,6 +467,10 @@ impl SendWindow {
 impl Batch {
     const fn is_queued(&self) -> bool {
         matches!(self.progress, Progress::Queued)
+    }
+
+    const fn is_sent(&self) -> bool {
+        matches!(self.progress, Progress::InFlight { .. } | Progress::Acknowledged(..))
     }
 
     /// Returns `true` if a new producer epoch would fence this batch. That requires a producer id whose epochs are not

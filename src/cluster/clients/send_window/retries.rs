@@ -32,7 +32,7 @@ impl Retries {
 /// The first attempt that may have written a batch.
 #[derive(Clone, Copy)]
 pub(super) struct FirstAttempt {
-    sent_at: MonotonicTime,
+    pub(super) sent_at: MonotonicTime,
     /// The topic's `producer_id_expiration` at that time.
     expiration: Duration,
 }
