@@ -89,7 +89,7 @@ impl RecordAccumulator {
     pub(super) fn allocate_buffer(
         &self,
         bytes: u64,
-        batch_size: usize,
+        mut batch_size: usize,
         policy: BufferFullPolicy,
         reservation: Option<Reservation>,
     ) -> Result<Buffer> {
@@ -101,6 +101,10 @@ impl RecordAccumulator {
                 return Err(Error::RecordTooLarge { size: bytes, limit: limit as u64, container });
             }
         };
+        if reservation.is_some() {
+            // The caller reserved memory in advance, but only for the configured batch size.
+            batch_size = batch_size.min(self.context.config.batch_size);
+        }
         if let Some(buffer) = self.context.buffer_pool.try_allocate_from(reservation, bytes, batch_size) {
             return Ok(buffer);
         }

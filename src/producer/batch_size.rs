@@ -1,23 +1,29 @@
 //! Adapts the batch size of one partition of a cluster to its load.
 //!
 //! Replicating a batch has a fixed cost on every node, which larger batches spread over more records. They cannot
-//! simply be the default, because every batch reserves its full size in the buffer pool.
+//! simply be the default, because the partitions share the buffer memory.
+//!
+//! A batch starts with a buffer for twice the size of the previous batch, and gets a larger one if it needs it. A small
+//! batch that waits for its leader thus holds little memory, and a steady stream is never copied.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::builder::ProducerConfig;
+use super::context::ProducerContext;
 
 const MAX_BATCH_BYTES: usize = 256 << 10;
 
 /// The size in bytes at which a partition's next batch is full.
 pub(super) struct BatchSize {
     current: AtomicUsize,
+    /// The size to allocate for the next batch.
+    expected: AtomicUsize,
     min: usize,
     max: usize,
 }
 
 impl BatchSize {
-    pub(super) fn new(config: &ProducerConfig, partitions: u32) -> Self {
+    pub(super) fn new(context: &ProducerContext, partitions: u32) -> Self {
+        let config = &context.config;
         let min = config.batch_size;
         let max = if config.is_batch_size_fixed {
             min
@@ -26,7 +32,16 @@ impl BatchSize {
             let share = config.buffer_memory / partitions.max(1) as usize;
             (share / 2).min(MAX_BATCH_BYTES)
         };
-        Self { current: AtomicUsize::new(min), min, max }
+        // In a standalone log, no batch waits for a leader, so each gets a full buffer.
+        let expected = if context.sends_in_background() { 0 } else { min };
+        Self { current: AtomicUsize::new(min), expected: AtomicUsize::new(expected), min, max }
+    }
+
+    /// Returns the capacity to allocate for a batch that needs `bytes` now, and is full at `limit`. It is a power of
+    /// two or the limit, so that buffers can be reused.
+    pub(super) fn capacity_for(&self, bytes: u64, limit: usize) -> usize {
+        let needed = usize::try_from(bytes).unwrap_or(usize::MAX).min(limit);
+        needed.max(self.expected.load(Ordering::Relaxed)).next_power_of_two().min(limit)
     }
 
     #[inline]
@@ -45,6 +60,7 @@ impl BatchSize {
 
     /// Doubles the size after a batch that was more than half full, and halves it after one that was nearly empty.
     pub(super) fn adapt(&self, batch_bytes: usize) {
+        self.expected.store(2 * batch_bytes, Ordering::Relaxed);
         let current = self.get();
         if batch_bytes > current / 2 && current <= self.max / 2 {
             self.current.store(current * 2, Ordering::Relaxed);

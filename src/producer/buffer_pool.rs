@@ -226,6 +226,14 @@ impl Buffer {
         self.capacity
     }
 
+    /// Moves the records to a buffer of `capacity` bytes, if that memory is available.
+    pub(super) fn try_grow(&mut self, capacity: usize) {
+        let Some(mut other) = self.pool.try_allocate(capacity, capacity) else { return };
+        self.builder.swap_memory(&mut other.builder);
+        std::mem::swap(&mut self.capacity, &mut other.capacity);
+        std::mem::swap(&mut self.reuse, &mut other.reuse);
+    }
+
     /// Attaches a compression buffer to the batch until this buffer is dropped.
     pub(super) fn attach_compression_buffer(&mut self) {
         let compression_buffer = self.pool.state.lock().compression_buffers.pop();

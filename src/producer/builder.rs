@@ -165,7 +165,8 @@ impl ProducerBuilder {
     /// Sets the total memory in bytes for open batches, in-flight batches and pooled buffers (Kafka: `buffer.memory`).
     /// Default: 32 MiB.
     ///
-    /// Each batch reserves `batch_size` bytes, or the topic's limit if that is lower, however few records it holds. An
+    /// In a standalone log, each batch reserves `batch_size` bytes, or the topic's limit if that is lower. In a
+    /// cluster, a batch starts with room for twice the partition's previous batch, and grows with its records. An
     /// oversized record reserves what it needs.
     ///
     /// Compression buffers are not counted. There is one for each batch being compressed, and up to two are cached.

@@ -447,13 +447,9 @@ impl Producer {
                         context.wait_for_sync_backlog(timeout)?;
                     }
                     // The next push opens a batch with this buffer.
-                    let mut batch_size = queue.batch_size(route.compression);
-                    if reservation.is_some() {
-                        // The caller reserved memory in advance, but only for the configured batch size.
-                        batch_size = batch_size.min(context.config.batch_size);
-                    }
                     let bytes = record.batch_size_bytes();
-                    let new_buffer = accumulator.allocate_buffer(bytes, batch_size, policy, reservation.take())?;
+                    let capacity = queue.initial_capacity(bytes, route.compression);
+                    let new_buffer = accumulator.allocate_buffer(bytes, capacity, policy, reservation.take())?;
                     buffer = Some(new_buffer);
                 }
             }

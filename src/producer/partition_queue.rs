@@ -119,6 +119,8 @@ pub(super) struct ProducerBatch {
     pub(super) buffer: Buffer,
     pub(super) completion: Arc<BatchCompletion>,
     pub(super) compression: Compression,
+    /// The batch size when the batch was opened.
+    max_size: usize,
     /// Set if a single record filled the batch and the producer is not async. `send` then returns any size error
     /// directly, so `flush` must not report it again.
     filled_by_one_record: bool,
@@ -166,7 +168,7 @@ impl PartitionQueue {
             topic: Arc::clone(&topic.name),
             index,
             limits,
-            batch_size: BatchSize::new(&context.config, topic.partition_count()),
+            batch_size: BatchSize::new(context, topic.partition_count()),
             batches: Mutex::default(),
             sender,
         })
@@ -229,7 +231,8 @@ impl PartitionQueue {
     ) -> Result<PushResult> {
         let mut batches = self.batches.lock();
         let batch = if let Some(batch) = &mut batches.open {
-            if !self.has_room(batch, record, timestamp) {
+            let has_room = self.make_room_for(batch, record, timestamp);
+            if !has_room {
                 return Ok(PushResult::NoRoom(NoRoom::BatchFull(batch.completion.id)));
             }
             batch
@@ -309,24 +312,40 @@ impl PartitionQueue {
         Ok(completion)
     }
 
-    /// Returns `true` if `batch` can reach `size` bytes.
+    /// Lets `batch` grow to `size` bytes. Returns `false` if that exceeds its limit or the free memory.
     fn make_room(&self, batch: &mut ProducerBatch, size: u64) -> bool {
-        size <= self.fill_limit(batch) as u64
+        let limit = self.fill_limit(batch);
+        if size > limit as u64 {
+            return false;
+        }
+        if size > batch.buffer.capacity() as u64 {
+            batch.buffer.try_grow(self.batch_size.capacity_for(size, limit));
+        }
+        size <= batch.buffer.capacity() as u64
     }
 
+    /// Like [`Self::make_room`], for one more record.
     #[inline]
-    fn has_room(&self, batch: &ProducerBatch, record: &Record<'_>, timestamp: Timestamp) -> bool {
+    fn make_room_for(&self, batch: &mut ProducerBatch, record: &Record<'_>, timestamp: Timestamp) -> bool {
         let builder = &batch.buffer.builder;
-        let limit = self.fill_limit(batch) as u64;
+        let allocated = self.fill_limit(batch).min(batch.buffer.capacity());
         // The upper bound is cheaper to compute than the exact size, so try it first.
-        let max_size_after_push = builder.size_bytes() as u64 + record.max_encoded_size();
-        max_size_after_push <= limit || builder.size_after_push(record, timestamp) <= limit
+        if builder.size_bytes() as u64 + record.max_encoded_size() <= allocated as u64 {
+            return true;
+        }
+        let size = builder.size_after_push(record, timestamp);
+        self.make_room(batch, size)
     }
 
-    /// Returns the size limit for `batch`: the current batch size, capped by the capacity of its buffer.
+    /// Returns the size at which `batch` is full.
     #[inline]
     fn fill_limit(&self, batch: &ProducerBatch) -> usize {
-        self.batch_size(batch.compression).min(batch.buffer.capacity())
+        self.batch_size(batch.compression).min(batch.max_size)
+    }
+
+    /// Returns the capacity to allocate for a new batch whose first records take `bytes`.
+    pub(super) fn initial_capacity(&self, bytes: u64, compression: Compression) -> usize {
+        self.batch_size.capacity_for(bytes, self.batch_size(compression))
     }
 
     /// Opens a batch and starts its linger timer.
@@ -340,6 +359,7 @@ impl PartitionQueue {
             buffer,
             completion: BatchCompletion::new(self, id),
             compression,
+            max_size: self.batch_size(compression),
             filled_by_one_record: false,
             condition: None,
         })

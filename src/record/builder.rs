@@ -359,6 +359,11 @@ impl BatchBuilder {
         self.batch = BatchState::default();
     }
 
+    /// Copies the records into the memory of the builder `empty`, and then exchanges the memory of the two.
+    pub(crate) fn swap_memory(&mut self, empty: &mut Self) {
+        self.encoder.swap_memory(&mut empty.encoder);
+    }
+
     /// Replaces the compression buffer with one taken from another builder.
     pub(crate) fn set_compression_buffer(&mut self, buffer: CompressionBuffer) {
         self.encoder.replace_compression_buffer(buffer);

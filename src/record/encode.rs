@@ -99,6 +99,13 @@ impl BatchEncoder {
         Self { uncompressed: vec![0; len], ..Self::default() }
     }
 
+    /// Implements `BatchBuilder::swap_memory`. This encoder must hold a record.
+    pub(super) fn swap_memory(&mut self, empty: &mut Self) {
+        grow(&mut empty.uncompressed, self.used);
+        empty.uncompressed[..self.used].copy_from_slice(&self.uncompressed[..self.used]);
+        std::mem::swap(&mut self.uncompressed, &mut empty.uncompressed);
+    }
+
     /// Replaces the compression buffer and returns the old one. This unseals the batch.
     pub(super) fn replace_compression_buffer(&mut self, buffer: CompressionBuffer) -> CompressionBuffer {
         self.invalidate();

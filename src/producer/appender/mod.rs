@@ -224,7 +224,8 @@ impl Appender {
             if let BufferFullPolicy::Block(timeout) = policy {
                 context.wait_for_sync_backlog(timeout)?;
             }
-            let mut buffer = accumulator.allocate_buffer(bytes, context.config.batch_size, policy, reservation)?;
+            let capacity = queue.initial_capacity(bytes, route.compression);
+            let mut buffer = accumulator.allocate_buffer(bytes, capacity, policy, reservation)?;
             encode(records, now, &mut buffer.builder)?;
             (queue.send_conditional(buffer, route.compression, self.next)?, count - 1)
         };
