@@ -290,5 +290,6 @@ impl ClosedBatch for SentBatch {
 /// Returns `true` if the producer is short of memory, or has many batches in flight.
 fn is_producer_busy(queue: &PartitionQueue) -> bool {
     let pool = &queue.context.buffer_pool;
-    pool.used() > pool.limit() / 2 || queue.linger_queue.in_flight_count() > BUSY_BATCHES
+    let now = queue.context.node.clock().monotonic();
+    pool.used() > pool.limit() / 2 || queue.linger_queue.has_more_in_flight_than(BUSY_BATCHES, now)
 }

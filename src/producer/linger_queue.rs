@@ -6,7 +6,7 @@
 //!
 //! In a cluster, sending another request costs much more than adding a batch to a request. While batches are in flight,
 //! the deadline is therefore postponed: it is computed from `busy_linger` instead of `linger`. The batches that are
-//! opened meanwhile can then share requests.
+//! opened meanwhile can then share requests. Only recent batches count, so an offline partition delays no other.
 //!
 //! Invariants:
 //!
@@ -48,10 +48,20 @@ pub(super) struct LingerQueue<Q> {
 
 const NO_DEADLINE: u64 = u64::MAX;
 
+/// A batch that has been in flight for longer is waiting for an outage to end, and does not make the producer busy.
+const MAX_RECENT_AGE: Duration = Duration::from_millis(500);
+
 struct State<Q> {
     open: SortedMap<BatchId, Arc<Q>>,
     in_flight: SortedMap<BatchId, Arc<Q>>,
     next_id: u64,
+}
+
+impl<Q> State<Q> {
+    fn has_more_in_flight_than(&self, count: usize, now: MonotonicTime) -> bool {
+        let mut newest_first = self.in_flight.keys().rev();
+        newest_first.nth(count).is_some_and(|batch| now.since(batch.opened_at) < MAX_RECENT_AGE)
+    }
 }
 
 impl<Q> LingerQueue<Q> {
@@ -84,8 +94,9 @@ impl<Q> LingerQueue<Q> {
         state.open.is_empty() && state.in_flight.is_empty()
     }
 
-    pub(super) fn in_flight_count(&self) -> usize {
-        self.state.lock().in_flight.len()
+    /// Returns `true` if more than `count` recent batches are in flight.
+    pub(super) fn has_more_in_flight_than(&self, count: usize, now: MonotonicTime) -> bool {
+        self.state.lock().has_more_in_flight_than(count, now)
     }
 
     /// Inserts a batch opened at `now`. Returns its id, or `None` if the queue is closed.
@@ -113,7 +124,7 @@ impl<Q> LingerQueue<Q> {
 
     fn compute_deadline(&self, state: &State<Q>) -> u64 {
         let Some((oldest, _)) = state.open.first_key_value() else { return NO_DEADLINE };
-        let linger = if state.in_flight.is_empty() { self.linger } else { self.busy_linger };
+        let linger = if state.has_more_in_flight_than(0, oldest.opened_at) { self.busy_linger } else { self.linger };
         oldest.opened_at.after(linger).0
     }
 

@@ -13,7 +13,7 @@ use super::accumulator::RecordAccumulator;
 use super::builder::ProducerConfig;
 use super::partition_queue::PartitionQueue;
 use super::partitioner::{PartitionerContext, murmur2};
-use super::sticky::{BatchState, StickyPartition};
+use super::sticky::{self, BatchState, StickyPartition};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::log::manager::local_topics::Topic;
@@ -45,6 +45,7 @@ pub(super) struct TopicRoute {
     /// limits of its partition instead.
     limits: BatchLimits,
     sticky: Arc<StickyPartition>,
+    sticky_candidates: Vec<u32>,
     pub(super) compression: Compression,
 }
 
@@ -167,14 +168,16 @@ impl TopicRoute {
         let new_partitions = partition_count(&queues)..topic.partition_count();
         queues.extend(new_partitions.map(|index| accumulator.new_queue(&topic, index, &limits)));
 
+        let sticky_candidates = sticky::candidates(&topic);
         let sticky = if let Some(previous) = previous {
+            previous.sticky.restrict_to(&sticky_candidates);
             Arc::clone(&previous.sticky)
         } else {
             let seed = context.config.seed ^ u64::from(murmur2(topic.name.as_bytes()));
-            Arc::new(StickyPartition::new(Random::seeded(seed), partition_count(&queues)))
+            Arc::new(StickyPartition::new(Random::seeded(seed), &sticky_candidates))
         };
         let compression = context.config.compression.or(topic.config.compression).unwrap_or_default();
-        Self { topic, version, queues, limits, sticky, compression }
+        Self { topic, version, queues, limits, sticky, sticky_candidates, compression }
     }
 
     /// Returns the record's own partition if it has one, and otherwise asks the partitioner.
@@ -208,11 +211,10 @@ impl TopicRoute {
 
     /// Records that `bytes` were sent to the sticky partition. Returns `true` if another partition became sticky.
     pub(super) fn update_sticky(&self, config: &ProducerConfig, index: u32, bytes: usize, batch: BatchState) -> bool {
-        let partitions = partition_count(&self.queues);
-        if partitions <= 1 {
+        if self.queues.len() <= 1 {
             return false;
         }
-        self.sticky.update(index, bytes, batch, config.batch_size, partitions)
+        self.sticky.update(index, bytes, batch, config.batch_size, &self.sticky_candidates)
     }
 }
 

@@ -65,7 +65,7 @@ pub struct PartitionerContext<'a> {
     /// The topic's partition count, which is at least 1.
     pub partitions: u32,
     /// The current partition for records without a key (KIP-794). It switches after the partitioner has sent about one
-    /// batch to it, with or without keys.
+    /// batch to it, with or without keys. It avoids partitions that lack a leader or enough in-sync replicas.
     pub sticky_partition: u32,
 }
 
