@@ -1,10 +1,12 @@
 //! A database with one compare-and-set register per partition, and the check that its history is linearizable.
 //!
 //! Every node reads all registers, and writes to those whose partition it believes it leads. Each write has a unique
-//! value. The checker is [Porcupine](https://github.com/anishathalye/porcupine); see `porcupine/main.go`.
+//! value. Several threads share a writer, and each replaces the value of the previous write without waiting for it.
+//! The checker is [Porcupine](https://github.com/anishathalye/porcupine); see `porcupine/main.go`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};
+use std::sync::Mutex;
 use std::thread;
 use std::time::Duration;
 
@@ -17,6 +19,8 @@ use crate::support::WATCHDOG;
 
 pub(crate) const TOPIC: &str = "registers";
 const OPERATION_INTERVAL: Duration = Duration::from_millis(40);
+/// More than the batches that can be in flight, so that some writes share a batch.
+const CALLERS: usize = 10;
 
 /// The client through which a node writes.
 #[derive(Clone, Copy)]
@@ -94,27 +98,52 @@ impl Client {
     fn write_while_leader(
         &mut self,
         reader: &mut Reader,
-        mut send: impl FnMut(Record<'_>) -> Result<Delivery>,
+        mut send: impl FnMut(Record<'_>) -> Result<Delivery> + Send,
     ) -> Result<()> {
-        let register = self.partition;
         while self.is_leader()? {
             thread::sleep(OPERATION_INTERVAL);
             // A leader reads too, because it is the node most likely to return a stale value.
             if fastrand::u8(..4) == 0 {
                 self.read(reader)?;
             }
-            let id = self.next_id();
-            self.recorder.record(Event::Replacing { register, id, from: self.value });
-            let result = send(Record::new(&id.to_string()))?.wait();
-            if let Err(Error::AppendConflict { .. }) = result {
-                self.recorder.record(Event::Conflicted { register, id });
-                return Ok(());
+            match self.write_concurrently(&mut send) {
+                Ok(end) => self.apply_to(reader, end)?,
+                Err(Error::AppendConflict { .. }) => return Ok(()),
+                Err(error) => return Err(error),
             }
-            let end = result?.offset.plus(1);
-            self.recorder.record(Event::Replaced { register, id });
-            self.apply_to(reader, end)?;
         }
         Ok(())
+    }
+
+    /// Makes one write on each of several threads, and returns the offset after all of them.
+    fn write_concurrently(&mut self, send: impl FnMut(Record<'_>) -> Result<Delivery> + Send) -> Result<Offset> {
+        let ids = [(); CALLERS].map(|()| self.next_id());
+        let register = self.partition;
+        let recorder = &self.recorder;
+        let writer = Mutex::new((send, self.value));
+        let write = &|id: u64| {
+            let mut writer = writer.lock().unwrap();
+            let (send, latest) = &mut *writer;
+            recorder.record(Event::Replacing { register, id, from: *latest });
+            let delivery = send(Record::new(&id.to_string()))?;
+            *latest = id;
+            drop(writer);
+
+            let result = delivery.wait();
+            match result {
+                Ok(_) => recorder.record(Event::Replaced { register, id }),
+                Err(Error::AppendConflict { .. }) => recorder.record(Event::Conflicted { register, id }),
+                Err(_) => {}
+            }
+            result
+        };
+        thread::scope(|scope| {
+            let mut end = Offset(0);
+            for caller in ids.map(|id| scope.spawn(move || write(id))) {
+                end = end.max(caller.join().unwrap()?.offset.plus(1));
+            }
+            Ok(end)
+        })
     }
 
     fn apply_to(&mut self, reader: &mut Reader, end: Offset) -> Result<()> {
@@ -163,11 +192,11 @@ fn operations(events: &[(u32, Event)], selected: u32) -> Vec<Value> {
                 operations.push(json!({ "call": reads[&id], "return": time, "from": value, "to": value }));
             }
             Event::Replacing { register, id, from } if register == selected => {
-                observed.insert(from);
                 writes.insert(id, (time, from));
             }
             Event::Replaced { register, id } if register == selected => {
                 let (call, from) = writes.remove(&id).unwrap();
+                observed.insert(from);
                 operations.push(json!({ "call": call, "return": time, "from": from, "to": id }));
             }
             Event::Conflicted { register, id } if register == selected => {
@@ -177,7 +206,9 @@ fn operations(events: &[(u32, Event)], selected: u32) -> Vec<Value> {
         }
     }
     // The remaining writes have no result. One whose value nobody has seen cannot affect the others.
-    for (id, (call, from)) in writes.into_iter().filter(|(id, _)| observed.contains(id)) {
+    while let Some(id) = observed.pop_first() {
+        let Some((call, from)) = writes.remove(&id) else { continue };
+        observed.insert(from);
         operations.push(json!({ "call": call, "return": events.len(), "from": from, "to": id }));
     }
     operations

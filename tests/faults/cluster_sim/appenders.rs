@@ -16,7 +16,7 @@ use crate::plan::{AppenderPlan, WAL, millis};
 use crate::rng::Rng;
 use crate::world::{Actor, World};
 
-/// The number of pending batches at which the appender stops sending.
+/// The number of pending appends at which the appender stops sending.
 const MAX_PENDING: usize = 8;
 
 #[derive(Default)]
@@ -65,7 +65,8 @@ impl Actor for AppenderActor {
             return millis(rng.between(1, 400));
         }
         if !is_finished && session.pending.len() < MAX_PENDING {
-            for _ in 0..rng.between(1, 3) {
+            // A long burst overfills the send window, so that its last appends share a batch.
+            for _ in 0..rng.pick(&[1, 1, 2, 2, 3, 9]) {
                 session.append(world, rng);
             }
         }

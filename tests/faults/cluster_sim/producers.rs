@@ -98,6 +98,12 @@ impl Session {
                 }
             }
         }
+        if rng.one_in(4)
+            && let Some((_, delivery)) = self.pending.last()
+        {
+            // Act as a caller that starts to wait. The result is checked below.
+            let _ = delivery.wait_timeout(Duration::ZERO);
+        }
         let is_flushed = if rng.one_in(40) {
             let result = self.producer.flush();
             world.success(&self.process, format_args!("producer {:x} flushes", self.id), result).is_some()

@@ -357,13 +357,13 @@ fn memory_is_bounded_while_the_leader_is_down() {
         producer.try_send(TOPIC, Record::new(&value)).ok()
     };
     let deliveries: Vec<_> = (0..200).map_while(send_slowly).collect();
-    // The buffer has room for ten batches. The first two have one record each. The other eight stay open past their
-    // linger time, and fill up with eight records each.
-    assert_eq!(deliveries.len(), 2 + 8 * 8);
+    // The first batch has one record. The next nine stay open past their linger time, and fill up with eight records
+    // each.
+    assert_eq!(deliveries.len(), 1 + 9 * 8);
     assert!(matches!(producer.send(TOPIC, Record::new(&value)), Err(Error::BufferExhausted { .. })));
     cluster.run_until("all are acknowledged", || deliveries.iter().all(|delivery| delivery.try_wait().is_some()));
-    assert_eq!(offsets(deliveries), (0..66).collect::<Vec<_>>());
-    assert_eq!(produce(&producer, &"v".repeat(3000)), (66..3066).collect::<Vec<_>>());
+    assert_eq!(offsets(deliveries), (0..73).collect::<Vec<_>>());
+    assert_eq!(produce(&producer, &"v".repeat(3000)), (73..3073).collect::<Vec<_>>());
 }
 
 #[test]
