@@ -109,10 +109,15 @@ impl Evictor {
         let topics = self.topics.snapshot();
         let plan = self.plan(&topics, bytes, now);
         let mut has_evicted = false;
-        let is_store_down = plan.evictions.first().is_some_and(|(first, _)| first.downloader().is_store_down());
+        let outage = plan.evictions.first().and_then(|(first, _)| first.downloader().find_outage());
+        if let Some(error) = &outage {
+            self.env.background_errors().report("verify uploaded segments before their urgent eviction", error);
+        }
         for &(partition, end) in &plan.evictions {
             let previous_start = partition.local_log_start_offset();
-            if !is_store_down && let Err(error) = partition.downloader().verify_uploaded(end) {
+            if outage.is_none()
+                && let Err(error) = partition.downloader().verify_uploaded(end)
+            {
                 self.report(&error);
                 continue;
             }

@@ -87,13 +87,14 @@ impl ObjectVerifier {
         })
     }
 
-    /// Blocks to find out whether the whole store is unavailable. One object that cannot be read does not show that.
-    pub(super) fn is_store_down(&self, prefix: PartitionPrefix) -> bool {
+    /// Blocks, and returns an error if the whole store is unavailable. One unreadable object does not show that.
+    pub(super) fn find_outage(&self, prefix: PartitionPrefix) -> Option<Error> {
         let probe = self.call(move |bucket| match bucket.manifest(prefix) {
             Err(Error::Tier { problem: TierProblem::Unavailable, .. }) => bucket.catalog().map(drop),
             result => result.map(drop),
         });
-        matches!(self.block_on(prefix, probe), Err(Error::Tier { problem: TierProblem::Unavailable, .. }))
+        let failure = self.block_on(prefix, probe).err();
+        failure.filter(|error| matches!(error, Error::Tier { problem: TierProblem::Unavailable, .. }))
     }
 
     fn block_on(&self, prefix: PartitionPrefix, requests: impl Future<Output = Result<()>>) -> Result<()> {

@@ -157,8 +157,8 @@ impl CopySource for Remote {
         self.verifier.verify_blocking(prefix, offsets)
     }
 
-    fn is_store_down(&self, prefix: PartitionPrefix) -> bool {
-        self.verifier.is_store_down(prefix)
+    fn find_outage(&self, prefix: PartitionPrefix) -> Option<Error> {
+        self.verifier.find_outage(prefix)
     }
 
     fn last_write(&self, prefix: PartitionPrefix) -> Result<Option<LastWrite>> {

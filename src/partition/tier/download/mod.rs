@@ -45,12 +45,12 @@ impl CopyDownloader<'_> {
         source.verify(prefix, partition.local_log_start_offset()..end)
     }
 
-    /// Blocks to find out whether the store answers no requests at all.
-    pub(crate) fn is_store_down(&self) -> bool {
+    /// Blocks, and returns an error if the store answers no requests at all.
+    pub(crate) fn find_outage(&self) -> Option<Error> {
         let partition = self.partition;
-        let Some(tier) = partition.tier().id() else { return false };
-        let Some(source) = partition.inner.downloads.source.get().and_then(Weak::upgrade) else { return false };
-        source.is_store_down(PartitionPrefix { tier, partition: partition.name().partition })
+        let prefix = PartitionPrefix { tier: partition.tier().id()?, partition: partition.name().partition };
+        let source = partition.inner.downloads.source.get()?.upgrade()?;
+        source.find_outage(prefix)
     }
 
     /// Serves the requested eviction on the calling thread, or waits for the thread that serves it.

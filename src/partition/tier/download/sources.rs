@@ -34,9 +34,9 @@ pub(crate) trait CopySource: Send + Sync {
         Err(Error::Internal { reason: "only a running log evicts segments" })
     }
 
-    /// Blocks to find out whether the store answers no requests at all.
-    fn is_store_down(&self, _prefix: PartitionPrefix) -> bool {
-        false
+    /// Blocks, and returns an error if the store answers no requests at all.
+    fn find_outage(&self, _prefix: PartitionPrefix) -> Option<Error> {
+        None
     }
 
     /// Returns `None` if it is unknown what this directory has written.
