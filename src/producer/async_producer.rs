@@ -162,7 +162,7 @@ impl AsyncProducer {
             context.node.scheduler().run_for_client(completion).await
         } else {
             let flush = move |(): &mut ()| {
-                let result = super::append_and_sync(&producer.context, &producer.accumulator, &producer.metadata);
+                let result = super::append_and_sync(&producer.accumulator, &producer.metadata);
                 // Record any failure for the next flush, because this future may be dropped before the job finishes.
                 if let Err(error) = &result {
                     producer.context.record_failure(error);

@@ -1,9 +1,9 @@
 //! Passes a producer's batches for one partition of a cluster to the [`PartitionSender`] that delivers them in the
 //! background. A batch has its result once it is acknowledged, or has failed and will not be retried.
 //!
-//! A batch is *due* once its linger time has expired or a caller waits for it. A due batch that cannot be sent yet stays
-//! open, and a task closes it later. If 100 threads each send a record and wait, the first five records fill the send
-//! window, and the other 95 share one batch.
+//! A batch is *due* once its linger time has expired or a caller waits for it. A due batch that cannot be sent yet
+//! stays open, and a task closes it later. If 100 threads each send a record and wait, the first five records fill the
+//! send window, and the other 95 share one batch.
 
 use std::mem;
 use std::sync::atomic::Ordering;

@@ -323,7 +323,7 @@ impl Producer {
             let completion = scheduler.executor().call_then_poll_own_tasks(|| self.accumulator.send_all());
             scheduler.block_on(completion)
         } else {
-            append_and_sync(&self.context, &self.accumulator, &self.metadata)
+            append_and_sync(&self.accumulator, &self.metadata)
         };
         if let Some(thread) = self.context.thread.get() {
             thread.jobs.wait_for_jobs();
@@ -355,9 +355,7 @@ impl Producer {
             // keep the producer open after the application has dropped it.
             let accumulator = Arc::clone(&self.accumulator);
             let metadata = Arc::clone(&self.metadata);
-            let context = Arc::clone(&self.context);
-            let flush = move || append_and_sync(&context, &accumulator, &metadata);
-            self.context.run_with_timeout(timeout, Box::new(flush))?
+            self.context.run_with_timeout(timeout, Box::new(move || append_and_sync(&accumulator, &metadata)))?
         };
         if let Some(thread) = self.context.thread.get() {
             let has_timed_out = thread.jobs.wait_for_jobs_timeout(deadline.since(executor.now()));
@@ -487,11 +485,7 @@ impl Producer {
 
 /// In a standalone log, appends all batches and waits until they are durable. Returns only sync errors. Append
 /// errors are recorded in the context, for `report_failures`.
-fn append_and_sync(
-    context: &ProducerContext,
-    accumulator: &RecordAccumulator,
-    metadata: &ProducerMetadata,
-) -> Result<()> {
+fn append_and_sync(accumulator: &RecordAccumulator, metadata: &ProducerMetadata) -> Result<()> {
     // Start with the partitions that no other thread is appending to. This thread and the timer thread then share the
     // work, instead of waiting for each other at every batch.
     accumulator.append_uncontended(MonotonicTime(u64::MAX), |_, _| ());
@@ -502,7 +496,7 @@ fn append_and_sync(
         let _ = queue.flush_all();
     }
     // Wait for every partition, even after an error, and return the first error.
-    let parallelism = context.node.scheduler().parallelism();
+    let parallelism = accumulator.context.node.scheduler().parallelism();
     parallelism.try_sync_each(queues.len(), &|index| match StandaloneSender::of(&queues[index]) {
         Some(sender) => sender.wait_all_durable(),
         None => Ok(()),
