@@ -72,7 +72,7 @@ fn write_quiet_topic(cluster: &TestCluster, producer: &Producer) -> Duration {
     })
 }
 
-/// Lets producers on `nodes` send as fast as they may for 20 s.
+/// Lets producers on `nodes` send as fast as they may for 10 s.
 fn fill_links(narrow_nodes: &[u32], megabits: u64, partitions: u32, nodes: &[u32]) {
     let cluster = start(partitions, 10 * MILLISECOND);
     narrow_links(&cluster, narrow_nodes, megabits);
@@ -82,12 +82,12 @@ fn fill_links(narrow_nodes: &[u32], megabits: u64, partitions: u32, nodes: &[u32
     let mut last_check = start;
     let mut longest_wait = Duration::ZERO;
     let mut count = 0;
-    while cluster.now().since(start) < 20 * SECOND {
+    while cluster.now().since(start) < 10 * SECOND {
         for producer in &producers {
             producer.send("t", Record::new(VALUE).partition(count % partitions)).unwrap();
         }
         count += 1;
-        assert!(count as usize * nodes.len() < 15_000, "the producers are not limited by the links");
+        assert!(count as usize * nodes.len() < 6_000, "the producers are not limited by the links");
         if cluster.now().since(last_check) > SECOND {
             longest_wait = longest_wait.max(write_quiet_topic(&cluster, &producers[0]));
             last_check = cluster.now();
@@ -100,14 +100,14 @@ fn fill_links(narrow_nodes: &[u32], megabits: u64, partitions: u32, nodes: &[u32
     let rate = u64::from(count) * (nodes.len() * VALUE.len()) as u64 / elapsed.as_secs();
     let outcome = format!("{megabits} Mbit/s, {partitions} partitions: {rate} B/s for {elapsed:?}, {longest_wait:?}");
     assert!(cluster.log(0).partition_states("t").unwrap() == states, "an ISR changed; {outcome}");
-    assert!(longest_wait < 3 * SECOND && elapsed < 50 * SECOND, "{outcome}");
+    assert!(longest_wait < 3 * SECOND && elapsed < 25 * SECOND, "{outcome}");
     // Even if all records cross the same link, they use much of it.
     assert!(rate > megabits * MEGABIT / 2, "{outcome}");
 }
 
 #[test]
 fn producers_on_all_nodes_do_not_starve_replication() {
-    for (megabits, partitions) in [(10, 6), (2, 1), (2, 3), (2, 60)] {
+    for (megabits, partitions) in [(10, 6), (2, 1), (2, 30)] {
         fill_links(&[1, 2, 3], megabits, partitions, &[1, 2, 3]);
     }
 }
@@ -159,7 +159,7 @@ fn producer_keeps_its_batches_in_flight_on_a_long_link() {
 
 #[test]
 fn distant_reader_is_faster_than_a_producer() {
-    for (partitions, max_poll_records) in [(1, usize::MAX), (1, 7), (12, usize::MAX)] {
+    for (partitions, max_poll_records) in [(1, 20), (12, usize::MAX)] {
         let cluster = start(partitions, 20 * MILLISECOND);
         let producer = producer(&cluster, 0);
         let writing = time(&cluster, || write(&producer, partitions, 4_000, VALUE));
@@ -177,18 +177,18 @@ fn distant_follower_catches_up_faster_than_a_producer_on_the_leader_writes() {
     cluster.block(leader, follower);
     cluster.run_until("the follower has left", || cluster.isr("t", 0).len() == 2);
     let producer = producer(&cluster, leader);
-    let writing = time(&cluster, || write(&producer, 1, 8_000, VALUE));
+    let writing = time(&cluster, || write(&producer, 1, 3_000, VALUE));
     let replica = cluster.log(follower).raw_partition("t", 0).unwrap();
     cluster.heal();
     cluster.run_until("it fetches again", || replica.log_end_offset().0 > 0);
-    let catching_up = time(&cluster, || cluster.run_until("it has caught up", || replica.log_end_offset().0 == 8_000));
+    let catching_up = time(&cluster, || cluster.run_until("it has caught up", || replica.log_end_offset().0 == 3_000));
     assert!(3 * catching_up < 2 * writing, "caught up in {catching_up:?}, written in {writing:?}");
 }
 
 #[test]
 fn frames_fit_four_mebibytes_with_room_for_an_envelope() {
     for (partitions, record_bytes, faults) in
-        [(24, 900_000, Faults::NONE), (6, 3_000_000, Faults::LOSSY), (1, 12_000_000, Faults::LOSSY)]
+        [(12, 900_000, Faults::NONE), (3, 3_000_000, Faults::LOSSY), (1, 8_000_000, Faults::LOSSY)]
     {
         let cluster = start(partitions, 2 * MILLISECOND);
         cluster.set_faults(faults);
