@@ -70,11 +70,13 @@ pub(in crate::wire) async fn describe_groups(
     context: RequestContext,
     request: DescribeGroupsRequest,
 ) -> DescribeGroupsResponse {
+    let ids = distinct(request.groups);
+    let descriptions = concurrently(&context, &ids, |id| describe_classic(&context, id)).await;
     let mut groups = Vec::new();
-    for group_id in distinct(request.groups) {
+    for (group_id, description) in ids.into_iter().zip(descriptions) {
         let operations =
             context.authorized_operations(request.include_authorized_operations, Resource::Group(&group_id));
-        let group = match describe_classic(&context, &group_id).await {
+        let group = match description {
             Ok(group) => DescribedClassicGroup { authorized_operations: operations, ..group },
             // Before KIP-1043, a group that does not exist was reported as dead.
             Err(Error::UnknownGroup { .. }) if context.version < 6 => DescribedClassicGroup {
@@ -131,9 +133,11 @@ pub(in crate::wire) async fn consumer_group_describe(
     context: RequestContext,
     request: ConsumerGroupDescribeRequest,
 ) -> ConsumerGroupDescribeResponse {
+    let ids = distinct(request.group_ids);
+    let descriptions = concurrently(&context, &ids, |id| describe_consumer(&context, id)).await;
     let mut groups = Vec::new();
-    for group_id in distinct(request.group_ids) {
-        let group = match describe_consumer(&context, &group_id).await {
+    for (group_id, description) in ids.into_iter().zip(descriptions) {
+        let group = match description {
             Ok(group) => DescribedGroup {
                 authorized_operations: context
                     .authorized_operations(request.include_authorized_operations, Resource::Group(&group_id)),
