@@ -20,6 +20,7 @@ use crate::log::manager::local_topics::Topic;
 use crate::log::produce::StandaloneLeader;
 use crate::log::runtime::clock_driver::ClockDriver;
 use crate::log::runtime::executor::{BoxFuture, race};
+use crate::log::runtime::parallelism::Parallelism;
 use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::partition::BatchLimits;
 use crate::types::TopicPartition;
@@ -201,12 +202,19 @@ impl RecordAccumulator {
     /// appending to. A concurrent flush and the timer thread thus divide the partitions between them, instead of
     /// waiting for each other's lock in every partition.
     pub(super) fn append_uncontended(&self, time: MonotonicTime, on_failure: fn(&PartitionQueue, &Error)) {
-        for (batch_id, queue) in self.linger_queue.expired(time) {
-            let result = queue.try_flush_batch(batch_id);
+        // Only the first transactional batch of a partition waits for syncs while it is appended.
+        let parallelism = match self.context.txn_manager {
+            Some(_) => self.context.node.scheduler().parallelism(),
+            None => Parallelism::Serial,
+        };
+        let expired = self.linger_queue.expired(time);
+        parallelism.sync_each(expired.len(), &|index| {
+            let (batch_id, queue) = &expired[index];
+            let result = queue.try_flush_batch(*batch_id);
             if let Some(Err(error)) = result {
-                on_failure(&queue, &error);
+                on_failure(queue, &error);
             }
-        }
+        });
     }
 
     /// Appends all open batches without waiting for a sync.

@@ -256,6 +256,18 @@ fn flushes_for_a_reader_overlap() {
 }
 
 #[test]
+fn first_transactional_writes_overlap_their_syncs() {
+    let (storage, log) = start(JournalConfig::new(), TopicConfig::new().flush_interval(NEVER));
+    write_everywhere(&log, MANY_PARTITIONS);
+    let mut producer = log.transactional_producer("id").open().unwrap();
+    let transaction = producer.begin().unwrap();
+    for index in 0..MANY_PARTITIONS {
+        transaction.send("t", Record::new("v").partition(index)).unwrap();
+    }
+    assert_syncs_overlap(&storage, HookPoint::BeforeDirectorySync, || transaction.commit().unwrap());
+}
+
+#[test]
 fn syncs_of_transaction_markers_overlap() {
     let (storage, log) = start(no_journal(), TopicConfig::new().flush_interval(NEVER));
     let mut producer = log.transactional_producer("id").open().unwrap();
