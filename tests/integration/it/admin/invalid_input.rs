@@ -269,7 +269,7 @@ fn full_buffer_fails_immediately_with_fail_policy(mode: Mode) {
     let (fixture, log) = setup(mode);
     let builder = log.producer().batch_size(1_000).buffer_memory(2_000).linger(Duration::from_secs(3600));
     let producer = builder.buffer_full_policy(BufferFullPolicy::Fail).open().unwrap();
-    let sent: Vec<_> = (0..2).map(|n| producer.send("orders", Record::new("v").partition(n)).unwrap()).collect();
+    let sent: Vec<_> = (0..2).map(|n| producer.send("orders", Record::new(&[0; 900]).partition(n)).unwrap()).collect();
     let before = snapshot_files(&fixture);
     let error = producer.send("orders", Record::new("v").partition(2)).unwrap_err();
     assert!(matches!(error, Error::BufferExhausted { limit: 2_000, .. }), "{error}");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use taffrail::testkit::LogTestExt as _;
-use taffrail::{Producer, Reader, Record, TopicConfig};
+use taffrail::{Offset, Producer, Reader, Record, TopicConfig};
 
 use crate::support::cluster::{Faults, TestCluster};
 
@@ -200,4 +200,52 @@ fn frames_fit_four_mebibytes_with_room_for_an_envelope() {
         let largest = cluster.largest_frame_bytes();
         assert!(largest <= 4_000_000, "{largest} bytes with records of {record_bytes}");
     }
+}
+
+#[test]
+fn distant_reader_that_discards_its_fetches_does_not_read_ahead() {
+    let cluster = start(1, 20 * MILLISECOND);
+    write(&producer(&cluster, 0), 1, 1_000, VALUE);
+    let seek = |reader: &mut Reader| reader.seek(("t", 0), Offset(0));
+    let pause = |reader: &mut Reader| reader.pause(("t", 0)).and_then(|()| reader.resume(("t", 0)));
+    for discard in [seek, pause] {
+        let mut reader = reader(&cluster);
+        let before = cluster.bytes_sent();
+        for _ in 0..10 {
+            assert!(!reader.poll(SECOND).unwrap().is_empty());
+            discard(&mut reader).unwrap();
+        }
+        let bytes = cluster.bytes_sent() - before;
+        assert!(bytes < 10 << 20, "{bytes} bytes for ten polls");
+    }
+}
+
+#[test]
+fn records_that_were_read_ahead_do_not_delay_another_partition() {
+    let cluster = start(6, 20 * MILLISECOND);
+    let quiet = (1..6).find(|index| cluster.leader("t", *index) == cluster.leader("t", 0)).unwrap();
+    let producer = producer(&cluster, 0);
+    write(&producer, 1, 2_000, VALUE);
+    let mut reader = reader(&cluster);
+    let mut poll_slowly = || {
+        cluster.run_for(30 * MILLISECOND);
+        reader.poll(SECOND).unwrap().partition()
+    };
+    for _ in 0..20 {
+        producer.send("t", Record::new("a").partition(quiet)).unwrap().wait().unwrap();
+        assert!((0..5).any(|_| poll_slowly() == quiet));
+    }
+}
+
+#[test]
+fn poll_to_does_not_wait_for_the_buffered_records_of_other_partitions() {
+    let cluster = start(6, 2 * MILLISECOND);
+    let producer = producer(&cluster, 0);
+    let mut reader = reader(&cluster);
+    assert!(reader.poll(SECOND).unwrap().is_empty());
+    for partition in (0..6).rev() {
+        producer.send("t", Record::new("a").partition(partition)).unwrap().wait().unwrap();
+    }
+    assert_eq!(reader.poll_to(("t", 0), Offset(1), SECOND).unwrap().unwrap().len(), 1);
+    read(&mut reader, 6, 5);
 }

@@ -153,6 +153,21 @@ fn delivery_timeout_runs_while_an_awaited_batch_stays_open() {
 }
 
 #[test]
+fn record_that_joins_a_waiting_batch_gets_most_of_its_delivery_timeout() {
+    let cluster = start_with_offline_partition();
+    let producer = cluster.log(0).producer().delivery_timeout(SECOND).open().unwrap();
+    let mut sent = Vec::new();
+    for _ in 0..30 {
+        sent.push((cluster.now(), begin_wait(send(&producer, 0))));
+        cluster.run_for(SECOND / 40);
+    }
+    for (sent_at, delivery) in sent {
+        delivery.wait().unwrap_err();
+        assert!((SECOND * 9 / 10..=SECOND).contains(&cluster.now().since(sent_at)));
+    }
+}
+
+#[test]
 fn queued_records_reserve_memory_in_proportion_to_their_size() {
     const RECORDS: u32 = 400;
     for partitions in [1, 10, 100] {
