@@ -130,7 +130,7 @@ impl ProducerBuilder {
     /// In a cluster, a batch waits for up to 5 ms while the producer has unacknowledged batches, so that requests grow
     /// with the load. If more than half of the buffer memory is in use, or more than 32 batches are unacknowledged, it
     /// stays open until the earlier batches of its partition are acknowledged. Waiting or flushing ends these delays.
-    /// A batch that cannot be sent yet always stays open, so concurrent callers share it.
+    /// A batch that cannot be sent yet still stays open, so concurrent callers share it.
     #[doc(alias = "linger.ms")]
     pub fn linger(mut self, linger: Duration) -> Self {
         self.config.linger = linger;
@@ -141,7 +141,7 @@ impl ProducerBuilder {
     /// `delivery.timeout.ms`). Default: 120 s. It has no effect on a standalone log.
     ///
     /// Unlike in Kafka, it does not include the [`linger`](Self::linger) time. The records of a batch share its
-    /// deadline, so a record that joins a waiting batch can fail sooner.
+    /// deadline, so a record that joins a waiting batch can fail up to a tenth sooner.
     #[doc(alias = "delivery.timeout.ms")]
     pub fn delivery_timeout(mut self, timeout: Duration) -> Self {
         self.config.delivery_timeout = timeout;

@@ -31,6 +31,10 @@ const BUSY_BATCHES: usize = 32;
 /// The limit on [`Trigger::gathering_time`]. The latency that it is based on can include a whole failover.
 const MAX_GATHERING_TIME: Duration = Duration::from_millis(50);
 
+/// The records of a batch share its deadline. A due batch stays open for at most the delivery timeout divided by this
+/// number, so that its last record still gets most of that time.
+const OPEN_TIME_DIVISOR: u32 = 10;
+
 pub(super) struct ClusterSender {
     background: Arc<dyn PartitionSender>,
     send_lock: Mutex<SendState>,
@@ -99,8 +103,7 @@ impl ClusterSender {
             None => queue.context.node.clock().monotonic(),
         };
         queue.linger_queue.mark_in_flight(last);
-        state.deferred =
-            Some(DeferredFlush { due_at, trigger, _task: self.spawn_deferred_flush(queue, last, trigger) });
+        state.deferred = Some(self.defer_flush(queue, last, trigger, due_at));
         Ok(())
     }
 
@@ -143,20 +146,33 @@ impl ClusterSender {
         Ok(())
     }
 
-    fn spawn_deferred_flush(&self, queue: &Arc<PartitionQueue>, batch_id: BatchId, trigger: Trigger) -> Task<()> {
+    fn defer_flush(
+        &self,
+        queue: &Arc<PartitionQueue>,
+        batch_id: BatchId,
+        trigger: Trigger,
+        due_at: MonotonicTime,
+    ) -> DeferredFlush {
         let executor = queue.context.node.scheduler().executor();
+        let latest = due_at.after(queue.context.config.delivery_timeout / OPEN_TIME_DIVISOR);
         let queue = Arc::clone(queue);
         let background = Arc::clone(&self.background);
-        executor.spawn(async move {
-            let progressed = background.progressed();
-            let gathering_time = progressed.until(|| trigger.gathering_time(&queue, background.readiness())).await;
+        let task = executor.spawn(async move {
             let executor = queue.context.node.scheduler().executor();
-            let idle = progressed.until_true(|| background.readiness() == Readiness::Idle);
-            executor.timeout_at(executor.now().after(gathering_time), idle).await;
+            executor.timeout_at(latest, until_ready(&queue, &*background, trigger)).await;
             // A failure is reported through the batch's deliveries.
             let _ = queue.flush_batch(batch_id);
-        })
+        });
+        DeferredFlush { due_at, trigger, _task: task }
     }
+}
+
+/// Waits until a due batch can be sent, and has collected records for long enough.
+async fn until_ready(queue: &PartitionQueue, sender: &dyn PartitionSender, trigger: Trigger) {
+    let executor = queue.context.node.scheduler().executor();
+    let gathering_time = sender.progressed().until(|| trigger.gathering_time(queue, sender.readiness())).await;
+    let idle = sender.progressed().until_true(|| sender.readiness() == Readiness::Idle);
+    executor.timeout_at(executor.now().after(gathering_time), idle).await;
 }
 
 impl Sender for ClusterSender {

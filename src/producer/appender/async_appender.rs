@@ -55,11 +55,10 @@ impl AsyncAppender {
     /// The batch is accepted by the poll that returns `Ok`. If the future is dropped earlier, it is not sent.
     pub async fn append(&mut self, records: &[Record<'_>]) -> Result<DeliveryFuture> {
         let context = &self.appender.producer.context;
+        let deadline = context.node.clock().monotonic().after(context.config.delivery_timeout);
         context.back_pressure.wait_async(&self.appender.partition.topic, context.config.buffer_full_policy).await?;
         let mut result = self.appender.append_with_policy(records, BufferFullPolicy::Fail, None);
         if let Err(Error::BufferExhausted { limit }) = result {
-            let context = &self.appender.producer.context;
-            let deadline = context.node.clock().monotonic().after(context.config.delivery_timeout);
             let bytes = max_batch_size(records).min(limit as u64);
             let reservation = self.producer.reserve_memory(bytes, deadline).await?;
             result = self.appender.append_with_policy(records, BufferFullPolicy::Fail, reservation);
