@@ -474,6 +474,7 @@ impl Fetcher {
         for index in self.select(selector)? {
             let state = self.assignment.state_mut(index);
             state.paused = true;
+            state.prefetch.sequential_fetches = 0;
             // Pausing discards the buffered result, unless it is a remainder. If remainders were discarded too, an
             // application that pauses between polls would have the same batch decompressed repeatedly.
             if !state.prefetch.has_remainder() {

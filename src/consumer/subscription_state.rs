@@ -133,6 +133,8 @@ pub(super) struct Prefetch {
     pub(super) log_start_offset: Offset,
     /// Whether the leader had nothing more to return, so that the next fetch can be a long poll.
     pub(super) can_long_poll: bool,
+    /// The number of fetches that have returned records since the last seek or pause. The read-ahead doubles with each.
+    pub(super) sequential_fetches: u32,
     /// When this partition last received records, counted in the prefetcher's rounds of receiving responses.
     pub(super) last_served_round: u64,
     /// Changes with each seek, so that the result of an identical offset lookup from before the seek is discarded.

@@ -18,7 +18,7 @@
 //! - A partition has at most one buffered result, and no request is sent while the buffered results total
 //!   the [size of a response](FetchSize) or more.
 //! - A *long poll* is a request that the node holds until it has records. It starts only once the buffered results are
-//!   consumed, and is replaced as soon as another partition becomes fetchable.
+//!   consumed, except for those that were read ahead. It is replaced as soon as another partition becomes fetchable.
 
 use std::mem;
 use std::pin::Pin;
@@ -180,13 +180,10 @@ impl SessionHandler {
                 return false;
             }
         }
-        if self.totals.fetchable == 0 {
+        if self.totals.fetchable == 0 || self.totals.buffered_bytes >= self.size.response_bytes() {
             return false;
         }
-        match self.next_mode {
-            FetchMode::Immediate => self.totals.buffered_bytes < self.size.response_bytes(),
-            FetchMode::LongPoll => self.totals.buffered == 0,
-        }
+        self.next_mode == FetchMode::Immediate || self.totals.nearly_consumed == 0
     }
 
     /// Starts a request in place of any that is in flight. A long poll waits for `max_wait` at a time.
@@ -202,9 +199,6 @@ impl SessionHandler {
         }
         let mut request = fetch_request(&self.take_unsent(), isolation);
         request.max_bytes = u32::try_from(self.size.response_bytes()).unwrap_or(u32::MAX);
-        for partition in request.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
-            partition.partition_max_bytes = partition.partition_max_bytes.saturating_mul(self.size.polls_per_fetch());
-        }
         request.session_id = self.session_id;
         request.session_epoch = self.next_epoch;
         let mode = mem::replace(&mut self.next_mode, FetchMode::LongPoll);
@@ -222,9 +216,11 @@ impl SessionHandler {
         let mut queries = Vec::with_capacity(self.unsent.len());
         for id in mem::take(&mut self.unsent) {
             if let Some(partition) = self.partitions.get_mut(&id)
-                && let Demand::Fetch { query, .. } = partition.demand
+                && let Demand::Fetch { mut query, max_polls, .. } = partition.demand
             {
                 partition.sent = Some(query);
+                let polls = self.size.polls_per_fetch().min(max_polls);
+                query.spec.max_bytes = query.spec.max_bytes.saturating_mul(polls as usize);
                 queries.push(query);
             }
         }
@@ -309,7 +305,8 @@ impl Drop for SessionHandler {
 struct Totals {
     fetchable: usize,
     from_follower: usize,
-    buffered: usize,
+    /// The partitions whose buffered result is not read ahead. They will soon be fetchable again.
+    nearly_consumed: usize,
     buffered_bytes: usize,
 }
 
@@ -320,8 +317,8 @@ impl Totals {
                 self.fetchable += 1;
                 self.from_follower += usize::from(query.spec.from_follower);
             }
-            Demand::Buffered { bytes } => {
-                self.buffered += 1;
+            Demand::Buffered { bytes, is_read_ahead } => {
+                self.nearly_consumed += usize::from(!is_read_ahead);
                 self.buffered_bytes += bytes;
             }
             Demand::Lookup { .. } | Demand::Nothing => {}
@@ -334,8 +331,8 @@ impl Totals {
                 self.fetchable -= 1;
                 self.from_follower -= usize::from(query.spec.from_follower);
             }
-            Demand::Buffered { bytes } => {
-                self.buffered -= 1;
+            Demand::Buffered { bytes, is_read_ahead } => {
+                self.nearly_consumed -= usize::from(!is_read_ahead);
                 self.buffered_bytes -= bytes;
             }
             Demand::Lookup { .. } | Demand::Nothing => {}

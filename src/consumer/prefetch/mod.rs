@@ -70,13 +70,17 @@ impl AssignedPartition for TopicPartitionState {
                 query,
                 last_served_round: prefetch.last_served_round,
                 can_long_poll: prefetch.can_long_poll,
+                max_polls: 2_u32.saturating_pow(prefetch.sequential_fetches),
             }
         } else if self.paused {
             Demand::Nothing
         } else {
             match &prefetch.buffered {
-                Some(Buffered::Ready(Ok(fetched))) => Demand::Buffered { bytes: fetched.records.len() },
-                Some(_) => Demand::Buffered { bytes: 0 },
+                Some(Buffered::Ready(Ok(fetched)) | Buffered::Remainder(_, Some(fetched))) => {
+                    let bytes = fetched.records.len();
+                    Demand::Buffered { bytes, is_read_ahead: bytes > max_bytes }
+                }
+                Some(_) => Demand::Buffered { bytes: 0, is_read_ahead: false },
                 None => Demand::Nothing,
             }
         };
@@ -116,6 +120,7 @@ impl AssignedPartition for TopicPartitionState {
                 if advanced {
                     self.prefetch.can_long_poll = fetched.next_offset >= visible_end;
                     self.prefetch.last_served_round = receive_round;
+                    self.prefetch.sequential_fetches = self.prefetch.sequential_fetches.saturating_add(1);
                 }
                 // Even an empty result is needed to resolve `Earliest` to an offset.
                 if advanced || self.fetch_position == FetchPosition::Earliest {

@@ -99,11 +99,15 @@ pub(crate) enum Demand {
         last_served_round: u64,
         /// Whether the fetch may wait for new records, because the previous one returned all that the node had.
         can_long_poll: bool,
+        /// The most polls for which to fetch records at once.
+        max_polls: u32,
     },
     /// The partition needs no request until a poll has returned its buffered result.
     Buffered {
-        /// The size of the result, or zero if it is an error or a poll has already returned a part of it.
+        /// The size of the batches that no poll has decoded yet.
         bytes: usize,
+        /// Whether the result was read ahead, and will last for several more polls.
+        is_read_ahead: bool,
     },
     /// The partition needs no request, for example because it is paused.
     Nothing,
