@@ -593,6 +593,12 @@ impl Fetcher {
         }
     }
 
+    fn bounded_partition(&self) -> Option<PartitionId> {
+        let FetchBound { partition, .. } = self.bound.as_ref()?;
+        let index = self.assignment.index_of(&partition.topic, partition.partition)?;
+        Some(PartitionId::new(self.assignment.states()[index].topic_id(), partition.partition))
+    }
+
     fn is_outside_bound(&self, index: usize) -> bool {
         let Some(FetchBound { partition, .. }) = &self.bound else { return false };
         self.assignment.index_of(&partition.topic, partition.partition) != Some(index)
@@ -609,7 +615,9 @@ impl Fetcher {
         if !self.has_valid_lease() {
             return Ok(FetchOutcome::Idle);
         }
+        let bounded_partition = self.bounded_partition();
         if let Some(prefetcher) = &mut self.prefetcher {
+            prefetcher.restrict_to(bounded_partition);
             prefetcher.receive(&mut self.assignment);
         } else {
             self.remote_lookups.poll(&self.node, &mut self.assignment, self.options.isolation, self.waker.signal());

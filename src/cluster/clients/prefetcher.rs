@@ -23,7 +23,7 @@ use crate::clock::MonotonicTime;
 use crate::config::ClusterConfig;
 use crate::error::Result;
 use crate::ids::PartitionId;
-use crate::log::fetch::prefetcher::{Assignment, Demand, Lookup, PrefetchOptions, Prefetcher};
+use crate::log::fetch::prefetcher::{AssignedPartition, Assignment, Demand, Lookup, PrefetchOptions, Prefetcher};
 use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
 use crate::log::runtime::executor::{Executor, Task};
 use crate::types::{IsolationLevel, NodeId, Offset};
@@ -50,6 +50,8 @@ pub(super) struct ClusterPrefetcher {
     receive_round: u64,
     /// The assignment's revision (change counter) at the last rescan, or `None` if another rescan is needed anyway.
     scanned_revision: Option<u64>,
+    /// The only partition that the current poll can return, if it is restricted to one.
+    restriction: Option<PartitionId>,
 }
 
 /// A request for offsets from one leader.
@@ -113,6 +115,16 @@ impl ClusterPrefetcher {
             lookups: SortedMap::new(),
             receive_round: 0,
             scanned_revision: None,
+            restriction: None,
+        }
+    }
+
+    fn demand(&self, partition: &dyn AssignedPartition) -> Option<(NodeId, Demand)> {
+        let (node, demand) = partition.demand(self.max_partition_bytes)?;
+        let is_excluded = self.restriction.is_some_and(|only| only != partition.id());
+        match demand {
+            Demand::Fetch { .. } | Demand::Buffered { .. } if is_excluded => Some((node, Demand::Nothing)),
+            _ => Some((node, demand)),
         }
     }
 
@@ -128,7 +140,7 @@ impl ClusterPrefetcher {
         let mut lookups: SortedMap<NodeId, NeededLookups> = SortedMap::new();
         for index in 0..assignment.partition_count() {
             let partition = assignment.partition(index);
-            let Some((node, demand)) = partition.demand(self.max_partition_bytes) else { continue };
+            let Some((node, demand)) = self.demand(partition) else { continue };
             if let Demand::Lookup { query, is_retry } = demand {
                 let needed = lookups.entry(node).or_default();
                 needed.queries.push(query);
@@ -221,7 +233,7 @@ impl Prefetcher for ClusterPrefetcher {
             return;
         }
         let partition = assignment.partition(index);
-        if let Some((node, demand)) = partition.demand(self.max_partition_bytes)
+        if let Some((node, demand)) = self.demand(partition)
             && !matches!(demand, Demand::Lookup { .. })
             && let Some(session) = self.sessions.get_mut(&node)
             && session.contains(partition.id())
@@ -240,6 +252,13 @@ impl Prefetcher for ClusterPrefetcher {
                 // Polling the request's task on this thread starts it without the cost of waking a background thread.
                 self.executor.call_then_poll_own_tasks(|| session.send(self.isolation, self.max_wait));
             }
+        }
+    }
+
+    fn restrict_to(&mut self, partition: Option<PartitionId>) {
+        if self.restriction != partition {
+            self.restriction = partition;
+            self.scanned_revision = None;
         }
     }
 

@@ -32,6 +32,9 @@ pub(crate) trait Prefetcher: Send + Sync {
     /// Starts the requests that `assignment` needs and cancels the others. Call [`Self::receive`] before waiting.
     fn send(&mut self, assignment: &dyn Assignment);
 
+    /// Fetches only for one partition, or again for all. The buffered results of the others then delay no request.
+    fn restrict_to(&mut self, partition: Option<PartitionId>);
+
     /// Returns when an idle poll must check its partitions even if nothing wakes it. Never later than `deadline`.
     fn next_check(&self, deadline: MonotonicTime) -> MonotonicTime;
 }
