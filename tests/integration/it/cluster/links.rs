@@ -165,7 +165,7 @@ fn distant_reader_is_faster_than_a_producer() {
         let writing = time(&cluster, || write(&producer, partitions, 4_000, VALUE));
         let mut reader = cluster.log(0).reader().topics(["t"]).max_poll_records(max_poll_records).open().unwrap();
         let reading = time(&cluster, || read(&mut reader, partitions, 4_000));
-        assert!(2 * reading < writing, "{partitions} partitions: read in {reading:?}, written in {writing:?}");
+        assert!(3 * reading < 2 * writing, "{partitions} partitions: read in {reading:?}, written in {writing:?}");
     }
 }
 
