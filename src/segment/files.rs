@@ -406,6 +406,10 @@ impl SegmentFiles {
         *self.state.lock() == FileState::ReadOnly
     }
 
+    pub(super) fn has_final_names(&self) -> bool {
+        matches!(*self.state.lock(), FileState::Live | FileState::ReadOnly)
+    }
+
     pub(super) fn is_pending(&self) -> bool {
         *self.state.lock() == FileState::Pending
     }

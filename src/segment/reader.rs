@@ -313,6 +313,11 @@ impl SegmentReader {
         self.log.files.is_pending()
     }
 
+    /// Returns `false` if the segment is deleted or pending, or its swap has not finished.
+    pub(crate) fn has_final_names(&self) -> bool {
+        self.log.files.has_final_names()
+    }
+
     /// Closes the files until they are next used.
     pub(crate) fn release_files(&self) {
         self.log.files.release();

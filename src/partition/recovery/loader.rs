@@ -564,13 +564,13 @@ impl LogLoader<'_> {
         }
     }
 
-    /// Opens a segment, reusing an existing reader unless its file was replaced, deleted or pending.
+    /// Opens a segment, reusing an existing reader unless its file was replaced, or it knows the file by another name.
     fn open_segment(&self, base: Offset, len: u64) -> Result<Segment> {
         if let Ok(index) = self.open_segments.binary_search_by_key(&base, |reader| reader.base_offset()) {
             let reader = &self.open_segments[index];
             // If another program has truncated the file, the handle's memory map extends past its end.
             let is_truncated = len < reader.size() && reader.log_file().len().is_ok_and(|known| len < known);
-            if !is_truncated && !self.replaced.contains(&base) && !reader.is_deleted() && !reader.is_pending() {
+            if !is_truncated && !self.replaced.contains(&base) && reader.has_final_names() {
                 return Segment::reopen_for_recovery(reader);
             }
         }
