@@ -138,7 +138,9 @@ impl DescriptorPool {
         let open = self.open_count.fetch_add(1, Ordering::Relaxed) + 1;
         let enqueued_at = self.tick.fetch_add(1, Ordering::Relaxed) + 1;
         let mut queue = self.queue.lock();
-        // Remove the entries of dropped handles once they clearly outnumber the open files.
+        // An entry keeps the memory of its dropped handle. Most such handles were for one brief read or write.
+        queue.pop_back_if(|entry| entry.file.strong_count() == 0);
+        // Remove the other entries of dropped handles once they clearly outnumber the open files.
         if queue.len() > 2 * open + 64 {
             queue.retain(|entry| entry.file.strong_count() > 0);
         }
