@@ -51,7 +51,8 @@ impl Delivery {
     /// then waits until the batch is durable, or committed in a cluster. Concurrent waiters share one sync.
     ///
     /// In a cluster, they also share batches: a batch stays open until it can be sent. If more than five threads are
-    /// waiting and the partition has a batch in flight, it collects their records for a fifth of a round trip.
+    /// waiting and the partition has a batch in flight, it collects their records for a fifth of the time that the
+    /// latest acknowledgement took, but for at most 50 ms.
     ///
     /// # Errors
     ///
