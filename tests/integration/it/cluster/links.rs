@@ -147,6 +147,19 @@ fn steady_producer_does_not_wait_during_a_failover() {
 }
 
 #[test]
+fn backlog_for_a_dead_leader_does_not_delay_other_partitions() {
+    let cluster = start(3, 2 * MILLISECOND);
+    let producer = producer(&cluster, 0);
+    write(&producer, 3, 3, VALUE);
+    cluster.kill(cluster.leader("t", 0));
+    for _ in 0..500 {
+        producer.try_send("t", Record::new(VALUE).partition(0)).unwrap();
+    }
+    assert_eq!(time(&cluster, || drop(producer.send("t", Record::new(VALUE).partition(1)).unwrap())), Duration::ZERO);
+    producer.flush().unwrap();
+}
+
+#[test]
 fn producer_keeps_its_batches_in_flight_on_a_long_link() {
     for round_trip in [20 * MILLISECOND, 200 * MILLISECOND] {
         let cluster = start(1, round_trip);
