@@ -74,10 +74,11 @@ impl AsyncProducer {
     /// Adds a record to its partition's open batch, like [`Producer::send`], and returns a future for its
     /// acknowledgement.
     ///
-    /// The future of `send` itself normally completes on its first poll. It waits in only two cases. If [buffer
-    /// memory](ProducerBuilder::buffer_memory) is exhausted, it waits as long as [`BufferFullPolicy`] allows. In a
-    /// cluster, it waits for the latest metadata before it reports an unknown topic or partition. Records for the same
-    /// partition are stored in the order in which these futures completed.
+    /// The future of `send` itself normally completes on its first poll. If [buffer
+    /// memory](ProducerBuilder::buffer_memory) is exhausted, or the network is behind with the record's partition, it
+    /// waits as long as [`BufferFullPolicy`] allows. In a cluster, it also waits for the latest metadata before it
+    /// reports an unknown topic or partition. Records for the same partition are stored in the order in which these
+    /// futures completed.
     ///
     /// # Errors
     ///
@@ -88,39 +89,44 @@ impl AsyncProducer {
     ///
     /// The record is accepted by the poll that returns `Ok`. If the future is dropped earlier, the record is not sent.
     pub async fn send(&self, topic: &str, record: Record<'_>) -> Result<DeliveryFuture> {
+        let node = &self.producer.context.node;
+        match self.send_with_known_metadata(topic, &record).await {
+            Err(error) if error.is_missing_metadata() && node.controller().can_metadata_lag() => {
+                let controller = Arc::clone(node.controller());
+                let deadline = node.env().api_deadline();
+                let metadata_sync = async move { controller.sync_metadata(deadline).await };
+                node.scheduler().run_for_client(metadata_sync).await??;
+                self.send_with_known_metadata(topic, &record).await
+            }
+            result => result,
+        }
+    }
+
+    async fn send_with_known_metadata(&self, topic: &str, record: &Record<'_>) -> Result<DeliveryFuture> {
         let context = &self.producer.context;
-        let policy = context.back_pressure.wait_async(topic, context.config.buffer_full_policy).await?;
-        let mut metadata_may_lag = context.node.controller().can_metadata_lag();
+        let mut policy = context.config.buffer_full_policy;
+        let mut destination = self.producer.destination(topic, record)?;
+        if let Some(overload) = destination.queue()?.sender.overload() {
+            policy = overload.wait_async(context.node.scheduler(), policy).await?;
+        }
         let mut memory_deadline = None;
         let mut reservation = None;
         loop {
-            let result = self.producer.send_with_policy(topic, &record, BufferFullPolicy::Fail, reservation.take());
-            let error = match result {
-                Ok(delivery) => return Ok(DeliveryFuture::new(delivery)),
-                Err(error) => error,
+            let error = match self.producer.push(&destination, record, BufferFullPolicy::Fail, reservation) {
+                Err(error @ Error::BufferExhausted { .. }) => error,
+                result => return result.map(DeliveryFuture::new),
             };
-            match &error {
-                _ if error.is_missing_metadata() && metadata_may_lag => {
-                    let controller = Arc::clone(context.node.controller());
-                    let deadline = context.node.env().api_deadline();
-                    let metadata_sync = async move { controller.sync_metadata(deadline).await };
-                    context.node.scheduler().run_for_client(metadata_sync).await??;
-                    metadata_may_lag = false;
-                }
-                Error::BufferExhausted { .. } => {
-                    let BufferFullPolicy::Block(timeout) = policy else { return Err(error) };
-                    let now = context.node.clock().monotonic();
-                    // The timeout starts with the first wait for memory.
-                    let deadline = match memory_deadline {
-                        Some(deadline) if deadline <= now => return Err(error),
-                        Some(deadline) => deadline,
-                        None => now.after(timeout),
-                    };
-                    memory_deadline = Some(deadline);
-                    reservation = self.reserve_memory(record.batch_size_bytes(), deadline).await?;
-                }
-                _ => return Err(error),
-            }
+            let BufferFullPolicy::Block(timeout) = policy else { return Err(error) };
+            let now = context.node.clock().monotonic();
+            // The timeout starts with the first wait for memory.
+            let deadline = match memory_deadline {
+                Some(deadline) if deadline <= now => return Err(error),
+                Some(deadline) => deadline,
+                None => now.after(timeout),
+            };
+            memory_deadline = Some(deadline);
+            reservation = self.reserve_memory(record.batch_size_bytes(), deadline).await?;
+            destination = self.producer.destination(topic, record)?;
         }
     }
 

@@ -6,7 +6,7 @@
 //! send window, and the other 95 share one batch.
 
 use std::mem;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use bytes::Bytes;
 
 use super::context::ProducerContext;
 use super::linger_queue::BatchId;
+use super::overload::Overload;
 use super::partition_queue::{BatchCompletion, BatchMetadata, FlushScope, PartitionQueue, ProducerBatch, Sender};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
@@ -38,6 +39,8 @@ const OPEN_TIME_DIVISOR: u32 = 10;
 pub(super) struct ClusterSender {
     background: Arc<dyn PartitionSender>,
     send_lock: Mutex<SendState>,
+    /// Whether the partition was overloaded when its last batch was sent. It saves most records a lock.
+    was_overloaded: AtomicBool,
 }
 
 #[derive(Default)]
@@ -87,7 +90,7 @@ impl Trigger {
 
 impl ClusterSender {
     pub(super) fn new(background: Arc<dyn PartitionSender>) -> Self {
-        Self { background, send_lock: Mutex::default() }
+        Self { background, send_lock: Mutex::default(), was_overloaded: AtomicBool::new(false) }
     }
 
     /// Sends the batches up to `last`. If that is the open batch, it may stay open until it can be sent.
@@ -140,9 +143,9 @@ impl ClusterSender {
         let linger_expiry = batch.completion.id.opened_at().after(config.linger);
         let deadline = due_at.min(linger_expiry).after(config.delivery_timeout);
         state.last_sent = Arc::downgrade(&batch.completion);
-        Arc::clone(&self.background).send(Box::new(SentBatch { batch, shared: None }), deadline);
-        queue.batch_size.shrink_to(self.background.max_batch_bytes());
-        queue.context.back_pressure.update(&queue.topic, &self.background);
+        let load = Arc::clone(&self.background).send(Box::new(SentBatch { batch, shared: None }), deadline);
+        queue.batch_size.shrink_to(load.max_batch_bytes);
+        self.was_overloaded.store(load.is_overloaded, Ordering::Relaxed);
         Ok(())
     }
 
@@ -190,6 +193,11 @@ impl Sender for ClusterSender {
 
     fn flush_expired(&self, queue: &Arc<PartitionQueue>, last: BatchId) -> Result<()> {
         self.flush_due(queue, last, Trigger::LingerExpired)
+    }
+
+    fn overload(&self) -> Option<Overload> {
+        let is_overloaded = self.was_overloaded.load(Ordering::Relaxed) && self.background.is_overloaded();
+        is_overloaded.then(|| Overload(Arc::clone(&self.background)))
     }
 
     fn flush_before_wait(&self, batch: &BatchCompletion) {

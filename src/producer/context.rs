@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use super::back_pressure::BackPressure;
 use super::buffer_pool::BufferPool;
 use super::builder::ProducerConfig;
 use super::sync_backlog::SyncBacklog;
@@ -26,7 +25,6 @@ pub(super) struct ProducerContext {
     pub(super) producer_id: Option<ProducerId>,
     pub(super) buffer_pool: Arc<BufferPool>,
     pub(super) sync_backlog: SyncBacklog,
-    pub(super) back_pressure: BackPressure,
     /// Set if the producer is transactional.
     pub(super) txn_manager: Option<Arc<TransactionManager>>,
     /// `None` in a standalone log.
@@ -99,7 +97,6 @@ impl ProducerContext {
         let options = SenderOptions { acks: config.acks, producer_id, transaction };
         Arc::new(Self {
             batch_sender: node.batch_sender(options),
-            back_pressure: BackPressure::new(node.scheduler()),
             node,
             txn_manager,
             buffer_pool: BufferPool::new(config.buffer_memory),

@@ -39,7 +39,6 @@ mod appender;
 mod async_producer;
 #[cfg(feature = "async")]
 mod async_transaction;
-mod back_pressure;
 mod batch_size;
 mod buffer_pool;
 mod builder;
@@ -48,6 +47,7 @@ mod context;
 mod delivery;
 mod linger_queue;
 mod metadata;
+mod overload;
 mod partition_queue;
 mod partitioner;
 mod sequencer;
@@ -91,7 +91,7 @@ use accumulator::RecordAccumulator;
 use builder::ProducerConfig;
 use context::{ProducerContext, ProducerThread, ThreadRole};
 use metadata::{PartitionChoice, ProducerMetadata, TopicRoute};
-use partition_queue::{AcceptedRecord, NoRoom, PushResult};
+use partition_queue::{AcceptedRecord, NoRoom, PartitionQueue, PushResult};
 use standalone_sender::StandaloneSender;
 use sticky::BatchState;
 use transaction_manager::TransactionManager;
@@ -190,8 +190,8 @@ impl Producer {
     /// [ahead of the disk](ProducerBuilder::max_unsynced_bytes).
     ///
     /// In a cluster, this call waits for the latest metadata before it reports an unknown topic or partition. It
-    /// also waits while more of the topic's records are queued than the network will carry soon, even if buffer memory
-    /// is free. [`BufferFullPolicy`] limits that wait.
+    /// also waits while more records are queued for the partition than the network will carry soon, even if buffer
+    /// memory is free. [`BufferFullPolicy`] limits that wait.
     ///
     /// # Errors
     ///
@@ -217,11 +217,11 @@ impl Producer {
     /// require keys.
     pub fn send<'r>(&self, topic: &str, record: impl Borrow<Record<'r>>) -> Result<Delivery> {
         let record = record.borrow();
-        let policy = self.context.back_pressure.wait(topic, self.context.config.buffer_full_policy)?;
-        match self.send_with_policy(topic, record, policy, None) {
+        let policy = self.context.config.buffer_full_policy;
+        match self.send_with_policy(topic, record, policy) {
             Err(error) if error.is_missing_metadata() && self.context.node.controller().can_metadata_lag() => {
                 self.context.node.sync_metadata(self.context.node.env().api_deadline())?;
-                self.send_with_policy(topic, record, policy, None)
+                self.send_with_policy(topic, record, policy)
             }
             result => result,
         }
@@ -234,7 +234,7 @@ impl Producer {
     /// Returns [`Error::BufferExhausted`] immediately if no memory is available.
     /// Otherwise fails like [`Self::send`].
     pub fn try_send<'r>(&self, topic: &str, record: impl Borrow<Record<'r>>) -> Result<Delivery> {
-        self.send_with_policy(topic, record.borrow(), BufferFullPolicy::Fail, None)
+        self.send_with_policy(topic, record.borrow(), BufferFullPolicy::Fail)
     }
 
     /// Sends a record like [`Self::send`], and passes the result of [`Delivery::wait`] to `callback` when it is known.
@@ -408,24 +408,40 @@ impl Producer {
         Ok(())
     }
 
-    fn send_with_policy(
+    fn send_with_policy(&self, topic: &str, record: &Record<'_>, mut policy: BufferFullPolicy) -> Result<Delivery> {
+        let destination = self.destination(topic, record)?;
+        if let Some(overload) = destination.queue()?.sender.overload() {
+            policy = overload.wait(self.context.node.scheduler(), policy)?;
+        }
+        self.push(&destination, record, policy, None)
+    }
+
+    #[inline]
+    fn destination(&self, topic: &str, record: &Record<'_>) -> Result<Destination> {
+        self.accumulator.check_open()?;
+        let route = self.metadata.route(topic)?;
+        let choice = route.choose_partition(&self.context.config, record);
+        Ok(Destination { route, choice })
+    }
+
+    /// Adds `record` to a batch.
+    fn push(
         &self,
-        topic: &str,
+        destination: &Destination,
         record: &Record<'_>,
         policy: BufferFullPolicy,
         mut reservation: Option<buffer_pool::Reservation>,
     ) -> Result<Delivery> {
         let Self { context, accumulator, .. } = self;
-        accumulator.check_open()?;
-        let route = self.metadata.route(topic)?;
+        let route = &destination.route;
         let timestamp = record.timestamp.unwrap_or_else(|| context.node.clock().wall());
         let mut buffer = None;
-        let mut choice = route.choose_partition(&context.config, record);
+        let mut choice = destination.choice;
         loop {
             let queue = route.queue(choice.partition)?;
             queue.validate_record(record, route.compression)?;
             let reason = match queue.push(record, timestamp, route.compression, &mut buffer)? {
-                PushResult::Accepted(accepted) => return self.finish_send(&route, choice, timestamp, accepted),
+                PushResult::Accepted(accepted) => return self.finish_send(route, choice, timestamp, accepted),
                 PushResult::NoRoom(reason) => reason,
             };
 
@@ -480,6 +496,19 @@ impl Producer {
             }
         }
         Ok(delivery)
+    }
+}
+
+/// The partition that was chosen for a record.
+struct Destination {
+    route: Arc<TopicRoute>,
+    choice: PartitionChoice,
+}
+
+impl Destination {
+    #[inline]
+    fn queue(&self) -> Result<&Arc<PartitionQueue>> {
+        self.route.queue(self.choice.partition)
     }
 }
 

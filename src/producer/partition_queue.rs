@@ -30,6 +30,7 @@ use super::batch_size::BatchSize;
 use super::buffer_pool::Buffer;
 use super::context::ProducerContext;
 use super::linger_queue::{BatchId, LingerQueue};
+use super::overload::Overload;
 use crate::error::{Error, Result};
 use crate::log::manager::local_topics::Topic;
 use crate::log::produce::Acknowledgement;
@@ -84,6 +85,11 @@ pub(super) trait Sender: Any + Send + Sync {
     /// Returns the number of flushed records that wait for other nodes.
     fn pending_records(&self) -> usize {
         0
+    }
+
+    /// Returns what a caller should wait for before it adds another record.
+    fn overload(&self) -> Option<Overload> {
+        None
     }
 
     /// Flushes a batch that the calling thread will probably wait for.

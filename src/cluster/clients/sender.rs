@@ -12,7 +12,7 @@ use std::task::{Context, Poll, Waker};
 use super::send_window::{SendContext, SendWindow};
 use crate::clock::MonotonicTime;
 use crate::error::Error;
-use crate::log::produce::{BatchSender, ClosedBatch, PartitionSender, Readiness};
+use crate::log::produce::{BatchSender, ClosedBatch, NetworkLoad, PartitionSender, Readiness};
 use crate::log::runtime::executor::{LazyTimer, Task, current_waker};
 use crate::types::{TopicId, TopicPartition};
 use crate::util::sync::{Mutex, Notify};
@@ -46,7 +46,7 @@ impl BatchSender for SendContext {
 }
 
 impl PartitionSender for BackgroundSender {
-    fn send(self: Arc<Self>, batch: Box<dyn ClosedBatch>, deadline: MonotonicTime) {
+    fn send(self: Arc<Self>, batch: Box<dyn ClosedBatch>, deadline: MonotonicTime) -> NetworkLoad {
         let mut state = self.state.lock();
         let State { window, task, task_waker, timer_deadline } = &mut *state;
         window.push(batch, deadline);
@@ -60,6 +60,7 @@ impl PartitionSender for BackgroundSender {
             // The task must reset its timer.
             task_waker.wake_by_ref();
         }
+        window.network_load()
     }
 
     fn fail_all(&self, error: &Error) {
@@ -74,10 +75,6 @@ impl PartitionSender for BackgroundSender {
 
     fn is_overloaded(&self) -> bool {
         self.state.lock().window.is_overloaded()
-    }
-
-    fn max_batch_bytes(&self) -> usize {
-        self.state.lock().window.flow.max_batch_bytes()
     }
 
     fn readiness(&self) -> Readiness {

@@ -8,8 +8,8 @@ mod standalone;
 mod unseen_failures;
 
 pub(crate) use sender::{
-    Acknowledgement, BatchSender, ClosedBatch, MAX_IN_FLIGHT, PartitionSender, ProducerTransaction, Readiness,
-    SenderOptions,
+    Acknowledgement, BatchSender, ClosedBatch, MAX_IN_FLIGHT, NetworkLoad, PartitionSender, ProducerTransaction,
+    Readiness, SenderOptions,
 };
 pub(crate) use standalone::{StandaloneLeader, WeakLeader};
 pub(crate) use unseen_failures::{FailureKey, UnseenFailures};

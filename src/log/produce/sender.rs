@@ -25,7 +25,7 @@ pub(crate) trait BatchSender: Send + Sync {
 /// Sends one producer's batches for one partition, and completes them in order.
 pub(crate) trait PartitionSender: Send + Sync {
     /// Sends a batch after all earlier ones, and retries until `deadline`. Never waits for another node.
-    fn send(self: Arc<Self>, batch: Box<dyn ClosedBatch>, deadline: MonotonicTime);
+    fn send(self: Arc<Self>, batch: Box<dyn ClosedBatch>, deadline: MonotonicTime) -> NetworkLoad;
 
     /// Stops sending, and fails the batches that are not acknowledged.
     fn fail_all(&self, error: &Error);
@@ -39,11 +39,16 @@ pub(crate) trait PartitionSender: Send + Sync {
     /// not overloaded.
     fn is_overloaded(&self) -> bool;
 
-    /// Returns the size above which a batch would occupy the partition's links for too long.
-    fn max_batch_bytes(&self) -> usize;
-
     /// Fires when a batch completes, and when the [`Readiness`] changes.
     fn progressed(&self) -> &Notify;
+}
+
+/// The state of a partition's links after a batch has been queued.
+pub(crate) struct NetworkLoad {
+    /// See [`PartitionSender::is_overloaded`].
+    pub(crate) is_overloaded: bool,
+    /// The size above which a batch would occupy the links for too long.
+    pub(crate) max_batch_bytes: usize,
 }
 
 /// The maximum number of batches in flight. A leader deduplicates only this many recent batches of each producer.

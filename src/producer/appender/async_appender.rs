@@ -56,7 +56,9 @@ impl AsyncAppender {
     pub async fn append(&mut self, records: &[Record<'_>]) -> Result<DeliveryFuture> {
         let context = &self.appender.producer.context;
         let deadline = context.node.clock().monotonic().after(context.config.delivery_timeout);
-        context.back_pressure.wait_async(&self.appender.partition.topic, context.config.buffer_full_policy).await?;
+        if let Some(overload) = self.appender.overload() {
+            overload.wait_async(context.node.scheduler(), context.config.buffer_full_policy).await?;
+        }
         let mut result = self.appender.append_with_policy(records, BufferFullPolicy::Fail, None);
         if let Err(Error::BufferExhausted { limit }) = result {
             let bytes = max_batch_size(records).min(limit as u64);

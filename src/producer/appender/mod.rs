@@ -15,6 +15,7 @@ use super::Producer;
 use super::buffer_pool::Reservation;
 use super::builder::{BufferFullPolicy, ProducerBuilder};
 use super::delivery::Delivery;
+use super::overload::Overload;
 use crate::clock::MonotonicTime;
 use crate::config::invalid_setting;
 use crate::error::{Error, OtherError, Result};
@@ -178,8 +179,17 @@ impl Appender {
     /// - [`Error::BufferExhausted`] if earlier batches do not make room in time.
     pub fn append(&mut self, records: &[Record<'_>]) -> Result<Delivery> {
         let context = &self.producer.context;
-        let policy = context.back_pressure.wait(&self.partition.topic, context.config.buffer_full_policy)?;
+        let mut policy = context.config.buffer_full_policy;
+        if let Some(overload) = self.overload() {
+            policy = overload.wait(context.node.scheduler(), policy)?;
+        }
         self.append_with_policy(records, policy, None)
+    }
+
+    /// Also returns `None` if the partition is unknown, which the append then reports.
+    fn overload(&self) -> Option<Overload> {
+        let route = self.producer.metadata.route(&self.partition.topic).ok()?;
+        route.queue(self.partition.partition).ok()?.sender.overload()
     }
 
     /// Commits the batch that ends earlier appenders.

@@ -108,7 +108,7 @@ fn block_policy_waits_for_in_flight_append() {
         let elapsed = SystemClock.monotonic().since(started);
         assert!(elapsed >= timeout && elapsed < HOUR, "{elapsed:?}");
         let blocked =
-            scope.spawn(|| producer.send_with_policy("orders", &record_for(1), BufferFullPolicy::Block(HOUR), None));
+            scope.spawn(|| producer.send_with_policy("orders", &record_for(1), BufferFullPolicy::Block(HOUR)));
         std::thread::sleep(timeout);
         assert!(!blocked.is_finished());
         drop(stall);

@@ -16,14 +16,16 @@ mod window;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::task::Waker;
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use self::window::{PathWindow, Turn};
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::appender::Attempt;
 use crate::cluster::rpc::router::Router;
+use crate::error::Result;
 use crate::log::manager::local_topics::LocalTopics;
+use crate::log::produce::Acknowledgement;
 use crate::protocol::PathProbeRequest;
 use crate::types::{Acks, NodeId, PartitionState, TopicId};
 use crate::util::collections::SortedMap;
@@ -149,14 +151,12 @@ impl PartitionFlow {
     }
 
     /// Counts the batch that has had its turn as in flight, until `attempt` ends.
-    pub(super) fn track(&mut self, attempt: Attempt) -> Attempt {
-        let Some(ticket) = self.ticket.take() else { return attempt };
-        self.last_sent_at = ticket.path.now();
-        Box::pin(async move {
-            let acknowledgement = attempt.await?;
-            ticket.acknowledge();
-            Ok(acknowledgement)
-        })
+    pub(super) fn track(&mut self, attempt: Attempt) -> TrackedAttempt {
+        let ticket = self.ticket.take();
+        if let Some(ticket) = &ticket {
+            self.last_sent_at = ticket.path.now();
+        }
+        TrackedAttempt { attempt, ticket }
     }
 
     /// Returns `true` if the path is making progress, but has more of a backlog than it will carry soon.
@@ -187,6 +187,25 @@ impl PartitionFlow {
             window.backlog_bytes = window.backlog_bytes - self.backlog_bytes + bytes;
         }
         self.backlog_bytes = bytes;
+    }
+}
+
+/// An attempt to send a batch, which keeps its place on the path until it ends or is dropped.
+pub(super) struct TrackedAttempt {
+    attempt: Attempt,
+    ticket: Option<Ticket>,
+}
+
+impl TrackedAttempt {
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Acknowledgement>> {
+        let result = ready!(self.attempt.as_mut().poll(cx));
+        let ticket = self.ticket.take();
+        if let Some(ticket) = ticket
+            && result.is_ok()
+        {
+            ticket.acknowledge();
+        }
+        Poll::Ready(result)
     }
 }
 

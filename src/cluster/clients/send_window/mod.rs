@@ -28,15 +28,14 @@ use std::time::Duration;
 
 use self::retries::{FirstAttempt, Retries, ends_transaction, may_have_been_written, may_succeed_on_retry};
 use self::sequencer::{NextSequence, Sequencer};
-use super::flow_control::{FlowControl, PartitionFlow};
+use super::flow_control::{FlowControl, PartitionFlow, TrackedAttempt};
 use super::produce::{Destination, ProduceClient};
 use crate::clock::MonotonicTime;
-use crate::cluster::rpc::appender::Attempt;
 use crate::error::{Error, OtherError, Result};
 use crate::log::leader::Leader;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::producer_ids::ProducerIdManager;
-use crate::log::produce::{Acknowledgement, ClosedBatch, MAX_IN_FLIGHT, Readiness, SenderOptions};
+use crate::log::produce::{Acknowledgement, ClosedBatch, MAX_IN_FLIGHT, NetworkLoad, Readiness, SenderOptions};
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::Executor;
 use crate::log::runtime::next_deadline::earlier;
@@ -61,7 +60,7 @@ pub(crate) struct SendContext {
 /// The batches of one partition that accept no more records, and that have no final result yet.
 pub(super) struct SendWindow {
     context: Arc<SendContext>,
-    pub(super) flow: PartitionFlow,
+    flow: PartitionFlow,
     topic_id: TopicId,
     partition: TopicPartition,
     batches: VecDeque<Batch>,
@@ -76,7 +75,7 @@ pub(super) struct SendWindow {
     acknowledged_epoch: Option<LeaderEpoch>,
     /// The outstanding request of an expired batch that a new producer epoch cannot fence. It must finish before the
     /// next batch is sent, or the two could be reordered.
-    expired_attempt: Option<Attempt>,
+    expired_attempt: Option<TrackedAttempt>,
     retries: Retries,
     /// The error of the batch that has ended an appender.
     final_error: Option<Error>,
@@ -109,7 +108,7 @@ struct Batch {
 enum Progress {
     Queued,
     InFlight {
-        attempt: Attempt,
+        attempt: TrackedAttempt,
         epoch: LeaderEpoch,
         is_pipelined: bool,
     },
@@ -182,6 +181,10 @@ impl SendWindow {
     pub(super) fn is_overloaded(&self) -> bool {
         let has_backlog = self.batches.back().is_some_and(|newest| !newest.is_sent());
         has_backlog && self.retries.last_error.is_none() && self.flow.is_overloaded()
+    }
+
+    pub(super) fn network_load(&self) -> NetworkLoad {
+        NetworkLoad { is_overloaded: self.is_overloaded(), max_batch_bytes: self.flow.max_batch_bytes() }
     }
 
     /// Returns the time at which [`Self::poll`] must next be called, or `None` if there are no batches.
@@ -457,7 +460,7 @@ impl SendWindow {
     /// Clears `self.expired_attempt` once it has finished. Its result is ignored, because its batch has already failed.
     fn poll_expired_attempt(&mut self, cx: &mut Context<'_>) {
         let Some(attempt) = &mut self.expired_attempt else { return };
-        let is_finished = attempt.as_mut().poll(cx).is_ready();
+        let is_finished = attempt.poll(cx).is_ready();
         if is_finished {
             self.expired_attempt = None;
         }
@@ -505,7 +508,7 @@ impl Batch {
 
     fn poll(&mut self, cx: &mut Context<'_>) {
         let Progress::InFlight { attempt, epoch, is_pipelined } = &mut self.progress else { return };
-        let Poll::Ready(result) = attempt.as_mut().poll(cx) else { return };
+        let Poll::Ready(result) = attempt.poll(cx) else { return };
         match result {
             Ok(acknowledgement) => self.progress = Progress::Acknowledged(acknowledgement, *epoch),
             Err(error) => {

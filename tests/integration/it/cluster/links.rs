@@ -107,7 +107,7 @@ fn fill_links(narrow_nodes: &[u32], megabits: u64, partitions: u32, nodes: &[u32
 
 #[test]
 fn producers_on_all_nodes_do_not_starve_replication() {
-    for (megabits, partitions) in [(10, 6), (2, 1), (2, 30)] {
+    for (megabits, partitions) in [(10, 6), (2, 1), (2, 30), (10, 200)] {
         fill_links(&[1, 2, 3], megabits, partitions, &[1, 2, 3]);
     }
 }
