@@ -12,8 +12,8 @@ use crate::stores::TAFFRAIL_FORWARDS;
 
 const WIDTH: u32 = 1100;
 const HEADER_HEIGHT: u32 = 104;
-const KEY: &str =
-    "100 × 1024 B means batches of 100 records of that size. A * marks an option of taffrail that is off by default.";
+const BATCH_KEY: &str = "100 × 1024 B means batches of 100 records of that size.";
+const OPTION_KEY: &str = "A * marks an option of taffrail that is off by default.";
 const CAVEAT: &str =
     "These are short runs on one machine, so a small difference is a tie. All reads are served from memory.";
 /// The vertical distance between the centers of adjacent bars, in pixels.
@@ -26,21 +26,44 @@ const PEER_COLOR: RGBColor = RGBColor(0xb4, 0xba, 0xc1);
 const LOSS_COLOR: RGBColor = RGBColor(0xd9, 0x6b, 0x1e);
 const TEXT_COLOR: RGBColor = RGBColor(0x24, 0x29, 0x2f);
 
-/// Writes `summary.svg`, and `writes.svg` and `reads.svg` if there are such rows.
+/// The rows of the README's plot: four kinds of writes and four of reads, which need no change to taffrail's defaults.
+const SUMMARY_ROWS: [&str; 8] = [
+    "durable 1 KiB batch 1",
+    "durable 1 KiB batch 100",
+    "durable 32 threads",
+    "durable 200 logs",
+    "iterate 100 B",
+    "iterate 1 KiB",
+    "reverse 100 B batch 1",
+    "get 1 KiB",
+];
+
+/// Writes `summary.svg` for the README, and `peers.svg`, `writes.svg` and `reads.svg` for the guide.
+///
+/// Skips a plot if none of its rows were run.
 pub fn write_all(directory: &Path, results: &[RowResult]) -> Result<()> {
-    write_summary(&directory.join("summary.svg"), results)?;
+    let summary: Vec<_> = results.iter().filter(|result| SUMMARY_ROWS.contains(&result.row.name)).collect();
+    let title = "taffrail with its default settings, against the fastest other library in each row";
+    write_ratios(&directory.join("summary.svg"), title, &summary)?;
+
+    let all: Vec<_> = results.iter().collect();
+    write_ratios(&directory.join("peers.svg"), "taffrail against the fastest other library in each row", &all)?;
+
     let (writes, reads): (Vec<_>, Vec<_>) = results.iter().partition(|result| result.row.is_write());
     write_panels(&directory.join("writes.svg"), "Write rates of taffrail and other embedded logs", &writes)?;
     write_panels(&directory.join("reads.svg"), "Read rates of taffrail and other embedded logs", &reads)
 }
 
 /// Draws taffrail's rate relative to the best peer in each row, on a logarithmic axis.
-fn write_summary(path: &Path, results: &[RowResult]) -> Result<()> {
+fn write_ratios(path: &Path, title: &str, results: &[&RowResult]) -> Result<()> {
     const AXIS_X: i32 = 750;
     const PIXELS_PER_DOUBLING: f64 = 75.0;
+    if results.is_empty() {
+        return Ok(());
+    }
     let bars_height = u32::try_from(results.len())? * BAR_PITCH;
     let subtitle = format!("Ratio of median records per second; above 1×, taffrail is faster. {}", machine());
-    let area = create(path, bars_height + 36, "taffrail against the fastest other library in each row", &subtitle)?;
+    let area = create(path, bars_height + 36, title, &subtitle, &key(results))?;
     let x_of = |ratio: f64| AXIS_X + (ratio.clamp(0.125, 8.0).log2() * PIXELS_PER_DOUBLING) as i32;
     let bottom = i32::try_from(bars_height)? + 4;
     for tick in [0.125, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0] {
@@ -67,7 +90,7 @@ fn write_panels(path: &Path, title: &str, results: &[&RowResult]) -> Result<()> 
     }
     let lines = results.len().div_ceil(2);
     let subtitle = format!("Median records per second; lines span the slowest and fastest run. {}", machine());
-    let area = create(path, u32::try_from(lines)? * PANEL_HEIGHT, title, &subtitle)?;
+    let area = create(path, u32::try_from(lines)? * PANEL_HEIGHT, title, &subtitle, &key(results))?;
     for (panel, result) in area.split_evenly((lines, 2)).iter().zip(results) {
         draw_panel(panel, result)?;
     }
@@ -97,11 +120,17 @@ fn draw_panel(panel: &Area<'_>, result: &RowResult) -> Result<()> {
     Ok(())
 }
 
+/// Explains the notation that the descriptions of these rows use.
+fn key(results: &[&RowResult]) -> String {
+    let has_option = results.iter().any(|result| result.row.description().contains('*'));
+    if has_option { format!("{BATCH_KEY} {OPTION_KEY}") } else { BATCH_KEY.to_owned() }
+}
+
 /// Starts a plot, and returns the area of the given height below its titles.
-fn create<'a>(path: &'a Path, height: u32, title: &str, subtitle: &str) -> Result<Area<'a>> {
+fn create<'a>(path: &'a Path, height: u32, title: &str, subtitle: &str, key: &str) -> Result<Area<'a>> {
     let area = canvas(path, (WIDTH, HEADER_HEIGHT + height))?;
     area.draw_text(title, &("sans-serif", 21, FontStyle::Bold, &TEXT_COLOR).into_text_style(&area), (20, 12))?;
-    for (line, y) in [(subtitle, 44), (KEY, 64), (CAVEAT, 84)] {
+    for (line, y) in [(subtitle, 44), (key, 64), (CAVEAT, 84)] {
         draw_text(&area, line, (20, y), HPos::Left)?;
     }
     Ok(area.margin(HEADER_HEIGHT, 0, 0, 0))
