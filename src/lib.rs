@@ -21,7 +21,7 @@
 //! println!("written to partition {} at offset {}", metadata.partition, metadata.offset);
 //!
 //! let mut consumer = log.consumer("billing").subscribe(["orders"]).open()?;
-//! for record in &consumer.poll(Duration::from_secs(1))? {
+//! for record in &consumer.poll(Duration::from_secs(30))? {
 //!     println!("{}-{} {} {:?}", record.topic(), record.partition(), record.offset(), record.value_str());
 //! }
 //! consumer.commit()?;
@@ -63,6 +63,7 @@
 //! - `gzip`, `snappy`, `lz4`, `zstd` (default): compression codecs.
 //! - `tools`: read-only logs, backups, verification and repair, and moving to or from Kafka.
 //! - `tiering`: keeps old records in an object store, and restores a log from it. `cloud` adds S3, GCS and Azure.
+//!   Tiered storage is a **preview** until it has run on a real cloud, and its bucket format can still change.
 //! - `async`: [futures and streams][guide::async_services] for producers and consumers, which work on any executor.
 //! - `raft`: several voters, so that a cluster survives the loss of its controller.
 //! - `tcp`: `TcpTransport`, which connects nodes in different processes. `tls` adds mutual TLS to it.
