@@ -8,7 +8,8 @@ fn run() -> taffrail::Result<()> {
     producer.send("orders", Record::new("placed").key("customer-7"))?.wait()?;
 
     let mut consumer = log.consumer("billing").subscribe(["orders"]).open()?;
-    for record in &consumer.poll(Duration::from_secs(1))? {
+    // Returns as soon as there are records. On a new cluster, joining the group can take a few seconds.
+    for record in &consumer.poll(Duration::from_secs(30))? {
         println!("{} {:?}", record.offset(), record.value_str());
     }
     consumer.commit()?; // The next run continues from here.

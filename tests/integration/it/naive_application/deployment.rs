@@ -25,7 +25,7 @@ pub(super) trait Deployment {
     fn kill(&mut self, node: NodeId);
     fn run_for(&self, duration: Duration);
 
-    /// Polls for up to a second, as the README does.
+    /// Polls for up to a second.
     fn poll(&self, mut poll: impl FnMut(Duration) -> Result<ConsumerRecords>) -> Result<ConsumerRecords> {
         poll(Duration::from_secs(1))
     }
