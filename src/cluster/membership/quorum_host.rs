@@ -7,8 +7,9 @@
 //! 2. Pass all queued inputs to the controller, which writes the metadata log and so may block.
 //! 3. Publish the resulting state of the quorum, send the outgoing messages, and wake the waiting callers.
 //!
-//! While a round is blocked, the task repeats its latest messages, so that a slow write causes no election. To the
-//! quorum, these are duplicates such as the network can produce, so they cannot affect its safety.
+//! A round that waits for the disk sends no messages, so the other members could conclude that this node has failed,
+//! and start an election. To prevent that, the task keeps resending the latest message that it sent to each of them.
+//! This is safe, because the network can duplicate messages too, and the quorum's protocol already allows for that.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -41,8 +42,10 @@ use crate::util::trace;
 const MAX_QUEUED_INPUTS: usize = 4096;
 /// The pause before the metadata log is reloaded after a storage error.
 const RECOVERY_BACKOFF: Duration = Duration::from_millis(250);
-/// The number of election timeouts for which a blocked leader holds off an election, if no other disk is stalling.
+/// The number of election timeouts for which a leader keeps resending its messages while a round waits for the disk.
+/// After that, it lets the other voters elect a successor. See [`QuorumHost::hold_off_election`] for the exceptions.
 const BLOCKED_LEADER_TIMEOUTS: u32 = 3;
+/// The number of times per election timeout that the messages are resent.
 const REPEATS_PER_TIMEOUT: u32 = 5;
 
 /// Runs the rounds of this node's controller. Nothing runs until the node has a metadata log.
@@ -50,7 +53,8 @@ pub(crate) struct QuorumHost {
     connection: Arc<ControllerConnection>,
     log_manager: Arc<LogManager>,
     disk: Arc<DiskMonitor>,
-    /// Whether this node has resigned as the controller since its disk last worked.
+    /// Whether this node has already resigned as the controller because of its disk's current failure. Cleared when the
+    /// disk works again.
     has_resigned: AtomicBool,
     /// Locked while the metadata log is created.
     storage: Mutex<VoterStorage>,
@@ -69,7 +73,8 @@ struct HostState {
     epoch: Option<LeaderEpoch>,
     /// Set while this node is the active controller.
     leadership: Option<QuorumState>,
-    /// The latest message to each follower of a leader, or to the leader of a follower.
+    /// The messages to resend while a round waits for the disk, by recipient. A leader keeps its latest message to each
+    /// other member. A follower keeps only its latest message to the leader.
     latest_messages: SortedMap<NodeId, Bytes>,
 }
 
@@ -157,8 +162,8 @@ impl QuorumHost {
         let QuorumState { epoch, voters, .. } = self.leadership()?;
         let confirmation_count = &AtomicUsize::new(0);
         let confirmation_received = &Notify::default();
-        // A voter confirms the leadership if it has seen no later epoch, and still has the metadata log with which it
-        // joined the quorum.
+        // A voter confirms the leadership if it has seen no later epoch. It must also still have the directory with
+        // which it joined the quorum, because a voter whose disk was replaced has forgotten the epochs that it saw.
         let ask = |&QuorumReplica { node_id, directory_id, .. }| async move {
             let timeout = self.connection.config().request_timeout;
             let result = self.connection.call_node(node_id, &FindControllerRequest::default(), timeout).await;
@@ -240,7 +245,8 @@ impl QuorumHost {
 
     fn spawn(self: &Arc<Self>, LocalVoter { mut controller, directory_id, .. }: LocalVoter) {
         self.state.lock().directory_id = Some(directory_id);
-        // A sole voter is elected here, so that the first requests need no retry.
+        // Run the first round at once. If this node is the only voter, it elects itself in that round, so the first
+        // requests find a controller and need no retry.
         self.run_round(&mut controller);
         self.connection.executor().spawn_control(Arc::clone(self).run(controller)).detach();
     }
@@ -278,7 +284,14 @@ impl QuorumHost {
         }
     }
 
-    /// Waits for `round`. Returns `None` if it takes so long that the other voters no longer wait for this one.
+    /// Waits for `round` and returns its output. Meanwhile, resends this node's latest messages to prevent an election.
+    ///
+    /// The resending stops if this node's disk has failed or has been declared slow. A leader also stops after
+    /// [`BLOCKED_LEADER_TIMEOUTS`] election timeouts, but only if an election would help: there must be another voter,
+    /// and no other node's disk may be stalling too.
+    ///
+    /// Returns `None` if the round is still running one election timeout after the resending has stopped. The other
+    /// voters may be electing a new leader by then.
     async fn hold_off_election<T>(&self, mut round: impl Future<Output = T> + Send + Unpin) -> Option<T> {
         let executor = self.connection.executor();
         let timeout = self.connection.config().election_timeout;
@@ -301,7 +314,8 @@ impl QuorumHost {
         }
     }
 
-    /// Fails the node, whose metadata log must not take part in the quorum again.
+    /// Stops the whole node with an error, because its metadata log is unusable and must not take part in the quorum
+    /// again.
     fn stop_node(&self, reason: LogDirProblem) {
         *self.state.lock() = HostState::default();
         let error = self.log_manager.log_dir().error(reason);
@@ -314,8 +328,11 @@ impl QuorumHost {
         self.state.lock().leadership.as_ref().is_some_and(|quorum| quorum.voters.len() > 1)
     }
 
-    /// Stops claiming to be the active controller while a round waits for the disk. The other voters elect a successor
-    /// meanwhile. Nodes outside the quorum look for that successor only once this node stops serving their fetches.
+    /// Stops acting as the active controller, because a round has waited so long for the disk that the other voters are
+    /// electing a successor.
+    ///
+    /// Nodes outside the quorum do not see that election. They keep fetching metadata from this node for as long as it
+    /// answers, so it must reject their fetches to make them look for the successor.
     fn withdraw_leadership(&self) {
         if self.is_replaceable_leader() {
             self.state.lock().leadership = None;
@@ -324,9 +341,14 @@ impl QuorumHost {
         }
     }
 
-    /// If the disk has failed, hands the controller's role to another voter. This must precede the next write to the
-    /// metadata log, whose failure would stop the quorum and leave the other voters waiting for an election timeout.
-    /// A node resigns only once per failure, so that voters whose disks have all failed do not pass the role around.
+    /// If the disk has failed, hands the controller's role to another voter.
+    ///
+    /// The resignation goes before all other inputs, because those may write to the metadata log. A failed write would
+    /// stop this node's part of the quorum before it could resign, and the other voters would notice only after an
+    /// election timeout.
+    ///
+    /// A node resigns only once for each failure of its disk. Otherwise, if the disks of all voters failed, the voters
+    /// would pass the role around for ever.
     fn resign_if_disk_failed(&self, inputs: &mut Vec<Input>) {
         let is_leader = self.is_replaceable_leader();
         if is_leader {
@@ -344,7 +366,8 @@ impl QuorumHost {
         controller.recover();
         let mut inputs = std::mem::take(&mut *self.inputs.lock());
         self.resign_if_disk_failed(&mut inputs);
-        // The nodes' sessions and the quorum's timers judge other nodes.
+        // The controller uses this time to decide whether other nodes have been silent for too long. Running time
+        // excludes pauses of this process, during which it could not have heard from them.
         let wall = self.connection.env().clock().wall();
         let now = ClockReading { wall, monotonic: self.connection.executor().running_time() };
         let outbound = controller.process(now, inputs);
@@ -359,6 +382,7 @@ impl QuorumHost {
         self.round_finished.notify();
     }
 
+    /// Remembers the messages that [`Self::hold_off_election`] resends if a later round waits for the disk.
     fn keep_latest_messages(&self, status: &QuorumStatus, outbound: &[Outbound]) {
         let messages = &mut self.state.lock().latest_messages;
         for Outbound { to, message } in outbound {
@@ -393,7 +417,8 @@ impl QuorumHost {
             directory_id,
             end_index,
         };
-        // The first leader of a cluster is not active until it has committed the log id.
+        // The first leader of a new cluster becomes the active controller only once it has committed the id that
+        // identifies the cluster's metadata log.
         let is_active = controller.is_leader() && log_id.is_some();
         let leadership = if is_active {
             Some(QuorumState {

@@ -1,4 +1,11 @@
-//! Removes uploaded segments from the disk ahead of their local retention when the log is short of space.
+//! Evicts segments early when the log is short of space.
+//!
+//! To *evict* a segment is to remove it from the disk because the bucket has its records. That normally happens when
+//! the segment exceeds its topic's local retention. If the disk is full, or more than three quarters of the log's disk
+//! quota are used, this module evicts the oldest uploaded segments without waiting for their retention. One attempt to
+//! free space in this way is called a *pass*.
+//!
+//! `src/guide/design/tiering.md` explains what is verified before an eviction.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,27 +19,28 @@ use crate::util::collections::SortedMap;
 use crate::util::sort::sort_by_key;
 use crate::util::sync::Mutex;
 
-/// The most bytes to evict at once from a full disk.
+/// The number of bytes that one pass tries to free on a full disk.
 const FULL_DISK_BYTES: u64 = 256 << 20;
-/// The size from which an active segment is worth sealing on a full disk.
+/// On a full disk, an active segment is sealed for eviction only if it has at least this many bytes.
 const MIN_ROLL_BYTES: u64 = 256 << 10;
 
-/// Evicts during maintenance, and in a standalone log also as soon as a write does not fit.
+/// Runs the passes. The log's periodic maintenance starts them. In a standalone log, so does a write that does not fit.
 pub(crate) struct Evictor {
     env: Arc<Environment>,
     topics: Arc<LocalTopics>,
     quota: Option<Arc<QuotaUsage>>,
     /// The number of passes that have evicted a segment.
     evictions: AtomicU64,
-    /// Held during a pass.
+    /// Held during a pass, so that only one runs at a time.
     pass_lock: Mutex<()>,
 }
 
-/// How to free a number of bytes.
+/// The evictions and uploads that would free the requested number of bytes.
 struct Plan<'t> {
     /// The partitions with the oldest uploaded segments, each with the offset below which to evict.
     evictions: Vec<(&'t Partition, Offset)>,
-    /// The partitions to ask for an upload. Empty if the evictions free enough.
+    /// The partitions that should upload their records now, so that a later pass can evict them. Empty if `evictions`
+    /// frees enough space.
     uploads: Vec<&'t Partition>,
 }
 
@@ -49,7 +57,10 @@ impl Evictor {
         Self { env, topics, quota, evictions: AtomicU64::new(0), pass_lock: Mutex::new(()) }
     }
 
-    /// Keeps a quarter of the quota free, so that appends can continue during uploads.
+    /// Tries to keep a quarter of the quota free, so that appends have room while earlier records are being uploaded.
+    ///
+    /// If the quota is already exceeded, this call evicts the segments itself. Otherwise there is no hurry, and it
+    /// leaves them to a background task.
     pub(super) fn maintain(&self, now: Timestamp) {
         self.run_pass(|| {
             let is_over_quota = self.quota.as_ref().is_some_and(|usage| usage.shortfall(0) > 0);
@@ -64,11 +75,15 @@ impl Evictor {
         });
     }
 
+    /// Evicts segments at once. The maintenance calls this instead of [`Self::maintain`] while the disk is full.
     pub(super) fn maintain_full_disk(&self, now: Timestamp) {
         self.run_pass(|| self.make_room(0, now));
     }
 
-    /// Calls `evict`, unless a concurrent pass evicts a segment first. Returns whether either has evicted one.
+    /// Runs `evict` as a pass, and returns whether a segment was evicted.
+    ///
+    /// Several threads can run out of space together. If another thread evicts a segment while this one waits for the
+    /// lock, there may be enough space already. This call then returns `true` without calling `evict`.
     fn run_pass(&self, evict: impl FnOnce() -> bool) -> bool {
         let evictions_before = self.evictions.load(Ordering::Relaxed);
         let _guard = self.pass_lock.lock();
@@ -82,7 +97,8 @@ impl Evictor {
         has_evicted
     }
 
-    /// Returns the bytes to free so that a write fits in the quota, and at least a quarter of the quota is unused.
+    /// Returns how many bytes must be freed to leave room in the quota for `write_bytes`, or for a quarter of the quota
+    /// if that is more. Returns 0 if the log has no quota.
     fn quota_shortfall(&self, write_bytes: u64) -> u64 {
         let Some(usage) = &self.quota else { return 0 };
         usage.shortfall(write_bytes.max(usage.quota().max_bytes / 4))
@@ -94,7 +110,8 @@ impl Evictor {
         if shortfall > 0 {
             return self.evict_now(shortfall, now);
         }
-        // It is the disk that is full, by an unknown amount.
+        // The quota is not the limit, so the disk must be full. Nothing tells how much space is missing there, so try
+        // to free a fixed amount.
         let has_evicted = self.evict_now(FULL_DISK_BYTES, now);
         if !has_evicted {
             self.roll_active_segments();
@@ -102,13 +119,16 @@ impl Evictor {
         has_evicted
     }
 
-    /// Verifies the uploaded objects and evicts on the calling thread. Returns whether it has evicted a segment.
+    /// Tries to free `bytes` on the calling thread. Returns whether it has evicted a segment.
     ///
-    /// An outage must not stop the appends. If the store does not answer, the committed manifest has to suffice.
+    /// This normally downloads and verifies the uploaded records before it evicts their segments. If the whole store is
+    /// unavailable, however, waiting for it would stop the appends. The segments are then evicted without the download,
+    /// on the evidence that their records were committed to the manifest.
     fn evict_now(&self, bytes: u64, now: Timestamp) -> bool {
         let topics = self.topics.snapshot();
         let plan = self.plan(&topics, bytes, now);
         let mut has_evicted = false;
+        // All partitions use the same store, so it is enough for one of them to test it.
         let outage = plan.evictions.first().and_then(|(first, _)| first.downloader().find_outage());
         if let Some(error) = &outage {
             self.env.background_errors().report("verify uploaded segments before their urgent eviction", error);
@@ -130,7 +150,8 @@ impl Evictor {
         has_evicted
     }
 
-    /// Asks for segments to be evicted once their uploaded objects have been verified.
+    /// Asks a background task to free `bytes`, and does not wait for it. That task verifies the uploaded records before
+    /// it evicts their segments.
     fn evict_later(&self, bytes: u64, now: Timestamp) {
         let topics = self.topics.snapshot();
         let plan = self.plan(&topics, bytes, now);
@@ -140,7 +161,8 @@ impl Evictor {
         plan.request_uploads();
     }
 
-    /// Selects the oldest uploaded segments of the whole log that add up to `bytes`.
+    /// Selects uploaded segments from all partitions, oldest first, until their sizes add up to at least `bytes`. If
+    /// there are too few, the plan also asks every tiered partition to upload.
     fn plan<'t>(&self, topics: &'t Topics, mut bytes: u64, now: Timestamp) -> Plan<'t> {
         let mut partitions: Vec<_> = topics.values().flat_map(|topic| topic.local_partitions()).collect();
         partitions.retain(|partition| partition.tier().config().is_some());
@@ -173,7 +195,10 @@ impl Evictor {
         }
     }
 
-    /// Only whole segments are evicted. While small appends still fit, an active one is never completely uploaded.
+    /// Seals the active segments of the tiered partitions, so that a later pass can evict them.
+    ///
+    /// A segment can be evicted only once all its records are uploaded. Small appends may still fit on a nearly full
+    /// disk, and would keep adding records to the active segment, so that its upload would never be complete.
     fn roll_active_segments(&self) {
         for partition in self.topics.snapshot().values().flat_map(|topic| topic.local_partitions()) {
             match partition.upload_source().roll_for_eviction(MIN_ROLL_BYTES) {
@@ -186,7 +211,8 @@ impl Evictor {
 
 impl DiskFullHandler for Evictor {
     fn free_space(&self, bytes: u64, _error: &Error) -> bool {
-        // In a cluster, a worker must not wait for other partitions. The write is retried after the maintenance.
+        // In a cluster, the caller is a worker that is writing to one partition, and it must not wait for the I/O of
+        // other partitions. The write fails instead, and is retried after the maintenance has freed space.
         if self.env.cluster().is_some() {
             return false;
         }

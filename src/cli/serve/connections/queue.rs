@@ -1,7 +1,15 @@
-//! The jobs that wait for a worker. Users take turns, and each may occupy seven eighths of the workers that the others
-//! leave, so a user with many slow requests does not delay another.
+//! A queue of jobs that shares a limited number of worker threads fairly among users.
 //!
-//! Workers start on demand. One more than are busy is kept ready, so that whoever adds a job never starts a thread.
+//! Each job belongs to a *user*: the name with which its client has authenticated, or the client's host until then. The
+//! users who have waiting jobs take turns, and start one job in each turn.
+//!
+//! Taking turns is not enough, because one user's slow requests could occupy every worker before a second user arrives.
+//! A user may therefore occupy only seven eighths, rounded up, of the workers that other users are not occupying. With
+//! 64 workers, for example, the first user can occupy 56. A second user can occupy 7 of the remaining 8, which leaves
+//! one for a third.
+//!
+//! Threads start on demand. When the last idle thread takes a job, it first starts another thread, unless the limit is
+//! reached. The caller of [`Queue::push`] thus never has to start a thread.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -11,7 +19,7 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-/// The time without a job after which a surplus thread exits.
+/// A thread exits after it has had no job for this long, unless it is the only idle thread.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(2);
 
 pub(super) struct Queue<T> {
@@ -21,7 +29,7 @@ pub(super) struct Queue<T> {
 }
 
 struct State<T> {
-    /// The number of further jobs that may run.
+    /// The limit on the number of workers, minus the running jobs. A free worker need not have a thread yet.
     free_workers: usize,
     /// The number of threads that are starting, or waiting for a job.
     idle_threads: usize,
@@ -37,13 +45,14 @@ struct Jobs<T> {
 }
 
 impl<T> Queue<T> {
-    /// The caller must start the first thread that calls [`Self::work`].
+    /// Creates a queue that runs up to `workers` jobs at once. The caller must start the first thread that calls
+    /// [`Self::work`], which the queue already counts as idle.
     pub(super) const fn new(workers: usize) -> Self {
         let state = State { free_workers: workers, idle_threads: 1, users: BTreeMap::new(), turns: VecDeque::new() };
         Self { state: Mutex::new(state), has_job: Condvar::new(), has_backlog: AtomicBool::new(false) }
     }
 
-    /// Returns `true` if the waiting jobs cannot start before another has finished.
+    /// Returns `true` if jobs are waiting, and none of them can start until a running job has finished.
     pub(super) fn has_backlog(&self) -> bool {
         self.has_backlog.load(Ordering::Relaxed)
     }
@@ -58,7 +67,8 @@ impl<T> Queue<T> {
         self.publish(state);
     }
 
-    /// Makes the calling thread one of the workers, until it is no longer needed. `add_worker` starts another.
+    /// Makes the calling thread a worker, which passes each job that it takes to `run`. Returns once the thread is no
+    /// longer needed. `add_worker` must start another thread that calls this method.
     pub(super) fn work(&self, add_worker: impl Fn() -> io::Result<()>, mut run: impl FnMut(T)) {
         let mut state = self.state.lock();
         loop {
@@ -74,7 +84,7 @@ impl<T> Queue<T> {
             if state.idle_threads == 0 && state.free_workers > 0 {
                 match add_worker() {
                     Ok(()) => state.idle_threads += 1,
-                    // A warning could be repeated for every request.
+                    // This can fail again for every request, so a warning would flood the server's log.
                     Err(error) => tracing::debug!("cannot start another worker for the clients: {error}"),
                 }
             }
@@ -86,7 +96,7 @@ impl<T> Queue<T> {
         }
     }
 
-    /// Wakes a worker if a job can start.
+    /// Updates `has_backlog`, releases the lock, and wakes a worker if a job can start.
     fn publish(&self, state: MutexGuard<'_, State<T>>) {
         let can_start = state.next_turn().is_some();
         let must_wait = !can_start || state.idle_threads == 0;
@@ -99,7 +109,8 @@ impl<T> Queue<T> {
 }
 
 impl<T> State<T> {
-    /// Returns the position of the first user in `turns` who may have another worker.
+    /// Returns the position in `turns` of the first user who may start another job. Each user must leave free an
+    /// eighth, rounded down, of the workers that other users are not occupying.
     fn next_turn(&self) -> Option<usize> {
         if self.free_workers == 0 {
             return None;
@@ -110,6 +121,8 @@ impl<T> State<T> {
         })
     }
 
+    /// Takes the oldest job of the user whose turn it is. If that user has more jobs, the user goes to the back of
+    /// `turns`.
     fn start_job(&mut self) -> Option<(Arc<str>, T)> {
         let user = self.turns.remove(self.next_turn()?)?;
         let jobs = self.users.get_mut(&user)?;
