@@ -53,6 +53,7 @@ pub mod monitoring {}
 #[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("scaling.md"))]
 pub mod scaling {}
 
+#[cfg(any(not(doctest), feature = "tools"))]
 #[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("runbook.md"))]
 pub mod runbook {}
 
