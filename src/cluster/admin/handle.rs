@@ -331,7 +331,7 @@ impl Cluster {
     }
 
     /// Stops placing new replicas on `node`, even after it restarts (KIP-1066). It keeps the replicas that it has, but
-    /// no longer counts towards the default replication factor.
+    /// no longer counts towards the default replication factor of the internal topics.
     ///
     /// # Errors
     ///
