@@ -12,4 +12,5 @@ mod kafka_segment;
 mod latest_state;
 mod programs;
 mod quickstart;
+mod tokio_transport;
 mod worker_pool;

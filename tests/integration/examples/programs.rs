@@ -13,5 +13,7 @@ pub(crate) mod kafka_segment;
 pub(crate) mod latest_state;
 #[path = "../../../examples/quickstart.rs"]
 pub(crate) mod quickstart;
+#[path = "../../../examples/tokio_transport.rs"]
+pub(crate) mod tokio_transport;
 #[path = "../../../examples/worker_pool.rs"]
 pub(crate) mod worker_pool;
