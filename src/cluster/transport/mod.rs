@@ -58,7 +58,10 @@ pub const MAX_FRAME_BYTES: usize = 2 * MAX_BATCH_BYTES;
 ///
 /// # Examples
 ///
-/// A transport over bounded channels, and a cluster that uses it:
+/// `examples/tokio_transport.rs` has a transport over tokio's sockets that a service can copy, with framing, bounded
+/// queues and reconnection. See also [Writing a transport](crate::guide::transports).
+///
+/// This minimal transport connects two nodes in one process through bounded channels:
 ///
 /// ```
 /// use std::collections::BTreeMap;
