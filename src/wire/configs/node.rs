@@ -6,7 +6,7 @@ use crate::config::default_min_isr;
 use crate::config::settings::table::SETTINGS;
 use crate::error::{Error, Result};
 use crate::log::metadata::internal_topics::STANDALONE_PARTITIONS;
-use crate::log::metadata::state_machine::default_replication_factor;
+use crate::log::metadata::state_machine::{default_replication_factor, internal_replication_factor};
 use crate::log::transaction::state_machine::{ID_EXPIRATION, MAX_TRANSACTION_TIMEOUT};
 use crate::protocol::DescribedConfig;
 use crate::wire::context::RequestContext;
@@ -63,11 +63,14 @@ fn topic_defaults(context: &RequestContext) -> Vec<(&'static str, String)> {
 
 fn replication_settings(context: &RequestContext) -> Vec<(&'static str, String)> {
     let mut settings = Vec::new();
-    let mut automatic_factor = 1;
+    let mut default_factor = 1;
+    let mut internal_factor = 1;
     let mut offsets_partitions = STANDALONE_PARTITIONS;
     let mut transaction_partitions = STANDALONE_PARTITIONS;
     if let Some(cluster) = context.node().env().cluster() {
-        automatic_factor = default_replication_factor(&context.node().metadata().image());
+        let image = context.node().metadata().image();
+        default_factor = default_replication_factor(&image);
+        internal_factor = internal_replication_factor(&image);
         offsets_partitions = cluster.offsets_topic_partitions;
         transaction_partitions = cluster.transaction_topic_partitions;
         settings.push(("replica.lag.time.max.ms", cluster.max_replica_lag.as_millis().to_string()));
@@ -78,12 +81,12 @@ fn replication_settings(context: &RequestContext) -> Vec<(&'static str, String)>
         }
     }
     let counts = [
-        ("default.replication.factor", context.config().topic_defaults.replication_factor.unwrap_or(automatic_factor)),
+        ("default.replication.factor", context.config().topic_defaults.replication_factor.unwrap_or(default_factor)),
         ("offsets.topic.num.partitions", offsets_partitions),
-        ("offsets.topic.replication.factor", automatic_factor),
+        ("offsets.topic.replication.factor", internal_factor),
         ("transaction.state.log.num.partitions", transaction_partitions),
-        ("transaction.state.log.replication.factor", automatic_factor),
-        ("transaction.state.log.min.isr", default_min_isr(automatic_factor)),
+        ("transaction.state.log.replication.factor", internal_factor),
+        ("transaction.state.log.min.isr", default_min_isr(internal_factor)),
     ];
     settings.extend(counts.map(|(name, count)| (name, count.to_string())));
     settings

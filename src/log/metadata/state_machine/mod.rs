@@ -72,7 +72,9 @@ pub(crate) use names::{check_allowed_topic_name, check_cluster_id, check_topic_i
 pub(crate) use node::{NodeImage, NodeStatus};
 pub(crate) use partition::{PartitionImage, PartitionOrigin, PendingRemoval, Reassignment};
 pub(crate) use planner::{Targets, plan_drain, plan_rebalance, plan_replication_factor};
-pub(crate) use replicated_topics::{check_assignments, check_default_factor, default_replication_factor};
+pub(crate) use replicated_topics::{
+    check_assignments, check_default_factor, default_replication_factor, internal_replication_factor,
+};
 
 /// The events and the reply of an accepted command.
 type ControllerResult = Result<(Vec<Event>, Reply)>;

@@ -6,7 +6,7 @@
 
 use std::cmp::Reverse;
 
-use super::replicated_topics::default_replication_factor;
+use super::replicated_topics::internal_replication_factor;
 use super::{MetadataImage, PartitionImage, TopicImage, is_internal};
 use crate::error::{Error, OtherError, Result};
 use crate::types::{NodeId, TopicId, TopicPartition};
@@ -176,7 +176,7 @@ impl<'a> Planner<'a> {
     }
 
     fn grow_internal_topics(&mut self) {
-        let count = default_replication_factor(self.image) as usize;
+        let count = internal_replication_factor(self.image) as usize;
         for partition in 0..self.partitions.len() {
             if is_internal(&self.partitions[partition].topic.name) {
                 self.grow(partition, count);

@@ -9,7 +9,7 @@ use std::num::NonZeroU64;
 
 use super::entry_size::{check_capacity, partition_bytes};
 use super::partition::PartitionChange;
-use super::replicated_topics::default_replication_factor;
+use super::replicated_topics::internal_replication_factor;
 use super::{
     ControllerResult, Event, MetadataImage, NodeImage, PartitionImage, Reply, TopicImage, is_internal, leadership,
     planner,
@@ -103,7 +103,7 @@ fn check_target(
         ));
     }
     let shrinks_internal_topic = is_internal(&topic.name) && count < partition.target_replicas().len();
-    if shrinks_internal_topic && count < default_replication_factor(image) as usize {
+    if shrinks_internal_topic && count < internal_replication_factor(image) as usize {
         let reason = "an internal topic has a replica on each node, up to three; cordon the nodes to remove first";
         return Err(reason.to_owned());
     }
@@ -112,7 +112,7 @@ fn check_target(
 
 /// Gives the default replication factor to internal topics that were created with fewer nodes.
 pub(super) fn grow_internal_topics(image: &MetadataImage) -> Vec<Event> {
-    let default = default_replication_factor(image);
+    let default = internal_replication_factor(image);
     let mut topics = image.topics().filter(|topic| topic.replication_factor() < default && is_internal(&topic.name));
     let lacks_replicas = |partition: &PartitionImage| partition.target_replicas().len() < default as usize;
     if !topics.any(|topic| topic.partitions.iter().any(lacks_replicas)) {

@@ -44,7 +44,7 @@ pub(super) fn resolve_new_config(image: &MetadataImage, name: &str, config: Topi
     let replication_factor = match config.replication_factor {
         Some(requested) => requested,
         // An internal topic gains replicas by itself when more nodes can receive them.
-        None if is_internal(name) => default_replication_factor(image).max(1),
+        None if is_internal(name) => internal_replication_factor(image).max(1),
         None => choose_replication_factor(image, config.min_insync_replicas.unwrap_or(1))?,
     };
     let is_lasting_default = config.replication_factor.is_none() && !is_internal(name);
@@ -55,18 +55,27 @@ pub(super) fn resolve_new_config(image: &MetadataImage, name: &str, config: Topi
     Ok(config)
 }
 
-/// Returns the default replication factor, raised to `min_isr` if necessary. Fenced and cordoned nodes count, so that
-/// neither an outage nor maintenance lowers the factor for good.
-fn choose_replication_factor(image: &MetadataImage, min_isr: u32) -> Result<u32> {
+/// Returns the replication factor of a new topic that names none. Fenced and cordoned nodes count, so that neither an
+/// outage nor maintenance lowers the factor for good.
+pub(crate) fn default_replication_factor(image: &MetadataImage) -> u32 {
+    data_node_count(image).min(DEFAULT_REPLICATION_FACTOR)
+}
+
+fn data_node_count(image: &MetadataImage) -> u32 {
     let data_nodes = image.nodes().filter(|node| !node.registration.client_only);
-    let nodes = u32::try_from(data_nodes.count()).unwrap_or(u32::MAX);
+    u32::try_from(data_nodes.count()).unwrap_or(u32::MAX)
+}
+
+/// Returns the default replication factor, raised to `min_isr` if necessary.
+fn choose_replication_factor(image: &MetadataImage, min_isr: u32) -> Result<u32> {
+    let nodes = data_node_count(image);
     // A cluster that cannot hold even one replica gets its error from `create_partitions`.
     if min_isr > 1 && min_isr > nodes {
         let reason =
             format!("{min_isr} exceeds the {nodes} nodes that can hold replicas; lower it or start more nodes");
         return Err(Error::InvalidConfig { setting: "min_insync_replicas", reason });
     }
-    Ok(nodes.min(DEFAULT_REPLICATION_FACTOR).max(min_isr))
+    Ok(default_replication_factor(image).max(min_isr))
 }
 
 /// Fails if a topic has fewer than three replicas, although nobody has asked for that.
@@ -157,7 +166,8 @@ pub(crate) fn check_assignments(
     Ok(())
 }
 
-pub(crate) fn default_replication_factor(image: &MetadataImage) -> u32 {
+/// Returns the number of replicas that the internal topics should have now.
+pub(crate) fn internal_replication_factor(image: &MetadataImage) -> u32 {
     assignable_node_count(image).min(DEFAULT_REPLICATION_FACTOR)
 }
 

@@ -192,6 +192,16 @@ fn log_directory_lists_the_sizes_of_its_replicas() {
 }
 
 #[test]
+fn described_default_replication_factor_counts_cordoned_nodes() {
+    let cluster = Cluster::start(1);
+    cluster.logs[0].cluster().unwrap().cordon_node(NodeId(2)).unwrap();
+    let key = "default.replication.factor";
+    let request = Request::new(32, 1).i32(1).i8(4).string("0").i32(1).string(key).i8(0);
+    let mut response = cluster.connect(0).call(&request);
+    assert_eq!([response.skip(20).string(), response.string()], [key, "3"]);
+}
+
+#[test]
 fn broker_settings_have_the_topic_defaults_and_cannot_be_set() {
     let broker = Broker::with(|server| server.topic_defaults(TopicConfig::new().set("retention.ms", "5000").unwrap()));
     let mut client = broker.connect();
