@@ -69,13 +69,18 @@ impl SteppedClock {
 
     /// Adds the time since the last step, up to a full step.
     pub(crate) fn step(&mut self, now: MonotonicTime) {
-        self.elapsed += now.since(self.last_step).min(self.max_step);
+        self.elapsed = self.elapsed_at(now);
         self.last_step = self.last_step.max(now);
     }
 
     /// Returns the time counted up to the last step.
     pub(crate) const fn elapsed(&self) -> Duration {
         self.elapsed
+    }
+
+    /// Returns the time that would be counted after a step at `now`.
+    pub(crate) fn elapsed_at(&self, now: MonotonicTime) -> Duration {
+        self.elapsed + now.since(self.last_step).min(self.max_step)
     }
 
     /// Returns when to step next.

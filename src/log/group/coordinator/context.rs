@@ -10,7 +10,7 @@ use std::sync::Arc;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::{ClusterConfig, GroupConfig};
 use crate::log::coordinator::runtime::{CoordinatorContext, CoordinatorKind};
-use crate::log::coordinator::shard_driver::Input;
+use crate::log::coordinator::shard_driver::{Input, Responder};
 use crate::log::group::state_machine::{
     Action, AssignableTopic, Command, GroupCoordinatorShard, HeartbeatIntent, HeartbeatRequest, MemberDetails,
     MemberReport, OFFSETS_TOPIC, Reply, TopicsSnapshot,
@@ -18,6 +18,7 @@ use crate::log::group::state_machine::{
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::internal_topics::STANDALONE_PARTITIONS;
 use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, TopicImage, is_internal};
+use crate::log::runtime::completion::Completion;
 use crate::log::state_machine::StateMachine;
 use crate::types::ProducerId;
 use crate::util::collections::SortedSet;
@@ -173,6 +174,20 @@ impl GroupContext {
             shard.configure_for_cluster();
         }
         self.inner.submit_detached(now, Command::Configure(metadata.config));
+    }
+
+    /// Removes the expired members that `command` would otherwise count. The caller must submit `command` next. That
+    /// step appends the removals, so the command fails if they cannot be written.
+    pub(super) fn expire_members_before(&mut self, command: &Command, now: ClockReading) {
+        let driver = &mut self.inner.driver;
+        // One tick removes a limited number of members.
+        while driver.shard().is_some_and(|shard| shard.needs_tick_before(command, now.monotonic)) {
+            driver.submit(now, Command::Tick, Responder::new(Completion::new()));
+            if driver.has_waiting_marker() {
+                // The tick is queued behind the marker, and still runs before `command`.
+                break;
+            }
+        }
     }
 
     /// Processes one input after bringing the shard up to date.

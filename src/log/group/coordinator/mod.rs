@@ -261,6 +261,7 @@ impl GroupCoordinator {
             self.runtime.schedule(deadline);
             return Err(error);
         }
+        context.expire_members_before(&request.command, now);
         context.inner.step(now, Input::Command(request.command, Arc::clone(&responder)));
         let deadline = self.unlock_and_notify(context, now);
         Ok((responder, deadline))

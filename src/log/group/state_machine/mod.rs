@@ -38,7 +38,8 @@
 //!
 //! Session and rebalance timeouts use a clock that advances by at most one second between two commands, so groups
 //! survive the suspension of the process. Members expire only on [`Command::Tick`], which must be handled after all
-//! commands that have already arrived.
+//! commands that have already arrived. Ticks are periodic. The node submits an extra one before a command that would
+//! otherwise count an expired member, such as one that describes or deletes the member's group.
 //!
 //! # Static membership
 //!

@@ -10,13 +10,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::classic::ClassicRequest;
 use super::commits::offset_tombstone;
 use super::consumer_group::ConsumerGroup;
 use super::partition_set::PartitionSet;
 use super::staged_group::StagedGroup;
 use super::state::{GroupCoordinatorShard, GroupEntry, TopicIds};
 use super::topics::{TopicResolver, TopicsSnapshot};
-use super::{Action, Event, MAX_RECORDS_PER_COMMAND, classic_commands};
+use super::{Action, Command, Event, HeartbeatIntent, MAX_RECORDS_PER_COMMAND, classic_commands};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::ids::PartitionId;
 use crate::types::{Timestamp, TopicPartition};
@@ -236,6 +237,44 @@ fn is_target_valid(consumer_group: &ConsumerGroup, resolver: &mut TopicResolver)
 }
 
 impl GroupCoordinatorShard {
+    /// Returns `true` if the result of `command` depends on who is in a group, and a member of that group has missed a
+    /// deadline by `now`. A [`Command::Tick`] must then remove that member first.
+    ///
+    /// The heartbeat of an existing member needs no tick, so a late one can still renew its session.
+    pub(crate) fn needs_tick_before(&self, command: &Command, now: MonotonicTime) -> bool {
+        let elapsed = self.transient.clock.elapsed_at(now);
+        let group = match command {
+            Command::List => {
+                let mut groups = self.transient.timers.keys().chain(self.transient.classic.ids());
+                return groups.any(|group| self.has_expired_members(group, elapsed));
+            }
+            Command::Describe { group }
+            | Command::DeleteGroup { group }
+            | Command::DeleteOffsets { group, .. }
+            | Command::ResetOffsets { group, .. }
+            | Command::CreateGroup { group, .. }
+            | Command::CommitOffsets { group, member: None, .. } => group,
+            // A join fails if the group is full, or has members that use another protocol.
+            Command::Heartbeat(request) if request.intent == HeartbeatIntent::Join => &request.group,
+            Command::ClientHeartbeat(request) if request.intent == HeartbeatIntent::Join => &request.group,
+            Command::Classic { group, request } => match &**request {
+                ClassicRequest::Describe => group,
+                ClassicRequest::Join(join) if join.name.member_id.is_empty() => group,
+                _ => return false,
+            },
+            _ => return false,
+        };
+        self.has_expired_members(group, elapsed)
+    }
+
+    fn has_expired_members(&self, group: &str, elapsed: Duration) -> bool {
+        if let Some(classic) = self.transient.classic.get(group) {
+            return classic.has_expired_members(elapsed);
+        }
+        let Some(members) = self.transient.timers.get(group) else { return false };
+        members.values().any(|timers| timers.is_expired(elapsed))
+    }
+
     pub(super) fn due_actions(&self, now: ClockReading) -> Vec<Action> {
         let mut actions = Vec::new();
         if self.tick_time().is_some_and(|time| time <= now.monotonic) {

@@ -58,24 +58,10 @@ def install():
         )
         run(["cargo", "vendor", "--respect-source-config", "--manifest-path", manifest, f"{directory}/vendor"])
         shutil.copytree(f"{directory}/vendor/{CRATE}/librdkafka", SOURCE)
-    extend_wait_for_session_timeout()
     disabled = " ".join(f"--disable-{name}" for name in ("curl", "gssapi", "ssl", "optimization", "debug-symbols"))
     make = f"make -j{os.cpu_count()}"
     build = f"./configure --no-download {disabled} && {make} libs && {make} -C tests build"
     run(["sh", "-c", f"cd {shlex.quote(str(SOURCE))} && {build}"], timeout=3600)
-
-
-def extend_wait_for_session_timeout():
-    """Gives 0081:DescribeConsumerGroups the margin of one second that its comment states.
-
-    The test sets a session timeout of 5 s, sleeps for 6 s, and expects its static members to have expired. But the
-    suite overrides the timeout with 6 s, which leaves the server only milliseconds to notice. That is enough for
-    Kafka, but taffrail's coordinator runs its timers at most every 20 ms.
-    """
-    path = SOURCE / "tests/0081-admin.c"
-    source = path.read_text()
-    assert source.count("rd_sleep(6);") == 1, f"{path} has changed"
-    path.write_text(source.replace("rd_sleep(6);", "rd_sleep(7);"))
 
 
 def out_of_scope(protocol):

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use taffrail::admin::{GroupProtocol, GroupState};
+use taffrail::admin::{GroupProtocol, GroupState, OffsetResetTarget};
 use taffrail::testkit::OtherError;
 use taffrail::wire::{Access, Resource};
 use taffrail::{Error, Offset, TopicConfig};
@@ -88,6 +88,61 @@ fn a_join_is_delayed_until_the_other_members_rejoin() {
     assert!(second.was_woken());
     assert_eq!(joined(second.receive().unwrap()).0, 2);
     assert_eq!(first.call(&commit_request(&member, 1)).partition().i16(), 22);
+}
+
+/// Adds a member to the group that sends no heartbeats, and returns its session timeout.
+fn add_silent_classic_member(broker: &Broker) -> Duration {
+    join_alone(broker, &mut connect(broker));
+    Duration::from_secs(10)
+}
+
+/// Like [`add_silent_classic_member`], for KIP-848. A static member stays in its group after it is closed.
+fn add_closed_static_member(broker: &Broker) -> Duration {
+    let mut consumer = broker.log.consumer("g").subscribe(["orders"]).instance_id("i").open().unwrap();
+    consumer.poll(Duration::ZERO).unwrap();
+    consumer.close().unwrap();
+    Duration::from_secs(45)
+}
+
+/// Checks that `finds_no_member` becomes true at the very end of the session, without waiting for a timer.
+#[track_caller]
+fn assert_member_expires_on_time(add_member: fn(&Broker) -> Duration, finds_no_member: fn(&Broker) -> bool) {
+    let broker = Broker::new();
+    let session_timeout = add_member(&broker);
+    for _ in 1..session_timeout.as_secs() {
+        broker.clock.advance(Duration::from_secs(1));
+        broker.log.tick();
+    }
+    broker.clock.advance(Duration::from_millis(999));
+    broker.log.tick();
+    assert!(!finds_no_member(&broker), "the member expired early");
+    broker.clock.advance(Duration::from_millis(1));
+    assert!(finds_no_member(&broker), "the expired member still counts");
+}
+
+#[test]
+fn administration_does_not_count_an_expired_member() {
+    for add_member in [add_silent_classic_member, add_closed_static_member] {
+        assert_member_expires_on_time(add_member, |broker| broker.log.describe_group("g").unwrap().members.is_empty());
+        assert_member_expires_on_time(add_member, |broker| {
+            broker.log.list_groups().unwrap()[0].state == GroupState::Empty
+        });
+        assert_member_expires_on_time(add_member, |broker| broker.log.delete_group("g").is_ok());
+        assert_member_expires_on_time(add_member, |broker| {
+            broker.log.reset_group_offsets("g", "orders", OffsetResetTarget::Latest).is_ok()
+        });
+        assert_member_expires_on_time(add_member, |broker| {
+            connect(broker).call(&commit_request(&(-1, String::new()), 0)).partition().i16() == 0
+        });
+    }
+}
+
+#[test]
+fn an_expired_member_does_not_keep_out_the_other_protocol() {
+    assert_member_expires_on_time(add_silent_classic_member, |broker| {
+        let consumer = broker.log.consumer("g").subscribe(["orders"]).open();
+        consumer.and_then(|mut consumer| consumer.poll(Duration::ZERO)).is_ok()
+    });
 }
 
 #[test]

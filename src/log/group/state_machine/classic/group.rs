@@ -531,6 +531,11 @@ impl ClassicGroup {
         Ok(())
     }
 
+    /// Returns `true` if [`Self::tick`] would remove a member.
+    pub(crate) fn has_expired_members(&self, now: Duration) -> bool {
+        self.members.values().any(|member| member.is_expired(now))
+    }
+
     /// Removes the members that missed a deadline, and ends the join phase if its time has come.
     pub(super) fn tick(&mut self, now: Duration) {
         let count = self.members.len();
