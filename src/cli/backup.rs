@@ -60,7 +60,10 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         note("note: this is one node of a cluster, so the backup is consistent only if all clients were paused");
     }
     if !missing.is_empty() {
-        note(format_args!("problem: this node has no replica of {}", missing.join(", ")));
+        note(format_args!(
+            "problem: this node has no replica of {}; back up a node that has every partition",
+            missing.join(", ")
+        ));
     }
     Ok(exit_code(missing.is_empty()))
 }

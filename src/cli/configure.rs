@@ -13,10 +13,10 @@ use taffrail::tools::ReadOnlyLog;
 use taffrail::{Offset, Timestamp, TopicConfig};
 
 use crate::Result;
+use crate::arguments::settings::{self, Settings};
 use crate::deletion::{self, Deletions};
 use crate::directory::{self, PausedLog};
 use crate::output::{Output, note_dry_run, plural};
-use crate::settings::{self, Settings};
 use crate::store::Store;
 
 /// Change the retention or other settings of a topic
@@ -47,7 +47,11 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     }
     let new = arguments.settings.apply(old.clone())?;
     if new.get_partitions() != old.get_partitions() || new.get_replication_factor() != old.get_replication_factor() {
-        return Err("this command cannot change the partition count or the replication factor".into());
+        return Err(
+            "this command cannot change the partition count or the replication factor; on a running server, use \
+                    `kafka-topics.sh --alter` or `taffrail cluster replication-factor`"
+                .into(),
+        );
     }
     let (deletions, estimated_bytes) = estimate_retention(&log, topic, &new)?;
     deletion::warn_about_unread_records(&log, &deletions);

@@ -14,8 +14,8 @@ use taffrail::tools::ReadOnlyLog;
 use taffrail::types::IsolationLevel;
 use taffrail::{Offset, ReadOptions, TopicPartition};
 
-use crate::output::{Output, escape, record_json};
-use crate::selection::{POSITION_HELP, Position, Selector};
+use crate::arguments::selection::{POSITION_HELP, Position, Selector};
+use crate::output::{Output, escape, format_time, record_json};
 use crate::store::Store;
 use crate::{Result, directory};
 
@@ -26,7 +26,7 @@ const METADATA_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Print records, without joining a group or committing offsets
 ///
-/// Each line has the topic, partition, offset, timestamp in milliseconds, key, value, and any headers as NAME=VALUE,
+/// Each line has the topic, partition, offset, time (RFC 3339, in UTC), key, value, and any headers as NAME=VALUE,
 /// separated by tabs. Null is printed as -. Control characters and binary data are escaped, as in \n and \xff.
 #[derive(Debug, clap::Args)]
 #[command(after_help = POSITION_HELP)]
@@ -186,7 +186,7 @@ impl Printer<'_> {
             out.write_all(value)?;
         } else {
             let timestamp = match record.timestamp() {
-                Some(timestamp) => timestamp.to_string(),
+                Some(timestamp) => format_time(timestamp),
                 None => "-".to_owned(),
             };
             write!(out, "{}\t{}\t{}\t{timestamp}", partition.topic, partition.partition, record.offset())?;

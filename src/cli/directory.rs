@@ -15,11 +15,9 @@ use taffrail::{Error, Log, LogBuilder};
 
 use crate::Result;
 use crate::output::{describe_error, format_time, note};
+use crate::path_kind::{METADATA_DIR, RESERVE_FILE};
 use crate::store::{self, Store};
 
-const METADATA_DIR: &str = "__taffrail_metadata-0";
-/// The disk reserve: a file that sets space aside for the log to use when the disk is full.
-const RESERVE_FILE: &str = "reserve.taffrail";
 const DEFAULT_RESERVE_BYTES: u64 = 4 << 20;
 /// The group session timeout of a [`PausedLog`]. It is shorter than the retention check interval, so that advancing the
 /// clock expires members without deleting records.
@@ -212,9 +210,9 @@ impl PausedLog {
 }
 
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>> {
-    Ok(fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?)
+    Ok(fs::read(path).map_err(|error| format!("cannot read {}: {error}; check the path", path.display()))?)
 }
 
 pub(crate) fn read_text(path: &Path) -> Result<String> {
-    Ok(fs::read_to_string(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?)
+    Ok(fs::read_to_string(path).map_err(|error| format!("cannot read {}: {error}; check the path", path.display()))?)
 }

@@ -13,9 +13,9 @@ use taffrail::tools::ReadOnlyLog;
 use taffrail::{Error, Offset, TopicPartition};
 
 use crate::Result;
+use crate::arguments::selection::{POSITION_HELP, Position, Selector};
 use crate::directory::{self, PausedLog};
 use crate::output::{Cell, Output, Row, describe_error, exit_code, note, note_dry_run};
-use crate::selection::{POSITION_HELP, Position, Selector};
 use crate::store::Store;
 
 /// Show the lag of consumer groups, or reset a group's offsets

@@ -3,12 +3,14 @@
 //! Each command has a module with its `Arguments` and a `run` function. The commands share these modules:
 //!
 //! - `directory` opens a log for reading or writing.
+//! - `path_kind` finds out what a path holds, for the advice in error messages.
 //! - `store` opens the object store of a tiered log.
-//! - `selection` parses the arguments that select partitions and offsets.
+//! - `arguments` parses addresses, topic settings, and the selection of partitions and offsets.
 //! - `output` prints tables, JSON, errors and progress bars.
 //! - `interrupt` handles Ctrl-C.
 #![deny(unsafe_code)]
 
+mod arguments;
 mod backup;
 mod cluster;
 mod configure;
@@ -16,16 +18,14 @@ mod consume;
 mod deletion;
 mod directory;
 mod dump;
-mod export;
 mod groups;
-mod import;
 mod interrupt;
+mod migration;
 mod output;
+mod path_kind;
 mod produce;
 mod recovery;
-mod selection;
 mod serve;
-mod settings;
 mod store;
 mod top;
 mod topics;
@@ -35,6 +35,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
+use migration::{export, import};
 use output::Output;
 use recovery::{attach, repair, restore};
 

@@ -11,12 +11,13 @@ use serde_json::json;
 use taffrail::producer::Delivery;
 use taffrail::{Producer, Record};
 
+use crate::arguments::selection::Selector;
+use crate::arguments::settings;
 use crate::interrupt::{self, Interrupt, Interrupted};
 use crate::output::record_json::{self, InputRecord};
 use crate::output::{Output, describe_error, plural};
-use crate::selection::Selector;
 use crate::store::{self, Store};
-use crate::{Result, directory, settings};
+use crate::{Result, directory};
 
 /// The limit for one input line. It is large enough for the largest record that a producer accepts by default, even in
 /// hex.

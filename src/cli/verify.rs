@@ -1,5 +1,6 @@
 //! `taffrail verify`: checks the files of a log.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -9,6 +10,7 @@ use taffrail::Log;
 use taffrail::tools::verify::{Problem, ProblemKind, Verifier};
 
 use crate::output::{Output, exit_code, plural, progress_bar};
+use crate::path_kind::{self, PathKind, quote};
 use crate::store::{self, Store};
 use crate::{Result, directory};
 
@@ -55,6 +57,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         0 => out.text("no problems found")?,
         count => out.text(format_args!("problems found: {count}"))?,
     }
+    print_next_steps(&arguments.dir, &report.problems, out)?;
     let problems = problems_to_json(&report.problems);
     out.json(&json!({
         "partitions": partitions,
@@ -65,6 +68,53 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         "problems": problems,
     }))?;
     Ok(exit_code(report.problems.is_empty()))
+}
+
+/// Prints what to do about the problems that were found in `path`.
+pub(crate) fn print_next_steps(path: &Path, problems: &[Problem], out: Output) -> Result<()> {
+    let repair = repair_advice(path);
+    let steps: BTreeSet<_> = problems.iter().map(|problem| manual_remedy(problem).unwrap_or(&repair)).collect();
+    for step in steps {
+        out.text(step)?;
+    }
+    Ok(())
+}
+
+/// Says what to do about a kind of problem that `taffrail repair` never fixes. Returns `None` for the other kinds.
+pub(crate) const fn manual_remedy(problem: &Problem) -> Option<&'static str> {
+    match problem.kind {
+        ProblemKind::Directory => Some("restore or move the directory by hand; `repair` leaves it unchanged"),
+        ProblemKind::Unsupported => Some("read the data with the program that wrote it; `repair` leaves it unchanged"),
+        ProblemKind::UserMetadata => Some("have the application set its user metadata; `repair` cannot restore it"),
+        ProblemKind::ObjectStore => Some("check --store, or restore the objects; `repair` does not change the store"),
+        _ => None,
+    }
+}
+
+/// Says how to repair corruption in `path`.
+pub(crate) fn repair_advice(path: &Path) -> String {
+    let root = path_kind::root(path);
+    let kind = PathKind::of(&root);
+    let root = quote(&root);
+    match kind {
+        PathKind::StandaloneLog | PathKind::Partition => {
+            format!("run `taffrail repair {root}` to see what a repair would change, and add --write to apply it")
+        }
+        PathKind::ClusterNode => format!(
+            "while the node runs, `taffrail cluster verify` repairs its replicas from other nodes; if it is stopped, \
+             run `taffrail repair {root}`"
+        ),
+        PathKind::Backup => String::from(
+            "back up to a new directory; if the log is lost, copy this backup, and run \
+             `taffrail restore COPY --in-place` and `taffrail repair COPY`",
+        ),
+        PathKind::KafkaBroker => {
+            format!("to repair a copy, run `taffrail import NEW --from {root}` and `taffrail repair NEW`")
+        }
+        PathKind::Segment | PathKind::OtherFile | PathKind::Unknown => {
+            "run `taffrail repair` on the log or the unmanaged partition that the damaged file belongs to".to_owned()
+        }
+    }
 }
 
 /// Returns a verifier that shows a progress bar.

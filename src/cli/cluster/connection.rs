@@ -14,9 +14,10 @@ use taffrail::wire::{AdminClient, AdminError, SaslMechanism, ServerStatus};
 use super::tls::TlsArguments;
 use super::topology;
 use crate::Result;
+use crate::arguments::address::Address;
 use crate::directory::read_text;
 use crate::output::{escape, format_duration};
-use crate::serve::{parse_timeout, split_address};
+use crate::serve::parse_timeout;
 
 const DEFAULT_SERVER: &str = "127.0.0.1:9092";
 /// Kafka's error code.
@@ -24,7 +25,7 @@ const CLUSTER_AUTHORIZATION_FAILED: i16 = 31;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct ConnectionArguments {
-    #[arg(long, global = true, value_name = "HOST:PORT")]
+    #[arg(long, global = true, value_name = "[HOST:]PORT")]
     #[arg(help = "The client address of any node [default: $TAFFRAIL_SERVER, or 127.0.0.1:9092]")]
     server: Option<String>,
     #[arg(long, global = true, value_name = "NAME")]
@@ -58,13 +59,15 @@ impl ConnectionArguments {
         if address.contains(',') {
             return Err(format!("cannot connect to {address}: give the address of only one node").into());
         }
-        self.connect_to(address)
+        let address = address.parse().map_err(|error| format!("cannot connect to {address}: {error}"))?;
+        self.connect_to(&address)
     }
 
-    fn connect_to(&self, address: String) -> Result<Connection<'_>> {
-        let (host, _) = split_address(&address).map_err(|error| format!("cannot connect to {address}: {error}"))?;
-        let session = self.tls.session(host)?;
-        let socket = self.open_socket(&address).map_err(|error| format!("cannot connect to {address}: {error}"))?;
+    fn connect_to(&self, address: &Address) -> Result<Connection<'_>> {
+        let session = self.tls.session(&address.host)?;
+        let socket = self
+            .open_socket(address)
+            .map_err(|error| format!("cannot connect to {address}: {error}; start that node, or check --server"))?;
         let is_private = session.is_some() || socket.peer_addr()?.ip().to_canonical().is_loopback();
         if self.user.is_some() && !is_private && !self.insecure {
             return Err(format!("the login would reach {address} unencrypted; add --tls-ca, or --insecure").into());
@@ -74,15 +77,21 @@ impl ConnectionArguments {
             None => Box::new(socket.try_clone()?),
         };
         let mut client =
-            AdminClient::connect(stream).map_err(|error| self.explain(&address, &error, self.tls.advice()))?;
+            AdminClient::connect(stream).map_err(|error| self.explain(address, &error, self.tls.advice()))?;
         if let Some(user) = &self.user {
             let result = client.authenticate(self.sasl_mechanism, user, self.password()?);
             result.map_err(|error| format!("cannot log in to {address} as {user}: {error}"))?;
         }
-        Ok(Connection { arguments: self, address, socket, client, may_need_login: self.user.is_none() })
+        Ok(Connection {
+            arguments: self,
+            address: address.clone(),
+            socket,
+            client,
+            may_need_login: self.user.is_none(),
+        })
     }
 
-    fn open_socket(&self, address: &str) -> io::Result<TcpStream> {
+    fn open_socket(&self, address: &Address) -> io::Result<TcpStream> {
         let mut result = Err(io::Error::other("the host has no address"));
         for candidate in address.to_socket_addrs()? {
             result = TcpStream::connect_timeout(&candidate, self.timeout);
@@ -109,14 +118,17 @@ impl ConnectionArguments {
     }
 
     /// Describes an error. `advice` is added if the server ended the connection without giving a reason.
-    fn explain(&self, address: &str, error: &AdminError, advice: &str) -> String {
+    fn explain(&self, address: &Address, error: &AdminError, advice: &str) -> String {
         let error = match error {
             AdminError::Io(error) => error,
             AdminError::Rejected { message, .. } => return escape(message.as_bytes()),
             _ => return format!("{address} sent a malformed response; {advice}"),
         };
         if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) {
-            return format!("{address} did not respond within {}", format_duration(self.timeout));
+            return format!(
+                "{address} did not respond within {}; check the node, or raise --timeout",
+                format_duration(self.timeout)
+            );
         }
         match error.get_ref().and_then(|cause| cause.downcast_ref()) {
             Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
@@ -160,7 +172,7 @@ type Client = AdminClient<Box<dyn Stream>>;
 /// A connection to one node.
 pub(super) struct Connection<'a> {
     arguments: &'a ConnectionArguments,
-    address: String,
+    address: Address,
     /// The socket of `client`, for changing its timeout.
     socket: TcpStream,
     client: Client,
@@ -177,11 +189,11 @@ impl Connection<'_> {
     pub(super) fn connect_to_node(&self, status: &ServerStatus, node: NodeId) -> Result<Self> {
         // The address that the user gave also works through a tunnel.
         if node == status.node {
-            return self.arguments.connect_to(self.address.clone());
+            return self.arguments.connect_to(&self.address);
         }
         let address =
             topology::address(status, node).ok_or_else(|| format!("node {node} has no address for clients"))?;
-        self.arguments.connect_to(address)
+        self.arguments.connect_to(&address)
     }
 
     pub(super) fn status(&mut self) -> Result<ServerStatus> {

@@ -34,7 +34,7 @@ pub(super) struct Arguments {
 pub(super) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let Arguments { dir, node_id, cluster_id, write, store } = arguments;
     if Log::open_read_only(dir)?.is_cluster_node() {
-        return Err(format!("{} already belongs to a cluster", dir.display()).into());
+        return Err(format!("{} already belongs to a cluster; start it with `taffrail serve`", dir.display()).into());
     }
     directory::preview(dir, store)?;
     out.text(format_args!(

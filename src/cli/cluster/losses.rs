@@ -8,8 +8,8 @@ use taffrail::cluster::DataLoss;
 use super::connection::Connection;
 use super::topology;
 use crate::Result;
+use crate::arguments::selection::Selector;
 use crate::output::{Cell, Output, Row, exit_code, note, note_dry_run, plural};
-use crate::selection::Selector;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Arguments {
@@ -34,7 +34,7 @@ pub(super) fn elect(mut connection: Connection<'_>, arguments: &Arguments, out: 
         let running = nodes.iter().filter(|node| node.is_active && state.replicas.contains(&node.id));
         let candidates: Vec<_> = running.map(|node| node.id).collect();
         if candidates.is_empty() {
-            note(format_args!("error: no replica of {name} is running"));
+            note(format_args!("error: no replica of {name} is running; start one, and try again"));
             is_complete = false;
             continue;
         }

@@ -150,7 +150,11 @@ fn check_result(status: &ServerStatus, goal: Goal<'_>, plan: &ReassignmentPlan) 
             None => true,
         }),
     };
-    if is_reached { Ok(()) } else { Err("the moves were cancelled or replaced before they finished".into()) }
+    if is_reached {
+        Ok(())
+    } else {
+        Err("the moves were cancelled or replaced before they finished; see `taffrail cluster status`".into())
+    }
 }
 
 pub(super) fn cancel(mut connection: Connection<'_>, write: bool, out: Output) -> Result<ExitCode> {

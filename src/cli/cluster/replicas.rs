@@ -13,8 +13,8 @@ use taffrail::{NodeId, Offset, TopicPartition};
 use super::connection::{Connection, PermissionDenied};
 use super::{nodes, topology};
 use crate::Result;
+use crate::arguments::selection::Selector;
 use crate::output::{Output, exit_code, note, note_dry_run};
-use crate::selection::Selector;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -120,7 +120,7 @@ fn for_each_replica(
     if let Some(only_node) = only_node {
         by_node.retain(|node, _| *node == only_node);
         if by_node.is_empty() {
-            return Err(format!("node {only_node} has no replica of the selected partitions").into());
+            return Err(format!("node {only_node} has no replica of the selected partitions; check --node").into());
         }
     }
     let mut is_success = true;

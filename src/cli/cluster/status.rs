@@ -12,8 +12,8 @@ use taffrail::{NodeId, TopicPartition};
 use super::connection::Connection;
 use super::{losses, moves, topology};
 use crate::Result;
+use crate::arguments::selection::Selector;
 use crate::output::{Cell, Output, Row, exit_code, json_object, note, plural};
-use crate::selection::Selector;
 
 /// Show the nodes, the unhealthy partitions, the running moves and any possible loss
 ///
@@ -126,14 +126,17 @@ fn problems(cluster: &ClusterDescription) -> Vec<String> {
             .push("there is no controller, so this status may be outdated; start a majority of the voters".to_owned());
     }
     for node in cluster.nodes.iter().filter(|node| !node.is_active) {
-        problems.push(format!("node {} is fenced: it is down or starting, or its disk has failed", node.id));
+        problems.push(format!(
+            "node {} is fenced: it is down or starting, or its disk has failed; check its output",
+            node.id
+        ));
     }
     if let Some(node) = cluster.slow_node {
         problems.push(format!("the disk of node {node} keeps stalling; check the device, or replace the node"));
     }
     for (count, description) in [
-        (cluster.offline.len(), "without a leader"),
-        (cluster.under_min_isr.len(), "with too few in-sync replicas to commit records"),
+        (cluster.offline.len(), "without a leader; see \"Offline partitions\" in the runbook"),
+        (cluster.under_min_isr.len(), "with too few in-sync replicas to commit records; start any node that is down"),
         (cluster.under_replicated.len(), "with replicas that are not in sync"),
         (cluster.possible_loss.len(), "may have lost records; see `taffrail cluster acknowledge-loss`"),
     ] {
@@ -166,7 +169,7 @@ fn node_row(status: &ServerStatus, cluster: &ClusterDescription, node: &NodeDesc
     let leaders = status.partitions.values().filter(|state| state.leader == Some(node.id)).count();
     vec![
         ("node", node.id.into()),
-        ("address", topology::address(status, node.id).map(Cell::Text).into()),
+        ("address", topology::address(status, node.id).map(|address| Cell::Text(address.to_string())).into()),
         ("rack", node.rack.clone().map(Cell::Text).into()),
         ("state", Cell::text(&state)),
         ("role", Cell::text(&role)),

@@ -6,17 +6,18 @@ use taffrail::wire::ServerStatus;
 use taffrail::{NodeId, TopicPartition};
 
 use crate::Result;
+use crate::arguments::address::Address;
+use crate::arguments::selection::Selector;
 use crate::output::{Cell, Row};
-use crate::selection::Selector;
 
 pub(super) fn cluster(status: &ServerStatus) -> Result<&ClusterDescription> {
     Ok(status.cluster.as_ref().ok_or("the server is standalone; see `taffrail cluster convert`")?)
 }
 
-/// Returns the address at which clients reach a node, as `HOST:PORT`.
-pub(super) fn address(status: &ServerStatus, node: NodeId) -> Option<String> {
+/// Returns the address at which clients reach a node.
+pub(super) fn address(status: &ServerStatus, node: NodeId) -> Option<Address> {
     let (host, port) = status.addresses.get(&node)?;
-    if host.contains(':') { Some(format!("[{host}]:{port}")) } else { Some(format!("{host}:{port}")) }
+    Some(Address { host: host.clone(), port: *port })
 }
 
 pub(super) fn replica_count(status: &ServerStatus, node: NodeId) -> usize {
@@ -32,12 +33,12 @@ pub(super) fn select<'a>(
     let Some(Selector { topic, partition }) = selector else { return Ok(selected) };
     selected.retain(|(name, _)| name.topic == *topic);
     if selected.is_empty() {
-        return Err(format!("topic {topic} does not exist").into());
+        return Err(format!("topic {topic} does not exist; check the name").into());
     }
     if let Some(index) = partition {
         selected.retain(|(name, _)| name.partition == *index);
         if selected.is_empty() {
-            return Err(format!("topic {topic} has no partition {index}").into());
+            return Err(format!("topic {topic} has no partition {index}; see `taffrail cluster status {topic}`").into());
         }
     }
     Ok(selected)

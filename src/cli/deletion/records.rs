@@ -8,10 +8,10 @@ use taffrail::config::CleanupPolicy;
 use taffrail::{Log, Offset, TopicPartition};
 
 use crate::Result;
+use crate::arguments::selection::{POSITION_HELP, Position, Selector};
 use crate::deletion::{self, Deletions};
 use crate::directory::{self, PausedLog};
 use crate::output::{Cell, Output, Row, note_dry_run};
-use crate::selection::{POSITION_HELP, Position, Selector};
 use crate::store::Store;
 
 /// Delete the oldest records of a topic or partition
@@ -39,7 +39,11 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let log = directory::preview_partitions(&arguments.dir, &arguments.store, arguments.write)?;
     let topic = &arguments.selector.topic;
     if log.topic(topic)?.config.get_cleanup_policy() == CleanupPolicy::Compact {
-        return Err(format!("cannot delete records of {topic}, because its cleanup.policy is compact").into());
+        return Err(format!(
+            "cannot delete records of {topic}, because its cleanup.policy is compact; \
+             set it to compact,delete with `taffrail configure`"
+        )
+        .into());
     }
     let mut deletions = Deletions::new();
     let mut planned_rows = Vec::new();
@@ -49,7 +53,10 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         let name = partition.name().clone();
         if offset > status.high_watermark {
             let end = status.high_watermark;
-            return Err(format!("offset {offset} is beyond the end of {name}, which is at offset {end}").into());
+            return Err(format!(
+                "offset {offset} is beyond the end of {name}, which is at offset {end}; use --before latest"
+            )
+            .into());
         }
         let deleted = status.log_start_offset..offset.max(status.log_start_offset);
         let freed_bytes = deletion::freed_bytes(&mut partition, offset)?;

@@ -11,6 +11,7 @@
 //! them in its own directory.
 
 use std::fs;
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use taffrail::segment::SegmentFileName;
@@ -27,6 +28,30 @@ pub(super) struct SegmentFile {
     pub(super) base: Offset,
     /// File size in bytes, including any preallocation.
     pub(super) len: u64,
+}
+
+impl SegmentFile {
+    /// Describes a single file. If its name has no base offset, the offset of its first batch is used.
+    pub(super) fn read(path: &Path) -> Result<Self> {
+        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let len = fs::metadata(path).map_err(|error| Error::io("stat", path, error))?.len();
+        let base = match SegmentFileName::parse(&name) {
+            Some(name) => name.offset,
+            None => read_first_offset(path)?.unwrap_or(Offset::ZERO),
+        };
+        Ok(Self { name, path: path.to_owned(), base, len })
+    }
+}
+
+/// Returns the base offset of the first batch, or `None` if the file does not start with an offset.
+fn read_first_offset(path: &Path) -> Result<Option<Offset>> {
+    let mut file = fs::File::open(path).map_err(|error| Error::io("open", path, error))?;
+    let mut bytes = [0; 8];
+    match file.read_exact(&mut bytes) {
+        Ok(()) => Ok(Offset::from_i64(i64::from_be_bytes(bytes))),
+        Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Ok(None),
+        Err(error) => Err(Error::io("read", path, error)),
+    }
 }
 
 /// A producer's entry in a snapshot.
@@ -96,14 +121,9 @@ impl PartitionFiles {
         let path = fs::canonicalize(directory).map_err(|error| Error::io("open", directory, error))?;
         let directory_name = path.file_name().unwrap_or_default().to_string_lossy();
         let file_names = list_files(&path)?;
-        let name = match TopicPartition::from_directory_name(&directory_name) {
-            Ok(name) => name,
-            // An unmanaged partition's directory can have any name.
-            Err(_) if file_names.iter().any(|name| is_segment_file(name)) => {
-                TopicPartition::from((&*directory_name, 0))
-            }
-            Err(error) => return Err(error.into()),
-        };
+        // An unmanaged partition's directory can have any name.
+        let name = TopicPartition::from_directory_name(&directory_name)
+            .unwrap_or_else(|_| TopicPartition::from((&*directory_name, 0)));
         let mut files = Self {
             path,
             name,
@@ -128,10 +148,7 @@ impl PartitionFiles {
     fn add_file(&mut self, name: &str) -> Result<()> {
         let path = self.path.join(name);
         match SegmentFileName::parse(name) {
-            Some(SegmentFileName { offset: base, suffix: ".log", .. }) => {
-                let len = fs::metadata(&path).map_err(|error| Error::io("stat", &path, error))?.len();
-                self.segments.push(SegmentFile { name: name.to_owned(), path, base, len });
-            }
+            Some(SegmentFileName { suffix: ".log", .. }) => self.segments.push(SegmentFile::read(&path)?),
             Some(SegmentFileName { suffix: ".snapshot", .. }) => {
                 if let Some(producers) = parse_snapshot(&read_file(&path)?) {
                     self.snapshots.push(Snapshot { name: name.to_owned(), producers });
@@ -195,10 +212,6 @@ fn list_files(directory: &Path) -> Result<Vec<String>> {
 
 fn read_file(path: &Path) -> Result<Vec<u8>> {
     fs::read(path).map_err(|error| Error::io("read", path, error))
-}
-
-fn is_segment_file(name: &str) -> bool {
-    matches!(SegmentFileName::parse(name), Some(SegmentFileName { suffix: ".log", .. }))
 }
 
 /// Returns `true` for the expected files that are either read separately or not shown.

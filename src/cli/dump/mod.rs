@@ -1,6 +1,6 @@
 //! `taffrail dump`: prints the files of a partition without locking, modifying or repairing them.
 //!
-//! [`scan`] makes one pass over the directory and emits [`Event`]s in offset order. The `text` and `json` modules format
+//! [`scan`] makes one pass over the segments and emits [`Event`]s in offset order. The `text` and `json` modules format
 //! the events.
 
 mod directory;
@@ -19,8 +19,9 @@ use taffrail::segment::{
 use taffrail::storage::{FileStorage, Storage as _, StorageFile};
 use taffrail::{Error, Offset, OffsetIndex};
 
+use crate::arguments::selection::Selector;
 use crate::output::{Output, exit_code, note};
-use crate::selection::Selector;
+use crate::path_kind::{self, PathKind, quote};
 use crate::{Result, verify};
 use directory::{PartitionFiles, SegmentFile};
 
@@ -30,14 +31,15 @@ const OFFSET_ENTRY_BYTES: usize = 8;
 const TIME_ENTRY_BYTES: usize = 12;
 const TXN_ENTRY_BYTES: usize = 34;
 
-/// Print the segments, batches and index entries of a partition
+/// Print the segments, batches and index entries of a partition, or of one .log file
 ///
 /// The partition may be corrupt, or belong to a Kafka broker. With --json, each line is a batch with its records, whose
-/// keys and values are in hex. The exit status is 1 if a problem is found.
+/// keys and values are in hex. The exit status is 1 if a problem is found. For a single file, only the batches are
+/// checked, and not the indexes.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
-    /// The directory of a partition, or of a log if TOPIC:PARTITION is given
-    dir: PathBuf,
+    /// The directory of a partition, a segment's .log file, or the directory of a log if TOPIC:PARTITION is given
+    path: PathBuf,
     /// The partition within the log
     #[arg(value_name = "TOPIC:PARTITION", value_parser = parse_partition)]
     partition: Option<String>,
@@ -50,40 +52,88 @@ fn parse_partition(text: &str) -> Result<String> {
     Ok(format!("{topic}-{partition}"))
 }
 
-/// Returns the directory of the partition that the arguments select.
-fn partition_directory(arguments: &Arguments) -> Result<PathBuf> {
-    let mut directory = arguments.dir.clone();
-    if let Some(name) = &arguments.partition {
-        directory.push(name);
-        if arguments.dir.is_dir() && !directory.exists() {
-            return Err(format!("{} has no partition {name}; see `taffrail topics`", arguments.dir.display()).into());
+/// Returns the partition directory or segment file that the arguments select.
+fn selected_path(arguments: &Arguments) -> Result<PathBuf> {
+    let Arguments { path, partition } = arguments;
+    if !path.is_file() {
+        // Report a missing or unreadable directory as such.
+        path.read_dir().map_err(|error| Error::io("open", path, error))?;
+    }
+    let problem = match (PathKind::of(path), partition) {
+        (PathKind::Segment | PathKind::Partition, None) => return Ok(path.clone()),
+        (_, Some(name)) if path.join(name).exists() => return Ok(path.join(name)),
+        (PathKind::Segment | PathKind::Partition, Some(_)) => {
+            format!("is not a log; omit TOPIC:PARTITION, as in `taffrail dump {}`", quote(path))
         }
-    }
-    if directory.join("meta.properties").exists() || directory.join("backup.taffrail").exists() {
-        return Err(format!("{} is not a partition; add TOPIC:PARTITION to select one", directory.display()).into());
-    }
-    Ok(directory)
+        (PathKind::OtherFile, _) => format!("is not a segment's .log file; {}", path_kind::advice_for_part(path)),
+        (PathKind::Unknown, None) => format!("is not a partition; {}", path_kind::advice_for_unknown(path)),
+        (_, None) => "is not a partition; add TOPIC:PARTITION to select one".to_owned(),
+        (kind, Some(name)) if kind.is_log() => {
+            format!("has no partition {name}; see `taffrail topics {}`", quote(path))
+        }
+        (_, Some(name)) => format!("has no partition {name}; {}", path_kind::advice_for_unknown(path)),
+    };
+    Err(format!("{} {problem}", path.display()).into())
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
-    let directory = partition_directory(arguments)?;
+    let path = selected_path(arguments)?;
+    let summary = if path.is_file() { dump_segment(&path, out)? } else { dump_partition(&path, out)? };
+    Ok(exit_code(summary.problems.is_empty()))
+}
+
+fn dump_partition(directory: &Path, out: Output) -> Result<Summary> {
+    let files = PartitionFiles::read(directory)?;
     let mut stdout = BufWriter::new(io::stdout().lock());
-    let mut summary = scan(&directory, &mut |event| {
-        if out.json { json::write_event(&mut stdout, &event) } else { text::write_event(&mut stdout, &event) }
-    })?;
+    write_event(&mut stdout, &Event::Directory(&files), out)?;
+    let mut summary = scan(&files.segments, &mut |event| write_event(&mut stdout, &event, out))?;
     stdout.flush()?;
-    let report = verify::verifier(&directory.canonicalize()?).decode_records(true).verify()?;
-    for mut problem in report.problems {
+    let mut report = verify::verifier(&files.path).decode_records(true).verify()?;
+    for problem in &mut report.problems {
         problem.path = problem.path.file_name().unwrap_or_default().into();
         summary.problems.push(problem.to_string());
     }
+    print_summary(&summary, out)?;
+    verify::print_next_steps(directory, &report.problems, out)?;
+    Ok(summary)
+}
+
+/// The verifier needs a whole partition, so the problems of a single file are those that the scan finds.
+fn dump_segment(path: &Path, out: Output) -> Result<Summary> {
+    let segment = SegmentFile::read(path)?;
+    let name = segment.name.clone();
+    let mut stdout = BufWriter::new(io::stdout().lock());
+    let mut problems = Vec::new();
+    let totals = scan(&[segment], &mut |event| {
+        match &event {
+            Event::Corrupt { bytes, reason } => problems.push(format!("{name} at byte {}: {reason}", bytes.start)),
+            Event::Undecodable { position, reason, .. } => {
+                problems.push(format!("{name} at byte {position}: {reason}"));
+            }
+            _ => {}
+        }
+        write_event(&mut stdout, &event, out)
+    })?;
+    stdout.flush()?;
+    let summary = Summary { problems, ..totals };
+    print_summary(&summary, out)?;
+    if !summary.problems.is_empty() {
+        out.text(verify::repair_advice(path))?;
+    }
+    Ok(summary)
+}
+
+fn write_event(stdout: &mut impl io::Write, event: &Event<'_>, out: Output) -> io::Result<()> {
+    if out.json { json::write_event(stdout, event) } else { text::write_event(stdout, event) }
+}
+
+fn print_summary(summary: &Summary, out: Output) -> io::Result<()> {
     if out.json {
         for problem in &summary.problems {
             note(format_args!("problem: {problem}"));
         }
     }
-    text::print_summary(&summary, out)?;
-    Ok(exit_code(summary.problems.is_empty()))
+    text::print_summary(summary, out)
 }
 
 /// An item found in a partition directory.
@@ -104,7 +154,7 @@ enum Event<'a> {
     Indexes { offsets: Vec<IndexEntry>, times: Vec<TimeIndexEntry>, aborted: Vec<AbortedTransaction> },
 }
 
-/// Totals for the whole partition.
+/// Totals for all scanned segments.
 #[derive(Debug, Default)]
 struct Summary {
     segments: usize,
@@ -118,13 +168,11 @@ struct Summary {
 
 type OnEvent<'f> = dyn FnMut(Event<'_>) -> io::Result<()> + 'f;
 
-/// Scans a partition directory, calling `on_event` for each item.
-fn scan(directory: &Path, on_event: &mut OnEvent<'_>) -> Result<Summary> {
-    let files = PartitionFiles::read(directory)?;
+/// Scans segments, calling `on_event` for each item.
+fn scan(segments: &[SegmentFile], on_event: &mut OnEvent<'_>) -> Result<Summary> {
     let storage = FileStorage::new();
     let mut summary = Summary::default();
-    on_event(Event::Directory(&files))?;
-    for segment in &files.segments {
+    for segment in segments {
         let opened = storage.open_read_only(&segment.path).map_err(|error| Error::io("open", &segment.path, error));
         let Some(log) = unless_deleted(opened, &segment.path)? else { continue };
         summary.segments += 1;

@@ -2,13 +2,12 @@
 
 use std::io::{self, Write};
 
-use taffrail::Timestamp;
 use taffrail::record::{Batch, BatchHeader, ControlRecord};
 use taffrail::types::LeaderEpoch;
 
 use super::directory::{PartitionFiles, ProducerEntry, Tier};
 use super::{Event, Summary};
-use crate::output::{Output, plural};
+use crate::output::{Output, format_time, plural};
 
 /// Prints the totals and all problems.
 pub(super) fn print_summary(summary: &Summary, out: Output) -> io::Result<()> {
@@ -36,8 +35,8 @@ pub(super) fn write_event(out: &mut impl Write, event: &Event<'_>) -> io::Result
             writeln!(out, "\n{}  base offset {}, {} bytes", segment.name, segment.base, segment.len)?;
             writeln!(
                 out,
-                "  {:>10} {:>9}  {:<21} {:>5} {:<7} {:>7}  {:<13}",
-                "position", "size", "offsets", "epoch", "codec", "records", "max timestamp"
+                "  {:>10} {:>9}  {:<21} {:>5} {:<7} {:>7}  max timestamp",
+                "position", "size", "offsets", "epoch", "codec", "records"
             )
         }
         Event::Batch { position, batch, .. } => {
@@ -57,7 +56,7 @@ pub(super) fn write_event(out: &mut impl Write, event: &Event<'_>) -> io::Result
                 writeln!(out, "  index      offset {} at byte {}", entry.offset, entry.position)?;
             }
             for entry in times {
-                writeln!(out, "  timeindex  timestamp {} up to offset {}", entry.timestamp, entry.offset)?;
+                writeln!(out, "  timeindex  timestamp {} up to offset {}", format_time(entry.timestamp), entry.offset)?;
             }
             for entry in aborted {
                 let id = entry.producer_id.0;
@@ -115,11 +114,11 @@ fn write_batch_row(out: &mut impl Write, position: u64, header: &BatchHeader, no
         None => "-".to_owned(),
     };
     let timestamp = match header.max_timestamp() {
-        Some(Timestamp(millis)) => millis.to_string(),
+        Some(timestamp) => format_time(timestamp),
         None => "-".to_owned(),
     };
     let text = format!(
-        "  {position:>10} {size:>9}  {offsets:<21} {epoch:>5} {codec:<7} {records:>7}  {timestamp:<13}  {notes}"
+        "  {position:>10} {size:>9}  {offsets:<21} {epoch:>5} {codec:<7} {records:>7}  {timestamp:<24}  {notes}"
     );
     writeln!(out, "{}", text.trim_end())
 }
@@ -150,7 +149,7 @@ fn describe_attributes(batch: &Batch<'_>) -> String {
         notes.push("append time".to_owned());
     }
     if let Some(horizon) = header.delete_horizon() {
-        notes.push(format!("delete horizon {horizon}"));
+        notes.push(format!("delete horizon {}", format_time(horizon)));
     }
     notes.join(", ")
 }

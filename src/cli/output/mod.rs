@@ -113,14 +113,15 @@ fn format_two_units(major: u64, major_unit: char, minor: u64, minor_unit: char) 
     if minor == 0 { format!("{major}{major_unit}") } else { format!("{major}{major_unit} {minor}{minor_unit}") }
 }
 
-/// Formats a timestamp as RFC 3339 in UTC, or as milliseconds if its year is not between 1970 and 9999.
+/// Formats a timestamp as RFC 3339 in UTC, such as `2024-05-01T12:00:00.000Z`. If its year is not between 1970 and
+/// 9999, returns the number of milliseconds.
 pub(crate) fn format_time(timestamp: taffrail::Timestamp) -> String {
     const YEAR_10000_MILLIS: i64 = 253_402_300_800_000;
     if !(0..YEAR_10000_MILLIS).contains(&timestamp.0) {
         return timestamp.to_string();
     }
     let time = std::time::UNIX_EPOCH + Duration::from_millis(timestamp.0.unsigned_abs());
-    humantime::format_rfc3339_seconds(time).to_string()
+    humantime::format_rfc3339_millis(time).to_string()
 }
 
 /// Escapes backslashes, control characters and invalid UTF-8, so that the text fits on one line and cannot control a

@@ -1,5 +1,6 @@
 //! `taffrail repair`: makes a corrupt log usable again.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -7,10 +8,11 @@ use serde_json::{Value, json};
 use taffrail::Log;
 use taffrail::tools::verify::{LostSettings, RepairMode, RepairReport};
 
+use crate::arguments::settings;
 use crate::output::{Output, exit_code, note, note_dry_run};
 use crate::store::Store;
-use crate::verify::{problems_to_json, verifier};
-use crate::{Result, directory, settings};
+use crate::verify::{manual_remedy, problems_to_json, verifier};
+use crate::{Result, directory};
 
 /// Make a corrupt log usable again, keeping every intact batch
 ///
@@ -53,6 +55,10 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     print_downloads(&report, arguments, out)?;
     for problem in &report.remaining {
         out.text(format_args!("cannot repair: {problem}"))?;
+    }
+    let remedies: BTreeSet<_> = report.remaining.iter().filter_map(manual_remedy).collect();
+    for remedy in remedies {
+        out.text(remedy)?;
     }
     for lost in &report.lost_settings {
         out.text(format_args!("warning: {lost}"))?;

@@ -234,7 +234,11 @@ fn not_empty(target: &Path) -> String {
 
 fn check_is_backup(log: &ReadOnlyLog, path: &Path) -> Result<()> {
     if log.backup_info()?.is_none() {
-        return Err(format!("{} is a log, not a backup", path.display()).into());
+        return Err(format!(
+            "{} is a log, not a backup; specify a directory that `taffrail backup` wrote",
+            path.display()
+        )
+        .into());
     }
     directory::note_backup(log)
 }

@@ -15,6 +15,7 @@ use taffrail::{Error, Log, LogBuilder};
 use super::reload::{Reloader, Validities};
 use super::security::SecurityArguments;
 use crate::Result;
+use crate::arguments::address::Address;
 use crate::directory;
 use crate::directory::read;
 use crate::interrupt::{CHECK_INTERVAL, Interrupt};
@@ -30,7 +31,8 @@ pub(super) struct ClusterArguments {
     node_id: Option<u32>,
     /// The address at which each node, including this one, listens for the others; to join a cluster, list this node
     /// and a running one
-    #[arg(long, value_name = "ID=HOST:PORT,...", value_delimiter = ',', value_parser = parse_peer, requires = "node_id")]
+    #[arg(long, value_name = "ID=[HOST:]PORT,...", value_delimiter = ',', value_parser = parse_peer)]
+    #[arg(requires = "node_id")]
     peers: Vec<(NodeId, String)>,
     /// The nodes that may connect although they are not in --peers, such as 1-9,20 [default: none with --peer-tls,
     /// otherwise all]
@@ -129,7 +131,7 @@ impl ClusterArguments {
         }
         for voter in &self.voters {
             if !ids.contains(voter) {
-                return Err(format!("--peers lacks node {voter}, which is a voter").into());
+                return Err(format!("--peers lacks node {voter}, which is a voter; add {voter}=HOST:PORT").into());
             }
         }
         Ok(())
@@ -137,7 +139,7 @@ impl ClusterArguments {
 
     fn listen(&self, id: NodeId, security: &SecurityArguments, reloader: &mut Reloader) -> Result<Arc<TcpTransport>> {
         let Some((_, address)) = self.peers.iter().find(|(peer, _)| *peer == id) else {
-            return Err(format!("--peers lacks node {id}").into());
+            return Err(format!("--peers lacks node {id}; add {id}=HOST:PORT").into());
         };
         let peers = self.peers.iter().map(|(id, address)| (*id, address.as_str()));
         let mut builder = TcpTransport::builder(id).peers(peers);
@@ -225,7 +227,9 @@ fn has_joined_existing_cluster(log: &Log, node_count: usize) -> Result<bool> {
 }
 
 fn bind(builder: TcpTransportBuilder, address: &str) -> Result<Arc<TcpTransport>> {
-    let transport = builder.bind(address).map_err(|error| format!("cannot listen for peers on {address}: {error}"))?;
+    let transport = builder
+        .bind(address)
+        .map_err(|error| format!("cannot listen for peers on {address}: {error}; check --peers"))?;
     Ok(Arc::new(transport))
 }
 
@@ -273,6 +277,7 @@ fn parse_ids(text: &str) -> Result<RangeInclusive<NodeId>> {
 }
 
 fn parse_peer(text: &str) -> Result<(NodeId, String)> {
-    let (id, address) = text.split_once('=').ok_or("expected ID=HOST:PORT")?;
-    Ok((NodeId(id.parse()?), address.to_owned()))
+    let (id, address) = text.split_once('=').ok_or("expected ID=HOST:PORT or ID=PORT")?;
+    let address: Address = address.parse()?;
+    Ok((NodeId(id.parse()?), address.to_string()))
 }

@@ -31,10 +31,11 @@ use taffrail::wire::Server;
 
 use self::connections::{Capacity, Connections};
 use crate::Result;
+use crate::arguments::address::Address;
+use crate::arguments::settings::Settings;
 use crate::directory;
 use crate::interrupt::Interrupt;
 use crate::output::{Output, plural};
-use crate::settings::Settings;
 
 /// Without `--max-connections`, the server warns if it has room for fewer clients than this.
 const EXPECTED_CONNECTIONS: usize = 1024;
@@ -48,12 +49,12 @@ const EXPECTED_CONNECTIONS: usize = 1024;
 pub(crate) struct Arguments {
     /// The log's directory
     dir: PathBuf,
-    /// The address to listen on; port 0 selects a free port
-    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:9092")]
-    listen: String,
+    /// The address to listen on; the default host is 127.0.0.1, and port 0 selects a free port
+    #[arg(long, value_name = "[HOST:]PORT", default_value = "127.0.0.1:9092")]
+    listen: Address,
     /// The address that clients are told to connect to [default: the one in --listen]
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
-    advertise: Option<(String, u16)>,
+    #[arg(long, value_name = "[HOST:]PORT", value_parser = parse_advertised)]
+    advertise: Option<Address>,
     /// The maximum number of clients, of which one user may have seven eighths; reduced if the limit on open files is
     /// too low for it [default: 16384]
     #[arg(long, value_name = "COUNT")]
@@ -157,15 +158,14 @@ impl Arguments {
     }
 
     /// Returns the host and port that clients are told to connect to, if the server listens on `address`.
-    fn advertised_address(&self, address: SocketAddr) -> Result<(String, u16)> {
+    fn advertised_address(&self, address: SocketAddr) -> Result<Address> {
         if let Some(advertised) = &self.advertise {
             return Ok(advertised.clone());
         }
         if address.ip().is_unspecified() {
             return Err(format!("clients cannot connect to {address}; specify their address with --advertise").into());
         }
-        let (host, _) = split_address(&self.listen)?;
-        Ok((host.to_owned(), address.port()))
+        Ok(Address { host: self.listen.host.clone(), port: address.port() })
     }
 }
 
@@ -189,12 +189,12 @@ fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let tls = security.tls(&mut reloader)?;
     let users = security.users()?;
     let permissions = security.permissions(&mut reloader)?;
-    let cannot_listen = |error| format!("cannot listen on {listen}: {error}");
+    let cannot_listen = |error| format!("cannot listen on {listen}: {error}; choose another address with --listen");
     let addresses: Vec<_> = listen.to_socket_addrs().map_err(cannot_listen)?.collect();
     security.check_exposure(&addresses)?;
     let listener = TcpListener::bind(&addresses[..]).map_err(cannot_listen)?;
     let address = listener.local_addr()?;
-    let (host, port) = arguments.advertised_address(address)?;
+    let Address { host, port } = arguments.advertised_address(address)?;
 
     let capacity = Capacity::acquire(arguments.max_connections);
     let interrupt = Interrupt::register()?;
@@ -246,20 +246,12 @@ fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-pub(crate) fn split_address(text: &str) -> Result<(&str, &str)> {
-    let (host, port) = text.rsplit_once(':').ok_or("expected HOST:PORT")?;
-    Ok((host.trim_matches(['[', ']']), port))
-}
-
-fn parse_address(text: &str) -> Result<(String, u16)> {
-    let (host, port) = split_address(text)?;
-    if host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
-        return Err("clients cannot connect to this host".into());
+fn parse_advertised(text: &str) -> Result<Address> {
+    let address: Address = text.parse()?;
+    if address.port == 0 || address.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
+        return Err("clients cannot connect to this address; specify the host and port that they use".into());
     }
-    match port.parse() {
-        Ok(port @ 1..) if (1..=255).contains(&host.len()) => Ok((host.to_owned(), port)),
-        _ => Err("expected a host of 1 to 255 bytes, and a port from 1 to 65535".into()),
-    }
+    Ok(address)
 }
 
 pub(crate) fn parse_timeout(text: &str) -> Result<Duration> {

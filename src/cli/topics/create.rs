@@ -7,9 +7,9 @@ use serde_json::json;
 use taffrail::{Log, TopicConfig};
 
 use crate::Result;
+use crate::arguments::settings::Settings;
 use crate::directory::{self, PausedLog};
 use crate::output::{Output, note, plural};
-use crate::settings::Settings;
 use crate::store::Store;
 
 /// Create a topic
@@ -46,7 +46,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
             note(format_args!("note: --create-log needs an empty directory, and {} is not empty", dir.display()));
         }
         if directory::preview(dir, &arguments.store)?.topic(topic).is_ok() {
-            return Err(format!("topic {topic:?} already exists").into());
+            return Err(format!("topic {topic:?} already exists; change its settings with `taffrail configure`").into());
         }
     }
     let paused = PausedLog::open(dir, &arguments.store)?;

@@ -9,9 +9,10 @@ use serde_json::{Value, json};
 use taffrail::partition::{PartitionStatus, TierStatus};
 use taffrail::tools::{ReadOnlyLog, StoredTopic};
 
+use crate::arguments::settings;
 use crate::output::{Cell, Output, Row, describe_error, exit_code, json_object, note, plural};
 use crate::store::Store;
-use crate::{Result, directory, settings};
+use crate::{Result, directory};
 
 /// List the topics, or show the settings and partitions of one
 ///

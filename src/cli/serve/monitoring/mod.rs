@@ -13,6 +13,7 @@ use taffrail::lag::LagMonitor;
 
 use self::status::Status;
 use crate::Result;
+use crate::arguments::address::Address;
 
 /// The interval between updates of the consumer lag. The library updates the topic metrics just as often.
 const LAG_INTERVAL: Duration = Duration::from_secs(10);
@@ -21,16 +22,15 @@ const LAG_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) struct MonitoringArguments {
     /// Serve /metrics and /ready at this address, without TLS or passwords; the default host is 127.0.0.1
     #[arg(long, value_name = "[HOST:]PORT")]
-    http: Option<String>,
+    http: Option<Address>,
 }
 
 impl MonitoringArguments {
     /// Starts to collect metrics and to answer requests, if there is an address. Call this before opening the log.
     pub(super) fn start(&self) -> Result<Option<Monitoring>> {
         let Some(address) = &self.http else { return Ok(None) };
-        let address = if address.contains(':') { address.clone() } else { format!("127.0.0.1:{address}") };
-        let listener =
-            TcpListener::bind(&address).map_err(|error| format!("cannot serve HTTP on {address}: {error}"))?;
+        let listener = TcpListener::bind(address)
+            .map_err(|error| format!("cannot serve HTTP on {address}: {error}; choose another address with --http"))?;
         tracing::info!("serving /metrics and /ready at http://{}", listener.local_addr()?);
         let status = Arc::new(Status::install()?);
         http::start(listener, Arc::clone(&status))?;

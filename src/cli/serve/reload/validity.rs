@@ -63,10 +63,15 @@ impl Validity {
     fn check(&self) -> Result<()> {
         let now = SystemTime::now();
         if now < self.start {
-            return Err(format!("{} is not valid before {}", self.name, format_rfc3339_seconds(self.start)).into());
+            return Err(format!(
+                "{} is not valid before {}; check the clock",
+                self.name,
+                format_rfc3339_seconds(self.start)
+            )
+            .into());
         }
         if now > self.end {
-            return Err(format!("{} expired at {}", self.name, format_rfc3339_seconds(self.end)).into());
+            return Err(format!("{} expired at {}; renew it", self.name, format_rfc3339_seconds(self.end)).into());
         }
         Ok(())
     }

@@ -90,7 +90,7 @@ fn remove(path: &Path, name: &str, out: Output) -> Result<()> {
     let mut users = load(path)?;
     let existed = users.remove(name);
     if !existed {
-        return Err(format!("{} has no user {name}", path.display()).into());
+        return Err(format!("{} has no user {name}; see `taffrail users list`", path.display()).into());
     }
     save(replacement, &users, out)
 }

@@ -51,8 +51,15 @@ fn starts_at_requested_position() {
         text.lines().map(|line| line.strip_prefix("my.orders\t").unwrap().to_owned()).collect()
     };
     let lines = consume("my.orders");
-    assert_eq!(lines[..3], ["0\t0\t10\t-\t0 at 10", "0\t1\t20\t-\t0 at 20", "0\t2\t30\t-\t0 at 30"]);
-    assert_eq!(lines[3..], ["1\t0\t10\t-\t1 at 10", "1\t1\t20\t-\t1 at 20", "1\t2\t30\t-\t1 at 30"]);
+    let expected = [
+        "0\t0\t1970-01-01T00:00:00.010Z\t-\t0 at 10",
+        "0\t1\t1970-01-01T00:00:00.020Z\t-\t0 at 20",
+        "0\t2\t1970-01-01T00:00:00.030Z\t-\t0 at 30",
+        "1\t0\t1970-01-01T00:00:00.010Z\t-\t1 at 10",
+        "1\t1\t1970-01-01T00:00:00.020Z\t-\t1 at 20",
+        "1\t2\t1970-01-01T00:00:00.030Z\t-\t1 at 30",
+    ];
+    assert_eq!(lines, expected);
     assert_eq!(consume("my.orders:1"), lines[3..]);
     assert_eq!(consume("my.orders:1@1"), lines[4..]);
     assert_eq!(consume("my.orders my.orders:0@2"), lines[2..]);

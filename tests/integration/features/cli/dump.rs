@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
@@ -74,6 +75,10 @@ fn abridge(value: &mut Value) {
     }
 }
 
+fn rfc3339(millis: &Value) -> String {
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(millis.as_u64().unwrap())).to_string()
+}
+
 #[test]
 fn broker_batches_match_kafka_dump() {
     let (mut batches, problems) = dump_json(&Path::new(FIXTURE).join("orders-0"));
@@ -98,7 +103,11 @@ fn broker_indexes_match_kafka_dump() {
             lines.push(format!("  index      offset {} at byte {}", entry["offset"], entry["position"]));
         }
         for entry in entries("timeindex") {
-            lines.push(format!("  timeindex  timestamp {} up to offset {}", entry["timestamp"], entry["offset"]));
+            lines.push(format!(
+                "  timeindex  timestamp {} up to offset {}",
+                rfc3339(&entry["timestamp"]),
+                entry["offset"]
+            ));
         }
         for entry in entries("txnindex") {
             lines.push(format!(
@@ -296,4 +305,39 @@ fn problems_set_the_exit_status() {
 fn totals_of_one_are_singular() {
     let text = Workspace::with_orders(1).ok("dump data orders:0");
     assert!(text.contains("\n1 segment, 1 batch, 1 record, "), "{text}");
+}
+
+#[test]
+fn times_of_batches_are_printed_as_rfc_3339() {
+    let text = dump_text(&Path::new(FIXTURE).join("orders-0"));
+    for batch in expected()["batches"].as_array().unwrap() {
+        for millis in [&batch["max_timestamp"], &batch["delete_horizon_ms"]] {
+            assert!(!millis.is_u64() || text.contains(&rfc3339(millis)), "{millis} is missing in\n{text}");
+        }
+    }
+}
+
+#[test]
+fn single_files_have_the_batches_of_their_partition() {
+    let partition = Path::new(FIXTURE).join("orders-0");
+    let mut batches = Vec::new();
+    for file in files(&partition).iter().filter(|file| file.extension().is_some_and(|extension| extension == "log")) {
+        let (of_file, problems) = dump_json(file);
+        assert_eq!(problems, Vec::<String>::new());
+        batches.extend(of_file);
+    }
+    assert_eq!(batches, dump_json(&partition).0);
+}
+
+#[test]
+fn copied_file_is_dumped_and_checked() {
+    let workspace = Workspace::with_orders(6);
+    for name in ["copy.log", "00000000000000000003.log.deleted"] {
+        fs::copy(workspace.path("data/orders-0/00000000000000000003.log"), workspace.path(name)).unwrap();
+        let text = workspace.ok(&format!("dump {name}"));
+        assert!(text.contains("base offset 3,") && text.contains("3 records, first offset 3,"), "{text}");
+        workspace.flip_bit(name, 70);
+        let (batches, problems) = dump_json(&workspace.path(name));
+        assert_eq!((batches.len(), problems.len()), (2, 1), "{problems:?}");
+    }
 }

@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use taffrail::Log;
 use taffrail::config::ClusterConfig;
 use taffrail::types::NodeId;
+use taffrail::{Log, Partition, PartitionConfig};
 
 use super::{Run, Workspace};
 use crate::support::kafka::copy_fixture;
@@ -80,6 +80,52 @@ fn wrong_path_is_reported_and_not_modified() {
     assert!(workspace.snapshot() == before);
 }
 
+/// Returns the arguments of the first command that `message` suggests.
+#[track_caller]
+fn suggestion(message: &str) -> &str {
+    let (_, rest) = message.split_once("`taffrail ").expect(message);
+    rest.split_once('`').unwrap().0
+}
+
+#[test]
+fn command_that_is_suggested_for_a_file_or_partition_works() {
+    let workspace = Workspace::with_orders(2);
+    Partition::open(workspace.path("lone/wal"), PartitionConfig::new()).unwrap().close().unwrap();
+    let before = workspace.snapshot();
+    let others = ["top DIR", "backup DIR copy", "restore new --from DIR", "export DIR broker", "dump DIR"];
+    for path in [
+        "lone",
+        "lone/wal",
+        "data/orders-0",
+        "data/orders-0/00000000000000000000.log",
+        "data/orders-0/00000000000000000000.index",
+    ] {
+        for line in WRITING.iter().chain(&READING).chain(&others) {
+            let run = workspace.run(&line.replace("DIR", path));
+            if run.code != Some(0) {
+                workspace.ok(suggestion(&run.stderr));
+            }
+        }
+    }
+    workspace.fails("topics lone/wal", "not a log; inspect it with `taffrail dump lone/wal`");
+    workspace.fails("topics data/meta.properties", "not a directory; specify the log's directory, data");
+    workspace.fails("topics .", "specify the log in ");
+    assert!(workspace.snapshot() == before);
+}
+
+#[test]
+fn command_that_is_suggested_for_corruption_repairs_it() {
+    let segment = "data/orders-0/00000000000000000000.log";
+    for line in ["verify data", "verify data/orders-0", "dump data orders:0", &format!("dump {segment}")] {
+        let workspace = Workspace::with_orders(4);
+        workspace.flip_bit(segment, 70);
+        let run = workspace.run(line);
+        assert_eq!((run.code, suggestion(&run.stdout)), (Some(1), "repair data"), "{line}");
+        workspace.ok("repair data --write");
+        workspace.ok("verify data");
+    }
+}
+
 #[test]
 fn unknown_names_are_reported_before_the_log_is_opened() {
     let workspace = Workspace::with_orders(2);
@@ -98,7 +144,7 @@ fn unknown_names_are_reported_before_the_log_is_opened() {
     workspace.fails("configure data orders --set num.partitions=2", "cannot change the partition count");
     workspace.fails("create-topic data orders", "already exists");
     workspace.fails("delete-records data orders --before 3 --write", "offset 3 is beyond the end of orders-0");
-    workspace.fails("topics data/orders-0", "specify its parent");
+    workspace.fails("topics data/orders-0", "specify the log's directory, data,");
     workspace.fails("dump data", "add TOPIC:PARTITION");
     workspace.fails("top data", "needs a terminal");
     assert_eq!(workspace.run("configure data orders --retention-size=-1 --write").code, Some(2));

@@ -64,6 +64,11 @@ fn commands_in_the_guide_have_valid_arguments() {
     let lines: Vec<_> = commands.filter_map(|command| command.trim().strip_prefix("taffrail ")).collect();
     assert!(lines.len() > 20, "{lines:?}");
     for line in lines {
+        // The runbook keeps addresses in shell variables. This one is remote, so `serve` refuses to start on it.
+        let mut line = line.to_owned();
+        for variable in ["$CLIENTS_1", "$CLIENTS_2", "$PEER_1", "$PEER_2"] {
+            line = line.replace(variable, "192.0.2.1:9092");
+        }
         // Make absolute paths relative, so that no command can reach a real log.
         let run = Workspace::new().run(&line.split('#').next().unwrap().replace(" /", " "));
         assert!(matches!(run.code, Some(0 | 1)), "{line}: {run:?}");

@@ -277,3 +277,23 @@ fn backup_is_not_changed_by_an_attempt_to_serve_it() {
         assert_eq!(workspace.snapshot(), before);
     }
 }
+
+#[test]
+fn every_address_can_be_a_port_alone() {
+    let workspace = Workspace::new();
+    let line = "serve data --listen 0 --http 0 --advertise 19092 --node-id 1 --peers 1=0 --format";
+    let (_server, address) = start(&mut workspace.command(line));
+    let port = address.strip_prefix("127.0.0.1:").unwrap();
+    assert!(workspace.ok(&format!("cluster status --server {port}")).contains("127.0.0.1:19092"));
+}
+
+#[test]
+fn malformed_address_is_an_invalid_argument() {
+    let workspace = Workspace::new();
+    for option in ["--listen ", "--http ", "--advertise ", "--node-id 1 --peers 1="] {
+        for address in ["localhost", "65536", ":9092", "http://localhost:9092"] {
+            let run = workspace.run(&format!("serve data {option}{address}"));
+            assert!(run.code == Some(2) && run.stderr.contains("expected HOST:PORT or PORT"), "{option}: {run:?}");
+        }
+    }
+}

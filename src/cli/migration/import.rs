@@ -8,8 +8,9 @@ use serde_json::{Value, json};
 use taffrail::TopicPartition;
 use taffrail::tools::{ImportedTopic, KafkaImport};
 
+use crate::arguments::settings;
 use crate::output::{Output, exit_code, plural, progress_bar};
-use crate::{Result, directory, settings};
+use crate::{Result, directory};
 
 /// Copy a stopped Kafka broker's directory into a new log
 ///
@@ -47,6 +48,9 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     print_problem("out-of-sync partitions", &out_of_sync, out)?;
     print_problem("skipped directories", &report.skipped_directories, out)?;
     print_problem("corrupt partitions", &corrupt, out)?;
+    if !report.has_all_records() {
+        out.text("keep the broker's directory, and see \"Import\" in the runbook")?;
+    }
     out.json(&json!({
         "topics": report.topics.iter().map(topic_to_json).collect::<Value>(),
         "copied_bytes": report.copied_bytes,

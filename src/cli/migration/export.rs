@@ -9,9 +9,10 @@ use taffrail::Log;
 use taffrail::tools::KafkaExport;
 use taffrail::types::NodeId;
 
+use crate::arguments::settings;
 use crate::output::{Output, note, plural, progress_bar};
 use crate::store::{self, Store};
-use crate::{Result, directory, settings};
+use crate::{Result, directory};
 
 /// Copy a closed log into the directory of a new Kafka broker
 ///

@@ -1,0 +1,5 @@
+//! The arguments that several commands share.
+
+pub(crate) mod address;
+pub(crate) mod selection;
+pub(crate) mod settings;
