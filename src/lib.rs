@@ -207,7 +207,7 @@ pub use self::{consumer::AsyncConsumer, producer::AsyncProducer};
 #[cfg(feature = "tcp")]
 pub use cluster::transport::TcpTransport;
 
-/// Compiles the code in the README. `tests/integration/process/readme.rs` runs it.
+/// Compiles the code in the README. `tests/process/readme.rs` runs it.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;

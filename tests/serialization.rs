@@ -1,4 +1,7 @@
 //! Tests of the `serde` feature.
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+mod support;
 
 use std::time::Duration;
 

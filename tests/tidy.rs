@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 /// The layers, lowest first. A module belongs to the longest entry that is a prefix of its path. It may import only from
@@ -77,6 +77,8 @@ const RESTRICTED: &[(&str, &[&str])] = &[
 
 /// The command-line tool. It is a separate crate, so the layers do not apply to it.
 const CLI: &str = "cli/";
+/// The test programs of the command-line tool. Like those of the library, they are not checked.
+const CLI_TESTS: &str = "cli/tests";
 /// The restricted names that the command-line tool may use.
 const ALLOWED_IN_CLI: &[&str] =
     &["std::fs", "std::net", "rustls", "thread::spawn", "thread::Builder", "SystemTime", "Instant"];
@@ -141,13 +143,19 @@ fn read_sources() -> Vec<Source> {
     let mut pending = vec![root.clone()];
     while let Some(path) = pending.pop() {
         if path.is_dir() {
-            pending.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
+            pending.extend(checked_entries(&path));
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             let relative = path.strip_prefix(&root).unwrap().to_string_lossy().replace('\\', "/");
             sources.push(Source::new(&relative, &fs::read_to_string(&path).unwrap()));
         }
     }
     sources
+}
+
+/// Returns the entries of a folder in `src` that the checks apply to.
+fn checked_entries(folder: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    paths.filter(|path| !path.ends_with(CLI_TESTS)).collect()
 }
 
 /// Returns the sources of the library, and those of the command-line tool with paths relative to its own root.
@@ -412,7 +420,7 @@ fn folders_have_few_entries() {
     let mut violations = Vec::new();
     for source in sources() {
         let folder = Path::new(&source.path).parent().unwrap();
-        let count = fs::read_dir(root.join(folder)).unwrap().count();
+        let count = checked_entries(&root.join(folder)).len();
         // The index of the guide groups its pages.
         if count > MAX_FOLDER_ENTRIES && folder != Path::new("guide") {
             violations.push(format!("src/{} has {count} entries; group them by subject", folder.display()));

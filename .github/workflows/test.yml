@@ -1,4 +1,4 @@
-# Runs the two commands from the README. `.ci/run` has the full checks, which need Linux.
+# Runs the two commands from the README, the lints, and the tests of all features. `.ci/run` has the full checks.
 name: Test
 
 on:
@@ -9,6 +9,9 @@ on:
 permissions:
   contents: read
 
+env:
+  RUSTUP_TOOLCHAIN: stable
+
 jobs:
   test:
     strategy:
@@ -17,8 +20,6 @@ jobs:
         os: [ubuntu-latest, macos-latest, windows-latest]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 60
-    env:
-      RUSTUP_TOOLCHAIN: stable
     steps:
       - uses: actions/checkout@v5
         with:
@@ -26,3 +27,25 @@ jobs:
       - run: rustup toolchain install stable --profile minimal --no-self-update
       - run: cargo run --example quickstart
       - run: cargo test
+
+  lint:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    env:
+      RUSTUP_TOOLCHAIN: 1.95.0 # fixed, because each release adds lints
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt --no-self-update
+      - run: .ci/run fmt clippy
+
+  all-features:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install stable --profile minimal --no-self-update
+      - run: cargo test --workspace --all-features

@@ -2,7 +2,7 @@
 //! log.
 #![no_main]
 
-#[path = "../../tests/integration/conformance/quorum/multi_voter/mod.rs"]
+#[path = "../../tests/conformance/quorum/multi_voter/mod.rs"]
 #[expect(dead_code, reason = "the suite without forged messages is only for the tests")]
 mod multi_voter;
 

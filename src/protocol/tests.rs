@@ -1,4 +1,4 @@
-//! Tests of the codec. `tests/external/interop` checks the layouts of the messages.
+//! Tests of the codec. `tests/interop` checks the layouts of the messages.
 
 use std::io;
 use std::sync::Arc;

@@ -11,7 +11,7 @@
 //! whose format does not depend on the implementation.
 //!
 //! [`SingleNodeQuorum`] is the implementation for one voter, and `RaftQuorum` (feature `raft`) for any number. The suites in
-//! `tests/integration/conformance/quorum` test both.
+//! `tests/conformance/quorum` test both.
 
 #[cfg(feature = "raft")]
 pub use crate::cluster::quorum::RaftQuorum;

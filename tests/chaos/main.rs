@@ -21,7 +21,7 @@
 #![cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "the disk faults need Linux"))]
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
-#[path = "../../support/mod.rs"]
+#[path = "../support/mod.rs"]
 mod support;
 
 mod checker;

@@ -216,7 +216,7 @@ fn operations(events: &[(u32, Event)], selected: u32) -> Vec<Value> {
 
 fn run_porcupine(operations: &[Value]) -> String {
     let mut command = Command::new("go");
-    command.args(["run", "."]).current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/faults/chaos/porcupine"));
+    command.args(["run", "."]).current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/chaos/porcupine"));
     let mut checker = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("Go should be installed");
     serde_json::to_writer(checker.stdin.take().unwrap(), operations).unwrap();
     String::from_utf8(checker.wait_with_output().unwrap().stdout).unwrap()

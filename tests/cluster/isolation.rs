@@ -468,8 +468,8 @@ fn topic_is_created_again_before_the_files_of_its_predecessor_are_removed() {
     wait_until(|| cluster.disks[1].list("/log".as_ref()).unwrap().iter().all(|entry| !entry.name.ends_with("-delete")));
 }
 
-#[cfg(feature = "slow")]
 #[test]
+#[cfg_attr(not(feature = "raft"), ignore = "slow; `--all-features` runs it")]
 fn replica_that_hangs_while_it_becomes_the_leader_hands_over() {
     let cluster = Cluster::start();
     let log = &cluster.logs[CLIENT];

@@ -1,4 +1,8 @@
 //! Tests of several nodes, on `support::cluster::TestCluster`.
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+#[path = "../support/mod.rs"]
+mod support;
 
 mod appender;
 mod blocking_transport;

@@ -56,7 +56,6 @@ mod idle;
 mod idle_clients;
 #[cfg_attr(not(feature = "raft"), expect(dead_code, reason = "its test needs that feature"))]
 mod lasting_faults;
-#[cfg_attr(not(feature = "slow"), expect(dead_code, reason = "its test needs that feature"))]
 mod liveness;
 mod metadata;
 mod model;
@@ -78,7 +77,7 @@ mod rollback;
 mod scale;
 mod scenarios;
 mod simulation;
-#[path = "../../support/mod.rs"]
+#[path = "../support/mod.rs"]
 mod support;
 #[cfg(feature = "tiering")]
 mod tier;
@@ -218,8 +217,8 @@ fn cluster_stays_live_while_a_disk_is_broken() {
     run_seeds(count, lasting_faults::plan, &[(5, lasting_faults::REQUIRED_EVENTS)]);
 }
 
-#[cfg(feature = "slow")]
 #[test]
+#[cfg_attr(not(feature = "raft"), ignore = "slow; `--all-features` runs it")]
 fn healthy_partitions_commit_in_time() {
     let count = counts::SIMULATOR_SEEDS.seed_count().div_ceil(20);
     run_seeds(count, liveness::plan, &[(10, liveness::REQUIRED_EVENTS)]);
@@ -246,8 +245,8 @@ fn run_seeds(count: u64, plan: fn(u64) -> Plan, required: &[(u64, &[&str])]) {
     counters.assert_coverage(count, required);
 }
 
-#[cfg(feature = "slow")]
 #[test]
+#[cfg_attr(not(feature = "raft"), ignore = "slow; `--all-features` runs it")]
 fn same_seed_produces_same_trace() {
     if counts::repeats_one_seed() {
         return;
@@ -263,8 +262,8 @@ fn same_seed_produces_same_trace() {
 }
 
 /// Checks the simulator itself: if faults may destroy every copy of a record, it must report lost records.
-#[cfg(feature = "slow")]
 #[test]
+#[cfg_attr(not(feature = "raft"), ignore = "slow; `--all-features` runs it")]
 fn simulator_detects_loss_if_faults_are_unlimited() {
     if counts::repeats_one_seed() {
         return;

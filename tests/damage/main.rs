@@ -18,7 +18,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 #![expect(clippy::cast_possible_truncation, reason = "generated values are small")]
 
-#[path = "../../support/mod.rs"]
+#[path = "../support/mod.rs"]
 mod support;
 
 #[cfg(feature = "tiering")]

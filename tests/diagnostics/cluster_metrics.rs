@@ -32,8 +32,7 @@ impl Values {
 
     #[track_caller]
     fn assert_all_emitted(&self, prefix: &str) {
-        for name in include_str!("../../../src/guide/operations.md").split('`').filter(|name| name.starts_with(prefix))
-        {
+        for name in include_str!("../../src/guide/operations.md").split('`').filter(|name| name.starts_with(prefix)) {
             assert!(self.0.borrow().keys().any(|key| key.starts_with(name)), "{name} was never emitted");
         }
     }

@@ -1,26 +1,8 @@
-//! Tests of the optional features and the command. Run them with `cargo test -p taffrail-cli`.
+//! Tests of the metrics and the `tracing` events that the library reports.
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
-mod addresses;
-mod certificates;
-mod cli;
-mod cloud;
-mod cluster_metrics;
-mod examples;
-mod failing_voters;
-mod first_start;
-mod futures;
-mod operations;
-mod serialization;
-#[path = "../../support/mod.rs"]
+#[path = "../support/mod.rs"]
 mod support;
-mod tcp;
-mod tiered_objects;
-mod tls;
-mod warnings;
-mod wire;
 
-mod readiness;
-mod recovery;
-mod scaling;
-mod voters;
+mod cluster_metrics;
+mod warnings;

@@ -1,4 +1,4 @@
-//! Tests the `worker_pool` example. `tests/integration/it/consumer/stress.rs` checks partition ownership at every
+//! Tests the `worker_pool` example. `tests/log/consumer/stress.rs` checks partition ownership at every
 //! record.
 
 use crate::programs::worker_pool::{Exit, GROUP, Pool};

@@ -1,5 +1,6 @@
 //! Tests closing the clients of the last running node, over TCP.
 
+use std::net::TcpListener;
 use std::time::Duration;
 
 use taffrail::{ClusterConfig, Log, NodeId, Record, TcpTransport, TopicConfig};
@@ -11,8 +12,11 @@ use crate::support::WATCHDOG;
 fn last_node_gives_up_and_reports_what_is_unfinished() {
     let root = tempfile::tempdir().unwrap();
     let config = ClusterConfig::new("shop", [0, 1, 2].map(NodeId)).offsets_topic_partitions(1);
+    let listeners = [0, 1, 2].map(|id| (NodeId(id), TcpListener::bind("127.0.0.1:0").unwrap()));
+    let peers = listeners.each_ref().map(|(id, listener)| (*id, listener.local_addr().unwrap()));
     let mut logs = Vec::new();
-    for (id, transport) in (0..).map(NodeId).zip(crate::tcp::start::<3>(|id| TcpTransport::builder(NodeId(id)))) {
+    for (id, listener) in listeners {
+        let transport = TcpTransport::builder(id).peers(peers).listen(listener).unwrap();
         let directory = root.path().join(id.to_string());
         Log::format(&directory, id, &config).unwrap();
         logs.push(Log::builder(directory).cluster(id, config.clone(), transport).open().unwrap());

@@ -2,13 +2,17 @@
 //! `executor.rs`, and on Tokio.
 //!
 //! Every test also checks that no future accesses the storage on a thread of its executor.
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+#[path = "../support/mod.rs"]
+mod support;
 
 /// Declares the tests `name::standalone`, `name::local_leader` and `name::remote_leader` for each function
 /// `name(fixture: &Fixture)`.
 macro_rules! in_every_setup {
     ($($name:ident),+ $(,)?) => {$(
         mod $name {
-            use crate::futures::fixture::Fixture;
+            use crate::fixture::Fixture;
 
             #[test]
             fn standalone() {

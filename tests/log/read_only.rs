@@ -1,4 +1,4 @@
-//! Tests `Log::open_read_only` on a directory that a writer has open. `tests/integration/process/beside_writer.rs`
+//! Tests `Log::open_read_only` on a directory that a writer has open. `tests/process/beside_writer.rs`
 //! covers a writer in another process.
 //!
 //! `append_numbers(log, topic, range)` appends one batch per number, with that number as its value and 1,000,000 plus

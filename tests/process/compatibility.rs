@@ -14,8 +14,8 @@ use taffrail::{Error, Log, LogBuilder, Offset, Timestamp, TopicConfig};
 use crate::support::platform::unpack;
 use crate::support::trees::snapshot_directory;
 
-const TIERED_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/tiered-log.tar.gz");
-const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/log-0.1.tar.gz");
+const TIERED_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/tiered-log.tar.gz");
+const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/log-0.1.tar.gz");
 /// The time at which the fixture was written.
 const WRITTEN_AT: Timestamp = Timestamp(1_700_000_000_000);
 

@@ -3,7 +3,7 @@
 //! A test that depends on process-wide state must run inside [`support::child::isolated`].
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
-#[path = "../../support/mod.rs"]
+#[path = "../support/mod.rs"]
 mod support;
 
 mod batch_memory;

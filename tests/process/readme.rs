@@ -14,7 +14,7 @@ mod first_program {
     }
 }
 
-const README: &str = include_str!("../../../README.md");
+const README: &str = include_str!("../../README.md");
 
 /// Returns the files with the given extension in a directory of the package.
 fn files_in(directory: &str, extension: &str) -> Vec<PathBuf> {
@@ -28,11 +28,11 @@ fn first_program_matches_readme() {
     assert_eq!(code.split("```").next().unwrap(), include_str!("first_program.rs"));
 }
 
-/// `tests/integration/features/examples.rs` runs this program, which needs the `raft` feature.
+/// `tests/raft/examples.rs` runs this program, which needs the `raft` feature.
 #[test]
 fn three_node_program_matches_tutorial() {
-    let tutorial = include_str!("../../../src/guide/tutorial.md");
-    assert!(tutorial.contains(&format!("```rust,no_run\n{}```", include_str!("../features/three_nodes.rs"))));
+    let tutorial = include_str!("../../src/guide/tutorial.md");
+    assert!(tutorial.contains(&format!("```rust,no_run\n{}```", include_str!("../raft/three_nodes.rs"))));
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn readme_lists_every_example() {
 
 #[test]
 fn tests_of_the_guarantees_exist() {
-    let rows: Vec<_> = include_str!("../../GUARANTEES.md").lines().filter(|line| line.contains(".rs`")).collect();
+    let rows: Vec<_> = include_str!("../GUARANTEES.md").lines().filter(|line| line.contains(".rs`")).collect();
     assert!(rows.len() > 10, "found only {} rows", rows.len());
     for row in rows {
         let cells: Vec<_> = row.split('|').map(|cell| cell.trim_matches([' ', '`'])).collect();

@@ -4,10 +4,10 @@ use std::process::ExitCode;
 
 use crate::support::child;
 
-#[path = "../../../examples/cluster.rs"]
+#[path = "../../examples/cluster.rs"]
 mod cluster;
 
-/// A copy of the program in the tutorial. `tests/integration/process/readme.rs` compares the two.
+/// A copy of the program in the tutorial. `tests/process/readme.rs` compares the two.
 mod three_nodes {
     include!("three_nodes.rs");
 

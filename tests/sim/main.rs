@@ -33,7 +33,7 @@ mod appenders;
 mod assignment;
 mod commits;
 mod compaction;
-#[path = "../../support/counts.rs"]
+#[path = "../support/counts.rs"]
 mod counts;
 mod coverage;
 mod disk_full;

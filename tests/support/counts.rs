@@ -14,7 +14,7 @@ use proptest::test_runner::{Config, RngSeed};
 
 /// Seeds of a test that has no count of its own.
 pub(crate) const SEEDS: Count = Count::new(4, 200, 5_000);
-/// Seeds of a test in `tests/integration/features`, which `.ci/run` does not optimize.
+/// Seeds of a slow test of an optional feature.
 pub(crate) const FEATURE_SEEDS: Count = Count::new(4, 50, 5_000);
 /// Seeds of the standalone simulator, and of the cluster simulator.
 pub(crate) const SIMULATOR_SEEDS: Count = Count::new(1, 300, 10_000);

@@ -9,7 +9,7 @@ use taffrail::storage::MemoryStorage;
 use taffrail::testkit::OtherError;
 use taffrail::{ClusterConfig, Error, Log, NodeId, Record, TopicConfig, Transport};
 
-use crate::tcp::{ANY_PORT, TIMEOUT, assert_connected, expect_outgoing_error, expect_rejection, wait_until};
+use crate::connections::{ANY_PORT, TIMEOUT, assert_connected, expect_outgoing_error, expect_rejection, wait_until};
 use crate::tls::secure;
 
 /// Listens on `address`, and advertises it.

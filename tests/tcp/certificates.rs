@@ -8,8 +8,10 @@ use rustls::SignatureScheme;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
+use crate::support::repository;
+
 pub(crate) fn file(name: &str) -> Vec<u8> {
-    std::fs::read(format!("{}/../../tests/data/tls/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap()
+    std::fs::read(repository().join("tests/data/tls").join(name)).unwrap()
 }
 
 /// Returns an authority that has the key of node 0. Nobody checks an authority's own signature.

@@ -6,8 +6,8 @@ use std::process::Stdio;
 
 use taffrail::{ClusterConfig, Log, NodeId, Record, TcpTransport, TopicConfig, Transport};
 
+use crate::connections::ANY_PORT;
 use crate::support::{child, counts};
-use crate::tcp::ANY_PORT;
 
 fn open_node(id: NodeId, is_first_start: bool, transport: impl Transport) -> taffrail::Result<Log> {
     let config = ClusterConfig::new("shop", [NodeId(1), NodeId(2), NodeId(3)]);

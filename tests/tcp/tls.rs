@@ -13,7 +13,7 @@ use taffrail::testkit::transport_suite;
 use taffrail::types::NodeId;
 
 use crate::certificates::{both_authorities, connect_and_let_expire, file, reissue, second_authority};
-use crate::tcp::{
+use crate::connections::{
     ANY_PORT, SHORT_TIMEOUT, TIMEOUT, assert_connected, builder, check_idle_connections, dial, expect_outgoing_error,
     expect_rejection, handshake, start, wait_until,
 };

@@ -6,7 +6,7 @@ use taffrail::testkit::fuzzing::tiered_objects;
 use crate::support::counts;
 
 /// The catalog and the partition `events-0` of `tests/data/bucket-0.1.tar.gz`.
-const GOLDEN: &[u8] = include_bytes!("../../data/paged-manifest.bin");
+const GOLDEN: &[u8] = include_bytes!("../data/paged-manifest.bin");
 const INPUTS_PER_SEED: usize = 500;
 
 #[test]

@@ -1,7 +1,7 @@
 //! Tests of tiered storage that need no server.
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
-#[path = "../../support/mod.rs"]
+#[path = "../support/mod.rs"]
 mod support;
 
 mod attach;
@@ -14,6 +14,8 @@ mod evidence;
 mod file_modes;
 mod fixture;
 mod full_disk;
+#[cfg(feature = "wire")] // `testkit::fuzzing` needs it
+mod fuzzing;
 mod isolation;
 mod older_formats;
 mod probe;

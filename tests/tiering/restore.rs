@@ -31,7 +31,7 @@ use crate::support::damage::files_in;
 use crate::support::trees::snapshot_storage;
 use crate::support::{child, sample};
 
-#[path = "../../../examples/tiered_storage.rs"]
+#[path = "../../examples/tiered_storage.rs"]
 mod example;
 
 pub(crate) fn numbers(range: Range<u64>) -> Vec<u64> {

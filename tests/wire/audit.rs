@@ -1,4 +1,4 @@
-//! Tests of the audit log's intervals. `cli::security` tests its events.
+//! Tests of the audit log's intervals. `src/cli/tests/commands/security` tests its events.
 
 use std::fs;
 use std::time::Duration;

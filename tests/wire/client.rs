@@ -153,6 +153,35 @@ impl Response {
     }
 }
 
+pub(crate) fn produce_request(id: Option<&str>, acks: i16, topic: &str, batch: &[u8]) -> Request {
+    Request::new(0, 3).nullable(id).i16(acks).i32(30_000).partition(topic, 0).bytes(batch)
+}
+
+/// Returns the base offset, or the error code.
+pub(crate) fn produce_result(mut response: Response) -> Result<i64, i16> {
+    match response.partition().i16() {
+        0 => Ok(response.i64()),
+        code => Err(code),
+    }
+}
+
+/// Returns a fetch with `read_committed` that waits for one byte.
+pub(crate) fn fetch_request(topic: &str, offset: i64, max_wait_ms: i32) -> Request {
+    Request::new(1, 4).i32(-1).i32(max_wait_ms).i32(1).i32(1 << 20).i8(1).partition(topic, 0).i64(offset).i32(1 << 20)
+}
+
+/// Returns a `CreateTopics` request for one topic with the default replication factor.
+pub(crate) fn create_topic_request(name: &str, partitions: i32, setting: (&str, &str), validate_only: bool) -> Request {
+    let topic = Request::new(19, 2).i32(1).string(name).i32(partitions).i16(-1).i32(0);
+    topic.i32(1).string(setting.0).string(setting.1).i32(30_000).i8(validate_only.into())
+}
+
+/// Returns the error code from a response that has a throttle time, and one name with its error code.
+pub(crate) fn topic_error(mut response: Response) -> i16 {
+    response.skip(8).string();
+    response.i16()
+}
+
 #[derive(Default)]
 struct WakeFlag(AtomicBool);
 

@@ -13,7 +13,7 @@ const REQUEST_BYTES: usize = 6;
 
 /// Returns the inputs for a cluster, each of which has the requests of ten API keys.
 fn seeds() -> impl Iterator<Item = Vec<u8>> {
-    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../../fuzz/seeds/wire");
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/fuzz/seeds/wire");
     let first_keys = (0..90).chain(200..220).step_by(10);
     first_keys.map(move |key| std::fs::read(format!("{directory}/cluster_keys_{key:03}")).unwrap())
 }

@@ -1,9 +1,13 @@
 //! Tests of the Kafka protocol adapter. `.ci/run interop` tests it with real clients.
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+#[path = "../support/mod.rs"]
+mod support;
 
 mod administration;
 mod audit;
 mod bad_input;
-pub(crate) mod client;
+mod client;
 mod connections;
 mod deadlines;
 mod decompression;
@@ -40,7 +44,9 @@ use taffrail::types::NodeId;
 use taffrail::wire::{Server, ServerBuilder};
 use taffrail::{BatchBuilder, Log, Record, Timestamp, TopicConfig};
 
-use self::client::{Client, Request, Response};
+use self::client::{
+    Client, Request, Response, create_topic_request, fetch_request, produce_request, produce_result, topic_error,
+};
 use crate::support::WATCHDOG;
 
 const NOW: Timestamp = Timestamp(1_700_000_000_000);
@@ -128,25 +134,8 @@ fn batch_with(mut builder: BatchBuilder, value: &str) -> Vec<u8> {
     builder.encode().unwrap().to_vec()
 }
 
-pub(crate) fn produce_request(id: Option<&str>, acks: i16, topic: &str, batch: &[u8]) -> Request {
-    Request::new(0, 3).nullable(id).i16(acks).i32(30_000).partition(topic, 0).bytes(batch)
-}
-
-/// Returns the base offset, or the error code.
-pub(crate) fn produce_result(mut response: Response) -> Result<i64, i16> {
-    match response.partition().i16() {
-        0 => Ok(response.i64()),
-        code => Err(code),
-    }
-}
-
 fn produce(client: &mut Client, topic: &str, batch: &[u8]) -> Result<i64, i16> {
     produce_result(client.call(&produce_request(None, -1, topic, batch)))
-}
-
-/// Returns a fetch with `read_committed` that waits for one byte.
-pub(crate) fn fetch_request(topic: &str, offset: i64, max_wait_ms: i32) -> Request {
-    Request::new(1, 4).i32(-1).i32(max_wait_ms).i32(1).i32(1 << 20).i8(1).partition(topic, 0).i64(offset).i32(1 << 20)
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -197,16 +186,4 @@ fn metadata(client: &mut Client, topic: Option<&str>) -> Metadata {
     let controller = response.i32();
     let topics = response.array(|topic| (topic.i16(), topic.string(), topic.skip(1).array(leader)));
     Metadata { brokers, controller, topics }
-}
-
-/// Returns a `CreateTopics` request for one topic with the default replication factor.
-pub(crate) fn create_topic_request(name: &str, partitions: i32, setting: (&str, &str), validate_only: bool) -> Request {
-    let topic = Request::new(19, 2).i32(1).string(name).i32(partitions).i16(-1).i32(0);
-    topic.i32(1).string(setting.0).string(setting.1).i32(30_000).i8(validate_only.into())
-}
-
-/// Returns the error code from a response that has a throttle time, and one name with its error code.
-pub(crate) fn topic_error(mut response: Response) -> i16 {
-    response.skip(8).string();
-    response.i16()
 }

@@ -365,5 +365,5 @@ fn fuzzer_reaches_every_message() {
             assert!(!fuzzing::sasl(&[1, message, position, 0, b'9']));
         }
     }
-    assert_eq!(fuzzing::wire(include_bytes!("../../../data/scram-requests.bin")).invalid_requests, 0);
+    assert_eq!(fuzzing::wire(include_bytes!("../data/scram-requests.bin")).invalid_requests, 0);
 }

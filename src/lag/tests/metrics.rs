@@ -124,7 +124,7 @@ fn run_workload() -> Fixture {
 fn every_declared_metric_is_emitted() {
     let recorder = TestRecorder::default();
     with_local_recorder(&recorder, run_workload);
-    // `tests/integration/features/cluster_metrics.rs` checks the metrics that need several nodes or an object store.
+    // `tests/diagnostics/cluster_metrics.rs` checks the metrics that need several nodes or an object store.
     let is_checked_there = |name: &str| name.starts_with("taffrail_cluster_") || name.starts_with("taffrail_tier_");
     for metric in all().filter(|metric| !is_checked_there(metric.name)) {
         let values = recorder.values.lock();

@@ -1,4 +1,4 @@
-// Writes the topics, offsets and transactions that tests/integration/it/kafka_compat/broker_import.rs expects.
+// Writes the topics, offsets and transactions that tests/engine/kafka_compat/broker_import.rs expects.
 
 import java.time.Duration;
 import java.util.*;

@@ -1,6 +1,6 @@
 //! Exports logs to a directory that Kafka formatted, and checks what a broker would find there.
 //!
-//! The tests read an export by importing it. `tests/external/interop` checks the same properties with a real broker.
+//! The tests read an export by importing it. `tests/interop` checks the same properties with a real broker.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -21,7 +21,7 @@ use crate::support::platform::unpack;
 use crate::support::sample;
 use crate::support::trees::{Tree, snapshot_directory, snapshot_storage};
 
-const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/kafka-broker/broker.tar.gz");
+const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/kafka-broker/broker.tar.gz");
 const METADATA_SEGMENT: &str = "broker/__cluster_metadata-0/00000000000000000000.log";
 const ORDERS_SEGMENT: &str = "broker/orders-0/00000000000000000000.log";
 const OFFSETS: &str = "__consumer_offsets";

@@ -27,7 +27,7 @@ struct TestVector {
 }
 
 fn vectors() -> BTreeMap<String, TestVector> {
-    let json: serde_json::Value = serde_json::from_str(include_str!("../../../data/batches.json")).unwrap();
+    let json: serde_json::Value = serde_json::from_str(include_str!("../../data/batches.json")).unwrap();
     let entries = json.as_object().unwrap().iter();
     entries
         .map(|(name, entry)| {

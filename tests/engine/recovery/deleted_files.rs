@@ -1,5 +1,5 @@
 //! Deletes each file of a backup or an export in turn. It must behave exactly as before, or report the loss.
-//! `tests/faults/damage` does the same for a log.
+//! `tests/damage` does the same for a log.
 
 use std::path::Path;
 use std::sync::Arc;

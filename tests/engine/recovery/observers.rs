@@ -1,4 +1,4 @@
-//! Cases in which opening, verifying, reading and exporting a log must agree. `tests/faults/damage` generates many
+//! Cases in which opening, verifying, reading and exporting a log must agree. `tests/damage` generates many
 //! more.
 
 use std::path::Path;

@@ -1,10 +1,10 @@
 """Compares `taffrail serve` with Apache Kafka, using Kafka's performance tools. Needs Linux and an idle machine.
 
     cargo build --release -p taffrail-cli
-    tests/external/interop/drivers/install --plot
+    tests/interop/drivers/install --plot
     export TAFFRAIL_BIN=target/release/taffrail
-    target/interop/venv/bin/python tests/external/interop/drivers/benchmark.py run 1-sync-default   # or: all
-    target/interop/venv/bin/python tests/external/interop/drivers/benchmark.py report
+    target/interop/venv/bin/python tests/interop/drivers/benchmark.py run 1-sync-default   # or: all
+    target/interop/venv/bin/python tests/interop/drivers/benchmark.py report
 
 `run` measures each server once per scenario, and appends the results to a file. `report` prints and plots the medians
 of all results in that file. A scenario is named NODES-DURABILITY-WORKLOAD:

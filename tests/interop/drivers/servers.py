@@ -25,7 +25,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[4]
+ROOT = Path(__file__).resolve().parents[3]
 INSTALLED = ROOT / "target/interop"
 TAFFRAIL = Path(os.environ.get("TAFFRAIL_BIN", ROOT / "target/debug/taffrail")).resolve()
 SOAK = os.environ.get("TEST_SCALE") == "soak"

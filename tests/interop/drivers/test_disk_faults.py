@@ -1,6 +1,6 @@
 """Breaks the disk of one `taffrail serve` node at a time, under librdkafka. Each node has its own ext4 volume.
 
-These tests need Linux and root, so they run only with `--disk-faults`. `tests/faults/chaos/disk_faults.rs` injects the
+These tests need Linux and root, so they run only with `--disk-faults`. `tests/chaos/disk_faults.rs` injects the
 same faults under the embedded clients.
 
 `TEST_SEED` selects the order of the faults and their targets. `CHAOS_FAULT=full,frozen` injects only those faults.

@@ -15,7 +15,6 @@ use crate::support::WATCHDOG;
 const FAULTY_NODE: NodeId = NodeId(3);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-#[cfg_attr(not(feature = "slow"), expect(dead_code, reason = "only a slow test uses the last two"))]
 enum Fault {
     PanicInSend,
     PanicInRecv,
@@ -97,8 +96,8 @@ fn panic_fails_the_node_and_moves_its_leaderships() {
     }
 }
 
-#[cfg(feature = "slow")]
 #[test]
+#[cfg_attr(not(feature = "raft"), ignore = "slow; `--all-features` runs it")]
 fn heap_is_bounded_while_a_peer_is_slow_or_down() {
     use crate::heap;
     use crate::support::child::isolated;

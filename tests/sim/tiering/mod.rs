@@ -9,7 +9,7 @@ mod faults;
 mod final_phase;
 mod restores;
 #[allow(dead_code, reason = "only the cluster simulator uses some of it")]
-#[path = "../../../support/tier_model.rs"]
+#[path = "../../support/tier_model.rs"]
 mod tier_model;
 
 use std::cell::Cell;

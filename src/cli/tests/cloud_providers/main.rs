@@ -1,10 +1,12 @@
-//! Tests of `CloudStore`, with the real clients of the three providers. `tests/external/minio` uses a real server too.
+//! Tests the clients of the three cloud providers that the command includes, behind a `CloudStore`. The library itself
+//! enables no provider. A fake server answers the requests; `src/cli/tests/minio` uses a real one.
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 #[expect(dead_code, reason = "the example of `CloudStore` must compile, but needs a bucket to run")]
 #[allow(deprecated, reason = "the build has only this TLS provider")]
 #[path = "../../../../examples/snippets/s3.rs"]
 mod s3_example;
-pub(crate) mod server;
+mod server;
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -13,10 +15,7 @@ use std::time::Duration;
 use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::{GcpCredential, GoogleCloudStorageBuilder};
-use object_store::memory::InMemory;
-use object_store::prefix::PrefixStore;
 use object_store::{ClientOptions, RetryConfig, StaticCredentialProvider};
-use taffrail::testkit::object_store_suite;
 use taffrail::tiering::{CloudStore, ObjectStore as _, PutCondition, PutOutcome};
 
 use self::server::{DISCONNECT, FakeServer, error_response, response};
@@ -83,11 +82,6 @@ fn assert_all_requests_fail(store: &CloudStore, kind: ErrorKind, message: &str) 
         assert_eq!((error.kind(), error.to_string().as_str()), (kind, message), "{store}: {errors:?}");
     }
     assert!(!format!("{store} {store:?} {errors:?}").contains("secret"));
-}
-
-#[test]
-fn conforms() {
-    object_store_suite(&|| Arc::new(CloudStore::new(Arc::new(PrefixStore::new(InMemory::new(), "a/b"))).unwrap()));
 }
 
 #[test]

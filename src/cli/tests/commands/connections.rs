@@ -1,6 +1,6 @@
 //! Tests of `taffrail serve` with many connections.
 
-#[path = "../../../../src/cli/serve/connections/queue.rs"]
+#[path = "../../serve/connections/queue.rs"]
 mod queue;
 
 use std::io::Write;
@@ -15,8 +15,7 @@ use taffrail::{BatchBuilder, Record};
 use super::serve::{call, connect, connect_with_tls, receive, serve, tls_options};
 use super::{Running, Workspace};
 use crate::support::WATCHDOG;
-use crate::wire::client::Request;
-use crate::wire::{fetch_request, produce_request, produce_result};
+use crate::wire::{Request, fetch_request, produce_request, produce_result};
 
 /// Opens `count` connections, and sends `bytes` on each.
 fn flood(address: &str, count: usize, bytes: &[u8]) -> Vec<TcpStream> {

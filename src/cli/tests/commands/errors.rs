@@ -47,7 +47,7 @@ fn every_command_has_help() {
         let run = workspace.run(&format!("{name} --json --help")).success();
         assert!(run.stderr.is_empty() && run.stdout.contains(&format!("Usage: taffrail {name} ")), "{run:?}");
         assert!(run.stdout.ends_with('\n') && run.stdout.lines().all(|line| line.len() <= 120), "{}", run.stdout);
-        assert!(include_str!("../../../../src/guide/cli.md").contains(&format!("| `{name}")), "the guide lacks {name}");
+        assert!(include_str!("../../../guide/cli.md").contains(&format!("| `{name}")), "the guide lacks {name}");
     }
 }
 

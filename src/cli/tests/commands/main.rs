@@ -1,4 +1,15 @@
 //! Runs the `taffrail` binary.
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+#[path = "../../../../tests/tcp/certificates.rs"]
+mod certificates;
+#[path = "../cloud_providers/server.rs"]
+mod fake_server;
+#[path = "../../../../tests/support/mod.rs"]
+mod support;
+#[expect(dead_code, reason = "these tests send the requests over sockets, and need only some of them")]
+#[path = "../../../../tests/wire/client.rs"]
+mod wire;
 
 mod administration;
 mod cluster;

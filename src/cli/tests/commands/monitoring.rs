@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::serve::{call, connect, serve};
 use super::{Run, Running, Workspace};
 use crate::support::wait_until;
-use crate::wire::client::Request;
+use crate::wire::Request;
 
 const SOLE_NODE: &str = "--node-id 1 --peers 1=127.0.0.1:0";
 
@@ -77,7 +77,7 @@ fn send_invalid_request(address: &str) {
 
 /// Returns the name of each metric in the guide, with the label that it selects, if any.
 fn selectors_in_guide() -> Vec<(&'static str, &'static str)> {
-    let guide = include_str!("../../../../src/guide/monitoring.md");
+    let guide = include_str!("../../../guide/monitoring.md");
     let words = guide.split([' ', '`', '(', ')', '[', '}']);
     words.filter(|word| word.starts_with("taffrail_")).map(|word| word.split_once('{').unwrap_or((word, ""))).collect()
 }

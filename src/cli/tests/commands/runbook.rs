@@ -59,7 +59,7 @@ impl Workspace {
 
 #[test]
 fn commands_in_the_guide_have_valid_arguments() {
-    let pages = [include_str!("../../../../src/guide/runbook.md"), include_str!("../../../../src/guide/cli.md")];
+    let pages = [include_str!("../../../guide/runbook.md"), include_str!("../../../guide/cli.md")];
     let commands = pages.iter().flat_map(|page| page.lines()).flat_map(|line| line.split(" | "));
     let lines: Vec<_> = commands.filter_map(|command| command.trim().strip_prefix("taffrail ")).collect();
     assert!(lines.len() > 20, "{lines:?}");

@@ -13,8 +13,7 @@ use taffrail::{BatchBuilder, Record};
 use super::{Running, Workspace};
 use crate::support::WATCHDOG;
 use crate::support::platform;
-use crate::wire::client::{Request, Response};
-use crate::wire::{fetch_request, produce_request, produce_result};
+use crate::wire::{Request, Response, fetch_request, produce_request, produce_result};
 
 /// Starts a server on a free port, and returns its address once it is ready.
 pub(super) fn serve(workspace: &Workspace, options: &str) -> (Running, String) {

@@ -1,7 +1,7 @@
 //! Tests of the URLs and the credentials of `--store`.
 
 use super::{Run, Workspace};
-use crate::cloud::server::{FakeServer, error_response};
+use crate::fake_server::{FakeServer, error_response};
 
 /// Runs a restore that must fail without showing a credential, and returns its error.
 fn restore_error(url: &str, environment: &[(&str, &str)]) -> String {

@@ -6,7 +6,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use serde_json::json;
 
 use super::{Run, Running, Workspace};
-use crate::cloud::server::FakeServer;
+use crate::fake_server::FakeServer;
 use crate::support::kafka::format_broker;
 use crate::support::platform;
 use crate::support::platform::symlink;

@@ -27,7 +27,7 @@ const MAX_THREADS: usize = 4;
 /// your dependencies with the feature of your provider: `aws`, `gcp` or `azure`. The log has its own retries and time
 /// limits. Turn off the crate's retries, and raise its limit of 30 s, which a large upload on a slow link exceeds:
 ///
-// This crate enables no provider, so `tests/integration/features/cloud` compiles the example.
+// This crate enables no provider, so `src/cli/tests/cloud_providers` compiles the example.
 /// ```ignore
 #[doc = include_str!("../../../../examples/snippets/s3.rs")]
 /// ```

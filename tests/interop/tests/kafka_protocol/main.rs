@@ -3,6 +3,6 @@
 
 mod assignments;
 mod batches;
-#[path = "../../../../support/counts.rs"]
+#[path = "../../../support/counts.rs"]
 mod counts;
 mod messages;

@@ -6,9 +6,9 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc;
 use std::thread;
 
-use crate::cli::serve::serve;
-use crate::cli::{Run, Running, Workspace};
+use crate::serve::serve;
 use crate::support::WATCHDOG;
+use crate::{Run, Running, Workspace};
 
 const MUTUAL_TLS: &str = "--tls-cert node-0.pem --tls-key node-0.key --tls-client-ca ca.pem";
 const TRUST: &str = "--tls-ca ca.pem --tls-server-name taffrail-node-0";

@@ -12,8 +12,7 @@ use taffrail::record::Batches;
 use taffrail::{BatchBuilder, Record};
 
 use crate::support::{WATCHDOG, wait_until};
-use crate::wire::client::{Request, Response};
-use crate::wire::{fetch_request, produce_request, produce_result};
+use crate::wire::{Request, Response, fetch_request, produce_request, produce_result};
 
 /// The pause before a writer tries the next node.
 const RETRY_BACKOFF: Duration = Duration::from_millis(5);

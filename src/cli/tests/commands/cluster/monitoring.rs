@@ -1,7 +1,7 @@
 //! What the nodes of a cluster report about a failure.
 
 use super::nodes::Nodes;
-use crate::cli::monitoring::Http;
+use crate::monitoring::Http;
 use crate::support::wait_until;
 
 #[test]

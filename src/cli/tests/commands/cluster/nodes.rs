@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use serde_json::Value;
 
 use super::load::append;
-use crate::cli::{Run, Running, Workspace};
 use crate::support::platform;
 use crate::support::wait_until;
+use crate::{Run, Running, Workspace};
 
 const MAX_NODE_ID: usize = 6;
 
@@ -151,7 +151,7 @@ impl Nodes {
 }
 
 /// Returns an unused address. Its port is below those that the system assigns, so other tests cannot take it.
-pub(in crate::cli) fn free_address() -> String {
+pub(crate) fn free_address() -> String {
     static ATTEMPTS: AtomicU32 = AtomicU32::new(0);
     loop {
         let attempt = ATTEMPTS.fetch_add(1, Ordering::Relaxed);

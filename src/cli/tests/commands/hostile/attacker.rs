@@ -12,10 +12,9 @@ use taffrail::testkit::fuzzing::generate_request;
 
 use super::values::{BOMB, INTERNAL_TOPICS, NUMBERS, Values, batch};
 use super::{create_topic, leader, log_in, lookup_request};
-use crate::cli::serve::{call, connect, receive};
+use crate::serve::{call, connect, receive};
 use crate::support::{WATCHDOG, wait_until};
-use crate::wire::client::Request;
-use crate::wire::{fetch_request, produce_request, produce_result};
+use crate::wire::{Request, fetch_request, produce_request, produce_result};
 
 /// The number of connections that stay open, with a partial request or unread responses.
 const MAX_ABANDONED: usize = 40;

@@ -17,8 +17,7 @@ use super::cluster::nodes::free_address;
 use super::serve::{call, connect};
 use super::{Running, Workspace};
 use crate::support::{counts, platform, wait_until};
-use crate::wire::client::Request;
-use crate::wire::{produce_request, produce_result};
+use crate::wire::{Request, produce_request, produce_result};
 
 const MAX_MEMORY_KIB: u64 = 1 << 20;
 const MAX_THREADS: u64 = 200;

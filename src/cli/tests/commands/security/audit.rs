@@ -1,10 +1,9 @@
 //! Tests of the events about changes and denials.
 
 use super::{log_in, start, workspace};
-use crate::cli::monitoring::wait_for_event;
-use crate::cli::serve::call;
-use crate::wire::client::Request;
-use crate::wire::create_topic_request;
+use crate::monitoring::wait_for_event;
+use crate::serve::call;
+use crate::wire::{Request, create_topic_request};
 
 #[test]
 fn changes_and_denials_are_logged_despite_a_flood() {

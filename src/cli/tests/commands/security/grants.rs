@@ -6,9 +6,8 @@ use std::net::TcpStream;
 use taffrail::{BatchBuilder, Record};
 
 use super::{log_in, start, workspace};
-use crate::cli::serve::call;
-use crate::wire::client::Request;
-use crate::wire::{create_topic_request, fetch_request, produce_request, produce_result, topic_error};
+use crate::serve::call;
+use crate::wire::{Request, create_topic_request, fetch_request, produce_request, produce_result, topic_error};
 
 const GRANTS: &str = "
     # The shop

@@ -19,7 +19,7 @@ use super::monitoring::{client_address, spawn};
 use super::serve::{call, connect};
 use super::{Running, Workspace};
 use crate::certificates::{both_authorities, file};
-use crate::wire::client::Request;
+use crate::wire::Request;
 
 const MUTUAL_TLS: &str = "--tls-cert node-0.pem --tls-key node-0.key --tls-client-ca ca.pem";
 

@@ -12,9 +12,9 @@ use rustls::version::TLS13;
 use super::grants::allowed;
 use super::{MUTUAL_TLS, connect_tls, is_served, log_in, start, tls_client, workspace};
 use crate::certificates::{file, reissue, second_authority};
-use crate::cli::monitoring::wait_for_event;
-use crate::cli::{Running, Workspace};
+use crate::monitoring::wait_for_event;
 use crate::support::wait_until;
+use crate::{Running, Workspace};
 
 const DAY: Duration = Duration::from_secs(86_400);
 

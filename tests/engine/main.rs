@@ -1,0 +1,15 @@
+//! Tests of the storage engine: record batches, segments, partitions, compaction and recovery.
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+#[path = "../support/mod.rs"]
+mod support;
+
+mod compaction;
+mod disk_full;
+mod kafka_compat;
+mod partition;
+mod record;
+mod recovery;
+mod segment;
+mod storage;
+mod sync_counts;

@@ -1,0 +1,11 @@
+//! Tests of `TcpTransport`, with and without mutual TLS.
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+#[path = "../support/mod.rs"]
+mod support;
+
+mod addresses;
+mod certificates;
+mod connections;
+mod first_start;
+mod tls;
