@@ -1,0 +1,8 @@
+//! Tests of the metrics and the `tracing` events that the library reports.
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+#[path = "../support/mod.rs"]
+mod support;
+
+mod cluster_metrics;
+mod warnings;
