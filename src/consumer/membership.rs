@@ -31,6 +31,7 @@ use crate::util::sync::{self, Mutex, Signal};
 const STANDALONE_COORDINATOR_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Manages one consumer's group membership.
+#[derive(Debug)]
 pub(crate) struct MembershipManager {
     node: Arc<Node>,
     group: String,
@@ -48,6 +49,7 @@ pub(crate) struct MembershipManager {
 }
 
 /// A heartbeat that is awaiting a response.
+#[derive(Debug)]
 struct InFlightHeartbeat {
     sequence: u64,
     reply: Arc<PendingReply<HeartbeatResponse>>,

@@ -33,7 +33,7 @@ use crate::util::{metrics, sync};
 type OffsetsByPartition = SortedMap<TopicPartition, OffsetAndMetadata>;
 
 /// State carried from one check to the next.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct MonitorState {
     alerts: AlertTracker,
     hot_partitions: HotPartitionDetector,
@@ -48,7 +48,7 @@ pub(super) struct MonitorState {
 }
 
 /// Data that one check caches for the next.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct CheckCache {
     /// The last successfully listed groups. Listing fails while any coordinator is down, and checks then use this list.
     groups: SortedSet<String>,

@@ -21,6 +21,7 @@ use crate::util::collections::{SortedMap, SortedSet};
 /// on every check. The keys are the group, topic and partition.
 pub(super) type TimestampCache = SortedMap<(String, TopicId, u32), CachedTimestamp>;
 
+#[derive(Debug)]
 pub(super) struct CachedTimestamp {
     resume_offset: Offset,
     timestamp: Timestamp,

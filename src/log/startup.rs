@@ -34,6 +34,7 @@ use crate::storage::checkpoint::properties::MetaProperties;
 use crate::types::{NodeId, Offset};
 
 /// Options for opening a node.
+#[derive(Debug)]
 pub(crate) struct NodeOptions {
     pub(crate) directory: PathBuf,
     pub(crate) storage: Arc<dyn Storage>,

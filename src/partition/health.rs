@@ -36,6 +36,7 @@ pub(crate) struct Health {
 }
 
 /// A write that the disk or the quota rejected. Unlike a failed sync, it leaves the partition intact.
+#[derive(Debug)]
 pub(crate) struct FailedWrite {
     /// The size of the records that were to be written.
     pub(crate) bytes: u64,

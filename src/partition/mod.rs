@@ -615,5 +615,11 @@ impl Drop for Components {
     }
 }
 
+impl fmt::Debug for Components {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Components").field("directory", &self.dir.path).finish_non_exhaustive()
+    }
+}
+
 #[cfg(test)]
 mod tests;

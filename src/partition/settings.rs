@@ -21,6 +21,7 @@ const HAS_TIMESTAMP_BOUNDS: u32 = 8;
 const DURABILITY_AUTO: u32 = 16;
 
 /// The settings that can be read without the writer lock.
+#[derive(Debug)]
 pub(super) struct AtomicSettings {
     /// Fixed while the partition is open.
     high_watermark_mode: HighWatermarkMode,

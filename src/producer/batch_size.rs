@@ -13,6 +13,7 @@ use super::context::ProducerContext;
 const MAX_BATCH_BYTES: usize = 256 << 10;
 
 /// The size in bytes at which a partition's next batch is full.
+#[derive(Debug)]
 pub(super) struct BatchSize {
     current: AtomicUsize,
     /// The size to allocate for the next batch.

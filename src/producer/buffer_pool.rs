@@ -22,13 +22,14 @@ use crate::util::sync::{self, Event, Mutex, Signal};
 /// The maximum number of compression buffers kept for reuse. More than two threads rarely compress at the same time.
 const MAX_POOLED_COMPRESSION_BUFFERS: usize = 2;
 
+#[derive(Debug)]
 pub(super) struct BufferPool {
     limit: usize,
     state: Mutex<State>,
     freed: Event,
 }
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct State {
     /// The total bytes of the buffers in use and of the reservations.
     used: usize,
@@ -42,12 +43,14 @@ struct State {
 }
 
 /// Memory that was set aside for one allocation. It counts as used until it is dropped.
+#[derive(Debug)]
 pub(super) struct Reservation {
     bytes: usize,
     pool: Arc<BufferPool>,
 }
 
 /// A batch buffer whose capacity counts towards the pool's limit.
+#[derive(Debug)]
 pub(super) struct Buffer {
     pub(super) builder: BatchBuilder,
     capacity: usize,
@@ -277,6 +280,7 @@ impl Drop for Buffer {
 }
 
 /// Unregisters a signal from the pool when dropped.
+#[derive(Debug)]
 pub(super) struct ListenerGuard {
     pool: Arc<BufferPool>,
     signal: sync::Arc<Signal>,

@@ -21,6 +21,7 @@
 
 use std::any::Any;
 use std::collections::VecDeque;
+use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -490,6 +491,12 @@ impl PartitionQueue {
     pub(super) fn log_failure(&self, error: &Error) {
         let path = std::path::Path::new(&*self.topic);
         trace::warn(path, || format!("failed to append a producer batch to partition {}: {error}", self.index));
+    }
+}
+
+impl fmt::Debug for PartitionQueue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PartitionQueue").field("topic", &self.topic).field("index", &self.index).finish_non_exhaustive()
     }
 }
 

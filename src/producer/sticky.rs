@@ -11,11 +11,13 @@ use crate::util::random::Random;
 use crate::util::sync::Mutex;
 
 /// The sticky partition of one topic.
+#[derive(Debug)]
 pub(super) struct StickyPartition {
     current: AtomicU32,
     state: Mutex<State>,
 }
 
+#[derive(Debug)]
 struct State {
     random: Random,
     /// The bytes sent to the current partition since it was chosen.

@@ -47,6 +47,7 @@ struct State {
 }
 
 /// A partition of a standalone log to add to the transaction.
+#[derive(Debug)]
 pub(super) struct TxnPartition {
     pub(super) topic_id: TopicId,
     pub(super) index: u32,

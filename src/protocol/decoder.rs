@@ -76,6 +76,7 @@ impl From<&str> for Unreadable {
 const TRUNCATED: DecodeError = DecodeError::new("unexpected end of input");
 
 /// Decodes one message.
+#[derive(Debug)]
 pub(crate) struct Decoder<'a> {
     version: i16,
     is_flexible: bool,

@@ -25,7 +25,7 @@ pub(crate) enum LengthType {
 }
 
 /// Encodes one message.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Encoder {
     version: i16,
     is_flexible: bool,
@@ -47,6 +47,7 @@ enum Destination {
 }
 
 /// A byte string that is not copied into the encoder's buffer.
+#[derive(Debug)]
 struct SharedBytes {
     /// The position in the buffer where the string belongs.
     position: usize,

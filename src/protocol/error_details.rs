@@ -33,6 +33,7 @@ pub(super) trait Detail {
         Self: Sized;
 }
 
+#[derive(Debug)]
 pub(super) struct DetailReader<'a> {
     pub(super) rest: &'a [u8],
     /// The node that sent the details.

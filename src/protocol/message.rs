@@ -39,6 +39,7 @@ pub(crate) trait Request: Message {
 }
 
 /// The versions of a message.
+#[derive(Debug)]
 pub(crate) struct Format {
     pub(crate) versions: RangeInclusive<i16>,
     /// The first version with compact lengths and tagged fields (KIP-482).

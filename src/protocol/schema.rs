@@ -100,8 +100,10 @@ macro_rules! layout {
 pub(crate) use layout;
 
 /// The fields of a struct. The methods take the values of the fields in the same order.
+#[derive(Debug)]
 pub(crate) struct Schema(&'static [FieldSpec]);
 
+#[derive(Debug)]
 pub(crate) struct FieldSpec {
     pub(crate) name: &'static str,
     pub(crate) versions: RangeInclusive<i16>,

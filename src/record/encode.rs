@@ -79,6 +79,12 @@ impl CompressionBuffer {
     }
 }
 
+impl fmt::Debug for CompressionBuffer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CompressionBuffer").field("compressed", &self.compressed.len()).finish_non_exhaustive()
+    }
+}
+
 impl Default for BatchEncoder {
     fn default() -> Self {
         Self {

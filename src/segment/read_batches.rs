@@ -54,12 +54,14 @@ pub(super) struct ReadRequest<'a> {
     pub(super) segment_size: u64,
 }
 
+#[derive(Debug)]
 pub(super) struct ReadOutput {
     pub(super) fetched: SegmentBatches,
     /// The invalid batch that stopped the read, if any.
     pub(super) rejected: Option<RejectedBatch>,
 }
 
+#[derive(Debug)]
 pub(super) struct RejectedBatch {
     pub(super) position: u64,
     pub(super) error: BatchError,

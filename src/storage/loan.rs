@@ -33,6 +33,7 @@ use crate::util::sync::atomic::{AtomicU64, Ordering};
 use crate::util::sync::{Arc, RwLock};
 
 /// The length of a file, and the bounds of the loans from one of its descriptors.
+#[derive(Debug)]
 pub(super) struct Extent {
     length: AtomicU64,
     stable_end: AtomicU64,
@@ -101,6 +102,7 @@ impl Extent {
 }
 
 /// A memory map and the extent of the mapped file.
+#[derive(Debug)]
 pub(super) struct Mapping<M> {
     map: M,
     len: u64,
@@ -108,6 +110,7 @@ pub(super) struct Mapping<M> {
 }
 
 /// A mapped range that stays readable and unchanged while this value lives. Created only by [`Mapping::lend`].
+#[derive(Debug)]
 pub(super) struct MmapLoan<M> {
     mapping: Arc<Mapping<M>>,
     range: Range<u64>,
@@ -131,6 +134,7 @@ impl<M> MmapLoan<M> {
 }
 
 /// The result of [`Mapping::lend`].
+#[derive(Debug)]
 pub(super) enum LoanResult<M> {
     Granted(MmapLoan<M>),
     /// The range extends past the stable end and must be copied.
@@ -169,10 +173,12 @@ impl<M> Drop for Mapping<M> {
 }
 
 /// Publishes a file's current memory map to readers.
+#[derive(Debug)]
 pub(super) struct MmapSlot<M> {
     state: RwLock<SlotState<M>>,
 }
 
+#[derive(Debug)]
 struct SlotState<M> {
     extent: Arc<Extent>,
     map: Option<Arc<Mapping<M>>>,

@@ -43,6 +43,7 @@ use super::residency::Residency;
 use crate::util::sync::{ProcessLocal, StaticMutex};
 
 /// A file mapped for reading.
+#[derive(Debug)]
 pub(super) struct FileMap {
     raw: MmapRaw,
     #[cfg(target_os = "linux")]
@@ -157,6 +158,7 @@ struct MapUsage {
 }
 
 /// Counts one map in [`MAP_USAGE`] until dropped.
+#[derive(Debug)]
 struct MapReservation {
     bytes: usize,
 }

@@ -35,6 +35,7 @@ impl QueryResult {
     }
 }
 
+#[derive(Debug)]
 pub(super) struct Residency {
     /// The latest [`QueryResult`] of each chunk.
     results: Box<[AtomicU64]>,

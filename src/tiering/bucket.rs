@@ -86,6 +86,7 @@ pub(crate) fn unless_damaged<T>(read: impl Fn() -> Result<T>) -> Result<Option<T
 }
 
 /// The result of [`Bucket::replace`].
+#[derive(Debug)]
 pub(crate) enum Replacement<T> {
     Written(ObjectVersion),
     /// Somebody else has changed or deleted the object. This is its current content.

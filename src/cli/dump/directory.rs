@@ -47,6 +47,7 @@ pub(super) struct Snapshot {
 }
 
 /// The partition's entry in an offset checkpoint file.
+#[derive(Debug)]
 pub(super) struct Checkpoint {
     pub(super) label: &'static str,
     pub(super) offset: Offset,
@@ -63,6 +64,7 @@ pub(super) struct Tier {
 }
 
 /// Everything in a partition directory except the contents of its segments.
+#[derive(Debug)]
 pub(super) struct PartitionFiles {
     pub(super) path: PathBuf,
     pub(super) name: TopicPartition,

@@ -87,6 +87,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 }
 
 /// An item found in a partition directory.
+#[derive(Debug)]
 enum Event<'a> {
     /// The directory listing and metadata files.
     Directory(&'a PartitionFiles),

@@ -22,7 +22,7 @@ pub(crate) enum ReplicaDisk {
     Hung,
 }
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct Hangs {
     /// The operations for which the disk is not to blame.
     blocked: SortedMap<TopicPartition, Hang>,
@@ -30,6 +30,7 @@ pub(super) struct Hangs {
     samples_since_hung: SortedMap<TopicPartition, u32>,
 }
 
+#[derive(Debug)]
 struct Hang {
     operations: BlockedOperations,
     passed_tests: u32,

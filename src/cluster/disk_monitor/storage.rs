@@ -40,6 +40,7 @@ pub(super) struct Activity {
 type Running = [AtomicUsize; 2];
 
 /// The operations of a replica that were in the older group at a sample.
+#[derive(Debug)]
 pub(super) struct BlockedOperations {
     running: Arc<Running>,
     group: usize,

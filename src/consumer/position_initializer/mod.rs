@@ -25,11 +25,13 @@ use crate::util::collections::SortedMap;
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Schedules position initialization.
+#[derive(Debug)]
 pub(super) struct PositionInitializer {
     start_offset: StartOffset,
     progress: Progress,
 }
 
+#[derive(Debug)]
 enum Progress {
     /// All positions are initialized.
     Complete,
@@ -49,6 +51,7 @@ enum StableOffsets {
 }
 
 /// A background request for committed offsets.
+#[derive(Debug)]
 struct OffsetLookup {
     /// The requested partitions, in sorted order.
     partitions: Vec<TopicPartition>,

@@ -16,6 +16,7 @@ use crate::util::sync::Mutex;
 pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Keeps a transactional id or a group from expiring until it is dropped.
+#[derive(Debug)]
 #[must_use]
 pub(crate) struct KeepAlive {
     _name: Arc<str>,

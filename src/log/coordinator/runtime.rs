@@ -487,6 +487,7 @@ pub(crate) trait CoordinatorKind: Sized + Send + 'static {
 }
 
 /// One coordinator shard and its writes that are not committed yet.
+#[derive(Debug)]
 pub(crate) struct CoordinatorContext<M: CoordinatorShard<Reply = Result<R>>, R> {
     pub(crate) driver: ShardDriver<M, R>,
     pending_writes: Vec<PendingWrite>,

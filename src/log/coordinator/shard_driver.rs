@@ -23,6 +23,7 @@
 //! later commands queue up after it.
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::sync::Arc;
 
 use super::shard_append::{AppendOutcome, ShardAppend};
@@ -81,6 +82,7 @@ pub(crate) struct PendingWrite {
 
 /// Loads a coordinator shard from its partition, and appends the shard's events to it. `M` is the state machine, and
 /// `R` is its reply to a successful command.
+#[derive(Debug)]
 pub(crate) struct ShardDriver<M: CoordinatorShard<Reply = Result<R>>, R> {
     source: ShardSource,
     clock: Arc<dyn Clock>,
@@ -94,6 +96,7 @@ pub(crate) struct ShardDriver<M: CoordinatorShard<Reply = Result<R>>, R> {
 }
 
 /// Determines how a shard is loaded.
+#[derive(Debug)]
 enum ShardSource {
     /// The driver loads it on demand.
     Standalone(Arc<Replica>),
@@ -129,6 +132,15 @@ struct RunningAppend {
 enum QueuedRequest<C, R> {
     Command(C, Responder<R>),
     Marker(TxnMarkerEntry, MarkerResponder),
+}
+
+impl<M: CoordinatorShard<Reply = Result<R>>, R> fmt::Debug for ActiveShard<M, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ActiveShard")
+            .field("epoch", &self.epoch)
+            .field("load_errors", &self.load_errors)
+            .finish_non_exhaustive()
+    }
 }
 
 impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {

@@ -31,6 +31,7 @@ use crate::util::mutants;
 const FULL_BATCH_BYTES: u64 = 4 << 20;
 
 /// A state machine with its uncommitted events and deferred replies. `A` is the responder returned with each reply.
+#[derive(Debug)]
 pub(crate) struct StateMachineRunner<M: StateMachine, A> {
     state_machine: M,
     next_batch_offset: Offset,
@@ -43,6 +44,7 @@ pub(crate) struct StateMachineRunner<M: StateMachine, A> {
     committed_end: Offset,
 }
 
+#[derive(Debug)]
 struct PendingEvent<E> {
     /// The producer, if the event is transactional.
     producer: Option<ProducerIdentity>,
@@ -51,6 +53,7 @@ struct PendingEvent<E> {
     starts_command: bool,
 }
 
+#[derive(Debug)]
 struct DeferredReply<R, A> {
     required_offset: Offset,
     responder: A,
@@ -58,6 +61,7 @@ struct DeferredReply<R, A> {
 }
 
 /// Events to append atomically.
+#[derive(Debug)]
 pub(crate) struct EventBatch {
     /// The offset at which the batch must be appended.
     pub(crate) base_offset: Offset,

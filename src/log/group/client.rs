@@ -12,6 +12,7 @@
 //! keep-alives, and the local coordinator's writes and timers. Requests that have already arrived are therefore
 //! processed before any session or offset expires.
 
+use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -435,6 +436,12 @@ impl ScheduledTask for GroupClient {
     }
 }
 
+impl fmt::Debug for GroupClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GroupClient").finish_non_exhaustive()
+    }
+}
+
 /// Delivers requests to the coordinators of their groups.
 pub(crate) trait CoordinatorRoute: Send + Sync {
     /// Returns how requests on this route behave.
@@ -508,6 +515,7 @@ pub(crate) struct StartedRequest {
 }
 
 /// A request that is in flight. In a cluster, dropping it stops the retries.
+#[derive(Debug)]
 pub(crate) struct PendingReply<T> {
     client: Arc<GroupClient>,
     group: String,

@@ -161,6 +161,7 @@ impl PartitionEnd {
 }
 
 /// The content of `backup.taffrail` and `backup-pending.taffrail`.
+#[derive(Debug)]
 pub(crate) struct FileList {
     pub(crate) cluster_id: String,
     pub(crate) created: Timestamp,

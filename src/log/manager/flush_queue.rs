@@ -30,6 +30,7 @@ const COALESCE_DELAY: Duration = Duration::from_millis(1);
 
 /// The queue of partitions with unsynced data. A thread takes one sync at a time, so one that hangs keeps no other
 /// work from the thread that replaces it.
+#[derive(Debug)]
 pub(crate) struct FlushQueue {
     channel: Arc<FlushChannel>,
     threads: ThreadGroup,
@@ -248,6 +249,7 @@ impl FlushQueue {
     }
 }
 
+#[derive(Debug)]
 enum FlushMessage {
     /// The partition has unsynced data, and must be synced at its flush deadline.
     Partition(Arc<PartitionFlusher>),
@@ -267,13 +269,13 @@ impl FlushMessage {
 }
 
 /// Passes messages to the flush threads. Unlike a general channel, it does not wake a thread for each message.
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct FlushChannel {
     state: Mutex<ChannelState>,
     has_messages: Condvar,
 }
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct ChannelState {
     /// The messages that only announce a deadline. They are received first, because handling them takes no I/O.
     deadlines: VecDeque<FlushMessage>,

@@ -8,6 +8,7 @@
 //! The internal topics are replayed whenever their coordinators load, so they must stay small. The cleaner rolls their
 //! segments long before they are full, and the coordinators' appends end its backoff.
 
+use std::fmt;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -227,6 +228,12 @@ impl Worker for LogCleaner {
                 format!("failed to compact partition {index} of topic {}: {error}", topic.name)
             }),
         }
+    }
+}
+
+impl fmt::Debug for LogCleaner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LogCleaner").field("config", &self.config).finish_non_exhaustive()
     }
 }
 

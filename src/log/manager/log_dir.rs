@@ -67,6 +67,7 @@ pub(crate) const VOTER_FILE: &str = "voter.taffrail";
 pub(crate) const REPAIR_MARKER_FILE: &str = "repair.taffrail";
 
 /// A locked log directory.
+#[derive(Debug)]
 pub(crate) struct LogDir {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) directory: PathBuf,
@@ -81,6 +82,7 @@ pub(crate) struct LogDir {
 }
 
 /// The file locks of a log directory, which are released on drop.
+#[derive(Debug)]
 struct Locks {
     /// An exclusive lock on the directory.
     _directory: Box<dyn StorageLock>,

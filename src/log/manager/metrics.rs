@@ -71,7 +71,7 @@ impl LogTotals {
 }
 
 /// Topics that were deleted since the log was opened.
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct DeletedTopics {
     /// The sum of the final counters of these topics. It also includes the replicas that moved to other nodes.
     counters: Counters,
@@ -79,6 +79,7 @@ struct DeletedTopics {
     unreported: Vec<DeletedTopic>,
 }
 
+#[derive(Debug)]
 struct DeletedTopic {
     name: Arc<str>,
     id: TopicId,

@@ -74,6 +74,7 @@ impl HoldingGroups for LocalHoldingGroups {
 }
 
 /// The committed offsets of groups with retention holds. Omits the groups whose offsets could not be fetched.
+#[derive(Debug)]
 pub(crate) struct HeldGroupOffsets {
     by_group: SortedMap<String, SortedMap<TopicPartition, OffsetCommit>>,
 }

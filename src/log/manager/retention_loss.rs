@@ -67,13 +67,14 @@ pub(crate) struct RecentLoss {
 }
 
 /// The losses that one maintenance pass caused in one partition.
+#[derive(Debug)]
 pub(crate) struct PassLosses {
     pub(crate) time: MonotonicTime,
     pub(crate) by_group: LossesByGroup,
 }
 
 /// The latest losses of each partition, oldest first.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(crate) struct LossHistory(Mutex<SortedMap<PartitionId, VecDeque<PassLosses>>>);
 
 impl LossHistory {

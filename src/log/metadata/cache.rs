@@ -7,6 +7,7 @@ use crate::util::sync::{self, ArcCell};
 ///
 /// The image has no partition handles, and may list partitions that are not open yet. In a cluster, it is empty
 /// until the node has registered, and may lag behind the controller.
+#[derive(Debug)]
 pub(crate) struct MetadataCache {
     image: ArcCell<MetadataImage>,
     changed: sync::Notify,

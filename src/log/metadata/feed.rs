@@ -26,6 +26,7 @@ pub(crate) type Snapshot = (EntryId, Bytes);
 ///
 /// Entries are fetched from other nodes. If this node is a voter, they also come from its own copy of the metadata log.
 /// Both sources may deliver the same entries, so those that are already applied are ignored.
+#[derive(Debug)]
 pub(crate) struct MetadataFeed {
     snapshot_interval: u64,
     /// Serializes the writers, without blocking readers while entries are applied.

@@ -52,6 +52,7 @@ pub(crate) const SEGMENT_BYTES: u32 = 256 << 20;
 const REWRITE_BATCH_BYTES: usize = 512 << 10;
 
 /// The partition and snapshot file that persist a [`RaftLog`].
+#[derive(Debug)]
 pub(crate) struct MetadataLog {
     partition: Partition,
     storage: Arc<dyn crate::storage::Storage>,

@@ -17,12 +17,14 @@ use crate::util::trace;
 const LIFETIME: Duration = Duration::from_secs(15);
 
 /// The errors that were reported recently.
+#[derive(Debug)]
 pub(crate) struct BackgroundErrors {
     directory: PathBuf,
     clock: Arc<dyn Clock>,
     by_message: Mutex<SortedMap<String, Entry>>,
 }
 
+#[derive(Debug)]
 struct Entry {
     error: Error,
     expires_at: MonotonicTime,

@@ -11,6 +11,7 @@ use crate::clock::MonotonicTime;
 const NEVER: u64 = u64::MAX;
 
 /// The earliest scheduled [`MonotonicTime`], in nanoseconds.
+#[derive(Debug)]
 pub(crate) struct NextDeadline(AtomicU64);
 
 impl NextDeadline {

@@ -26,6 +26,7 @@
 //! Tasks hold a strong reference to the scheduler in order to wake it. To avoid a cycle, the scheduler holds only weak
 //! references to tasks. It holds no lock while a task runs.
 
+use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -778,7 +779,14 @@ impl Tick for Scheduler {
     }
 }
 
+impl fmt::Debug for Scheduler {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Scheduler").finish_non_exhaustive()
+    }
+}
+
 /// Unregisters a signal passed to [`Scheduler::listen`] when dropped.
+#[derive(Debug)]
 pub(crate) struct NodeListenerGuard {
     scheduler: Arc<Scheduler>,
     signal: sync::Arc<Signal>,
@@ -791,6 +799,7 @@ impl Drop for NodeListenerGuard {
 }
 
 /// Wakes the timer thread, without taking a lock if it is already awake.
+#[derive(Debug)]
 struct TimerWaker {
     awake: AtomicBool,
     signal: Signal,

@@ -25,6 +25,7 @@ pub(crate) enum DiskJob {
 }
 
 /// Counts the threads that run the same loop, so that `size` of them are not blocked.
+#[derive(Debug)]
 pub(crate) struct ThreadGroup {
     size: usize,
     state: Mutex<State>,

@@ -36,7 +36,7 @@ const MIN_DIRECT_WRITE_BYTES: usize = 64 << 10;
 const MAX_BUFFERED_BYTES: usize = 1 << 20;
 
 /// State of the copy pass.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct CopyPass {
     map: OffsetMap,
     /// For each batch, the number of records that no later record supersedes.
@@ -55,6 +55,7 @@ pub(super) struct CopyPass {
 }
 
 /// Consecutive source segments that are being rewritten together.
+#[derive(Debug)]
 struct SegmentGroup {
     /// Indexes into the plan's sources. Never empty.
     sources: Range<usize>,

@@ -14,6 +14,7 @@ use crate::types::Offset;
 use crate::util::random::Random;
 
 /// State of the map pass.
+#[derive(Debug)]
 pub(super) struct MapPass {
     pub(super) map: OffsetMap,
     /// For each batch, the number of records that no later record supersedes. The second pass, which copies the

@@ -109,6 +109,7 @@ pub(crate) struct Cleaner {
 }
 
 /// The state guarded by the cleaner lock.
+#[derive(Debug)]
 pub(super) struct CleanerState {
     config: CleanerConfig,
     random: Random,
@@ -149,6 +150,7 @@ enum RoundTrigger {
 }
 
 /// One execution of a [`CompactionPlan`].
+#[derive(Debug)]
 struct Round {
     id: u64,
     plan: CompactionPlan,
@@ -167,6 +169,7 @@ impl Round {
     }
 }
 
+#[derive(Debug)]
 enum Phase {
     Map(MapPass),
     Copy(Box<CopyPass>),

@@ -24,6 +24,7 @@ use crate::util::collections::SortedMap;
 use crate::util::sync::{self, Mutex};
 
 /// The inputs of a compaction round, fixed when it starts.
+#[derive(Debug)]
 pub(super) struct CompactionPlan {
     /// The sealed segments below the first uncleanable offset.
     pub(super) sources: Vec<Arc<SegmentReader>>,
@@ -65,9 +66,10 @@ pub(super) struct Planner {
 }
 
 /// Caches the timestamps of sealed segments, so that each is scanned only once.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct TimestampCache(SortedMap<Offset, CachedTimestamps>);
 
+#[derive(Debug)]
 struct CachedTimestamps {
     /// The segment that was scanned. If its size no longer equals `size`, it has changed since the scan.
     segment: Weak<SegmentReader>,

@@ -157,6 +157,7 @@ pub(super) enum IfEmpty {
 }
 
 /// Result of filtering one batch.
+#[derive(Debug)]
 pub(super) struct FilterDecision {
     pub(super) retention: BatchRetention,
     /// The entry to add to the cleaned segment's transaction index.
@@ -165,6 +166,7 @@ pub(super) struct FilterDecision {
 }
 
 /// Applies the compaction rules to batches.
+#[derive(Debug)]
 pub(super) struct RecordFilter<'a> {
     pub(super) map: &'a OffsetMap,
     pub(super) live_counts: &'a LiveRecordCounts,

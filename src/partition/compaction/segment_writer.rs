@@ -18,6 +18,7 @@ use crate::types::{Offset, Timestamp};
 const MAX_UNSYNCED_BYTES: u64 = 32 << 20;
 
 /// A buffered writer for `.cleaned` segments.
+#[derive(Debug)]
 pub(in crate::partition) struct CleanedSegmentWriter {
     dir: Arc<PartitionDir>,
     config: SegmentConfig,

@@ -27,6 +27,7 @@ pub(crate) enum CorruptionHandling {
 }
 
 /// Holds the findings. The tracker's lock is never held during I/O.
+#[derive(Debug)]
 pub(crate) struct CorruptionTracker {
     handling: CorruptionHandling,
     /// The label for the corruption metric.

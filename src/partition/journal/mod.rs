@@ -35,6 +35,7 @@
 mod files;
 mod format;
 
+use std::fmt;
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -604,6 +605,12 @@ impl Journal {
             remove_files(&*self.storage, &self.directory)?;
         }
         Ok(())
+    }
+}
+
+impl fmt::Debug for Journal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Journal").field("directory", &self.directory).finish_non_exhaustive()
     }
 }
 

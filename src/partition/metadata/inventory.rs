@@ -312,6 +312,7 @@ struct SyncedOffsets {
 }
 
 /// Keeps `inventory.taffrail` up to date. A failed update only weakens the checks of the next recovery.
+#[derive(Debug)]
 pub(crate) struct InventoryWriter {
     storage: Arc<dyn Storage>,
     directory: PathBuf,

@@ -266,6 +266,7 @@ pub(crate) struct CheckpointedOffsets {
 }
 
 /// A locked partition directory.
+#[derive(Debug)]
 pub(crate) struct PartitionDir {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) path: PathBuf,
@@ -295,6 +296,7 @@ pub(crate) struct PartitionDir {
 }
 
 /// The owner of the lock file, the offset checkpoints and the clean-shutdown file.
+#[derive(Debug)]
 enum CheckpointStore {
     /// The partition owns them.
     Unmanaged,

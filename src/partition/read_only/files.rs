@@ -75,6 +75,7 @@ pub(crate) struct BatchLocation {
 }
 
 /// The segments and metadata of a partition at one time.
+#[derive(Debug)]
 pub(crate) struct PartitionFiles {
     pub(super) storage: Arc<dyn Storage>,
     pub(super) directory: PathBuf,

@@ -38,6 +38,7 @@ use crate::util::trace;
 type OpenSegment<'a> = &'a dyn Fn(Offset, u64) -> Result<Segment>;
 
 /// The files that remain after the cleanup.
+#[derive(Debug)]
 pub(crate) struct DirectoryContents {
     /// Base offset and file size of each segment, in ascending order.
     pub(crate) segment_files: Vec<(Offset, u64)>,

@@ -95,6 +95,7 @@ impl TierFile {
 }
 
 /// The tier files in a partition's directory.
+#[derive(Debug)]
 pub(super) struct TierFiles {
     storage: Arc<dyn Storage>,
     directory: PathBuf,

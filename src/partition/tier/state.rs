@@ -68,6 +68,7 @@ pub(crate) struct UploadStatus {
 }
 
 /// Owns a partition's [`TierState`]. Only recovery and the holder of the removal lock may save it, or change its id.
+#[derive(Debug)]
 pub(crate) struct TierTracker {
     /// `None` unless the partition is tiered. This lock is never held during I/O.
     state: Mutex<Option<TierState>>,

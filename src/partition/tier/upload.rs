@@ -23,6 +23,7 @@ use crate::types::{LeaderEpoch, Offset, Timestamp};
 use crate::util::trace;
 
 /// A data object, and the changes to the manifest that go with it.
+#[derive(Debug)]
 pub(crate) struct Upload {
     pub(crate) object: DataObject,
     /// The new value of `Manifest::epochs`.
@@ -32,7 +33,7 @@ pub(crate) struct Upload {
 }
 
 /// Keeps the producer state at the end of the previous object, so that each batch is read only once.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(crate) struct UploadReader {
     position: Option<Position>,
     /// If set, reads stop here or at the first open transaction, instead of at the last stable offset.
@@ -40,6 +41,7 @@ pub(crate) struct UploadReader {
 }
 
 /// An offset in one version of a partition's log, and the producer state there.
+#[derive(Debug)]
 struct Position {
     dir: Weak<PartitionDir>,
     /// The number of truncations and reopens of the partition.

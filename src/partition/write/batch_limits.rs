@@ -12,7 +12,7 @@ use crate::record::negative_timestamp_error;
 use crate::types::Timestamp;
 
 /// The limits that a partition puts on client batches. Clones share their state.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(crate) struct BatchLimits(Arc<AtomicSettings>);
 
 impl BatchLimits {

@@ -15,6 +15,7 @@ pub(crate) trait DiskFullHandler: Send + Sync {
 }
 
 /// A disk quota and the number of bytes counted against it, shared by the partitions of a log.
+#[derive(Debug)]
 pub(crate) struct QuotaUsage {
     quota: DiskQuota,
     bytes: AtomicU64,
@@ -54,6 +55,7 @@ impl QuotaUsage {
 }
 
 /// One partition's part of a [`QuotaUsage`], which is released on drop.
+#[derive(Debug)]
 pub(crate) struct QuotaShare {
     usage: Arc<QuotaUsage>,
     bytes: u64,

@@ -178,6 +178,7 @@ impl ParseError {
 }
 
 /// A file with one offset per partition, such as `recovery-point-offset-checkpoint`.
+#[derive(Debug)]
 pub(crate) struct OffsetCheckpoint;
 
 impl OffsetCheckpoint {

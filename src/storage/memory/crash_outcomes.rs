@@ -26,6 +26,7 @@ enum CrashMode {
 }
 
 /// The random decisions for one crash or failed sync.
+#[derive(Debug)]
 pub(super) struct CrashOutcomes {
     random: Random,
     mode: CrashMode,

@@ -170,6 +170,7 @@ impl<'a> PendingOperation<'a> {
 }
 
 /// The result of evaluating the fault rules for an operation.
+#[derive(Debug)]
 pub(super) enum FaultDecision {
     Proceed,
     Fail(InjectedFailure),
@@ -178,6 +179,7 @@ pub(super) enum FaultDecision {
 }
 
 /// A fault and the operation that it was injected into.
+#[derive(Debug)]
 pub(super) struct InjectedFailure {
     pub(super) fault: Fault,
     operation: Operation,
@@ -208,8 +210,18 @@ pub(super) enum FaultRule {
     Custom(FaultFn),
 }
 
+impl fmt::Debug for FaultRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::During(numbers, fault) => write!(f, "{fault:?} during {numbers:?}"),
+            Self::At(number, fault) => write!(f, "{fault:?} at {number}"),
+            Self::Custom(_) => f.write_str("custom rule"),
+        }
+    }
+}
+
 /// Counts operations and applies the fault rules.
-#[derive(Clone, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct FaultInjector {
     pub(super) operation_count: u64,
     pub(super) rules: Vec<FaultRule>,

@@ -54,7 +54,7 @@ pub(super) enum LockState {
     Shared(u32),
 }
 
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(super) struct SimulatedMachine {
     seed: u64,
     /// The number of reboots so far. It is part of the boot id.

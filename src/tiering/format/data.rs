@@ -27,6 +27,7 @@ use crate::types::{Offset, ProducerId, Timestamp};
 use crate::util::field_reader::FieldReader;
 
 /// The content of a data object that is about to be uploaded.
+#[derive(Debug)]
 pub(crate) struct DataObject {
     /// The first batch starts below these offsets only if the log does. Compaction can leave gaps anywhere in them.
     pub(crate) offsets: Range<Offset>,
@@ -63,6 +64,7 @@ impl DataObject {
 }
 
 /// What the bytes of a data object say about it, without a manifest.
+#[derive(Debug)]
 pub(crate) struct ScannedObject {
     pub(crate) entry: ObjectEntry,
     pub(crate) headers: Vec<BatchHeader>,

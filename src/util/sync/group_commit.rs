@@ -39,6 +39,7 @@ use crate::types::Offset;
 const MAX_RESET_HISTORY: usize = 64;
 
 /// Tracks the synced offset of a log, and lets one waiter at a time advance it.
+#[derive(Debug)]
 pub(crate) struct GroupCommit {
     state: Mutex<State>,
     changed: Condvar,

@@ -182,6 +182,7 @@ impl Fragment {
 }
 
 /// A well-formed frame.
+#[derive(Debug)]
 pub(super) enum Decoded {
     Envelope(Envelope),
     Fragment(CallId, Fragment),

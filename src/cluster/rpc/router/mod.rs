@@ -35,6 +35,7 @@ mod outbound;
 mod tests;
 mod typed;
 
+use std::fmt;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -585,6 +586,12 @@ impl NetworkPoller for Router {
 
     fn close(&self) {
         self.shut_down();
+    }
+}
+
+impl fmt::Debug for Router {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Router").finish_non_exhaustive()
     }
 }
 

@@ -51,6 +51,7 @@ struct Call {
     waker: Option<Waker>,
 }
 
+#[derive(Debug)]
 pub(super) enum Outcome {
     Response(RawResponse),
     /// The request may have run, but its response will not arrive.

@@ -17,7 +17,7 @@ use crate::types::{ProducerId, TopicId};
 const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Handles the requests of Kafka clients for the groups that this node coordinates.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientRequests<'a> {
     pub(super) coordinator: &'a GroupCoordinator,
 }

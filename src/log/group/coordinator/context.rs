@@ -27,6 +27,7 @@ use crate::util::sync::{self, Mutex};
 const MAX_RECENT_MARKERS: usize = 256;
 
 /// The runtime state for one partition of `__consumer_offsets`.
+#[derive(Debug)]
 pub(crate) struct GroupContext {
     pub(super) inner: CoordinatorContext<GroupCoordinatorShard, Reply>,
     applied_metadata: Option<AppliedMetadata>,
@@ -68,6 +69,7 @@ impl RecentMarkers {
 }
 
 /// The topic metadata last supplied to a shard. It must be supplied again if the shard's `load_count` changes.
+#[derive(Debug)]
 struct AppliedMetadata {
     load_count: u64,
     topics: Arc<TopicsSnapshot>,

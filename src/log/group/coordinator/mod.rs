@@ -13,6 +13,7 @@ mod clients;
 mod context;
 mod local_members;
 
+use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -348,6 +349,12 @@ impl GroupCoordinator {
         }
         self.members.expedite_heartbeats(&changed_groups, now.monotonic);
         deadline
+    }
+}
+
+impl fmt::Debug for GroupCoordinator {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GroupCoordinator").finish_non_exhaustive()
     }
 }
 

@@ -85,6 +85,7 @@ pub(crate) struct AssignmentChanges {
 }
 
 /// A consumer's membership in one group, across rejoins.
+#[derive(Debug)]
 pub(crate) struct MemberStateMachine {
     config: MemberConfig,
     random: Random,

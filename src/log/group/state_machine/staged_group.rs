@@ -12,6 +12,7 @@ use super::topics::TopicResolver;
 use crate::types::{Offset, Timestamp};
 
 /// Stages the events of one group. Each is applied to a copy of the group, so later events can depend on it.
+#[derive(Debug)]
 pub(super) struct StagedGroup {
     group: String,
     timestamp: Timestamp,

@@ -52,6 +52,7 @@ struct PlannedPartition {
 }
 
 /// An assignment under construction. Members, partitions, classes and racks are identified by index.
+#[derive(Debug)]
 pub(super) struct Plan {
     partitions: Vec<PlannedPartition>,
     /// The sorted subscribers of each topic class.
