@@ -211,7 +211,10 @@ pub(crate) fn compute_partition_lag(
 
 /// Returns the offset from which the group can resume, accounting for truncated and deleted records.
 pub(crate) fn resume_offset(committed: Option<Offset>, location: &OffsetLocation) -> Offset {
-    location.truncated_at.or(committed).unwrap_or(Offset::ZERO).max(location.log_start_offset)
+    match location.truncated_at.or(committed) {
+        Some(offset) => offset.max(location.log_start_offset),
+        None => location.log_start_offset,
+    }
 }
 
 fn detect_invalid_offset(committed: Option<Offset>, location: &OffsetLocation) -> Option<InvalidOffset> {

@@ -101,7 +101,10 @@ pub(super) fn select(
         _ => state.log_start,
     };
     let start_index = segments.partition_point(|segment| segment.base <= first_dirty).saturating_sub(1);
-    let first_protected = state.pinned.unwrap_or(Offset::MAX).min(state.last_stable);
+    let first_protected = match state.pinned {
+        Some(pinned) => pinned.min(state.last_stable),
+        None => state.last_stable,
+    };
     let end_index =
         first_uncleanable_index(sealed, active.base, start_index, first_protected, policy, now, timestamps)?;
     let first_uncleanable = sealed.get(end_index).map_or(active.base, |segment| segment.base);

@@ -89,7 +89,10 @@ impl Tail {
 
     fn set_log_end(&mut self, end: Offset) {
         self.log_end = end;
-        self.high_watermark = self.visible_end.unwrap_or(Offset::MAX).min(end);
+        self.high_watermark = match self.visible_end {
+            Some(visible_end) => visible_end.min(end),
+            None => end,
+        };
         self.last_stable = self.producers.update_last_stable(self.high_watermark);
     }
 

@@ -593,7 +593,10 @@ impl Writer {
                 self.producers.ensure_durable_snapshot(offset)?;
             }
         }
-        let start = first_kept.unwrap_or(Offset::ZERO).max(start);
+        let start = match first_kept {
+            Some(base) => base.max(start),
+            None => start,
+        };
         let needs_directory_sync =
             self.log.unsynced_directory_version().is_some() && start >= self.flush.synced_offset();
         Ok(PendingDeletion { count, start, snapshot, needs_directory_sync })

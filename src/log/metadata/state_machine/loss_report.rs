@@ -25,7 +25,10 @@ stored_struct! {
 impl LossReport {
     /// Returns this report, widened to include the given offsets.
     pub(crate) fn including(self, first_offset: Offset, end_offset: Option<Offset>) -> Self {
-        let lowest_offset = self.first_offset.unwrap_or(Offset::MAX).min(first_offset);
+        let lowest_offset = match self.first_offset {
+            Some(known) => known.min(first_offset),
+            None => first_offset,
+        };
         Self { first_offset: Some(lowest_offset), end_offset: self.end_offset.max(end_offset), ..self }
     }
 }
