@@ -16,7 +16,6 @@ use crate::log::group::state_machine::{
 use crate::log::metadata::state_machine::is_internal;
 use crate::log::node::Node;
 use crate::types::TopicPartition;
-use crate::util::sort::sort_by;
 use crate::util::trace;
 
 /// The group that a consumer commits to, and its membership if it subscribes to topics.
@@ -244,7 +243,7 @@ impl GroupSession {
                 }
             }
         }
-        sort_by(&mut assigned, Ord::cmp);
+        assigned.sort();
         assigned
     }
 

@@ -6,7 +6,6 @@ pub(crate) mod field_reader;
 pub(crate) mod metrics;
 pub(crate) mod mutants;
 pub(crate) mod random;
-pub(crate) mod sort;
 pub(crate) mod sync;
 pub(crate) mod trace;
 

@@ -38,7 +38,6 @@ use crate::log::runtime::executor::Task;
 use crate::partition::RawFetch;
 use crate::types::{IsolationLevel, NodeId};
 use crate::util::collections::{SortedMap, SortedSet};
-use crate::util::sort::sort_by_key;
 
 /// The partitions that a consumer fetches from one node. Kafka: `FetchSessionHandler`.
 pub(super) struct SessionHandler {
@@ -226,7 +225,7 @@ impl SessionHandler {
         }
         if self.next_epoch == INITIAL_EPOCH {
             // A new session serves the partitions in this order, so those that have waited longest go first (KIP-74).
-            sort_by_key(&mut queries, |query| match self.partitions[&query.partition_id()].demand {
+            queries.sort_by_key(|query| match self.partitions[&query.partition_id()].demand {
                 Demand::Fetch { last_served_round, .. } => last_served_round,
                 _ => 0,
             });

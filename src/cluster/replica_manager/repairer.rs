@@ -33,7 +33,6 @@ use crate::protocol::{
 };
 use crate::types::{NodeId, Offset};
 use crate::util::collections::{SortedMap, SortedSet};
-use crate::util::sort::sort_by_key;
 use crate::util::sync::Mutex;
 use crate::util::{metrics, trace};
 
@@ -255,7 +254,7 @@ impl Repairer {
     async fn search(&mut self, replica: &ClusterReplica, base: Offset, wanted: &WantedRange) -> Search {
         let Some(assignment) = working_assignment(replica) else { return Search::NotFound };
         let mut sources = assignment.state.replicas;
-        sort_by_key(&mut sources, |node| !assignment.state.isr.contains(node));
+        sources.sort_by_key(|node| !assignment.state.isr.contains(node));
         let log = replica.partition().clone();
         let is_compacted = self.executor.run_blocking(move || log.config().cleanup_policy.compacts()).await;
 

@@ -23,7 +23,6 @@ use crate::config::retention::{format_group_list, parse_group_list};
 use crate::config::{CleanupPolicy, Durability, MIN_INDEX_BYTES, MIN_SEGMENT_BYTES, Ratio, TimestampType};
 use crate::error::Result;
 use crate::types::{Compression, Named, ParseError};
-use crate::util::sort::sort_by;
 
 /// Every topic setting. If two rows set the same field, the later one takes precedence.
 pub(crate) static SETTINGS: &[Setting] = &[
@@ -286,7 +285,7 @@ fn parse_cleanup_policy(text: &str) -> ParseResult<CleanupPolicy> {
         return Err("an empty policy is not supported; to keep all records, set retention.ms to -1".to_owned());
     }
     let mut policies: Vec<_> = text.split(',').map(str::trim).collect();
-    sort_by(&mut policies, Ord::cmp);
+    policies.sort_unstable();
     policies.dedup();
     parse_enum(CleanupPolicy::NAMES, &policies.join(","))
 }

@@ -35,7 +35,6 @@ use crate::log::startup::BaseComponents;
 use crate::log::state_machine::ProducerIdentity;
 use crate::types::{Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
-use crate::util::sort::{sort_by, sort_by_key};
 use crate::util::sync::{self, Signal};
 
 const MIN_KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(100);
@@ -284,7 +283,7 @@ impl GroupClient {
         for shard_groups in join_all(shards).await {
             groups.extend(shard_groups?);
         }
-        sort_by(&mut groups, |left, right| left.group.cmp(&right.group));
+        groups.sort_by(|left, right| left.group.cmp(&right.group));
         Ok(groups)
     }
 
@@ -333,7 +332,7 @@ impl GroupClient {
         }
         // A replaced member is one whose instance id a newer member has taken over. Remove those first, so that none of
         // them becomes the owner of the instance id again.
-        sort_by_key(&mut members, |member| !member.is_replaced);
+        members.sort_by_key(|member| !member.is_replaced);
         for member in members {
             let leave = HeartbeatRequest {
                 group: group.to_owned(),

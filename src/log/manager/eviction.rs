@@ -9,7 +9,6 @@ use crate::log::runtime::environment::Environment;
 use crate::partition::{DiskFullHandler, Partition, QuotaUsage};
 use crate::types::{Offset, Timestamp};
 use crate::util::collections::SortedMap;
-use crate::util::sort::sort_by_key;
 use crate::util::sync::Mutex;
 
 /// The most bytes to evict at once from a full disk.
@@ -152,7 +151,7 @@ impl Evictor {
             }
         }
         // The sort is stable, so the segments of each partition stay in order.
-        sort_by_key(&mut candidates, |(time, ..)| *time);
+        candidates.sort_by_key(|(time, ..)| *time);
         let mut end_by_partition = SortedMap::new();
         for (_, index, segment) in candidates {
             if bytes == 0 {

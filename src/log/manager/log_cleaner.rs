@@ -25,7 +25,6 @@ use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Worker;
 use crate::log::runtime::throttle::transfer_time;
 use crate::partition::{CloseBudget, CompactionReport, CompactionStatus, DirtyRatio, EarlyRemoval, Partition};
-use crate::util::sort::sort_by_key;
 use crate::util::sync::{Mutex, Signal};
 use crate::util::trace;
 
@@ -131,7 +130,7 @@ impl LogCleaner {
         let compacted = topics.values().filter(|topic| topic.config.partition.cleanup_policy.compacts());
         let mut partitions: Vec<_> = compacted.flat_map(|topic| topic.local_partitions()).collect();
         // The smallest come first, so that a partition that is too large for any close cannot starve the others.
-        sort_by_key(&mut partitions, |partition| partition.stats().bytes);
+        partitions.sort_by_key(|partition| partition.stats().bytes);
         for partition in partitions {
             if !budget.allows_new_work() {
                 break;

@@ -17,7 +17,6 @@ use crate::log::runtime::thread_group::{DiskJob, ThreadGroup};
 use crate::partition::{AgeLimit, DeletedSegment, Partition, SegmentSummary};
 use crate::types::Timestamp;
 use crate::util::collections::{SortedMap, SortedSet};
-use crate::util::sort::sort_by_key;
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
@@ -235,7 +234,7 @@ impl Pass<'_> {
             }
         }
         // The sort is stable, so the segments of each partition stay in order.
-        sort_by_key(&mut candidates, |candidate| candidate.newest_timestamp);
+        candidates.sort_by_key(|candidate| candidate.newest_timestamp);
         candidates
     }
 

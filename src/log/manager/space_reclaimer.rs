@@ -42,7 +42,6 @@ use crate::log::runtime::environment::Environment;
 use crate::partition::{CompactionBacklog, CompactionStatus, DiskFullHandler, EarlyRemoval, Partition, QuotaUsage};
 use crate::types::TopicPartition;
 use crate::util::collections::SortedMap;
-use crate::util::sort::sort_by_key;
 use crate::util::sync::Mutex;
 
 /// The fewest dirty bytes for which a pass runs on a full disk.
@@ -251,7 +250,7 @@ impl SpaceReclaimer {
                 candidates.push(Candidate { partition, dirty_bytes, needs_roll: backlog.active_bytes > 0 });
             }
         }
-        sort_by_key(&mut candidates, |candidate| Reverse(candidate.dirty_bytes));
+        candidates.sort_by_key(|candidate| Reverse(candidate.dirty_bytes));
         candidates
     }
 

@@ -27,7 +27,6 @@ use crate::tiering::format::{CATALOG_KEY, PartitionPrefix, tier_prefix};
 use crate::tiering::{AttachMode, AttachReport};
 use crate::types::{Fault, Offset};
 use crate::util::collections::SortedMap;
-use crate::util::sort::sort_by_key;
 use crate::util::sync::Mutex;
 
 /// The interval at which the uploaders look for new records. Appends do not wake them, and so cost nothing extra.
@@ -317,7 +316,7 @@ impl UploadManager {
             requests.push((led, offsets));
         }
         // The committed offsets wait for the other partitions, whose errors name the cause.
-        sort_by_key(&mut requests, |(led, _)| led.stores_group_offsets());
+        requests.sort_by_key(|(led, _)| led.stores_group_offsets());
         for (led, offsets) in requests {
             wait_for_commit(&led, &offsets, started, deadline).await?;
         }

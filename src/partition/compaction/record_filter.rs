@@ -34,7 +34,6 @@ use crate::segment::AbortedTransaction;
 use crate::types::{LeaderEpoch, Offset, ProducerId, Timestamp};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::mutants;
-use crate::util::sort::sort_by_key;
 
 /// The aborted transactions of each producer, sorted by last offset.
 #[derive(Clone, Debug, Default)]
@@ -47,7 +46,7 @@ impl AbortedTransactions {
             aborted.0.entry(entry.producer_id).or_default().push(entry);
         }
         for entries in aborted.0.values_mut() {
-            sort_by_key(entries, |entry| entry.last_offset);
+            entries.sort_by_key(|entry| entry.last_offset);
         }
         aborted
     }

@@ -24,7 +24,6 @@ use crate::storage::Storage;
 use crate::storage::checkpoint::framed;
 use crate::types::Offset;
 use crate::util::field_reader::{FieldReader, put_string};
-use crate::util::sort::sort_by_key;
 
 pub(crate) const FINDINGS_FILE: &str = "findings.taffrail";
 const VERSION: u16 = 1;
@@ -117,7 +116,7 @@ impl Findings {
         } else {
             self.ranges.push(range);
         }
-        sort_by_key(&mut self.ranges, |range| range.offsets.start);
+        self.ranges.sort_by_key(|range| range.offsets.start);
         true
     }
 

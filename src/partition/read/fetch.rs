@@ -23,7 +23,6 @@ use crate::record::decode::{RecordView, Records};
 use crate::record::owned::{OwnedRecord, OwnedRecords};
 use crate::segment::{AbortedRange, AbortedTransaction, Decoding, ReadBounds, SegmentReader};
 use crate::types::{IsolationLevel, LeaderEpoch, Offset, ProducerId, Timestamp, TopicPartition};
-use crate::util::sort::sort_by_key;
 use crate::util::sync;
 
 /// Options for [`Partition::read`].
@@ -867,7 +866,7 @@ fn is_transactional_data(batch: Batch<'_>) -> bool {
 
 /// Returns, for each fetched batch, whether it belongs to an aborted transaction.
 fn aborted_batches(mut entries: Vec<AbortedRange>, fetched: &FetchData) -> Vec<bool> {
-    sort_by_key(&mut entries, |entry| entry.first_offset);
+    entries.sort_by_key(|entry| entry.first_offset);
     let mut pending = entries.into_iter().peekable();
     let mut open: Vec<AbortedRange> = Vec::new();
     let mut aborted = Vec::with_capacity(fetched.batches.len());

@@ -22,7 +22,6 @@ use crate::storage::unreadable::read_or_zeros;
 use crate::storage::{Storage, StorageFile};
 use crate::types::Offset;
 use crate::util::collections::SortedMap;
-use crate::util::sort::sort_by_key;
 use crate::util::trace;
 
 /// The maximum size of one of the two files: half of the largest configurable journal.
@@ -77,7 +76,7 @@ impl JournalContents {
             }
         }
         for entries in entries.values_mut() {
-            sort_by_key(entries, |entry| (entry.base_offset, entry.position));
+            entries.sort_by_key(|entry| (entry.base_offset, entry.position));
         }
         Ok(Self { entries, is_incomplete })
     }

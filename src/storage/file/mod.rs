@@ -25,7 +25,6 @@ use super::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock};
 use crate::error::is_out_of_descriptors;
 use crate::types::{Timestamp, named_variants};
 use crate::util::collections::SortedMap;
-use crate::util::sort::sort_by;
 use crate::util::sync::{Mutex, ProcessLocal};
 use claims::Claims;
 use handle::{AccessMethods, FileHandle};
@@ -347,7 +346,7 @@ impl Storage for FileStorage {
                 entries.push(entry);
             }
         }
-        sort_by(&mut entries, |a, b| a.name.cmp(&b.name));
+        entries.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(entries)
     }
 

@@ -8,7 +8,6 @@
 use super::MetadataImage;
 use crate::types::{NodeId, TopicId};
 use crate::util::collections::SortedMap;
-use crate::util::sort::sort_by_key;
 
 /// A node that can hold replicas, with its current load.
 #[derive(Default)]
@@ -97,7 +96,7 @@ fn candidates(image: &MetadataImage, topic_id: TopicId) -> Vec<Candidate> {
     }
 
     let mut nodes: Vec<_> = nodes.into_values().collect();
-    sort_by_key(&mut nodes, |node| (node.index_in_rack, node.rack));
+    nodes.sort_by_key(|node| (node.index_in_rack, node.rack));
     nodes
 }
 

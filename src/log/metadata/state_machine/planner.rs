@@ -11,7 +11,6 @@ use super::{MetadataImage, PartitionImage, TopicImage, is_internal};
 use crate::error::{Error, OtherError, Result};
 use crate::types::{NodeId, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
-use crate::util::sort::sort_by_key;
 
 /// The new replicas of the partitions that change.
 pub(crate) type Targets = SortedMap<TopicPartition, Vec<NodeId>>;
@@ -210,7 +209,7 @@ impl<'a> Planner<'a> {
     /// Moves replicas that share a rack to racks with fewer replicas of the partition.
     fn spread_over_racks(&mut self, partition: usize) {
         let mut replicas = self.partitions[partition].replicas.clone();
-        sort_by_key(&mut replicas, |node| Reverse(self.load(Role::Replica, *node)));
+        replicas.sort_by_key(|node| Reverse(self.load(Role::Replica, *node)));
         for from in replicas {
             let others_in_rack = self.replicas_in_rack(partition, from, Some(from));
             if others_in_rack == 0 {
@@ -240,7 +239,7 @@ impl<'a> Planner<'a> {
         let mut exhausted = SortedSet::new();
         let mut has_moved = false;
         loop {
-            sort_by_key(nodes, |node| (self.load(role, *node), *node));
+            nodes.sort_by_key(|node| (self.load(role, *node), *node));
             let Some((from, to)) = self.find_uneven_pair(role, nodes, &exhausted) else { return has_moved };
             let moves = self.find_moves(role, from, to, nodes, scope);
             if moves.is_empty() {
@@ -297,7 +296,7 @@ impl<'a> Planner<'a> {
     fn find_direct_move(&self, role: Role, from: NodeId, to: NodeId, scope: Scope) -> Option<Move> {
         let source_load = self.loads.get(&(role, from))?;
         let mut topics: Vec<_> = source_load.by_topic.iter().collect();
-        sort_by_key(&mut topics, |(id, partitions)| {
+        topics.sort_by_key(|(id, partitions)| {
             let on_source = partitions.len().cast_signed();
             let on_destination = self.load_in_topic(role, to, **id).cast_signed();
             Reverse(on_source - on_destination)

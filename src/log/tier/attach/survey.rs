@@ -13,7 +13,6 @@ use crate::tiering::bucket::{Bucket, Found, unless_damaged};
 use crate::tiering::format::{Manifest, ObjectEntry, ObjectId, ScannedObject, Writer};
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::collections::SortedSet;
-use crate::util::sort::sort_by_key;
 
 /// The plan for a partition that needs a new manifest.
 pub(super) struct Survey {
@@ -146,7 +145,7 @@ impl<'a> Surveyor<'a> {
         for gap in gaps {
             objects.extend(self.find_unlisted_objects(gap)?);
         }
-        sort_by_key(&mut objects, |object| object.id);
+        objects.sort_by_key(|object| object.id);
         let below_start = self.manifest.log_start..self.manifest.end.min(self.uploaded.start);
         Ok(Some(Survey {
             writer,
@@ -182,7 +181,7 @@ impl<'a> Surveyor<'a> {
     /// Returns the intact objects that fit into `gap`. Of two with the same start, the later upload wins.
     fn find_unlisted_objects(&mut self, gap: Range<Offset>) -> Result<Vec<ObjectEntry>> {
         let mut candidates: Vec<_> = self.stored.iter().copied().filter(|id| id.start < gap.end).collect();
-        sort_by_key(&mut candidates, |id| (id.start, Reverse(*id)));
+        candidates.sort_by_key(|id| (id.start, Reverse(*id)));
         let mut objects = Vec::new();
         let mut position = gap.start;
         for id in candidates {

@@ -32,7 +32,6 @@ use crate::record::header::BatchHeader;
 use crate::segment::AbortedTransaction;
 use crate::types::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence, Timestamp};
 use crate::util::collections::SortedMap;
-use crate::util::sort::sort_by_key;
 
 /// Tracks the producers and transactions of one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -398,7 +397,7 @@ impl ProducerState {
         const MAX_PRODUCERS: usize = 100_000;
 
         let mut entries: Vec<_> = self.iter().collect();
-        sort_by_key(&mut entries, |(_, producer)| producer.recent_batches.last_offset());
+        entries.sort_by_key(|(_, producer)| producer.recent_batches.last_offset());
         let mut state = Self::default();
         for (id, producer) in entries.into_iter().rev().take(MAX_PRODUCERS) {
             state.restore(id, ProducerStateEntry { txn_first_offset: None, ..producer.clone() });

@@ -21,7 +21,6 @@ use crate::partition::recovery::report::CorruptRange;
 use crate::record::header::BatchHeader;
 use crate::segment::{Segment, SegmentConfig, SegmentFileName, SegmentReader};
 use crate::types::Offset;
-use crate::util::sort::sort_by_key;
 use crate::util::{metrics, trace};
 
 /// A rewrite in progress. The cleaner's state owns the output, so that closing deletes it without waiting for the store.
@@ -275,5 +274,5 @@ impl<'a> Rewrite<'a> {
 fn add_ranges(findings: &mut Findings, ranges: &[CorruptRange]) {
     findings.ranges.retain(|known| !ranges.contains(known));
     findings.ranges.extend_from_slice(ranges);
-    sort_by_key(&mut findings.ranges, |range| range.offsets.start);
+    findings.ranges.sort_by_key(|range| range.offsets.start);
 }

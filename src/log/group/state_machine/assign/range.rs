@@ -12,11 +12,10 @@
 use super::super::partition_set::PartitionSet;
 use super::{MemberSubscription, SubscribedTopics};
 use crate::types::TopicId;
-use crate::util::sort::sort_by_key;
 
 pub(super) fn assign(subscriptions: &[MemberSubscription], topics: &SubscribedTopics<'_>) -> Vec<PartitionSet> {
     let mut order: Vec<usize> = (0..subscriptions.len()).collect();
-    sort_by_key(&mut order, |index| {
+    order.sort_by_key(|index| {
         let MemberSubscription { member_id, instance_id, .. } = &subscriptions[*index];
         let is_dynamic = instance_id.is_none();
         (is_dynamic, instance_id.as_ref().unwrap_or(member_id))

@@ -31,7 +31,6 @@ use crate::error::{Error, OtherError, Result};
 use crate::ids::NodeEpoch;
 use crate::types::NodeId;
 use crate::util::mutants;
-use crate::util::sort::sort_by;
 
 /// The maximum number of registered nodes.
 const MAX_NODES: usize = 10_000;
@@ -223,7 +222,7 @@ fn set_status(image: &MetadataImage, nodes: &[NodeId], status: NodeStatus) -> Ve
     active_nodes.retain(|node| !nodes.contains(node));
     if status == NodeStatus::Active {
         active_nodes.extend(nodes);
-        sort_by(&mut active_nodes, Ord::cmp);
+        active_nodes.sort();
     }
     let mut events = Vec::new();
     for &node in nodes {
